@@ -18,8 +18,8 @@ use super::group_lag::group_offsets;
 use super::retention::offset_before;
 use crate::api::Context;
 use crate::api::counters::add;
+use crate::cluster::State;
 use crate::cluster::command::{Topic, topic_of};
-use crate::cluster::{CompactionRules, State};
 use crate::group::Mode;
 use crate::partition::{
     self, Command, Compact, CompactError, CompactReport, CompactionConfig, Handle,
@@ -27,7 +27,7 @@ use crate::partition::{
 };
 use crate::peer;
 use crate::storage::LogReader;
-use crate::types::LogId;
+use crate::types::{LogId, NodeId};
 
 /// Compaction begins when this much is not compacted.
 const DIRTY_BYTES: u64 = 64 << 20;
@@ -54,8 +54,8 @@ pub(crate) async fn compact(context: Context, config: CompactionConfig) {
             Some(pass) = compaction.pass.join_next() => compaction.finish(pass),
         }
         compaction.start_pass().await;
-        let problems = compaction.failures.0.iter().chain(&compaction.obstacles.0);
-        let problems = problems.map(|(log, problem)| (*log, problem.clone())).collect();
+        let failures = compaction.failures.lasting(config.delay);
+        let problems = failures.chain(compaction.obstacles.lasting(config.delay)).collect();
         compaction.context.counters().not_compacted.store(Arc::new(problems));
     }
 }
@@ -70,27 +70,42 @@ struct Compaction {
     due: HashMap<LogId, Instant>,
     /// The running pass, if any. Only one at a time uses memory and the disk.
     pass: JoinSet<PassResult>,
-    /// Why partitions must not be compacted.
+    /// Why partitions wait.
     obstacles: Problems,
-    /// Why the last pass over a partition has failed.
+    /// Why the last pass over a partition was not complete.
     failures: Problems,
 }
 
-/// Reasons why partitions are not compacted, as last logged.
+/// Reasons why partitions are not compacted.
 #[derive(Debug, Default)]
-struct Problems(HashMap<LogId, String>);
+struct Problems(HashMap<LogId, Problem>);
+
+#[derive(Debug)]
+struct Problem {
+    reason: String,
+    /// Since when the partition has had any problem.
+    since: Instant,
+    is_logged: bool,
+}
 
 impl Problems {
-    /// Logs each new problem once.
-    fn note(&mut self, log: LogId, problem: Option<String>) {
-        let Some(problem) = problem else {
-            self.0.remove(&log);
-            return;
-        };
-        if self.0.get(&log) != Some(&problem) {
-            tracing::warn!(%log, problem, "a partition is not compacted, and keeps all records");
-            self.0.insert(log, problem);
-        }
+    fn note(&mut self, log: LogId, reason: Option<String>) {
+        let before = self.0.remove(&log);
+        let Some(reason) = reason else { return };
+        let since = before.as_ref().map_or_else(Instant::now, |before| before.since);
+        let is_logged = before.is_some_and(|before| before.is_logged && before.reason == reason);
+        self.0.insert(log, Problem { reason, since, is_logged });
+    }
+
+    /// Returns the problems that have lasted for `age`, and logs each once. Shorter ones are part of restarts and moves.
+    fn lasting(&mut self, age: Duration) -> impl Iterator<Item = (LogId, String)> {
+        let lasting = self.0.iter_mut().filter(move |(_, problem)| problem.since.elapsed() >= age);
+        lasting.map(|(log, Problem { reason, is_logged, .. })| {
+            if !std::mem::replace(is_logged, true) {
+                tracing::warn!(%log, reason, "the compaction of a partition is late");
+            }
+            (*log, reason.clone())
+        })
     }
 }
 
@@ -108,48 +123,16 @@ impl Compaction {
             let state = self.context.node().state();
             let found = topic_of(log);
             let Some(topic) = found.and_then(|(topic, _)| state.topic(topic)) else { continue };
-            let followed = self.follow(&handle, &state, topic, time.as_ref()).await;
+            let decided = self.decide(&handle, &state, topic, time.as_ref()).await;
+            let followed = follow(&handle, topic).await;
             if let Ok(true) = followed {
                 self.due.entry(log).or_insert_with(Instant::now);
             } else {
                 self.due.remove(&log);
                 self.failures.note(log, None);
             }
-            self.obstacles.note(log, followed.err());
+            self.obstacles.note(log, followed.err().or(decided.err()));
         }
-    }
-
-    /// Decides what a partition removes, and deletes what retention does not keep. Returns true if the replica of this node
-    /// needs a pass.
-    ///
-    /// # Errors
-    /// The reason why the partition cannot be compacted.
-    async fn follow(
-        &self,
-        handle: &Handle,
-        state: &State,
-        topic: &Topic,
-        time: Option<&ReliableTime>,
-    ) -> Result<bool, String> {
-        let reader = handle.reader().clone();
-        let log_start = handle.status().log_start;
-        let kept_bytes = topic.retention().bytes;
-        if reader.compacted_end() > 0 {
-            let retained = spawn_blocking(move || retain(&reader, log_start, kept_bytes)).await;
-            retained.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
-        }
-        let Some(rules) = topic.compaction() else { return Ok(false) };
-        if topic.config.is_memory {
-            // A majority can lose records that have replaced others already.
-            return Err("its durability is `memory`, so newer records can be lost; use a topic with `fsync`".to_owned());
-        }
-        if let Some(time) = time.filter(|_| handle.is_leader()) {
-            let copied_before = copied_before(handle, state, topic).await;
-            self.lead(handle, &rules, time, copied_before).await;
-        }
-        let Ok(goal) = handle.compaction().await else { return Ok(false) };
-        let reader = handle.reader();
-        Ok(is_compaction_due(reader, &goal) && reader.missing_records().is_empty())
     }
 
     /// Starts a pass over the partition that has waited for the longest time, unless one is running.
@@ -183,7 +166,8 @@ impl Compaction {
                 if report.records > 0 {
                     tracing::info!(%log, ?report, "compacted a partition");
                 }
-                None
+                let reason = "its keys need several passes; increase `storage.compaction_memory`";
+                (!report.is_complete).then(|| reason.to_owned())
             }
             Err(CompactError::Changed) => None,
             Err(error) => Some(error.to_string()),
@@ -191,15 +175,23 @@ impl Compaction {
         self.failures.note(log, problem);
     }
 
-    /// Writes a new decision if there is one.
-    async fn lead(
+    /// Writes a new decision if this node leads the partition, and there is one.
+    ///
+    /// # Errors
+    /// The reason why records or tombstones stay longer than configured.
+    async fn decide(
         &self,
         handle: &Handle,
-        rules: &CompactionRules,
-        time: &ReliableTime,
-        copied_before: u64,
-    ) {
-        let Ok(state) = handle.compaction().await else { return };
+        metadata: &State,
+        topic: &Topic,
+        time: Option<&ReliableTime>,
+    ) -> Result<(), String> {
+        let is_decided_here = handle.is_leader() && !topic.config.is_memory;
+        let Some(rules) = topic.compaction().filter(|_| is_decided_here) else { return Ok(()) };
+        let time = time
+            .ok_or("the clock of its leader differs from those of the other nodes; correct it")?;
+        let copied_before = copied_before(handle, metadata, topic).await;
+        let Ok(state) = handle.compaction().await else { return Ok(()) };
         let lag_ms = rules.lag_min_ms.max(self.config.delay.as_millis() as u64);
         let end = |age_ms| offset_before(handle, time.before(age_ms), time.now_ms);
         let facts = Facts {
@@ -212,44 +204,78 @@ impl Compaction {
             now_ms: time.now_ms,
             deletable_ms: time.before(rules.delete_retention_ms),
         };
-        let finished_before = match state.may_ask() {
-            true => self.lowest_boundary(handle).await,
-            false => None,
-        };
-        let next = facts.next(&state, rules.dirty_ratio, finished_before);
-        if next == state {
-            return;
+        let asked = if state.may_ask() { self.lowest_boundary(handle).await } else { Ok(0) };
+        let next = facts.next(&state, rules.dirty_ratio, asked.ok());
+        if next != state {
+            let written = handle.command(Command::Compact(next)).await;
+            written.map_err(|error| format!("its leader cannot write: {error}"))?;
+            tracing::debug!(log = %handle.group(), ?next, "compacting a partition");
         }
-        match handle.command(Command::Compact(next)).await {
-            Ok(_) => tracing::debug!(log = %handle.group(), ?next, "compacting a partition"),
-            Err(error) => {
-                tracing::debug!(log = %handle.group(), %error, "cannot compact a partition yet");
-            }
+        let stay = "records that delete their keys stay until";
+        asked.map_err(|node| {
+            format!("{stay} the replica on node {node} works again or is replaced")
+        })?;
+        if next.finished_ms <= facts.deletable_ms && copied_before < next.finished_before {
+            return Err(format!(
+                "{stay} a linked cluster has copied them; see `quipu link status` there"
+            ));
         }
+        Ok(())
     }
 
-    /// Returns the offset up to which all replicas have compacted the partition, including learners. Returns `None` if one
-    /// does not answer.
-    async fn lowest_boundary(&self, handle: &Handle) -> Option<u64> {
+    /// Returns the offset up to which all replicas have compacted the partition, including learners.
+    ///
+    /// # Errors
+    /// A node whose replica does not answer, or waits for a repair.
+    async fn lowest_boundary(&self, handle: &Handle) -> Result<u64, NodeId> {
         let node = self.context.node();
         let log = handle.group();
-        let group = node.inspect(log).await?;
+        let group = node.inspect(log).await.ok_or(node.id())?;
         let mut lowest = handle.reader().compacted().compared_before;
         let others: Vec<_> = group.membership.all().filter(|id| *id != group.replica).collect();
-        // A call to a node that is down takes long.
-        if !others.iter().all(|other| node.liveness().is_alive(other.node(), SILENT)) {
-            return None;
-        }
         for replica in others {
-            let channel = self.context.channel(replica.node()).ok()?;
-            let status = peer::inspect_replica(channel, node.cluster(), log).await.ok()??;
-            if status.replica != replica || status.waits_for_repair {
-                return None;
-            }
-            lowest = lowest.min(status.compacted_before);
+            let other = replica.node();
+            // A call to a node that is down takes long.
+            let is_alive = node.liveness().is_alive(other, SILENT);
+            let channel = self.context.channel(other).ok().filter(|_| is_alive).ok_or(other)?;
+            let status = peer::inspect_replica(channel, node.cluster(), log).await.ok().flatten();
+            let status =
+                status.filter(|status| status.replica == replica && !status.waits_for_repair);
+            lowest = lowest.min(status.ok_or(other)?.compacted_before);
         }
-        Some(lowest)
+        Ok(lowest)
     }
+}
+
+/// Deletes what retention does not keep. Returns true if the replica of this node needs a pass.
+///
+/// # Errors
+/// The reason why the replica cannot be compacted.
+async fn follow(handle: &Handle, topic: &Topic) -> Result<bool, String> {
+    let reader = handle.reader().clone();
+    let log_start = handle.status().log_start;
+    let kept_bytes = topic.retention().bytes;
+    if reader.compacted_end() > 0 {
+        let retained = spawn_blocking(move || retain(&reader, log_start, kept_bytes)).await;
+        retained.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
+    }
+    if topic.compaction().is_none() {
+        return Ok(false);
+    }
+    if topic.config.is_memory {
+        // A majority can lose records that have replaced others already.
+        return Err(
+            "its durability is `memory`, so newer records can be lost; use a topic with `fsync`"
+                .to_owned(),
+        );
+    }
+    if !handle.reader().missing_records().is_empty() {
+        return Err(
+            "records are missing or damaged here, and were not copied from another replica yet"
+                .to_owned(),
+        );
+    }
+    Ok(handle.compaction().await.is_ok_and(|goal| is_compaction_due(handle.reader(), &goal)))
 }
 
 /// Returns the offset before which all other clusters that copy a partition have its records. They need the records that

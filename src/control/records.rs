@@ -68,7 +68,8 @@ async fn copy_all(context: &Context, handle: &Handle, permits: &Semaphore) -> Op
         let log = handle.group();
         match (Copy { context, handle }).run(range.clone()).await {
             Ok(()) => tracing::info!(%log, ?range, "copied compacted records"),
-            Err(CompactError::Changed) => {}
+            // The other ranges may be outdated, too.
+            Err(CompactError::Changed) => break,
             Err(error) => {
                 drop(permit);
                 sleep(RETRY).await;

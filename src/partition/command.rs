@@ -136,6 +136,14 @@ impl Compact {
         self.before > self.finished_before && self.finished_before <= self.deleted_before + 1
     }
 
+    /// Returns the offset before which this cluster removes tombstones.
+    ///
+    /// DURABILITY: after a move, `deleted_before` is that of the former owner. A replica that is down here can still have an
+    /// earlier record of the key.
+    pub(super) fn removable_before(&self) -> u64 {
+        self.deleted_before.min(self.finished_before)
+    }
+
     /// Returns the state after another command.
     pub(super) fn then(self, next: Self) -> Self {
         let is_finished = next.finished_before > self.finished_before;

@@ -104,30 +104,38 @@ pub fn compact(
         return Ok(report);
     }
     let keys = KeyTable::new(if has_new { memory_bytes } else { 0 }, compared);
-    let deleted_before = goal.deleted_before;
+    let deleted_before = goal.removable_before();
     let mut pass =
         Pass { handle, keys, before: before.max(compared), deleted_before, report, pace };
-    pass.note_keys(compared)?;
-    let end = between_entries(reader, pass.before)?.max(reader.compacted_end());
-    for range in ranges(reader, start, end) {
-        if has_new || has_deletable(reader, goal, &range) {
-            pass.rewrite(range)?;
+    let mut run = || {
+        pass.note_keys(compared)?;
+        let end = between_entries(reader, pass.before)?.max(reader.compacted_end());
+        for range in ranges(reader, start, end) {
+            if has_new || has_deletable(reader, goal, &range) {
+                pass.rewrite(range)?;
+            }
         }
-    }
-    Ok(pass.report)
+        Ok(pass.report)
+    };
+    run().inspect_err(|error| {
+        if matches!(error, CompactError::Fetch(FetchError::Storage(storage::Error::Corrupt(_)))) {
+            // The other replicas delete the same entries when they have compacted them. Then Raft cannot repair them.
+            reader.want_records(start..before);
+        }
+    })
 }
 
 /// Returns true if a compacted file in the range has a tombstone that can go.
 fn has_deletable(reader: &LogReader, goal: &Compact, range: &Range<u64>) -> bool {
     let files = reader.compacted_files();
     let mut files = files.iter().filter(|file| range.contains(&file.offsets().start));
-    files.any(|file| file.state().first_deletion < goal.deleted_before)
+    files.any(|file| file.state().first_deletion < goal.removable_before())
 }
 
 /// Returns true if a replica has something to compact.
 pub fn is_compaction_due(reader: &LogReader, goal: &Compact) -> bool {
     let state = reader.compacted();
-    goal.before > state.compared_before || goal.deleted_before > state.first_deletion
+    goal.before > state.compared_before || goal.removable_before() > state.first_deletion
 }
 
 /// Returns `offset`, or the start of the entry that it belongs to. Otherwise, a record batch would be in a compacted file

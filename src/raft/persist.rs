@@ -68,10 +68,16 @@ impl Disk {
 
     /// Returns false for a snapshot if the replica lacks records that compaction has kept before it. The replica copies them
     /// first, and the leader sends the snapshot again.
-    pub(super) fn may_receive(&self, message: &PeerMessage) -> bool {
+    ///
+    /// DURABILITY: only the `committed` index counts. A snapshot replaces later entries, however many they are.
+    pub(super) fn may_receive(
+        &self,
+        message: &PeerMessage,
+        committed: impl FnOnce() -> u64,
+    ) -> bool {
         let Some(SnapshotBase { tip, records_start, .. }) = message.snapshot() else { return true };
         self.logs.get(&message.group).is_none_or(|log| {
-            let is_needed = log.tip().index < tip.index;
+            let is_needed = committed() < tip.index;
             !is_needed || log.reader().has_records_before(records_start, tip.end_offset)
         })
     }

@@ -167,6 +167,12 @@ async fn a_copy_gets_all_changes_of_a_compacted_topic_and_takes_over() {
     clusters.write(1, 0..3).await;
     clusters.expect(1, live - 3 + 1).await;
     clusters.expect(0, live - 3 + 1).await;
+
+    // The topic moves back.
+    promote(&clusters.client(0), false).await;
+    clusters.write(0, 3..9).await;
+    clusters.expect(0, live - 6 + 1).await;
+    clusters.expect(1, live - 6 + 1).await;
 }
 
 /// It would keep keys forever that the origin has deleted meanwhile.

@@ -2,7 +2,7 @@
 //! leaders that change. The checker knows all records, and nothing of compaction.
 
 use std::cell::Cell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::pin::pin;
 use std::sync::Arc;
@@ -16,6 +16,7 @@ use quipu::raft::Durability;
 use quipu::storage::fs::Fs;
 use quipu::storage::{Access, Compacted, Entry, Kind};
 use quipu::types::NodeId;
+use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use crate::sim_fs::SimFs;
@@ -354,4 +355,103 @@ async fn no_table_ever_differs_from_the_history() {
         totals = (totals.0 + copies, totals.1 + deletions);
     }
     assert!(totals.0 > 0 && totals.1 > 0, "the runs must copy records and delete tombstones");
+}
+
+/// The former leader has more entries than the snapshot of the next one, but they were never committed.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_former_leader_gets_the_compacted_records_although_its_log_is_longer() {
+    let mut world = World::start(1);
+    world.append().await;
+    let former = world.cluster().leader(0).clone();
+    let node = former.status().leader.unwrap().node();
+    world.cluster().network.isolate(node);
+    world.cut_off = Some(node);
+    let mut lost = JoinSet::new();
+    for _ in 0..300 {
+        let former = former.clone();
+        lost.spawn(async move { former.command(Command::Compact(Compact::default())).await });
+    }
+    wait_for("the next leader", || {
+        let mut others = world.handles().into_iter().filter_map(|handle| handle.status().leader);
+        (others.any(|leader| leader.node() != node) && !former.is_leader()).then_some(())
+    });
+    let others: Vec<_> = (1..=3).map(NodeId).filter(|other| *other != node).collect();
+    let first_index =
+        |world: &World, node: &NodeId| world.handles()[node.0 as usize - 1].reader().first_index();
+    while others.iter().any(|other| first_index(&world, other) < 10) {
+        world.append().await;
+        world.decide().await;
+        world.run_pass().await;
+        others.iter().for_each(|other| world.cluster().host(*other).retain(&[partition(0)]));
+    }
+    assert!(others.iter().all(|other| first_index(&world, other) < former.reader().last_index()));
+    world.change_network();
+    let end = world.history.len() as u64;
+    wait_for("all records on the former leader", || {
+        world.copy_records();
+        (former.status().high_watermark == end).then_some(())
+    });
+    assert_eq!(former.reader().log_start_offset(), 0);
+    (0..20).for_each(|_| assert_eq!(world.check(false, "the end"), end));
+}
+
+/// The offset is that of another cluster, from which the topic has moved here. A replica that is down can have the key.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn tombstones_stay_until_all_replicas_of_this_cluster_have_compacted() {
+    let mut world = World::start(1);
+    while world.truth(world.history.len() as u64).len()
+        == world.history.iter().map(|r| r.0).collect::<BTreeSet<_>>().len()
+    {
+        world.append().await;
+    }
+    let end = world.history.len() as u64;
+    let leader = world.cluster().leader(0);
+    wait_for("the records", || (leader.status().high_watermark == end).then_some(()));
+    for (finished_before, has_tombstones) in [(0, true), (end, false)] {
+        let goal = Compact { before: end, deleted_before: end, finished_before, finished_ms: 0 };
+        compact(leader, &goal, 1 << 20, &mut |_| {}).unwrap();
+        assert_eq!(leader.reader().compacted().first_deletion < end, has_tombstones);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs a release build and 2 GB of disk space"]
+async fn twenty_million_keys_are_compacted_in_64_mib() {
+    const KEYS: u64 = 20_000_000;
+    const BATCH: u64 = 10_000;
+    let root = tempfile::tempdir().unwrap();
+    let mut setup = Setup::for_tests(1, Durability::Fsync);
+    setup.storage.segment_bytes = 64 << 20;
+    let cluster = Cluster::create(root.path(), &setup);
+    // Each tenth key has a second record.
+    let end = KEYS + KEYS / 10;
+    let key_at = |offset: u64| if offset < KEYS { offset } else { (offset - KEYS) * 10 };
+    for first in (0..end).step_by(BATCH as usize) {
+        let mut builder = BatchBuilder::new(Limits::default());
+        for offset in first..first + BATCH {
+            let (key, value) = (key_at(offset).to_le_bytes(), offset.to_le_bytes());
+            builder
+                .append(&Record { key: Some(&key), value: Some(&value), ..Record::default() })
+                .unwrap();
+        }
+        let payload = builder.build(Codec::None).unwrap();
+        let crc = crc32fast::hash(&payload);
+        let entry = Entry::new(Kind::Records, 0, 0, payload, crc).with_records(0, BATCH as u32);
+        cluster.leader(0).append(entry, Acks::Quorum).await.unwrap();
+    }
+    let leader = cluster.leader(0);
+    let goal = Compact { before: end, ..Compact::default() };
+    let passes = (1..).find(|_| compact(leader, &goal, 64 << 20, &mut |_| {}).unwrap().is_complete);
+    println!("{passes:?} passes");
+    let (mut next, mut count) = (0, 0);
+    while next < end {
+        let fetched = leader.fetch(next..end, 1 << 20, Access::Blocking).unwrap();
+        for (offset, record) in fetched.batches.iter().flat_map(records_of) {
+            assert_eq!(record, (key_at(offset), Some(offset)));
+            assert!(offset >= KEYS || offset % 10 != 0, "the record at {offset} was replaced");
+            count += 1;
+        }
+        next = fetched.next_offset;
+    }
+    assert_eq!(count, KEYS);
 }

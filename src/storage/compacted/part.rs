@@ -91,32 +91,22 @@ impl CompactedPart {
         missing
     }
 
+    /// Returns true if a new file with these offsets continues the part, and replaces only whole files.
+    pub(super) fn accepts(&self, new: &Range<u64>) -> bool {
+        let is_split = |at: u64| self.file_at(at).is_some_and(|file| file.offsets().start < at);
+        let touches = new.start <= self.offsets.end && self.offsets.start <= new.end;
+        (self.offsets.is_empty() || touches) && !is_split(new.start) && !is_split(new.end)
+    }
+
     /// Returns the part with a new file, and the files that it replaces.
     pub(super) fn with(&self, file: Arc<CompactedFile>) -> (Self, Vec<Arc<CompactedFile>>) {
         let new = file.offsets();
-        let is_inside = |old: &Arc<CompactedFile>| {
-            let range = old.offsets();
-            let is_inside = new.start <= range.start && range.end <= new.end;
-            let is_outside = range.end <= new.start || new.end <= range.start;
-            assert!(
-                is_inside || is_outside,
-                "the file of {range:?} is not replaced as a whole by {new:?}"
-            );
-            is_inside
-        };
+        assert!(self.accepts(&new), "{new:?} does not fit to the files of {:?}", self.offsets);
+        let is_inside = |old: &Arc<CompactedFile>| new.contains(&old.offsets().start);
         let (replaced, mut files): (Vec<_>, Vec<_>) =
             self.files.iter().cloned().partition(is_inside);
-        let offsets = match self.offsets.is_empty() {
-            true => new.clone(),
-            false => {
-                assert!(
-                    new.start <= self.offsets.end && self.offsets.start <= new.end,
-                    "{new:?} does not continue {:?}",
-                    self.offsets
-                );
-                self.offsets.start.min(new.start)..self.offsets.end.max(new.end)
-            }
-        };
+        let old = if self.offsets.is_empty() { &new } else { &self.offsets };
+        let offsets = old.start.min(new.start)..old.end.max(new.end);
         let generation = file.segment.header().generation;
         assert!(
             generation > self.generation,
@@ -140,7 +130,7 @@ pub(in crate::storage) struct Compaction {
     end: AtomicU64,
     /// Held while the part changes. True when the log was closed: its files must not change any more.
     is_closed: Mutex<bool>,
-    /// Records before a snapshot that this replica needs.
+    /// Records that this replica needs: before a snapshot, or instead of a damaged segment.
     wanted: Mutex<Range<u64>>,
 }
 
@@ -339,7 +329,7 @@ impl LogReader {
         let part = self.compaction().part();
         let mut missing = part.missing();
         missing.push(match part.offsets.is_empty() {
-            true => wanted,
+            true => wanted.start.max(first_offset)..wanted.end,
             false => part.offsets.end..wanted.end.max(first_offset),
         });
         missing.retain(|range| !range.is_empty());
@@ -352,9 +342,13 @@ impl LogReader {
     /// DURABILITY: with the snapshot, this replica counts for the majority that has these records.
     pub fn has_records_before(&self, start: u64, end: u64) -> bool {
         let has_all = start >= end || self.compacted_end() >= end;
-        let wanted = if has_all { 0..0 } else { start..end };
-        *self.compaction().wanted.lock().expect("no holder of the range panics") = wanted;
+        self.want_records(if has_all { 0..0 } else { start..end });
         has_all
+    }
+
+    /// Makes [`Self::missing_records`] name these offsets, until the compacted part has them or retention has deleted them.
+    pub fn want_records(&self, offsets: Range<u64>) {
+        *self.compaction().wanted.lock().expect("no holder of the range panics") = offsets;
     }
 
     /// Deletes the files of the compacted part that end at or before `start`.

@@ -126,7 +126,9 @@ impl CompactedWriter {
         let context = compaction.context();
         self.file.sync().map_err(|error| context.fail("sync", &self.path, error))?;
         let is_closed = compaction.lock();
-        if *is_closed || !Arc::ptr_eq(&compaction.part(), &self.part) {
+        // The caller can have chosen the offsets before an earlier change.
+        let fits = self.part.accepts(&(self.header.base_offset()..end_offset));
+        if *is_closed || !fits || !Arc::ptr_eq(&compaction.part(), &self.part) {
             return Ok(false);
         }
         let path = compaction.dir.join(self.header.file_name());

@@ -7,12 +7,14 @@ use std::time::Duration;
 
 use quipu::batch::Record;
 use quipu::client::{Client, DeliveryFuture, NewTopic, ProducerConfig};
+use quipu::proto::v1::FindProblemsRequest;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
 use super::nodes::{Cluster, TOPIC};
 use crate::processes::leader;
 use crate::replicas::read_replica;
+use crate::support::wait_for;
 
 const TIMEOUT: Duration = Duration::from_secs(90);
 const KEYS: u64 = 50;
@@ -241,6 +243,49 @@ async fn a_damaged_compacted_file_is_replaced() {
     let started = Instant::now();
     while !cluster.node(victim).log().contains("copied compacted records") {
         assert!(started.elapsed() < TIMEOUT, "the file was not replaced");
+        sleep(Duration::from_millis(100)).await;
+    }
+}
+
+/// The other replicas compact and delete the same segment, so its entries cannot be repaired.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_damaged_segment_is_replaced_by_compacted_records() {
+    let (mut cluster, client, log) = start(3).await;
+    let set_policy = async |policy: &str| {
+        let config = [("cleanup.policy".to_owned(), policy.to_owned())].into();
+        client.alter_topic(TOPIC, config, Vec::new()).await.unwrap();
+    };
+    set_policy("delete").await;
+    let writer = Writer::start(&client).await;
+    writer.progress(600).await;
+    let (table, records) = writer.stop().await;
+    let victim = 1;
+    expect_all_records(&mut cluster, victim, records).await;
+    cluster.node(victim).kill();
+    let damaged = files(&mut cluster, victim, &log, false).swap_remove(1);
+    let mut bytes = std::fs::read(&damaged).unwrap();
+    bytes[100_000..100_100].fill(0x55);
+    std::fs::write(&damaged, bytes).unwrap();
+    let segments = [2, 3].map(|node| files(&mut cluster, node, &log, false).swap_remove(2));
+    set_policy("compact").await;
+    wait_for("deleted segments", async || segments.iter().all(|path| !path.exists()).then_some(()))
+        .await;
+
+    // The replica that is down also keeps the records that delete their keys.
+    let doctor = async || {
+        let found = client.call(FindProblemsRequest::default()).await.ok()?;
+        format!("{found:?}").contains("stay until the replica on node 1 works again").then_some(())
+    };
+    wait_for("the cause in the findings", doctor).await;
+    cluster.node(victim).start();
+    expect_table(&mut cluster, &[1, 2, 3], &table, records).await;
+    expect_copy(&mut cluster, victim);
+}
+
+async fn expect_all_records(cluster: &mut Cluster, node: u64, end: u64) {
+    let started = Instant::now();
+    while read_from(cluster, node, end).await.is_err() {
+        assert!(started.elapsed() < TIMEOUT, "node {node} lacks records");
         sleep(Duration::from_millis(100)).await;
     }
 }

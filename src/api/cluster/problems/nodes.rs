@@ -113,7 +113,7 @@ fn of_stopped(node: &str, stopped: &StoppedReplica) -> Finding {
 
 fn of_uncompacted(partition: &UncompactedPartition) -> Finding {
     let about = format!("{}/{}", partition.topic, partition.partition);
-    let what = format!("it keeps all records and is not compacted: {}", partition.reason);
+    let what = format!("its compaction is late: {}", partition.reason);
     Finding::problem(&about, what, "remove the cause; compaction then continues by itself")
 }
 
