@@ -6,7 +6,6 @@
 //! The transformation function can be called more than once for a record. Its side effects must be idempotent.
 
 use std::collections::BTreeMap;
-use std::mem::take;
 
 use bytes::Bytes;
 use uuid::Uuid;
@@ -23,6 +22,8 @@ use crate::proto::v1::{CommitOffsetsRequest, OffsetCommit, ProduceRequest, Write
 
 /// The maximum number of events in a step before the outputs are stored.
 const EVENTS_MAX: usize = 10_000;
+/// The most that the encoding adds to a record, and to each of its parts.
+const FIELD_BYTES: usize = 16;
 
 /// The configuration of an [`ExactlyOncePipeline`].
 #[derive(Debug, Clone)]
@@ -245,15 +246,19 @@ impl ExactlyOncePipeline {
             return Ok(None);
         }
         let mut records = Vec::new();
-        for (partition, outputs) in take(&mut self.made) {
-            records.push(ProduceRequest {
-                topic: self.config.output.clone(),
-                topic_id: self.output_id.clone(),
-                partition: Some(partition),
-                batch: build(&outputs, self.config.codec)?,
-                ..ProduceRequest::default()
-            });
+        for (partition, outputs) in &self.made {
+            for outputs in batches(outputs) {
+                records.push(ProduceRequest {
+                    topic: self.config.output.clone(),
+                    topic_id: self.output_id.clone(),
+                    partition: Some(*partition),
+                    batch: build(outputs, self.config.codec)?,
+                    ..ProduceRequest::default()
+                });
+            }
         }
+        // DURABILITY: after an error, the outputs are still there. Otherwise, the next step would commit only their offsets.
+        self.made.clear();
         self.made_bytes = 0;
         self.number += 1;
         let group = self.config.source.group.clone();
@@ -300,6 +305,24 @@ fn check(outputs: &[Output]) -> Result<usize, Error> {
         Err(Error::Record(batch::Error::Empty)) => Ok(0),
         batch => Ok(batch?.len()),
     }
+}
+
+/// Splits the outputs for a partition into batches that each topic accepts.
+fn batches(outputs: &[Output]) -> impl Iterator<Item = &[Output]> {
+    let size = |output: &Output| {
+        let headers = output.headers.iter().map(|header| header.name.len() + header.value.len());
+        let parts = output.key.iter().chain(&output.value).map(Bytes::len).chain(headers);
+        parts.map(|bytes| bytes + FIELD_BYTES).sum::<usize>() + FIELD_BYTES
+    };
+    let mut rest = outputs;
+    std::iter::from_fn(move || {
+        let mut bytes = 0;
+        let fitting = rest.iter().take_while(|output| {
+            bytes += size(output);
+            bytes <= BATCH_BYTES_MAX
+        });
+        rest.split_off(..fitting.count().max(1))
+    })
 }
 
 /// Returns a batch with these outputs.

@@ -277,7 +277,7 @@ impl Call {
     fn answer(self, serve: Serve) -> Answering {
         let Self { method, state, access, context, mut request, permit, .. } = self;
         let bytes_max = match method {
-            Method::Produce => PRODUCE_MESSAGE_BYTES_MAX,
+            Method::Produce | Method::Write => PRODUCE_MESSAGE_BYTES_MAX,
             _ if method.is_public() => MESSAGE_BYTES_MAX,
             _ => PEER_MESSAGE_BYTES_MAX,
         };

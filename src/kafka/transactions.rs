@@ -51,7 +51,7 @@ use crate::api::transaction::coordinator::{
     coordinate, coordinator_of, deliver, deliver_soon, own_call,
 };
 use crate::api::transaction::list::{partitions_of, unfinished};
-use crate::partition::{Command, Finish, HoldOffset, Join, ProducerEpoch, Start, Step};
+use crate::partition::{Command, Finish, HoldOffset, Join, ProducerEpoch, Sender, Start, Step};
 use crate::proto::access::Permission;
 use crate::proto::internal::{ClientConnection, Coordinated, TransactionRef, TransactionalId};
 use crate::proto::v1::{ErrorReason, TopicPartitions};
@@ -188,6 +188,10 @@ impl Client {
         user.map(|user| user.name().to_owned()).unwrap_or_default()
     }
 
+    fn sender(&self, id: &str) -> Option<Sender> {
+        Some(Sender { id: id.to_owned(), user: self.user_name() })
+    }
+
     /// Returns the code for an error of a coordinator.
     fn transaction_code(&self, error: &Error) -> i16 {
         let code = error::group_code(&self.server.context, error);
@@ -217,7 +221,7 @@ impl Client {
         let context = &self.server.context;
         let coordinator = coordinator_of(context, id, own_call()).await;
         let coordinator = coordinator.map_err(|error| self.transaction_code(&error))?;
-        let join = Join { producer, log_ids, must_be_open };
+        let join = Join { producer, log_ids, must_be_open, sender: self.sender(id) };
         for _ in 0..ATTEMPTS {
             let joined = coordinate(context, coordinator, Step::Join(join.clone()), own_call());
             let joined = joined.await.map_err(|error| self.transaction_code(&error))?;
@@ -313,6 +317,8 @@ pub(super) async fn add_partitions(
         }
     }
     if codes.iter().all(|code| *code == NONE) {
+        logs.sort_unstable();
+        logs.dedup();
         let begun = begin(&client, &request, logs).await;
         codes.fill(begun.err().unwrap_or(NONE));
     } else {
@@ -437,18 +443,27 @@ pub(super) async fn end(client: Client, request: EndTxnRequest) -> EndTxnRespons
 async fn finish(client: &Client, request: &EndTxnRequest) -> Result<(), i16> {
     let EndTxnRequest { transactional_id: id, committed: is_committed, .. } = request;
     let is_committed = *is_committed;
-    let number = client.admit_transaction(id, Purpose::Transactions).await?;
+    let mut number = client.admit_transaction(id, Purpose::Transactions).await?;
     let producer = producer_of(request.producer_id, request.producer_epoch)?;
     let context = &client.server.context;
     let coordinator = coordinator_of(context, id, own_call()).await;
     let coordinator = coordinator.map_err(|error| client.transaction_code(&error))?;
-    let finish = Finish { producer, number, is_committed, offsets: Vec::new() };
-    let finished = coordinate(context, coordinator, Step::Finish(finish), own_call()).await;
-    let finished = finished.map_err(|error| match client.transaction_code(&error) {
-        // The transaction is committed. At the other code, the client would try to abort it again and again.
-        UNKNOWN_PRODUCER_ID if !is_committed => INVALID_TXN_STATE,
-        code => code,
-    })?;
+    let finish = async |number| {
+        let sender = client.sender(id);
+        let finish = Finish { producer, number, is_committed, offsets: Vec::new(), sender };
+        let finished = coordinate(context, coordinator, Step::Finish(finish), own_call()).await;
+        finished.map_err(|error| match client.transaction_code(&error) {
+            // The transaction is committed. At the other code, the client would try to abort it again and again.
+            UNKNOWN_PRODUCER_ID if !is_committed => INVALID_TXN_STATE,
+            code => code,
+        })
+    };
+    if number == 0 {
+        number = finish(0).await?.number;
+        // The number belongs to this request only if the client still waits for it.
+        client.admit_transaction(id, Purpose::Transactions).await?;
+    }
+    let finished = finish(number).await?;
     let counters = context.counters();
     let counter = if is_committed {
         &counters.transactions_committed

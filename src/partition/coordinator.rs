@@ -105,6 +105,17 @@ pub struct Join {
     /// True if a transaction must be open: a late request for offsets must not begin the next one.
     #[prost(bool, tag = "3")]
     pub must_be_open: bool,
+    #[prost(message, optional, tag = "4")]
+    pub sender: Option<Sender>,
+}
+
+/// The Kafka client that has sent a request. It can name any producer, so the producer must be that of this id and user.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Sender {
+    #[prost(string, tag = "1")]
+    pub id: String,
+    #[prost(string, tag = "2")]
+    pub user: String,
 }
 
 /// Commits or aborts the open transaction.
@@ -112,7 +123,7 @@ pub struct Join {
 pub struct Finish {
     #[prost(message, required, tag = "1")]
     pub producer: ProducerEpoch,
-    /// The transaction. 0 for the last one.
+    /// The transaction. With 0, nothing changes, and the result has the number of the last one.
     #[prost(uint64, tag = "2")]
     pub number: u64,
     #[prost(bool, tag = "3")]
@@ -120,6 +131,8 @@ pub struct Finish {
     /// The response to a repeated [`Write`].
     #[prost(uint64, repeated, tag = "4")]
     pub offsets: Vec<u64>,
+    #[prost(message, optional, tag = "5")]
+    pub sender: Option<Sender>,
 }
 
 /// Returns the outcome of a transaction to a partition in which it is open.
@@ -373,8 +386,9 @@ impl Coordinator {
         let last_ms = now_ms.saturating_sub(idle_max);
         let idle = self.by_activity.iter().take_while(|(active_ms, _)| *active_ms <= last_ms);
         // DURABILITY: a partition that asks about an unknown transaction aborts its part.
-        let must_stay =
-            |id: &TransactionalId| id.status() == Status::Committed && !id.log_ids.is_empty();
+        let must_stay = |id: &TransactionalId| {
+            matches!(id.status(), Status::Open | Status::Committed) && !id.is_confirmed()
+        };
         idle.map(|(_, name)| name).find(|name| !must_stay(&self.by_name[*name]))
     }
 
@@ -417,11 +431,15 @@ impl Coordinator {
 }
 
 /// Returns the id if the client is its newest one.
-fn find(
-    id: Option<&mut TransactionalId>,
+fn find<'a>(
+    id: Option<&'a mut TransactionalId>,
     producer: ProducerEpoch,
-) -> Result<&mut TransactionalId, Rejection> {
+    sender: Option<&Sender>,
+) -> Result<&'a mut TransactionalId, Rejection> {
     let id = id.ok_or(Rejection::TransactionExpired)?;
+    if sender.is_some_and(|sender| sender.id != id.name || sender.user != id.user) {
+        return Err(Rejection::TransactionalIdTaken);
+    }
     if id.producer == producer { Ok(id) } else { Err(fenced(id)) }
 }
 
@@ -515,7 +533,7 @@ fn join_partitions(
     wall_ms: i64,
     id: Option<&mut TransactionalId>,
 ) -> Result<Coordinated, Rejection> {
-    let id = find(id, join.producer)?;
+    let id = find(id, join.producer, join.sender.as_ref())?;
     match id.status() {
         Status::Expired => return Err(Rejection::TransactionExpired),
         Status::Open => id.add(&join.log_ids),
@@ -540,8 +558,12 @@ fn finish_transaction(
     if id.is_none() && !finish.is_committed {
         return Ok(Coordinated::default());
     }
-    let id = find(id, finish.producer)?;
-    if finish.number != 0 && finish.number != id.number {
+    let id = find(id, finish.producer, finish.sender.as_ref())?;
+    if finish.number == 0 {
+        // The command can be late. It would then end a part of the next transaction.
+        return Ok(Coordinated { number: id.number, ..Coordinated::default() });
+    }
+    if finish.number != id.number {
         return Err(Rejection::NoTransaction);
     }
     match (id.status(), finish.is_committed) {

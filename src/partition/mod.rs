@@ -71,7 +71,8 @@ pub use self::compaction::{
     CompactError, CompactReport, CompactionConfig, RecordCopy, compact, is_compaction_due,
 };
 pub use self::coordinator::{
-    Ask, Confirm, Coordinate, Finish, Join, ProducerEpoch, Start, Step, TRANSACTIONS_TOPIC, Write,
+    Ask, Confirm, Coordinate, Finish, Join, ProducerEpoch, Sender, Start, Step, TRANSACTIONS_TOPIC,
+    Write,
 };
 pub use self::error::{CommandError, Rejection};
 pub use self::fetch::{FetchError, Fetched, fetch};

@@ -684,6 +684,9 @@ impl Queue {
             Settlement::Extend(lease_ms) if record.is_leased() => {
                 record.due_ms = record.due_ms.max(now_ms.saturating_add(lease_ms));
             }
+            Settlement::Release(lease_ms) if record.is_leased() => {
+                record.due_ms = now_ms.saturating_add(lease_ms);
+            }
             Settlement::SetLease(lease_ms) if record.is_leased() => {
                 let due_ms = now_ms.saturating_add(lease_ms);
                 if due_ms >= record.due_ms {

@@ -93,7 +93,7 @@ pub struct SettleRecords {
     /// The records, at most [`SETTLED_MAX`].
     #[prost(message, repeated, tag = "2")]
     pub deliveries: Vec<DeliveryId>,
-    #[prost(oneof = "Settlement", tags = "3, 4, 5, 8, 10, 12, 13")]
+    #[prost(oneof = "Settlement", tags = "3, 4, 5, 8, 10, 12, 13, 14")]
     pub settlement: Option<Settlement>,
     /// Monotonic time of the leader, which sets it.
     #[prost(uint64, tag = "6")]
@@ -158,6 +158,9 @@ pub enum Settlement {
     /// A worker gets dead letters. They stay dead letters when their leases end.
     #[prost(message, tag = "13")]
     LeaseDead(LeaseDead),
+    /// The leases end after this time, in milliseconds, because the transaction that has held them was aborted.
+    #[prost(uint64, tag = "14")]
+    Release(u64),
 }
 
 /// Leases dead letters, each of which its last delivery identifies.

@@ -8,7 +8,7 @@ use super::error::{CommandError, Rejection};
 use super::group_offsets::{ApplyContext, GroupOffsets};
 use super::mirror::Mirror;
 use super::producers::{AppendResult, ProducerUpdate, Producers, SequenceCheck};
-use super::queue_command::{Leased, Settled};
+use super::queue_command::{Leased, Settled, Settlement};
 use super::role::Role;
 use crate::proto::internal::Coordinated;
 use crate::storage::{EntryHeader, Kind};
@@ -328,6 +328,11 @@ impl State {
                 Ok(Reply::Coordinated(Box::new(result)))
             }
             command => {
+                if let Command::SettleRecords(settle) = command
+                    && let Some(Settlement::Return(_) | Settlement::SetLease(_)) = settle.settlement
+                {
+                    self.check_not_held(settle, None)?;
+                }
                 let reply = self.progress.apply(command, context);
                 let reply = reply.expect("every other command is for a producer or a group")?;
                 if let Command::ResetOffsets(ResetOffsets { group, .. })

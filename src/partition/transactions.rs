@@ -172,10 +172,28 @@ impl State {
         if !self.progress.has_leases(&hold.finish) {
             return Err(Rejection::LeaseLost);
         }
+        self.check_not_held(&hold.finish, Some(hold.transaction.producer_id))?;
         self.progress.set_leases(&hold.finish, Settlement::Extend(HELD_LEASE_MS), context)?;
         let transaction = self.producers.begin(&hold.transaction, self.time.now_ms);
         transaction.records.push(hold.finish.clone());
         Ok(Reply::TransactionChanged)
+    }
+
+    /// Rejects a command for records that a transaction holds, unless it is that of the producer `own`. The results of a record
+    /// would be stored twice if a second transaction finished it, or if another worker got it.
+    pub(super) fn check_not_held(
+        &self,
+        settle: &SettleRecords,
+        own: Option<u64>,
+    ) -> Result<(), Rejection> {
+        let others =
+            self.producers.open_transactions().filter(|open| Some(open.id.producer_id) != own);
+        let held = others.flat_map(|open| &open.records).filter(|held| held.group == settle.group);
+        let mut deliveries = held.flat_map(|held| &held.deliveries);
+        if deliveries.any(|id| settle.deliveries.contains(id)) {
+            return Err(Rejection::TransactionOpen);
+        }
+        Ok(())
     }
 
     /// Ends a transaction. If another one of the producer is open, nothing changes.
@@ -190,7 +208,7 @@ impl State {
             settle.leader_ms = end.leader_ms;
             let settlement = match end.is_committed {
                 true => Settlement::Finish(true),
-                false => Settlement::SetLease(NEXT_LEASE_MS),
+                false => Settlement::Release(NEXT_LEASE_MS),
             };
             // The queue may have been reset or deleted in the meantime.
             let _ = self.progress.set_leases(&settle, settlement, context);

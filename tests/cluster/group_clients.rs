@@ -193,6 +193,25 @@ async fn an_interrupted_transformation_writes_each_record_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_transformation_stores_more_outputs_than_fit_into_a_batch() {
+    let mut cluster = Cluster::start(1).await;
+    let client = client(&cluster);
+    create(&client, &[SOURCE, OUTPUT]).await;
+    send(&client, 0..2).await;
+    let config = TransformConfig { batch_bytes: usize::MAX, ..TransformConfig::new(GROUP, OUTPUT) };
+    let mut transform = client.transform(config).await.unwrap();
+    let value = Some(vec![7; 1_000_000].into());
+    let large = Output { key: Some("one partition".into()), value, ..Output::default() };
+    let mut records = 0;
+    while records < 2 {
+        records += transform.step(|_| vec![large.clone(); 3]).await.unwrap();
+    }
+    let ends = client.list_offsets(OUTPUT, Vec::new(), OffsetSpec::Latest).await.unwrap();
+    assert_eq!(ends.iter().map(|end| end.offset).sum::<u64>(), 3 * records);
+    cluster.stop(0).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_commands_manage_a_group() {
     let mut cluster = Cluster::start(1).await;
     let client = client(&cluster);

@@ -366,7 +366,7 @@ impl Net {
     async fn finish(&self, of: &TransactionRef, is_committed: bool) -> Result<(), Failure> {
         let TransactionRef { producer_id, producer_epoch, number, .. } = *of;
         let producer = ProducerEpoch { producer_id, producer_epoch };
-        let finish = Finish { producer, number, is_committed, offsets: Vec::new() };
+        let finish = Finish { producer, number, is_committed, offsets: Vec::new(), sender: None };
         let ended = self.coordinate(Step::Finish(finish)).await?.ended;
         // The client has its response. If the task ends now, the partitions ask for the outcome.
         let _ = self.deliver(ended).await;
@@ -433,7 +433,7 @@ async fn produce(net: &Net, id: &str) -> Result<(), Failure> {
     let mut sequence = 0;
     while !net.is_over() {
         let log_ids: Vec<_> = logs.iter().map(|log| (*log).into()).collect();
-        let join = Step::Join(Join { producer, log_ids, must_be_open: false });
+        let join = Step::Join(Join { producer, log_ids, must_be_open: false, sender: None });
         let joined = loop {
             let joined = net.coordinate(join.clone()).await?;
             if joined.number != 0 {

@@ -415,6 +415,10 @@ impl Lease {
             let mut fetched = self.fetch(context, next, call).await;
             if let Some(log_start) = fetched.as_ref().err().and_then(Error::log_start) {
                 fetched = self.fetch_kept(context, next..log_start.min(end), call).await;
+                if let Ok((kept, kept_end)) = &fetched {
+                    let deleted = (kept_end - next).saturating_sub(kept.len() as u64);
+                    add(&context.counters().records_missed, deleted);
+                }
             }
             let (found, read_end) = match fetched {
                 Ok(found) => found,
@@ -441,15 +445,10 @@ impl Lease {
             }
         }
         // Retention has deleted these records, or the origin of a copy had deleted them before, or a later one has the
-        // same key.
+        // same key, or their transaction was aborted.
         let is_missing =
             |offset: &u64| deliveries.binary_search_by_key(offset, |d| d.offset).is_err();
         let missing: Vec<u64> = (start..next).filter(is_missing).collect();
-        let state = context.node().state();
-        let topic = state.topic(self.partition.target.topic_id.into());
-        if topic.is_none_or(|topic| topic.compaction().is_none()) {
-            add(&context.counters().records_missed, missing.len() as u64);
-        }
         self.settle(context, missing.into_iter(), Settlement::Finish(true), call).await;
         // An unreadable record comes again later, when it may have been repaired. One that is too large for this worker can
         // go to another one.

@@ -78,16 +78,18 @@ pub(crate) async fn write(
         false => (request.writer.clone(), request.number),
     };
     let user = if own { String::new() } else { user };
-    let changes = Changes::check(context, request, (&name, number), call).await?;
+    let checked = Changes::check(context, request, (&name, number), call).await;
     // Runs to the end even if the client disconnects. Otherwise, readers would wait until the partitions have asked.
-    let state = context.clone();
-    let writer = (name.clone(), number);
-    let written = tokio::spawn(async move { run(&state, changes, user, writer, call).await });
-    let written = written.await.map_err(|_| Error::Unexpected("a transaction has ended early"))?;
-    if own {
-        context.writers().put((name, number));
-    }
-    written
+    let context = context.clone();
+    let written = tokio::spawn(async move {
+        let written =
+            async { run(&context, checked?, user, (name.clone(), number), call).await }.await;
+        if own {
+            context.writers().put((name, number));
+        }
+        written
+    });
+    written.await.map_err(|_| Error::Unexpected("a transaction has ended early"))?
 }
 
 impl Changes {
@@ -214,7 +216,7 @@ async fn run(
     // DURABILITY: a commit is final, so all partitions have stored their part before it.
     let is_committed = stored.is_ok();
     let offsets = stored.as_ref().map(Clone::clone).unwrap_or_default();
-    let finish = Finish { producer, number, is_committed, offsets };
+    let finish = Finish { producer, number, is_committed, offsets, sender: None };
     let finished = coordinate(context, coordinator, Step::Finish(finish), call).await;
     if !is_committed {
         add(&context.counters().transactions_aborted, 1);

@@ -2,8 +2,8 @@
 
 use super::Replica;
 use crate::partition::{
-    Ask, Command, Confirm, Coordinate, Finish, Join, ProducerEpoch, Rejection, Reply, Start, State,
-    Step, Write,
+    Ask, Command, Confirm, Coordinate, Finish, Join, ProducerEpoch, Rejection, Reply, Sender,
+    Start, State, Step, Write,
 };
 use crate::proto::internal::{Coordinated, TransactionEnd};
 use crate::types::Id;
@@ -31,7 +31,7 @@ fn producer_of(result: &Coordinated) -> ProducerEpoch {
 }
 
 fn join(replica: &mut Replica, producer: ProducerEpoch) -> Result<Coordinated, Rejection> {
-    let join = Join { producer, log_ids: PARTITIONS.to_vec(), must_be_open: false };
+    let join = Join { producer, log_ids: PARTITIONS.to_vec(), ..Join::default() };
     step(replica, Step::Join(join))
 }
 
@@ -41,7 +41,7 @@ fn finish(
     number: u64,
     is_committed: bool,
 ) -> Result<TransactionEnd, Rejection> {
-    let finish = Finish { producer, number, is_committed, offsets: vec![5] };
+    let finish = Finish { producer, number, is_committed, offsets: vec![5], sender: None };
     step(replica, Step::Finish(finish)).map(|result| result.ended.unwrap_or_default())
 }
 
@@ -221,4 +221,32 @@ fn unused_ids_are_forgotten_but_no_committed_transaction_that_a_partition_needs(
     assert_eq!(join(&mut replica, producer), Err(Rejection::TransactionExpired));
     let restored = State::from_checkpoint(&replica.state.checkpoint()).unwrap();
     assert_eq!(restored, replica.state);
+}
+
+#[test]
+fn a_client_cannot_use_the_producer_of_another_id_or_user() {
+    let mut replica = Replica::new();
+    let producer = start(&mut replica);
+    join(&mut replica, producer).unwrap();
+    for (id, user, is_allowed) in [("t", "mallory", false), ("other", "", false), ("t", "", true)] {
+        let sender = Some(Sender { id: id.to_owned(), user: user.to_owned() });
+        let join = Join { producer, sender: sender.clone(), ..Join::default() };
+        let finish =
+            Finish { producer, number: 1, is_committed: true, sender, ..Finish::default() };
+        for request in [Step::Join(join), Step::Finish(finish)] {
+            let expected = if is_allowed { Ok(()) } else { Err(Rejection::TransactionalIdTaken) };
+            assert_eq!(step(&mut replica, request).map(drop), expected, "{user} with {id}");
+        }
+    }
+}
+
+/// It could be a late one for the transaction before.
+#[test]
+fn a_commit_without_a_number_only_returns_the_number() {
+    let mut replica = Replica::new();
+    let producer = start(&mut replica);
+    join(&mut replica, producer).unwrap();
+    let finish = Finish { producer, is_committed: true, ..Finish::default() };
+    assert_eq!(step(&mut replica, Step::Finish(finish)).unwrap().number, 1);
+    assert_eq!(ask(&mut replica, producer, 1, 0), None, "the transaction stays open");
 }

@@ -163,8 +163,8 @@ fn of_transaction() -> impl Strategy<Value = Command> {
                 });
             }
             4 => Step::Start(Start { id, timeout_ms: 9, is_abort: flag, ..Start::default() }),
-            5 => Step::Join(Join { producer, log_ids, must_be_open: flag }),
-            6 => Step::Finish(Finish { producer, is_committed: flag, ..Finish::default() }),
+            5 => Step::Join(Join { producer, log_ids, must_be_open: flag, sender: None }),
+            6 => Step::Finish(Finish { producer, number, is_committed: flag, ..Finish::default() }),
             7 => Step::Confirm(Confirm { producer_id, number, log_ids }),
             _ => Step::Write(Write { id, number, log_ids, timeout_ms: 9, ..Write::default() }),
         };

@@ -3,7 +3,9 @@
 use prost::Message as _;
 
 use super::{Replica, batch, commit, group};
-use crate::partition::queue_command::{DeliveryId, LeaseRecords, SettleRecords, Settlement};
+use crate::partition::queue_command::{
+    DeliveryId, LeaseRecords, Return, SettleRecords, Settlement,
+};
 use crate::partition::{
     Command, EndTransaction, FenceGeneration, HoldOffset, HoldRecords, OffsetCommit,
     ProducerBatchId, Rejection, Reply, ResetOffsets, SequenceCheck, SetRole, State,
@@ -150,15 +152,18 @@ fn a_reset_drops_held_offsets() {
 }
 
 /// Returns the records of a queue that a worker gets.
-fn lease(replica: &mut Replica, call: u64) -> Vec<DeliveryId> {
-    let lease = LeaseRecords {
+fn lease_command(call: u64) -> LeaseRecords {
+    LeaseRecords {
         group: group("q"),
         count_max: 10,
         lease_ms: 1_000,
         call,
         ..LeaseRecords::default()
-    };
-    match replica.command(&Command::LeaseRecords(lease)).unwrap() {
+    }
+}
+
+fn lease(replica: &mut Replica, call: u64) -> Vec<DeliveryId> {
+    match replica.command(&Command::LeaseRecords(lease_command(call))).unwrap() {
         Reply::Leased(leased) => {
             let offsets = leased.offset..leased.offset + u64::from(leased.count);
             let id = |offset| DeliveryId { epoch: leased.epoch, offset, delivery: leased.delivery };
@@ -183,15 +188,7 @@ fn workers_get_no_record_of_an_open_transaction() {
 #[test]
 fn records_of_a_queue_are_finished_with_their_transaction() {
     for is_committed in [true, false] {
-        let mut replica = Replica::new();
-        replica.store(ProducerBatchId { producer_id: 0, ..batch(0, 2) });
-        let deliveries = lease(&mut replica, 1);
-        let finish = SettleRecords {
-            group: group("q"),
-            deliveries,
-            settlement: Some(Settlement::Finish(true)),
-            ..SettleRecords::default()
-        };
+        let (mut replica, finish) = leased_records();
         let transaction = transaction(7, 0, 1);
         let hold = Command::HoldRecords(HoldRecords { transaction, finish });
         replica.command(&hold).unwrap();
@@ -202,6 +199,52 @@ fn records_of_a_queue_are_finished_with_their_transaction() {
         let again = replica.command(&hold);
         assert_eq!(again.is_ok(), !is_committed, "a finished record has no lease: {again:?}");
     }
+}
+
+/// Returns a replica with two leased records, and the command that finishes them.
+fn leased_records() -> (Replica, SettleRecords) {
+    let mut replica = Replica::new();
+    replica.store(ProducerBatchId { producer_id: 0, ..batch(0, 2) });
+    let deliveries = lease(&mut replica, 1);
+    let settlement = Some(Settlement::Finish(true));
+    (
+        replica,
+        SettleRecords { group: group("q"), deliveries, settlement, ..SettleRecords::default() },
+    )
+}
+
+#[test]
+fn a_held_record_goes_neither_to_another_transaction_nor_to_another_worker() {
+    let (mut replica, finish) = leased_records();
+    let hold = |producer| {
+        let transaction = transaction(producer, 0, 1);
+        Command::HoldRecords(HoldRecords { transaction, finish: finish.clone() })
+    };
+    replica.command(&hold(7)).unwrap();
+    assert_eq!(replica.command(&hold(8)), Err(Rejection::TransactionOpen));
+    for settlement in [Settlement::Return(Return::default()), Settlement::SetLease(0)] {
+        let settle = SettleRecords { settlement: Some(settlement), ..finish.clone() };
+        assert_eq!(
+            replica.command(&Command::SettleRecords(settle)),
+            Err(Rejection::TransactionOpen)
+        );
+    }
+    end(&mut replica, transaction(7, 0, 1), false).unwrap();
+    replica.command(&hold(8)).unwrap();
+}
+
+#[test]
+fn a_record_comes_again_soon_after_each_aborted_transaction() {
+    let (mut replica, finish) = leased_records();
+    for number in 1..=2 {
+        let transaction = transaction(7, 0, number);
+        let hold = HoldRecords { transaction, finish: finish.clone() };
+        replica.command(&Command::HoldRecords(hold)).unwrap();
+        end(&mut replica, transaction, false).unwrap();
+    }
+    let later = LeaseRecords { leader_ms: 60_000, ..lease_command(2) };
+    let leased = replica.command(&Command::LeaseRecords(later));
+    assert!(matches!(&leased, Ok(Reply::Leased(leased)) if leased.count > 0), "{leased:?}");
 }
 
 #[test]
