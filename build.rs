@@ -193,6 +193,13 @@ fn visit_names(
     let name = path[0];
     let field = message.get_field_by_name(name);
     let field = field.ok_or_else(|| format!("{} has no field {name}", message.full_name()))?;
+    if field.is_map() {
+        // It is the configuration of a topic.
+        return Ok(format!(
+            "if let Some(policy) = {value}.{name}.get(super::access::REDRIVE_POLICY_KEY) {{ \
+             visit(Need::new(Permission::{permission}, Object::RedrivePolicy, policy)); }}"
+        ));
+    }
     let Kind::Message(inner) = field.kind() else {
         let object = match name {
             "topic_id" => "TopicId",

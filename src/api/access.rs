@@ -20,6 +20,7 @@ use uuid::Uuid;
 use super::context::Context;
 use super::error::Error;
 use super::queue::group_of_receipt;
+use super::topic::config::dead_letter_queue_in;
 use crate::cluster::State;
 use crate::cluster::command::UserToken;
 use crate::group::link_group_name;
@@ -223,6 +224,7 @@ fn name_of<'a>(state: &'a State, need: &'a Need<'_>) -> Option<Cow<'a, str>> {
         Object::Receipt => (&*state.groups().get(group_of_receipt(&need.name)?)?.name).into(),
         // Otherwise, any user could let this cluster delete records that the other one needs.
         Object::Cluster => link_group_name(id()?, false).into(),
+        Object::RedrivePolicy => dead_letter_queue_in(&need.name)?.into(),
     })
 }
 

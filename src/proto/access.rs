@@ -6,6 +6,9 @@ use std::borrow::Cow;
 
 pub use super::v1::Permission;
 
+/// The key in the configuration of a topic that names another queue: the one whose workers get the dead letters.
+pub const REDRIVE_POLICY_KEY: &str = "sqs.RedrivePolicy";
+
 /// A request, or anything else that needs permissions.
 pub trait Guarded: Sync {
     /// Visits the permissions that the request needs.
@@ -34,6 +37,8 @@ pub enum Object {
     Receipt,
     /// The id of another cluster, for which a group keeps records.
     Cluster,
+    /// The value of [`REDRIVE_POLICY_KEY`].
+    RedrivePolicy,
 }
 
 impl<'a> Need<'a> {

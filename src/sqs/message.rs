@@ -226,7 +226,8 @@ impl Message {
             ("ApproximateFirstReceiveTimestamp".to_owned(), now_ms.to_string()),
         ]);
         system.extend(source.map(|source| ("DeadLetterQueueSourceArn".to_owned(), source)));
-        let text = |value: &[u8]| String::from_utf8_lossy(value).into_owned();
+        let printable = |text: String| if is_xml { clean(text) } else { text };
+        let text = |value: &[u8]| printable(String::from_utf8_lossy(value).into_owned());
         if let Some(key) = &key {
             system.insert("MessageGroupId".to_owned(), text(key));
             system.insert("SequenceNumber".to_owned(), sequence_number(delivery.offset));
@@ -238,13 +239,13 @@ impl Message {
             if let Some(name) = name.strip_prefix(TYPE_PREFIX) {
                 types.insert(name, text(value));
             } else if let Some(name) = name.strip_prefix(SYSTEM_PREFIX) {
-                system.insert(name.to_owned(), text(value));
+                system.insert(text(name.as_bytes()), text(value));
             } else if name != DELIVER_AT {
                 own.insert(name.as_str(), value);
             }
         }
         let attribute = |(name, value): (&str, &[u8])| {
-            (name.to_owned(), Attribute::of(value, types.get(name).map(String::as_str)))
+            (text(name.as_bytes()), Attribute::of(value, types.get(name).map(String::as_str)))
         };
         let mut own: Attributes = own.into_iter().map(attribute).collect();
         let value = value.unwrap_or_default();
@@ -252,7 +253,7 @@ impl Message {
             own.insert(ENCODING.to_owned(), Attribute::string("base64"));
             STANDARD.encode(error.as_bytes())
         });
-        let body = if is_xml { clean(body) } else { body };
+        let body = printable(body);
         for attribute in own.values_mut().filter(|_| is_xml) {
             attribute.string_value = attribute.string_value.take().map(clean);
         }

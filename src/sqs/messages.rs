@@ -398,6 +398,7 @@ async fn wait_for_messages(
                 max_records: count,
                 lease_ms: demand.lease_ms,
                 dead_letters: true,
+                wait_ms: Some(0),
                 ..api::ReceiveRequest::default()
             };
             let found = match caller.call(receive).await {

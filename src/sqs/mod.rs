@@ -56,6 +56,9 @@ const TARGET_PREFIX: &str = "AmazonSQS.";
 const TOKEN: &str = "x-amz-security-token";
 /// Maximum size of a request. The messages of a batch have 1 MiB, before they are encoded as JSON.
 const REQUEST_BYTES_MAX: usize = 8 << 20;
+/// Maximum number of values in a request. A parsed value needs up to a hundred times the memory of its text. Ten messages
+/// with ten attributes each have less than a thousand.
+const VALUES_MAX: usize = 2_000;
 /// The account in URLs and ARNs. There is only one.
 const ACCOUNT: &str = "000000000000";
 
@@ -118,6 +121,10 @@ impl Sqs {
             Ok(Err(error)) => return reject(error.into(), is_xml),
             Err(_) => return reject(late(), is_xml),
         };
+        if count_values(&body, is_xml) > VALUES_MAX {
+            let message = format!("the request has more than {VALUES_MAX} values");
+            return fail(Fault::new(FaultKind::InvalidParameterValue, message), is_xml);
+        }
         let (operation, request) = match operation {
             Some(operation) if body.is_empty() => (operation, Ok(json!({}))),
             Some(operation) => (operation, serde_json::from_slice(&body)),
@@ -149,6 +156,25 @@ impl Sqs {
             Err(fault) => fail(fault, is_xml),
         }
     }
+}
+
+/// Returns the number of values in the body of a request, or a few more.
+fn count_values(body: &[u8], is_query: bool) -> usize {
+    if is_query {
+        return memchr::memchr_iter(b'&', body).count();
+    }
+    let mut count = 0;
+    let mut is_text = false;
+    let mut bytes = body.iter();
+    while let Some(byte) = bytes.next() {
+        match byte {
+            b'"' => is_text = !is_text,
+            b'\\' => drop(bytes.next()),
+            b',' | b'[' | b'{' if !is_text => count += 1,
+            _ => {}
+        }
+    }
+    count
 }
 
 /// Returns the response to a request that is not admitted.

@@ -22,7 +22,7 @@ pub(super) fn parse(uri: &Uri, body: &[u8]) -> (String, Value) {
         let (name, value) = parameter.split_once('=').unwrap_or((parameter, ""));
         (decode(name), decode(value))
     });
-    let mut content = object(parameters.collect());
+    let mut content = object(parameters.collect(), true);
     let operation = match content.remove(ACTION) {
         Some(Value::String(operation)) => operation,
         _ => String::new(),
@@ -32,8 +32,9 @@ pub(super) fn parse(uri: &Uri, body: &[u8]) -> (String, Value) {
     (operation, Value::Object(content))
 }
 
-/// Returns the object with these parameters. Lists and maps are numbered, like `Tag.1.Key`.
-fn object(parameters: Vec<(String, String)>) -> Map<String, Value> {
+/// Returns the object with these parameters. Lists and maps are numbered, like `Tag.1.Key`. Only the request itself
+/// has entries, so the depth of the recursion does not depend on the client.
+fn object(parameters: Vec<(String, String)>, is_request: bool) -> Map<String, Value> {
     let mut object = Map::new();
     let mut numbered: BTreeMap<(String, u32), Vec<(String, String)>> = BTreeMap::new();
     for (name, value) in parameters {
@@ -47,12 +48,11 @@ fn object(parameters: Vec<(String, String)>) -> Map<String, Value> {
         }
     }
     for ((list, _), fields) in numbered {
-        if list.ends_with("BatchRequestEntry") {
+        if is_request && list.ends_with("BatchRequestEntry") {
             let entries = object.entry("Entries").or_insert_with(|| Value::Array(Vec::new()));
-            entries
-                .as_array_mut()
-                .into_iter()
-                .for_each(|all| all.push(self::object(fields.clone()).into()));
+            if let Some(entries) = entries.as_array_mut() {
+                entries.push(self::object(fields, false).into());
+            }
             continue;
         }
         let target = object.entry(format!("{list}s"));

@@ -360,6 +360,11 @@ async fn alter(
 /// Deletes a queue. Also deletes its topic if a client of SQS has created it, and no other group reads it.
 pub(super) async fn delete(caller: &Caller, request: OfQueue) -> Result<Nothing, Fault> {
     let name = name_in(&request.queue_url)?;
+    // A group that is no queue must stay. If the queue is missing, an earlier attempt can have left its topic.
+    match describe(caller, name).await {
+        Ok(_) | Err(Fault { kind: FaultKind::QueueDoesNotExist, .. }) => {}
+        Err(fault) => return Err(fault),
+    }
     let group = api::DeleteGroupRequest { group: name.to_owned(), force: true };
     let deleted = caller.call(group).await;
     let state = caller.metadata();
@@ -384,6 +389,7 @@ pub(super) async fn delete(caller: &Caller, request: OfQueue) -> Result<Nothing,
 /// Finishes all messages of a queue, and the dead letters that it shows.
 pub(super) async fn purge(caller: &Caller, request: OfQueue) -> Result<Nothing, Fault> {
     let name = name_in(&request.queue_url)?;
+    describe(caller, name).await?;
     for source in caller.sources_of(name) {
         let filter = api::FailedRecordFilter { group: source, ..Default::default() };
         caller.call(api::DropRecordsRequest { filter: Some(filter), ..Default::default() }).await?;

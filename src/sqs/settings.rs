@@ -7,8 +7,9 @@ use serde::Deserialize;
 use serde_json::json;
 
 use super::error::{Fault, FaultKind};
-use crate::api::topic::config::SQS_PREFIX as PREFIX;
+use crate::api::topic::config::{SQS_PREFIX as PREFIX, dead_letter_queue_in};
 use crate::cluster::command::Topic;
+use crate::proto::access::REDRIVE_POLICY_KEY;
 
 /// The key that a topic has if a client of SQS has created it, and which is deleted with its queue. Its value is the time,
 /// in seconds since 1970.
@@ -268,7 +269,6 @@ impl Settings<'_> {
 
     /// Returns the name of the queue that shows the dead letters of this one.
     pub(super) fn dead_letter_queue(&self) -> Option<String> {
-        let policy = RedrivePolicy::parse(self.get("sqs.RedrivePolicy")?).ok()??;
-        Some(policy.target().to_owned())
+        dead_letter_queue_in(self.get(REDRIVE_POLICY_KEY)?)
     }
 }

@@ -21,7 +21,7 @@ use quipu::proto::v1::produce_stream_response::Outcome;
 use quipu::proto::v1::{self as api, ErrorReason, Permission};
 use quipu::server::Server;
 use quipu::tls::{TlsConfig, TlsMode, connect_lazy};
-use serde_json::Value;
+use serde_json::{Value, json};
 use tonic::body::Body;
 use tonic::client::Grpc;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
@@ -515,6 +515,95 @@ async fn a_refused_command_names_the_one_that_allows_it() {
         assert!(!shown.contains(secret), "a token is in a log, a metric or an error");
     }
     assert!(node.log().contains("user=\"shop\""), "changes are logged with their user");
+}
+
+/// Makes a request of SQS, and returns its status. The token is the session token, or else the id of the key.
+async fn call_sqs(
+    channel: &Channel,
+    token: &str,
+    is_session: bool,
+    operation: &str,
+    body: &Value,
+) -> u16 {
+    let key = if is_session { "any" } else { token };
+    let signature =
+        format!("AWS4-HMAC-SHA256 Credential={key}/20261223/eu-1/sqs/aws4_request, Signature=00");
+    let mut http = http::Request::post("/").header("authorization", signature);
+    http = http.header("x-amz-target", format!("AmazonSQS.{operation}"));
+    if is_session {
+        http = http.header("x-amz-security-token", token);
+    }
+    let request = http.body(Body::new(axum::body::Body::from(body.to_string()))).unwrap();
+    let mut channel = channel.clone();
+    poll_fn(|cx| channel.poll_ready(cx)).await.unwrap();
+    channel.call(request).await.unwrap().status().as_u16()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn clients_of_sqs_and_http_can_do_what_their_users_may_do() {
+    use Permission::{Group, Manage, Read, Write};
+    let root = tempfile::tempdir().unwrap();
+    let tls = files(root.path(), "tls");
+    let mut node = Node::new(1, &root.path().join("data"), crate::processes::Addresses::free());
+    node.set_tls(&tls);
+    node.set("--log-level=debug");
+    node.start();
+    node.wait_until_ready();
+    let address = node.addresses.clients;
+    let admin = std::fs::read_to_string(root.path().join("tls/admin.token")).unwrap();
+    let admin = Some(Token::parse(admin.trim()).unwrap());
+    let config = ClientConfig::new([address.to_string()]);
+    let admin =
+        Client::new(ClientConfig { tls: Some(authorities(&tls)), token: admin, ..config }).unwrap();
+    let endpoint = Endpoint::from_shared(format!("http://{address}")).unwrap();
+    let channel = connect_lazy(&endpoint, Some(&authorities(&tls)));
+    let owner = [(Manage, "q*"), (Group, "q*"), (Read, "q*")];
+    let redrive = r#"{"deadLetterTargetArn": "arn:aws:sqs:eu-1:0:q", "maxReceiveCount": 1}"#;
+    let source = json!({"QueueName": "q2", "Attributes": {"RedrivePolicy": redrive}});
+    let queue = json!({"QueueUrl": "/q"});
+    let mut secrets = Vec::new();
+    for (operation, body, needs) in [
+        ("CreateQueue", json!({"QueueName": "q"}), owner.to_vec()),
+        ("SendMessage", json!({"QueueUrl": "/q", "MessageBody": "x"}), vec![(Write, "q")]),
+        ("ReceiveMessage", queue.clone(), vec![(Group, "q")]),
+        ("TagQueue", json!({"QueueUrl": "/q", "Tags": {"a": "b"}}), vec![(Manage, "q")]),
+        ("PurgeQueue", queue.clone(), vec![(Group, "q")]),
+        ("CreateQueue", source, [&owner[..], &[(Write, "q")]].concat()),
+        ("DeleteQueue", queue, vec![(Group, "q"), (Manage, "q")]),
+    ] {
+        // Each permission is missing once, and then none.
+        for missing in 0..=needs.len() {
+            let name = |n, name| if n == missing { "other" } else { name };
+            let grants: Vec<_> =
+                needs.iter().enumerate().map(|(n, need)| (need.0, name(n, need.1))).collect();
+            let user = Token::random(&format!("user{}", secrets.len()));
+            add_user(&admin, &user, &grants).await;
+            let secret = user.reveal().to_owned();
+            let status = call_sqs(&channel, &secret, missing % 2 == 0, operation, &body).await;
+            assert_eq!(
+                status,
+                if missing < needs.len() { 403 } else { 200 },
+                "{operation} with {grants:?}"
+            );
+            secrets.push(secret);
+        }
+    }
+    assert_eq!(call_sqs(&channel, "wrong", true, "ListQueues", &json!({})).await, 403);
+    for (method, permission) in [("POST", Write), ("GET", Read)] {
+        for (name, expected) in [("other", 403), ("q2", 200)] {
+            let user = Token::random(&format!("{method}-{name}").to_lowercase());
+            add_user(&admin, &user, &[(permission, name)]).await;
+            let request = http::Request::builder().method(method).uri("/topics/q2");
+            let request = request.header("authorization", format!("Bearer {}", user.reveal()));
+            let mut channel = channel.clone();
+            poll_fn(|cx| channel.poll_ready(cx)).await.unwrap();
+            let response = channel.call(request.body(Body::empty()).unwrap()).await.unwrap();
+            assert_eq!(response.status(), expected, "{method} with a permission for {name}");
+            secrets.push(user.reveal().to_owned());
+        }
+    }
+    let log = node.log();
+    assert!(!secrets.iter().any(|secret| log.contains(secret.rsplit('_').next().unwrap())));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -262,6 +262,15 @@ async fn a_dead_letter_queue_shows_the_messages_that_have_failed() {
     call(address, "StartMessageMoveTask", redrive).await;
     assert_eq!(bodies(&receive(address, "jobs", 10).await), ["b"]);
     assert_eq!(count().await, "0");
+    // Together, they do not fit into one response.
+    for _ in 0..5 {
+        let large = json!({"QueueUrl": url("jobs"), "MessageBody": "x".repeat(1_000_000)});
+        call(address, "SendMessage", large).await;
+        fail_all().await;
+    }
+    for expected in [2, 2, 1] {
+        assert_eq!(receive(address, "dead", 10).await.len(), expected);
+    }
 }
 
 /// For SDKs from before November 2023, and for clients that sign requests themselves.
@@ -306,4 +315,40 @@ async fn older_clients_send_parameters_and_get_xml() {
         missing.body.contains("<Code>AWS.SimpleQueueService.NonExistentQueue</Code>"),
         "{missing:?}"
     );
+}
+
+/// They would take all memory, or all of the stack.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn requests_with_many_or_deeply_nested_values_are_refused() {
+    let cluster = Cluster::single_node().await;
+    let address = cluster.nodes[0].address;
+    let many = json!({"unknown": vec![json!({"": 0}); 1_000]});
+    assert_eq!(fail(address, "ListQueues", many).await, "InvalidParameterValue");
+    call(address, "ListQueues", json!({"unknown": "\",[{".repeat(3_000)})).await;
+    for parameters in
+        ["&a=1".repeat(3_000), format!("&{}Id=x", "BatchRequestEntry.1.".repeat(100_000))]
+    {
+        let body = format!("Action=SendMessageBatch{parameters}");
+        let response = send(address, &request("POST", "/", HEADER, body.as_bytes())).await;
+        assert_eq!(response.status, 400);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_consumer_group_is_neither_purged_nor_deleted() {
+    let cluster = Cluster::single_node().await;
+    cluster.topic("t", 1).await;
+    let address = cluster.nodes[0].address;
+    let group =
+        json!({"name": "g", "topics": ["t"], "start": {"boundary": "LOG_BOUNDARY_EARLIEST"}});
+    let path = "/quipu.v1.GroupService/CreateGroup";
+    let create =
+        request("POST", path, "Content-Type: application/json\r\n", group.to_string().as_bytes());
+    assert_eq!(send(address, &create).await.status, 200);
+    for operation in ["PurgeQueue", "DeleteQueue"] {
+        assert_eq!(
+            fail(address, operation, json!({"QueueUrl": url("g")})).await,
+            "UnsupportedOperation"
+        );
+    }
 }

@@ -222,16 +222,31 @@ pub(super) async fn lease(
     call: RequestContext,
 ) -> Result<Vec<api::Delivery>, Error> {
     let mut deliveries = Vec::new();
+    let mut bytes = 0;
     for partition in &partitions {
         let GroupPartition { topic, target } = partition;
         let count_max = (count_max - deliveries.len() as u32).min(SETTLED_MAX as u32);
-        if count_max == 0 {
+        if count_max == 0 || bytes > PAGE_BYTES {
             break;
         }
         let mut request = ListOpenRequest { count_max, ..ListOpenRequest::default() };
         request.set_kind(OpenRecordKind::Leasable);
         let mut letters = open::list(context, queue.id, target.log, request, call).await?;
         letters.retain(|letter| !letter.is_deleted);
+        // Only those that fit into the response are leased.
+        let mut contents = Vec::new();
+        for letter in &mut letters {
+            let content = match letter.record.take() {
+                Some(record) => Some(Content { append_time_ms: letter.append_time_ms, record }),
+                None => content::read(context, partition, letter.offset, call).await.ok().flatten(),
+            };
+            bytes += content.as_ref().map_or(0, |content| content.record.len());
+            if bytes > PAGE_BYTES && !(deliveries.is_empty() && contents.is_empty()) {
+                break;
+            }
+            contents.push(content);
+        }
+        letters.truncate(contents.len());
         if letters.is_empty() {
             continue;
         }
@@ -244,7 +259,7 @@ pub(super) async fn lease(
         let command = (target.log, settle::command(queue, letters.iter().map(id), lease, ""));
         let applied = execute(context, vec![command], call).await.pop();
         let settled = applied.unwrap_or(Err(Error::NoLeader))?.settled.unwrap_or_default();
-        for (n, letter) in letters.into_iter().enumerate() {
+        for (n, (letter, content)) in letters.into_iter().zip(contents).enumerate() {
             if settled.leased >> n & 1 == 0 {
                 continue;
             }
@@ -252,11 +267,7 @@ pub(super) async fn lease(
             id.delivery += 1;
             let receipt =
                 Receipt { group: queue.id, topic: topic.clone(), partition: target.partition, id };
-            let content = match letter.record {
-                Some(record) => Some(Content { append_time_ms: letter.append_time_ms, record }),
-                // An unreadable record stays a dead letter.
-                None => content::read(context, partition, letter.offset, call).await.ok().flatten(),
-            };
+            // An unreadable record stays a dead letter.
             let Some(Content { append_time_ms, record }) = content else { continue };
             deliveries.push(api::Delivery {
                 receipt: receipt.to_string(),

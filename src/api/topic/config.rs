@@ -96,6 +96,12 @@ const KAFKA_KEYS: [&str; 25] = [
 ];
 /// The beginning of the keys with the attributes and tags of SQS queues. They have no effect here, either.
 pub(crate) const SQS_PREFIX: &str = "sqs.";
+
+/// Returns the name of the queue that a `RedrivePolicy` of SQS names.
+pub(crate) fn dead_letter_queue_in(policy: &str) -> Option<String> {
+    let policy: serde_json::Value = serde_json::from_str(policy).ok()?;
+    policy["deadLetterTargetArn"].as_str()?.rsplit(':').next().map(str::to_owned)
+}
 /// Maximum length of the value of such a key, and of its name.
 const STORED_BYTES_MAX: usize = 1_024;
 /// Maximum number of such keys of a topic.
