@@ -11,7 +11,7 @@ use tonic::body::Body;
 use tonic::metadata::MetadataMap;
 use tower::util::BoxCloneService;
 
-use crate::proto::limits::MESSAGE_BYTES_MAX;
+use crate::proto::limits::{ACCEPTED_BYTES_HEADER, PEER_MESSAGE_BYTES_MAX};
 use crate::proto::stream::{BytesList, call_once};
 use crate::proto::{Method, UnaryRequest};
 
@@ -40,11 +40,13 @@ pub(crate) async fn encoded(
     request: impl Future<Output = Result<BytesList, Status>> + Send + 'static,
 ) -> Result<BytesList, Status> {
     let request = with_head(head, stream::once(request).boxed());
-    call_once(&mut port, method, request, MESSAGE_BYTES_MAX).await
+    call_once(&mut port, method, request, PEER_MESSAGE_BYTES_MAX).await
 }
 
 /// Returns the gRPC request of the client that sent a request with this `head`.
 pub(super) fn with_head<T>(head: &Parts, message: T) -> tonic::Request<T> {
-    let header = MetadataMap::from_headers(head.headers.clone());
+    let mut header = MetadataMap::from_headers(head.headers.clone());
+    // Unlike those of gRPC, clients of HTTP accept records of any size.
+    header.insert(ACCEPTED_BYTES_HEADER, PEER_MESSAGE_BYTES_MAX.into());
     tonic::Request::from_parts(header, head.extensions.clone(), message)
 }

@@ -21,7 +21,7 @@ const POLICY: &str = "default-src 'none'; connect-src 'self'; img-src 'self' dat
 
 /// Returns the file for a path, or the status 404.
 pub(super) fn answer(path: &str) -> Response<Body> {
-    let name = if path == "/" { "index.html" } else { &path[1..] };
+    let name = if path == "/" { "index.html" } else { path.strip_prefix('/').unwrap_or_default() };
     let Some(content) = read(name) else {
         return respond(StatusCode::NOT_FOUND, "text/plain", "there is nothing at this address\n");
     };

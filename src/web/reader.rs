@@ -21,7 +21,7 @@ use crate::api::Error;
 use crate::batch::{HeaderLine, HexOrText, RecordLine, RecordView, Scratch, verify_stored};
 use crate::proto::Method;
 use crate::proto::error::reason_of;
-use crate::proto::limits::MESSAGE_BYTES_MAX;
+use crate::proto::limits::PEER_MESSAGE_BYTES_MAX;
 use crate::proto::stream::{self, Client, Share};
 use crate::proto::v1::consume_response::Message;
 use crate::proto::v1::{
@@ -170,7 +170,7 @@ impl Reader {
         let requests = call::with_head(head, tokio_stream::once(Ok(request)));
         let path = Method::Consume.path();
         let mut messages: Streaming<ConsumeResponse> =
-            stream::call(&mut port, path, requests, MESSAGE_BYTES_MAX).await?;
+            stream::call(&mut port, path, requests, PEER_MESSAGE_BYTES_MAX).await?;
         let Some(Message::Assigned(assigned)) = messages.message().await?.and_then(|m| m.message)
         else {
             return Err(Status::internal("the stream did not begin with its partitions"));
@@ -266,14 +266,16 @@ impl Reader {
         let batch = verify_stored(stored.payload(), crc, stored.record_count, &mut scratch)?;
         let append_time = time(stored.append_time_ms);
         let end = self.end_of(partition);
+        let first_new = self.ends.get(&partition).copied().unwrap_or(0);
         for record in batch.records() {
             let offset = stored.base_offset + u64::from(record.offset_delta);
             if offset >= end {
                 break;
             }
             let key = (stored.append_time_ms, partition, offset);
-            let is_old = self.newest.as_ref().is_some_and(|newest| newest.is_too_old(key));
-            if is_old || !self.selection.wants(&record) {
+            let newest = self.newest.as_ref().filter(|_| offset < first_new);
+            if newest.is_some_and(|newest| newest.is_too_old(key)) || !self.selection.wants(&record)
+            {
                 continue;
             }
             let headers = record.headers();
@@ -288,11 +290,16 @@ impl Reader {
                 value: record.value.map(HexOrText),
                 headers: headers.collect(),
             };
-            if let Some(newest) = &mut self.newest {
-                newest.add(key, self.selection.format.record(&line));
-                continue;
-            }
             let text = self.selection.format.record(&line);
+            match &mut self.newest {
+                Some(newest) if offset < first_new => {
+                    newest.add(key, text);
+                    continue;
+                }
+                // A client that follows gets all new records, also while other partitions are still read to their ends.
+                Some(newest) => self.out.extend(newest.take_partition(partition)),
+                None => {}
+            }
             self.unmarked += text.len();
             self.out.extend(text);
             self.selection.records_max -= 1;
@@ -395,6 +402,19 @@ impl Newest {
     fn is_too_old(&self, key: (i64, u32, u64)) -> bool {
         let oldest = self.records.first_key_value();
         self.records.len() == self.count && oldest.is_some_and(|(oldest, _)| key < *oldest)
+    }
+
+    /// Removes the records of a partition, and returns their text.
+    fn take_partition(&mut self, partition: u32) -> Vec<u8> {
+        let mut taken = Vec::new();
+        self.records.retain(|(_, of, _), text| {
+            if *of == partition {
+                taken.append(text);
+            }
+            *of != partition
+        });
+        self.bytes -= taken.len();
+        taken
     }
 
     fn add(&mut self, key: (i64, u32, u64), text: Vec<u8>) {

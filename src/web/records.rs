@@ -1,5 +1,6 @@
 //! The records of a topic: `POST /topics/NAME` stores one, and `GET /topics/NAME` reads them.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use futures_util::stream;
@@ -17,9 +18,9 @@ use super::query::Query;
 use super::reader::{Format, Position, Reader, Selection};
 use super::{connect, receive, respond};
 use crate::api::Error;
+use crate::api::limits::RECORD_BYTES_MAX;
 use crate::batch::{BatchBuilder, Codec, Limits, Record};
 use crate::proto;
-use crate::proto::limits::MESSAGE_BYTES_MAX;
 use crate::proto::stream::{BytesList, Client};
 use crate::proto::v1::offset_spec::Spec;
 use crate::proto::v1::{
@@ -80,7 +81,7 @@ async fn produce(
     let headers: Option<Vec<_>> = pairs.collect();
     let headers = headers.ok_or_else(|| Error::field("header", "NAME=VALUE"))?;
     let request = async move {
-        let (value, _held) = receive(body, &client, MESSAGE_BYTES_MAX).await?;
+        let (value, _held) = receive(body, &client, RECORD_BYTES_MAX as usize).await?;
         let headers = headers.iter().map(|(name, value)| (name.as_str(), value.as_bytes()));
         let headers: Vec<_> = headers.collect();
         let key = key.as_deref().map(str::as_bytes);
@@ -89,7 +90,7 @@ async fn produce(
         }
         let value = (!is_tombstone).then_some(&*value);
         let record = Record { key, value, headers: &headers, event_time_ms: None };
-        let mut batch = BatchBuilder::new(Limits::default());
+        let mut batch = BatchBuilder::new(Limits::LARGEST);
         batch.append(&record).map_err(Error::from)?;
         let batch = batch.build(Codec::None).map_err(Error::from)?;
         let request = ProduceRequest { topic, partition, batch, message_id, ..Default::default() };
@@ -170,6 +171,9 @@ async fn consume(
     if newest.is_some() && records_max.is_some() {
         return Err(Error::field("max_records", "left out, unless there is `from`").into());
     }
+    if records_max == Some(0) {
+        return Err(Error::field("max_records", "at least 1").into());
+    }
     let text = query.get("contains").filter(|text| !text.is_empty());
     let follows = query.flag("follow")?;
     let accepted = head.headers.get(ACCEPT).map(HeaderValue::as_bytes).unwrap_or_default();
@@ -237,12 +241,15 @@ async fn assign(
             (ends.iter().map(first).collect(), None)
         }
         Start::Next(Position(next)) => {
-            // Retention can have deleted the next records.
-            let starts = look_up(next.keys().copied().collect(), LogBoundary::Earliest).await?;
-            let first = |start: &PartitionOffset| {
-                from((start.partition, next[&start.partition].max(start.offset)))
-            };
-            (starts.iter().map(first).collect(), None)
+            // The topic can have new partitions, and retention can have deleted the next records.
+            let starts = look_up(partitions, LogBoundary::Earliest).await?;
+            let starts = starts.iter().map(|start| (start.partition, start.offset));
+            let mut first: BTreeMap<_, _> = starts.collect();
+            for (partition, offset) in next {
+                let start = first.entry(partition).or_default();
+                *start = offset.max(*start);
+            }
+            (first.into_iter().map(from).collect(), None)
         }
     };
     Ok(ConsumeAssign { topic, partitions, start, plain_batches: true, ..Default::default() })

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quipu::api::Limits;
 use quipu::proto::v1::topic_service_client::TopicServiceClient;
-use quipu::proto::v1::{DeleteRecordsRequest, DeleteTopicRequest};
+use quipu::proto::v1::{CreateTopicRequest, DeleteRecordsRequest, DeleteTopicRequest};
 use serde_json::{Value as Json, json};
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
@@ -98,6 +98,8 @@ async fn parameters_select_the_records() {
     assert_eq!(values(address, "from=latest").await, [""; 0]);
     assert_eq!(values(address, "from=1h&partition=0&partition=1").await.len(), 10);
     assert_eq!(values(address, "from=0:4,1:5").await, ["value 8"]);
+    assert_eq!(values(address, "from=0:5").await.len(), 5, "partition 1 could be a new one");
+    assert_eq!(values(address, "from=0:4&partition=0").await, ["value 8"]);
     for text in ["k3", "value%203", "head3"] {
         assert_eq!(values(address, &format!("contains={text}")).await, ["value 3"], "{text}");
         assert_eq!(values(address, &format!("from=earliest&contains={text}")).await, ["value 3"]);
@@ -121,6 +123,7 @@ async fn invalid_requests_get_the_allowed_values() {
         ("GET", "t?from=yesterday", 400, "from must be earliest, latest, an offset"),
         ("GET", "t?from=1&last=1", 400, "because there is `from`"),
         ("GET", "t?max_records=1", 400, "unless there is `from`"),
+        ("GET", "t?from=earliest&max_records=0", 400, "max_records must be at least 1"),
         ("GET", "t?partition=x", 400, "partition must be a number"),
         ("GET", "t?partition=7", 404, "has no partition 7"),
         ("GET", "t?follow=yes", 400, "follow must be true or false"),
@@ -189,6 +192,18 @@ async fn large_records_are_limited_by_their_size() {
     let newest = lines(&get(address, "/topics/t").await);
     let offsets: Vec<_> = newest.iter().filter_map(|line| line["offset"].as_u64()).collect();
     assert_eq!(offsets, (2..18).collect::<Vec<_>>(), "16 MiB at most");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_record_can_be_as_large_as_its_topic_allows() {
+    let cluster = Cluster::single_node().await;
+    let address = cluster.nodes[0].address;
+    let config = [("batch_bytes_max".to_owned(), "8MiB".to_owned())].into();
+    let topic = CreateTopicRequest { name: "t".to_owned(), config, ..Default::default() };
+    TopicServiceClient::new(cluster.nodes[0].channel().await).create_topic(topic).await.unwrap();
+    let value = "x".repeat(6 << 20);
+    assert_eq!(post(address, "/topics/t", &value).await.status, 200);
+    assert!(values(address, "").await == [value]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -9,6 +9,8 @@ import { longTransactions } from './transactions.js'
 
 const SHOWN_MAX = 100
 const MINUTES = 60
+// After these errors, a later attempt can succeed.
+const TEMPORARY = ['unavailable', 'deadline_exceeded', 'resource_exhausted']
 // With more partitions, the graph would cost the cluster too much.
 const GRAPH_PARTITIONS_MAX = 100
 const STARTS = [['', 'any time'], ['15m', 'last 15 minutes'], ['1h', 'last hour'], ['1d', 'last day']]
@@ -39,7 +41,7 @@ async function follow(current) {
       const start = current.next ? { ...parameters, from: current.next } : current.parameters
       for await (const lines of readLines(current.topic, { ...start, follow: true }, signal)) take(current, lines)
     } catch (error) {
-      if (error.code) {
+      if (error.code && !TEMPORARY.includes(error.code)) {
         current.error = error.message
         return page.draw()
       }
@@ -108,6 +110,10 @@ const send = (topic, like = { key: '', value: '', headers: [] }) => ask({
   ], value),
 })
 
+// Returns true if the dialog can store a record unchanged.
+const isText = ({ key, value, headers }) =>
+  !key?.hex && [value, ...headers.map(header => header.value)].every(bytes => typeof bytes === 'string')
+
 function row(topic, record) {
   const id = `${record.partition}:${record.offset}`, isOpen = reading.open === id
   const sendAgain = event => {
@@ -118,7 +124,7 @@ function row(topic, record) {
     h('pre', { onclick: event => event.stopPropagation() }, indent(text(record.value))),
     h('div.row', {},
       record.headers.map(({ name, value }) => h('span.tag', {}, h('i', {}, name), ` ${text(value)}`)),
-      h('span.grow'), button('Send again…', sendAgain), copyButton(text(record.value))),
+      h('span.grow'), isText(record) && button('Send again…', sendAgain), copyButton(text(record.value))),
   ]
   return {
     ...opens(isOpen, () => { reading.open = isOpen ? null : id }),
