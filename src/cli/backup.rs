@@ -31,7 +31,11 @@ Examples:
   tar -C /var/lib -c quipu-backup | zstd > /mnt/backups/node-1.tar.zst
   quipu log verify /var/lib/quipu-backup     check the backup
 
-To restore it, use the directory as the data directory of the same node.
+To restore a cluster, use each backup as the data directory of its node, and start all
+nodes. If `quipu doctor` then finds no leaders, continue with the node whose backup is
+the newest:
+  quipu cluster recover --node 3
+  quipu topic recover --all
 
 JSON: {data_dir, backup, logs, shared_bytes, copied_bytes}";
 

@@ -161,6 +161,7 @@ Examples:
   quipu group lag billing
   quipu group create payments --topic orders --from earliest --mode queue
   quipu group alter payments --pause
+  quipu group reset payments --from latest    empty the queue, also its dead letters
   quipu -o json group lag billing | jq '[.partitions[].lag] | add'
   quipu group reset billing --from 1h --topic orders:0,3 --dry-run
   quipu group create audit --topic 'orders-*' --from group:billing

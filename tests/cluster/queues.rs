@@ -217,6 +217,29 @@ async fn a_command_processes_the_records_of_a_queue() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_interrupted_command_returns_its_record_and_a_queue_can_be_emptied() {
+    let root = tempfile::tempdir().unwrap();
+    let (nodes, client) = start(&root, 1, 1).await;
+    send(&client, 0..3).await;
+    let quipu = |args: &[&str]| {
+        let mut command = command(env!("CARGO_BIN_EXE_quipu"));
+        command.args(args).args(["--server", &nodes.servers()[0]]).stdin(Stdio::null());
+        Process::start(command.stdout(Stdio::null()).stderr(Stdio::null()))
+    };
+    let mut worker = quipu(&["consume", "--group", QUEUE, "--exec", "sleep 600"]);
+    wait_for("a lease", async || (open(&client).await.1 == 1).then_some(())).await;
+    for _ in 0..2 {
+        worker.signal(rustix::process::Signal::TERM);
+        tokio::time::sleep(Duration::from_millis(500)).await;
+    }
+    assert_eq!(worker.wait(TIMEOUT).unwrap().code(), Some(1));
+    assert_eq!(open(&client).await.1, 0, "the record is not leased");
+
+    assert!(quipu(&["group", "reset", QUEUE, "--from", "latest"]).wait(TIMEOUT).unwrap().success());
+    assert_eq!(open(&client).await, (0, 0, 0));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn requests_that_do_not_fit_a_queue_change_nothing() {
     let root = tempfile::tempdir().unwrap();
     let (_nodes, client) = start(&root, 1, 1).await;

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::sync::{oneshot, watch};
+use tokio::sync::watch;
 
 use super::{END_CHECK_INTERVAL, Printer, announce_gap, queue};
 use crate::cli::connection::with_group_hint;
@@ -53,10 +53,13 @@ pub(super) async fn consume(
     output: &mut Output,
 ) -> anyhow::Result<()> {
     let mode = check_topics(client, named).await?;
-    let (stop, end) = interruptions()?;
+    let (stop, mut end) = interruptions()?;
+    if matches!(mode, GroupMode::Queue | GroupMode::KeyedQueue) {
+        return queue::work(args, named.group, client, &printer, output, stop, end).await;
+    }
     tokio::select! {
-        consumed = consume_until(args, named, mode, client, printer, output, stop) => consumed,
-        _ = end => bail!("interrupted"),
+        consumed = consume_until(args, named, client, printer, output, stop) => consumed,
+        _ = end.changed() => bail!("interrupted"),
     }
 }
 
@@ -64,15 +67,11 @@ pub(super) async fn consume(
 async fn consume_until(
     args: &super::Args,
     named: Named<'_>,
-    mode: GroupMode,
     client: &Client,
     printer: Printer,
     output: &mut Output,
     stop: watch::Receiver<bool>,
 ) -> anyhow::Result<()> {
-    if matches!(mode, GroupMode::Queue | GroupMode::KeyedQueue) {
-        return queue::work(args, named.group, client, &printer, output, stop).await;
-    }
     args.work.check_stream(named.group);
     let config = args.member.config(named.group);
     let mut reader = Reader {
@@ -112,14 +111,14 @@ async fn check_topics(client: &Client, named: Named<'_>) -> anyhow::Result<Group
     Ok(group.mode())
 }
 
-/// Handles SIGINT, SIGTERM and SIGHUP: after the first one, the first receiver has the value true. The second one ends
-/// the other receiver. SIGHUP stays ignored if it already was, so that `nohup` works.
-fn interruptions() -> anyhow::Result<(watch::Receiver<bool>, oneshot::Receiver<()>)> {
+/// Handles SIGINT, SIGTERM and SIGHUP: after the first one, the first receiver has the value true. After the second one,
+/// the other receiver has it, too. SIGHUP stays ignored if it already was, so that `nohup` works.
+fn interruptions() -> anyhow::Result<(watch::Receiver<bool>, watch::Receiver<bool>)> {
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
     let mut hang_up = (!is_hangup_ignored()).then(|| signal(SignalKind::hangup())).transpose()?;
     let (sender, receiver) = watch::channel(false);
-    let (end, ended) = oneshot::channel();
+    let (end, ended) = watch::channel(false);
     tokio::spawn(async move {
         let mut next = async || {
             tokio::select! {
@@ -131,8 +130,7 @@ fn interruptions() -> anyhow::Result<(watch::Receiver<bool>, oneshot::Receiver<(
         next().await;
         sender.send_replace(true);
         next().await;
-        // The process may have ended.
-        let _ = end.send(());
+        end.send_replace(true);
     });
     Ok((receiver, ended))
 }

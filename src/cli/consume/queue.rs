@@ -6,13 +6,13 @@ use std::pin::pin;
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
-use anyhow::{Context as _, ensure};
+use anyhow::{Context as _, anyhow, ensure};
 use futures_util::future::try_join_all;
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::process::{ChildStderr, Command};
 use tokio::sync::watch;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::{Args, Printer};
 use crate::cli::connection::usage_error;
@@ -26,6 +26,10 @@ const EXIT_NOT_EXECUTABLE: i32 = 126;
 const EXIT_NOT_FOUND: i32 = 127;
 /// Time after the end of a command in which its last errors are read.
 const LAST_ERRORS_WAIT: Duration = Duration::from_millis(100);
+/// Time after which other workers get the records of a process that was killed. A running one extends its leases.
+const LEASE: Duration = Duration::from_secs(10);
+/// Time in which an interrupted worker returns its records.
+const RETURN_WAIT: Duration = Duration::from_secs(2);
 
 /// The options of a worker.
 #[derive(Debug, clap::Args)]
@@ -51,7 +55,7 @@ impl Work {
     }
 }
 
-/// Processes records until a signal.
+/// Processes records until `stop` is true. When `end` is true, running commands fail.
 pub(super) async fn work(
     args: &Args,
     group: &str,
@@ -59,27 +63,32 @@ pub(super) async fn work(
     printer: &Printer,
     output: &mut Output,
     stop: watch::Receiver<bool>,
+    end: watch::Receiver<bool>,
 ) -> anyhow::Result<()> {
     if args.until_end {
         usage_error("--until-end cannot be used with a queue, whose records can come again");
     }
-    let worker = client.worker(WorkerConfig::new(group));
-    match &args.work.exec {
-        Some(command) => {
-            let one = |_| run_commands(&worker, command, stop.clone());
-            let mut all = pin!(try_join_all((0..args.work.concurrency).map(one)));
-            let mut stop = stop.clone();
-            let done = tokio::select! {
-                done = &mut all => done,
-                _ = stop.changed() => {
-                    eprintln!("waiting for the running commands; to stop them, press Ctrl-C again");
-                    all.await
-                }
-            };
-            done?;
+    let worker = client.worker(WorkerConfig { lease: LEASE, ..WorkerConfig::new(group) });
+    let work = async {
+        let Some(command) = &args.work.exec else {
+            return print(args, &worker, printer, output, stop.clone()).await;
+        };
+        let one = |_| run_commands(&worker, command, stop.clone(), end.clone());
+        try_join_all((0..args.work.concurrency).map(one)).await.map(drop)
+    };
+    let interrupted = async {
+        let _ = stop.clone().changed().await;
+        if args.work.exec.is_some() {
+            eprintln!("waiting for the running commands; to stop them, press Ctrl-C again");
         }
-        None => print(args, &worker, printer, output, stop).await?,
+        let _ = end.clone().changed().await;
+        sleep(RETURN_WAIT).await;
+    };
+    tokio::select! {
+        done = work => done?,
+        () = interrupted => {}
     }
+    ensure!(!*end.borrow(), "interrupted");
     Ok(())
 }
 
@@ -107,12 +116,17 @@ async fn run_commands(
     worker: &Worker,
     command: &str,
     mut stop: watch::Receiver<bool>,
+    mut end: watch::Receiver<bool>,
 ) -> anyhow::Result<()> {
     while let Some(job) = next(worker, &mut stop).await? {
         let mut is_found = true;
         let name = format!("{}/{}@{}", job.record.topic, job.record.partition, job.record.offset);
         let run = async {
-            match run_command(command, &job).await {
+            let ended = tokio::select! {
+                ended = run_command(command, &job) => ended,
+                _ = end.changed() => Err(anyhow!("the worker was interrupted")),
+            };
+            match ended {
                 Ok((status, _)) if status.success() => Ok(()),
                 Ok((status, error)) => {
                     eprintln!("{name}: {status}");

@@ -101,3 +101,30 @@ async fn the_largest_topic_and_the_slowest_member_are_found() {
         "{metrics}"
     );
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn records_are_selected_by_key_text_and_time_and_a_topic_is_emptied() {
+    let cluster = Cluster::start(3).await;
+    let client = cluster.client();
+    create_topic(&client, "t", 0).await;
+    let producer = client.producer(ProducerConfig::new("t")).await.unwrap();
+    for (key, value) in [("a", "cup"), ("b", "pot"), ("a", "pots")] {
+        let record = batch::Record {
+            key: Some(key.as_bytes()),
+            value: Some(value.as_bytes()),
+            ..Default::default()
+        };
+        producer.send_to(0, &record).await.unwrap().await.unwrap();
+    }
+    let read = |options: &[&str]| {
+        let output = cluster
+            .try_run(&[&["consume", "t", "--from", "earliest", "-o", "%v,"], options].concat());
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8(output.stdout).unwrap()
+    };
+    assert_eq!(read(&["--until-end", "--key", "a"]), "cup,pots,");
+    assert_eq!(read(&["--until-end", "--contains", "pot"]), "pot,pots,");
+    assert_eq!(read(&["--until", "1h"]), "");
+    cluster.run(&["topic", "empty", "t", "--yes"]);
+    assert_eq!(read(&["--until-end"]), "");
+}
