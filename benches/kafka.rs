@@ -16,9 +16,16 @@ const CLUSTER_ID: &str = "cXVpcHUtYmVuY2gta2Fma2";
 /// records are acknowledged when all replicas in sync have received them. If `is_synced`, each
 /// broker syncs them before that. Returns `None` if Kafka is not installed or fails.
 pub(crate) fn start(root: &Path, is_synced: bool, load: Load) -> Option<Driver> {
-    let [libraries] = installed("Kafka", ["kafka/libs"])?;
     let root = root.join(format!("kafka-{}", if is_synced { "synced" } else { "default" }));
-    fs::create_dir_all(&root).expect("a directory can be created");
+    let settings = if is_synced { "log.flush.interval.messages=1" } else { "" };
+    let (clients, processes) = start_brokers(&root, settings)?;
+    drive(&clients, processes, &root, load)
+}
+
+/// Starts brokers with further lines of configuration. Returns their addresses and processes.
+pub(crate) fn start_brokers(root: &Path, settings: &str) -> Option<(Vec<String>, Vec<Process>)> {
+    let [libraries] = installed("Kafka", ["kafka/libs"])?;
+    fs::create_dir_all(root).expect("a directory can be created");
     let clients: [String; BROKERS] = free_addresses();
     let controllers: [String; BROKERS] = free_addresses();
     let voter = |(n, address): (usize, &String)| format!("{}@{address}", n + 1);
@@ -26,7 +33,7 @@ pub(crate) fn start(root: &Path, is_synced: bool, load: Load) -> Option<Driver> 
     let mut processes = Vec::new();
     for (n, (client, controller)) in (1..).zip(clients.iter().zip(&controllers)) {
         let dir = root.join(n.to_string());
-        let mut config = format!(
+        let config = format!(
             "process.roles=broker,controller\n\
              node.id={n}\n\
              controller.quorum.voters={}\n\
@@ -34,16 +41,25 @@ pub(crate) fn start(root: &Path, is_synced: bool, load: Load) -> Option<Driver> 
              listeners=PLAINTEXT://{client},CONTROLLER://{controller}\n\
              listener.security.protocol.map=PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT\n\
              log.dirs={}\n\
-             log.retention.check.interval.ms=10000\n",
+             log.retention.check.interval.ms=10000\n\
+             {settings}\n",
             voters.join(","),
             dir.display(),
         );
-        if is_synced {
-            config += "log.flush.interval.messages=1\n";
-        }
         processes.push(start_broker(&libraries, &root.join(format!("{n}.properties")), &config)?);
     }
-    drive(&clients, processes, &root, load)
+    Some((clients.into(), processes))
+}
+
+/// Like [`drive`], with a load of `peers/Clients.java`.
+pub(crate) fn drive_java(
+    servers: &[String],
+    processes: Vec<Process>,
+    root: &Path,
+    (load, numbers): (&str, [usize; 2]),
+) -> Option<Driver> {
+    let driver = Path::new(env!("CARGO_MANIFEST_DIR")).join("benches/peers/java-clients");
+    Driver::start(&driver, load, &numbers, &servers.join(","), processes, root)
 }
 
 /// Starts a driver that publishes through librdkafka to servers that speak Kafka's protocol. It ends the processes of

@@ -184,9 +184,17 @@ pub(crate) struct Nodes {
 impl Nodes {
     /// Starts `count` nodes with directories below `root`, and waits until they form one cluster.
     pub(crate) fn start(runtime: &Runtime, root: &Path, count: u64) -> Self {
+        Self::start_with(runtime, root, count, &[])
+    }
+
+    /// Like [`Self::start`], with options of `quipu serve`.
+    pub(crate) fn start_with(runtime: &Runtime, root: &Path, count: u64, options: &[&str]) -> Self {
         fs::create_dir_all(root).expect("a directory can be created");
         let mut nodes = servers::Nodes::new(root, count);
-        nodes.iter_mut().for_each(prepare);
+        for node in nodes.iter_mut() {
+            prepare(node);
+            options.iter().for_each(|option| node.set(option));
+        }
         runtime.block_on(nodes.start_all());
         Self { addresses: nodes.servers(), nodes }
     }

@@ -3,7 +3,7 @@
 //!
 //! `cargo bench --bench queues` starts all servers that it needs. Other servers are included if
 //! `benches/peers/setup.sh` has installed them. `-- alone` measures only queues without workers, and the time until
-//! a queue with many unfinished records continues after the death of its leader.
+//! a queue with many unfinished records continues after the death of its leader. `-- sqs` only compares the two protocols.
 
 #![allow(clippy::unwrap_used, reason = "a bench that cannot continue fails")]
 
@@ -17,6 +17,7 @@ mod peers;
 mod processes;
 mod rabbitmq;
 mod redis;
+mod sqs;
 #[allow(dead_code, reason = "other benches measure streams")]
 mod stream;
 
@@ -61,7 +62,12 @@ fn main() {
     let directory = BenchDirectory::new();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
     let root = directory.path();
-    if std::env::args().all(|argument| argument != "alone") {
+    let has = |word| std::env::args().any(|argument| argument == word);
+    if !has("alone") {
+        compare_protocols(&mut board, root, &runtime);
+        if has("sqs") {
+            return board.print();
+        }
         compare_with_others(&mut board, root, &runtime);
     }
     let mut nodes = Nodes::start(&runtime, &root.join("leader"), 3);
@@ -88,6 +94,25 @@ fn compare_with_others(board: &mut Scoreboard, root: &Path, runtime: &Runtime) {
     let clients = workers(runtime, &nodes, LOAD, 1, "memory");
     let others = [("redis-everysec", redis::start(root, false, LOAD))];
     race(board, "replicas=1", 0.5, others, ("quipu-r1-memory", runtime, &clients));
+}
+
+/// Compares workers of SQS with those of gRPC. Both have as many messages at a time as SQS allows.
+fn compare_protocols(board: &mut Scoreboard, root: &Path, runtime: &Runtime) {
+    let nodes = Nodes::start(runtime, &root.join("protocols"), 3);
+    let clients = workers(runtime, &nodes, LOAD, 3, "fsync");
+    let of_sqs = |end| {
+        let addresses = nodes.addresses.iter().cycle().take(WORKERS);
+        addresses.map(|address| sqs::work_until(address.clone(), LOAD.record_bytes, end)).collect()
+    };
+    let sides: &mut [(&str, TimedLap<'_>)] = &mut [
+        ("grpc", &mut || Some(runtime.block_on(work(&clients, sqs::BATCH)))),
+        ("quipu-sqs", &mut || Some(runtime.block_on(lap(of_sqs)))),
+    ];
+    let parameters = format!("workers={WORKERS}/batch={}/size=1KiB", sqs::BATCH);
+    let bytes = LOAD.record_bytes as u64;
+    let comparison =
+        Comparison { group: "protocols", parameters, operations: 1, bytes, target: 0.5 };
+    board.race(&comparison, sides, ROUNDS);
 }
 
 /// Measures the time from the death of the leader to the next delivery.
@@ -202,7 +227,7 @@ fn race<const N: usize>(
     let others = others.iter_mut().filter_map(|(name, driver)| Some((*name, driver.as_mut()?)));
     let lap_of = |driver: &mut Driver| driver.work(LAP);
     let mut laps: Vec<_> = others.map(|(name, driver)| (name, || lap_of(driver))).collect();
-    let quipu_lap = &mut || Some(runtime.block_on(work(clients)));
+    let quipu_lap = &mut || Some(runtime.block_on(work(clients, BATCH)));
     let mut sides: Vec<(&str, TimedLap<'_>)> = Vec::new();
     for (name, lap) in &mut laps {
         sides.push((name, lap));
@@ -215,24 +240,26 @@ fn race<const N: usize>(
 }
 
 /// Lets all workers work for a lap.
-async fn work(clients: &[Client]) -> Work {
+async fn work(clients: &[Client], batch: usize) -> Work {
+    lap(|end| clients.iter().map(|client| work_until(client.clone(), batch, end)).collect()).await
+}
+
+/// Runs the tasks that `start` returns for the end of a lap. Each returns its number of records.
+async fn lap(start: impl FnOnce(Instant) -> JoinSet<u64>) -> Work {
     let started = Instant::now();
-    let end = started + LAP;
-    let tasks: JoinSet<u64> =
-        clients.iter().map(|client| work_until(client.clone(), end)).collect();
-    let operations = tasks.join_all().await.into_iter().sum();
+    let operations = start(started + LAP).join_all().await.into_iter().sum();
     Work { operations, took: started.elapsed() }
 }
 
 /// Stores, receives and acknowledges records. Returns the number of acknowledged ones.
-async fn work_until(client: Client, end: Instant) -> u64 {
+async fn work_until(client: Client, batch: usize, end: Instant) -> u64 {
     let producer = client.producer(ProducerConfig::new(TOPIC)).await.unwrap();
     let value = random_bytes(LOAD.record_bytes);
     let record = Record { value: Some(&value), ..Record::default() };
     let mut count = 0;
     while Instant::now() < end {
-        let mut stored = Vec::with_capacity(BATCH);
-        for _ in 0..BATCH {
+        let mut stored = Vec::with_capacity(batch);
+        for _ in 0..batch {
             stored.push(producer.send(&record).await.unwrap());
         }
         for delivery in stored {
@@ -240,7 +267,7 @@ async fn work_until(client: Client, end: Instant) -> u64 {
         }
         let receive = ReceiveRequest {
             group: QUEUE.to_owned(),
-            max_records: BATCH as u32,
+            max_records: batch as u32,
             wait_ms: Some(0),
             ..ReceiveRequest::default()
         };

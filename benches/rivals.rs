@@ -3,8 +3,8 @@
 //! nodes with themselves with many more partitions. At last, it kills one of three servers and
 //! measures the longest pause.
 //!
-//! `cargo bench --bench rivals` starts all servers that it needs. `-- servers`, `-- kafka-client` and
-//! `-- pauses` run one part. It ends with a table of ratios to NATS JetStream with three replicas
+//! `cargo bench --bench rivals` starts all servers that it needs. `-- servers`, `-- kafka-client`,
+//! `-- transactions`, `-- compaction` and `-- pauses` run one part. It ends with a table of ratios to NATS JetStream with three replicas
 //! that sync like Quipu's, and to Kafka where both have the same client. Other servers are included
 //! if `benches/peers/setup.sh` has installed them.
 
@@ -22,6 +22,7 @@ mod redis;
 mod stream;
 
 use std::cell::Cell;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -57,8 +58,13 @@ const MANY_KEPT_BYTES: usize = 1 << 20;
 /// Measures a part of the bench.
 type Part = fn(&mut Scoreboard, &BenchDirectory, &Runtime);
 
-const PARTS: [(&str, Part); 3] =
-    [("servers", throughput), ("kafka-client", with_kafka_client), ("pauses", pauses)];
+const PARTS: [(&str, Part); 5] = [
+    ("servers", throughput),
+    ("kafka-client", with_kafka_client),
+    ("transactions", transactions),
+    ("compaction", compaction),
+    ("pauses", pauses),
+];
 
 fn main() {
     processes::run_role(&[]);
@@ -165,7 +171,7 @@ fn compare_with_others(
     let Load { streams, connections, in_flight, .. } = LOAD;
     let parameters =
         format!("partitions={streams}/connections={connections}/in-flight={in_flight}/size=1KiB");
-    board.race(&comparison("rivals", parameters, 6.0), &mut sides, ROUNDS);
+    board.race(&comparison("rivals", parameters, 8.0), &mut sides, ROUNDS);
 }
 
 /// Compares Quipu, which syncs, with Kafka's default, which does not. Both get their records from librdkafka.
@@ -181,7 +187,56 @@ fn with_kafka_client(board: &mut Scoreboard, directory: &BenchDirectory, runtime
         ("quipu-r3-synced", &mut || quipu.publish(LONG_LAP)),
     ];
     let parameters = format!("partitions={}/connections={}", LOAD.streams, LOAD.connections);
-    board.race(&comparison("kafka-client", parameters, 2.0), sides, ROUNDS);
+    board.race(&comparison("kafka-client", parameters, 3.0), sides, ROUNDS);
+}
+
+/// Compares the transactions of eight producers of the Java client. Each has 100 records in two partitions.
+fn transactions(board: &mut Scoreboard, directory: &BenchDirectory, runtime: &Runtime) {
+    let load = ("transactions", [8, 100]);
+    let root = directory.path().join(load.0);
+    let Some((servers, brokers)) = kafka::start_brokers(&root.join("kafka"), "") else { return };
+    let kafka = warm_up(kafka::drive_java(&servers, brokers, &root, load));
+    let nodes = Nodes::start(runtime, &root, 3);
+    let quipu = warm_up(kafka::drive_java(&nodes.addresses, Vec::new(), &root, load));
+    let (Some(mut quipu), Some(mut kafka)) = (quipu, kafka) else { return };
+    let sides: &mut [(&str, TimedLap<'_>)] = &mut [
+        ("kafka-r3-default", &mut || kafka.publish(LONG_LAP)),
+        ("quipu-r3-synced", &mut || quipu.publish(LONG_LAP)),
+    ];
+    let parameters = "producers=8/records=100".to_owned();
+    board.race(&Comparison { bytes: 0, ..comparison(load.0, parameters, 1.0) }, sides, 3);
+}
+
+/// Compares a topic with 3 million updates of 100,000 keys: the time until it is written and compacted, the size of a
+/// replica, and the disk space of all three servers. Neither server waits before it compacts or deletes files.
+fn compaction(board: &mut Scoreboard, directory: &BenchDirectory, runtime: &Runtime) {
+    let measure = |servers: &[String], processes, root: &Path| {
+        let mut driver =
+            kafka::drive_java(servers, processes, root, ("table", [100_000, 3_000_000]))?;
+        let Work { operations: bytes, took } = driver.publish(Duration::ZERO)?;
+        std::thread::sleep(WARM_UP);
+        Some([took.as_secs_f64(), bytes as f64 / 1e6, disk_bytes(root) as f64 / 1e6])
+    };
+    let root = directory.path().join("compaction-kafka");
+    let settings = "log.cleaner.backoff.ms=100\nlog.segment.delete.delay.ms=0";
+    let kafka = kafka::start_brokers(&root, settings);
+    let Some(kafka) = kafka.and_then(|(servers, brokers)| measure(&servers, brokers, &root)) else {
+        return;
+    };
+    let root = directory.path().join("compaction-quipu");
+    let nodes = Nodes::start_with(runtime, &root, 3, &["--storage-compaction-delay=1s"]);
+    let Some(quipu) = measure(&nodes.addresses, Vec::new(), &root) else { return };
+    let figures = [("compaction/time", "s"), ("compaction/size", "MB"), ("compaction/disk", "MB")];
+    for (n, (id, unit)) in figures.into_iter().enumerate() {
+        board.note_figure(id, unit, quipu[n], kafka[n]);
+    }
+}
+
+/// Returns the space that the files below a path take on the disk.
+fn disk_bytes(path: &Path) -> u64 {
+    let own = path.metadata().map_or(0, |file| file.blocks() * 512);
+    let inner = std::fs::read_dir(path).into_iter().flatten().flatten();
+    own + inner.map(|entry| disk_bytes(&entry.path())).sum::<u64>()
 }
 
 fn warm_up(driver: Option<Driver>) -> Option<Driver> {
@@ -199,7 +254,7 @@ fn compare_partition_counts(
     let many_lap = &mut || Some(runtime.block_on(send(many, LOAD, LAP)));
     let parameters = format!("partitions=16,{MANY}/connections={}/size=1KiB", LOAD.connections);
     let sides: &mut [(&str, TimedLap<'_>)] = &mut [("quipu-16", few_lap), ("quipu-1000", many_lap)];
-    board.race(&comparison("partitions", parameters, 0.8), sides, ROUNDS);
+    board.race(&comparison("partitions", parameters, 0.9), sides, ROUNDS);
 }
 
 /// Measures the longest pause after `kill -9` of one of three servers. Each lap starts new servers.
