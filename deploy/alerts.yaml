@@ -147,7 +147,7 @@ groups:
       - alert: QuipuProduceSlow
         expr: >-
           histogram_quantile(0.99, sum by (le)
-          (rate(quipu_rpc_request_duration_seconds_bucket{method=~"LogService/Produce.*"}[5m])))
+          (rate(quipu_rpc_request_duration_seconds_bucket{method=~"(LogService|Kafka)/Produce.*"}[5m])))
           > 1
         for: 10m
         labels:
@@ -158,7 +158,7 @@ groups:
       - alert: QuipuRequestsSlow
         expr: >-
           histogram_quantile(0.99, sum by (method, le)
-          (rate(quipu_rpc_request_duration_seconds_bucket{method!~"LogService/(Produce.*|Fetch)|QueueService/Receive|GroupPeerService/FindRecords|Kafka/(Fetch|JoinGroup|SyncGroup)"}[5m])))
+          (rate(quipu_rpc_request_duration_seconds_bucket{method!~"LogService/(Produce.*|Fetch)|QueueService/Receive|GroupPeerService/FindRecords|Kafka/(Produce|Fetch|JoinGroup|SyncGroup)"}[5m])))
           > 1
         for: 10m
         labels:
