@@ -78,9 +78,16 @@ const PROGRAMS: [Example; 2] = [
 
 /// The worker of a queue, a service that answers requests, and a saga.
 const QUEUES: &str = r#"
-    for program in worker request saga; do
-        PYTHONPATH=. bin/python "$PROTO/examples/python/$program.py" "$SERVERS"
-    done
+    export PYTHONPATH=. QUIPU_SERVER=$SERVERS
+    quipu() { "$QUIPU" "$@"; }
+    programs=$PROTO/examples/python
+    # The first lines of the programs have the commands that they need.
+    eval "$(grep -hE '^(printf .*)?quipu ' "$programs"/{reply,saga}.py)" >&2
+    bin/python "$programs/worker.py" "$SERVERS"
+    bin/python "$programs/reply.py" "$SERVERS" &
+    trap "kill $!" EXIT
+    bin/python "$programs/request.py" "$SERVERS" cup pot
+    bin/python "$programs/saga.py" "$SERVERS" | awk -F ': ' '{ s[$1] = s[$1] ", " $2 } END { for (o in s) print o ":" substr(s[o], 2) }' | sort
 "#;
 const QUEUES_EXPECTED: &str = "\
 charged 20 orders
@@ -129,6 +136,7 @@ async fn shell(name: &str, servers: &str, script: &str, limit: Duration) -> Outp
     let prepare = |shell: &mut Command| {
         shell.env("PROTO", PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("proto"));
         shell.env("TLS", optional().dir.unwrap()).env("SERVERS", servers);
+        shell.env("QUIPU", env!("CARGO_BIN_EXE_quipu"));
     };
     programs::shell(&format!("examples/{name}"), script, limit, prepare).await
 }

@@ -1,11 +1,9 @@
 """Stores an invoice for each order, exactly once. `python invoices.py 127.0.0.1:7401`, after the commands in orders.py."""
-import queue, sys, time
-import grpc
+import grpc, queue, sys, time
 from orders import connect
 from quipu.v1 import log_pb2 as q, log_pb2_grpc, transaction_pb2, transaction_pb2_grpc
 from quipu.v1.group_pb2 import CommitOffsetsRequest, OffsetCommit
 from quipu.v1.record_pb2 import LogRecord, RecordBatch
-
 channel = connect(sys.argv[1])
 transactions = transaction_pb2_grpc.TransactionServiceStub(channel)
 while True:
