@@ -93,7 +93,7 @@ fn directory() -> PathBuf {
 }
 
 /// Runs a script in the directory with the programs. Returns its output, or its errors if it fails.
-async fn shell(script: &'static str, servers: String) -> Result<String, String> {
+pub(super) async fn shell(script: &str, servers: String) -> Result<String, String> {
     let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cluster/kafka/java");
     std::fs::create_dir_all(directory()).unwrap();
     let mut shell = tokio::process::Command::new("bash");

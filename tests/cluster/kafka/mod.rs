@@ -7,6 +7,7 @@ mod consumer;
 mod java_clients;
 mod login;
 pub mod members;
+mod messages;
 mod one_address;
 mod real_clients;
 mod storage;
