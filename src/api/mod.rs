@@ -2,8 +2,7 @@
 //! responsible node.
 //!
 //! This module knows the messages in `proto/quipu/v1`, but not how they arrive: `grpc` serves them.
-//! It knows neither files nor Raft. [`crate::cluster`] and [`crate::partition`] store the records and
-//! know the leaders.
+//! [`crate::cluster`] and [`crate::partition`] store the records and know the leaders.
 //!
 //! | file | purpose |
 //! |---|---|

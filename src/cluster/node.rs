@@ -2,7 +2,6 @@
 
 use std::collections::HashMap;
 use std::ops::Range;
-use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -581,11 +580,6 @@ impl Node {
         if let Err(error) = self.dir.finish() {
             tracing::warn!(%error, "cannot close the data directory cleanly");
         }
-    }
-
-    /// Returns the path of the data directory.
-    pub fn data_path(&self) -> &Path {
-        self.dir.root()
     }
 }
 

@@ -59,6 +59,7 @@ mod members;
 mod metrics;
 mod needed_records;
 mod operations;
+mod pages;
 mod peers;
 #[path = "../support/preload/mod.rs"]
 #[allow(dead_code, reason = "other tests use the rest")]

@@ -41,7 +41,7 @@ async fn an_upgrade_can_be_taken_back_until_it_is_finalized() {
     cluster.create_topic(3, 3).await;
     let client = cluster.client();
     let mut load = Load::start(&client).await;
-    for program in [NEXT, THIS, NEXT] {
+    for program in [NEXT, THIS, NEXT, THIS, NEXT] {
         for id in 1..=3 {
             replace(&mut cluster, &mut load, id, program).await;
         }

@@ -1,0 +1,84 @@
+//! Runs the commands and programs of README and of the manual as they are printed.
+//!
+//! Each page has a script in `pages/`, which prepares what its examples assume. The script runs in namespaces of its own, so
+//! the printed ports, host names and paths are free. Skipped without user namespaces or a package registry.
+
+use std::fs;
+use std::path::Path;
+use std::time::Duration;
+
+use tokio::sync::OnceCell;
+
+use crate::programs::{PYTHON, shell};
+
+const TIMEOUT: Duration = Duration::from_secs(300);
+const UNSHARE: &str =
+    "unshare --map-root-user --net --mount --pid --fork --kill-child --mount-proc";
+const INSTALL: &str = r#"
+    python 'grpcio>=1.66,<2' 'grpcio-tools>=1.66,<2' 'boto3>=1.35,<2'
+    bin/python -m grpc_tools.protoc -I "$ROOT/proto" --python_out=. --grpc_python_out=. "$ROOT"/proto/quipu/v1/*.proto
+"#;
+
+/// Writes each example of a page to a file. The commands in a file end with a zero byte.
+fn extract(page: &str, directory: &Path) {
+    for (n, block) in page.split("```").skip(1).step_by(2).enumerate() {
+        let (language, text) = block.split_once('\n').unwrap();
+        let content = match language {
+            "python" => text.to_owned(),
+            "console" => {
+                let text = text.replace("\\\n", "");
+                text.lines()
+                    .filter_map(|line| Some(line.strip_prefix("$ ")?.to_owned() + "\0"))
+                    .collect()
+            }
+            // The compiler checks the examples in Rust.
+            _ => continue,
+        };
+        fs::write(directory.join(format!("{n:02}.{language}")), content).unwrap();
+    }
+}
+
+async fn run(page: &str, script: &str) {
+    static IS_POSSIBLE: OnceCell<bool> = OnceCell::const_new();
+    let root = env!("CARGO_MANIFEST_DIR");
+    let install = async || {
+        let install = format!("{UNSHARE} ip link set lo up\n{PYTHON}\n{INSTALL}");
+        let output = shell("pages", &install, TIMEOUT, |shell| _ = shell.env("ROOT", root)).await;
+        if !output.status.success() {
+            println!("SKIPPED: {}", String::from_utf8_lossy(&output.stderr));
+        }
+        output.status.success()
+    };
+    if !*IS_POSSIBLE.get_or_init(install).await {
+        return;
+    }
+    let directory = tempfile::tempdir().unwrap();
+    extract(&fs::read_to_string(Path::new(root).join(page)).unwrap(), directory.path());
+    let run = format!(r#"exec {UNSHARE} bash "$ROOT/tests/cluster/pages/run.sh" {script}"#);
+    let output = shell("pages", &run, TIMEOUT, |shell| {
+        shell.env("ROOT", root).env("QUIPU", env!("CARGO_BIN_EXE_quipu"));
+        shell.env("EXAMPLES", directory.path());
+    });
+    let output = output.await;
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
+}
+
+#[tokio::test]
+async fn the_examples_of_the_readme_work() {
+    run("README.md", "readme").await;
+}
+
+#[tokio::test]
+async fn the_examples_for_clients_work() {
+    run("src/docs/clients.md", "clients").await;
+}
+
+#[tokio::test]
+async fn the_examples_for_links_work() {
+    run("src/docs/links.md", "links").await;
+}
+
+#[tokio::test]
+async fn the_examples_for_operators_work() {
+    run("src/docs/operations.md", "operations").await;
+}
