@@ -205,9 +205,10 @@ fn explain_denial(user: &str, permission: Permission, name: &str) -> String {
         (_, name) => format!(" {name}"),
     };
     // Some calls need any topic with the permission.
-    let object_name = match name.is_empty() && !object.is_empty() {
-        true => format!("any {what}"),
-        false => format!("{what}{object}"),
+    let object_name = if name.is_empty() && !object.is_empty() {
+        format!("any {what}")
+    } else {
+        format!("{what}{object}")
     };
     format!(
         "{user} may not {verb} {object_name}: an administrator can allow it with `quipu user grant {user} \
@@ -365,10 +366,7 @@ impl Caller {
             let client = client.unwrap_or_else(|| self.address.to_string());
             self.access.state.counters().refused.note(client, self.method, &error, is_accepted);
         }
-        match is_accepted {
-            true => Ok(()),
-            false => Err(error),
-        }
+        if is_accepted { Ok(()) } else { Err(error) }
     }
 }
 

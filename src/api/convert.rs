@@ -41,9 +41,10 @@ pub fn check_group_name(name: &str) -> Result<(), Error> {
 
 fn check(name: &str, is_good: bool) -> Result<(), Error> {
     let is_reserved = RESERVED_PREFIXES.iter().any(|prefix| name.starts_with(prefix));
-    match is_good && !is_reserved && (1..=NAME_BYTES_MAX).contains(&name.len()) {
-        true => Ok(()),
-        false => Err(Error::InvalidName(name.chars().take(NAME_BYTES_MAX).collect())),
+    if is_good && !is_reserved && (1..=NAME_BYTES_MAX).contains(&name.len()) {
+        Ok(())
+    } else {
+        Err(Error::InvalidName(name.chars().take(NAME_BYTES_MAX).collect()))
     }
 }
 
@@ -70,9 +71,10 @@ pub fn durability(durability: raft::Durability) -> api::Durability {
 pub fn stored_batch(entry: Entry) -> api::StoredBatch {
     let header = entry.header;
     // Clients that do not know compacted batches would compute wrong offsets for their records.
-    let (batch, compacted) = match header.is_compacted() {
-        true => (Bytes::new(), entry.payload),
-        false => (entry.payload, Bytes::new()),
+    let (batch, compacted) = if header.is_compacted() {
+        (Bytes::new(), entry.payload)
+    } else {
+        (entry.payload, Bytes::new())
     };
     api::StoredBatch {
         base_offset: header.base_offset,

@@ -137,9 +137,10 @@ fn grants(grants: Vec<api::Grant>) -> Result<Vec<Grant>, Error> {
             Permission::Group => check_group_name(&grant.name).is_ok(),
             _ => check_name(&grant.name.replace('*', "x")).is_ok(),
         };
-        match is_valid {
-            true => Ok(Grant { permission: grant.permission, name: grant.name }),
-            false => Err(Error::field("grants", "permissions with a name or pattern like orders*")),
+        if is_valid {
+            Ok(Grant { permission: grant.permission, name: grant.name })
+        } else {
+            Err(Error::field("grants", "permissions with a name or pattern like orders*"))
         }
     };
     let mut grants = grants.into_iter().map(grant).collect::<Result<Vec<_>, _>>()?;

@@ -132,10 +132,7 @@ impl<'a> Input<'a> {
 
     /// Reads a checksum and compares it with the checksum of `bytes`.
     fn checksum(&mut self, bytes: &[u8]) -> Result<(), Fault> {
-        match self.u32()? == XxHash32::oneshot(0, bytes) {
-            true => Ok(()),
-            false => Err(Fault::Frame),
-        }
+        if self.u32()? == XxHash32::oneshot(0, bytes) { Ok(()) } else { Err(Fault::Frame) }
     }
 }
 

@@ -198,10 +198,7 @@ fn count_offsets(mut deltas: Wire<'_>, record_count: u32) -> Result<u32, Error> 
         }
         end = delta as u32 + 1;
     }
-    match deltas.is_empty() {
-        true => Ok(end),
-        false => Err(corrupt(start, Fault::OffsetDeltas)),
-    }
+    if deltas.is_empty() { Ok(end) } else { Err(corrupt(start, Fault::OffsetDeltas)) }
 }
 
 /// Checks the encoding of a `RecordBatch` and counts its records.

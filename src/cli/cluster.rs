@@ -195,13 +195,10 @@ async fn loss_of_node(client: &Client, id: u64, is_dead: bool) -> anyhow::Result
     let node = cluster.nodes.iter().find(|node| node.id == id);
     Ok(node.map(|node| {
         let replicas = count(node.replica_count.into(), "replica");
-        match is_dead {
-            true => format!(
-                "Node {id} can never return, and the data of its {replicas} will not be used."
-            ),
-            false => {
-                format!("{replicas} will move to other nodes, and node {id} leaves the cluster.")
-            }
+        if is_dead {
+            format!("Node {id} can never return, and the data of its {replicas} will not be used.")
+        } else {
+            format!("{replicas} will move to other nodes, and node {id} leaves the cluster.")
         }
     }))
 }

@@ -63,9 +63,10 @@ fn show(args: &ShowArgs, output: &mut Output) -> anyhow::Result<()> {
     if output.format == Format::Json {
         return output.json(&loaded.settings.iter().map(row).collect::<Vec<_>>());
     }
-    let mut table = match args.origin {
-        true => Table::new(&["KEY", "VALUE", "ORIGIN"]),
-        false => Table::new(&["KEY", "VALUE"]),
+    let mut table = if args.origin {
+        Table::new(&["KEY", "VALUE", "ORIGIN"])
+    } else {
+        Table::new(&["KEY", "VALUE"])
     };
     for (key, setting) in KEYS.iter().zip(&loaded.settings) {
         let mut cells = vec![key.name.to_owned(), shown(key, setting)];

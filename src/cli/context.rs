@@ -164,9 +164,10 @@ fn path(variable: impl Fn(&str) -> Option<OsString>) -> Option<PathBuf> {
 
 fn parse_name(text: &str) -> Result<String, String> {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
-    match !text.is_empty() && text.chars().all(is_allowed) {
-        true => Ok(text.to_owned()),
-        false => Err("use letters, digits, - and _".to_owned()),
+    if !text.is_empty() && text.chars().all(is_allowed) {
+        Ok(text.to_owned())
+    } else {
+        Err("use letters, digits, - and _".to_owned())
     }
 }
 

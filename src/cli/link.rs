@@ -347,9 +347,10 @@ fn missing(promoted: &PromoteLinkResponse) -> String {
     };
     let age = duration(promoted.missing_ms);
     let missing = format!("{records}, and records of the last {age} may be missing");
-    match promoted.origin_answers {
-        true => format!("{missing}; the other cluster answers, so it is asked for them first"),
-        false => missing,
+    if promoted.origin_answers {
+        format!("{missing}; the other cluster answers, so it is asked for them first")
+    } else {
+        missing
     }
 }
 
@@ -391,10 +392,8 @@ fn print_list(links: &[Link], output: &mut Output) -> anyhow::Result<()> {
         let excluded = link.excluded_topics.iter().map(|topic| format!("not {topic}"));
         let deleted = link.deleted_topics.iter().map(|topic| format!("not {topic} (deleted here)"));
         let topics: Vec<_> = link.topics.iter().cloned().chain(excluded).chain(deleted).collect();
-        let rename = match link.rename.is_empty() {
-            true => String::new(),
-            false => format!(" as {}", link.rename),
-        };
+        let rename =
+            if link.rename.is_empty() { String::new() } else { format!(" as {}", link.rename) };
         let from = link.servers.join(",");
         table.push(vec![link.name.clone(), from, paused.to_owned(), topics.join(", ") + &rename]);
     }

@@ -98,9 +98,10 @@ impl Output {
     }
 
     fn paint(&self, color: Color, text: &str) -> String {
-        match self.has_colors {
-            true => format!("\x1b[{}m{text}\x1b[0m", color.code()),
-            false => text.to_owned(),
+        if self.has_colors {
+            format!("\x1b[{}m{text}\x1b[0m", color.code())
+        } else {
+            text.to_owned()
         }
     }
 
@@ -172,16 +173,18 @@ impl Table {
             let mut lines = wrap(&row[last], width_max).into_iter();
             for (n, cell) in row[..last].iter().enumerate() {
                 let width = widths[n];
-                let _ = match on_right[n] {
-                    true => write!(line, "{cell:>width$}  "),
-                    false => write!(line, "{cell:<width$}  "),
+                let _ = if on_right[n] {
+                    write!(line, "{cell:>width$}  ")
+                } else {
+                    write!(line, "{cell:<width$}  ")
                 };
             }
             let first = lines.next().unwrap_or_default();
             let width = widths[last].min(width_max);
-            let _ = match on_right[last] {
-                true => write!(line, "{first:>width$}"),
-                false => write!(line, "{first}"),
+            let _ = if on_right[last] {
+                write!(line, "{first:>width$}")
+            } else {
+                write!(line, "{first}")
             };
             output.line(line.trim_end())?;
             for more in lines {

@@ -57,9 +57,10 @@ pub(super) fn run(args: &Args) -> anyhow::Result<ExitStatus> {
     Ok(served.unwrap_or_else(|error| {
         logger.print(&report(&error));
         let failed = error.downcast_ref::<ServeError>();
-        match failed.is_some_and(ServeError::is_of_configuration) {
-            true => ExitStatus::Misconfigured,
-            false => ExitStatus::Bad,
+        if failed.is_some_and(ServeError::is_of_configuration) {
+            ExitStatus::Misconfigured
+        } else {
+            ExitStatus::Bad
         }
     }))
 }

@@ -284,9 +284,10 @@ fn permissions(user: &User) -> String {
         let option = format!("--{} {}", permission_name(grant.permission()), grant.name);
         option.trim_end().to_owned()
     };
-    match user.grants.is_empty() {
-        true => "no permissions".to_owned(),
-        false => user.grants.iter().map(option).collect::<Vec<_>>().join(" "),
+    if user.grants.is_empty() {
+        "no permissions".to_owned()
+    } else {
+        user.grants.iter().map(option).collect::<Vec<_>>().join(" ")
     }
 }
 

@@ -166,10 +166,7 @@ impl Worker {
         // The lease counts from the request on. A short wait leaves most of it for the work.
         let wait = (self.config.lease / 3).min(WAIT_MAX);
         let is_first = client.id() == self.first_client.id();
-        let group_id = match is_first {
-            true => String::new(),
-            false => self.group_id().clone(),
-        };
+        let group_id = if is_first { String::new() } else { self.group_id().clone() };
         let request = api::ReceiveRequest {
             group: self.config.group.clone(),
             max_records: 1,
@@ -299,9 +296,12 @@ impl Worker {
 /// not fired yet: the process can have been suspended, and another worker can have the record.
 async fn before<T>(end: Instant, future: impl Future<Output = T>) -> Option<T> {
     let mut future = pin!(timeout_at(end, future));
-    poll_fn(|context| match Instant::now() < end {
-        true => future.as_mut().poll(context).map(Result::ok),
-        false => Poll::Ready(None),
+    poll_fn(|context| {
+        if Instant::now() < end {
+            future.as_mut().poll(context).map(Result::ok)
+        } else {
+            Poll::Ready(None)
+        }
     })
     .await
 }

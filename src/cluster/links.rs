@@ -128,10 +128,7 @@ impl Link {
 
     /// Returns the name that the copy of a topic has in this cluster.
     pub fn copy_name(&self, topic: &str) -> String {
-        match self.rename.is_empty() {
-            true => topic.to_owned(),
-            false => self.rename.replace('*', topic),
-        }
+        if self.rename.is_empty() { topic.to_owned() } else { self.rename.replace('*', topic) }
     }
 
     /// Returns the name that the topic of a copy has in the origin.

@@ -191,9 +191,8 @@ impl Node {
     /// nodes agrees, in milliseconds. Returns 0 if the node belongs to the majority, and `None` if
     /// this is unknown.
     pub fn clock_deviation_ms(&self, node: NodeId) -> Option<i64> {
-        let clock = |node: NodeId| match node == self.id() {
-            true => Some(0),
-            false => self.liveness.clock_difference_ms(node),
+        let clock = |node: NodeId| {
+            if node == self.id() { Some(0) } else { self.liveness.clock_difference_ms(node) }
         };
         let state = self.state();
         let others = state.nodes().map(Registered::node_id).filter(|id| *id != self.id());
@@ -486,9 +485,10 @@ impl Node {
 
     /// Returns true if the disk of a node hangs or did so recently, as last announced.
     pub fn is_disk_hanging(&self, node: NodeId) -> bool {
-        match node == self.id() {
-            true => self.is_disk_hanging.load(Ordering::Relaxed),
-            false => self.liveness.is_disk_hanging(node),
+        if node == self.id() {
+            self.is_disk_hanging.load(Ordering::Relaxed)
+        } else {
+            self.liveness.is_disk_hanging(node)
         }
     }
 

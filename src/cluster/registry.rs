@@ -349,10 +349,8 @@ impl Registry {
             let is_initial = partition.initial_replicas.contains(&replica.0);
             let is_first_leader = partition.initial_replicas.first() == Some(&replica.0);
             let initial_replicas = partition.initial_replicas.iter().copied().map(ReplicaId);
-            let durability = match topic.config.is_memory {
-                true => Durability::Memory,
-                false => Durability::Fsync,
-            };
+            let durability =
+                if topic.config.is_memory { Durability::Memory } else { Durability::Fsync };
             let initial_replicas = is_initial.then(|| Membership::of_voters(initial_replicas));
             let kept_bytes = topic.retention().bytes;
             let recovery = partition.recovery.filter(|recovery| recovery.replica == replica.0);

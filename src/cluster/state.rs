@@ -691,11 +691,10 @@ impl State {
 
 /// Replaces the replica on `node` by `new` in the target replicas.
 fn retarget(partition: &mut Partition, node: NodeId, new: ReplicaId) {
-    let replaced =
-        partition.desired_replicas().iter().map(|id| match ReplicaId(*id).node() == node {
-            true => new.0,
-            false => *id,
-        });
+    let replaced = partition
+        .desired_replicas()
+        .iter()
+        .map(|id| if ReplicaId(*id).node() == node { new.0 } else { *id });
     partition.target_replicas = replaced.collect();
     if partition.target_replicas == partition.replicas {
         partition.target_replicas.clear();

@@ -214,13 +214,14 @@ impl Topic {
 
     /// Returns the rules of retention. Like in Kafka, a topic with compaction alone has none.
     pub fn retention(&self) -> Retention {
-        match keeps_all(self.kafka_config.get(CLEANUP_POLICY)) {
-            true => Retention::default(),
-            false => Retention {
+        if keeps_all(self.kafka_config.get(CLEANUP_POLICY)) {
+            Retention::default()
+        } else {
+            Retention {
                 ms: self.config.retention_ms,
                 bytes: self.config.retention_bytes,
                 is_until_consumed: self.config.is_kept_until_consumed,
-            },
+            }
         }
     }
 

@@ -57,14 +57,14 @@ fn flag(key: &'static Key) -> Arg {
         "" => flag,
         section => flag.help_heading(heading(section)),
     };
-    match key.is_switch() {
-        true => flag
-            .num_args(0..=1)
+    if key.is_switch() {
+        flag.num_args(0..=1)
             .require_equals(true)
             .default_missing_value("true")
             .value_name("BOOL")
-            .hide_possible_values(true),
-        false => flag.value_name(key.short_name().to_uppercase()).allow_hyphen_values(true),
+            .hide_possible_values(true)
+    } else {
+        flag.value_name(key.short_name().to_uppercase()).allow_hyphen_values(true)
     }
 }
 

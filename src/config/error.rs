@@ -85,9 +85,10 @@ struct Lines<'a>(&'a [ConfigError]);
 impl fmt::Display for Lines<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.iter().try_for_each(|problem| write!(f, "\n  {problem}"))?;
-        match self.0.iter().all(|problem| matches!(problem, ConfigError::Missing { .. })) {
-            true => f.write_str("\n  To try Quipu without a configuration, run `quipu dev`"),
-            false => Ok(()),
+        if self.0.iter().all(|problem| matches!(problem, ConfigError::Missing { .. })) {
+            f.write_str("\n  To try Quipu without a configuration, run `quipu dev`")
+        } else {
+            Ok(())
         }
     }
 }

@@ -56,8 +56,9 @@ fn assignment(key: &Key) -> String {
         DefaultValue::Required(text) => ("", text),
     };
     let is_bare = key.is_switch() || (!text.is_empty() && text.bytes().all(|b| b.is_ascii_digit()));
-    match is_bare {
-        true => format!("{mark}{} = {text}", key.short_name()),
-        false => format!("{mark}{} = \"{text}\"", key.short_name()),
+    if is_bare {
+        format!("{mark}{} = {text}", key.short_name())
+    } else {
+        format!("{mark}{} = \"{text}\"", key.short_name())
     }
 }

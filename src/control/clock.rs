@@ -62,9 +62,10 @@ impl ReliableTime {
 pub(crate) fn read(node: &Node) -> Result<ReliableTime, ClockError> {
     let now_ms = read_confirmed(node)?;
     let state = node.state();
-    match state.timeline().is_continued_by(now_ms) {
-        true => Ok(ReliableTime { now_ms, state }),
-        false => Err(ClockError::Unrecorded),
+    if state.timeline().is_continued_by(now_ms) {
+        Ok(ReliableTime { now_ms, state })
+    } else {
+        Err(ClockError::Unrecorded)
     }
 }
 

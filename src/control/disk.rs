@@ -30,9 +30,10 @@ pub(crate) async fn watch(node: Arc<Node>, wait_max: Duration) {
         if !node.set_disk_hanging(is_hanging) {
             continue;
         }
-        match is_hanging {
-            true => tracing::error!(?wait, "the disk hangs; other nodes take over"),
-            false => tracing::info!("the disk answers again"),
+        if is_hanging {
+            tracing::error!(?wait, "the disk hangs; other nodes take over")
+        } else {
+            tracing::info!("the disk answers again")
         }
     }
 }

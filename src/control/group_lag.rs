@@ -147,9 +147,12 @@ fn readers<'a>(state: &'a State, topic: &Topic) -> impl Iterator<Item = &'a Arc<
         let is_of_origin = |link: &Link| link.groups.iter().any(|other| other.id == group.id);
         link.is_some_and(is_of_origin) || moved_topic(state, group).is_some()
     };
-    groups.filter(move |group| match reads(group, topic) {
-        true => !is_elsewhere(group),
-        false => may_need(group, topic) && !is_origin(group),
+    groups.filter(move |group| {
+        if reads(group, topic) {
+            !is_elsewhere(group)
+        } else {
+            may_need(group, topic) && !is_origin(group)
+        }
     })
 }
 

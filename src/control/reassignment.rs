@@ -164,9 +164,10 @@ impl ReassignmentTask {
             }
             return false;
         }
-        let to = match may_keep {
-            true => preferred(partition).filter(|to| self.is_able(&group, *to)),
-            false => self.best_follower(&group),
+        let to = if may_keep {
+            preferred(partition).filter(|to| self.is_able(&group, *to))
+        } else {
+            self.best_follower(&group)
         };
         to.is_some_and(|to| self.transfer(log, &group, to, &mut ongoing.transfers))
     }

@@ -397,10 +397,8 @@ impl Acceptor {
                     if lacks_tls && acceptor.kind == Listener::Peers {
                         acceptor.log_handshake(&"another node connects without TLS", from);
                     }
-                    let decision = match lacks_tls {
-                        true => acceptor.refuse(Refusal::NoTls),
-                        false => Some(decision),
-                    };
+                    let decision =
+                        if lacks_tls { acceptor.refuse(Refusal::NoTls) } else { Some(decision) };
                     let Some(decision) = decision else { return };
                     let now = tokio::time::Instant::now();
                     let expires_at = acceptor.age_max.and_then(|age| now.checked_add(age));

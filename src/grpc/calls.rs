@@ -401,16 +401,18 @@ async fn admit(
     let Some(access) = access else {
         // Otherwise, they would be the administrators of the cluster when it begins to use TLS.
         let text = "without tls.dir, the cluster has no users: see `quipu keygen --help`";
-        return match method.is_about_users() {
-            true => Err(Error::Precondition(text.to_owned())),
-            false => Ok(None),
+        return if method.is_about_users() {
+            Err(Error::Precondition(text.to_owned()))
+        } else {
+            Ok(None)
         };
     };
     let connection = connection(request);
     let address = connection.map_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED), |from| from.address);
-    let token = match connection.is_none_or(|from| from.is_encrypted) {
-        true => Ok(token(request.headers())),
-        false => Err(Error::TlsRequired),
+    let token = if connection.is_none_or(|from| from.is_encrypted) {
+        Ok(token(request.headers()))
+    } else {
+        Err(Error::TlsRequired)
     };
     let client = connection.map(|from| from.client.clone());
     let caller = Caller::admit(access, method, address, token).await?;

@@ -124,18 +124,17 @@ impl Reader {
 
     /// Reads the length of a text.
     fn text_length(&mut self) -> Result<Option<usize>, Malformed> {
-        match self.is_flexible {
-            true => self.length(),
-            false => i16::read(self).and_then(|length| self.checked_length(length.into())),
+        if self.is_flexible {
+            self.length()
+        } else {
+            i16::read(self).and_then(|length| self.checked_length(length.into()))
         }
     }
 
     /// Reads the length of bytes or of an array. `None` stands for null.
     fn length(&mut self) -> Result<Option<usize>, Malformed> {
-        let length = match self.is_flexible {
-            true => i64::from(self.varint()?) - 1,
-            false => i32::read(self)?.into(),
-        };
+        let length =
+            if self.is_flexible { i64::from(self.varint()?) - 1 } else { i32::read(self)?.into() };
         self.checked_length(length)
     }
 
@@ -189,16 +188,18 @@ impl Writer {
     }
 
     fn text_length(&mut self, length: Option<usize>) {
-        match self.is_flexible {
-            true => self.length(length),
-            false => length.map_or(-1, |length| length as i16).write(self),
+        if self.is_flexible {
+            self.length(length)
+        } else {
+            length.map_or(-1, |length| length as i16).write(self)
         }
     }
 
     fn length(&mut self, length: Option<usize>) {
-        match self.is_flexible {
-            true => self.varint(length.map_or(0, |length| length as u32 + 1)),
-            false => length.map_or(-1, |length| length as i32).write(self),
+        if self.is_flexible {
+            self.varint(length.map_or(0, |length| length as u32 + 1))
+        } else {
+            length.map_or(-1, |length| length as i32).write(self)
         }
     }
 

@@ -229,9 +229,10 @@ async fn alter_resource(
         let found = context.find_newest(|| context.find(&resource_name, "")).await?;
         let request = changes(found.topic())?;
         client.check(&request).await?;
-        match validate_only {
-            true => topic::check_alter(context, &request).await,
-            false => topic::alter(context, request, call(TIMEOUT_MS)).await.map(drop),
+        if validate_only {
+            topic::check_alter(context, &request).await
+        } else {
+            topic::alter(context, request, call(TIMEOUT_MS)).await.map(drop)
         }
     };
     let (error_code, error_message) = match alter.await {

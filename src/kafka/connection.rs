@@ -268,9 +268,10 @@ impl Connection {
         mut content: Reader,
         error: &crate::api::Error,
     ) -> io::Result<Answering> {
-        match self.admission.needs_login() {
-            true => self.report(head.api, &LOGIN_ADVICE),
-            false => self.report(head.api, error),
+        if self.admission.needs_login() {
+            self.report(head.api, &LOGIN_ADVICE)
+        } else {
+            self.report(head.api, error)
         }
         if head.api == Api::Metadata {
             let request = Value::read(&mut content).map_err(malformed)?;
@@ -438,9 +439,10 @@ impl Head {
 
 /// Checks the first bytes of a request: only produce requests can be very large.
 fn check_start(len: usize, start: &[u8]) -> io::Result<()> {
-    match len > REQUEST_BYTES_MAX && !start.starts_with(&[0, Api::Produce as u8]) {
-        true => Err(invalid("a request is too large")),
-        false => Ok(()),
+    if len > REQUEST_BYTES_MAX && !start.starts_with(&[0, Api::Produce as u8]) {
+        Err(invalid("a request is too large"))
+    } else {
+        Ok(())
     }
 }
 

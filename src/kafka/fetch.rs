@@ -269,12 +269,8 @@ async fn wait_for_records(
         let high_watermark = found.high_watermark;
         waits.push(async move { handle.wait_for_offset(high_watermark).await });
     }
-    let pause = async {
-        match is_unreadable {
-            true => sleep(PAUSE).await,
-            false => std::future::pending().await,
-        }
-    };
+    let pause =
+        async { if is_unreadable { sleep(PAUSE).await } else { std::future::pending().await } };
     let more = async {
         tokio::select! {
             Some(_) = waits.next() => {}
@@ -335,12 +331,11 @@ impl Conversion<'_> {
         let Fetched { batches, next_offset, high_watermark, log_start } = fetched;
         let high_watermark = high_watermark as i64;
         let has_none = next_offset <= wanted.offset.unsigned_abs();
-        let records = match has_none || (self.bytes_left == 0 && !self.is_empty) {
-            true => Bytes::new(),
-            false => {
-                let converted = self.convert(wanted, batches, next_offset).await;
-                converted.map_err(|error| fetch_code(self.context, &error))?
-            }
+        let records = if has_none || (self.bytes_left == 0 && !self.is_empty) {
+            Bytes::new()
+        } else {
+            let converted = self.convert(wanted, batches, next_offset).await;
+            converted.map_err(|error| fetch_code(self.context, &error))?
         };
         Ok(PartitionData {
             partition_index: wanted.partition,
@@ -366,9 +361,10 @@ impl Conversion<'_> {
         // The memory is reserved before it is used. What the records do not need is free again at once. A response
         // that has records does not wait for more memory: others may wait for the memory that it has.
         let buffer = self.context.read_buffer();
-        let space = match self.is_empty && self.waits_for_memory {
-            true => Some(buffer.reserve(bytes_max).await),
-            false => buffer.try_reserve(bytes_max),
+        let space = if self.is_empty && self.waits_for_memory {
+            Some(buffer.reserve(bytes_max).await)
+        } else {
+            buffer.try_reserve(bytes_max)
         };
         let Some(mut space) = space else {
             self.bytes_left = 0;

@@ -50,10 +50,7 @@ struct Limits {
 /// Serves a Fetch request.
 pub(super) async fn fetch(client: Client, mut request: FetchRequest, head: Head) -> FetchResponse {
     fetch::remove_repeated(&mut request);
-    let parts = match client.is_anywhere() {
-        true => split(&client, &request).await,
-        false => Vec::new(),
-    };
+    let parts = if client.is_anywhere() { split(&client, &request).await } else { Vec::new() };
     if parts.iter().all(|part| part.leader.is_none()) {
         return fetch::fetch(client, request, true).await;
     }

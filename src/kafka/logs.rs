@@ -144,9 +144,10 @@ fn describe_dir(client: &Client, request: &DescribeLogDirsRequest) -> DescribeLo
     let dir = node.dir();
     let free_bytes = dir.free_bytes();
     let root = dir.root().display();
-    let log_dir = match node.shares_address() {
-        true => format!("node {}: {root}", node.id()),
-        false => root.to_string(),
+    let log_dir = if node.shares_address() {
+        format!("node {}: {root}", node.id())
+    } else {
+        root.to_string()
     };
     DescribeLogDirsResult {
         error_code: if free_bytes.is_ok() { NONE } else { STORAGE_ERROR },

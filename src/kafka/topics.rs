@@ -131,9 +131,10 @@ async fn add_to_topic(
     let add = AddPartitionsRequest { name: topic.name, partition_count };
     client.check(&add).await?;
     let context = &client.server.context;
-    match validate_only {
-        true => topic::place_partitions(context, &add).await.map(drop),
-        false => topic::add_partitions(context, add, call).await.map(drop),
+    if validate_only {
+        topic::place_partitions(context, &add).await.map(drop)
+    } else {
+        topic::add_partitions(context, add, call).await.map(drop)
     }
 }
 

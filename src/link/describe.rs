@@ -117,9 +117,10 @@ async fn describe_origin(link: &Link, own: &api::DescribeLinkResponse) -> Result
     let is_silent = |copy: &api::MirroredPartition| {
         copy.last_contact_ms.is_some_and(|ms| u128::from(ms) > SILENT_TIMEOUT.as_millis())
     };
-    let timeout = match !own.partitions.is_empty() && own.partitions.iter().all(is_silent) {
-        true => SILENT_TIMEOUT,
-        false => RESPONSE_TIMEOUT,
+    let timeout = if !own.partitions.is_empty() && own.partitions.iter().all(is_silent) {
+        SILENT_TIMEOUT
+    } else {
+        RESPONSE_TIMEOUT
     };
     Origin::describe_within(timeout, &link.servers, link.access.as_ref()).await
 }

@@ -118,9 +118,10 @@ async fn advance(
     let accepted = response.as_ref().ok().copied();
     let is_sealed = hand_over.phase() == HandOverPhase::Sealing && accepted == Some(true);
     let is_late = started.elapsed() > TIMEOUT;
-    let copies = match is_sealed {
-        true => state_of_copies(context, client, link, hand_over, &state).await,
-        false => Ok(Copies::Incomplete),
+    let copies = if is_sealed {
+        state_of_copies(context, client, link, hand_over, &state).await
+    } else {
+        Ok(Copies::Incomplete)
     };
     let copies = if is_late { copies.unwrap_or(Copies::Incomplete) } else { copies? };
     // Waiting does not bring back deleted records.
@@ -160,9 +161,10 @@ async fn state_of_copies(
     {
         return Ok(Copies::LackNeeded);
     }
-    Ok(match has_all_partitions(state, hand_over, &origin.topics) {
-        true => Copies::Complete,
-        false => Copies::Incomplete,
+    Ok(if has_all_partitions(state, hand_over, &origin.topics) {
+        Copies::Complete
+    } else {
+        Copies::Incomplete
     })
 }
 

@@ -151,10 +151,8 @@ pub(crate) async fn alter(
         false => {
             context.refresh().await;
             let known = find(&*context.local_state()?, &name)?;
-            let servers = match request.servers.is_empty() {
-                true => &known.servers,
-                false => &request.servers,
-            };
+            let servers =
+                if request.servers.is_empty() { &known.servers } else { &request.servers };
             let origin = Origin::describe(servers, access.as_ref().or(known.access.as_ref()));
             Some(other_cluster(context, &origin.await?)?)
         }

@@ -294,10 +294,7 @@ fn selected<'a>(state: &'a State, link: &Link, names: &[String]) -> Result<Vec<&
     if names.is_empty() {
         let all: Vec<_> = state.topics().filter(is_copied).collect();
         let text = "the link copies no topics: none matches, or this cluster owns them already";
-        return match all.is_empty() {
-            true => Err(Error::Precondition(text.to_owned())),
-            false => Ok(all),
-        };
+        return if all.is_empty() { Err(Error::Precondition(text.to_owned())) } else { Ok(all) };
     }
     let found = names.iter().map(|name| {
         let topic = state.topic_named(name).ok_or_else(|| Error::UnknownTopic(name.clone()))?;

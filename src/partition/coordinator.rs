@@ -253,9 +253,10 @@ impl TransactionalId {
         if self.last.producer_id == self.producer.producer_id {
             self.last.producer_epoch = next;
         }
-        self.producer = match next > EPOCH_MAX {
-            true => ProducerEpoch { producer_id: new_producer_id, producer_epoch: 0 },
-            false => ProducerEpoch { producer_epoch: next, ..self.producer },
+        self.producer = if next > EPOCH_MAX {
+            ProducerEpoch { producer_id: new_producer_id, producer_epoch: 0 }
+        } else {
+            ProducerEpoch { producer_epoch: next, ..self.producer }
         };
         Ok(())
     }

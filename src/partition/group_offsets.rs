@@ -216,9 +216,10 @@ impl GroupOffsets {
             _ if call.is_repeated => None,
             Some(known) => {
                 // The next lease removes records that retention has deleted. They would count as dead letters, and fill the queue.
-                match known.has_deletable(log.start) {
-                    true => Some(0),
-                    false => known.wait_ms(new, leader, self.queues.limit(known)),
+                if known.has_deletable(log.start) {
+                    Some(0)
+                } else {
+                    known.wait_ms(new, leader, self.queues.limit(known))
                 }
             }
             None => (!new.is_empty()).then_some(0),
@@ -572,9 +573,10 @@ impl ApplyContext<'_> {
 /// Fails for a queue of the origin. Its workers use the other cluster until the topic has moved here.
 /// Otherwise both clusters would deliver its records.
 fn check_queue(group: &GroupId, context: ApplyContext<'_>) -> Result<(), Rejection> {
-    match context.origin.is_some_and(|origin| origin.by_id.contains_key(group)) {
-        true => Err(Rejection::ReadOnlyMirror),
-        false => Ok(()),
+    if context.origin.is_some_and(|origin| origin.by_id.contains_key(group)) {
+        Err(Rejection::ReadOnlyMirror)
+    } else {
+        Ok(())
     }
 }
 

@@ -278,9 +278,10 @@ impl Handle {
     /// Rejects requests that the replicas of an earlier version do not know. They would stop.
     fn check_level(&self, request: &Request) -> Result<(), RequestError> {
         let level = self.shard_pool.dir().level();
-        match level < Level::NEWEST && request.level() > level {
-            true => Err(RequestError::NotFinalized),
-            false => Ok(()),
+        if level < Level::NEWEST && request.level() > level {
+            Err(RequestError::NotFinalized)
+        } else {
+            Ok(())
         }
     }
 

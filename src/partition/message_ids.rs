@@ -65,9 +65,10 @@ impl MessageIds {
             return SequenceCheck::Duplicate { base_offset: stored.offset };
         }
         let is_full = self.in_order.len() >= MESSAGE_IDS_MAX;
-        match is_full && self.in_order.front().and_then(counts).is_some() {
-            true => SequenceCheck::Rejected(Rejection::TooManyMessageIds { max: MESSAGE_IDS_MAX }),
-            false => SequenceCheck::Next,
+        if is_full && self.in_order.front().and_then(counts).is_some() {
+            SequenceCheck::Rejected(Rejection::TooManyMessageIds { max: MESSAGE_IDS_MAX })
+        } else {
+            SequenceCheck::Next
         }
     }
 

@@ -106,9 +106,10 @@ impl OriginPosition {
     /// Returns the position after `last`, which follows this one.
     pub fn at(&self, last: &EntryHeader) -> Self {
         // The first entry of a log has no records. So this one comes from the compacted part, with an index of its own.
-        match self.tip.index == 0 && last.is_compacted() {
-            true => Self::after_records(self.log, last.end_offset()),
-            false => Self { tip: last.tip(), ..*self },
+        if self.tip.index == 0 && last.is_compacted() {
+            Self::after_records(self.log, last.end_offset())
+        } else {
+            Self { tip: last.tip(), ..*self }
         }
     }
 
@@ -125,10 +126,7 @@ impl OriginPosition {
         let has_known_term = next.kind != Kind::Records || next.term == self.tip.term;
         let is_next = has_known_term && self.tip.check_continued_by(next).is_ok();
         let is_same_history = self.tip.check_chain_to(next).is_ok();
-        match is_next && is_same_history {
-            true => Ok(self.at(next)),
-            false => Err(Rejection::NotContinued),
-        }
+        if is_next && is_same_history { Ok(self.at(next)) } else { Err(Rejection::NotContinued) }
     }
 
     /// Returns the header that a copied record batch has in the log of the origin.

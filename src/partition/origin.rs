@@ -51,16 +51,15 @@ pub fn next_part(handle: &Handle, offset: u64) -> Result<Option<NextPart>, Compa
     let log = handle.group();
     let mut next = offset.max(reader.log_start_offset());
     loop {
-        let start = match next <= reader.segments()[0].base_offset() {
-            true => copy_start(reader, log)?,
-            false => {
-                // The copy can have a part of the records of an entry.
-                let index = reader.index_of_offset(next, Access::Blocking)?;
-                let last_index = handle.status().committed_index;
-                let has_part = index <= last_index
-                    && reader.header(index, Access::Blocking)?.base_offset < next;
-                copy_start_after(reader, log, last_index.min(index - u64::from(!has_part)))?
-            }
+        let start = if next <= reader.segments()[0].base_offset() {
+            copy_start(reader, log)?
+        } else {
+            // The copy can have a part of the records of an entry.
+            let index = reader.index_of_offset(next, Access::Blocking)?;
+            let last_index = handle.status().committed_index;
+            let has_part =
+                index <= last_index && reader.header(index, Access::Blocking)?.base_offset < next;
+            copy_start_after(reader, log, last_index.min(index - u64::from(!has_part)))?
         };
         let Some(start) = start else { return Ok(None) };
         let end = start.position.tip.end_offset;
@@ -169,9 +168,10 @@ pub fn copy_start_at(
         return Ok(None);
     }
     // The entries after the last common record can end transactions of the other log.
-    let index = match end.offset > log_start.max(reader.compacted_end()) {
-        true => reader.index_of_offset(end.offset - 1, Access::Blocking)?,
-        false => reader.index_of_offset(end.offset.max(log_start), Access::Blocking)? - 1,
+    let index = if end.offset > log_start.max(reader.compacted_end()) {
+        reader.index_of_offset(end.offset - 1, Access::Blocking)?
+    } else {
+        reader.index_of_offset(end.offset.max(log_start), Access::Blocking)? - 1
     };
     let start = copy_start_after(reader, log, last_index.min(index))?;
     Ok(start.map(|start| CopyStart { common_end: end.offset, ..start }))

@@ -405,9 +405,10 @@ impl Producers {
         let max = OPEN_TRANSACTIONS_MAX;
         let is_full = self.in_transaction.len() >= max;
         let Some(producer) = self.by_id.get(&id.producer_id) else {
-            return match self.by_id.len() >= PRODUCERS_MAX || is_full {
-                true => Err(Rejection::TooManyTransactions { max }),
-                false => Ok(()),
+            return if self.by_id.len() >= PRODUCERS_MAX || is_full {
+                Err(Rejection::TooManyTransactions { max })
+            } else {
+                Ok(())
             };
         };
         if id.producer_epoch < producer.producer_epoch {

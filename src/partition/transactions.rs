@@ -206,9 +206,10 @@ impl State {
         let OpenTransaction { offsets, records, .. } = ended.unwrap_or_default();
         for mut settle in records {
             settle.leader_ms = end.leader_ms;
-            let settlement = match end.is_committed {
-                true => Settlement::Finish(true),
-                false => Settlement::Release(NEXT_LEASE_MS),
+            let settlement = if end.is_committed {
+                Settlement::Finish(true)
+            } else {
+                Settlement::Release(NEXT_LEASE_MS)
             };
             // The queue may have been reset or deleted in the meantime.
             let _ = self.progress.set_leases(&settle, settlement, context);

@@ -92,11 +92,12 @@ impl PeerServer {
     /// has none yet. Otherwise, anyone could have sent it.
     fn check_unencrypted(&self, node: &Node, from: NodeId) -> Result<(), Status> {
         let has_tls = node.state().node(from).is_some_and(|known| known.has_tls);
-        match has_tls && self.bootstrap.channels().tls().is_some() {
-            true => Err(tls_required(&format!(
+        if has_tls && self.bootstrap.channels().tls().is_some() {
+            Err(tls_required(&format!(
                 "node {from} has used TLS, and now connects without it: set its `tls.dir` again"
-            ))),
-            false => Ok(()),
+            )))
+        } else {
+            Ok(())
         }
     }
 
@@ -504,9 +505,10 @@ fn check_incarnation(
     let Some(later) = state.node(id).filter(|known| known.incarnation > incarnation) else {
         return Ok(());
     };
-    Err(match Some(later.directory) == directory {
-        true => Status::new(OUTDATED_METADATA, "the metadata was recovered on another node"),
-        false => Status::new(OUTDATED_DIRECTORY, "another data directory has replaced this one"),
+    Err(if Some(later.directory) == directory {
+        Status::new(OUTDATED_METADATA, "the metadata was recovered on another node")
+    } else {
+        Status::new(OUTDATED_DIRECTORY, "another data directory has replaced this one")
     })
 }
 
@@ -519,12 +521,11 @@ async fn check_directory(node: &Arc<Node>, identity: Identity) -> Result<(), Sta
     let admit = move || at.directories().admit(identity.directory, &identity.starts);
     let admitted = tokio::task::spawn_blocking(admit).await;
     let admitted = admitted.map_err(|error| Status::internal(error.to_string()))?;
-    match admitted.map_err(|error| Status::unavailable(error.to_string()))? {
-        true => Ok(()),
-        false => {
-            let text = "the data directory lacks changes: it was restored from an older copy";
-            Err(Status::new(OUTDATED_DIRECTORY, text))
-        }
+    if admitted.map_err(|error| Status::unavailable(error.to_string()))? {
+        Ok(())
+    } else {
+        let text = "the data directory lacks changes: it was restored from an older copy";
+        Err(Status::new(OUTDATED_DIRECTORY, text))
     }
 }
 

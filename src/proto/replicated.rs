@@ -22,10 +22,7 @@ pub enum DecodeError {
 /// [`DecodeError`].
 pub fn decode<M: Message + Default>(bytes: &[u8]) -> Result<M, DecodeError> {
     let message = M::decode(bytes).map_err(|_| DecodeError::Malformed)?;
-    match message.encode_to_vec() == bytes {
-        true => Ok(message),
-        false => Err(DecodeError::Unknown),
-    }
+    if message.encode_to_vec() == bytes { Ok(message) } else { Err(DecodeError::Unknown) }
 }
 
 #[cfg(test)]

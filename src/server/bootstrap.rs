@@ -110,12 +110,10 @@ pub(super) async fn discover_cluster(
             }
             return create_cluster(bootstrap, &identity, seeds, &identities).await;
         }
-        let reason = match silent.is_empty() {
-            true => "waiting until the seeds have a cluster".to_owned(),
-            false => format!(
-                "waiting for the seeds {}; start them, or correct `seeds`",
-                silent.join(", ")
-            ),
+        let reason = if silent.is_empty() {
+            "waiting until the seeds have a cluster".to_owned()
+        } else {
+            format!("waiting for the seeds {}; start them, or correct `seeds`", silent.join(", "))
         };
         if logged_at.elapsed() >= LOG_INTERVAL {
             logged_at = Instant::now();
@@ -211,9 +209,12 @@ async fn create_cluster(
     seeds: &[Seed],
     identities: &[NodeIdentity],
 ) -> Result<ClusterBootstrap, BootstrapError> {
-    let directory_of = |node: NodeId| match node == identity.node_id() {
-        true => Some(identity.directory),
-        false => identities.iter().find(|seed| seed.node == node).map(|seed| seed.directory),
+    let directory_of = |node: NodeId| {
+        if node == identity.node_id() {
+            Some(identity.directory)
+        } else {
+            identities.iter().find(|seed| seed.node == node).map(|seed| seed.directory)
+        }
     };
     let initial_node = |(node, address): &Seed| {
         let node = *node;

@@ -98,9 +98,10 @@ impl Capacity {
             let dir = node.dir().clone();
             let free_files = tokio::task::spawn_blocking(move || free_files(&dir)).await;
             let free_files = free_files.expect("reading the number of free inodes does not panic");
-            node.set_replica_slots(match node.dir().is_full() {
-                true => ReplicaSlots { free: 0, limited_by: Resource::DiskSpace },
-                false => self.replica_slots(node.registry().len() as u64, free_files),
+            node.set_replica_slots(if node.dir().is_full() {
+                ReplicaSlots { free: 0, limited_by: Resource::DiskSpace }
+            } else {
+                self.replica_slots(node.registry().len() as u64, free_files)
             });
             tokio::time::sleep(REPORT_INTERVAL).await;
         }

@@ -137,13 +137,12 @@ impl Fault {
         let (name, code) = self.kind.names();
         let status = self.kind.status();
         let culprit = if status.is_server_error() { "Receiver" } else { "Sender" };
-        let body = match is_xml {
-            true => query::fail(culprit, &code, &self.message, request_id).into_bytes(),
-            false => {
-                let name = format!("com.amazonaws.sqs#{name}");
-                let body = ErrorBody { name, message: self.message };
-                serde_json::to_vec(&body).expect("it has only text")
-            }
+        let body = if is_xml {
+            query::fail(culprit, &code, &self.message, request_id).into_bytes()
+        } else {
+            let name = format!("com.amazonaws.sqs#{name}");
+            let body = ErrorBody { name, message: self.message };
+            serde_json::to_vec(&body).expect("it has only text")
         };
         (status, format!("{code};{culprit}"), body)
     }

@@ -300,9 +300,10 @@ fn deduplication_id(
             return Err(Fault::new(FaultKind::InvalidParameterValue, text));
         }
     };
-    match settings.has("DeduplicationScope", "messageGroup") {
-        true => Ok(format!("{id}\0{}", group.unwrap_or_default())),
-        false => Ok(id),
+    if settings.has("DeduplicationScope", "messageGroup") {
+        Ok(format!("{id}\0{}", group.unwrap_or_default()))
+    } else {
+        Ok(id)
     }
 }
 
@@ -497,9 +498,10 @@ async fn finish(
 impl Handle {
     fn check(&self) -> Result<(), Fault> {
         let message = || format!("the receipt handle {:?} is invalid", self.receipt_handle);
-        match is_receipt(&self.receipt_handle) {
-            true => Ok(()),
-            false => Err(Fault::new(FaultKind::ReceiptHandleIsInvalid, message())),
+        if is_receipt(&self.receipt_handle) {
+            Ok(())
+        } else {
+            Err(Fault::new(FaultKind::ReceiptHandleIsInvalid, message()))
         }
     }
 }

@@ -147,9 +147,10 @@ impl Sqs {
         match outcome {
             Ok(content) => {
                 let request_id = Uuid::new_v4().to_string();
-                let body = match is_xml {
-                    true => query::respond(&operation, &content, &request_id).into_bytes(),
-                    false => serde_json::to_vec(&content).expect("the keys are text"),
+                let body = if is_xml {
+                    query::respond(&operation, &content, &request_id).into_bytes()
+                } else {
+                    serde_json::to_vec(&content).expect("the keys are text")
                 };
                 respond(StatusCode::OK, is_xml, request_id, client.hold(body.into()))
             }
@@ -218,9 +219,10 @@ where
 
 /// Returns the error of a request that lacks a parameter, or has one of the wrong type.
 fn invalid(error: &serde_json::Error) -> Fault {
-    let kind = match error.to_string().starts_with("missing field") {
-        true => FaultKind::MissingParameter,
-        false => FaultKind::InvalidParameterValue,
+    let kind = if error.to_string().starts_with("missing field") {
+        FaultKind::MissingParameter
+    } else {
+        FaultKind::InvalidParameterValue
     };
     Fault::new(kind, format!("the request is invalid: {error}"))
 }

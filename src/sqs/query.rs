@@ -140,9 +140,10 @@ fn write(xml: &mut String, value: &Value, operation: &str) {
 /// Replaces the characters that XML cannot have. Checksums are those of the result.
 pub(super) fn clean(text: String) -> String {
     let is_allowed = |c: char| !matches!(c, '\0'..='\x08' | '\x0b' | '\x0c' | '\x0e'..='\x1f' | '\u{fffe}' | '\u{ffff}');
-    match text.chars().all(is_allowed) {
-        true => text,
-        false => text.chars().map(|c| if is_allowed(c) { c } else { '\u{fffd}' }).collect(),
+    if text.chars().all(is_allowed) {
+        text
+    } else {
+        text.chars().map(|c| if is_allowed(c) { c } else { '\u{fffd}' }).collect()
     }
 }
 

@@ -259,12 +259,11 @@ pub(super) async fn attributes(
     let is_selected = |name: &str| {
         request.attribute_names.iter().any(|selected| selected == "All" || selected == name)
     };
-    let mut attributes = match COUNTS.into_iter().any(is_selected) {
-        true => count(caller, name).await?,
-        false => {
-            describe(caller, name).await?;
-            BTreeMap::new()
-        }
+    let mut attributes = if COUNTS.into_iter().any(is_selected) {
+        count(caller, name).await?
+    } else {
+        describe(caller, name).await?;
+        BTreeMap::new()
     };
     attributes.extend(Settings(caller.metadata().topic_named(name)).shown());
     attributes.insert("QueueArn".to_owned(), caller.arn(name));

@@ -236,9 +236,10 @@ fn remove_all(fs: &dyn Fs, dir: &Path) -> Result<()> {
     };
     for entry in entries {
         let path = dir.join(&entry.name);
-        match entry.is_dir {
-            true => remove_all(fs, &path)?,
-            false => fs.remove_file(&path).at("remove", &path)?,
+        if entry.is_dir {
+            remove_all(fs, &path)?
+        } else {
+            fs.remove_file(&path).at("remove", &path)?
         }
     }
     fs.remove_dir(dir).at("remove", dir)

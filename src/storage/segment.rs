@@ -353,13 +353,17 @@ impl Segment {
     fn grow(&self, file: &dyn File, upto: u64, bytes: u64) -> Result<()> {
         let from = self.allocated_bytes();
         let to = upto.next_multiple_of(512);
-        let extended = match bytes < LARGE_WRITE_BYTES {
-            true => file.write_zeros(from, to),
-            false => file.reserve(from, to),
+        let extended = if bytes < LARGE_WRITE_BYTES {
+            file.write_zeros(from, to)
+        } else {
+            file.reserve(from, to)
         };
-        let extended = extended.map_err(|error| match is_full_disk(&error) {
-            true => self.context.no_space(to - from),
-            false => Error::io("extend", &self.path(), error),
+        let extended = extended.map_err(|error| {
+            if is_full_disk(&error) {
+                self.context.no_space(to - from)
+            } else {
+                Error::io("extend", &self.path(), error)
+            }
         });
         extended.inspect_err(|error| self.context.failure.set_unless_full(error))?;
         self.allocated.store(to, Ordering::Release);

@@ -483,9 +483,10 @@ impl SyncShared {
 /// # Errors
 /// Any error is final: the data directory takes no more writes.
 pub(super) fn sync_logs(store: &SegmentStore, logs: &[Arc<LogSync>]) -> Result<()> {
-    match logs.len() >= store.context.config.syncfs_threshold {
-        true => sync_filesystem(store, logs),
-        false => logs.iter().try_for_each(|log| log.sync().map(drop)),
+    if logs.len() >= store.context.config.syncfs_threshold {
+        sync_filesystem(store, logs)
+    } else {
+        logs.iter().try_for_each(|log| log.sync().map(drop))
     }
 }
 

@@ -98,14 +98,13 @@ impl Files {
     pub(super) fn read(dir: &Path) -> Result<Self, TlsError> {
         let keys = read(dir, CLUSTER_KEY)?;
         let is_given = [CERTIFICATE, CERTIFICATE_KEY].iter().any(|name| dir.join(name).exists());
-        let certificate = match is_given {
-            true => Some((read(dir, CERTIFICATE)?, read(dir, CERTIFICATE_KEY)?)),
-            false => None,
+        let certificate = if is_given {
+            Some((read(dir, CERTIFICATE)?, read(dir, CERTIFICATE_KEY)?))
+        } else {
+            None
         };
-        let admin = match dir.join(ADMIN_TOKEN).exists() {
-            true => Some(read(dir, ADMIN_TOKEN)?),
-            false => None,
-        };
+        let admin =
+            if dir.join(ADMIN_TOKEN).exists() { Some(read(dir, ADMIN_TOKEN)?) } else { None };
         let admin = admin.map(|text| Token::parse(&String::from_utf8_lossy(&text)));
         let admin = admin.transpose().map_err(invalid(ADMIN_TOKEN))?;
         Ok(Self { keys, certificate, admin })
@@ -150,9 +149,10 @@ fn parse_keys(pem: &[u8]) -> Result<Vec<KeyPair>, TlsError> {
         let key = key.map_err(|error| TlsError(format!("{CLUSTER_KEY} is not valid: {error}")))?;
         keys.push(KeyPair::try_from(&key).map_err(invalid(CLUSTER_KEY))?);
     }
-    match keys.is_empty() {
-        true => Err(TlsError(format!("{CLUSTER_KEY} contains no private key"))),
-        false => Ok(keys),
+    if keys.is_empty() {
+        Err(TlsError(format!("{CLUSTER_KEY} contains no private key")))
+    } else {
+        Ok(keys)
     }
 }
 

@@ -366,9 +366,10 @@ fn put_value(kind: &Kind, Field { number, bytes, .. }: Field<'_>, out: &mut Vec<
         Kind::Int32 | Kind::Int64 => i128::from(number as i64),
         _ => i128::from(number),
     };
-    let written = match signed.unsigned_abs() <= EXACT_MAX.into() {
-        true => write!(out, "{signed}"),
-        false => write!(out, "\"{signed}\""),
+    let written = if signed.unsigned_abs() <= EXACT_MAX.into() {
+        write!(out, "{signed}")
+    } else {
+        write!(out, "\"{signed}\"")
     };
     written.expect(IN_MEMORY);
 }

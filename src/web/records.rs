@@ -177,10 +177,8 @@ async fn consume(
     let text = query.get("contains").filter(|text| !text.is_empty());
     let follows = query.flag("follow")?;
     let accepted = head.headers.get(ACCEPT).map(HeaderValue::as_bytes).unwrap_or_default();
-    let format = match accepted.starts_with(b"text/event-stream") {
-        true => Format::Events,
-        false => Format::Lines,
-    };
+    let format =
+        if accepted.starts_with(b"text/event-stream") { Format::Events } else { Format::Lines };
     let partitions = query.numbers("partition")?;
     let start = match start {
         // The newest records with a text can be anywhere.

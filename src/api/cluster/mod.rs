@@ -166,9 +166,10 @@ async fn find_running_from(
     call: RequestContext,
 ) -> Option<Sign> {
     let request = api::DescribeNodeRequest {};
-    let described = match other == context.node().id() {
-        true => node::describe(context, request, call).await,
-        false => timeout(ALIVE_WITHIN, context.forward(other, request, call)).await.ok()?,
+    let described = if other == context.node().id() {
+        node::describe(context, request, call).await
+    } else {
+        timeout(ALIVE_WITHIN, context.forward(other, request, call)).await.ok()?
     };
     let silent = described.ok()?.silent_nodes;
     nodes.iter().find_map(|id| match silent.get(&id.0) {

@@ -62,9 +62,10 @@ fn metadata_copies(context: &Context) -> Vec<api::MetadataCopy> {
     let node = context.node();
     let copy = |id: NodeId| {
         let alive = is_alive(context, id);
-        let applied_index = match id == node.id() {
-            true => Some(node.state().applied_index()),
-            false => node.liveness().metadata_index(id).filter(|_| alive),
+        let applied_index = if id == node.id() {
+            Some(node.state().applied_index())
+        } else {
+            node.liveness().metadata_index(id).filter(|_| alive)
         };
         api::MetadataCopy { node_id: id.0, alive, applied_index: applied_index.unwrap_or(0) }
     };

@@ -208,9 +208,10 @@ impl Assignments {
                 delivered: 0,
                 committed: 0,
             };
-            match new.is_revoked() {
-                true => actions.extend(revoke(number, &mut assigned, now)),
-                false => actions.push(Action::Claim(number)),
+            if new.is_revoked() {
+                actions.extend(revoke(number, &mut assigned, now))
+            } else {
+                actions.push(Action::Claim(number))
             }
             self.by_number.insert(number, assigned);
         }

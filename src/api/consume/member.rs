@@ -249,9 +249,10 @@ impl Member {
     /// Returns the reason why the member is not in the group any more.
     fn removal(&self, group: &Group) -> Rejection {
         let is_replaced = group.members.iter().any(|member| member.instance == self.instance_id);
-        match is_replaced && !self.instance_id.is_empty() {
-            true => Rejection::FencedInstance(self.instance_id.clone()),
-            false => Rejection::UnknownMember(self.id.uuid().to_string()),
+        if is_replaced && !self.instance_id.is_empty() {
+            Rejection::FencedInstance(self.instance_id.clone())
+        } else {
+            Rejection::UnknownMember(self.id.uuid().to_string())
         }
     }
 

@@ -78,10 +78,8 @@ async fn inspect_local(
     };
     let progress = handle.group_progress(group).await?;
     let queue = handle.queue_counts(QueueRef { group, start }).await?;
-    let held = match handle.status().has_open_transactions {
-        true => handle.held_offset(group).await?,
-        false => None,
-    };
+    let held =
+        if handle.status().has_open_transactions { handle.held_offset(group).await? } else { None };
     let status = handle.status();
     let log_start_offset = status.log_start.max(handle.reader().log_start_offset());
     let generation = progress.as_ref().map_or(0, |progress| progress.generation);
@@ -89,10 +87,8 @@ async fn inspect_local(
     let position = progress.and_then(|progress| progress.position);
     let offset = position.as_ref().map_or(start, |position| position.offset);
     let oldest = queue.first_pending.max(log_start_offset);
-    let oldest_ms = match oldest < high_watermark {
-        true => oldest_ms(context, handle, oldest).await?,
-        false => None,
-    };
+    let oldest_ms =
+        if oldest < high_watermark { oldest_ms(context, handle, oldest).await? } else { None };
     Ok(GroupOffset {
         offset,
         is_committed: position.as_ref().is_some_and(|position| position.member.is_some()),
@@ -160,10 +156,8 @@ pub(crate) async fn serve(
     let group = request.group_id.unwrap_or_default();
     let logs = request.partitions.into_iter();
     let logs = logs.map(|partition| (LogId::of(partition.log_id), partition.start)).collect();
-    let confirmation = match request.unconfirmed {
-        true => Confirmation::Leader,
-        false => Confirmation::Majority,
-    };
+    let confirmation =
+        if request.unconfirmed { Confirmation::Leader } else { Confirmation::Majority };
     let outcomes = inspect_with(confirmation, context, group, logs, call).await.into_iter();
     let outcomes = outcomes.map(|outcome| {
         let outcome = match outcome {

@@ -71,9 +71,10 @@ pub(crate) async fn fetch(
     let others = others(context, &target, request.leader_only);
     let request = FetchRequest { topic_id: target.topic_id.to_string(), ..request };
     // A call that waits for records takes no memory before it gets them.
-    let reserved = match params.wait_until > Instant::now() {
-        true => None,
-        false => Some(reserve(context, RESPONSE_BYTES_MAX, call).await?),
+    let reserved = if params.wait_until > Instant::now() {
+        None
+    } else {
+        Some(reserve(context, RESPONSE_BYTES_MAX, call).await?)
     };
     let mut response = fetch_remote(context, &params, &request, call, others, error).await?;
     let bytes = response.batches.iter().map(|batch| batch.payload().len()).sum();

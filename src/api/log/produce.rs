@@ -270,12 +270,11 @@ impl ValidatedRequest {
             check_message_id(&request, summary.record_count)?;
             set_message_id(&mut batch.header, &request.message_id);
         }
-        let transaction = match request.transaction.is_empty() {
-            true => None,
-            false => {
-                let decoded = TransactionRef::decode(request.transaction.clone());
-                Some(decoded.map_err(|_| Error::field("transaction", "missing"))?)
-            }
+        let transaction = if request.transaction.is_empty() {
+            None
+        } else {
+            let decoded = TransactionRef::decode(request.transaction.clone());
+            Some(decoded.map_err(|_| Error::field("transaction", "missing"))?)
         };
         if transaction.is_some() {
             batch.header.flags |= TRANSACTIONAL;

@@ -185,10 +185,11 @@ async fn of_topic(
     // Other calls do not ask as well.
     context.key_orders().store(id, Arc::new(order.clone()));
     let former = before.into_iter().enumerate().map(|(n, before)| async move {
-        match before.is_over(ends[n]) {
-            true => before,
+        if before.is_over(ends[n]) {
+            before
+        } else {
             // The leader may not answer. Then the records wait longer.
-            false => ask(context, queue, topic, n as u32, ends[n], call).await.unwrap_or(before),
+            ask(context, queue, topic, n as u32, ends[n], call).await.unwrap_or(before)
         }
     });
     let order = Arc::new(KeyOrder { partitions: buffered(former).await, ..order });

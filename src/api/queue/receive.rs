@@ -98,9 +98,10 @@ pub(crate) async fn receive(
                 () = sleep_until(next) => {}
                 () = context.draining() => {}
             }
-            match next < until && !context.is_draining() {
-                true => continue,
-                false => return Ok(response(Vec::new())),
+            if next < until && !context.is_draining() {
+                continue;
+            } else {
+                return Ok(response(Vec::new()));
             }
         }
         let state = context.local_state()?;

@@ -86,13 +86,12 @@ impl Search<'_> {
     /// Cancel safe: changes nothing.
     pub(super) async fn any(&self, until: Instant) -> Option<usize> {
         let mut leaders = self.leaders();
-        match self.call_id.is_multiple_of(CALLS_PER_REMOTE_CALL) {
-            true => {
-                leaders.here.clear();
-                let first = leaders.there.values().flatten().min().copied();
-                leaders.there.retain(|_, numbers| numbers.first().copied() == first);
-            }
-            false => leaders.there.clear(),
+        if self.call_id.is_multiple_of(CALLS_PER_REMOTE_CALL) {
+            leaders.here.clear();
+            let first = leaders.there.values().flatten().min().copied();
+            leaders.there.retain(|_, numbers| numbers.first().copied() == first);
+        } else {
+            leaders.there.clear()
         }
         let now = Instant::now();
         let found = timeout_at(now + PAUSE, first_of(self.ask(leaders, now), now)).await;
@@ -231,9 +230,10 @@ pub(crate) async fn serve(
     let FindRecordsRequest { group_id, call_id, is_repeated, .. } = request;
     let queue = group_id.unwrap_or_default();
     let search = Search { context, queue, call_id, is_repeated, partitions: &partitions, call };
-    let found = match wait.is_zero() {
-        true => search.first().await.0,
-        false => search.any(Instant::now() + wait).await,
+    let found = if wait.is_zero() {
+        search.first().await.0
+    } else {
+        search.any(Instant::now() + wait).await
     };
     Ok(FindRecordsResponse { partition: found.map(|n| n as u32) })
 }

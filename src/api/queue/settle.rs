@@ -84,9 +84,10 @@ pub(crate) async fn extend(
     call: RequestContext,
 ) -> Result<api::ExtendResponse, Error> {
     let lease_ms = lease_ms(request.lease_ms)?;
-    let settlement = match request.may_shorten {
-        true => Settlement::SetLease(lease_ms),
-        false => Settlement::Extend(lease_ms),
+    let settlement = if request.may_shorten {
+        Settlement::SetLease(lease_ms)
+    } else {
+        Settlement::Extend(lease_ms)
     };
     let mut lost: BTreeSet<String> = request.receipts.iter().cloned().collect();
     let outcome = settle(context, request.receipts, settlement, "", call).await?;

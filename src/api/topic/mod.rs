@@ -322,19 +322,18 @@ pub(crate) async fn describe(
     request: api::DescribeTopicRequest,
     _: RequestContext,
 ) -> Result<api::DescribeTopicResponse, Error> {
-    let id = match request.name.is_empty() {
-        false => context.lookup(&request.name, &request.id).await?.topic().id,
-        true => {
-            let requested = convert::topic_id(&request.id)?;
-            let requested = requested.ok_or_else(|| Error::field("name", "given, or the id"))?;
-            let id = Id::from(requested);
-            let find = || {
-                let state = context.node().state();
-                let found = state.topic(id).map(|topic| topic.id);
-                found.ok_or_else(|| Error::UnknownTopicId(request.id.clone()))
-            };
-            context.find_newest(find).await?
-        }
+    let id = if request.name.is_empty() {
+        let requested = convert::topic_id(&request.id)?;
+        let requested = requested.ok_or_else(|| Error::field("name", "given, or the id"))?;
+        let id = Id::from(requested);
+        let find = || {
+            let state = context.node().state();
+            let found = state.topic(id).map(|topic| topic.id);
+            found.ok_or_else(|| Error::UnknownTopicId(request.id.clone()))
+        };
+        context.find_newest(find).await?
+    } else {
+        context.lookup(&request.name, &request.id).await?.topic().id
     };
     let mut topic = describe_topic(context, id).await?;
     let measured = measurements::collect(context).await?;

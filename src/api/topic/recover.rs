@@ -168,9 +168,10 @@ fn check(
     let copy = copies.iter().find(|copy| copy.node == *node);
     let copy = copy.ok_or_else(|| {
         let nodes: Vec<String> = copies.iter().map(|copy| copy.node.to_string()).collect();
-        let others = match nodes.is_empty() {
-            true => "no other node that answered has one".to_owned(),
-            false => format!("use one of the nodes that have one: {}", nodes.join(", ")),
+        let others = if nodes.is_empty() {
+            "no other node that answered has one".to_owned()
+        } else {
+            format!("use one of the nodes that have one: {}", nodes.join(", "))
         };
         Error::Precondition(format!("node {node} has no copy of {topic}/{partition}; {others}"))
     })?;

@@ -163,10 +163,7 @@ async fn has_log(context: &Context, log: LogId) -> Result<bool, Error> {
         let topic = topic_of(log);
         topic.is_some_and(|(topic, _)| context.node().state().topic(topic).is_some())
     };
-    match has_topic() || context.refresh().await {
-        true => Ok(has_topic()),
-        false => Err(Error::NoLeader),
-    }
+    if has_topic() || context.refresh().await { Ok(has_topic()) } else { Err(Error::NoLeader) }
 }
 
 /// Sends the outcome of a transaction to the partitions that have not confirmed it. Aborts it after its timeout. Partitions
@@ -208,14 +205,13 @@ pub(crate) async fn ask_outcome(
     let coordinator = LogId::of(coordinator_id);
     let unknown = TransactionEnd { producer_id, number, ..TransactionEnd::default() };
     let is_known = has_log(context, coordinator).await?;
-    let end = match is_known {
-        true => {
-            let open_ms = open_for.as_millis() as u64;
-            let ask = Ask { producer_id, number, open_ms, is_urgent };
-            coordinate(context, coordinator, Step::Ask(ask), own_call()).await?.ended
-        }
+    let end = if is_known {
+        let open_ms = open_for.as_millis() as u64;
+        let ask = Ask { producer_id, number, open_ms, is_urgent };
+        coordinate(context, coordinator, Step::Ask(ask), own_call()).await?.ended
+    } else {
         // The partition comes from another cluster, which has decided nothing else up to the move.
-        false => Some(unknown),
+        Some(unknown)
     };
     let Some(end) = end else { return Ok(false) };
     let ended = execute(context, vec![(log, command_of(&end))], own_call()).await.pop();

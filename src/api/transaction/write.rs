@@ -73,10 +73,8 @@ pub(crate) async fn write(
     if !own {
         check_name(&request.writer)?;
     }
-    let (name, number) = match own {
-        true => context.writers().take(),
-        false => (request.writer.clone(), request.number),
-    };
+    let (name, number) =
+        if own { context.writers().take() } else { (request.writer.clone(), request.number) };
     let user = if own { String::new() } else { user };
     let checked = Changes::check(context, request, (&name, number), call).await;
     // Runs to the end even if the client disconnects. Otherwise, readers would wait until the partitions have asked.

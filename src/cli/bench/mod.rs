@@ -151,9 +151,10 @@ async fn measure(
                 let load = Load::start(plan, remote, topic, Instant::now()).await?;
                 load.finish().await?;
             }
-            match group {
-                true => tail::read_all_as_member(client, topic).await,
-                false => tail::read_all(client, topic).await,
+            if group {
+                tail::read_all_as_member(client, topic).await
+            } else {
+                tail::read_all(client, topic).await
             }
         }
         Subcommand::EndToEnd(plan) => tail::end_to_end(plan, remote, client, topic).await,

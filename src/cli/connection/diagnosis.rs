@@ -145,9 +145,10 @@ fn state_of(error: &io::Error) -> State {
 fn of_states(servers: &[String], states: &[State]) -> Diagnosis {
     let causes: Vec<_> = servers.iter().zip(states).map(|(at, state)| state.cause(at)).collect();
     let first = states.first().expect("a client has at least one server");
-    let remedy = match states.iter().all(|state| state == first) {
-        true => first.remedy(),
-        false => "correct --server or QUIPU_SERVER, and start the servers that are down",
+    let remedy = if states.iter().all(|state| state == first) {
+        first.remedy()
+    } else {
+        "correct --server or QUIPU_SERVER, and start the servers that are down"
     };
     Diagnosis {
         cause: causes.join("; "),

@@ -132,9 +132,10 @@ async fn run_commands(
                     eprintln!("{name}: {status}");
                     is_found = !matches!(status.code(), Some(EXIT_NOT_EXECUTABLE | EXIT_NOT_FOUND));
                     let is_rejected = status.code() == Some(EXIT_REJECTED);
-                    let error = match error.is_empty() {
-                        true => status.to_string(),
-                        false => format!("{error} ({status})"),
+                    let error = if error.is_empty() {
+                        status.to_string()
+                    } else {
+                        format!("{error} ({status})")
                     };
                     Err(Failure { error, is_rejected })
                 }

@@ -67,17 +67,16 @@ async fn ask(client: &Client, node: &Node) -> Result<Answer, Error> {
 fn of_error(node: &Node, error: &Error) -> Finding {
     let address = &node.address;
     let text = error.to_string();
-    let (what, remedy) = match text.contains(UNTRUSTED) {
-        true => {
-            let remedy = format!(
-                "issue its tls.crt for {address}, its `advertise`, from an authority that clients trust"
-            );
-            (text, remedy)
-        }
-        false => (
+    let (what, remedy) = if text.contains(UNTRUSTED) {
+        let remedy = format!(
+            "issue its tls.crt for {address}, its `advertise`, from an authority that clients trust"
+        );
+        (text, remedy)
+    } else {
+        (
             format!("the other nodes reach it, but {address} does not answer from here"),
             "check `advertise` in its configuration, and the network".to_owned(),
-        ),
+        )
     };
     Finding::problem(&format!("node {}", node.id), what, remedy)
 }

@@ -136,8 +136,8 @@ pub(super) fn lag(
 
 fn lag_table(offsets: &[GroupOffset]) -> Table {
     let is_queue = offsets.iter().any(|offset| offset.leased.is_some());
-    let headings: &[&str] = match is_queue {
-        true => &[
+    let headings: &[&str] = if is_queue {
+        &[
             "TOPIC",
             "PARTITION",
             "UNREAD",
@@ -147,8 +147,9 @@ fn lag_table(offsets: &[GroupOffset]) -> Table {
             "DEAD",
             "BEHIND",
             "MISSED",
-        ],
-        false => &["TOPIC", "PARTITION", "COMMITTED", "NEXT", "LAG", "BEHIND", "MISSED", "MEMBER"],
+        ]
+    } else {
+        &["TOPIC", "PARTITION", "COMMITTED", "NEXT", "LAG", "BEHIND", "MISSED", "MEMBER"]
     };
     let mut table = Table::new(headings);
     for offset in offsets {

@@ -72,10 +72,7 @@ pub(super) async fn run(args: &Args, client: &Client, output: &mut Output) -> an
         output.flush()?;
     }
     let is_wanted = args.confirmation.is_given("recover the partition")?;
-    let done = match is_wanted {
-        true => client.call(request.clone()).await?,
-        false => plan,
-    };
+    let done = if is_wanted { client.call(request.clone()).await? } else { plan };
     match output.format {
         Format::Json => output.json(&Recovered {
             name: &request.topic,

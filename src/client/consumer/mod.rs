@@ -304,10 +304,8 @@ impl Consumer {
         let resumed =
             resumed.map(|(partition, p)| at(*partition, OffsetSpec::Offset(p.next_offset)));
         let configured = self.config.partitions.iter().map(|(partition, s)| at(*partition, *s));
-        let partitions = match self.positions.is_empty() {
-            true => configured.collect(),
-            false => resumed.collect(),
-        };
+        let partitions =
+            if self.positions.is_empty() { configured.collect() } else { resumed.collect() };
         ConsumeAssign {
             topic: self.config.topic.clone(),
             topic_id: self.topic_id.clone(),

@@ -288,10 +288,7 @@ impl Member {
         let state = self.partitions.get_mut(key).expect("it was just found");
         if state.is_paused != is_paused {
             state.is_paused = is_paused;
-            match is_paused {
-                true => self.buffer.pause(key),
-                false => self.buffer.resume(key),
-            }
+            if is_paused { self.buffer.pause(key) } else { self.buffer.resume(key) }
         }
         Ok(())
     }

@@ -70,9 +70,10 @@ impl Member {
                 assignments.extend(state.assignment);
             }
         }
-        Some(match is_paused {
-            true => Message::Pause(ConsumePause { assignment_ids: assignments }),
-            false => Message::Resume(ConsumeResume { assignment_ids: assignments }),
+        Some(if is_paused {
+            Message::Pause(ConsumePause { assignment_ids: assignments })
+        } else {
+            Message::Resume(ConsumeResume { assignment_ids: assignments })
         })
     }
 

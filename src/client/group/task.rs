@@ -315,10 +315,11 @@ impl Driver {
 
     /// Continues in a cluster that has taken over the topics of the group, or may have done so.
     fn change_cluster(&mut self, next: CurrentCluster, failure: &ErrorDetail) {
-        let group_id = match next.is_guess() {
+        let group_id = if next.is_guess() {
             // That cluster can have another group with the same name.
-            true => self.shared.member().joined_group_id.clone(),
-            false => failure.metadata.get("group_id").cloned().unwrap_or_default(),
+            self.shared.member().joined_group_id.clone()
+        } else {
+            failure.metadata.get("group_id").cloned().unwrap_or_default()
         };
         if !next.is_guess() || !group_id.is_empty() {
             self.continue_in(next, group_id);

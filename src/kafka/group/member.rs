@@ -43,9 +43,10 @@ pub(in crate::kafka) async fn join(
     address: IpAddr,
 ) -> JoinGroupResponse {
     let subscriptions = request.protocols.iter().map(|protocol| &protocol.metadata);
-    let topics = match request.protocol_type == CONSUMER {
-        true => subscriptions.flat_map(subscribed_topics).collect(),
-        false => BTreeSet::new(),
+    let topics = if request.protocol_type == CONSUMER {
+        subscriptions.flat_map(subscribed_topics).collect()
+    } else {
+        BTreeSet::new()
     };
     let server = &client.server;
     match check_topics(&client, &request.group_id, &topics).await {

@@ -454,9 +454,10 @@ impl FrameSplitter {
             message = self.copy(message).into();
         }
         self.count(kept);
-        lock(&self.queue).push_back(match length > self.message_bytes_max {
-            true => ReceivedMessage::TooLarge(message, length),
-            false => ReceivedMessage::Complete(message),
+        lock(&self.queue).push_back(if length > self.message_bytes_max {
+            ReceivedMessage::TooLarge(message, length)
+        } else {
+            ReceivedMessage::Complete(message)
         });
         self.skipped = length - kept;
         Some(Bytes::from_static(EMPTY_MESSAGE))

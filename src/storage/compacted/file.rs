@@ -237,9 +237,10 @@ impl StoredFiles {
             let overlaps = |newer: &StoredFile| {
                 newer.offsets().start < range.end && range.start < newer.offsets().end
             };
-            match range.end <= start || files.live.iter().any(overlaps) {
-                true => files.obsolete.push(file),
-                false => files.live.push(file),
+            if range.end <= start || files.live.iter().any(overlaps) {
+                files.obsolete.push(file)
+            } else {
+                files.live.push(file)
             }
         }
         files.live.sort_unstable_by_key(|file| file.offsets().start);

@@ -328,9 +328,10 @@ impl LogReader {
         let first_offset = self.segments()[0].base_offset();
         let part = self.compaction().part();
         let mut missing = part.missing();
-        missing.push(match part.offsets.is_empty() {
-            true => wanted.start.max(first_offset)..wanted.end,
-            false => part.offsets.end..wanted.end.max(first_offset),
+        missing.push(if part.offsets.is_empty() {
+            wanted.start.max(first_offset)..wanted.end
+        } else {
+            part.offsets.end..wanted.end.max(first_offset)
         });
         missing.retain(|range| !range.is_empty());
         missing

@@ -153,9 +153,10 @@ impl CompactedWriter {
     }
 
     fn failed(&self, operation: &'static str, error: std::io::Error) -> Error {
-        match is_full_disk(&error) {
-            true => self.shared.compaction.context().no_space(self.end),
-            false => Error::io(operation, &self.path, error),
+        if is_full_disk(&error) {
+            self.shared.compaction.context().no_space(self.end)
+        } else {
+            Error::io(operation, &self.path, error)
         }
     }
 }

@@ -279,8 +279,8 @@ impl File for OsFile {
 
     fn read_at(&self, buf: &mut [u8], position: u64) -> io::Result<usize> {
         let _call = self.calls.begin();
-        match self.is_direct {
-            true => match self.read_blocks(buf, position) {
+        if self.is_direct {
+            match self.read_blocks(buf, position) {
                 // The file system accepts the flag but does not support direct reads, or needs
                 // larger blocks.
                 Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
@@ -289,8 +289,9 @@ impl File for OsFile {
                     read_at(&self.file, buf, position)
                 }
                 read => read,
-            },
-            false => read_at(&self.file, buf, position),
+            }
+        } else {
+            read_at(&self.file, buf, position)
         }
     }
 

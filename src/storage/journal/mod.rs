@@ -365,12 +365,13 @@ impl Journal {
                 grown = file.write_zeros(state.allocated, target);
             }
             grown
-                .map_err(|error| match is_full_disk(&error) {
-                    true => {
+                .map_err(|error| {
+                    if is_full_disk(&error) {
                         let free = self.fs.free_bytes(&self.dir).unwrap_or(0);
                         Error::NoSpace { path: self.dir.clone(), free, needed: GROWTH_BYTES }
+                    } else {
+                        Error::io("extend", &path, error)
                     }
-                    false => Error::io("extend", &path, error),
                 })
                 .inspect_err(|error| self.failure.set_unless_full(error))?;
         }

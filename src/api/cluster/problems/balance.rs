@@ -14,9 +14,7 @@ pub(super) fn few_replicas(nodes: &[Node]) -> Vec<u64> {
 /// the plan has no moves.
 pub(super) fn check(few: &[u64], plan: &RebalanceResponse) -> Option<Finding> {
     let what = format!("far fewer replicas on {} than on others", node_names(few));
-    let remedy = match plan.running {
-        true => "wait until the rebalance is done",
-        false => "quipu cluster rebalance",
-    };
+    let remedy =
+        if plan.running { "wait until the rebalance is done" } else { "quipu cluster rebalance" };
     (!plan.moves.is_empty()).then(|| Finding::note("cluster", what, remedy))
 }

@@ -128,16 +128,17 @@ fn not_copied(link: &Link, about: &str, status: &DescribeLinkResponse) -> Vec<Fi
     let is_old_copy = |topic: &str| status.partitions.iter().any(|p| p.topic == topic);
     let mut findings: Vec<Finding> = Vec::new();
     for topic in &status.existing_topics {
-        findings.push(match is_old_copy(topic) {
-            true => Finding::problem(
+        findings.push(if is_old_copy(topic) {
+Finding::problem(
                 about,
                 format!("topic {topic} was deleted and created again there; only the old one is here"),
                 format!(
                     "if nobody needs the old records, copy the new topic with `quipu topic delete {topic}` \
                      and `quipu link alter {name} --copy-again {topic}`"
                 ),
-            ),
-            false => Finding::problem(
+            )
+        } else {
+Finding::problem(
                 about,
                 format!("topic {topic} is not copied: this cluster has its own topic of that name"),
                 format!(
@@ -145,7 +146,7 @@ fn not_copied(link: &Link, about: &str, status: &DescribeLinkResponse) -> Vec<Fi
                      see `quipu link create --help`",
                     quoted(&link.excluded_topics, std::slice::from_ref(topic))
                 ),
-            ),
+            )
         });
     }
     if !status.other_topics.is_empty() {

@@ -135,9 +135,10 @@ async fn search(
     let Health { is_good, summary } = Health::of(&cluster);
     let problems = findings.iter().filter(|finding| finding.is_problem).count() as u64;
     let ok = is_good && problems == 0;
-    let summary = match is_good && !ok {
-        true => format!("The cluster works, but has {}.", count(problems, "problem")),
-        false => summary,
+    let summary = if is_good && !ok {
+        format!("The cluster works, but has {}.", count(problems, "problem"))
+    } else {
+        summary
     };
     Ok(api::FindProblemsResponse { ok, summary, findings })
 }
@@ -190,12 +191,11 @@ async fn describe_nodes(
     let reports = alive.map(async |other| {
         let request = api::DescribeNodeRequest {};
         let before_ms = now_ms();
-        let node = match other.id == own.0 {
-            true => node::describe(context, request, call).await.ok()?,
-            false => {
-                let forwarded = context.forward(NodeId(other.id), request, call);
-                timeout(NODE_TIMEOUT, forwarded).await.ok()?.ok()?
-            }
+        let node = if other.id == own.0 {
+            node::describe(context, request, call).await.ok()?
+        } else {
+            let forwarded = context.forward(NodeId(other.id), request, call);
+            timeout(NODE_TIMEOUT, forwarded).await.ok()?.ok()?
         };
         let within_ms = (now_ms() - before_ms).max(0);
         let ahead_ms = node.clock_ms - (before_ms + within_ms / 2);

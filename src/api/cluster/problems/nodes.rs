@@ -60,9 +60,10 @@ fn of_certificates(about: &str, described: &DescribeNodeResponse) -> Vec<Finding
     let expires_ms = described.certificate_expires_ms;
     let left_ms = expires_ms - described.clock_ms;
     if expires_ms > 0 && left_ms < CERTIFICATE_VALIDITY_MIN_MS {
-        let what = match left_ms > 0 {
-            true => format!("tls.crt expires at {}", time(expires_ms)),
-            false => format!("tls.crt has expired at {}: clients cannot connect", time(expires_ms)),
+        let what = if left_ms > 0 {
+            format!("tls.crt expires at {}", time(expires_ms))
+        } else {
+            format!("tls.crt has expired at {}: clients cannot connect", time(expires_ms))
         };
         let remedy = "replace tls.crt and tls.key in `tls.dir`; the node needs no restart";
         findings.push(Finding::problem(about, what, remedy));
@@ -101,12 +102,11 @@ fn of_quarantine(about: &str, logs: &[QuarantinedLog]) -> Vec<Finding> {
 fn of_stopped(node: &str, stopped: &StoppedReplica) -> Finding {
     let about = format!("{}/{}", stopped.topic, stopped.partition);
     let what = format!("the replica on {node} does not run: {}", stopped.reason);
-    let remedy = match stopped.lost {
-        true => {
-            "start the nodes with the other replicas, which replace it; if a majority of them is \
+    let remedy = if stopped.lost {
+        "start the nodes with the other replicas, which replace it; if a majority of them is \
              lost: quipu topic recover"
-        }
-        false => "remove the cause, then restart the node",
+    } else {
+        "remove the cause, then restart the node"
     };
     Finding::problem(&about, what, remedy)
 }
@@ -153,9 +153,10 @@ fn of_refused(call: &RefusedCall) -> Finding {
         }
         _ => (error.message.as_str(), "give it a token: see `quipu user create --help`"),
     };
-    let effect = match call.accepted {
-        true => "will fail as soon as the nodes require TLS",
-        false => "were refused in the last hour",
+    let effect = if call.accepted {
+        "will fail as soon as the nodes require TLS"
+    } else {
+        "were refused in the last hour"
     };
     let calls = match error.reason() {
         ErrorReason::PermissionDenied => format!("calls of {}", call.method),

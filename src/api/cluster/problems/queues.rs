@@ -106,9 +106,10 @@ fn finding(
                 .to_owned(),
         ),
     };
-    let filled_by = match queue == filler {
-        true => format!("{records} {kind}"),
-        false => format!("{records} {kind} of queue {filler}"),
+    let filled_by = if queue == filler {
+        format!("{records} {kind}")
+    } else {
+        format!("{records} {kind} of queue {filler}")
     };
     let about = partitions.iter().map(|at| format!("{}/{}", at.topic, at.partition)).collect();
     let what = format!("queue {queue} is full and delivers no new records: {filled_by}");

@@ -33,14 +33,15 @@ impl Health {
             let partitions = count(cluster.under_replicated_partitions.into(), "partition");
             facts.push(format!("a replica has stopped or has to catch up in {partitions}"));
         }
-        let summary = match facts.is_empty() {
-            true => format!(
+        let summary = if facts.is_empty() {
+            format!(
                 "The cluster is healthy: {}, {}, {}.",
                 count(cluster.nodes.len() as u64, "node"),
                 count(cluster.topic_count.into(), "topic"),
                 count(cluster.partition_count.into(), "partition"),
-            ),
-            false => format!("{}.", capitalize(&facts.join("; "))),
+            )
+        } else {
+            format!("{}.", capitalize(&facts.join("; ")))
         };
         Self { is_good: facts.is_empty(), summary }
     }
@@ -71,10 +72,7 @@ fn minute(unix_ms: i64) -> String {
     let today = humantime::format_rfc3339(SystemTime::now()).to_string();
     let Some((date, clock)) = time.split_once('T') else { return time };
     let minute = &clock[.."12:03".len()];
-    match today.starts_with(date) {
-        true => format!("{minute} UTC"),
-        false => format!("{date} {minute} UTC"),
-    }
+    if today.starts_with(date) { format!("{minute} UTC") } else { format!("{date} {minute} UTC") }
 }
 
 fn wrong_clock(node: &Node) -> String {

@@ -443,10 +443,7 @@ fn joining(
     address: String,
 ) -> Result<Joining, (i16, String)> {
     let is_new = request.member_id.is_empty();
-    let id = match is_new {
-        true => format!("{client_id}-{}", Uuid::new_v4()),
-        false => request.member_id,
-    };
+    let id = if is_new { format!("{client_id}-{}", Uuid::new_v4()) } else { request.member_id };
     if check_group_name(&request.group_id).is_err() {
         return Err((INVALID_GROUP_ID, id));
     }

@@ -282,9 +282,12 @@ impl Classic {
             self.rename(&previous, &id, now);
         }
         let known = self.members.get(&id);
-        let is_same = known.is_some_and(|known| match is_replacement {
-            true => self.has_same_topics(known, &joining),
-            false => known.protocols == joining.protocols,
+        let is_same = known.is_some_and(|known| {
+            if is_replacement {
+                self.has_same_topics(known, &joining)
+            } else {
+                known.protocols == joining.protocols
+            }
         });
         let is_first = self.members.is_empty();
         let leads = self.leader == id;
@@ -342,9 +345,10 @@ impl Classic {
             others().all(|(_, other)| other.protocols.iter().any(|(known, _)| known == name))
         };
         let is_same_type = self.members.is_empty() || self.protocol_type == joining.protocol_type;
-        match is_same_type && joining.protocols.iter().any(|(name, _)| is_common(name)) {
-            true => Ok(()),
-            false => Err(INCONSISTENT_GROUP_PROTOCOL),
+        if is_same_type && joining.protocols.iter().any(|(name, _)| is_common(name)) {
+            Ok(())
+        } else {
+            Err(INCONSISTENT_GROUP_PROTOCOL)
         }
     }
 
@@ -383,12 +387,11 @@ impl Classic {
                     let group = (self.protocol_type.as_str(), self.protocol.as_str());
                     member.answer_sync(REBALANCE_IN_PROGRESS, group, now);
                 }
-                self.phase = match is_first {
-                    true => {
-                        let latest = Some(now + FIRST_DELAY_MAX);
-                        Phase::Joining { until: now + FIRST_DELAY, latest }
-                    }
-                    false => Phase::Joining { until: now + self.rebalance_timeout(), latest: None },
+                self.phase = if is_first {
+                    let latest = Some(now + FIRST_DELAY_MAX);
+                    Phase::Joining { until: now + FIRST_DELAY, latest }
+                } else {
+                    Phase::Joining { until: now + self.rebalance_timeout(), latest: None }
                 };
             }
         }
@@ -409,9 +412,10 @@ impl Classic {
         // A static member that restarts keeps its place until its session ends.
         self.members.retain(|_, member| member.join.is_some() || member.instance.is_some());
         let Some(first) = self.members.iter().find(|(_, member)| member.join.is_some()) else {
-            match self.members.is_empty() {
-                true => self.become_empty(),
-                false => self.phase = Phase::Joining { until: now + FIRST_DELAY_MAX, latest: None },
+            if self.members.is_empty() {
+                self.become_empty()
+            } else {
+                self.phase = Phase::Joining { until: now + FIRST_DELAY_MAX, latest: None }
             }
             return;
         };
@@ -581,10 +585,7 @@ impl Classic {
     }
 
     fn on_removed(&mut self, now: Instant) {
-        match self.members.is_empty() {
-            true => self.become_empty(),
-            false => self.rebalance(false, now),
-        }
+        if self.members.is_empty() { self.become_empty() } else { self.rebalance(false, now) }
     }
 
     fn become_empty(&mut self) {

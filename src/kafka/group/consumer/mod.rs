@@ -439,13 +439,12 @@ impl Consumers {
         self.wait_until(has_joined).await;
         let state = self.context.node().state();
         let joined = state.groups().get(group.id).ok_or(GROUP_ID_NOT_FOUND)?;
-        let held = match is_returning {
-            true => {
-                let former = former.as_ref().map(|(held, _)| held);
-                let assigned = generations_of(group, id);
-                self.resume(joined, id, &Returning { owned, former, assigned }).await?
-            }
-            false => Held::default(),
+        let held = if is_returning {
+            let former = former.as_ref().map(|(held, _)| held);
+            let assigned = generations_of(group, id);
+            self.resume(joined, id, &Returning { owned, former, assigned }).await?
+        } else {
+            Held::default()
         };
         let served = Served {
             session,
