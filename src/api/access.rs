@@ -362,8 +362,8 @@ impl Caller {
         let is_accepted = self.access.tls.is_optional() && !self.is_about_users;
         // A node that has just started refuses calls, too. Their clients need no other permissions.
         if matches!(error, Error::Access(_) | Error::TlsRequired) {
-            let client = self.user.as_ref().map(|user| user.name.clone());
-            let client = client.unwrap_or_else(|| self.address.to_string());
+            let name = self.user.as_ref().map(|user| user.name.clone());
+            let client = name.unwrap_or_else(|| self.address.to_string());
             self.access.state.counters().refused.note(client, self.method, &error, is_accepted);
         }
         if is_accepted { Ok(()) } else { Err(error) }

@@ -622,8 +622,11 @@ impl Context {
 
     /// Returns the error that this node does not lead a partition, with the leader if it is known.
     pub fn not_leader(&self, log: LogId) -> Error {
-        let leader = self.node().live_leader_of(log).map(|leader| leader.node);
-        let leader = leader.filter(|leader| *leader != self.node().id());
+        let leader = self
+            .node()
+            .live_leader_of(log)
+            .map(|leader| leader.node)
+            .filter(|leader| *leader != self.node().id());
         let Some(node) = leader else { return Error::NoLeader };
         Error::NotLeader { leader, address: self.node().client_address(node) }
     }

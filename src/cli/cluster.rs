@@ -246,8 +246,11 @@ fn print_status(
                 (cluster.under_replicated_partitions, "under-replicated"),
                 (cluster.reassigning_partitions, "being moved"),
             ];
-            let counts = counts.iter().filter(|(count, _)| *count > 0);
-            let counts: String = counts.map(|(count, what)| format!(", {count} {what}")).collect();
+            let counts: String = counts
+                .iter()
+                .filter(|(count, _)| *count > 0)
+                .map(|(count, what)| format!(", {count} {what}"))
+                .collect();
             output.line(&format!("  partitions       {}{counts}", cluster.partition_count))?;
             if let Some(upgrade) = &cluster.upgrade {
                 output.line(&format!("  upgrade          {}", progress(upgrade)))?;

@@ -109,8 +109,11 @@ impl Args {
         if self.context.is_none()
             && let Some(servers) = variable("QUIPU_SERVER")
         {
-            let servers = servers.split(',').map(parse_server).collect::<Result<Vec<_>, _>>();
-            let servers = servers.map_err(|error| InvalidVariable("QUIPU_SERVER", error))?;
+            let servers = servers
+                .split(',')
+                .map(parse_server)
+                .collect::<Result<Vec<_>, _>>()
+                .map_err(|error| InvalidVariable("QUIPU_SERVER", error))?;
             return Ok(Cluster::open(servers));
         }
         let contexts = Contexts::load()?;

@@ -328,8 +328,8 @@ fn milliseconds(duration: Duration) -> u64 {
 /// Parses `TOPIC` or `TOPIC:P,P`.
 fn parse_partitions(text: &str) -> Result<TopicPartitions, String> {
     let (topic, partitions) = text.split_once(':').unwrap_or((text, ""));
-    let partitions = partitions.split(',').filter(|number| !number.is_empty());
-    let partitions: Result<Vec<u32>, _> = partitions.map(str::parse).collect();
+    let partitions: Result<Vec<u32>, _> =
+        partitions.split(',').filter(|number| !number.is_empty()).map(str::parse).collect();
     match partitions {
         Ok(partitions) if !topic.is_empty() => {
             Ok(TopicPartitions { topic: topic.to_owned(), partitions })

@@ -147,8 +147,7 @@ pub fn main() -> ExitCode {
     completions::complete_for_shell();
     let cli = Cli::try_parse().unwrap_or_else(|error| exit_with_usage(&error));
     let mut output = Output::new(cli.format());
-    let done = cli.run(&mut output);
-    let done = done.and_then(|verdict| output.flush().map(|()| verdict));
+    let done = cli.run(&mut output).and_then(|verdict| output.flush().map(|()| verdict));
     match done {
         Ok(ExitStatus::Good) => ExitCode::SUCCESS,
         Ok(ExitStatus::Bad) => ExitCode::from(EXIT_FAILED),

@@ -12,8 +12,8 @@ use crate::types::text::time;
 
 /// Returns the line of a record.
 pub(super) fn line(record: &Record) -> RecordLine<'_> {
-    let headers = record.headers.iter();
-    let headers = headers.map(|h| HeaderLine { name: &h.name, value: HexOrText(&h.value) });
+    let headers =
+        record.headers.iter().map(|h| HeaderLine { name: &h.name, value: HexOrText(&h.value) });
     RecordLine {
         topic: &record.topic,
         partition: record.partition,

@@ -119,8 +119,8 @@ fn all_printed_commands_are_valid() {
     texts.extend(files(&root.join("deploy"), &["md", "yaml"]));
     texts.extend(files(&root.join("proto"), &["proto", "md"]));
     texts.push(root.join("README.md"));
-    let printed = texts.iter().flat_map(|path| in_file(path)).chain(in_help(&Cli::command()));
-    let printed: Vec<_> = printed.collect();
+    let printed: Vec<_> =
+        texts.iter().flat_map(|path| in_file(path)).chain(in_help(&Cli::command())).collect();
     let faults: Vec<_> = printed.iter().filter_map(fault).collect();
     assert!(faults.is_empty(), "{} invalid commands:\n{}", faults.len(), faults.join("\n"));
     assert!(printed.len() > 200, "only {} commands were found", printed.len());

@@ -71,8 +71,9 @@ struct Headers {
 impl Headers {
     fn of(config: &ClientConfig) -> Self {
         let value = |token: &Token| {
-            let value = MetadataValue::try_from(format!("Bearer {}", token.reveal()));
-            let mut value: MetadataValue<Ascii> = value.expect("a token is ASCII");
+            let mut value: MetadataValue<Ascii> =
+                MetadataValue::try_from(format!("Bearer {}", token.reveal()))
+                    .expect("a token is ASCII");
             value.set_sensitive(true);
             value
         };
@@ -266,8 +267,7 @@ impl Nodes {
     pub(super) fn leader(&self, topic: &str, partition: u32) -> Route {
         let mut state = self.state();
         let now = Instant::now();
-        let route = state.leader(topic, partition, now);
-        let route = route.unwrap_or_else(|| state.any("", now));
+        let route = state.leader(topic, partition, now).unwrap_or_else(|| state.any("", now));
         Route { headers: self.headers.clone(), ..route }
     }
 

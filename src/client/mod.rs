@@ -209,8 +209,12 @@ impl Client {
     /// Returns another cluster to try if this one does not help: one that shares topics with it, or `first`,
     /// the configured one. `None` if there is no other one.
     fn other_cluster(&self, first: &Self) -> Option<Self> {
-        let partners = first.nodes().partners().into_iter().chain(self.nodes().partners());
-        let partners = partners.filter_map(|addresses| self.at(&addresses));
+        let partners = first
+            .nodes()
+            .partners()
+            .into_iter()
+            .chain(self.nodes().partners())
+            .filter_map(|addresses| self.at(&addresses));
         let all = std::iter::once(first.clone()).chain(partners);
         let others: Vec<_> = all.filter(|client| client.id() != self.id()).collect();
         // Some of them can be down, or have only copies. Random ones include the right one soon.

@@ -330,9 +330,8 @@ fn build(outputs: &[Output], codec: Codec) -> Result<Bytes, Error> {
     let uncompressed_bytes_max = 2 * BATCH_BYTES_MAX as u32;
     let mut builder = BatchBuilder::new(Limits { uncompressed_bytes_max, ..Limits::default() });
     for output in outputs {
-        let headers = output.headers.iter();
         let headers: Vec<_> =
-            headers.map(|header| (header.name.as_str(), &*header.value)).collect();
+            output.headers.iter().map(|header| (header.name.as_str(), &*header.value)).collect();
         builder.append(&batch::Record {
             key: output.key.as_deref(),
             value: output.value.as_deref(),

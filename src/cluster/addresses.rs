@@ -74,8 +74,9 @@ impl Addresses {
                 addresses.push(address);
             }
         }
-        let failed = known.and_then(|known| known.failed.as_ref());
-        let failed = failed.and_then(|failed| addresses.iter().position(|at| at == failed));
+        let failed = known
+            .and_then(|known| known.failed.as_ref())
+            .and_then(|failed| addresses.iter().position(|at| at == failed));
         let next = failed.map_or(0, |failed| (failed + 1) % addresses.len());
         (next < addresses.len()).then(|| addresses.swap_remove(next))
     }

@@ -94,8 +94,10 @@ impl<'a> Plan<'a> {
     fn next_of_topic(&mut self, topic: usize) -> Option<ReplicaMove> {
         let counts = &self.topics[topic].counts;
         let replicas = |node: u64| counts.on(node).replicas;
-        let pairs = self.uneven_pairs(|node| (replicas(node), self.all.on(node).replicas));
-        let mut pairs = pairs.into_iter().filter(|(from, to)| replicas(*from) > replicas(*to) + 1);
+        let mut pairs = self
+            .uneven_pairs(|node| (replicas(node), self.all.on(node).replicas))
+            .into_iter()
+            .filter(|(from, to)| replicas(*from) > replicas(*to) + 1);
         let found = |(from, to)| Some((self.movable(topic, from, to)?, from, to));
         let (n, from, to) = pairs.find_map(found)?;
         Some(self.apply(topic, n, from, to))
@@ -104,8 +106,10 @@ impl<'a> Plan<'a> {
     /// Returns the next move that makes the total of all topics more even, and no topic less even.
     fn next_of_all(&mut self) -> Option<ReplicaMove> {
         let replicas = |node: u64| self.all.on(node).replicas;
-        let pairs = self.uneven_pairs(replicas);
-        let mut pairs = pairs.into_iter().filter(|(from, to)| replicas(*from) > replicas(*to) + 1);
+        let mut pairs = self
+            .uneven_pairs(replicas)
+            .into_iter()
+            .filter(|(from, to)| replicas(*from) > replicas(*to) + 1);
         let found = |(from, to)| {
             let is_fuller =
                 |topic: &TopicPlan| topic.counts.on(from).replicas > topic.counts.on(to).replicas;

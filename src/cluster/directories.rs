@@ -83,8 +83,8 @@ impl KnownDirectories {
     pub fn admit(&self, directory: Id, starts: &[Start]) -> storage::Result<bool> {
         let Some(start) = starts.last() else { return Ok(false) };
         let mut known = self.lock();
-        let last = known.get(&directory).map(|tracked| tracked.last);
-        let last = last.or_else(|| self.recorded(directory));
+        let last =
+            known.get(&directory).map(|tracked| tracked.last).or_else(|| self.recorded(directory));
         if last.is_some_and(|last| last.is_ahead_of(starts)) {
             return Ok(false);
         }

@@ -78,8 +78,10 @@ impl PartitionHealth {
         let is_stopped = |node: NodeId| report_of(node).is_some_and(|report| report.is_stopped);
         let last = known.into_iter().chain(leader_in(reports)).max_by_key(|leader| leader.term);
         let leader = last.filter(|leader| is_up(leader.node) && !is_stopped(leader.node));
-        let behind = leader.and_then(|leader| report_of(leader.node));
-        let behind = behind.map(|report| report.behind.as_slice()).unwrap_or_default();
+        let behind = leader
+            .and_then(|leader| report_of(leader.node))
+            .map(|report| report.behind.as_slice())
+            .unwrap_or_default();
         let unavailable = |replica: ReplicaId| {
             let node = replica.node();
             // A node that lost its disk gets a new replica, which is not a member yet.

@@ -343,9 +343,12 @@ impl State {
         }
         // DURABILITY: the copies can accept records later. Without their groups, the copied offsets would be deleted.
         let groups = link.groups.clone();
-        let copies = self.topics.iter().filter(|topic| self.link_of(topic) == Some(link));
-        let copies = copies.filter_map(|topic| Some((topic.origin()?.remote.topic, topic.id)));
-        let copies: BTreeMap<_, _> = copies.collect();
+        let copies: BTreeMap<_, _> = self
+            .topics
+            .iter()
+            .filter(|topic| self.link_of(topic) == Some(link))
+            .filter_map(|topic| Some((topic.origin()?.remote.topic, topic.id)))
+            .collect();
         self.links.remove(name);
         self.adopt_groups(groups, &copies, time_ms);
         Ok(())
@@ -489,9 +492,10 @@ impl State {
     /// Updates the groups that read topics whose cluster has changed. The second field is true if this cluster was the
     /// owner.
     fn move_groups(&mut self, topics: &[(Id, bool)]) {
-        let changed = topics.iter();
-        let changed = changed.filter_map(|(id, was_own)| Some((self.topics.get(id)?, *was_own)));
-        let changed: Vec<_> = changed.collect();
+        let changed: Vec<_> = topics
+            .iter()
+            .filter_map(|(id, was_own)| Some((self.topics.get(id)?, *was_own)))
+            .collect();
         self.groups.follow_topics(&changed, &self.topics.iter().collect::<Vec<_>>());
     }
 }

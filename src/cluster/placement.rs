@@ -249,8 +249,8 @@ pub fn after_recovery(
 ) -> Vec<u64> {
     let mut loads = Loads::of(state, slots);
     let desired = desired_nodes(partition);
-    let others = desired.iter().copied();
-    let others = others.filter(|node| *node != first && loads.nodes.contains_key(node));
+    let others =
+        desired.iter().copied().filter(|node| *node != first && loads.nodes.contains_key(node));
     let (absent, present): (Vec<u64>, Vec<u64>) = others.partition(|node| dead.contains(node));
     loads.nodes.retain(|node, _| !dead.contains(node));
     let mut chosen: Vec<u64> = std::iter::once(first).chain(present).collect();

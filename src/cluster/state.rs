@@ -420,8 +420,8 @@ impl State {
 
     fn replace_metadata(&mut self, replace: ReplaceMetadata) -> Result<CommandResult, Rejection> {
         let new = self.next_incarnation;
-        let known = self.nodes.get_mut(&replace.node);
-        let known = known.ok_or(Rejection::UnknownNode(replace.node))?;
+        let known =
+            self.nodes.get_mut(&replace.node).ok_or(Rejection::UnknownNode(replace.node))?;
         if known.incarnation != replace.incarnation {
             return Err(Rejection::Stale);
         }

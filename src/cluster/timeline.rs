@@ -138,8 +138,11 @@ mod tests {
         fn ages(&self, retention_days: i64) -> (i64, i64) {
             let before = self.timeline.time_before(self.now_ms(), (retention_days * DAY_MS) as u64);
             // As in a log, a record expires with all earlier ones.
-            let kept = self.records.iter().position(|(_, time_ms)| *time_ms >= before);
-            let kept = kept.unwrap_or(self.records.len());
+            let kept = self
+                .records
+                .iter()
+                .position(|(_, time_ms)| *time_ms >= before)
+                .unwrap_or(self.records.len());
             let age = |(ran_ms, _): &(i64, i64)| (self.ran_ms - ran_ms) / DAY_MS;
             let deleted = self.records[..kept].last().map_or(i64::MAX, age);
             (deleted, self.records.get(kept).map_or(0, age))

@@ -85,8 +85,10 @@ fn check_cluster(layers: &mut ConfigBuilder) {
 fn check_addresses(layers: &mut ConfigBuilder) {
     let config = &layers.config;
     let http_listen = config.http_listen.map(|address| ("http_listen", address));
-    let of = [("listen", config.listen), ("peer_listen", config.peer_listen)];
-    let of: Vec<_> = of.into_iter().chain(http_listen).collect();
+    let of: Vec<_> = [("listen", config.listen), ("peer_listen", config.peer_listen)]
+        .into_iter()
+        .chain(http_listen)
+        .collect();
     for (n, (name, address)) in of.iter().enumerate() {
         let same = of[..n].iter().find(|(_, other)| collide(*address, *other));
         if let Some((other, other_address)) = same {

@@ -93,8 +93,9 @@ pub fn load(
 
 /// Returns the configuration of node 1, alone in its cluster, with all defaults.
 pub(super) fn single_node() -> ServerConfig {
-    let given = [("node_id", "1"), ("data_dir", "quipu-data"), ("seeds", "1@127.0.0.1:7501")];
-    let given = given.map(|(name, text)| (name, text.to_owned())).into();
+    let given = [("node_id", "1"), ("data_dir", "quipu-data"), ("seeds", "1@127.0.0.1:7501")]
+        .map(|(name, text)| (name, text.to_owned()))
+        .into();
     let args = Args { config: None, given };
     load(&args, []).expect("the defaults are valid").config
 }
@@ -199,8 +200,7 @@ fn own_variable((name, text): (OsString, OsString)) -> Option<(String, OsString)
 fn unknown_key(name: String, origin: ValueSource) -> ConfigError {
     // The key may be in the wrong section.
     let short = name.rsplit('.').next().unwrap_or(&name);
-    let moved = KEYS.iter().find(|key| key.short_name() == short);
-    let moved = moved.map(|key| key.name);
+    let moved = KEYS.iter().find(|key| key.short_name() == short).map(|key| key.name);
     let meant = moved.or_else(|| nearest(&name, KEYS.iter().map(|key| key.name), edits_max(&name)));
     let suggestion = meant.map(|meant| format!("; did you mean `{meant}`?"));
     ConfigError::Unknown { origin, what: "key", name, suggestion }

@@ -14,8 +14,11 @@ use super::*;
 /// Returns the required flags, and `more`, which overrides them.
 fn args(more: &[(&'static str, &str)]) -> Args {
     let needed = [("node_id", "1"), ("data_dir", "/d"), ("seeds", "1@a:7501")];
-    let given = needed.iter().filter(|(name, _)| more.iter().all(|(other, _)| other != name));
-    let given = given.chain(more).map(|(name, text)| (*name, (*text).to_owned()));
+    let given = needed
+        .iter()
+        .filter(|(name, _)| more.iter().all(|(other, _)| other != name))
+        .chain(more)
+        .map(|(name, text)| (*name, (*text).to_owned()));
     Args { config: None, given: given.collect() }
 }
 

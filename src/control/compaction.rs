@@ -238,9 +238,11 @@ impl Compaction {
             // A call to a node that is down takes long.
             let is_alive = node.liveness().is_alive(other, SILENT);
             let channel = self.context.channel(other).ok().filter(|_| is_alive).ok_or(other)?;
-            let status = peer::inspect_replica(channel, node.cluster(), log).await.ok().flatten();
-            let status =
-                status.filter(|status| status.replica == replica && !status.waits_for_repair);
+            let status = peer::inspect_replica(channel, node.cluster(), log)
+                .await
+                .ok()
+                .flatten()
+                .filter(|status| status.replica == replica && !status.waits_for_repair);
             lowest = lowest.min(status.ok_or(other)?.compacted_before);
         }
         Ok(lowest)

@@ -31,9 +31,9 @@ pub(crate) async fn watch(node: Arc<Node>, wait_max: Duration) {
             continue;
         }
         if is_hanging {
-            tracing::error!(?wait, "the disk hangs; other nodes take over")
+            tracing::error!(?wait, "the disk hangs; other nodes take over");
         } else {
-            tracing::info!("the disk answers again")
+            tracing::info!("the disk answers again");
         }
     }
 }

@@ -83,8 +83,8 @@ pub(crate) async fn measure(node: &Node, progress: &mut Progress) -> (Vec<GroupL
         }
         yield_now().await;
     }
-    let lags = lags.into_iter().map(|(id, lag)| GroupLag { group_id: Some(id), ..lag });
-    let mut lags: Vec<_> = lags.collect();
+    let mut lags: Vec<_> =
+        lags.into_iter().map(|(id, lag)| GroupLag { group_id: Some(id), ..lag }).collect();
     lags.sort_unstable_by_key(|lag| (std::cmp::Reverse(lag.records), lag.group_id));
     (lags, stalls)
 }

@@ -100,8 +100,11 @@ impl ReassignmentTask {
                 continue;
             }
             let log = status.group;
-            let since = earlier.get(&log).filter(|(term, _)| *term == status.term);
-            let since = since.copied().unwrap_or((status.term, Instant::now()));
+            let since = earlier
+                .get(&log)
+                .filter(|(term, _)| *term == status.term)
+                .copied()
+                .unwrap_or((status.term, Instant::now()));
             leading_since.insert(log, since);
             if self.is_reconciled(state, log, may_keep, true) {
                 continue;

@@ -77,8 +77,12 @@ fn owners(group: &Group) -> BTreeMap<PartitionId, Id> {
 fn shares(state: &State, group: &Group) -> BTreeMap<BTreeSet<Id>, Vec<Quota<PartitionId>>> {
     let mut shares: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for topic in subscription::topics(state, group) {
-        let readers = group.members.iter().filter(|member| member.reads(&topic.name));
-        let readers: BTreeSet<Id> = readers.map(|member| member.id).collect();
+        let readers: BTreeSet<Id> = group
+            .members
+            .iter()
+            .filter(|member| member.reads(&topic.name))
+            .map(|member| member.id)
+            .collect();
         if readers.is_empty() {
             continue;
         }

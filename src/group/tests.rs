@@ -336,8 +336,8 @@ fn another_cluster_is_a_group_without_members_whose_topics_can_change() {
     log.follow(set(&["*"], &[])).unwrap();
     log.follow(set(&["*", "__internal"], &["*.tmp"])).unwrap();
     let group = log.0.groups().named("link.7").unwrap().clone();
-    let read = ["orders", "a.tmp", "__internal", "__other"];
-    let read = read.map(|topic| subscription::reads_name(&group, topic));
+    let read = ["orders", "a.tmp", "__internal", "__other"]
+        .map(|topic| subscription::reads_name(&group, topic));
     assert_eq!(read, [true, false, true, false]);
 
     let member = Member { id: id(1), join_id: id(2), ..Member::default() };

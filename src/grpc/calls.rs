@@ -339,8 +339,8 @@ impl Call {
                     // Each request of a produce stream is checked and answered. If the stream ended before,
                     // the client would not know which of its batches are stored.
                     let is_checked = method == Method::ProduceStream;
-                    let refused = caller.filter(|_| !is_checked);
-                    let refused = refused.map(|caller| caller.refused().boxed());
+                    let refused =
+                        caller.filter(|_| !is_checked).map(|caller| caller.refused().boxed());
                     let span = Span::current();
                     let responses = Responses { messages, refused, span, method, counters };
                     stream::response(responses, Some(client))
@@ -470,8 +470,7 @@ where
 {
     let caller = caller(&request);
     let share = Some(account(&request).share());
-    let requests = stream::requests(request, bytes_max, share)?.into_inner();
-    let requests = requests.map_err(Error::from);
+    let requests = stream::requests(request, bytes_max, share)?.into_inner().map_err(Error::from);
     let Some(caller) = caller else { return Ok(requests.boxed()) };
     let check = move |request: Q| {
         let caller = caller.clone();

@@ -87,8 +87,11 @@ async fn receive(request: Request<Body>) -> Result<Request<Body>, Status> {
     let (head, body) = request.into_parts();
     let request = Request::from_parts(head.clone(), body);
     let messages = stream::requests::<BytesList>(request, REQUEST_BYTES_MAX, share)?;
-    let message = messages.into_inner().message().await?;
-    let message = message.ok_or_else(|| Status::invalid_argument("there is no request"))?;
+    let message = messages
+        .into_inner()
+        .message()
+        .await?
+        .ok_or_else(|| Status::invalid_argument("there is no request"))?;
     let body = OutgoingStream::request(tokio_stream::once(Ok(message)));
     Ok(Request::from_parts(head, Body::new(body)))
 }
@@ -118,8 +121,8 @@ impl Descriptors {
     }
 
     fn add(&mut self, encoded: &Bytes) {
-        let file = FileDescriptorProto::decode(encoded.clone());
-        let file = file.expect("the descriptors are those of the build");
+        let file = FileDescriptorProto::decode(encoded.clone())
+            .expect("the descriptors are those of the build");
         // Several sets contain the files of Google.
         if self.files.insert(file.name().to_owned(), encoded.clone()).is_some() {
             return;

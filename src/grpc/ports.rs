@@ -259,8 +259,8 @@ impl PortService {
         if let Some(NodeId(expected)) = expected {
             return Either::Left(fail(Error::OtherNode { expected, found: self.node.0 }));
         }
-        let method = Method::of(request.uri().path());
-        let method = method.filter(|method| method.is_public() || self.port == Listener::Peers);
+        let method = Method::of(request.uri().path())
+            .filter(|method| method.is_public() || self.port == Listener::Peers);
         match (method, self.api.get()) {
             (Some(method), Some(api)) => Either::Left(api.call(self.port, method, request)),
             (Some(method), None) => Either::Left(self.call_later(method, request)),

@@ -189,17 +189,17 @@ impl Writer {
 
     fn text_length(&mut self, length: Option<usize>) {
         if self.is_flexible {
-            self.length(length)
+            self.length(length);
         } else {
-            length.map_or(-1, |length| length as i16).write(self)
+            length.map_or(-1, |length| length as i16).write(self);
         }
     }
 
     fn length(&mut self, length: Option<usize>) {
         if self.is_flexible {
-            self.varint(length.map_or(0, |length| length as u32 + 1))
+            self.varint(length.map_or(0, |length| length as u32 + 1));
         } else {
-            length.map_or(-1, |length| length as i32).write(self)
+            length.map_or(-1, |length| length as i32).write(self);
         }
     }
 

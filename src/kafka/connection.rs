@@ -103,8 +103,9 @@ pub(super) async fn serve(
     mut stops: watch::Receiver<bool>,
 ) {
     let disconnect = account.disconnect().clone();
-    let address = tls::tcp(&stream).peer_addr().map(|address| address.ip().to_canonical());
-    let address = address.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
+    let address = tls::tcp(&stream)
+        .peer_addr()
+        .map_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED), |address| address.ip().to_canonical());
     let is_encrypted = matches!(stream, Either::Right(_));
     let (admission, token_ended) = Admission::new(server.access.clone(), address, is_encrypted);
     let connection =
@@ -159,9 +160,11 @@ impl Connection {
                 let all = free_bytes.acquire_many(UNANSWERED_BYTES_MAX as u32).await;
                 drop(all.map_err(io::Error::other)?);
             }
-            let permit =
-                free_bytes.clone().acquire_many_owned(len.min(UNANSWERED_BYTES_MAX) as u32);
-            let permit = permit.await.map_err(io::Error::other)?;
+            let permit = free_bytes
+                .clone()
+                .acquire_many_owned(len.min(UNANSWERED_BYTES_MAX) as u32)
+                .await
+                .map_err(io::Error::other)?;
             let check = |start: &[u8]| check_start(len, start);
             let request = receive(&mut input, len, &mut share, check).await?;
             let response = self.start(request).await?;
@@ -247,8 +250,10 @@ impl Connection {
     /// Reports a request that the server does not know. `rest` begins with the client id.
     fn unknown(&self, rest: &Bytes, key: i16, version: i16) -> io::Error {
         if let Some(count) = self.server.log.count() {
-            let client = Option::<String>::read(&mut Reader::new(rest.clone(), 0, false));
-            let client = client.ok().flatten().unwrap_or_default();
+            let client = Option::<String>::read(&mut Reader::new(rest.clone(), 0, false))
+                .ok()
+                .flatten()
+                .unwrap_or_default();
             tracing::warn!(
                 client,
                 key,
@@ -269,9 +274,9 @@ impl Connection {
         error: &crate::api::Error,
     ) -> io::Result<Answering> {
         if self.admission.needs_login() {
-            self.report(head.api, &LOGIN_ADVICE)
+            self.report(head.api, &LOGIN_ADVICE);
         } else {
-            self.report(head.api, error)
+            self.report(head.api, error);
         }
         if head.api == Api::Metadata {
             let request = Value::read(&mut content).map_err(malformed)?;

@@ -428,8 +428,8 @@ fn convert(
             leader_epoch: header.term,
             append_time_ms: header.append_time_ms,
         };
-        let verified = verify_stored(&batch.payload, None, header.record_count, scratch);
-        let verified = verified.map_err(|_| Error::Unexpected("a stored batch is invalid"))?;
+        let verified = verify_stored(&batch.payload, None, header.record_count, scratch)
+            .map_err(|_| Error::Unexpected("a stored batch is invalid"))?;
         while next < header.end_offset() {
             let end = records.len();
             let left = bytes_max.saturating_sub(end).min(BATCH_BYTES_MAX);

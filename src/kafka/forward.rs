@@ -139,8 +139,8 @@ impl Server {
             is_forwarded: true,
             caller,
         };
-        let answering = dispatch(head, client, client_id, content).await;
-        let answering = answering.map_err(|_| malformed())?;
+        let answering =
+            dispatch(head, client, client_id, content).await.map_err(|_| malformed())?;
         let response = tokio::select! {
             response = answering => response.map_err(|_| malformed())?,
             () = disconnect.cancelled() => {

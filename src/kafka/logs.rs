@@ -57,8 +57,8 @@ pub(super) async fn delete_records(
                 error_code: deleted.err().unwrap_or(NONE),
             }
         };
-        let partitions = stream::iter(topic.partitions).map(one);
-        let partitions = partitions.buffered(AT_ONCE_MAX).collect().await;
+        let partitions =
+            stream::iter(topic.partitions).map(one).buffered(AT_ONCE_MAX).collect().await;
         topics.push(DeleteRecordsTopicResult { name, partitions });
     }
     DeleteRecordsResponse { topics, ..DeleteRecordsResponse::default() }
@@ -108,8 +108,8 @@ pub(super) async fn describe_dirs(
         let state = node.state();
         let others = state.nodes().filter(|other| Some(&other.address) == own.as_ref());
         for other in others.map(Node::node_id).filter(|other| *other != node.id()) {
-            let found = client.ask(other, head, &request, DIRS_TIMEOUT).await;
-            let found: DescribeLogDirsResponse = found.unwrap_or_default();
+            let found: DescribeLogDirsResponse =
+                client.ask(other, head, &request, DIRS_TIMEOUT).await.unwrap_or_default();
             results.extend(found.results);
         }
     }

@@ -64,8 +64,8 @@ pub(super) async fn describe(
         }
     }
     if let Some(named) = &named {
-        let topics = named.iter().filter_map(|name| find(&state, name));
-        let topics: Vec<_> = topics.map(|topic| topic.id).collect();
+        let topics: Vec<_> =
+            named.iter().filter_map(|name| find(&state, name)).map(|topic| topic.id).collect();
         context.wait_for_next_leaders(&topics).await;
         state = context.node().state();
     }
@@ -219,8 +219,7 @@ fn shown_partition(
     ids: &BrokerIds,
     live: &HashSet<NodeId>,
 ) -> MetadataResponsePartition {
-    let leader = context.node().leader_of(log);
-    let leader = leader.filter(|leader| live.contains(&leader.node));
+    let leader = context.node().leader_of(log).filter(|leader| live.contains(&leader.node));
     let health = context.node().health_of(log, partition);
     let replicas = || partition.replicas.iter().map(|id| ReplicaId(*id).node());
     let in_sync = replicas().filter(|node| health.unavailable(*node).is_none());
@@ -283,11 +282,11 @@ fn brokers(
     let live_count = state.nodes().filter(|node| is_live(context, node.node_id())).count();
     let is_cut_off = 2 * live_count <= state.nodes().count()
         && !context.node().metadata_leader().is_some_and(is_heard);
-    let live = state.nodes().map(Node::node_id);
-    let live: HashSet<_> = live.filter(|id| is_cut_off || is_live(context, *id)).collect();
+    let live: HashSet<_> =
+        state.nodes().map(Node::node_id).filter(|id| is_cut_off || is_live(context, *id)).collect();
     let is_known = |node: &&Node| live.contains(&node.node_id()) || was_seen(node.node_id());
-    let known = state.nodes().filter(is_known).map(|node| (ids.get(node.node_id()), node));
-    let known: BTreeMap<_, _> = known.collect();
+    let known: BTreeMap<_, _> =
+        state.nodes().filter(is_known).map(|node| (ids.get(node.node_id()), node)).collect();
     let brokers = known.into_iter().map(|(node_id, node)| {
         let (host, port) = host_and_port(&node.address);
         let rack = Some(node.rack.clone()).filter(|rack| !rack.is_empty());

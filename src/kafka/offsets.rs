@@ -39,8 +39,10 @@ pub(super) async fn list(client: Client, mut request: ListOffsetsRequest) -> Lis
     let of_topic = async |topic: ListOffsetsTopic| {
         let name = topic.name;
         let one = |partition| find(&client, &name, partition);
-        let partitions = stream::iter(topic.partitions.into_iter().map(one));
-        let partitions = partitions.buffered(AT_ONCE_MAX).collect().await;
+        let partitions = stream::iter(topic.partitions.into_iter().map(one))
+            .buffered(AT_ONCE_MAX)
+            .collect()
+            .await;
         ListOffsetsTopicResponse { name, partitions }
     };
     let topics = stream::iter(request.topics).map(of_topic).buffered(AT_ONCE_MAX).collect().await;
@@ -170,8 +172,8 @@ async fn find_record(
     let bytes = batches.iter().map(|stored| plain_bytes(stored.payload())).sum();
     let find = move |scratch: &mut Scratch| {
         for stored in &batches {
-            let verified = verify_stored(stored.payload(), None, stored.record_count, scratch);
-            let verified = verified.map_err(|_| Error::Unexpected("a stored batch is invalid"))?;
+            let verified = verify_stored(stored.payload(), None, stored.record_count, scratch)
+                .map_err(|_| Error::Unexpected("a stored batch is invalid"))?;
             let records = verified.records().skip_to(offset.saturating_sub(stored.base_offset));
             let mut times = records.map(|record| {
                 let time = record.event_time_ms.unwrap_or(stored.append_time_ms);

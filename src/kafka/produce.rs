@@ -144,8 +144,8 @@ async fn submit_batch(
 ) -> Result<Box<Submitted>, Failure> {
     let context = &client.server.context;
     let failed = |error: Error| Failure::of(context, &error);
-    let converted = convert(context, topic, partition_of(partition), records).await;
-    let converted = converted.map_err(failed)?;
+    let converted =
+        convert(context, topic, partition_of(partition), records).await.map_err(failed)?;
     if converted.lacks_keys() {
         return Err(Failure::without_keys(&converted.records.batch));
     }

@@ -125,9 +125,8 @@ async fn add_to_topic(
     if topic.assignments.is_some_and(|assignments| !assignments.is_empty()) {
         return Err(Error::field("assignments", PLACED));
     }
-    let partition_count = u32::try_from(topic.count);
     let partition_count =
-        partition_count.map_err(|_| Error::field(topic::PARTITIONS, "at least 1"))?;
+        u32::try_from(topic.count).map_err(|_| Error::field(topic::PARTITIONS, "at least 1"))?;
     let add = AddPartitionsRequest { name: topic.name, partition_count };
     client.check(&add).await?;
     let context = &client.server.context;
@@ -142,8 +141,10 @@ async fn add_to_topic(
 pub(super) async fn delete(client: Client, request: DeleteTopicsRequest) -> DeleteTopicsResponse {
     let context = &client.server.context;
     let call = call(request.timeout_ms);
-    let named = request.topic_names.into_iter();
-    let named = named.map(|name| DeleteTopicState { name: Some(name), topic_id: Uuid::nil() });
+    let named = request
+        .topic_names
+        .into_iter()
+        .map(|name| DeleteTopicState { name: Some(name), topic_id: Uuid::nil() });
     let mut responses = Vec::new();
     for DeleteTopicState { name, topic_id } in named.chain(request.topics) {
         let deleted = match name_of(context, name.clone().unwrap_or_default(), topic_id).await {

@@ -219,12 +219,14 @@ impl Client {
         must_be_open: bool,
     ) -> Result<TransactionRef, i16> {
         let context = &self.server.context;
-        let coordinator = coordinator_of(context, id, own_call()).await;
-        let coordinator = coordinator.map_err(|error| self.transaction_code(&error))?;
+        let coordinator = coordinator_of(context, id, own_call())
+            .await
+            .map_err(|error| self.transaction_code(&error))?;
         let join = Join { producer, log_ids, must_be_open, sender: self.sender(id) };
         for _ in 0..ATTEMPTS {
-            let joined = coordinate(context, coordinator, Step::Join(join.clone()), own_call());
-            let joined = joined.await.map_err(|error| self.transaction_code(&error))?;
+            let joined = coordinate(context, coordinator, Step::Join(join.clone()), own_call())
+                .await
+                .map_err(|error| self.transaction_code(&error))?;
             if joined.number != 0 {
                 self.server.transactions.joined(id, joined.number);
                 let ProducerEpoch { producer_id, producer_epoch } = producer;
@@ -280,12 +282,14 @@ async fn start(
         producer => Some(producer_of(producer, request.producer_epoch)?),
     };
     let context = &client.server.context;
-    let coordinator = coordinator_of(context, &id, own_call()).await;
-    let coordinator = coordinator.map_err(|error| client.transaction_code(&error))?;
+    let coordinator = coordinator_of(context, &id, own_call())
+        .await
+        .map_err(|error| client.transaction_code(&error))?;
     let user = client.user_name();
     let start = Start { id: id.clone(), user, known, timeout_ms, is_abort: false };
-    let started = coordinate(context, coordinator, Step::Start(start), own_call()).await;
-    let started = started.map_err(|error| client.transaction_code(&error))?;
+    let started = coordinate(context, coordinator, Step::Start(start), own_call())
+        .await
+        .map_err(|error| client.transaction_code(&error))?;
     client.server.transactions.restarted(&id);
     deliver_soon(context, coordinator, started.ended.clone().unwrap_or_default()).await;
     Ok(started)
@@ -446,8 +450,9 @@ async fn finish(client: &Client, request: &EndTxnRequest) -> Result<(), i16> {
     let mut number = client.admit_transaction(id, Purpose::Transactions).await?;
     let producer = producer_of(request.producer_id, request.producer_epoch)?;
     let context = &client.server.context;
-    let coordinator = coordinator_of(context, id, own_call()).await;
-    let coordinator = coordinator.map_err(|error| client.transaction_code(&error))?;
+    let coordinator = coordinator_of(context, id, own_call())
+        .await
+        .map_err(|error| client.transaction_code(&error))?;
     let finish = async |number| {
         let sender = client.sender(id);
         let finish = Finish { producer, number, is_committed, offsets: Vec::new(), sender };
@@ -520,8 +525,8 @@ pub(super) async fn describe(
     request: DescribeTransactionsRequest,
 ) -> DescribeTransactionsResponse {
     let context = &client.server.context;
-    let found = unfinished(context, own_call()).await;
-    let found = found.map_err(|error| error::group_code(context, &error));
+    let found =
+        unfinished(context, own_call()).await.map_err(|error| error::group_code(context, &error));
     let describe = |transactional_id: String| {
         let id = match &found {
             Ok(found) => found.iter().find(|id| id.name == transactional_id),

@@ -337,9 +337,11 @@ impl Copy {
             if response.entries.is_empty() {
                 continue;
             }
-            let entries = response.entries.into_iter();
-            let entries = entries.map(|entry| decode_entry(&entry.header, entry.payload));
-            let entries: Vec<_> = entries.collect::<Result<_, _>>()?;
+            let entries: Vec<_> = response
+                .entries
+                .into_iter()
+                .map(|entry| decode_entry(&entry.header, entry.payload))
+                .collect::<Result<_, _>>()?;
             let after = position.ok_or_else(|| {
                 CopyError::Damaged("entries arrived before the state that they follow".to_owned())
             })?;

@@ -84,8 +84,9 @@ async fn follow_cluster(context: Context, partner: Partner) {
 /// Gives up topics that another cluster has taken over, and creates and changes the copies of a link like
 /// its topics.
 async fn compare(context: &Context, client: &Client, link: Option<&str>) -> Result<(), String> {
-    let origin = Origin::of_partner(client, &own_cluster(context)).await;
-    let origin = origin.map_err(|error| error.to_string())?;
+    let origin = Origin::of_partner(client, &own_cluster(context))
+        .await
+        .map_err(|error| error.to_string())?;
     yield_topics(context, &origin).await.map_err(|error| error.to_string())?;
     let state = context.node().state();
     let followed = match link.and_then(|link| state.link(link)) {
@@ -229,8 +230,8 @@ pub(super) async fn follow(
 /// Forgets deleted copies of topics that the origin has deleted, too.
 async fn forget_deleted(context: &Context, link: &Link, origin: &Origin) -> Result<(), Error> {
     let present: BTreeSet<_> = origin.topics.iter().map(|topic| &topic.name).collect();
-    let forgotten = link.deleted_topics.iter().filter(|name| !present.contains(name));
-    let forgotten: BTreeSet<_> = forgotten.collect();
+    let forgotten: BTreeSet<_> =
+        link.deleted_topics.iter().filter(|name| !present.contains(name)).collect();
     if forgotten.is_empty() || !origin.is_complete {
         return Ok(());
     }
@@ -279,15 +280,23 @@ pub(super) async fn keep_records(
     let is_other =
         |topic: &&api::OriginTopic| matches!(counterpart(&state, link, topic), Counterpart::Other);
     let is_matched = |topic: &&api::OriginTopic| is_linked(&link.topics, &[], &topic.name);
-    let not_copied = origin.topics.iter().filter(is_matched).filter(is_other);
-    let not_copied: Vec<_> = not_copied.map(|topic| topic.name.clone()).collect();
+    let not_copied: Vec<_> = origin
+        .topics
+        .iter()
+        .filter(is_matched)
+        .filter(is_other)
+        .map(|topic| topic.name.clone())
+        .collect();
     let lists = [&link.excluded_topics, &link.deleted_topics, &not_copied];
     let mut excluded_topics: Vec<_> = lists.into_iter().flatten().cloned().collect();
     excluded_topics.sort();
     excluded_topics.dedup();
     let renamed = !link.rename.is_empty();
-    let known = origin.groups.iter().find(|group| group.name == link_group_name(cluster, renamed));
-    let known = known.and_then(|group| Group::decode(&group.definition[..]).ok());
+    let known = origin
+        .groups
+        .iter()
+        .find(|group| group.name == link_group_name(cluster, renamed))
+        .and_then(|group| Group::decode(&group.definition[..]).ok());
     let is_known = |known: Group| {
         (known.topics, known.excluded_topics) == (link.topics.clone(), excluded_topics.clone())
     };
@@ -364,9 +373,11 @@ async fn create(
 
 /// The copied partitions have the same offsets.
 fn additions_of(topic: &api::OriginTopic) -> Vec<PartitionAddition> {
-    let additions = topic.additions.iter().cloned();
-    let additions =
-        additions.map(|api::PartitionAddition { log_ends }| PartitionAddition { log_ends });
+    let additions = topic
+        .additions
+        .iter()
+        .cloned()
+        .map(|api::PartitionAddition { log_ends }| PartitionAddition { log_ends });
     additions.take(ADDITIONS_MAX).collect()
 }
 

@@ -65,9 +65,11 @@ pub(crate) async fn describe(
             return Ok(response);
         }
     }
-    let groups = state.groups().named_from(group_name.unwrap_or_default());
-    let groups = groups.filter(|group| is_own_group(&state, group));
-    let groups = groups.map(|group| describe_group(group));
+    let groups = state
+        .groups()
+        .named_from(group_name.unwrap_or_default())
+        .filter(|group| is_own_group(&state, group))
+        .map(|group| describe_group(group));
     let (groups, next) = page.take(groups, usize::MAX);
     response.groups = groups;
     response.next_page_token = next.map(|group| format!(":{}", group.name)).unwrap_or_default();
@@ -81,8 +83,9 @@ async fn note_cluster(
     state: &State,
     request: &api::DescribeOriginRequest,
 ) -> Result<(), Error> {
-    let id = Uuid::try_parse(&request.cluster_id);
-    let id = id.map_err(|_| Error::field("cluster_id", "a UUID"))?.into();
+    let id = Uuid::try_parse(&request.cluster_id)
+        .map_err(|_| Error::field("cluster_id", "a UUID"))?
+        .into();
     let cluster = RemoteCluster { id, servers: request.addresses.clone() };
     if cluster.servers.is_empty() || state.cluster(id) == Some(&cluster) {
         return Ok(());

@@ -79,8 +79,10 @@ pub(crate) async fn report(
     let name = link_group_name(parse_cluster(&request.cluster_id)?, request.renamed);
     let state = context.latest_state().await?;
     let copies: Vec<_> = request.copies.iter().map(|copy| find(&state, copy)).collect();
-    let logs = copies.iter().zip(&request.copies);
-    let logs = logs.filter_map(|(found, copy)| Some((found.as_ref().ok()?.1, copy.end_offset)));
+    let logs = copies
+        .iter()
+        .zip(&request.copies)
+        .filter_map(|(found, copy)| Some((found.as_ref().ok()?.1, copy.end_offset)));
     // No group has this id, so each partition is measured from the end of its copy.
     let no_group = GroupId::default();
     let mut measured = lag::measure(context, no_group, logs.collect(), call).await.into_iter();

@@ -191,8 +191,11 @@ async fn check_access(state: &State, link: &Link, topics: &[MovingTopic]) -> Res
     let has_clients =
         |user: &api::User| !user.tokens.is_empty() && user.grants.iter().any(is_for_client);
     let users = client.list_users().await.map_err(refused)?;
-    let missing = users.into_iter().filter(|user| has_clients(user) && !is_known(user));
-    let missing: Vec<_> = missing.map(|user| user.name).collect();
+    let missing: Vec<_> = users
+        .into_iter()
+        .filter(|user| has_clients(user) && !is_known(user))
+        .map(|user| user.name)
+        .collect();
     if missing.is_empty() {
         return Ok(());
     }

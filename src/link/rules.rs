@@ -29,9 +29,11 @@ pub fn describe_topic(topic: &Topic) -> api::OriginTopic {
     };
     let owner = topic.remote_owner();
     let text = |id: Id| id.uuid().to_string();
-    let additions = topic.additions.iter().cloned();
-    let additions =
-        additions.map(|PartitionAddition { log_ends }| api::PartitionAddition { log_ends });
+    let additions = topic
+        .additions
+        .iter()
+        .cloned()
+        .map(|PartitionAddition { log_ends }| api::PartitionAddition { log_ends });
     api::OriginTopic {
         name: topic.name.clone(),
         id: text(topic.id),
@@ -202,8 +204,11 @@ pub fn moving_topics<'a>(
         let described = find(origin, copied);
         let known_epoch = described.map_or(0, |described| described.owner_epoch);
         // The origin can have confirmed an earlier hand-over, and accepted records again.
-        let earlier = link.hand_overs.iter().flat_map(|hand_over| &hand_over.topics);
-        let earlier = earlier.filter(|moving| moving.id == topic.id);
+        let earlier = link
+            .hand_overs
+            .iter()
+            .flat_map(|hand_over| &hand_over.topics)
+            .filter(|moving| moving.id == topic.id);
         let reopened_epoch = earlier.map(|moving| moving.owner_epoch + 1).max().unwrap_or(0);
         let known_epoch = known_epoch.max(reopened_epoch);
         Some(MovingTopic {
@@ -377,8 +382,8 @@ pub fn command_for(
     if step == api::HandOverStep::Reopen {
         for moving in &request.topics {
             let topic = id(&moving.topic_id, "topic_id")?;
-            let known = state.topic(topic);
-            let known = known.ok_or_else(|| Error::UnknownTopicId(moving.topic_id.clone()))?;
+            let known =
+                state.topic(topic).ok_or_else(|| Error::UnknownTopicId(moving.topic_id.clone()))?;
             changes.extend(reopened(state, known)?);
         }
         let command = ChangeRoles { changes, cluster: None };

@@ -85,8 +85,8 @@ impl TryFrom<Checkpoint> for State {
         if checkpoint.producers.len() > PRODUCERS_MAX || checkpoint.groups.len() > GROUPS_MAX {
             return Err("the state has too many producers or groups");
         }
-        let messages = MessageIds::decode(&checkpoint.message_ids);
-        let messages = messages.ok_or("the message ids are invalid")?;
+        let messages =
+            MessageIds::decode(&checkpoint.message_ids).ok_or("the message ids are invalid")?;
         let mirror = match checkpoint.mirror {
             Some(mirror) => {
                 let position = OriginPosition::from_bytes(&mirror.position);

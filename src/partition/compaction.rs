@@ -202,9 +202,8 @@ impl Pass<'_> {
             for entry in &entries {
                 let base_offset = entry.header.base_offset;
                 let count = entry.header.record_count;
-                let batch = verify_stored(&entry.payload, None, count, &mut scratch);
-                let batch =
-                    batch.map_err(|error| CompactError::Batch { offset: base_offset, error })?;
+                let batch = verify_stored(&entry.payload, None, count, &mut scratch)
+                    .map_err(|error| CompactError::Batch { offset: base_offset, error })?;
                 for record in batch.records() {
                     let offset = base_offset + u64::from(record.offset_delta);
                     let is_new = (start..self.before).contains(&offset);

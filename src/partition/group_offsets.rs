@@ -395,8 +395,8 @@ impl GroupOffsets {
 
     /// Returns true if the last command of the group was an equal commit. `log_end` limits its offset.
     pub(super) fn has_offset(&self, commit: &OffsetCommit, log_end: u64) -> bool {
-        let group = self.by_id.get(&commit.group);
-        let group = group.filter(|group| group.generation == commit.generation);
+        let group =
+            self.by_id.get(&commit.group).filter(|group| group.generation == commit.generation);
         let offset = commit.offset.min(log_end);
         let position = CommittedOffset { offset, ..CommittedOffset::of(commit) };
         group.is_some_and(|group| group.position == Some(position))
@@ -431,8 +431,11 @@ impl GroupOffsets {
         if reset.after.is_some_and(|known| known != last) {
             return Err(Rejection::OutdatedReset);
         }
-        let generation = group.generation.max(reset.above).checked_add(1);
-        let generation = generation.ok_or(Rejection::GenerationExhausted)?;
+        let generation = group
+            .generation
+            .max(reset.above)
+            .checked_add(1)
+            .ok_or(Rejection::GenerationExhausted)?;
         let position = Some(CommittedOffset::at(offset));
         let group = Group { generation, position, reset_id: reset.id };
         self.put(reset.group, group);

@@ -561,8 +561,7 @@ mod tests {
                         model.insert(offset, record);
                     }
                     Step::Remove(n) => {
-                        let offset = model.keys().nth(n % model.len().max(1)).copied();
-                        let offset = offset.unwrap_or(7);
+                        let offset = model.keys().nth(n % model.len().max(1)).copied().unwrap_or(7);
                         prop_assert_eq!(open.get(offset), model.get(&offset));
                         prop_assert_eq!(open.remove(offset), model.remove(&offset));
                     }
@@ -572,8 +571,7 @@ mod tests {
                         prop_assert_eq!(restored.as_ref(), Some(&open));
                     }
                 }
-                let next = model.iter().map(|(offset, record)| (*offset, record.clone()));
-                let next = next.map(|entry| Next::of(&entry)).fold(Next::default(), Next::or);
+                let next = model.iter().map(|(offset, record)| (*offset, record.clone())).map(|entry| Next::of(&entry)).fold(Next::default(), Next::or);
                 prop_assert_eq!((open.first_due(), open.first_delayed()), (next.due, next.delayed));
                 prop_assert_eq!(open.len(), model.len());
                 let rest = model.range(100..).map(|(offset, record)| (*offset, record.clone()));

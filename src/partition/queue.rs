@@ -319,9 +319,12 @@ impl Queue {
             record.content.is_none() && !(record.is_leased() && record.due_ms > now_ms)
         };
         let open = self.open.range(self.state.log_start, |_| true);
-        let deleted = open.take_while(|(offset, _)| *offset < log_start);
-        let deleted = deleted.filter(|(_, record)| is_deleted(record));
-        let deleted: Vec<u64> = deleted.map(|(offset, _)| offset).take(LATE_CHANGES_MAX).collect();
+        let deleted: Vec<u64> = open
+            .take_while(|(offset, _)| *offset < log_start)
+            .filter(|(_, record)| is_deleted(record))
+            .map(|(offset, _)| offset)
+            .take(LATE_CHANGES_MAX)
+            .collect();
         let is_complete = deleted.len() < LATE_CHANGES_MAX;
         let next = deleted.last().map_or(log_start, |last| last + 1);
         self.state.log_start = if is_complete { log_start } else { next };
@@ -485,8 +488,9 @@ impl Queue {
                 (other.delivery, other.is_on_time) == (record.delivery, record.is_on_time);
             is_same && is_untried(other)
         };
-        let rest = (first + 1..).zip(open);
-        let rest = rest.take_while(|(next, (offset, other))| next == offset && is_like(other));
+        let rest = (first + 1..)
+            .zip(open)
+            .take_while(|(next, (offset, other))| next == offset && is_like(other));
         first..rest.last().map_or(first, |(last, _)| last) + 1
     }
 
@@ -555,8 +559,8 @@ impl Queue {
         self.end_delays(leader.wall_ms);
         let mut leased = self.leased_by(command.call);
         let is_repeated = !leased.is_empty();
-        let last = self.open.get(leased.start).filter(|_| is_repeated);
-        let last = last.map(|record| record.repetition);
+        let last =
+            self.open.get(leased.start).filter(|_| is_repeated).map(|record| record.repetition);
         let Some(repetition) = repetition_after(last, command.repetition) else {
             return Leased { cursor: new.start, is_late: true, ..Leased::default() };
         };
@@ -766,8 +770,11 @@ impl Queue {
         // The time stands still until the first command of a leader.
         let is_stopped = leader.epoch != self.state.leader_epoch;
         let now_ms = self.time_at(leader);
-        let due = self.open.first_due().map(|(due_ms, _)| due_ms.saturating_sub(now_ms));
-        let due = due.map(|wait_ms| if is_stopped { 0 } else { wait_ms });
+        let due = self
+            .open
+            .first_due()
+            .map(|(due_ms, _)| due_ms.saturating_sub(now_ms))
+            .map(|wait_ms| if is_stopped { 0 } else { wait_ms });
         let delay = |(at_ms, _): (i64, u64)| at_ms.saturating_sub(leader.wall_ms).max(0);
         let delayed = self.open.first_delayed().map(delay).map(i64::cast_unsigned);
         due.into_iter().chain(delayed).min()

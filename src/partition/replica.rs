@@ -705,8 +705,8 @@ impl StateMachine for Replica {
             Some(_) => committed_index,
         };
         let end = group.tip_at(index)?.end_offset;
-        let unapplied = self.leader_state.as_ref();
-        let unapplied = unapplied.and_then(|leader| leader.uncommitted.first_in_transaction());
+        let unapplied =
+            self.leader_state.as_ref().and_then(|leader| leader.uncommitted.first_in_transaction());
         let undecided = self.state.first_undecided();
         Some(undecided.into_iter().chain(unapplied).fold(end, u64::min))
     }

@@ -333,8 +333,10 @@ impl State {
                 {
                     self.check_not_held(settle, None)?;
                 }
-                let reply = self.progress.apply(command, context);
-                let reply = reply.expect("every other command is for a producer or a group")?;
+                let reply = self
+                    .progress
+                    .apply(command, context)
+                    .expect("every other command is for a producer or a group")?;
                 if let Command::ResetOffsets(ResetOffsets { group, .. })
                 | Command::DeleteGroup(group) = command
                 {

@@ -67,8 +67,11 @@ impl Channels {
         endpoint: &Endpoint,
     ) -> Result<Channel, tonic::transport::Error> {
         let connected = tls::connect(endpoint, self.to_peers()).await;
-        let error = connected.as_ref().err().and_then(|error| HandshakeError::below(error));
-        let error = error.filter(|error| error.is_distrusted);
+        let error = connected
+            .as_ref()
+            .err()
+            .and_then(|error| HandshakeError::below(error))
+            .filter(|error| error.is_distrusted);
         if connected.is_ok() || error.is_some() {
             *self.other_key.lock().expect("no thread panics with the lock") = error;
         }
@@ -109,9 +112,8 @@ impl Channels {
 /// # Errors
 /// [`PeerError`] if the address is invalid.
 pub(super) fn endpoint(address: &str) -> Result<Endpoint, PeerError> {
-    let endpoint = Endpoint::from_shared(format!("http://{address}"));
-    let endpoint =
-        endpoint.map_err(|_| PeerError(format!("invalid address of a node: {address}")))?;
+    let endpoint = Endpoint::from_shared(format!("http://{address}"))
+        .map_err(|_| PeerError(format!("invalid address of a node: {address}")))?;
     Ok(endpoint
         .connect_timeout(CONNECT_TIMEOUT)
         .tcp_nodelay(true)

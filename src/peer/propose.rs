@@ -158,8 +158,7 @@ impl Proposer {
         command: Option<&Command>,
     ) -> Result<Proposed, ProposeError> {
         let address = self.node.peer_address(leader).ok_or(ProposeError::NoLeader)?;
-        let channel = self.channels.get(leader, &address);
-        let channel = channel.map_err(|_| ProposeError::NoLeader)?;
+        let channel = self.channels.get(leader, &address).map_err(|_| ProposeError::NoLeader)?;
         let mut client = PeerServiceClient::new(channel);
         let request = ProposeRequest {
             cluster_id: Some(self.node.cluster().into()),

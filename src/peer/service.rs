@@ -147,8 +147,10 @@ impl PeerServer {
         };
         let cluster = Uuid::try_parse(header(CLUSTER_HEADER)?);
         let cluster = cluster.map_err(|_| Status::invalid_argument("invalid cluster id"))?;
-        let identity = request.metadata().get_bin(IDENTITY_HEADER);
-        let identity = identity.and_then(|value| Identity::decode(value.to_bytes().ok()?).ok());
+        let identity = request
+            .metadata()
+            .get_bin(IDENTITY_HEADER)
+            .and_then(|value| Identity::decode(value.to_bytes().ok()?).ok());
         let identity = identity.ok_or_else(|| Status::invalid_argument("invalid identity"))?;
         let from = identity.node_id();
         let pool = PoolKind::named(header(POOL_HEADER)?);
@@ -285,9 +287,12 @@ impl PeerService for PeerServer {
         &self,
         request: Request<BootstrapClusterRequest>,
     ) -> Result<Response<BootstrapClusterResponse>, Status> {
-        let cluster = request.into_inner().bootstrap.as_ref().and_then(bootstrap_from);
-        let cluster =
-            cluster.ok_or_else(|| Status::invalid_argument("invalid bootstrap record"))?;
+        let cluster = request
+            .into_inner()
+            .bootstrap
+            .as_ref()
+            .and_then(bootstrap_from)
+            .ok_or_else(|| Status::invalid_argument("invalid bootstrap record"))?;
         let identity = self.bootstrap.identity();
         let is_meant = cluster.has_initial_node(identity.node_id(), identity.directory);
         if !is_meant && self.bootstrap.bootstrap().is_none() {
@@ -319,8 +324,9 @@ impl PeerService for PeerServer {
         // Runs to the end even if the caller disconnects: a proposal cannot be withdrawn.
         let server = self.clone();
         let hops = request.hops + 1;
-        let followed = tokio::spawn(async move { server.follow(&node, command, hops).await });
-        let followed = followed.await.map_err(|error| Status::internal(error.to_string()))?;
+        let followed = tokio::spawn(async move { server.follow(&node, command, hops).await })
+            .await
+            .map_err(|error| Status::internal(error.to_string()))?;
         Ok(Response::new(followed))
     }
 
@@ -436,9 +442,9 @@ impl PeerService for PeerServer {
         let request = request.into_inner();
         let node = self.node(request.cluster_id)?;
         let log = LogId::of(request.log_id);
-        let handle = node.replica(log);
-        let handle =
-            handle.ok_or_else(|| Status::not_found("the node has no replica of the log"))?;
+        let handle = node
+            .replica(log)
+            .ok_or_else(|| Status::not_found("the node has no replica of the log"))?;
         let rate = &node.partition_shards().counters().copy_rate;
         while rate.is_exceeded(Instant::now().into_std()) {
             tokio::time::sleep(COPY_PAUSE).await;

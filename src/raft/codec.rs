@@ -259,8 +259,11 @@ struct Decoder<'a, B> {
 
 impl<B: Buf> Decoder<'_, B> {
     fn take_head(&mut self, count: usize) -> Result<&[u8], FrameError> {
-        let end = self.at.checked_add(count).filter(|end| *end <= self.head.len());
-        let end = end.ok_or(FrameError::Length)?;
+        let end = self
+            .at
+            .checked_add(count)
+            .filter(|end| *end <= self.head.len())
+            .ok_or(FrameError::Length)?;
         let taken = &self.head[self.at..end];
         self.at = end;
         Ok(taken)

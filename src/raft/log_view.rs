@@ -287,8 +287,7 @@ impl RaftStorage {
 
     fn payloadless_entries(&self, low: u64, high: u64) -> Vec<RaftEntry> {
         let stub = |index| {
-            let entry = self.entry(index);
-            let entry = entry.expect("unapplied entries are in memory");
+            let entry = self.entry(index).expect("unapplied entries are in memory");
             stub_of(&entry.header)
         };
         (low..high).map(stub).collect()

@@ -410,8 +410,8 @@ fn membership_of(
     let Some(bytes) = dir.journal().get(group, RecordKind::Membership) else {
         return Ok(checkpoint.membership.clone());
     };
-    let journaled = Membership::decode(&bytes);
-    let journaled = journaled.ok_or(OpenError::Unreadable { log: group, what: "membership" })?;
+    let journaled = Membership::decode(&bytes)
+        .ok_or(OpenError::Unreadable { log: group, what: "membership" })?;
     let is_later = journaled.index > checkpoint.membership.index;
     Ok(if is_later { journaled } else { checkpoint.membership.clone() })
 }
@@ -595,9 +595,8 @@ fn state_at_end<M: StateMachine>(log: &Log) -> Result<Bytes, OpenError> {
     let reader = log.reader();
     let last_index = log.tip().index;
     let (mut tip, checkpoint) = checkpoint_at(group, &reader, last_index)?;
-    let machine = M::restore(&checkpoint.state);
-    let mut machine =
-        machine.map_err(|_| OpenError::Unreadable { log: group, what: "checkpoint" })?;
+    let mut machine = M::restore(&checkpoint.state)
+        .map_err(|_| OpenError::Unreadable { log: group, what: "checkpoint" })?;
     let mut entries = Vec::new();
     while tip.index < last_index {
         let next = tip.index + 1;

@@ -150,12 +150,16 @@ pub(super) async fn expect_alone(
     readiness: &Readiness,
 ) -> Result<(), BootstrapError> {
     let own = bootstrap.identity().node_id();
-    let peers = bootstrap.known_peers().into_iter().chain(seeds.iter().cloned());
-    let peers: BTreeSet<_> = peers.filter(|(node, _)| *node != own).collect();
+    let peers: BTreeSet<_> = bootstrap
+        .known_peers()
+        .into_iter()
+        .chain(seeds.iter().cloned())
+        .filter(|(node, _)| *node != own)
+        .collect();
     let started = Instant::now();
     loop {
-        let responses = peers.iter().map(|(_, address)| peer::identify(address, bootstrap));
-        let mut responses: FuturesUnordered<_> = responses.collect();
+        let mut responses: FuturesUnordered<_> =
+            peers.iter().map(|(_, address)| peer::identify(address, bootstrap)).collect();
         // One response is sufficient, because running nodes are connected to each other.
         let runs_already = loop {
             match responses.next().await {
@@ -312,8 +316,10 @@ pub(super) async fn recover_metadata(
 
 /// Returns the first replicas of the metadata, which are the same on all initial nodes.
 fn initial_membership(cluster: &ClusterBootstrap) -> Membership {
-    let replicas = cluster.initial_nodes.iter();
-    let replicas = replicas.map(|node| ReplicaId::new(NodeId(node.node), INITIAL_INCARNATION));
+    let replicas = cluster
+        .initial_nodes
+        .iter()
+        .map(|node| ReplicaId::new(NodeId(node.node), INITIAL_INCARNATION));
     let mut members = Membership::of_voters(replicas);
     members.learners = members.voters.split_off(members.voters.len().min(VOTERS_MAX));
     members

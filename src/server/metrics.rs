@@ -175,8 +175,8 @@ impl Snapshot {
 
     fn requests(&self) -> Vec<Series> {
         let labels = |method: Method, code| vec![method.name().into(), code_name(code).into()];
-        let calls = self.counters().calls();
-        let calls = calls.map(|(method, code, count)| (labels(method, code), count));
+        let calls =
+            self.counters().calls().map(|(method, code, count)| (labels(method, code), count));
         // Responses to Kafka clients have an error for each partition, and none for the request.
         let kafka = self.counters().kafka().into_iter().map(|(name, durations)| {
             (vec![name.to_owned(), code_name(error::Code::Ok).to_owned()], durations.count())

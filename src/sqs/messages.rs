@@ -173,8 +173,10 @@ async fn store(
     let mut records = Vec::new();
     let mut outcomes = Vec::new();
     // Clients that send a whole batch without ids would not look at the single entries.
-    let ids = messages.iter().map(|message| deduplication_id(message, settings, is_fifo));
-    let ids: Vec<String> = ids.collect::<Result<_, _>>()?;
+    let ids: Vec<String> = messages
+        .iter()
+        .map(|message| deduplication_id(message, settings, is_fifo))
+        .collect::<Result<_, _>>()?;
     for (id, message) in ids.into_iter().zip(messages) {
         let sent = Sent {
             message_id: String::new(),
@@ -487,8 +489,12 @@ async fn finish(
 ) -> Result<Vec<Result<Nothing, Fault>>, Fault> {
     let outcomes: Vec<_> =
         handles.iter().map(|handle| handle.check().map(|()| Nothing {})).collect();
-    let receipts = handles.into_iter().zip(&outcomes).filter(|(_, outcome)| outcome.is_ok());
-    let receipts: Vec<_> = receipts.map(|(handle, _)| handle.receipt_handle).collect();
+    let receipts: Vec<_> = handles
+        .into_iter()
+        .zip(&outcomes)
+        .filter(|(_, outcome)| outcome.is_ok())
+        .map(|(handle, _)| handle.receipt_handle)
+        .collect();
     if !receipts.is_empty() {
         caller.call(api::AckRequest { receipts }).await?;
     }

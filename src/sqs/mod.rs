@@ -133,8 +133,12 @@ impl Sqs {
                 (operation, Ok(request))
             }
         };
-        let host = head.headers.get(HOST).and_then(|host| host.to_str().ok());
-        let host = host.or_else(|| Some(head.uri.authority()?.as_str())).unwrap_or("localhost");
+        let host = head
+            .headers
+            .get(HOST)
+            .and_then(|host| host.to_str().ok())
+            .or_else(|| Some(head.uri.authority()?.as_str()))
+            .unwrap_or("localhost");
         let scheme = if is_encrypted { "https" } else { "http" };
         let address = format!("{scheme}://{host}/{ACCOUNT}/");
         let Signature { region } = signature;

@@ -368,8 +368,10 @@ pub(super) async fn delete(caller: &Caller, request: OfQueue) -> Result<Nothing,
     let deleted = caller.call(group).await;
     let state = caller.metadata();
     let is_read = state.groups().iter().any(|group| group.name != name && reads_name(group, name));
-    let topic = state.topic_named(name).filter(|_| !is_read);
-    let topic = topic.filter(|topic| Settings(Some(topic)).is_created_here());
+    let topic = state
+        .topic_named(name)
+        .filter(|_| !is_read)
+        .filter(|topic| Settings(Some(topic)).is_created_here());
     match (deleted, topic) {
         (Err(status), topic)
             if reason_of(&status) != Some(ErrorReason::UnknownGroup) || topic.is_none() =>

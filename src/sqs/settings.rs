@@ -170,7 +170,7 @@ fn unknown(name: &str) -> Fault {
     Fault::new(FaultKind::InvalidAttributeName, message)
 }
 
-/// Checks the names of attributes that a client reads. `others` are those that it cannot set.
+/// Checks the names of attributes that a client reads. It cannot set the attributes in `others`.
 pub(super) fn check_names(names: &[String], others: &[&str]) -> Result<(), Fault> {
     let numbers = NUMBERS.iter().map(|number| number.name);
     let lists = FIFO.iter().map(|(name, _)| *name).chain(UNSUPPORTED.iter().map(|(name, _)| *name));
@@ -182,7 +182,7 @@ pub(super) fn check_names(names: &[String], others: &[&str]) -> Result<(), Fault
     }
 }
 
-/// Returns the keys and values of tags. `before` are those that the queue has.
+/// Returns the keys and values of tags. `before` has the current tags of the queue.
 pub(super) fn tags(
     tags: BTreeMap<String, String>,
     before: &BTreeMap<String, String>,

@@ -61,8 +61,8 @@ pub fn back_up(fs: &dyn Fs, from: &Path, to: &Path) -> Result<BackupReport> {
     // DURABILITY: the backup gets its name when all of its files are on the disk.
     fs.sync_filesystem(&partial).at("sync", &partial)?;
     fs.rename(&partial, to).at("rename", &partial)?;
-    let parent = to.parent().filter(|parent| !parent.as_os_str().is_empty());
-    let parent = parent.unwrap_or(Path::new("."));
+    let parent =
+        to.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
     fs.sync_dir(parent).at("sync", parent)?;
     Ok(report)
 }
@@ -99,8 +99,12 @@ impl Backup<'_> {
             let target = self.to.join("meta");
             remove_all(self.fs, &target)?;
             self.fs.create_dir_all(&target).at("create", &target)?;
-            let files = self.fs.list(&meta).at("list", &meta)?.into_iter();
-            let mut files = files.filter(|file| file.name.starts_with("journal-"));
+            let mut files = self
+                .fs
+                .list(&meta)
+                .at("list", &meta)?
+                .into_iter()
+                .filter(|file| file.name.starts_with("journal-"));
             match files.try_for_each(|file| self.copy_growing(&Path::new("meta").join(file.name))) {
                 // The journal was rewritten into new files.
                 Err(error) if is_missing(&error) && attempt < ATTEMPTS => {}
@@ -237,9 +241,9 @@ fn remove_all(fs: &dyn Fs, dir: &Path) -> Result<()> {
     for entry in entries {
         let path = dir.join(&entry.name);
         if entry.is_dir {
-            remove_all(fs, &path)?
+            remove_all(fs, &path)?;
         } else {
-            fs.remove_file(&path).at("remove", &path)?
+            fs.remove_file(&path).at("remove", &path)?;
         }
     }
     fs.remove_dir(dir).at("remove", dir)

@@ -49,9 +49,8 @@ pub(super) fn open(
         let reason = file.header.as_ref().err().map_or(String::new(), |damage| damage.what.clone());
         return Err(Error::NotADataDirectory { path: file.path.clone(), reason });
     }
-    let records = LogRecords::decode(|kind| store.journal.get(id, kind));
-    let mut records =
-        records.map_err(|what| Error::Unknown { path: context.root.join("meta"), what })?;
+    let mut records = LogRecords::decode(|kind| store.journal.get(id, kind))
+        .map_err(|what| Error::Unknown { path: context.root.join("meta"), what })?;
     // A segment recorded in the journal may have been lost before it got its final name.
     let closed_generation = records.closed.map_or(0, |closed| closed.generation);
     let generation_max =
@@ -319,8 +318,8 @@ impl Opening {
     fn finish(mut self, class: ShutdownKind, end: End) -> Result<(Log, RecoveryReport)> {
         let is_ordered = |pair: &[Arc<Segment>]| pair[0].base_index() < pair[1].base_index();
         assert!(self.segments.windows(2).all(is_ordered), "log {}: segments overlap", self.id);
-        let start = self.records.start.map_or(0, |start| start.offset);
-        let mut start = start.max(self.segments[0].base_offset());
+        let mut start =
+            self.records.start.map_or(0, |start| start.offset).max(self.segments[0].base_offset());
         let end_offset = end.tip.end_offset;
         if start > end_offset && end.lost_tail.is_none() {
             // DURABILITY: the records before the start are lost, too. New ones get their offsets, and must

@@ -388,8 +388,8 @@ impl LogReader {
     /// Returns about how many bytes the entries from `offset` on have in the segments.
     pub fn bytes_from(&self, offset: u64) -> u64 {
         let segments = self.segments();
-        let ends = segments.iter().skip(1).map(|next| next.base_offset());
-        let ends = ends.chain([self.log_end_offset()]);
+        let ends =
+            segments.iter().skip(1).map(|next| next.base_offset()).chain([self.log_end_offset()]);
         let bytes = |(segment, end): (&Arc<Segment>, u64)| {
             let start = segment.base_offset();
             let offsets = end.saturating_sub(start).max(1);

@@ -81,14 +81,14 @@ impl Files {
     pub(super) fn with_unreadable(&mut self) -> Vec<SegmentFile> {
         let mut all = std::mem::take(&mut self.live);
         let is_new = |file: &SegmentFile| all.iter().all(|f| f.base_index != file.base_index);
-        let unreadable = std::mem::take(&mut self.unreadable);
-        let unreadable: Vec<_> = unreadable.into_iter().filter(is_new).collect();
+        let unreadable: Vec<_> =
+            std::mem::take(&mut self.unreadable).into_iter().filter(is_new).collect();
         all.extend(unreadable);
         all.sort_by_key(|file| file.base_index);
         all
     }
 
-    /// Splits the files into live ones and those that later ones have replaced.
+    /// Splits the files into live files and replaced files.
     ///
     /// When a segment was created, the log ended right before it. So all entries of older segments
     /// from there on were truncated, even if the truncating segment no longer exists. Of two

@@ -60,8 +60,8 @@ pub fn disable_huge_pages() -> io::Result<()> {
 
 /// Returns the limits of open files and of memory mappings; `u64::MAX` if they are unknown.
 pub fn file_limits() -> (u64, u64) {
-    let mappings_max = fs::read_to_string(MAPPINGS_MAX).ok();
-    let mappings_max = mappings_max.and_then(|text| text.trim().parse().ok());
+    let mappings_max =
+        fs::read_to_string(MAPPINGS_MAX).ok().and_then(|text| text.trim().parse().ok());
     let open_files_max = getrlimit(Resource::Nofile).current;
     (open_files_max.unwrap_or(u64::MAX), mappings_max.unwrap_or(u64::MAX))
 }

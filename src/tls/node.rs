@@ -222,13 +222,18 @@ impl Certificates {
         let issuers = files.issuers()?;
         let mut roots = RootCertStore::empty();
         for issuer in &issuers {
-            let certificate = authority(issuer.key()).self_signed(issuer.key());
-            let certificate = certificate.map_err(invalid("cluster.key"))?;
+            let certificate = authority(issuer.key())
+                .self_signed(issuer.key())
+                .map_err(invalid("cluster.key"))?;
             roots.add(certificate.der().clone()).map_err(invalid("cluster.key"))?;
         }
         let roots = Arc::new(roots);
-        let given = files.certificate.as_ref().map(|(chain, key)| certified(chain, key));
-        let given = given.transpose()?.map(Arc::new);
+        let given = files
+            .certificate
+            .as_ref()
+            .map(|(chain, key)| certified(chain, key))
+            .transpose()?
+            .map(Arc::new);
         let issuer = issuers.into_iter().next().expect("there is at least one key");
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(invalid("a new key"))?;
         let own = issue(&issuer, &key, &[PEER_NAME.to_owned()])?;
@@ -307,8 +312,9 @@ fn der(key: &KeyPair) -> PrivateKeyDer<'static> {
 
 /// Reads a certificate of another authority.
 fn certified(chain: &[u8], key: &[u8]) -> Result<CertifiedKey, TlsError> {
-    let chain = CertificateDer::pem_slice_iter(chain).collect::<Result<Vec<_>, _>>();
-    let chain = chain.map_err(invalid("tls.crt"))?;
+    let chain = CertificateDer::pem_slice_iter(chain)
+        .collect::<Result<Vec<_>, _>>()
+        .map_err(invalid("tls.crt"))?;
     if chain.is_empty() {
         return Err(TlsError("tls.crt contains no certificate".to_owned()));
     }

@@ -84,9 +84,9 @@ async fn serve(
     body: Body,
 ) -> Result<Response<Body>, Status> {
     let path = head.uri.path();
-    let method = proto::Method::of(path).filter(|method| method.is_public());
-    let method =
-        method.ok_or_else(|| Status::unimplemented(format!("there is no call {path:?}")))?;
+    let method = proto::Method::of(path)
+        .filter(|method| method.is_public())
+        .ok_or_else(|| Status::unimplemented(format!("there is no call {path:?}")))?;
     let kind = descriptor(method);
     if kind.is_client_streaming() || kind.is_server_streaming() {
         let text = "this call is a stream, which needs gRPC; GET /topics/NAME also reads records";

@@ -44,7 +44,7 @@ use crate::proto::stream::{Client, Share};
 use crate::proto::v1::GetMetricsRequest;
 use crate::telemetry::MEDIA_TYPE;
 
-/// Tells browsers which websites may use a response.
+/// The header that names the websites that may use a response.
 const CROSS_ORIGIN_RESOURCE_POLICY: HeaderName =
     HeaderName::from_static("cross-origin-resource-policy");
 /// The beginning of the paths of calls.
@@ -158,8 +158,12 @@ impl Web {
 }
 
 fn redirect_to_tls(request: &Request<Body>) -> Response<Body> {
-    let host = request.headers().get(HOST).and_then(|host| host.to_str().ok());
-    let host = host.or_else(|| Some(request.uri().authority()?.as_str())).unwrap_or_default();
+    let host = request
+        .headers()
+        .get(HOST)
+        .and_then(|host| host.to_str().ok())
+        .or_else(|| Some(request.uri().authority()?.as_str()))
+        .unwrap_or_default();
     let path = request.uri().path_and_query().map_or("/", |path| path.as_str());
     let mut response = respond(StatusCode::PERMANENT_REDIRECT, "text/plain", "use https\n");
     if let Ok(address) = HeaderValue::try_from(format!("https://{host}{path}")) {

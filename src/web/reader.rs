@@ -278,8 +278,8 @@ impl Reader {
             {
                 continue;
             }
-            let headers = record.headers();
-            let headers = headers.map(|(name, value)| HeaderLine { name, value: HexOrText(value) });
+            let headers =
+                record.headers().map(|(name, value)| HeaderLine { name, value: HexOrText(value) });
             let line = RecordLine {
                 topic: &self.topic,
                 partition,

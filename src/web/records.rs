@@ -71,19 +71,26 @@ async fn produce(
 ) -> Result<Response<Body>, Status> {
     let query = Query::of(&head.uri, &["key", "partition", "header", "tombstone"])?;
     let is_tombstone = query.flag("tombstone")?;
-    let message_id = head.headers.get(IDEMPOTENCY_KEY).map(HeaderValue::to_str);
-    let message_id = message_id.transpose().map_err(|_| Error::field(IDEMPOTENCY_KEY, "ASCII"))?;
-    let message_id = message_id.unwrap_or_default().to_owned();
+    let message_id = head
+        .headers
+        .get(IDEMPOTENCY_KEY)
+        .map(HeaderValue::to_str)
+        .transpose()
+        .map_err(|_| Error::field(IDEMPOTENCY_KEY, "ASCII"))?
+        .unwrap_or_default()
+        .to_owned();
     let partition = query.number("partition")?;
     let key = query.get("key").map(str::to_owned);
-    let pairs = query.all("header").map(|header| header.split_once('='));
-    let pairs = pairs.map(|pair| pair.map(|(name, value)| (name.to_owned(), value.to_owned())));
+    let pairs = query
+        .all("header")
+        .map(|header| header.split_once('='))
+        .map(|pair| pair.map(|(name, value)| (name.to_owned(), value.to_owned())));
     let headers: Option<Vec<_>> = pairs.collect();
     let headers = headers.ok_or_else(|| Error::field("header", "NAME=VALUE"))?;
     let request = async move {
         let (value, _held) = receive(body, &client, RECORD_BYTES_MAX as usize).await?;
-        let headers = headers.iter().map(|(name, value)| (name.as_str(), value.as_bytes()));
-        let headers: Vec<_> = headers.collect();
+        let headers: Vec<_> =
+            headers.iter().map(|(name, value)| (name.as_str(), value.as_bytes())).collect();
         let key = key.as_deref().map(str::as_bytes);
         if is_tombstone && !value.is_empty() {
             return Err(Error::field("tombstone", "left out, because there is a body").into());
@@ -121,8 +128,7 @@ impl Start {
     fn of(query: &Query, header: &HeaderMap) -> Result<Self, Error> {
         if let Some(id) = header.get(LAST_EVENT_ID) {
             // A browser that lost its connection sends the same address again.
-            let position = id.to_str().ok().and_then(|id| id.parse().ok());
-            let position = position.map(Self::Next);
+            let position = id.to_str().ok().and_then(|id| id.parse().ok()).map(Self::Next);
             return position.ok_or_else(|| Error::field(LAST_EVENT_ID, "a position"));
         }
         let newest = query.number("last")?;

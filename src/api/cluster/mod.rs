@@ -93,8 +93,7 @@ fn is_alive(context: &Context, id: NodeId) -> bool {
 
 /// Returns the time at which a node last answered, or 0 if it is alive.
 fn last_seen_ms(context: &Context, id: NodeId) -> i64 {
-    let unseen_for = context.node().liveness().unseen_for(id);
-    let unseen_for = unseen_for.filter(|_| !is_alive(context, id));
+    let unseen_for = context.node().liveness().unseen_for(id).filter(|_| !is_alive(context, id));
     unseen_for.map_or(0, |time| now_ms() - time.as_millis() as i64)
 }
 
@@ -270,8 +269,9 @@ pub(crate) async fn move_partition(
     if let Some(unknown) = unknown {
         return Err(Error::UnknownNode(*unknown));
     }
-    let topic = state.topic_named(&request.topic);
-    let topic = topic.ok_or_else(|| Error::UnknownTopic(request.topic.clone()))?;
+    let topic = state
+        .topic_named(&request.topic)
+        .ok_or_else(|| Error::UnknownTopic(request.topic.clone()))?;
     let partition = &topic.partitions[target.partition as usize];
     let slots = context.node().all_replica_slots();
     placement::check_move(&slots, partition, &request.replicas)?;
@@ -293,8 +293,9 @@ pub(crate) async fn transfer(
 ) -> Result<api::TransferLeadershipResponse, Error> {
     let target = context.target(&request.topic, "", request.partition).await?;
     let state = context.node().state();
-    let topic = state.topic_named(&request.topic);
-    let topic = topic.ok_or_else(|| Error::UnknownTopic(request.topic.clone()))?;
+    let topic = state
+        .topic_named(&request.topic)
+        .ok_or_else(|| Error::UnknownTopic(request.topic.clone()))?;
     let partition = &topic.partitions[target.partition as usize];
     let mut replicas = partition.replicas.iter().copied().map(ReplicaId);
     let to = replicas.find(|replica| replica.node().0 == request.target_node_id);

@@ -82,8 +82,10 @@ async fn check_majority_is_lost(context: &Context) -> Result<(), Error> {
     let voters = &group.membership.voters;
     let alive = voters.iter().map(|id| ReplicaId::node(*id)).filter(|id| is_alive(context, *id));
     // A node whose own data is outdated does not count.
-    let alive = alive.filter(|id| *id != node.id() || node.outdated().is_none());
-    let alive: Vec<String> = alive.map(|id| id.to_string()).collect();
+    let alive: Vec<String> = alive
+        .filter(|id| *id != node.id() || node.outdated().is_none())
+        .map(|id| id.to_string())
+        .collect();
     if node.outdated().is_some() && !alive.is_empty() {
         return Err(Error::Precondition(format!(
             "the data of node {} is older than other nodes know; use node {}",

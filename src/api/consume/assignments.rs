@@ -209,9 +209,9 @@ impl Assignments {
                 committed: 0,
             };
             if new.is_revoked() {
-                actions.extend(revoke(number, &mut assigned, now))
+                actions.extend(revoke(number, &mut assigned, now));
             } else {
-                actions.push(Action::Claim(number))
+                actions.push(Action::Claim(number));
             }
             self.by_number.insert(number, assigned);
         }

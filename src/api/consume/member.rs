@@ -166,8 +166,8 @@ impl Member {
 
     pub(super) fn on_revoke_ack(&mut self, assignment_ids: Vec<u64>) {
         // Repeated ids count once.
-        let known = assignment_ids.into_iter().filter(|id| self.assignments.get(*id).is_some());
-        let known: BTreeSet<u64> = known.collect();
+        let known: BTreeSet<u64> =
+            assignment_ids.into_iter().filter(|id| self.assignments.get(*id).is_some()).collect();
         self.queue.push_back(Queued::Release(known.into_iter().collect()));
         self.run_queue();
     }

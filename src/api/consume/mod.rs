@@ -80,8 +80,10 @@ pub(crate) async fn consume(
 async fn run(mut stream: Stream, origin: CallSource) -> Result<(), Error> {
     let expected =
         || Error::field("message", "`join` or `assign`, within 5 s after the stream began");
-    let first = timeout(FIRST_MESSAGE_TIMEOUT, stream.requests.try_next()).await;
-    let first = first.map_err(|_| expected())??.and_then(|request| request.message);
+    let first = timeout(FIRST_MESSAGE_TIMEOUT, stream.requests.try_next())
+        .await
+        .map_err(|_| expected())??
+        .and_then(|request| request.message);
     match first {
         Some(Message::Join(join)) => stream.run_member(join, origin).await,
         Some(Message::Assign(assign)) => stream.run_assigned(assign, origin).await,

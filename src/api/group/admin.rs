@@ -248,8 +248,12 @@ async fn add_progress(
         *lags.entry(offset.member_id).or_default() += offset.lag;
     }
     let measured = measurements::collect(context).await?;
-    let stalls = measured.stalls.iter().filter(|stall| stall.group_id == Some(group.id));
-    let stalls: Vec<_> = stalls.map(|stall| (shown_id(stall.member_id), stall.since_ms)).collect();
+    let stalls: Vec<_> = measured
+        .stalls
+        .iter()
+        .filter(|stall| stall.group_id == Some(group.id))
+        .map(|stall| (shown_id(stall.member_id), stall.since_ms))
+        .collect();
     for member in members {
         member.lag = lags.get(&member.member_id).copied().unwrap_or(0);
         let since = stalls.iter().filter(|(stalled, _)| *stalled == member.member_id);

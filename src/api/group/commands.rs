@@ -94,8 +94,9 @@ pub(super) async fn raise_generations(
 
 /// Returns the command that lets a partition reject all generations of a group before this one.
 pub(crate) fn fence(group: &Group, log: LogId, generation: u64) -> (LogId, Command) {
-    let start = topic_of(log).and_then(|(topic, partition)| group.start_offset(topic, partition));
-    let start = start.unwrap_or(NO_START);
+    let start = topic_of(log)
+        .and_then(|(topic, partition)| group.start_offset(topic, partition))
+        .unwrap_or(NO_START);
     let fence = FenceGeneration { group: group.id, generation, is_new: false, start };
     (log, Command::FenceGeneration(fence))
 }

@@ -154,8 +154,11 @@ pub(crate) async fn serve(
     call: RequestContext,
 ) -> Result<GetGroupOffsetsResponse, Error> {
     let group = request.group_id.unwrap_or_default();
-    let logs = request.partitions.into_iter();
-    let logs = logs.map(|partition| (LogId::of(partition.log_id), partition.start)).collect();
+    let logs = request
+        .partitions
+        .into_iter()
+        .map(|partition| (LogId::of(partition.log_id), partition.start))
+        .collect();
     let confirmation =
         if request.unconfirmed { Confirmation::Leader } else { Confirmation::Majority };
     let outcomes = inspect_with(confirmation, context, group, logs, call).await.into_iter();

@@ -32,8 +32,8 @@ pub(crate) async fn run_valid<Q, A, E, F: Future<Output = Vec<Result<A, E>>>>(
     run: impl FnOnce(Vec<Q>) -> F,
 ) -> Vec<Result<A, E>> {
     let mut valid = Vec::new();
-    let checked = requests.into_iter().map(|request| request.map(|request| valid.push(request)));
-    let checked: Vec<Result<(), E>> = checked.collect();
+    let checked: Vec<Result<(), E>> =
+        requests.into_iter().map(|request| request.map(|request| valid.push(request))).collect();
     let mut results = run(valid).await.into_iter();
     let mut result = || results.next().expect("each valid request has a result");
     checked.into_iter().map(|checked| checked.and_then(|()| result())).collect()

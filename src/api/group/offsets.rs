@@ -255,8 +255,10 @@ pub(crate) async fn fetch(
     let starts = partitions::starts(&group, &partitions);
     let found = lag::inspect(context, group.id, starts, call).await;
     let now_ms = now_ms();
-    let offsets = partitions.into_iter().zip(found);
-    let offsets = offsets.map(|(partition, found)| shown(&group, partition, found, now_ms));
+    let offsets = partitions
+        .into_iter()
+        .zip(found)
+        .map(|(partition, found)| shown(&group, partition, found, now_ms));
     // The metadata of offsets can be long.
     let mut response = api::FetchOffsetsResponse::default();
     let (offsets, next) = Page::beside(&response).take(offsets, usize::MAX);
@@ -400,8 +402,11 @@ async fn move_positions(
         let reset = ResetOffsets { group: group.id, offset: *offset, above, id, after };
         (target.log, Command::ResetOffsets(reset))
     };
-    let resets = partitions.iter().zip(changes);
-    let resets = resets.map(|(partition, change)| Ok((partition.target, change?))).collect();
+    let resets = partitions
+        .iter()
+        .zip(changes)
+        .map(|(partition, change)| Ok((partition.target, change?)))
+        .collect();
     let reset = |resets: Vec<(PartitionRef, Change)>| async move {
         let done = execute(context, resets.iter().map(command).collect(), call).await;
         let done = resets.into_iter().zip(done);

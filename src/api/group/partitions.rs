@@ -154,8 +154,7 @@ async fn positions(
     let state = context.node().state();
     let unknown = || Error::from(Rejection::UnknownGroup(name.to_owned()));
     let group = state.groups().named(name).ok_or_else(unknown)?;
-    let found = lag::inspect(context, group.id, starts(group, partitions), call);
-    let found = found.await.into_iter();
+    let found = lag::inspect(context, group.id, starts(group, partitions), call).await.into_iter();
     Ok(found.map(|found| found.map(|p| p.offset.max(p.log_start_offset))).collect())
 }
 

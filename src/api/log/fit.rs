@@ -38,8 +38,8 @@ pub(super) async fn fit(
         let offset = from.max(stored.base_offset);
         let end = stored.base_offset + u64::from(stored.record_count);
         let reserved = context.read_buffer().reserve(plain_bytes(stored.payload()));
-        let reserved = timeout_at(call.deadline, reserved).await;
-        let mut reserved = reserved.map_err(|_| Error::Overloaded)?;
+        let mut reserved =
+            timeout_at(call.deadline, reserved).await.map_err(|_| Error::Overloaded)?;
         let plain = to_plain(context, stored, offset).await?;
         response.batches = plain.into_iter().flatten().collect();
         let Some(first) = response.batches.first().map(|first| first.base_offset) else {

@@ -154,8 +154,8 @@ async fn outcome_of(
             Appending::There(outcome) => of_remote(outcome.await.ok()),
         }
     };
-    let produced = timeout_at(call.deadline, produced).await;
-    let produced = produced.unwrap_or(Err(Error::OutcomeUnknown))?;
+    let produced =
+        timeout_at(call.deadline, produced).await.unwrap_or(Err(Error::OutcomeUnknown))?;
     let base_offset = produced.base_offset;
     if produced.is_duplicate && !is_stored(context, checked, base_offset, call).await? {
         let base_sequence = checked.batch.header.base_sequence;

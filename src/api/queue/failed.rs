@@ -233,7 +233,7 @@ pub(super) async fn lease(
         request.set_kind(OpenRecordKind::Leasable);
         let mut letters = open::list(context, queue.id, target.log, request, call).await?;
         letters.retain(|letter| !letter.is_deleted);
-        // Only those that fit into the response are leased.
+        // Only letters that fit into the response are leased.
         let mut contents = Vec::new();
         for letter in &mut letters {
             let content = match letter.record.take() {

@@ -250,8 +250,8 @@ mod tests {
 
     /// The topic had 1 partition, then 2, and now more.
     fn order(partitions: Vec<Earlier>) -> KeyOrder {
-        let additions = [vec![10], vec![20, 5]];
-        let additions = additions.map(|log_ends| PartitionAddition { log_ends }).into();
+        let additions =
+            [vec![10], vec![20, 5]].map(|log_ends| PartitionAddition { log_ends }).into();
         KeyOrder { additions, generation: 1, asked: Instant::now(), partitions }
     }
 

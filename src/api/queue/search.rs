@@ -91,7 +91,7 @@ impl Search<'_> {
             let first = leaders.there.values().flatten().min().copied();
             leaders.there.retain(|_, numbers| numbers.first().copied() == first);
         } else {
-            leaders.there.clear()
+            leaders.there.clear();
         }
         let now = Instant::now();
         let found = timeout_at(now + PAUSE, first_of(self.ask(leaders, now), now)).await;

@@ -27,8 +27,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// [`Error::UnknownTopicId`] if the topic was deleted in the meantime.
 pub(super) async fn describe_topic(context: &Context, id: Id) -> Result<api::Topic, Error> {
     let state = context.node().state();
-    let topic = state.topic(id);
-    let topic = topic.ok_or_else(|| Error::UnknownTopicId(id.uuid().to_string()))?;
+    let topic = state.topic(id).ok_or_else(|| Error::UnknownTopicId(id.uuid().to_string()))?;
     let logs: Vec<LogId> = (0..topic.partitions.len() as u32).map(|n| topic.log_id(n)).collect();
     let deadline = Instant::now() + RESPONSE_TIMEOUT;
     let statuses = stream::iter(logs.iter().copied()).map(|log| async move {

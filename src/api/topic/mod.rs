@@ -323,8 +323,8 @@ pub(crate) async fn describe(
     _: RequestContext,
 ) -> Result<api::DescribeTopicResponse, Error> {
     let id = if request.name.is_empty() {
-        let requested = convert::topic_id(&request.id)?;
-        let requested = requested.ok_or_else(|| Error::field("name", "given, or the id"))?;
+        let requested = convert::topic_id(&request.id)?
+            .ok_or_else(|| Error::field("name", "given, or the id"))?;
         let id = Id::from(requested);
         let find = || {
             let state = context.node().state();

@@ -88,9 +88,10 @@ pub(crate) async fn recover(
     if request.node != 0 && state.node(NodeId(request.node)).is_none() {
         return Err(Error::UnknownNode(request.node));
     }
-    let partition = state.topic(target.topic_id.into());
-    let partition = partition.and_then(|topic| topic.partitions.get(target.partition as usize));
-    let partition = partition.ok_or_else(|| Error::UnknownTopic(request.topic.clone()))?;
+    let partition = state
+        .topic(target.topic_id.into())
+        .and_then(|topic| topic.partitions.get(target.partition as usize))
+        .ok_or_else(|| Error::UnknownTopic(request.topic.clone()))?;
     let (copies, silent_nodes) = copies(context, &request, call).await;
     if request.node == 0 {
         request.node = newest(&request, &copies)?;

@@ -41,8 +41,11 @@ pub(crate) async fn unfinished(
     context: &Context,
     call: RequestContext,
 ) -> Result<Vec<TransactionalId>, Error> {
-    let all = join_all(coordinators(context).into_iter().map(|log| ask(context, log, call))).await;
-    let all: Result<Vec<_>, Error> = all.into_iter().collect();
+    let all: Result<Vec<_>, Error> =
+        join_all(coordinators(context).into_iter().map(|log| ask(context, log, call)))
+            .await
+            .into_iter()
+            .collect();
     Ok(all?.into_iter().flat_map(|response| response.ids).collect())
 }
 

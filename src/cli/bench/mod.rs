@@ -151,7 +151,7 @@ async fn measure(
                 let load = Load::start(plan, remote, topic, Instant::now()).await?;
                 load.finish().await?;
             }
-            if group {
+            if *group {
                 tail::read_all_as_member(client, topic).await
             } else {
                 tail::read_all(client, topic).await

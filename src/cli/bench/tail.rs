@@ -136,8 +136,11 @@ async fn follow(
         };
         if let Event::Record(record) = event {
             received += 1;
-            let intended = record.value.as_deref().and_then(<[u8]>::first_chunk::<8>);
-            let intended = intended.map_or(0, |bytes| u64::from_be_bytes(*bytes));
+            let intended = record
+                .value
+                .as_deref()
+                .and_then(<[u8]>::first_chunk::<8>)
+                .map_or(0, |bytes| u64::from_be_bytes(*bytes));
             latencies.record(zero.elapsed().saturating_sub(Duration::from_nanos(intended)));
         }
     }

@@ -55,8 +55,11 @@ impl Nodes {
                 process: None,
             });
         }
-        let seeds = nodes.iter().map(|node| format!("{}@{}", node.id, node.addresses[1]));
-        let seeds = seeds.collect::<Vec<_>>().join(",");
+        let seeds = nodes
+            .iter()
+            .map(|node| format!("{}@{}", node.id, node.addresses[1]))
+            .collect::<Vec<_>>()
+            .join(",");
         let mut all = Self { nodes, seeds };
         (1..=NODES).try_for_each(|id| all.spawn(id))?;
         Ok(all)

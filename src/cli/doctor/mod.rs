@@ -119,7 +119,7 @@ fn print(diagnosis: &Diagnosis, headline: Option<&str>, output: &mut Output) -> 
 
 fn print_finding(finding: &Finding, output: &mut Output) -> anyhow::Result<()> {
     let Finding { is_problem, about, what, remedy } = finding;
-    let label = if is_problem { (Color::Red, "problem") } else { (Color::Yellow, "note") };
+    let label = if *is_problem { (Color::Red, "problem") } else { (Color::Yellow, "note") };
     let mut names = about[..about.len().min(NAMES_MAX)].join(", ");
     if about.len() > NAMES_MAX {
         names += &format!(" and {} more", about.len() - NAMES_MAX);

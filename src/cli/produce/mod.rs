@@ -133,8 +133,8 @@ pub(super) fn run(
         InputFormat::Json => LineFormat::Json,
     };
     let lines = Lines::open(args.file.as_deref(), is_json)?;
-    let headers = args.headers.iter();
-    let headers = headers.map(|(name, value)| (name.as_str(), value.as_bytes())).collect();
+    let headers =
+        args.headers.iter().map(|(name, value)| (name.as_str(), value.as_bytes())).collect();
     let placement = args.partition.map_or(Placement::ByKey, Placement::Fixed);
     let started = Instant::now();
     let config =

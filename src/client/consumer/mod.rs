@@ -300,9 +300,10 @@ impl Consumer {
             partition,
             start: Some(api::OffsetSpec::from(start)),
         };
-        let resumed = self.positions.iter();
-        let resumed =
-            resumed.map(|(partition, p)| at(*partition, OffsetSpec::Offset(p.next_offset)));
+        let resumed = self
+            .positions
+            .iter()
+            .map(|(partition, p)| at(*partition, OffsetSpec::Offset(p.next_offset)));
         let configured = self.config.partitions.iter().map(|(partition, s)| at(*partition, *s));
         let partitions =
             if self.positions.is_empty() { configured.collect() } else { resumed.collect() };

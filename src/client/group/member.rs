@@ -111,8 +111,8 @@ impl Member {
     /// Starts a session on a new stream. Returns its first message.
     pub(super) fn begin(&mut self, now: Instant) -> ConsumeJoin {
         let kept_bytes = u32::try_from(self.buffer.bytes()).unwrap_or(u32::MAX);
-        let credit_bytes = self.config.credit_bytes.saturating_sub(kept_bytes);
-        let credit_bytes = credit_bytes.max(CREDIT_BYTES_MIN);
+        let credit_bytes =
+            self.config.credit_bytes.saturating_sub(kept_bytes).max(CREDIT_BYTES_MIN);
         self.session = Some(Session::new(now, credit_bytes));
         ConsumeJoin {
             group: self.config.group.clone(),

@@ -113,8 +113,10 @@ impl World {
         }))
         .unwrap();
         for partition in 0..PARTITIONS {
-            let position = positions.iter().find(|position| position.partition == partition);
-            let position = position.map(|position| position.next_offset);
+            let position = positions
+                .iter()
+                .find(|position| position.partition == partition)
+                .map(|position| position.next_offset);
             self.assign(partition, position.filter(|_| resumes)).unwrap();
         }
     }

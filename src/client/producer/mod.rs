@@ -244,8 +244,10 @@ impl Producer {
 
     async fn take(&self, partition: u32, record: &Record<'_>) -> Result<DeliveryFuture, Error> {
         let inner = &*self.inner;
-        let accumulator = inner.accumulators.get(partition as usize);
-        let accumulator = accumulator.ok_or_else(|| inner.unknown_partition(partition))?;
+        let accumulator = inner
+            .accumulators
+            .get(partition as usize)
+            .ok_or_else(|| inner.unknown_partition(partition))?;
         let reserved_bytes = BatchBuilder::growth_bytes(record) + RECORD_OVERHEAD_BYTES;
         // `append` rejects a record that is larger than the buffer, because it exceeds the record
         // limit.

@@ -145,9 +145,9 @@ impl PartitionSender {
     /// Requests the producer id, or a new producer epoch that fences earlier attempts.
     async fn init_producer_epoch(&mut self) -> Result<(), ErrorDetail> {
         let deadline = self.in_flight.deadline().unwrap_or_else(Instant::now);
-        let response = tokio::time::timeout_at(deadline.into(), self.init_producer()).await;
-        let response =
-            response.unwrap_or_else(|_| Err(ErrorDetail::cut("the server did not answer").into()));
+        let response = tokio::time::timeout_at(deadline.into(), self.init_producer())
+            .await
+            .unwrap_or_else(|_| Err(ErrorDetail::cut("the server did not answer").into()));
         match response {
             Ok((identity, ended)) => {
                 self.finish_all(|in_flight| in_flight.set_identity(identity, ended));

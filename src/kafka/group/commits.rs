@@ -151,9 +151,11 @@ pub(in crate::kafka) async fn offsets_to_hold(
         Err(UNKNOWN_MEMBER_ID) if request.member_id.is_empty() => {
             // Some clients do not name their member here. Only the transactional id keeps their former processes out.
             let state = client.server.context.node().state();
-            let group = state.groups().named(&request.group_id);
-            let group =
-                group.filter(|group| group.mode() == Mode::Classic).ok_or(UNKNOWN_MEMBER_ID)?;
+            let group = state
+                .groups()
+                .named(&request.group_id)
+                .filter(|group| group.mode() == Mode::Classic)
+                .ok_or(UNKNOWN_MEMBER_ID)?;
             Access::new(group.id, group.generation)
         }
         access => access?,
@@ -168,8 +170,9 @@ fn commits_of(context: &Context, request: &OffsetCommitRequest, access: &Access)
     for topic in &request.topics {
         commits.extend(topic.partitions.iter().map(|partition| {
             let number = u32::try_from(partition.partition_index).map_err(|_| INVALID_REQUEST)?;
-            let target = context.find_target(&topic.name, "", number);
-            let target = target.map_err(|_| UNKNOWN_TOPIC_OR_PARTITION)?;
+            let target = context
+                .find_target(&topic.name, "", number)
+                .map_err(|_| UNKNOWN_TOPIC_OR_PARTITION)?;
             commit_of(target, partition, access, member)
         }));
     }
@@ -187,8 +190,8 @@ async fn store(
     let commits = commits_of(context, request, access);
     let execute = |commits: Vec<(LogId, OffsetCommit)>| async {
         let call = call_to_leaders();
-        let commits = commits.into_iter().map(|(log, commit)| (log, Command::SetOffset(commit)));
-        let commits = commits.collect();
+        let commits =
+            commits.into_iter().map(|(log, commit)| (log, Command::SetOffset(commit))).collect();
         let stored = execute_in_generation(context, access.group, commits, call).await;
         context.counters().count_commits(&stored);
         let is_joining = client.server.groups.is_joining(&request.group_id);

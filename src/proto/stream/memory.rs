@@ -150,8 +150,12 @@ impl Budget {
         }
         clients.searched_at = Instant::now();
         // The memory of closed connections is free in a moment.
-        let accounts = clients.accounts.iter().filter_map(Weak::upgrade);
-        let mut accounts: Vec<_> = accounts.filter(|a| !a.disconnect.is_cancelled()).collect();
+        let mut accounts: Vec<_> = clients
+            .accounts
+            .iter()
+            .filter_map(Weak::upgrade)
+            .filter(|a| !a.disconnect.is_cancelled())
+            .collect();
         let mut held: usize = accounts.iter().map(|account| account.held.load(SeqCst)).sum();
         if held > self.bytes_max {
             accounts.sort_by_cached_key(|account| Reverse(account.held_for_long()));

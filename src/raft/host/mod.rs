@@ -425,9 +425,12 @@ fn report_to<M: StateMachine>(mailboxes: Vec<Arc<Mailbox<M>>>) -> impl Fn(storag
         let has_tokens = |tokens_of_shard: &storage::Result<Vec<u64>>| {
             tokens_of_shard.as_ref().map_or(true, |t| !t.is_empty())
         };
-        let results = mailboxes.iter().enumerate().map(|(n, mailbox)| (mailbox, of_shard(n)));
-        let results: Vec<_> =
-            results.filter(|(_, tokens_of_shard)| has_tokens(tokens_of_shard)).collect();
+        let results: Vec<_> = mailboxes
+            .iter()
+            .enumerate()
+            .map(|(n, mailbox)| (mailbox, of_shard(n)))
+            .filter(|(_, tokens_of_shard)| has_tokens(tokens_of_shard))
+            .collect();
         // With results for several shards, this thread runs none of them, because the others would
         // have to wait.
         let is_for_one = results.len() == 1;

@@ -238,9 +238,9 @@ impl StoredFiles {
                 newer.offsets().start < range.end && range.start < newer.offsets().end
             };
             if range.end <= start || files.live.iter().any(overlaps) {
-                files.obsolete.push(file)
+                files.obsolete.push(file);
             } else {
-                files.live.push(file)
+                files.live.push(file);
             }
         }
         files.live.sort_unstable_by_key(|file| file.offsets().start);

@@ -319,8 +319,9 @@ impl LogInspection<'_> {
         let log_end_offset = last_tip.map_or(0, |tip| tip.end_offset);
         assert!(totals.records <= log_end_offset, "{totals:?} below offset {log_end_offset}");
         let start = records.and_then(|records| records.start).map_or(0, |start| start.offset);
-        let log_start_offset = start.max(segments.first().map_or(0, |first| first.base_offset));
-        let log_start_offset = log_start_offset.min(compacted_start.unwrap_or(u64::MAX));
+        let log_start_offset = start
+            .max(segments.first().map_or(0, |first| first.base_offset))
+            .min(compacted_start.unwrap_or(u64::MAX));
         let closed = records.and_then(|records| records.closed);
         let is_end = |segment: &SegmentReport| {
             closed.is_some_and(|closed| {

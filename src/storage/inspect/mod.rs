@@ -101,8 +101,10 @@ impl Inspector {
                 if has_name(MARKER) || (has_name("logs") && has_name("meta")) {
                     Self::of_data_directory(fs, path, has_name(MARKER))?
                 } else {
-                    let segment = names.iter().find(|entry| entry.name.ends_with(".seg"));
-                    let segment = segment.map(|entry| path.join(&entry.name));
+                    let segment = names
+                        .iter()
+                        .find(|entry| entry.name.ends_with(".seg"))
+                        .map(|entry| path.join(&entry.name));
                     Self::of_log(fs, path, path, segment.as_deref())?
                 }
             }
@@ -143,17 +145,19 @@ impl Inspector {
         let is_segment = path != dir;
         let is_named = !is_segment || path.extension().is_some_and(|extension| extension == "seg");
         let name = dir.file_name().and_then(|name| name.to_str());
-        let id = name.and_then(LogId::parse);
-        let id = id.or_else(|| read_header(&*fs, segment?).map(|header| header.log));
+        let id = name
+            .and_then(LogId::parse)
+            .or_else(|| read_header(&*fs, segment?).map(|header| header.log));
         let Some(id) = id.filter(|_| is_named) else {
             let reason = "neither a data directory, nor the directory of a log, nor a segment file";
             let path = path.to_path_buf();
             return Err(Error::NotADataDirectory { path, reason: reason.to_owned() });
         };
         let logs = dir.parent().filter(|parent| parent.ends_with("logs"));
-        let root = logs.and_then(Path::parent);
-        let root = root.filter(|root| fs.open(&root.join(MARKER), OpenMode::Read).is_ok());
-        let root = root.map(Path::to_path_buf);
+        let root = logs
+            .and_then(Path::parent)
+            .filter(|root| fs.open(&root.join(MARKER), OpenMode::Read).is_ok())
+            .map(Path::to_path_buf);
         let scope = if is_segment { Scope::Segment } else { Scope::Log };
         let only = is_segment.then(|| path.to_path_buf());
         let logs = vec![(id, dir.to_path_buf())];

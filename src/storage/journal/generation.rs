@@ -136,8 +136,9 @@ pub(super) fn write_generation(
         let standby = open_standby(fs, dir, failure, copy, bytes.len() as u64)?;
         let path = standby_path(dir, copy);
         let length = standby.length().at("measure", &path)?;
-        let written = standby.write_at(&[IoSlice::new(&bytes)], 0);
-        let written = written.and_then(|()| standby.write_zeros(bytes.len() as u64, length));
+        let written = standby
+            .write_at(&[IoSlice::new(&bytes)], 0)
+            .and_then(|()| standby.write_zeros(bytes.len() as u64, length));
         written.at("write", &path).inspect_err(|error| failure.set_unless_full(error))?;
         standby.sync().at("sync", &path).inspect_err(|error| failure.set(error))?;
         allocated = allocated.min(length);

@@ -298,9 +298,11 @@ async fn of_offsets(
             && group.mode().is_queue()
             && subscription::topics(state, group).any(|topic| topics.contains(&topic.id))
     };
-    let queues = join_all(others.into_iter().filter(reads_them).map(offsets)).await;
-    let queues: Vec<_> =
-        queues.into_iter().map(|(name, offsets)| Queue { name, offsets }).collect();
+    let queues: Vec<_> = join_all(others.into_iter().filter(reads_them).map(offsets))
+        .await
+        .into_iter()
+        .map(|(name, offsets)| Queue { name, offsets })
+        .collect();
     findings.extend(queues::check(&queues));
     Ok(findings)
 }

@@ -413,7 +413,7 @@ impl Classic {
         self.members.retain(|_, member| member.join.is_some() || member.instance.is_some());
         let Some(first) = self.members.iter().find(|(_, member)| member.join.is_some()) else {
             if self.members.is_empty() {
-                self.become_empty()
+                self.become_empty();
             } else {
                 self.phase = Phase::Joining { until: now + FIRST_DELAY_MAX, latest: None }
             }

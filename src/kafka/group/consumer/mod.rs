@@ -239,9 +239,10 @@ impl Consumers {
     /// Removes members for a tool. Returns `None` if the group has no members whose partitions the server assigns.
     pub(super) async fn remove(&self, request: &LeaveGroupRequest) -> Option<LeaveGroupResponse> {
         let state = self.context.node().state();
-        let group = state.groups().named(&request.group_id);
-        let group =
-            group.filter(|group| group.mode() == Mode::Stream && !group.members.is_empty())?;
+        let group = state
+            .groups()
+            .named(&request.group_id)
+            .filter(|group| group.mode() == Mode::Stream && !group.members.is_empty())?;
         let mut leaving = Vec::new();
         let mut members = Vec::new();
         for MemberIdentity { member_id, group_instance_id, .. } in request.members.clone() {
@@ -298,8 +299,10 @@ impl Consumers {
         }
         let address = address.to_string();
         let state = self.context.node().state();
-        let readable = state.topics().map(|topic| &topic.name);
-        let readable = readable.filter(|topic| client.has(Permission::Read, topic));
+        let readable = state
+            .topics()
+            .map(|topic| &topic.name)
+            .filter(|topic| client.has(Permission::Read, topic));
         let former = known.as_ref().and_then(|member| member.kafka.as_ref());
         let kafka = subscription(request, former, readable)?;
         let is_unchanged = |member: &&Member| {

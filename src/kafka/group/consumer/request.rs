@@ -21,8 +21,11 @@ const EXPRESSION_BYTES_MAX: usize = 1 << 20;
 /// Returns true if a member with these texts fits into the metadata.
 pub(super) fn is_valid(request: &ConsumerGroupHeartbeatRequest, client_id: &str) -> bool {
     let ConsumerGroupHeartbeatRequest { member_id, instance_id, rack_id, .. } = request;
-    let texts = [instance_id, rack_id, &request.subscribed_topic_regex].into_iter().flatten();
-    let mut texts = texts.map(String::as_str).chain([member_id.as_str(), client_id]);
+    let mut texts = [instance_id, rack_id, &request.subscribed_topic_regex]
+        .into_iter()
+        .flatten()
+        .map(String::as_str)
+        .chain([member_id.as_str(), client_id]);
     let topics = request.subscribed_topic_names.as_deref().unwrap_or_default();
     !member_id.is_empty()
         && texts.all(|text| text.len() <= TEXT_BYTES_MAX)
@@ -54,10 +57,13 @@ pub(super) fn subscription<'a>(
     readable: impl Iterator<Item = &'a String>,
 ) -> Result<KafkaMember, i16> {
     let named = request.subscribed_topic_names.clone();
-    let named_topics = named.or(former.map(|former| former.named_topics.clone()));
-    let named_topics = named_topics.unwrap_or_default();
-    let pattern = request.subscribed_topic_regex.clone();
-    let pattern = pattern.or(former.map(|former| former.pattern.clone())).unwrap_or_default();
+    let named_topics =
+        named.or(former.map(|former| former.named_topics.clone())).unwrap_or_default();
+    let pattern = request
+        .subscribed_topic_regex
+        .clone()
+        .or(former.map(|former| former.pattern.clone()))
+        .unwrap_or_default();
     // Kafka accepts names that no topic can have.
     let is_possible = |topic: &&String| check_name(topic).is_ok();
     let mut topics: Vec<_> = named_topics.iter().filter(is_possible).cloned().collect();
