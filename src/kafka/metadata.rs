@@ -139,7 +139,16 @@ pub(super) async fn describe_cluster(
     match endpoint_type {
         BROKERS => {
             let (brokers, _) = brokers(context, &state, &ids);
-            DescribeClusterResponse { brokers, ..described }
+            let endpoint = |MetadataResponseBroker { node_id, host, port, rack }| NodeEndpoint {
+                node_id,
+                host,
+                port,
+                rack,
+            };
+            DescribeClusterResponse {
+                brokers: brokers.into_iter().map(endpoint).collect(),
+                ..described
+            }
         }
         _ => DescribeClusterResponse {
             error_code: UNSUPPORTED_ENDPOINT_TYPE,

@@ -468,7 +468,7 @@ fn start_client(
         return Err(Rejection::NoTransaction);
     }
     let mut id = match known.take() {
-        Some(id) => {
+        Some(mut id) => {
             if !start.is_abort {
                 check_user(&id, &start.user)?;
             }
@@ -480,11 +480,12 @@ fn start_client(
             if start.known.is_some_and(|known| known != id.producer) {
                 return Err(fenced(&id));
             }
+            id.advance(new_producer_id)?;
             id
         }
+        // A new id has epoch 0. Flink looks for the first unused id in this way.
         None => create(&start.id, &start.user, new_producer_id)?,
     };
-    id.advance(new_producer_id)?;
     id.abort();
     id.former = start.known;
     if !start.is_abort {

@@ -141,7 +141,7 @@ pub(in crate::kafka) async fn offsets_to_hold(
     };
     let request = OffsetCommitRequest {
         group_id: request.group_id.clone(),
-        generation_id_or_member_epoch: request.generation_id,
+        generation_id_or_member_epoch: request.generation_id_or_member_epoch,
         member_id: request.member_id.clone(),
         group_instance_id: request.group_instance_id.clone(),
         topics: request.topics.iter().map(topic).collect(),

@@ -228,7 +228,7 @@ messages! {
         endpoint_type: i8 = 1..; 1,
         cluster_id: String = ..,
         controller_id: i32 = ..; -1,
-        brokers: Vec<MetadataResponseBroker> = ..,
+        brokers: Vec<NodeEndpoint> = ..,
         cluster_authorized_operations: i32 = ..; -2147483648,
     }
     // InitProducerIdRequest 22: versions 0 to 4, flexible from 2.

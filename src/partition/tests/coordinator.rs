@@ -71,6 +71,7 @@ fn write(replica: &mut Replica, number: u64) -> Result<Coordinated, Rejection> {
 fn a_transaction_begins_after_all_partitions_have_the_last_outcome() {
     let mut replica = Replica::new();
     let producer = start(&mut replica);
+    assert_eq!(producer.producer_epoch, 0, "Flink recognizes an unused id by this epoch");
     assert_eq!(join(&mut replica, producer).unwrap().number, 1);
     let end = finish(&mut replica, producer, 1, true).unwrap();
     assert!(end.is_committed);

@@ -1,6 +1,7 @@
 //! Kafka clients: their protocol, consumer groups that they share with others, and real clients.
 
 mod admin;
+mod applications;
 mod classic;
 pub mod client;
 mod consumer;

@@ -88,7 +88,8 @@ public class Messages {
     }
 
     static String nameInQuipu(String name) {
-        return name.replaceAll("^v3_and_below_|_filter$", "").replace("resource_pattern", "pattern").replace("broker_id", "node_id");
+        return name.replaceAll("^v3_and_below_|(?<!duration)_filter$", "").replace("resource_pattern", "pattern")
+                .replace("broker_id", "node_id");
     }
 
     Object tags(TaggedFields tagged) {
