@@ -6,7 +6,7 @@ use std::borrow::Cow;
 
 pub use super::v1::Permission;
 
-/// The key in the configuration of a topic that names another queue: the one whose workers get the dead letters.
+/// The key in the configuration of a topic that names its dead-letter queue.
 pub const REDRIVE_POLICY_KEY: &str = "sqs.RedrivePolicy";
 
 /// A request, or anything else that needs permissions.

@@ -7,7 +7,7 @@ pub(crate) mod recover;
 use std::collections::HashMap;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout_at};
 use uuid::Uuid;
 
 use self::describe::describe_topic;
@@ -36,6 +36,7 @@ pub(crate) const BEFORE_OFFSET: &str = "before_offset";
 const REPLICAS_DEFAULT: u32 = 3;
 /// Time for which a call that created partitions waits for their leaders.
 const LEADERS_TIMEOUT: Duration = Duration::from_secs(10);
+const SEEDS_TIMEOUT: Duration = Duration::from_secs(5);
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 pub(crate) async fn create(
@@ -83,6 +84,7 @@ async fn create_named(
     let config = config::parse(&request.config, context.limits().topic_defaults)?;
     let placing = context.lock_placement().await;
     context.refresh().await;
+    wait_for_seeds(context, call.deadline).await;
     let state = context.local_state()?;
     let partitions = partitions_of(match request.partition_count {
         0 => context.limits().topic_partitions,
@@ -108,6 +110,19 @@ async fn create_named(
     drop(placing);
     wait_for_leaders(context, id, 0, call.deadline).await;
     Ok(Created { id: Some(id), topic: api::Topic::default() })
+}
+
+/// Waits until the metadata has all nodes with which a new cluster has begun, for a limited time.
+///
+/// DURABILITY: the first nodes are ready a moment before the last one. A topic would get only one replica then.
+async fn wait_for_seeds(context: &Context, deadline: Instant) {
+    let node = context.node();
+    let Some(metadata) = node.inspect_metadata().await else { return };
+    let voters = metadata.membership.voters.len();
+    let mut states = node.watch_state();
+    let has_all = states.wait_for(|state| state.nodes().len() >= voters);
+    // Then the topic gets the nodes that are there.
+    let _ = timeout_at(deadline.min(Instant::now() + SEEDS_TIMEOUT), has_all).await;
 }
 
 /// Creates a topic with a new id, and returns the id.

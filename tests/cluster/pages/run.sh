@@ -56,15 +56,16 @@ program() {
 
 # Starts a cluster of one node. Its ports end with a number, and it has the other arguments as options.
 node() {
-    quipu serve --node-id 1 --seeds "1@127.0.0.1:750$1" --data-dir "$(mktemp --directory --tmpdir=.)" \
+    "$QUIPU" serve --node-id 1 --seeds "1@127.0.0.1:750$1" --data-dir "$(mktemp --directory --tmpdir=.)" \
         --listen "127.0.0.1:740$1" --peer-listen "127.0.0.1:750$1" --http-listen "127.0.0.1:760$1" "${@:2}" 2>>nodes.log &
+    nodes+=($!)
     curl --silent --fail --retry 60 --retry-delay 1 --retry-all-errors "127.0.0.1:760$1/readyz"
 }
 
 stop_nodes() {
-    # shellcheck disable=SC2046
-    kill -9 $(jobs -p)
-    wait 2>/dev/null
+    kill "${nodes[@]}"
+    wait "${nodes[@]}"
+    nodes=()
 }
 
 readme() {
@@ -126,6 +127,7 @@ links() {
     quipu context use dr
     quipu --context hq topic create orders
     commands hq.token
+    until quipu link status hq | grep COPYING; do sleep 0.1; done
     commands promote
 }
 
