@@ -208,13 +208,14 @@ fn transactions(board: &mut Scoreboard, directory: &BenchDirectory, runtime: &Ru
 }
 
 /// Compares a topic with 3 million updates of 100,000 keys: the time until it is written and compacted, the size of a
-/// replica, and the disk space of all three servers. Neither server waits before it compacts or deletes files.
+/// replica, and the disk space of all three servers half a minute later. Both servers compact as early as they can.
 fn compaction(board: &mut Scoreboard, directory: &BenchDirectory, runtime: &Runtime) {
     let measure = |servers: &[String], processes, root: &Path| {
         let mut driver =
             kafka::drive_java(servers, processes, root, ("table", [100_000, 3_000_000]))?;
-        let Work { operations: bytes, took } = driver.publish(Duration::ZERO)?;
+        let took = driver.publish(LAP)?.took;
         std::thread::sleep(WARM_UP);
+        let bytes = driver.publish(Duration::ZERO)?.operations;
         Some([took.as_secs_f64(), bytes as f64 / 1e6, disk_bytes(root) as f64 / 1e6])
     };
     let root = directory.path().join("compaction-kafka");
@@ -232,11 +233,14 @@ fn compaction(board: &mut Scoreboard, directory: &BenchDirectory, runtime: &Runt
     }
 }
 
-/// Returns the space that the files below a path take on the disk.
+/// Returns the space that the files below a path take on the disk, without the fixed reserve of nodes for a full disk.
 fn disk_bytes(path: &Path) -> u64 {
     let own = path.metadata().map_or(0, |file| file.blocks() * 512);
     let inner = std::fs::read_dir(path).into_iter().flatten().flatten();
-    own + inner.map(|entry| disk_bytes(&entry.path())).sum::<u64>()
+    own + inner
+        .filter(|entry| entry.file_name() != "reserve")
+        .map(|entry| disk_bytes(&entry.path()))
+        .sum::<u64>()
 }
 
 fn warm_up(driver: Option<Driver>) -> Option<Driver> {

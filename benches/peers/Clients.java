@@ -19,7 +19,8 @@ import org.apache.kafka.common.serialization.StringSerializer;
 
 /**
  * Loads of Kafka's Java client: `Clients transactions PRODUCERS RECORDS SERVERS` or `Clients table KEYS UPDATES SERVERS`.
- * For each line `lap MILLISECONDS`, it prints a number of operations and their nanoseconds.
+ * For each line `lap MILLISECONDS`, it prints a number of operations and their nanoseconds. For a table, `lap 0` prints
+ * the size of a replica.
  */
 public class Clients {
     static String servers;
@@ -31,6 +32,9 @@ public class Clients {
         boolean isTable = arguments[0].equals("table");
         Map<String, String> compacted = Map.of("cleanup.policy", "compact", "max.compaction.lag.ms", "1000");
         try (Admin admin = Admin.create(config())) {
+            while (admin.describeCluster().nodes().get().size() < 3) {
+                Thread.sleep(200);
+            }
             NewTopic topic = new NewTopic("load", isTable ? 1 : 2, (short) 3).configs(isTable ? compacted : Map.of());
             admin.createTopics(List.of(topic)).all().get();
         }
@@ -44,7 +48,7 @@ public class Clients {
         for (String line; (line = input.readLine()) != null; ) {
             long start = System.nanoTime();
             long end = start + 1_000_000 * Long.parseLong(line.split(" ")[1]);
-            long operations = isTable ? compact(first, second) : commit(producers, second, end);
+            long operations = !isTable ? commit(producers, second, end) : end == start ? size() : compact(first, second);
             System.out.println(operations + " " + (System.nanoTime() - start));
         }
     }
@@ -82,10 +86,10 @@ public class Clients {
         return count;
     }
 
-    /** Updates random keys, and waits until the topic has few other records. Returns the bytes of a replica. */
+    /** Updates random keys, and waits until the topic has few other records. */
     static long compact(int keys, int updates) throws Exception {
         Random random = new Random(1);
-        try (var producer = producer("compression.type", "zstd"); Admin admin = Admin.create(config())) {
+        try (var producer = producer("compression.type", "zstd")) {
             for (int n = 0; n < updates; n++) {
                 int key = random.nextInt(keys);
                 String value = "{\"account\":" + key + ",\"balance\":" + random.nextInt() + ",\"session\":\""
@@ -97,6 +101,12 @@ public class Clients {
                 producer.send(new ProducerRecord<>("load", "last", "")).get();
                 Thread.sleep(200);
             } while (!hasAtMost(keys + 100));
+        }
+        return updates;
+    }
+
+    static long size() throws Exception {
+        try (Admin admin = Admin.create(config())) {
             var directories = admin.describeLogDirs(List.of(1)).allDescriptions().get().get(1).values();
             return directories.iterator().next().replicaInfos().get(new TopicPartition("load", 0)).size();
         }
