@@ -35,6 +35,7 @@ impl Dev {
         let out = self.process.0.stdout.take().unwrap();
         BufReader::new(out).read_line(&mut line).unwrap();
         let ready: serde_json::Value = serde_json::from_str(&line).unwrap();
+        assert_eq!(ready["console"], format!("http://{}", ready["servers"][0].as_str().unwrap()));
         let servers = ready["servers"].as_array().unwrap().iter();
         servers.map(|server| server.as_str().unwrap()).collect::<Vec<_>>().join(",")
     }

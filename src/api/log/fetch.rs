@@ -9,7 +9,7 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 use uuid::Uuid;
 
 use super::fit::fit;
@@ -33,6 +33,8 @@ const WAIT_MAX: Duration = Duration::from_secs(30);
 const READ_TIME: Duration = Duration::from_millis(100);
 /// Pause while the leader's disk is full or a replica is being opened.
 const PAUSE: Duration = Duration::from_millis(20);
+/// Time in which a quorum must confirm a leader that lacks the requested offset. Then other replicas are tried.
+const CONFIRM_TIME: Duration = Duration::from_secs(3);
 
 /// The parameters of a read, within their limits.
 #[derive(Debug, Clone, Copy)]
@@ -175,6 +177,10 @@ async fn fetch_local(
         let has_offset = params.offset <= handle.status().high_watermark;
         if !(handle.is_leader() || has_offset && handle.has_latest_records()) {
             return Err(context.not_leader(log));
+        }
+        // Another leader may have the offset. The client would give up, or begin again elsewhere.
+        if !has_offset && !matches!(timeout(CONFIRM_TIME, handle.read_index()).await, Ok(Ok(_))) {
+            return Err(Error::NoLeader);
         }
         let fetched =
             read(context, &handle, params.offset..params.end_offset, params.bytes_max).await?;

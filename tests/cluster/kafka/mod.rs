@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use quipu::batch::Record;
-use quipu::client::{ConsumerConfig, Event, NewTopic, OffsetSpec};
+use quipu::client::{ConsumerConfig, Event, NewTopic, OffsetSpec, ProducerConfig};
 use quipu::kafka::codec::Uuid;
 use quipu::kafka::messages::admin::{CreatableTopic, CreateTopicsRequest, CreateTopicsResponse};
 use quipu::kafka::messages::apis::{Api, ApiVersionsRequest, ApiVersionsResponse};
@@ -36,10 +36,11 @@ use quipu::kafka::messages::records::{
     OffsetForLeaderEpochResponse, OffsetForLeaderPartition, OffsetForLeaderTopic,
     PartitionProduceData, ProduceRequest, ProduceResponse,
 };
-
+use serde_json::json;
 use tokio::time::timeout;
 
 use self::client::{Client, batch, batch_of, fetch, leader, metadata_of, produce, sign};
+use crate::http1;
 use crate::processes::tls::optional;
 use crate::processes::{Nodes, TEST_SETTINGS};
 use crate::support::{Cluster, wait_for};
@@ -583,4 +584,35 @@ async fn the_largest_batch_is_measured_as_its_producer_has_sent_it() {
         codes.push(stored.responses[0].partition_responses[0].error_code);
     }
     assert_eq!(codes, [0, 10]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn clients_of_sqs_kafka_and_grpc_read_each_others_records() {
+    let (cluster, addresses) = start_servers().await;
+    let sqs = async |operation: &str, body: serde_json::Value| {
+        let header = format!(
+            "X-Amz-Target: AmazonSQS.{operation}\r\n\
+             Authorization: AWS4-HMAC-SHA256 Credential=shop/20260101/eu-1/sqs/aws4_request\r\n"
+        );
+        let request = http1::request("POST", "/", &header, body.to_string().as_bytes());
+        http1::send(addresses[0], &request).await.json()
+    };
+    sqs("CreateQueue", json!({"QueueName": TOPIC})).await;
+    sqs("SendMessage", json!({"QueueUrl": TOPIC, "MessageBody": "sqs"})).await;
+    store(&addresses, &batch(&["kafka".to_owned()], None)).await;
+    let grpc = crate::tls::client(&cluster, None);
+    let producer = grpc.producer(ProducerConfig::new(TOPIC)).await.unwrap();
+    let record = Record { value: Some(b"grpc"), ..Record::default() };
+    producer.send(&record).await.unwrap().await.unwrap();
+
+    let expected = ["sqs", "kafka", "grpc"];
+    assert_eq!(read_all(&mut connect_to_leader(&addresses).await, 3).await, expected);
+    let mut consumer = grpc.consumer(ConsumerConfig::new(TOPIC, OffsetSpec::Earliest));
+    for value in expected {
+        let Event::Record(record) = consumer.next().await.unwrap() else { panic!("a gap") };
+        assert_eq!(record.value.unwrap(), value);
+        let received =
+            sqs("ReceiveMessage", json!({"QueueUrl": TOPIC, "WaitTimeSeconds": 20})).await;
+        assert_eq!(received["Messages"][0]["Body"], value, "{received}");
+    }
 }

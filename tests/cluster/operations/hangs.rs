@@ -5,10 +5,14 @@ use std::time::Duration;
 use futures_util::future::try_join_all;
 use quipu::batch::Record;
 use quipu::client::{Client, ProducerConfig};
+use quipu::proto::v1::FetchRequest;
+use quipu::proto::v1::log_service_client::LogServiceClient;
+use tonic::Code;
 
 use super::load::Load;
 use super::nodes::{Cluster, TOPIC};
 use crate::preload::{self, Control, Hanging};
+use crate::processes::leader;
 use crate::support::wait_for;
 
 const NODES: u64 = 3;
@@ -116,4 +120,27 @@ async fn nodes_that_cannot_start_threads_continue() {
     node.start();
     assert!(!node.wait().unwrap().success());
     assert!(node.log().contains("raise the limit of threads"), "{}", node.log());
+}
+
+/// The other nodes could have elected a leader that has the offset.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_without_a_majority_does_not_say_that_an_offset_is_out_of_range() {
+    let mut cluster = Cluster::start(NODES).await;
+    cluster.create_topic(1, 3).await;
+    let leader = leader(&cluster.client(), TOPIC, 0).await;
+    let address = format!("http://{}", cluster.node(leader).addresses.clients);
+    let mut log = LogServiceClient::connect(address).await.unwrap();
+    let mut is_out_of_range = async || {
+        let fetch = FetchRequest {
+            topic: TOPIC.to_owned(),
+            offset: 5,
+            leader_only: true,
+            ..Default::default()
+        };
+        log.fetch(fetch).await.unwrap_err().code() == Code::OutOfRange
+    };
+    wait_for("the leader", async || is_out_of_range().await.then_some(())).await;
+    (1..=NODES).filter(|id| *id != leader).for_each(|id| cluster.node(id).suspend());
+    tokio::time::sleep(Duration::from_millis(100)).await;
+    assert!(!is_out_of_range().await);
 }

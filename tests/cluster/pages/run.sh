@@ -127,7 +127,7 @@ links() {
     quipu context use dr
     quipu --context hq topic create orders
     commands hq.token
-    until quipu link status hq | grep COPYING; do sleep 0.1; done
+    until quipu link status hq | grep LIVE; do sleep 0.1; done
     commands promote
 }
 
