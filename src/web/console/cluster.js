@@ -26,7 +26,8 @@ export function problems() {
     found = response
     if (isFirst) page.draw()
   }).catch(() => {}).finally(() => { finding = null })
-  return found ?? { ok: isHealthy(page.cluster), summary: 'Looking for problems…', findings: [] }
+  const ok = isHealthy(page.cluster), isOutdated = found?.ok && !ok
+  return found && !isOutdated ? found : { ok, summary: 'Looking for problems…', findings: [] }
 }
 
 export const isHealthy = cluster => cluster.nodes.every(node => node.alive) && !cluster.offline_partitions

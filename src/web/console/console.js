@@ -19,6 +19,9 @@ const SECTIONS = {
   cluster: ['cluster'], topics: ['topics', 'topic'], groups: ['groups', 'group'], links: ['links'], users: ['users'],
 }
 
+// False while the last call to the node has failed.
+let isAnswering = true
+
 function address() {
   const [screen, ...names] = location.hash.slice(1).split('/').map(decodeURIComponent)
   return { screen: Object.hasOwn(SCREENS, screen) ? screen : 'cluster', names }
@@ -45,7 +48,7 @@ function show(content) {
   document.title = [names[0] ?? screen[0].toUpperCase() + screen.slice(1), 'Quipu'].join(' · ')
   morph(document.body, h('body', {},
     h('header', {}, logo(), h('b', {}, 'Quipu'), h('code.x', {}, location.host), h('input', {
-      type: 'search', placeholder: 'Find a topic or group', 'aria-label': 'Name of a topic or group', oninput: find,
+      type: 'search', placeholder: 'Find a topic, group or record', 'aria-label': 'Name of a topic or group', oninput: find,
     })),
     h('nav', {}, Object.entries(SECTIONS).map(([name, screens]) => h('a', {
       href: `#${name}`, 'aria-current': screens.includes(screen) && 'page',
@@ -60,7 +63,7 @@ const logo = () => h('svg', { viewBox: '0 0 16 16', 'aria-hidden': 'true' },
 function badge(section) {
   if (!page.cluster) return h('small')
   if (section === 'cluster') {
-    const isGood = isHealthy(page.cluster)
+    const isGood = isAnswering && isHealthy(page.cluster)
     return h(isGood ? 'small.ok' : 'small.bad', { title: isGood ? 'healthy' : 'needs attention' }, '●')
   }
   const number = { topics: page.cluster.topic_count, groups: maxOf('quipu_groups') }[section]
@@ -95,11 +98,13 @@ async function refresh() {
   if (location.protocol === 'https:' && localStorage.token === undefined) return show(signIn())
   try {
     page.cluster = await call('ClusterService/DescribeCluster')
+    isAnswering = true
     await measure(page.cluster.nodes)
     await draw()
   } catch (error) {
     // Further calls without a valid token would be reported as those of a client that needs one.
     if (error.code === 'unauthenticated') return show(signIn(error))
+    isAnswering = false
     show(failure(error.code ? error.message : 'This node does not answer. The page tries again.'))
   }
   clearTimeout(timer)

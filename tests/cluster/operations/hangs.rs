@@ -8,6 +8,7 @@ use quipu::client::{Client, ProducerConfig};
 use quipu::proto::v1::FetchRequest;
 use quipu::proto::v1::log_service_client::LogServiceClient;
 use tonic::Code;
+use tonic::transport::Endpoint;
 
 use super::load::Load;
 use super::nodes::{Cluster, TOPIC};
@@ -129,7 +130,7 @@ async fn a_leader_without_a_majority_does_not_say_that_an_offset_is_out_of_range
     cluster.create_topic(1, 3).await;
     let leader = leader(&cluster.client(), TOPIC, 0).await;
     let address = format!("http://{}", cluster.node(leader).addresses.clients);
-    let mut log = LogServiceClient::connect(address).await.unwrap();
+    let mut log = LogServiceClient::new(Endpoint::from_shared(address).unwrap().connect_lazy());
     let mut is_out_of_range = async || {
         let fetch = FetchRequest {
             topic: TOPIC.to_owned(),

@@ -83,8 +83,8 @@ fn of_quarantine(about: &str, logs: &[QuarantinedLog]) -> Vec<Finding> {
             end - 1
         );
         let remedy = format!(
-            "print them with `quipu log dump quarantine/{name} --records`, and send again what you need; then \
-             delete the log"
+            "in the data directory of {about}, print the log with `quipu log dump quarantine/{name} --records`, and \
+             send again what you need; then delete the log"
         );
         Finding::note(&format!("{topic}/{partition}"), what, remedy)
     };
