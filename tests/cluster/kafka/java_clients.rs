@@ -278,13 +278,13 @@ fn configure(worker: SocketAddr) -> bool {
     send().is_ok_and(|response| response.starts_with("HTTP/1.1 20"))
 }
 
-/// Kills a worker of Connect. Without `exactly_once`, the next one can repeat numbers.
+/// Kills a worker of Connect, and then the nodes in turn. Without `exactly_once`, the next one can repeat numbers.
 async fn kill_a_worker(exactly_once: bool) {
     if !install().await {
         return;
     }
     let root = tempfile::tempdir().unwrap();
-    let (nodes, _) = start(&root).await;
+    let (mut nodes, _) = start(&root).await;
     let client = nodes.client();
     create(&client, "numbers").await;
     let servers = nodes.servers().join(",");
@@ -316,14 +316,17 @@ async fn kill_a_worker(exactly_once: bool) {
     let (_second, _) = start_worker("second");
     first.kill();
     let mut next = 0;
-    read_until(&client, "numbers", |_, number| {
+    let read = read_until(&client, "numbers", |_, number| {
         let number: u32 = number.parse().unwrap();
         assert!(number <= next, "{next} is missing");
         assert!(number == next || !exactly_once, "{number} comes twice");
         next = next.max(number + 1);
         number == 500
-    })
-    .await;
+    });
+    tokio::select! {
+        () = read => {}
+        () = kill_in_turn(&mut nodes) => {}
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
