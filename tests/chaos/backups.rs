@@ -94,31 +94,34 @@ async fn back_up_and_restore(
 }
 
 /// Runs the commands that the documentation names, until all partitions have a leader.
+///
+/// The metadata can have a leader at first, and lose it when a node finds out that its backup is outdated. So each attempt has
+/// both commands.
 async fn recover(cluster: &Cluster, last: u64) -> Result<()> {
-    let metadata = ["cluster", "recover", "--node", &last.to_string(), "--yes"];
-    // The cluster can have started without it.
-    run_until(cluster, &metadata, "the metadata has a leader").await?;
-    run_until(cluster, &["topic", "recover", "--all", "--yes"], "").await
-}
-
-/// Repeats a command until it succeeds or fails for a reason.
-async fn run_until(cluster: &Cluster, args: &[&str], reason: &str) -> Result<()> {
     let started = Instant::now();
     loop {
-        let hosts = cluster.hosts();
-        let servers = hosts.iter().map(|host| cluster.node(*host).addresses.clients.to_string());
-        let servers = servers.collect::<Vec<_>>().join(",");
-        let mut command = command(&cluster.node(hosts[0]).program);
-        command.args(args).args(["--server", &servers, "--timeout", "10s"]);
-        let output = tokio::task::spawn_blocking(move || command.output()).await??;
-        let error = String::from_utf8_lossy(&output.stderr);
-        println!("quipu {}: {} {error}", args.join(" "), output.status);
-        if output.status.success() || (!reason.is_empty() && error.contains(reason)) {
+        let metadata = quipu(cluster, &["cluster", "recover", "--node", &last.to_string()]).await?;
+        let has_leader = metadata.is_none_or(|error| error.contains("the metadata has a leader"));
+        if has_leader && quipu(cluster, &["topic", "recover", "--all"]).await?.is_none() {
             return Ok(());
         }
-        ensure!(started.elapsed() < TIMEOUT, "quipu {} fails: {error}", args.join(" "));
+        ensure!(started.elapsed() < TIMEOUT, "the commands do not recover the cluster");
         sleep(Duration::from_millis(500)).await;
     }
+}
+
+/// Runs a command without a question. Returns its errors if it fails.
+async fn quipu(cluster: &Cluster, args: &[&str]) -> Result<Option<String>> {
+    let hosts = cluster.hosts();
+    let servers = hosts.iter().map(|host| cluster.node(*host).addresses.clients.to_string());
+    let servers = servers.collect::<Vec<_>>().join(",");
+    let mut command = command(&cluster.node(hosts[0]).program);
+    command.args(args).args(["--yes", "--server", &servers, "--timeout", "10s"]);
+    let output = tokio::task::spawn_blocking(move || command.output()).await??;
+    let [printed, errors] =
+        [&output.stdout, &output.stderr].map(|text| String::from_utf8_lossy(text));
+    println!("quipu {}: {} {printed}{errors}", args.join(" "), output.status);
+    Ok((!output.status.success()).then(|| errors.into_owned()))
 }
 
 /// Stores a record without a value in each partition.
