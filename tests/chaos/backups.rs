@@ -94,9 +94,6 @@ async fn back_up_and_restore(
 }
 
 /// Runs the commands that the documentation names, until all partitions have a leader.
-///
-/// The metadata can have a leader at first, and lose it when a node finds out that its backup is outdated. So each attempt has
-/// both commands.
 async fn recover(cluster: &Cluster, last: u64) -> Result<()> {
     let started = Instant::now();
     loop {
