@@ -281,7 +281,10 @@ impl From<Status> for ErrorDetail {
             (message, Some(cause)) if !message.contains(&cause) => format!("{message}: {cause}"),
             (message, _) => message.to_owned(),
         };
-        Self { message, origin: origin_of(&status), ..detail_of(&status).into() }
+        // The library has this code for a call that meets the announced end of a connection. It can be repeated.
+        let is_closing = status.code() == Code::Internal && !was_sent(&status);
+        let code = if is_closing { Code::Unavailable } else { status.code() };
+        Self { message, code, origin: origin_of(&status), ..detail_of(&status).into() }
     }
 }
 
