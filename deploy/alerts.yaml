@@ -272,7 +272,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} cannot compact {{ $value }} partitions. They keep all records."
+          summary: "{{ $labels.instance }} cannot compact {{ $value }} partitions. The cause is: {{ $labels.cause }}."
           runbook_url: runbooks/QuipuPartitionsNotCompacted.md
       - alert: QuipuGroupMembersExpired
         expr: >-

@@ -172,7 +172,7 @@ pub struct Counters {
     /// Records that compaction has removed.
     pub records_compacted: AtomicU64,
     /// Partitions of this node that keep all records although they should be compacted, with the reasons.
-    pub not_compacted: ArcSwap<BTreeMap<LogId, String>>,
+    pub not_compacted: ArcSwap<BTreeMap<LogId, Obstacle>>,
     /// Members that were removed after the session timeout.
     pub members_expired: AtomicU64,
     /// Connections that were accepted.
@@ -389,6 +389,33 @@ impl Counters {
 
 pub(crate) fn add(counter: &AtomicU64, more: u64) {
     counter.fetch_add(more, Ordering::Relaxed);
+}
+
+/// The reason why the compaction of a partition is late.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Obstacle {
+    pub cause: Cause,
+    /// Says what is wrong and what to do.
+    pub reason: String,
+}
+
+/// The kind of an [`Obstacle`]. Its name in lower case is a label of a metric.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Cause {
+    Clock,
+    Damage,
+    Disk,
+    Durability,
+    Link,
+    Memory,
+    Replica,
+    Other,
+}
+
+impl Cause {
+    pub(crate) fn with(self, reason: impl std::fmt::Display) -> Obstacle {
+        Obstacle { cause: self, reason: reason.to_string() }
+    }
 }
 
 #[cfg(test)]

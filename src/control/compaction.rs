@@ -1,9 +1,5 @@
 //! Compaction by key: decides what the partitions that this node leads remove, and removes it from the replicas of this
-//! node.
-//!
-//! The leader writes the decision as an entry, so that all replicas have the same records. A record that deletes its key
-//! stays until all replicas have removed the earlier records of the key, and for `delete.retention.ms` from then on.
-//! Otherwise, the key would return when another replica takes over.
+//! node. `partition/compaction` has the rules.
 
 use std::collections::{HashMap, HashSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -17,22 +13,18 @@ use super::clock::{self, ReliableTime};
 use super::group_lag::group_offsets;
 use super::retention::offset_before;
 use crate::api::Context;
-use crate::api::counters::add;
+use crate::api::counters::{Cause, Obstacle, add};
 use crate::cluster::State;
 use crate::cluster::command::{Topic, topic_of};
 use crate::group::Mode;
 use crate::partition::{
-    self, Command, Compact, CompactError, CompactReport, CompactionConfig, Handle,
-    is_compaction_due,
+    self, Command, CompactError, CompactFacts, CompactReport, CompactionConfig, FetchError, Handle,
+    compacted_before, is_compaction_due,
 };
 use crate::peer;
-use crate::storage::LogReader;
+use crate::storage::{self, LogReader};
 use crate::types::{LogId, NodeId};
 
-/// Compaction begins when this much is not compacted.
-const DIRTY_BYTES: u64 = 64 << 20;
-/// Less is compacted when a record has this age.
-const DIRTY_MS: u64 = 60 * 60 * 1000;
 /// A node that has not answered for this time is not asked.
 const SILENT: Duration = Duration::from_secs(3);
 
@@ -82,29 +74,30 @@ struct Problems(HashMap<LogId, Problem>);
 
 #[derive(Debug)]
 struct Problem {
-    reason: String,
+    obstacle: Obstacle,
     /// Since when the partition has had any problem.
     since: Instant,
     is_logged: bool,
 }
 
 impl Problems {
-    fn note(&mut self, log: LogId, reason: Option<String>) {
+    fn note(&mut self, log: LogId, obstacle: Option<Obstacle>) {
         let before = self.0.remove(&log);
-        let Some(reason) = reason else { return };
+        let Some(obstacle) = obstacle else { return };
         let since = before.as_ref().map_or_else(Instant::now, |before| before.since);
-        let is_logged = before.is_some_and(|before| before.is_logged && before.reason == reason);
-        self.0.insert(log, Problem { reason, since, is_logged });
+        let is_logged =
+            before.is_some_and(|before| before.is_logged && before.obstacle == obstacle);
+        self.0.insert(log, Problem { obstacle, since, is_logged });
     }
 
     /// Returns the problems that have lasted for `age`, and logs each once. Shorter ones are part of restarts and moves.
-    fn lasting(&mut self, age: Duration) -> impl Iterator<Item = (LogId, String)> {
+    fn lasting(&mut self, age: Duration) -> impl Iterator<Item = (LogId, Obstacle)> {
         let lasting = self.0.iter_mut().filter(move |(_, problem)| problem.since.elapsed() >= age);
-        lasting.map(|(log, Problem { reason, is_logged, .. })| {
+        lasting.map(|(log, Problem { obstacle, is_logged, .. })| {
             if !std::mem::replace(is_logged, true) {
-                tracing::warn!(%log, reason, "the compaction of a partition is late");
+                tracing::warn!(%log, reason = obstacle.reason, "the compaction of a partition is late");
             }
-            (*log, reason.clone())
+            (*log, obstacle.clone())
         })
     }
 }
@@ -149,7 +142,8 @@ impl Compaction {
                 std::thread::sleep(time);
             };
             self.pass.spawn_blocking(move || {
-                let compact = || partition::compact(&handle, &goal, memory_bytes, &mut pace);
+                let compact =
+                    || partition::compact(handle.committed(), &goal, memory_bytes, &mut pace);
                 // A mistake in one partition must not stop the others.
                 let done = catch_unwind(AssertUnwindSafe(compact));
                 (log, done.unwrap_or(Err(CompactError::Panicked)))
@@ -167,10 +161,10 @@ impl Compaction {
                     tracing::info!(%log, ?report, "compacted a partition");
                 }
                 let reason = "its keys need several passes; increase `storage.compaction_memory`";
-                (!report.is_complete).then(|| reason.to_owned())
+                (!report.is_complete).then(|| Cause::Memory.with(reason))
             }
             Err(CompactError::Changed) => None,
-            Err(error) => Some(error.to_string()),
+            Err(error) => Some(cause_of(&error).with(error)),
         };
         self.failures.note(log, problem);
     }
@@ -185,19 +179,20 @@ impl Compaction {
         metadata: &State,
         topic: &Topic,
         time: Option<&ReliableTime>,
-    ) -> Result<(), String> {
+    ) -> Result<(), Obstacle> {
         let is_decided_here = handle.is_leader() && !topic.config.is_memory;
         let Some(rules) = topic.compaction().filter(|_| is_decided_here) else { return Ok(()) };
-        let time = time
-            .ok_or("the clock of its leader differs from those of the other nodes; correct it")?;
+        let wrong_clock =
+            "the clock of its leader differs from those of the other nodes; correct it";
+        let time = time.ok_or_else(|| Cause::Clock.with(wrong_clock))?;
         let copied_before = copied_before(handle, metadata, topic).await;
         let Ok(state) = handle.compaction().await else { return Ok(()) };
         let lag_ms = rules.lag_min_ms.max(self.config.delay.as_millis() as u64);
         let end = |age_ms| offset_before(handle, time.before(age_ms), time.now_ms);
-        let facts = Facts {
+        let facts = CompactFacts {
             before: end(lag_ms).await.unwrap_or(0),
             overdue_before: end(rules.lag_max_ms.max(lag_ms)).await.unwrap_or(0),
-            late_before: end(DIRTY_MS.max(lag_ms)).await.unwrap_or(0),
+            late_before: end(CompactFacts::DIRTY_MS.max(lag_ms)).await.unwrap_or(0),
             bytes: bytes(handle.reader()),
             // The last record of a log stays, so that Kafka clients reach its end.
             last_record: handle.status().high_watermark.saturating_sub(1).min(copied_before),
@@ -208,17 +203,20 @@ impl Compaction {
         let next = facts.next(&state, rules.dirty_ratio, asked.ok());
         if next != state {
             let written = handle.command(Command::Compact(next)).await;
-            written.map_err(|error| format!("its leader cannot write: {error}"))?;
+            written.map_err(|error| {
+                Cause::Replica.with(format!("its leader cannot write: {error}"))
+            })?;
             tracing::debug!(log = %handle.group(), ?next, "compacting a partition");
         }
         let stay = "records that delete their keys stay until";
         asked.map_err(|node| {
-            format!("{stay} the replica on node {node} works again or is replaced")
+            Cause::Replica
+                .with(format!("{stay} the replica on node {node} works again or is replaced"))
         })?;
         if next.finished_ms <= facts.deletable_ms && copied_before < next.finished_before {
-            return Err(format!(
+            return Err(Cause::Link.with(format!(
                 "{stay} a linked cluster has copied them; see `quipu link status` there"
-            ));
+            )));
         }
         Ok(())
     }
@@ -231,7 +229,7 @@ impl Compaction {
         let node = self.context.node();
         let log = handle.group();
         let group = node.inspect(log).await.ok_or(node.id())?;
-        let mut lowest = handle.reader().compacted().compared_before;
+        let mut lowest = compacted_before(handle.reader());
         let others: Vec<_> = group.membership.all().filter(|id| *id != group.replica).collect();
         for replica in others {
             let other = replica.node();
@@ -253,31 +251,41 @@ impl Compaction {
 ///
 /// # Errors
 /// The reason why the replica cannot be compacted.
-async fn follow(handle: &Handle, topic: &Topic) -> Result<bool, String> {
+async fn follow(handle: &Handle, topic: &Topic) -> Result<bool, Obstacle> {
     let reader = handle.reader().clone();
     let log_start = handle.status().log_start;
     let kept_bytes = topic.retention().bytes;
     if reader.compacted_end() > 0 {
         let retained = spawn_blocking(move || retain(&reader, log_start, kept_bytes)).await;
-        retained.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
+        retained
+            .map_err(|error| Cause::Other.with(error))?
+            .map_err(|error| Cause::Disk.with(error))?;
     }
     if topic.compaction().is_none() {
         return Ok(false);
     }
     if topic.config.is_memory {
         // A majority can lose records that have replaced others already.
-        return Err(
-            "its durability is `memory`, so newer records can be lost; use a topic with `fsync`"
-                .to_owned(),
-        );
+        return Err(Cause::Durability.with(
+            "its durability is `memory`, so newer records can be lost; use a topic with `fsync`",
+        ));
     }
     if !handle.reader().missing_records().is_empty() {
-        return Err(
-            "records are missing or damaged here, and were not copied from another replica yet"
-                .to_owned(),
-        );
+        return Err(Cause::Damage.with(
+            "records are missing or damaged here, and were not copied from another replica yet",
+        ));
     }
     Ok(handle.compaction().await.is_ok_and(|goal| is_compaction_due(handle.reader(), &goal)))
+}
+
+fn cause_of(error: &CompactError) -> Cause {
+    match error {
+        CompactError::Storage(error) | CompactError::Fetch(FetchError::Storage(error)) => {
+            if matches!(error, storage::Error::Corrupt(_)) { Cause::Damage } else { Cause::Disk }
+        }
+        CompactError::Batch { .. } | CompactError::Missing { .. } => Cause::Damage,
+        CompactError::Fetch(_) | CompactError::Panicked | CompactError::Changed => Cause::Other,
+    }
 }
 
 /// Returns the offset before which all other clusters that copy a partition have its records. They need the records that
@@ -289,46 +297,6 @@ async fn copied_before(handle: &Handle, state: &State, topic: &Topic) -> u64 {
     copies.map(|found| found.offset).min().unwrap_or(u64::MAX)
 }
 
-/// Properties of a partition on which its leader decides.
-#[derive(Debug, Clone, Copy)]
-struct Facts {
-    /// Records before this offset may be compacted.
-    before: u64,
-    /// Records before this offset are older than `max.compaction.lag.ms`.
-    overdue_before: u64,
-    /// Records before this offset are older than [`DIRTY_MS`].
-    late_before: u64,
-    /// Length of the compacted records, and of the others.
-    bytes: (u64, u64),
-    last_record: u64,
-    now_ms: i64,
-    /// Tombstones go if all replicas had removed the earlier records of their keys at this time.
-    deletable_ms: i64,
-}
-
-impl Facts {
-    /// Returns the next decision. `finished_before` is the lowest boundary of all replicas, if they have answered.
-    fn next(&self, state: &Compact, dirty_ratio: f64, finished_before: Option<u64>) -> Compact {
-        let mut next = *state;
-        let (clean, dirty) = self.bytes;
-        let is_worthwhile = dirty as f64 >= dirty_ratio * (clean + dirty) as f64
-            && (dirty >= DIRTY_BYTES || self.late_before > state.before);
-        if is_worthwhile || self.overdue_before > state.before {
-            next.before = state.before.max(self.before);
-        }
-        if state.finished_before > state.deleted_before && state.finished_ms <= self.deletable_ms {
-            next.deleted_before =
-                state.deleted_before.max(state.finished_before.min(self.last_record));
-        }
-        if let Some(finished_before) =
-            finished_before.filter(|found| *found > state.finished_before)
-        {
-            (next.finished_before, next.finished_ms) = (finished_before, self.now_ms);
-        }
-        next
-    }
-}
-
 /// Returns the length of the compacted records, and of the later ones.
 fn bytes(reader: &LogReader) -> (u64, u64) {
     let clean = reader.compacted_files().iter().map(|file| file.bytes()).sum();
@@ -336,11 +304,7 @@ fn bytes(reader: &LogReader) -> (u64, u64) {
 }
 
 /// Deletes compacted files that retention does not keep: before `log_start`, or because of the size limit.
-fn retain(
-    reader: &LogReader,
-    log_start: u64,
-    kept_bytes: Option<u64>,
-) -> crate::storage::Result<()> {
+fn retain(reader: &LogReader, log_start: u64, kept_bytes: Option<u64>) -> storage::Result<()> {
     let mut start = log_start;
     if let Some(kept_bytes) = kept_bytes {
         let (clean, dirty) = bytes(reader);
@@ -354,54 +318,4 @@ fn retain(
         }
     }
     reader.retain_compacted(start)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const FACTS: Facts = Facts {
-        before: 100,
-        overdue_before: 0,
-        late_before: 0,
-        bytes: (0, DIRTY_BYTES),
-        last_record: 149,
-        now_ms: 1_000,
-        deletable_ms: 900,
-    };
-
-    #[test]
-    fn compaction_begins_when_it_is_worthwhile_or_overdue() {
-        let before = |facts: Facts| facts.next(&Compact::default(), 0.5, None).before;
-        assert_eq!(before(FACTS), 100);
-        assert_eq!(before(Facts { bytes: (2 * DIRTY_BYTES, DIRTY_BYTES), ..FACTS }), 0);
-        let small = Facts { bytes: (10, 10), ..FACTS };
-        assert_eq!(before(small), 0);
-        assert_eq!(before(Facts { late_before: 1, ..small }), 100);
-        assert_eq!(before(Facts { overdue_before: 1, bytes: (9, 0), ..FACTS }), 100);
-    }
-
-    #[test]
-    fn tombstones_go_when_all_replicas_had_removed_the_earlier_records_for_long_enough() {
-        let mut state = Compact { before: 100, ..Compact::default() };
-        let facts = Facts { bytes: (1, 0), ..FACTS };
-        state = facts.next(&state, 0.5, Some(100));
-        assert_eq!(
-            (state.finished_before, state.finished_ms, state.deleted_before),
-            (100, 1_000, 0)
-        );
-        assert_eq!(facts.next(&state, 0.5, None), state, "nothing changes before the time is over");
-        let later = Facts { deletable_ms: 1_000, ..facts };
-        assert_eq!(later.next(&state, 0.5, None).deleted_before, 100);
-        let at_end = Facts { last_record: 99, ..later };
-        assert_eq!(at_end.next(&state, 0.5, None).deleted_before, 99, "the last record stays");
-    }
-
-    /// Otherwise, tombstones would stay forever in a busy log.
-    #[test]
-    fn new_answers_do_not_extend_the_time_of_tombstones() {
-        let state = Compact { before: 200, finished_before: 100, ..Compact::default() };
-        assert!(!state.may_ask());
-        assert!(Compact { deleted_before: 99, ..state }.may_ask());
-    }
 }

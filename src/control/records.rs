@@ -1,7 +1,5 @@
 //! Copies compacted records that a replica of this node lacks from other replicas: before it can take a snapshot, or
 //! because a file is lost or damaged.
-//!
-//! Raft does not replicate these records, because they are before the start of its log.
 
 use std::collections::{HashMap, HashSet};
 use std::ops::Range;
@@ -13,9 +11,8 @@ use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{MissedTickBehavior, interval, sleep};
 
 use crate::api::Context;
-use crate::partition::{CompactError, Handle, RecordCopy};
-use crate::peer::{self, CopiedRecords};
-use crate::storage::Compacted;
+use crate::partition::{CompactError, CopiedRecords, Handle, RecordCopy};
+use crate::peer;
 use crate::types::LogId;
 
 const INTERVAL: Duration = Duration::from_millis(500);
@@ -88,48 +85,17 @@ struct Copy<'a> {
 impl Copy<'_> {
     /// Copies the records of a range. Long ranges take several files, which stay if the copy is interrupted.
     async fn run(&self, range: Range<u64>) -> Result<(), CompactError> {
-        let reader = self.handle.reader();
-        // A damaged file is replaced by a single one.
-        let may_split = range.start >= reader.compacted_end();
         let mut next = range.start;
         while next < range.end {
-            let file = self.begin(next).await?;
-            next = self.fill(file, next..range.end, may_split).await?;
+            let reader = self.handle.reader().clone();
+            let mut file = on_disk(move || RecordCopy::new(&reader, next..range.end)).await?;
+            while let Some(offsets) = file.wanted() {
+                let found = self.fetch(offsets).await?;
+                file = on_disk(move || file.add(&found).map(|()| file)).await?;
+            }
+            next = on_disk(move || file.finish()).await?;
         }
         Ok(())
-    }
-
-    async fn begin(&self, start: u64) -> Result<RecordCopy, CompactError> {
-        let reader = self.handle.reader().clone();
-        Ok(spawn_blocking(move || RecordCopy::new(&reader, start)).await.expect("no panic")?)
-    }
-
-    /// Fills one file, and returns the offset after it.
-    async fn fill(
-        &self,
-        mut file: RecordCopy,
-        range: Range<u64>,
-        may_split: bool,
-    ) -> Result<u64, CompactError> {
-        let segment_bytes = self.handle.reader().segment_bytes();
-        let mut next = range.start;
-        let mut state: Option<Compacted> = None;
-        while next < range.end && !(may_split && file.bytes() >= segment_bytes) {
-            let found = self.fetch(next..range.end).await?;
-            state = Some(state.map_or(found.state, |state| state.with(found.state)));
-            let part = next..found.next_offset.min(range.end);
-            next = part.end;
-            let add = move || {
-                for entry in &found.entries {
-                    file.add(entry, |offset, _| part.contains(&offset))?;
-                }
-                Ok::<_, CompactError>(file)
-            };
-            file = spawn_blocking(add).await.expect("no panic")?;
-        }
-        let state = state.unwrap_or(Compacted::NOTHING);
-        spawn_blocking(move || file.finish(next, state)).await.expect("no panic")?;
-        Ok(next)
     }
 
     /// Reads records from any other replica that has them, the leader first.
@@ -149,4 +115,9 @@ impl Copy<'_> {
         }
         Err(CompactError::Missing { offset: offsets.start, reason })
     }
+}
+
+/// Runs work that blocks on the disk.
+async fn on_disk<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    spawn_blocking(work).await.expect("a copy does not panic")
 }

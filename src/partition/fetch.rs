@@ -41,66 +41,105 @@ pub enum FetchError {
     Storage(#[from] storage::Error),
 }
 
-/// Reads the committed record batches with these offsets, up to the published status of the replica. See
-/// [`super::Handle::fetch`].
-///
-/// # Errors
-/// [`FetchError`]. If records are compacted during the read, this is an error of the storage engine.
-pub fn fetch(
-    reader: &LogReader,
-    status: &ReplicaStatus,
-    outcomes: &Outcomes,
-    offsets: Range<u64>,
-    bytes_max: usize,
-    access: Access,
-) -> Result<Fetched, FetchError> {
-    let mut offset = offsets.start;
-    let end = offsets.end.max(offset.saturating_add(1));
-    let ReplicaStatus { committed_index, high_watermark, log_start, .. } = *status;
-    let log_start = log_start.max(reader.log_start_offset());
-    // Compacted records are committed, also if this replica has copied them and does not know it yet.
-    let compacted_end = reader.compacted_end();
-    let high_watermark = high_watermark.max(compacted_end);
-    if offset < log_start || offset > high_watermark {
-        return Err(FetchError::OutOfRange { requested: offset, log_start, high_watermark });
+/// The committed records of a replica, according to its status at one moment.
+#[derive(Debug, Clone, Copy)]
+pub struct CommittedLog<'a> {
+    pub reader: &'a LogReader,
+    pub status: ReplicaStatus,
+    pub outcomes: &'a Outcomes,
+}
+
+impl CommittedLog<'_> {
+    /// Returns the first readable offset.
+    pub fn log_start(&self) -> u64 {
+        self.status.log_start.max(self.reader.log_start_offset())
     }
-    let mut fetched =
-        Fetched { batches: Vec::new(), next_offset: offset, high_watermark, log_start };
-    // If its disk is full, a leader knows of committed entries that it has not written yet.
-    let mut last_index = committed_index.min(reader.last_index());
-    let log_end = reader.log_end_offset().max(compacted_end);
-    let readable_end = high_watermark.min(log_end);
-    let end = end.min(readable_end);
-    while offset < end && fetched.batches.is_empty() {
-        let batches = &mut fetched.batches;
-        let read = reader.read_compacted(offset..end, bytes_max, access, batches)?;
-        let Some(next) = read else { break };
-        (offset, fetched.next_offset) = (next, next);
+
+    /// Returns false if the replica has copied compacted records, and lacks later ones that have replaced others. A reader
+    /// that stops at its end would miss keys.
+    pub fn has_latest_records(&self) -> bool {
+        self.reader.compacted_end() == 0
+            || self.reader.compacted().replaced_before <= self.status.high_watermark
     }
-    if offset >= end || !fetched.batches.is_empty() {
-        return Ok(fetched);
-    }
-    let mut index = reader.index_of_offset(offset, access)?;
-    if end < readable_end {
-        let last = reader.index_of_offset(end - 1, access)?;
-        last_index = last_index.min(last);
-    }
-    while fetched.batches.is_empty() && fetched.next_offset < end && index <= last_index {
-        let batches = &mut fetched.batches;
-        let read = reader.read(index, last_index, bytes_max, access, batches);
-        // Return the batches before a page that is not in memory or corrupt.
-        if let Err(error) = read
-            && batches.is_empty()
-        {
-            return Err(error.into());
+
+    /// Reads the record batches with these offsets. Returns about `bytes_max` bytes, but at least one batch if there is
+    /// any.
+    ///
+    /// # Errors
+    /// [`FetchError`].
+    pub fn fetch(
+        &self,
+        offsets: Range<u64>,
+        bytes_max: usize,
+        access: Access,
+    ) -> Result<Fetched, FetchError> {
+        use storage::Error::{IndexOutOfRange, OffsetOutOfRange};
+        loop {
+            let compacted_end = self.reader.compacted_end();
+            match self.try_fetch(offsets.clone(), bytes_max, access) {
+                // The records were compacted during the read.
+                Err(FetchError::Storage(OffsetOutOfRange { .. } | IndexOutOfRange { .. }))
+                    if self.reader.compacted_end() > compacted_end => {}
+                fetched => return fetched,
+            }
         }
-        let last = batches.last().expect("a read returns an entry or fails").header;
-        (index, fetched.next_offset) = (last.index + 1, last.end_offset().min(high_watermark));
-        let is_record = |entry: &Entry| entry.header.kind == Kind::Records;
-        // The committed entries after the high watermark can belong to open transactions.
-        batches.retain(|entry| !is_record(entry) || entry.header.base_offset < high_watermark);
-        outcomes.remove_aborted(batches, reader, committed_index, access)?;
-        batches.retain(is_record);
     }
-    Ok(fetched)
+
+    fn try_fetch(
+        &self,
+        offsets: Range<u64>,
+        bytes_max: usize,
+        access: Access,
+    ) -> Result<Fetched, FetchError> {
+        let mut offset = offsets.start;
+        let end = offsets.end.max(offset.saturating_add(1));
+        let Self { reader, outcomes, .. } = *self;
+        let ReplicaStatus { committed_index, high_watermark, .. } = self.status;
+        let log_start = self.log_start();
+        // Compacted records are committed, also if this replica has copied them and does not know it yet.
+        let compacted_end = reader.compacted_end();
+        let high_watermark = high_watermark.max(compacted_end);
+        if offset < log_start || offset > high_watermark {
+            return Err(FetchError::OutOfRange { requested: offset, log_start, high_watermark });
+        }
+        let mut fetched =
+            Fetched { batches: Vec::new(), next_offset: offset, high_watermark, log_start };
+        // If its disk is full, a leader knows of committed entries that it has not written yet.
+        let mut last_index = committed_index.min(reader.last_index());
+        let log_end = reader.log_end_offset().max(compacted_end);
+        let readable_end = high_watermark.min(log_end);
+        let end = end.min(readable_end);
+        while offset < end && fetched.batches.is_empty() {
+            let batches = &mut fetched.batches;
+            let read = reader.read_compacted(offset..end, bytes_max, access, batches)?;
+            let Some(next) = read else { break };
+            (offset, fetched.next_offset) = (next, next);
+        }
+        if offset >= end || !fetched.batches.is_empty() {
+            return Ok(fetched);
+        }
+        let mut index = reader.index_of_offset(offset, access)?;
+        if end < readable_end {
+            let last = reader.index_of_offset(end - 1, access)?;
+            last_index = last_index.min(last);
+        }
+        while fetched.batches.is_empty() && fetched.next_offset < end && index <= last_index {
+            let batches = &mut fetched.batches;
+            let read = reader.read(index, last_index, bytes_max, access, batches);
+            // Return the batches before a page that is not in memory or corrupt.
+            if let Err(error) = read
+                && batches.is_empty()
+            {
+                return Err(error.into());
+            }
+            let last = batches.last().expect("a read returns an entry or fails").header;
+            (index, fetched.next_offset) = (last.index + 1, last.end_offset().min(high_watermark));
+            let is_record = |entry: &Entry| entry.header.kind == Kind::Records;
+            // The committed entries after the high watermark can belong to open transactions.
+            batches.retain(|entry| !is_record(entry) || entry.header.base_offset < high_watermark);
+            outcomes.remove_aborted(batches, reader, committed_index, access)?;
+            batches.retain(is_record);
+        }
+        Ok(fetched)
+    }
 }

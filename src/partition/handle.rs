@@ -16,7 +16,7 @@ use uuid::Uuid;
 
 use super::command::{Command, Compact, GroupId};
 use super::error::Rejection;
-use super::fetch::{FetchError, Fetched, fetch};
+use super::fetch::{CommittedLog, FetchError, Fetched};
 use super::group_offsets::{Group, Position, QueueCall, QueueRef};
 use super::mirror::{CopyStart, Mirror, OriginPosition};
 use super::outcomes::Outcomes;
@@ -577,12 +577,9 @@ impl Handle {
         status.role == Role::Leader && status.is_writable && !self.is_blocked()
     }
 
-    /// Returns false if the replica has copied compacted records, and lacks later ones that have replaced others. A reader
-    /// that stops at its end would miss keys.
-    pub fn has_latest_records(&self) -> bool {
-        let reader = self.reader();
-        reader.compacted_end() == 0
-            || reader.compacted().replaced_before <= self.status().high_watermark
+    /// Returns the records that are committed now.
+    pub fn committed(&self) -> CommittedLog<'_> {
+        CommittedLog { reader: self.reader(), status: self.status(), outcomes: &self.outcomes }
     }
 
     /// Returns true if the disk hangs and blocks the replica. Its status is then outdated.
@@ -656,24 +653,7 @@ impl Handle {
         bytes_max: usize,
         access: Access,
     ) -> Result<Fetched, FetchError> {
-        loop {
-            let compacted_end = self.reader().compacted_end();
-            match fetch(
-                self.reader(),
-                &self.status(),
-                &self.outcomes,
-                offsets.clone(),
-                bytes_max,
-                access,
-            ) {
-                // The records were compacted during the read.
-                Err(FetchError::Storage(
-                    storage::Error::OffsetOutOfRange { .. }
-                    | storage::Error::IndexOutOfRange { .. },
-                )) if self.reader().compacted_end() > compacted_end => {}
-                fetched => return fetched,
-            }
-        }
+        self.committed().fetch(offsets, bytes_max, access)
     }
 }
 

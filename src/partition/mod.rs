@@ -19,6 +19,7 @@
 //! | replica | `replica` | the state machine with its waiting requests |
 //! | handle | `handle` | the interface for the rest of the server |
 //! | readers | `fetch`, `outcomes` | committed records, without those of aborted transactions |
+//! | compaction | `compaction` | removes the records that later ones with their keys have replaced |
 //! | checkpoint | `checkpoint` | encoding of the state |
 //! | rejection | `error` | reasons for rejecting a batch or command |
 //!
@@ -68,14 +69,15 @@ pub use self::command::{
     OffsetCommit, ResetOffsets, SetRole,
 };
 pub use self::compaction::{
-    CompactError, CompactReport, CompactionConfig, RecordCopy, compact, is_compaction_due,
+    CompactError, CompactFacts, CompactReport, CompactionConfig, CopiedRecords, Pass, RecordCopy,
+    compact, compacted_before, is_compaction_due,
 };
 pub use self::coordinator::{
     Ask, Confirm, Coordinate, Finish, Join, ProducerEpoch, Sender, Start, Step, TRANSACTIONS_TOPIC,
     Write,
 };
 pub use self::error::{CommandError, Rejection};
-pub use self::fetch::{FetchError, Fetched, fetch};
+pub use self::fetch::{CommittedLog, FetchError, Fetched};
 pub use self::group_offsets::{
     CommittedOffset, GROUPS_MAX, Group, GroupOffsets, Position, QueueCall, QueueRef,
 };

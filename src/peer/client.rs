@@ -15,6 +15,7 @@ use super::service::{bootstrap_from, bootstrap_message};
 use super::transport::note_outdated;
 use crate::cluster::command::{Command, CommandKind};
 use crate::cluster::{self, Identity, Node, ReplicaReport, ReplicaSlots};
+use crate::partition::CopiedRecords;
 use crate::proto::internal;
 use crate::proto::internal::peer_service_client::PeerServiceClient;
 use crate::proto::internal::{
@@ -240,17 +241,6 @@ pub async fn inspect_replica(
         compacted_before: found.compacted_before,
         waits_for_repair: found.awaiting_repair,
     }))
-}
-
-/// Records of another replica.
-#[derive(Debug)]
-pub struct CopiedRecords {
-    /// Entries with record batches.
-    pub entries: Vec<Entry>,
-    /// Offset to continue from.
-    pub next_offset: u64,
-    /// The state of compaction in the other replica.
-    pub state: Compacted,
 }
 
 /// Returns committed records of a node's replica of a log. About a megabyte.

@@ -25,7 +25,7 @@ use super::transport::{
 };
 use crate::cluster::command::{Command, CommandKind, Id, RegisterNode};
 use crate::cluster::{self, Identity, Node, Outdated, ReplicaReport, ReplicaSlots};
-use crate::partition::{FetchError, Handle};
+use crate::partition::{CopiedRecords, Handle, compacted_before};
 use crate::proto::error::to_status;
 use crate::proto::internal;
 use crate::proto::internal::peer_service_server::{PeerService, PeerServiceServer};
@@ -40,7 +40,6 @@ use crate::proto::replicated;
 use crate::proto::stream::{self, BytesList};
 use crate::proto::v1::{ErrorDetail, ErrorReason};
 use crate::raft::{Frame, ReplicaView, Role, recorded_membership};
-use crate::storage::Access;
 use crate::types::{LogId, NodeId, ReplicaId};
 
 /// Time for which a forwarded command may wait for a leader.
@@ -430,8 +429,7 @@ impl PeerService for PeerServer {
             high_watermark: status.map_or(0, |status| status.high_watermark),
             log_start_offset: status.map_or(0, |status| status.log_start),
             awaiting_repair: false,
-            compacted_before: handle
-                .map_or(0, |handle| handle.reader().compacted().compared_before),
+            compacted_before: handle.map_or(0, |handle| compacted_before(handle.reader())),
         }))
     }
 
@@ -449,23 +447,11 @@ impl PeerService for PeerServer {
         while rate.is_exceeded(Instant::now().into_std()) {
             tokio::time::sleep(COPY_PAUSE).await;
         }
-        let read = move || {
-            // The state is read first, so that it is never newer than the records.
-            let state = handle.reader().compacted();
-            let log_start = handle.reader().log_start_offset().max(handle.status().log_start);
-            let start = request.offset.max(log_start);
-            if start >= request.end_offset {
-                return Ok((Vec::new(), request.end_offset, state));
-            }
-            let offsets = start..request.end_offset;
-            let fetched = handle.fetch(offsets, COPY_BYTES, Access::Blocking)?;
-            // Another thread may have compacted the records in the meantime.
-            let state = state.with(handle.reader().compacted());
-            Ok::<_, FetchError>((fetched.batches, fetched.next_offset, state))
-        };
+        let offsets = request.offset..request.end_offset;
+        let read = move || CopiedRecords::read(handle.committed(), offsets, COPY_BYTES);
         let read = tokio::task::spawn_blocking(read).await;
         let read = read.map_err(|error| Status::internal(error.to_string()))?;
-        let (entries, next_offset, state) =
+        let CopiedRecords { entries, next_offset, state } =
             read.map_err(|error| Status::unavailable(error.to_string()))?;
         let bytes = entries.iter().map(|entry| entry.payload.len()).sum();
         rate.count(bytes, Instant::now().into_std());

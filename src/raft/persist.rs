@@ -69,15 +69,12 @@ impl Disk {
     /// Returns false for a snapshot if the replica lacks records that compaction has kept before it. The replica copies them
     /// first, and the leader sends the snapshot again.
     ///
-    /// DURABILITY: only the `committed` index counts. A snapshot replaces later entries, however many they are.
-    pub(super) fn may_receive(
-        &self,
-        message: &PeerMessage,
-        committed: impl FnOnce() -> u64,
-    ) -> bool {
+    /// DURABILITY: only the committed index counts. A snapshot replaces later entries, however many they are.
+    pub fn may_receive<M: StateMachine>(&self, shard: &Shard<M>, message: &PeerMessage) -> bool {
         let Some(SnapshotBase { tip, records_start, .. }) = message.snapshot() else { return true };
         self.logs.get(&message.group).is_none_or(|log| {
-            let is_needed = committed() < tip.index;
+            let is_needed =
+                shard.group(message.group).is_none_or(|group| group.committed() < tip.index);
             !is_needed || log.reader().has_records_before(records_start, tip.end_offset)
         })
     }

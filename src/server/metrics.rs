@@ -148,6 +148,14 @@ impl Snapshot {
         topics.into_iter().map(|((name, id), bytes)| (labels(name, id), bytes)).collect()
     }
 
+    fn not_compacted(&self) -> Vec<Series> {
+        let mut counts = BTreeMap::new();
+        for obstacle in self.counters().not_compacted.load().values() {
+            *counts.entry(format!("{:?}", obstacle.cause).to_lowercase()).or_insert(0) += 1;
+        }
+        counts.iter().map(|(cause, count)| series(cause, *count)).collect()
+    }
+
     /// Returns a total or a maximum over the copied partitions of each link.
     fn by_link(&self, value: fn(&CopyStatus) -> u64, add: fn(u64, u64) -> u64) -> Vec<Series> {
         let mut links = BTreeMap::new();
@@ -441,8 +449,8 @@ static METRICS: &[CollectedMetric<Snapshot>] = &[
     ),
     CollectedMetric::new(
         "quipu_partitions_not_compacted",
-        "Replicas of this node that should be compacted and cannot. Their log names the reason",
-        Read::Gauge(|s| s.counters().not_compacted.load().len() as u64),
+        "Replicas of this node that should be compacted and cannot. `quipu doctor` names them",
+        Read::Gauges(&["cause"], Snapshot::not_compacted),
     ),
     CollectedMetric::new(
         "quipu_group_members_expired",

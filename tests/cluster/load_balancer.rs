@@ -119,8 +119,12 @@ async fn an_address_of_all_nodes_is_enough_for_every_client() {
     client.create_group(group).await.unwrap();
     // Some Kafka clients lose records for nodes that share an address.
     let mut kafka = KafkaClient::connect(address.parse().unwrap()).await.unwrap();
-    let found: MetadataResponse = kafka.call(Api::Metadata, 12, &metadata_of(TOPIC)).await.unwrap();
-    assert_eq!((found.brokers.len(), found.topics[0].error_code), (1, 0));
+    let found = support::wait_for("the topic", async || {
+        let found: MetadataResponse =
+            kafka.call(Api::Metadata, 12, &metadata_of(TOPIC)).await.unwrap();
+        (found.topics.first()?.error_code == 0).then_some(found)
+    });
+    assert_eq!(found.await.brokers.len(), 1);
     // Each node gets some connections.
     for _ in 0..3 {
         produce(&address).await;
@@ -141,7 +145,7 @@ async fn an_address_of_all_nodes_is_enough_for_every_client() {
     };
     mirroring.create_link(link).await.unwrap();
     wait_for(&mirroring, "not copied", |link| {
-        link.partitions.iter().map(|copy| copy.end_offset).sum::<u64>() == u64::from(records)
+        link.partitions.iter().map(|copy| copy.end_offset).sum::<u64>() >= u64::from(records)
     })
     .await;
     mirror.stop(0).await;

@@ -18,6 +18,17 @@ const INSTALL: &str = r#"
     python 'grpcio>=1.66,<2' 'grpcio-tools>=1.66,<2' 'boto3>=1.35,<2'
     bin/python -m grpc_tools.protoc -I "$ROOT/proto" --python_out=. --grpc_python_out=. "$ROOT"/proto/quipu/v1/*.proto
 "#;
+const BUILD_RUST: &str = r#"
+    cat >Cargo.toml <<END
+workspace = {}
+package = { name = "examples", edition = "2024" }
+[dependencies]
+quipu = { path = "$ROOT", default-features = false }
+tokio = { version = "1", features = ["macros", "rt-multi-thread"] }
+END
+    cp "$ROOT/Cargo.lock" .
+    cargo build --offline --target-dir target
+"#;
 
 /// Writes each example of a page to a file. The commands in a file end with a zero byte.
 fn extract(page: &str, directory: &Path) {
@@ -31,11 +42,29 @@ fn extract(page: &str, directory: &Path) {
                     .filter_map(|line| Some(line.strip_prefix("$ ")?.to_owned() + "\0"))
                     .collect()
             }
-            // The compiler checks the examples in Rust.
             _ => continue,
         };
         fs::write(directory.join(format!("{n:02}.{language}")), content).unwrap();
     }
+}
+
+/// Returns the examples of a page in Rust as programs, without the marks of lines that rustdoc hides.
+fn rust_programs(page: &str) -> impl Iterator<Item = String> {
+    let blocks = page
+        .split("```rust")
+        .skip(1)
+        .filter_map(|block| block.split("```").next()?.split_once('\n'));
+    blocks.map(|(_, text)| match text.replace("\n# ", "\n") {
+        program if program.contains("fn main") => program,
+        lines => format!(
+            r#"use quipu::client::*;
+            #[tokio::main]
+            async fn main() -> Result<(), Box<dyn std::error::Error>> {{
+                {lines}
+                Ok(println!("{{:?}}", client.describe_topic("orders").await?))
+            }}"#
+        ),
+    })
 }
 
 async fn run(page: &str, script: &str) {
@@ -71,6 +100,24 @@ async fn the_examples_of_the_readme_work() {
 #[tokio::test]
 async fn the_examples_for_clients_work() {
     run("src/docs/clients.md", "clients").await;
+}
+
+#[tokio::test]
+#[ignore = "builds the client and its dependencies once more"]
+async fn the_examples_in_rust_work() {
+    let root = env!("CARGO_MANIFEST_DIR");
+    let programs = Path::new(env!("CARGO_TARGET_TMPDIR")).join("pages/rust/src/bin");
+    fs::create_dir_all(&programs).unwrap();
+    for (name, page) in [("readme", "README.md"), ("clients", "src/docs/clients.md")] {
+        let page = fs::read_to_string(Path::new(root).join(page)).unwrap();
+        for (n, program) in rust_programs(&page).enumerate() {
+            fs::write(programs.join(format!("{name}-{n}.rs")), program).unwrap();
+        }
+    }
+    let built =
+        shell("pages/rust", BUILD_RUST, 3 * TIMEOUT, |shell| _ = shell.env("ROOT", root)).await;
+    assert!(built.status.success(), "{}", String::from_utf8_lossy(&built.stderr));
+    run("LICENSE", "rust").await;
 }
 
 #[tokio::test]

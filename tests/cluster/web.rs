@@ -1,15 +1,14 @@
 //! HTTP clients while leaders change and fail.
 
-use std::cell::{Cell, RefCell};
+use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
+use std::net::SocketAddr;
 
-use futures_util::future::{join, join_all};
+use futures_util::future::{join_all, join3, try_join_all};
 use quipu::batch::Record;
 use quipu::client::{Client, NewTopic, ProducerConfig};
 use serde_json::Value;
 use tempfile::TempDir;
-use tokio::time::sleep;
 
 use crate::http1::{Following, get, post};
 use crate::processes::tls::is_required;
@@ -45,96 +44,95 @@ async fn a_response_continues_after_the_failure_of_a_leader() {
     assert_eq!(following.event().await.unwrap()["value"], "after");
 }
 
-/// Moves the leaders of two partitions from node to node, and counts how often.
-async fn change_leaders(client: &Client, changes: &Cell<usize>) {
-    for n in 0.. {
-        let moved = client.transfer_leadership("t", n % 2, u64::from(n / 2 % 3) + 1).await;
-        changes.set(changes.get() + usize::from(moved.is_ok()));
-        sleep(Duration::from_millis(300)).await;
-    }
-}
-
-/// The records that a client has received, with their numbers. Events and lines have the same form.
-#[derive(Default)]
+/// The records that a browser has received, with their numbers.
 struct Received {
     counts: BTreeMap<(u64, u64), usize>,
     /// The last position.
-    next: Option<String>,
+    next: String,
 }
 
 impl Received {
-    fn take(&mut self, line: &str) {
-        self.next = line.strip_prefix("id: ").map(str::to_owned).or(self.next.take());
-        let line: Value = line
-            .strip_prefix("data: ")
-            .and_then(|line| serde_json::from_str(line).ok())
-            .unwrap_or_default();
+    fn take(&mut self, json: &str) {
+        let line: Value = serde_json::from_str(json).unwrap();
         if let (Some(partition), Some(offset)) =
             (line["partition"].as_u64(), line["offset"].as_u64())
         {
             *self.counts.entry((partition, offset)).or_default() += 1;
         }
     }
+
+    /// Continues the event stream until it is cut after `bytes`. An incomplete event does not count.
+    async fn follow(&mut self, address: SocketAddr, mut bytes: usize) {
+        let header = format!("Accept: text/event-stream\r\nLast-Event-ID: {}\r\n", self.next);
+        let mut following = Following::start(address, "t?from=earliest", &header).await;
+        let mut event = Vec::new();
+        while let Some(line) = following.line().await {
+            let Some(left) = bytes.checked_sub(line.len() + 1) else { return };
+            bytes = left;
+            if !line.is_empty() {
+                event.push(line);
+                continue;
+            }
+            for line in event.drain(..) {
+                match line.split_once(": ") {
+                    Some(("id", next)) => next.clone_into(&mut self.next),
+                    Some(("data", json)) => self.take(json),
+                    _ => {}
+                }
+            }
+        }
+    }
+
+    /// Reads the remaining records.
+    async fn finish(&mut self, address: SocketAddr) {
+        let path = format!("/topics/t?from={}", self.next);
+        let read = async || Some(get(address, &path).await).filter(|rest| rest.status == 200);
+        let rest = wait_for("the remaining records", read).await;
+        rest.body.lines().for_each(|line| self.take(line));
+        let last: Value = serde_json::from_str(rest.body.lines().last().unwrap()).unwrap();
+        last["next"].as_str().unwrap().clone_into(&mut self.next);
+    }
 }
 
-/// Cuts event streams after any number of bytes, and continues each at another node, while records arrive.
+/// In each run, records arrive, a leader changes, and an event stream is cut three times and continued at another node.
 #[tokio::test(flavor = "multi_thread")]
 async fn cut_event_streams_miss_no_record_while_leaders_change() {
-    const CUTS: usize = 100;
-    const VALUE: &[u8] = &[b'x'; 200];
+    const VALUE: &[u8] = &[b'x'; 1000];
     let Some((_root, nodes, client)) = start(2).await else { return };
     let addresses: Vec<_> = nodes.iter().map(|node| node.addresses.clients).collect();
-    let stored = RefCell::new(BTreeSet::new());
-    let is_read = Cell::new(false);
-    let write = async {
-        let producer = client.producer(ProducerConfig::new("t")).await.unwrap();
-        let record = Record { key: None, value: Some(VALUE), headers: &[], event_time_ms: None };
-        while !is_read.get() {
-            let sent = join_all((0..200).map(|_| producer.send(&record))).await;
-            for position in join_all(sent.into_iter().map(Result::unwrap)).await {
-                let position = position.unwrap();
-                stored.borrow_mut().insert((u64::from(position.partition), position.offset));
+    let producer = client.producer(ProducerConfig::new("t")).await.unwrap();
+    let record = Record { value: Some(VALUE), ..Record::default() };
+    let mut received = Received { counts: BTreeMap::new(), next: "earliest".to_owned() };
+    let mut changes = 0;
+    for run in 0..100 {
+        let is_read = Cell::new(false);
+        let write = async {
+            let mut stored = BTreeSet::new();
+            while !is_read.get() {
+                let sent = join_all((0..20).map(|_| producer.send(&record))).await;
+                let positions = try_join_all(sent.into_iter().map(Result::unwrap)).await.unwrap();
+                stored.extend(positions.iter().map(|at| (u64::from(at.partition), at.offset)));
             }
-        }
-    };
-    let read = async {
-        let mut received = Received::default();
-        for cut in 0..CUTS {
-            let last = received.next.as_ref().map(|next| format!("Last-Event-ID: {next}\r\n"));
-            let header = format!("Accept: text/event-stream\r\n{}", last.unwrap_or_default());
-            let address = addresses[cut % addresses.len()];
-            let mut following = Following::start(address, "t?from=earliest", &header).await;
-            let mut left = 1 + cut * 7_919 % 200_000;
-            while left > 0 {
-                let Some(line) = following.line().await else { break };
-                left = left.saturating_sub(line.len());
-                received.take(&line);
+            stored
+        };
+        let read = async {
+            for cut in 3 * run..3 * run + 3 {
+                received.follow(addresses[(run + cut) % 3], cut * 7_919 % 100_000).await;
             }
-        }
-        is_read.set(true);
-        received
-    };
-    let changes = Cell::new(0);
-    let mut received = tokio::select! {
-        ((), received) = join(write, read) => received,
-        () = change_leaders(&client, &changes) => unreachable!("leaders change until the end"),
-    };
-    let rest = format!("/topics/t?from={}", received.next.as_ref().unwrap());
-    let rest = get(addresses[0], &rest).await;
-    rest.body.lines().for_each(|line| received.take(&format!("data: {line}")));
-
-    let stored = stored.take();
-    let missing: Vec<_> =
-        stored.iter().filter(|place| !received.counts.contains_key(place)).collect();
-    assert!(missing.is_empty(), "{} of {} are missing: {missing:?}", missing.len(), stored.len());
-    assert_eq!(received.counts.len(), stored.len(), "records arrived that were not stored");
-    let repeated = received.counts.values().sum::<usize>() - stored.len();
-    println!(
-        "{CUTS} cuts, {} changes of leaders, {} records, {repeated} came again",
-        changes.get(),
-        stored.len()
-    );
-    assert!(changes.get() > 10, "the leaders have changed {} times", changes.get());
-    // A position follows after 64 KiB.
-    assert!(repeated <= CUTS * (64 << 10) / VALUE.len(), "{repeated} records came again");
+            is_read.set(true);
+        };
+        let change = client.transfer_leadership("t", run as u32 % 2, run as u64 / 2 % 3 + 1);
+        let (stored, (), changed) = join3(write, read, change).await;
+        changes += usize::from(changed.is_ok());
+        received.finish(addresses[run % 3]).await;
+        let counts = std::mem::take(&mut received.counts);
+        assert!(counts.keys().eq(&stored), "run {run}: stored {stored:?}, received {counts:?}");
+        let repeated = counts.values().sum::<usize>() - stored.len();
+        // A position follows after 64 KiB.
+        assert!(
+            repeated <= 3 * (64 << 10) / VALUE.len(),
+            "run {run}: {repeated} records came again"
+        );
+    }
+    assert!(changes > 50, "the leaders have changed {changes} times");
 }

@@ -1,5 +1,10 @@
 //! Calls over HTTP, as JSON and in the Connect protocol.
 
+use std::collections::BTreeSet;
+use std::mem::discriminant;
+use std::net::SocketAddr;
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::{Buf as _, Bytes};
 use prost::Message as _;
 use prost_reflect::{DynamicMessage, Kind, MethodDescriptor, ReflectMessage as _, Value};
@@ -28,7 +33,7 @@ fn unary_calls() -> Vec<(Method, MethodDescriptor)> {
     named.collect()
 }
 
-/// Returns a message as JSON. Numbers are 0, because they can differ between two calls.
+/// Returns a message as JSON.
 fn json_of(message: &DynamicMessage) -> Json {
     fn value_of(value: &Value, kind: &Kind) -> Json {
         match (value, kind) {
@@ -42,11 +47,21 @@ fn json_of(message: &DynamicMessage) -> Json {
             (Value::Map(entries), Kind::Message(kind)) => {
                 let kind = kind.map_entry_value_field().kind();
                 let entry = |(key, value): (&prost_reflect::MapKey, _)| {
-                    (key.as_str().unwrap().to_owned(), value_of(value, &kind))
+                    let key = key
+                        .as_u64()
+                        .map_or_else(|| key.as_str().unwrap().to_owned(), |n| n.to_string());
+                    (key, value_of(value, &kind))
                 };
                 Json::Object(entries.iter().map(entry).collect())
             }
-            _ => json!(0),
+            (Value::U32(number), _) => json!(number),
+            (Value::I32(number), _) => json!(number),
+            (Value::U64(number), _) if *number <= 1 << 53 => json!(number),
+            (Value::I64(number), _) if number.unsigned_abs() <= 1 << 53 => json!(number),
+            (Value::U64(number), _) => json!(number.to_string()),
+            (Value::I64(number), _) => json!(number.to_string()),
+            (Value::Bytes(bytes), _) => json!(BASE64_STANDARD.encode(bytes)),
+            other => panic!("{other:?}"),
         }
     }
     let fields = message.descriptor();
@@ -57,22 +72,19 @@ fn json_of(message: &DynamicMessage) -> Json {
     Json::Object(fields.map(json).collect())
 }
 
-/// Removes all numbers, which can differ between two calls.
-fn without_numbers(mut value: Json) -> Json {
-    match &mut value {
-        Json::Number(_) => value = json!(0),
-        // Large numbers are strings.
-        Json::String(text) if text.parse::<u64>().is_ok() => value = json!(0),
-        Json::String(text) => text.retain(|c| !c.is_ascii_digit() && c != '.'),
-        Json::Array(items) => {
-            items.iter_mut().for_each(|item| *item = without_numbers(item.take()));
+/// Returns true if a result equals that of the call before or after it. Values that differ between these are not compared.
+fn agrees(found: &Json, before: &Json, after: &Json) -> bool {
+    match (found, before) {
+        _ if found == before || found == after => true,
+        (Json::Object(fields), Json::Object(expected)) => {
+            fields.keys().eq(expected.keys())
+                && fields.iter().all(|(name, value)| agrees(value, &before[name], &after[name]))
         }
-        Json::Object(fields) => {
-            fields.values_mut().for_each(|field| *field = without_numbers(field.take()));
+        (Json::Array(items), Json::Array(expected)) if items.len() == expected.len() => {
+            items.iter().enumerate().all(|(n, item)| agrees(item, &before[n], &after[n]))
         }
-        _ => {}
+        _ => before != after && discriminant(found) == discriminant(before),
     }
-    value
 }
 
 /// Makes a gRPC call. Returns its response, or its error.
@@ -86,49 +98,65 @@ async fn grpc(
     match call_encoded(&mut channel.clone(), method, request, MESSAGE_BYTES_MAX).await {
         Ok(mut response) => {
             let response = response.copy_to_bytes(response.remaining());
-            without_numbers(json_of(&DynamicMessage::decode(kind.output(), response).unwrap()))
+            json_of(&DynamicMessage::decode(kind.output(), response).unwrap())
         }
-        Err(status) => without_numbers(json!(status.message())),
+        Err(status) => json!(status.message()),
     }
 }
 
 fn outcome(response: &Response) -> Json {
     let mut json = response.json();
-    without_numbers(if response.status == 200 { json } else { json["message"].take() })
+    if response.status == 200 { json } else { json["message"].take() }
 }
 
+/// Creates a topic with a record and a group, unless they exist. Both have the name `name`.
+async fn prepare(address: SocketAddr, mode: &str) {
+    let topic = json!({"name": "name", "partition_count": 1});
+    if post(address, "/quipu.v1.TopicService/CreateTopic", topic.to_string()).await.status == 200 {
+        assert_eq!(post(address, "/topics/name", "value").await.status, 200);
+    }
+    let group = json!({"name": "name", "topics": ["name"], "mode": mode, "start": {"offset": 0}});
+    let created = post(address, "/quipu.v1.GroupService/CreateGroup", group.to_string()).await;
+    assert!(matches!(created.status, 200 | 409), "{created:?}");
+}
+
+/// Returns a request whose texts are `name`, for gRPC and as JSON. Only the first `count` of them are set.
+fn request_of(kind: &MethodDescriptor, count: usize) -> (DynamicMessage, Json) {
+    let mut message = DynamicMessage::new(kind.input());
+    let mut object = json!({});
+    for field in kind.input().fields().filter(|field| field.kind() == Kind::String).take(count) {
+        let value = Value::String("name".to_owned());
+        let is_list = field.is_list();
+        object[field.name()] = if is_list { json!(["name"]) } else { json!("name") };
+        message.set_field(&field, if is_list { Value::List(vec![value]) } else { value });
+    }
+    (message, object)
+}
+
+/// The tests of `web/json.rs` convert each field of each message.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_call_has_the_same_outcome_as_json() {
-    let cluster = Cluster::single_node().await;
-    let node = &cluster.nodes[0];
-    let channel = node.channel().await;
-    let mut succeeded = 0;
-    for (method, kind) in unary_calls() {
-        for text in ["", "name"] {
-            let mut message = DynamicMessage::new(kind.input());
-            let mut object = json!({});
-            let texts = kind.input();
-            let texts =
-                texts.fields().filter(|field| field.kind() == Kind::String && !text.is_empty());
-            for field in texts {
-                let value = Value::String(text.to_owned());
-                let is_list = field.is_list();
-                object[field.name()] = if is_list { json!([text]) } else { json!(text) };
-                message.set_field(&field, if is_list { Value::List(vec![value]) } else { value });
-            }
-            // The second creation of something fails.
-            let before = grpc(&channel, method, &message, &kind).await;
+    let mut succeeded = BTreeSet::new();
+    for mode in ["GROUP_MODE_STREAM", "GROUP_MODE_QUEUE"] {
+        let cluster = Cluster::single_node().await;
+        let node = &cluster.nodes[0];
+        let channel = node.channel().await;
+        for ((method, kind), count) in
+            unary_calls().iter().flat_map(|call| [0, 1, 9].map(|n| (call, n)))
+        {
+            let (message, object) = request_of(kind, count);
+            prepare(node.address, mode).await;
+            let before = grpc(&channel, *method, &message, kind).await;
+            prepare(node.address, mode).await;
             let response = post(node.address, method.path(), object.to_string()).await;
-            let after = grpc(&channel, method, &message, &kind).await;
+            prepare(node.address, mode).await;
+            let after = grpc(&channel, *method, &message, kind).await;
             let found = outcome(&response);
-            assert!(
-                found == before || found == after,
-                "{method:?}: {response:?}\n{before}\n{after}"
-            );
-            succeeded += usize::from(response.status == 200);
+            assert!(agrees(&found, &before, &after), "{method:?}: {response:?}\n{before}\n{after}");
+            succeeded.extend((response.status == 200).then_some(method.name()));
         }
     }
-    assert!(succeeded > 10, "only {succeeded} calls have succeeded");
+    assert!(succeeded.len() > 20, "only these calls have succeeded: {succeeded:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

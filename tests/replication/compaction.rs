@@ -10,11 +10,12 @@ use std::time::Duration;
 
 use quipu::batch::{BatchBuilder, Codec, Limits, Record, Scratch, verify_stored};
 use quipu::partition::{
-    Acks, Command, Compact, CompactError, Handle, RecordCopy, RequestError, compact,
+    Acks, Command, Compact, CompactError, CopiedRecords, Handle, RecordCopy, RequestError, compact,
+    compacted_before,
 };
 use quipu::raft::Durability;
 use quipu::storage::fs::Fs;
-use quipu::storage::{Access, Compacted, Entry, Kind};
+use quipu::storage::{Access, Entry, Kind};
 use quipu::types::NodeId;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -157,10 +158,8 @@ impl World {
         next.deleted_before =
             state.deleted_before.max(state.finished_before.min(end.saturating_sub(1)));
         if self.cut_off.is_none() && state.may_ask() {
-            let boundaries = self
-                .handles()
-                .into_iter()
-                .map(|handle| handle.reader().compacted().compared_before);
+            let boundaries =
+                self.handles().into_iter().map(|handle| compacted_before(handle.reader()));
             next.finished_before = state.finished_before.max(boundaries.min().unwrap());
         }
         self.deletions = next.deleted_before;
@@ -175,7 +174,7 @@ impl World {
             return;
         }
         let memory = 64 + self.random.below(MEMORY_BYTES) as usize;
-        let pass = move || compact(&handle, &goal, memory, &mut |_| {});
+        let pass = move || compact(handle.committed(), &goal, memory, &mut |_| {});
         match tokio::task::spawn_blocking(pass).await.unwrap() {
             Ok(_) | Err(CompactError::Changed) => {}
             Err(error) => panic!("{error}"),
@@ -190,31 +189,18 @@ impl World {
         for n in &reachable {
             let reader = handles[*n].reader();
             for range in reader.missing_records() {
-                let mut copy = RecordCopy::new(reader, range.start).unwrap();
-                let mut state: Option<Compacted> = None;
-                let mut next = range.start;
+                let mut copy = RecordCopy::new(reader, range.clone()).unwrap();
                 // The end of a long range can follow later.
-                let steps = 1 + self.random.below(10);
-                for _ in 0..steps {
+                for _ in 0..1 + self.random.below(10) {
                     let from = reachable[self.random.below(reachable.len() as u64) as usize];
-                    if from == *n || next == range.end {
-                        continue;
+                    let Some(offsets) = copy.wanted().filter(|_| from != *n) else { continue };
+                    if let Ok(found) = CopiedRecords::read(handles[from].committed(), offsets, 500)
+                    {
+                        copy.add(&found).unwrap();
                     }
-                    let source = &handles[from];
-                    let before = source.reader().compacted();
-                    let Ok(found) = source.fetch(next..range.end, 500, Access::Blocking) else {
-                        continue;
-                    };
-                    let seen = before.with(source.reader().compacted());
-                    state = Some(state.map_or(seen, |state| state.with(seen)));
-                    let part = next..found.next_offset.min(range.end);
-                    for entry in &found.batches {
-                        copy.add(entry, |offset, _| part.contains(&offset)).unwrap();
-                    }
-                    next = part.end;
                 }
-                if next > range.start {
-                    copy.finish(next, state.unwrap()).unwrap();
+                if copy.wanted() != Some(range) {
+                    copy.finish().unwrap();
                     self.copies.set(self.copies.get() + 1);
                 }
             }
@@ -409,7 +395,7 @@ async fn tombstones_stay_until_all_replicas_of_this_cluster_have_compacted() {
     wait_for("the records", || (leader.status().high_watermark == end).then_some(()));
     for (finished_before, has_tombstones) in [(0, true), (end, false)] {
         let goal = Compact { before: end, deleted_before: end, finished_before, finished_ms: 0 };
-        compact(leader, &goal, 1 << 20, &mut |_| {}).unwrap();
+        compact(leader.committed(), &goal, 1 << 20, &mut |_| {}).unwrap();
         assert_eq!(leader.reader().compacted().first_deletion < end, has_tombstones);
     }
 }
@@ -441,7 +427,8 @@ async fn twenty_million_keys_are_compacted_in_64_mib() {
     }
     let leader = cluster.leader(0);
     let goal = Compact { before: end, ..Compact::default() };
-    let passes = (1..).find(|_| compact(leader, &goal, 64 << 20, &mut |_| {}).unwrap().is_complete);
+    let passes = (1..)
+        .find(|_| compact(leader.committed(), &goal, 64 << 20, &mut |_| {}).unwrap().is_complete);
     println!("{passes:?} passes");
     let (mut next, mut count) = (0, 0);
     while next < end {

@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use quipu::batch::{BatchBuilder, Codec, Limits, Record, Scratch, verify_stored};
 use quipu::partition::{
     Acks, Command, FenceGeneration, GroupId, InitProducer, OffsetCommit, Rejection, Reply, Request,
     Response,
@@ -102,6 +103,9 @@ pub struct Clients {
     durability: Durability,
     /// The high watermark can then be before acknowledged records.
     has_transactions: bool,
+    /// The record batches by their checksums, if they have keys.
+    pub payloads: BTreeMap<u32, Bytes>,
+    has_keys: bool,
     is_finishing: bool,
     /// Appends that need a quorum. The flag is true for retries.
     quorum: BTreeMap<RequestId, (LogId, bool)>,
@@ -133,6 +137,8 @@ impl Clients {
             payload_max: plan.payload_max,
             durability: plan.durability,
             has_transactions: plan.has_transactions,
+            payloads: BTreeMap::new(),
+            has_keys: plan.has_compaction,
             is_finishing: false,
             quorum: BTreeMap::new(),
             tally: Tally::default(),
@@ -230,9 +236,13 @@ impl Clients {
         let len = self.rng.between(8, self.payload_max) as usize;
         let mut payload = value.to_le_bytes().to_vec();
         payload.resize(len, value as u8);
-        let payload = Bytes::from(payload);
-        let crc = crc32fast::hash(&payload);
         let records = self.rng.between(1, 3) as u32;
+        let payload =
+            if self.has_keys { self.with_keys(value, &payload, records) } else { payload.into() };
+        let crc = crc32fast::hash(&payload);
+        if self.has_keys {
+            self.payloads.insert(crc, payload.clone());
+        }
         let mut batch = Entry::new(Kind::Records, 0, 0, payload, crc).with_records(0, records);
         if let Some(producer) = producer {
             batch.header.producer_id = producer.id;
@@ -240,6 +250,32 @@ impl Clients {
             batch.header.base_sequence = producer.next_sequence;
         }
         Write { value, batch, acks: Acks::Quorum, floor: 0, is_in_doubt: false, is_last: false }
+    }
+
+    /// Returns a record batch with random keys. The event time of its records is `value`.
+    fn with_keys(&mut self, value: u64, bytes: &[u8], records: u32) -> Bytes {
+        let mut builder = BatchBuilder::new(Limits::default());
+        for _ in 0..records {
+            // Keys that change seldom show mistakes that later records would hide.
+            let keys = if self.rng.chance(600) { 3 } else { 40 };
+            let record = Record {
+                key: Some(&[self.rng.below(keys) as u8]),
+                value: self.rng.chance(650).then_some(bytes),
+                event_time_ms: Some(value.cast_signed()),
+                ..Record::default()
+            };
+            builder.append(&record).unwrap();
+        }
+        builder.build(Codec::None).unwrap()
+    }
+
+    fn value_of(&self, payload: &Bytes, record_count: u32) -> u64 {
+        if !self.has_keys {
+            return u64::from_le_bytes(payload[..8].try_into().unwrap());
+        }
+        let mut scratch = Scratch::default();
+        let batch = verify_stored(payload, None, record_count, &mut scratch).unwrap();
+        batch.records().next().unwrap().event_time_ms.unwrap().cast_unsigned()
     }
 
     /// Removes an append from the pending ones. Returns its group and whether it is a retry, or
@@ -414,7 +450,7 @@ impl Clients {
             let mut found: BTreeMap<u64, Vec<u64>> = BTreeMap::new();
             for (header, payload) in batches(oracle.committed_of(*group)) {
                 let Some(payload) = payload else { continue };
-                let value = u64::from_le_bytes(payload[..8].try_into().unwrap());
+                let value = self.value_of(payload, header.record_count);
                 found.entry(value).or_default().push(header.base_offset);
             }
             for (value, offset) in &ledger.acked {

@@ -183,6 +183,14 @@ fn transactions_are_stored_as_a_whole_or_not_at_all() {
     run_seeds(runs::REPLICATION, plan::TRANSACTION_SEEDS, &states);
 }
 
+/// Replicas compact a table and copy it from each other, while they have faults.
+#[test]
+fn compaction_changes_no_table() {
+    let states =
+        ["compacted-records-copied", "power-cut-in-compaction", "table-read-from-several-replicas"];
+    run_seeds(runs::REPLICATION, plan::COMPACTION_SEEDS, &states);
+}
+
 /// Clusters take over a topic from each other, while nodes and the network fail.
 #[test]
 fn topics_move_between_clusters() {

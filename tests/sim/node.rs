@@ -17,6 +17,7 @@ use quipu::types::{LogId, NodeId, ReplicaId};
 
 use crate::rng::Rng;
 use crate::tally::Tally;
+use crate::world::Compactor;
 
 const ROOT: &str = "/data";
 
@@ -62,6 +63,7 @@ pub struct RunningNode {
     pub is_retry_due: bool,
     /// Events that are not yet part of the total.
     pub tally: Tally,
+    pub compactor: Compactor,
 }
 
 pub fn raft_config() -> Config {
@@ -148,6 +150,7 @@ impl Node {
             is_sync_due: false,
             is_retry_due: false,
             tally: Tally::default(),
+            compactor: Compactor::default(),
         };
         for (group, replica) in &self.replicas {
             running.open(*group, *replica, durability)?;
@@ -239,6 +242,7 @@ impl Node {
         self.replicas.remove(&group);
         running.inputs.push(Input::Close(group));
         running.closing.push(group);
+        running.compactor = Compactor::default();
         self.claimed.remove(&group).unwrap_or(0)
     }
 }
@@ -383,7 +387,7 @@ impl RunningNode {
         Ok(moved)
     }
 
-    fn retain_one(
+    pub fn retain_one(
         &mut self,
         group: LogId,
         is_round: bool,
@@ -442,6 +446,8 @@ pub struct Kept {
     pub last_index: u64,
     /// The last entry that the replica counts as having.
     pub claimed: u64,
+    /// True if compacted records are lost or damaged.
+    pub lacks_records: bool,
 }
 
 impl Kept {
@@ -453,7 +459,9 @@ impl Kept {
     /// Returns whether all entries exist.
     pub fn is_whole(&self) -> bool {
         let mut indices = self.first_index..=self.last_index;
-        self.has_end() && indices.all(|index| self.chains.contains_key(&index))
+        self.has_end()
+            && !self.lacks_records
+            && indices.all(|index| self.chains.contains_key(&index))
     }
 }
 
@@ -464,13 +472,22 @@ pub fn kept(fs: &SimFs, group: LogId) -> Option<Kept> {
     for segment in reader.segments().iter() {
         reader.verify_segment(segment.base_index()).ok()?;
     }
+    scrub_compacted(&reader);
+    let lacks_records = !reader.missing_records().is_empty();
     let first_index = reader.first_index();
     let last_index = reader.last_index();
     let indices = (first_index..=last_index).filter(|index| is_readable(&reader, *index));
     let chain =
         |index| reader.header(index, Access::Blocking).map(|header| (index, header.chain_checksum));
     let chains = indices.filter_map(|index| chain(index).ok()).collect();
-    Some(Kept { chains, first_index, last_index, claimed })
+    Some(Kept { chains, first_index, last_index, claimed, lacks_records })
+}
+
+/// Marks the compacted files of a log that are damaged.
+pub fn scrub_compacted(reader: &LogReader) {
+    for file in reader.compacted_files() {
+        reader.scrub_compacted(&file, &mut |_| {}).expect("a compacted file can be opened");
+    }
 }
 
 /// Returns whether an entry can be read and is valid.

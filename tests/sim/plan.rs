@@ -19,6 +19,9 @@ pub const QUEUE_SEEDS: u64 = 1 << 41;
 /// From this seed on, simulations have transactions instead.
 pub const TRANSACTION_SEEDS: u64 = 1 << 42;
 
+/// From this seed on, simulations compact their only group instead.
+pub const COMPACTION_SEEDS: u64 = 1 << 43;
+
 /// The parameters of a simulation. Each seed has a different mix of faults.
 #[derive(Debug, Clone)]
 pub struct Plan {
@@ -60,6 +63,12 @@ pub struct Plan {
     pub has_queue: bool,
     /// True if clients write to several groups in transactions.
     pub has_transactions: bool,
+    /// True if records have keys, and the group is compacted.
+    pub has_compaction: bool,
+    /// Mean time between two steps of compaction on a node, in milliseconds.
+    pub compact_every_ms: u64,
+    /// Steps of compaction in which the power fails, per thousand.
+    pub compaction_cuts: u64,
     /// See `Node::is_prompt`.
     pub is_prompt: bool,
     /// True if all disks are slow after the faults, and a leader ends. A vote then takes longer than the election
@@ -155,7 +164,10 @@ impl Plan {
             fault_ms_max: 2_000,
             has_mirror: (MIRROR_SEEDS..QUEUE_SEEDS).contains(&seed),
             has_queue: (QUEUE_SEEDS..TRANSACTION_SEEDS).contains(&seed),
-            has_transactions: seed >= TRANSACTION_SEEDS,
+            has_transactions: (TRANSACTION_SEEDS..COMPACTION_SEEDS).contains(&seed),
+            has_compaction: seed >= COMPACTION_SEEDS,
+            compact_every_ms: 0,
+            compaction_cuts: 0,
             is_prompt: seed % 16 == 15,
             are_disks_slow: seed % 16 == 14 && seed < MIRROR_SEEDS,
         };
@@ -177,6 +189,14 @@ impl Plan {
             plan.weights.retain(|(kind, _)| {
                 !matches!(kind, FaultKind::Retention | FaultKind::Damage | FaultKind::DamageOfAll)
             });
+        }
+        if plan.has_compaction {
+            // The checks need all records.
+            (plan.groups, plan.clients, plan.retention_bytes) = (1, 4, None);
+            plan.faults_ms /= 2;
+            plan.payload_max = plan.payload_max.clamp(100, 600);
+            plan.compact_every_ms = rng.between(10, 50);
+            plan.compaction_cuts = *rng.pick(&[0, 10, 50]).expect("a choice");
         }
         plan
     }

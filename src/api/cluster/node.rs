@@ -4,6 +4,7 @@ use std::collections::HashMap;
 
 use super::{ALIVE_WITHIN, quarantine};
 use crate::api::context::Context;
+use crate::api::counters::Obstacle;
 use crate::api::error::Error;
 use crate::cluster::command::{self, topic_of};
 use crate::cluster::{Node, StoppedReplica};
@@ -71,10 +72,10 @@ fn stopped(context: &Context) -> Vec<api::StoppedReplica> {
 fn uncompacted(context: &Context) -> Vec<api::UncompactedPartition> {
     let state = context.node().state();
     let problems = context.counters().not_compacted.load();
-    let describe = |(log, reason): (&LogId, &String)| {
+    let describe = |(log, obstacle): (&LogId, &Obstacle)| {
         let (topic, partition) = topic_of(*log)?;
         let topic = state.topic(topic)?.name.clone();
-        Some(api::UncompactedPartition { topic, partition, reason: reason.clone() })
+        Some(api::UncompactedPartition { topic, partition, reason: obstacle.reason.clone() })
     };
     problems.iter().filter_map(describe).take(REPLICAS_MAX).collect()
 }

@@ -175,7 +175,7 @@ async fn fetch_local(
             (_, false) => context.node().replica(log).ok_or_else(|| context.not_leader(log))?,
         };
         let has_offset = params.offset <= handle.status().high_watermark;
-        if !(handle.is_leader() || has_offset && handle.has_latest_records()) {
+        if !(handle.is_leader() || has_offset && handle.committed().has_latest_records()) {
             return Err(context.not_leader(log));
         }
         // Another leader may have the offset. The client would give up, or begin again elsewhere.

@@ -37,7 +37,6 @@ use super::{
     Command, Decision, Reply, ShardPool, ShardPoolConfig, SharedSyncer, StateRead, SubmitError,
     TOKEN_BITS,
 };
-use crate::raft::group::Group;
 use crate::raft::input::Input;
 use crate::raft::message::Priority;
 use crate::raft::outputs::{Outputs, ReplicaStatus};
@@ -219,10 +218,7 @@ impl<M: StateMachine> EventLoop<M> {
     fn handle_command(&mut self, command: Command<M>) -> storage::Result<()> {
         match command {
             Command::Input(Input::Messages(mut messages)) => {
-                messages.retain(|message| {
-                    let committed = || self.shard.group(message.group).map_or(0, Group::committed);
-                    self.disk.may_receive(message, committed)
-                });
+                messages.retain(|message| self.disk.may_receive(&self.shard, message));
                 self.inputs.push(Input::Messages(messages));
             }
             Command::Input(input) => self.inputs.push(input),

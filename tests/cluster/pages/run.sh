@@ -110,6 +110,23 @@ from quipu.v1 import topic_pb2, topic_pb2_grpc' 'topic_pb2_grpc.TopicServiceStub
 print("listed")'
 }
 
+rust() {
+    local programs=$BUILD/rust/target/debug
+    node 1
+    quipu topic create orders
+    quipu group create billing --topic orders --from earliest
+    until_printed '1 jug' "$programs/readme-0"
+    until_printed '2 cups' "$programs/clients-1"
+    stop_nodes
+    quipu keygen tls
+    node 1 --tls-dir tls --advertise log-1:7401
+    cp tls/ca.crt .
+    export QUIPU_CA=ca.crt QUIPU_TOKEN=tls/admin.token
+    quipu topic create orders
+    quipu user create shop --read orders >shop.token
+    until_printed orders "$programs/clients-0"
+}
+
 links() {
     node 1
     node 2

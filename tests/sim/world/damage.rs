@@ -11,7 +11,7 @@ use quipu::raft::Durability;
 use quipu::types::{LogId, NodeId};
 
 use super::World;
-use crate::node::{Kept, is_readable, kept};
+use crate::node::{Kept, is_readable, kept, scrub_compacted};
 use crate::rng::Rng;
 
 const SECTOR_BYTES: usize = 512;
@@ -95,6 +95,9 @@ impl World {
         let (Some(before), Some(after)) = (kept(&node.fs, group), kept(&damaged, group)) else {
             return false;
         };
+        if after.lacks_records && !before.lacks_records {
+            return self.are_records_elsewhere(id, group);
+        }
         // The same sectors can contain unsynced entries of a running node. Their corruption could
         // not be detected.
         let running = node.running.as_ref().and_then(|running| running.disk.log(group));
@@ -108,6 +111,15 @@ impl World {
             .collect();
         let is_end = !after.has_end();
         is_detected && !lost.is_empty() && self.exist_elsewhere(id, group, &lost, is_end)
+    }
+
+    /// Returns true if all other replicas are intact, and have the compacted records of a node.
+    fn are_records_elsewhere(&self, id: NodeId, group: LogId) -> bool {
+        let mut others =
+            self.desired[&group].iter().map(|replica| replica.node()).filter(|other| *other != id);
+        self.desired[&group].len() >= 2
+            && self.has_desired_replicas(group)
+            && others.all(|other| self.is_whole(other, group))
     }
 
     /// Returns whether the lost entries exist on other disks or were never replicated.
@@ -189,6 +201,7 @@ impl World {
                 for segment in reader.segments().iter() {
                     reader.verify_segment(segment.base_index()).expect("a segment can be read");
                 }
+                scrub_compacted(&reader);
             }
         }
     }
@@ -206,6 +219,9 @@ fn choose_modification(
         is_in && path.extension().is_some_and(|extension| extension == "seg")
     };
     let paths: Vec<_> = node.fs.paths().into_iter().filter(is_segment).collect();
+    let (compacted, segments): (Vec<_>, Vec<_>) =
+        paths.into_iter().partition(|path| path.to_string_lossy().contains("compacted"));
+    let paths = if !compacted.is_empty() && rng.chance(600) { compacted } else { segments };
     // Usually select the newest segment, because it has the most recent entries.
     let last = paths.last().filter(|_| rng.chance(600)).cloned();
     let path = last.or_else(|| rng.pick(&paths).cloned())?;

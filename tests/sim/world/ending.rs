@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use quipu::raft::{Group, Input, Membership};
-use quipu::storage::Kind;
+use quipu::storage::{Kind, Log};
 use quipu::types::{LogId, NodeId, ReplicaId};
 
 use super::{Event, World};
@@ -114,6 +114,7 @@ impl World {
                     && found.persisted() == leader_group.last_index()
                     && (!self.plan.damages()
                         || self.has_only_unfillable_gaps(replica.node(), group))
+                    && (!self.plan.has_compaction || self.is_compacted(replica.node()))
             })
         });
         let voters: BTreeSet<_> = membership.voters.iter().copied().collect();
@@ -171,6 +172,9 @@ impl World {
             let membership = running.shard.group(group).unwrap().membership().clone();
             let mut seen: Option<(u32, u32)> = None;
             for replica in self.expected(group, &membership) {
+                if self.plan.has_compaction {
+                    self.check_table(replica.node());
+                }
                 let (running, _) = self.live_group(group, replica).unwrap();
                 let machine = running.shard.machine(group).unwrap();
                 let chain = running.disk.log(group).unwrap().tip().chain_checksum;
@@ -205,6 +209,17 @@ impl World {
                 let log = node.running.as_ref().and_then(|running| running.disk.log(*group));
                 text += &format!("    {:?}", running.map(Group::lost_tail));
                 text += &format!(" {:?}\n", log.map(|log| (log.tip(), log.missing_entries())));
+                if let Some(reader) = log.map(Log::reader).filter(|_| self.plan.has_compaction) {
+                    let files = reader.compacted_files();
+                    let files: Vec<_> =
+                        files.iter().map(|file| (file.offsets(), file.state())).collect();
+                    let segments: Vec<_> =
+                        reader.segments().iter().map(|segment| segment.base_offset()).collect();
+                    let (goal, missing) = (self.goal_on(node.id), reader.missing_records());
+                    text += &format!(
+                        "    {goal:?} {files:?}, segments {segments:?}, lacks {missing:?}\n"
+                    );
+                }
             }
         }
         text + &format!("{:?}\n{:?}\n{:?}", self.clients.all, self.workers, self.transactions)

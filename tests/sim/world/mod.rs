@@ -1,5 +1,6 @@
 //! The simulated environment: nodes, network, clients and faults with a common clock and one seed.
 
+mod compaction;
 mod damage;
 mod durable;
 mod ending;
@@ -8,6 +9,7 @@ mod mirror;
 mod network;
 mod operator;
 mod readers;
+mod tables;
 mod transactions;
 mod watch;
 mod workers;
@@ -22,8 +24,10 @@ use quipu::storage;
 use quipu::types::{ClusterId, LogId, NodeId, ReplicaId};
 use uuid::Uuid;
 
+pub use self::compaction::Compactor;
 use self::mirror::Copier;
 use self::network::dropped_name;
+use self::tables::TableReader;
 use self::transactions::Transactions;
 use self::watch::Observation;
 use self::workers::Workers;
@@ -104,6 +108,10 @@ enum Event {
     Work(usize),
     /// The clients and readers of transactions continue.
     Transact,
+    /// A node continues to compact.
+    Compact(NodeId),
+    /// A consumer of the compacted group reads.
+    ReadTable,
 }
 
 #[derive(Debug)]
@@ -120,6 +128,9 @@ pub struct World {
     copier: Option<Copier>,
     workers: Option<Workers>,
     transactions: Option<Transactions>,
+    table_reader: Option<TableReader>,
+    /// Keys and values of the committed records of the compacted group.
+    history: Vec<(u8, Option<u64>)>,
     pub oracle: Oracle,
     /// Disconnected pairs of nodes: sender and receiver.
     cut: BTreeSet<(NodeId, NodeId)>,
@@ -179,6 +190,8 @@ impl World {
             copier: mirror.map(|mirror| Copier::new(group_id(1), mirror)),
             workers,
             transactions,
+            table_reader: None,
+            history: Vec::new(),
             oracle: Oracle::default(),
             cut: BTreeSet::new(),
             are_faults_over: false,
@@ -239,7 +252,12 @@ impl World {
         }
         self.after(self.plan.fault_every_ms * 1000, Event::Fault);
         self.after(200_000, Event::Operate);
-        self.after(100_000, Event::Read);
+        if self.plan.has_compaction {
+            self.after(100_000, Event::ReadTable);
+            (1..=self.plan.nodes).for_each(|id| self.after(100_000, Event::Compact(NodeId(id))));
+        } else {
+            self.after(100_000, Event::Read);
+        }
         if self.copier.is_some() {
             self.after(50_000, Event::Copy);
         }
@@ -387,6 +405,8 @@ impl World {
             Event::Copy => self.copy(),
             Event::Work(n) => self.work(n),
             Event::Transact => self.transact(),
+            Event::Compact(node) => self.compact(node),
+            Event::ReadTable => self.read_slowly(),
         }
     }
 

@@ -122,7 +122,8 @@ impl World {
             return;
         };
         match Frame::decode(&FrameHeader { cluster: CLUSTER, from, to }, bytes.clone()) {
-            Ok(messages) => {
+            Ok(mut messages) => {
+                messages.retain(|message| running.disk.may_receive(&running.shard, message));
                 let is_transfer = |message: &&PeerMessage| {
                     message.kind == MessageKind::Vote && message.is_transfer
                 };

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::task::{Context, Waker};
 
-use quipu::partition::{FetchError, Outcomes, Response, State, fetch};
+use quipu::partition::{CommittedLog, FetchError, Outcomes, Response, State};
 use quipu::raft::{RequestId, Role};
 use quipu::storage::Access;
 use quipu::types::{LogId, NodeId};
@@ -172,7 +172,8 @@ impl World {
         let reader = node.running.as_ref()?.disk.reader(log)?;
         let outcomes = self.transactions.as_mut()?.outcomes.entry(key).or_default();
         let offsets = offset..u64::MAX;
-        let found = match fetch(&reader, status, outcomes, offsets, READ_BYTES, Access::Blocking) {
+        let committed = CommittedLog { reader: &reader, status: *status, outcomes };
+        let found = match committed.fetch(offsets, READ_BYTES, Access::Blocking) {
             Ok(found) => found,
             // The replica is behind.
             Err(FetchError::OutOfRange { .. }) => return None,

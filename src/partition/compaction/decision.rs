@@ -1,0 +1,101 @@
+//! The leader's decision which records the replicas remove.
+
+use crate::partition::Compact;
+
+/// Compaction begins when this much is not compacted.
+const DIRTY_BYTES: u64 = 64 << 20;
+
+/// Properties of a partition on which its leader decides.
+#[derive(Debug, Clone, Copy)]
+pub struct CompactFacts {
+    /// Records before this offset may be compacted.
+    pub before: u64,
+    /// Records before this offset are older than `max.compaction.lag.ms`.
+    pub overdue_before: u64,
+    /// Records before this offset are older than [`Self::DIRTY_MS`].
+    pub late_before: u64,
+    /// Length of the compacted records, and of the others.
+    pub bytes: (u64, u64),
+    /// Tombstones from this offset on stay.
+    pub last_record: u64,
+    /// Milliseconds since 1970.
+    pub now_ms: i64,
+    /// Tombstones go if all replicas had removed the earlier records of their keys at this time.
+    pub deletable_ms: i64,
+}
+
+impl CompactFacts {
+    /// Records of this age are compacted, even if they are few.
+    pub const DIRTY_MS: u64 = 60 * 60 * 1000;
+
+    /// Returns the next decision. `finished_before` is the lowest boundary of all replicas, if they have answered.
+    pub fn next(&self, state: &Compact, dirty_ratio: f64, finished_before: Option<u64>) -> Compact {
+        let mut next = *state;
+        let (clean, dirty) = self.bytes;
+        let is_worthwhile = dirty as f64 >= dirty_ratio * (clean + dirty) as f64
+            && (dirty >= DIRTY_BYTES || self.late_before > state.before);
+        if is_worthwhile || self.overdue_before > state.before {
+            next.before = state.before.max(self.before);
+        }
+        if state.finished_before > state.deleted_before && state.finished_ms <= self.deletable_ms {
+            next.deleted_before =
+                state.deleted_before.max(state.finished_before.min(self.last_record));
+        }
+        if let Some(finished_before) =
+            finished_before.filter(|found| *found > state.finished_before)
+        {
+            (next.finished_before, next.finished_ms) = (finished_before, self.now_ms);
+        }
+        next
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const FACTS: CompactFacts = CompactFacts {
+        before: 100,
+        overdue_before: 0,
+        late_before: 0,
+        bytes: (0, DIRTY_BYTES),
+        last_record: 149,
+        now_ms: 1_000,
+        deletable_ms: 900,
+    };
+
+    #[test]
+    fn compaction_begins_when_it_is_worthwhile_or_overdue() {
+        let before = |facts: CompactFacts| facts.next(&Compact::default(), 0.5, None).before;
+        assert_eq!(before(FACTS), 100);
+        assert_eq!(before(CompactFacts { bytes: (2 * DIRTY_BYTES, DIRTY_BYTES), ..FACTS }), 0);
+        let small = CompactFacts { bytes: (10, 10), ..FACTS };
+        assert_eq!(before(small), 0);
+        assert_eq!(before(CompactFacts { late_before: 1, ..small }), 100);
+        assert_eq!(before(CompactFacts { overdue_before: 1, bytes: (9, 0), ..FACTS }), 100);
+    }
+
+    #[test]
+    fn tombstones_go_when_all_replicas_had_removed_the_earlier_records_for_long_enough() {
+        let mut state = Compact { before: 100, ..Compact::default() };
+        let facts = CompactFacts { bytes: (1, 0), ..FACTS };
+        state = facts.next(&state, 0.5, Some(100));
+        assert_eq!(
+            (state.finished_before, state.finished_ms, state.deleted_before),
+            (100, 1_000, 0)
+        );
+        assert_eq!(facts.next(&state, 0.5, None), state, "nothing changes before the time is over");
+        let later = CompactFacts { deletable_ms: 1_000, ..facts };
+        assert_eq!(later.next(&state, 0.5, None).deleted_before, 100);
+        let at_end = CompactFacts { last_record: 99, ..later };
+        assert_eq!(at_end.next(&state, 0.5, None).deleted_before, 99, "the last record stays");
+    }
+
+    /// Otherwise, tombstones would stay forever in a busy log.
+    #[test]
+    fn new_answers_do_not_extend_the_time_of_tombstones() {
+        let state = Compact { before: 200, finished_before: 100, ..Compact::default() };
+        assert!(!state.may_ask());
+        assert!(Compact { deleted_before: 99, ..state }.may_ask());
+    }
+}
