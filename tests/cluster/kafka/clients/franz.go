@@ -72,8 +72,12 @@ func produce(topic string) {
 func consume(group, reset string, count int, topics []string) {
 	offsets := map[string]kgo.Offset{
 		"earliest": kgo.NewOffset().AtStart(), "latest": kgo.NewOffset().AtEnd(), "none": kgo.NoResetOffset()}
-	client := connect(kgo.ConsumerGroup(group), kgo.InstanceID("reader"), kgo.ConsumeTopics(topics...),
-		kgo.ConsumeResetOffset(offsets[reset]))
+	options := []kgo.Opt{kgo.ConsumerGroup(group), kgo.InstanceID("reader"), kgo.ConsumeTopics(topics...),
+		kgo.ConsumeResetOffset(offsets[reset])}
+	if os.Getenv("PROTOCOL") == "consumer" {
+		options = append(options, kgo.ServerSideBalancer())
+	}
+	client := connect(options...)
 	found := map[string]bool{}
 	for len(found) < count {
 		fetches := client.PollFetches(context.Background())
