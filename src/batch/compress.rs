@@ -25,8 +25,9 @@ const ZSTD_OUTPUT_TOO_SMALL: usize = 70;
 #[derive(Default)]
 pub struct Scratch {
     plain: Vec<u8>,
+    /// Created on first use. That asks the processor for its features, which is slow in a virtual machine.
     #[cfg(feature = "zstd")]
-    zstd: zstd::zstd_safe::DCtx<'static>,
+    zstd: Option<zstd::zstd_safe::DCtx<'static>>,
 }
 
 impl Scratch {
@@ -49,7 +50,9 @@ impl Scratch {
             Codec::None => Ok(0),
             Codec::Lz4 => lz4::decompress(compressed.frame, plain),
             #[cfg(feature = "zstd")]
-            Codec::Zstd => decompress_zstd(&mut self.zstd, compressed.frame, plain),
+            Codec::Zstd => {
+                decompress_zstd(self.zstd.get_or_insert_default(), compressed.frame, plain)
+            }
             #[cfg(not(feature = "zstd"))]
             Codec::Zstd => return Err(unsupported(Codec::Zstd)),
         };
