@@ -395,7 +395,7 @@ pub(crate) fn add(counter: &AtomicU64, more: u64) {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Obstacle {
     pub cause: Cause,
-    /// Says what is wrong and what to do.
+    /// Describes the problem and its remedy.
     pub reason: String,
 }
 

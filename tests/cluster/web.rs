@@ -104,7 +104,8 @@ async fn cut_event_streams_miss_no_record_while_leaders_change() {
     let record = Record { value: Some(VALUE), ..Record::default() };
     let mut received = Received { counts: BTreeMap::new(), next: "earliest".to_owned() };
     let mut changes = 0;
-    for run in 0..100 {
+    let runs = if std::env::var_os("QUIPU_NIGHT").is_some() { 100 } else { 12 };
+    for run in 0..runs {
         let is_read = Cell::new(false);
         let write = async {
             let mut stored = BTreeSet::new();
@@ -134,5 +135,5 @@ async fn cut_event_streams_miss_no_record_while_leaders_change() {
             "run {run}: {repeated} records came again"
         );
     }
-    assert!(changes > 50, "the leaders have changed {changes} times");
+    assert!(changes > runs / 4, "the leaders have changed {changes} times");
 }

@@ -20,6 +20,9 @@ use tonic::transport::Channel;
 use crate::http1::{Response, get, post, request, send};
 use crate::support::Cluster;
 
+/// Fields whose values depend on the call itself, and on other tests.
+const OF_THE_PROCESS: [&str; 3] = ["open_files", "memory_maps", "disk_free_bytes"];
+
 /// Returns all calls with one request and one response.
 fn unary_calls() -> Vec<(Method, MethodDescriptor)> {
     let services = DESCRIPTORS.services().filter(|service| service.package_name() == "quipu.v1");
@@ -78,7 +81,10 @@ fn agrees(found: &Json, before: &Json, after: &Json) -> bool {
         _ if found == before || found == after => true,
         (Json::Object(fields), Json::Object(expected)) => {
             fields.keys().eq(expected.keys())
-                && fields.iter().all(|(name, value)| agrees(value, &before[name], &after[name]))
+                && fields.iter().all(|(name, value)| {
+                    OF_THE_PROCESS.contains(&name.as_str())
+                        || agrees(value, &before[name], &after[name])
+                })
         }
         (Json::Array(items), Json::Array(expected)) if items.len() == expected.len() => {
             items.iter().enumerate().all(|(n, item)| agrees(item, &before[n], &after[n]))
@@ -145,15 +151,20 @@ async fn every_call_has_the_same_outcome_as_json() {
             unary_calls().iter().flat_map(|call| [0, 1, 9].map(|n| (call, n)))
         {
             let (message, object) = request_of(kind, count);
-            prepare(node.address, mode).await;
-            let before = grpc(&channel, *method, &message, kind).await;
-            prepare(node.address, mode).await;
-            let response = post(node.address, method.path(), object.to_string()).await;
-            prepare(node.address, mode).await;
-            let after = grpc(&channel, *method, &message, kind).await;
-            let found = outcome(&response);
-            assert!(agrees(&found, &before, &after), "{method:?}: {response:?}\n{before}\n{after}");
-            succeeded.extend((response.status == 200).then_some(method.name()));
+            // Sizes and lags are measured in the background, so they can change between the calls.
+            for attempt in 1.. {
+                prepare(node.address, mode).await;
+                let before = grpc(&channel, *method, &message, kind).await;
+                prepare(node.address, mode).await;
+                let response = post(node.address, method.path(), object.to_string()).await;
+                prepare(node.address, mode).await;
+                let after = grpc(&channel, *method, &message, kind).await;
+                if agrees(&outcome(&response), &before, &after) {
+                    succeeded.extend((response.status == 200).then_some(method.name()));
+                    break;
+                }
+                assert!(attempt < 10, "{method:?}: {response:?}\n{before}\n{after}");
+            }
         }
     }
     assert!(succeeded.len() > 20, "only these calls have succeeded: {succeeded:?}");

@@ -1,14 +1,14 @@
 //! Tests that the simulation finds intentional bugs. Otherwise it would prove nothing about the
 //! violated rule.
 //!
-//! `QUIPU_SIM_BUG` selects one bug, `QUIPU_SIM_SEEDS` sets the number of seeds per bug.
+//! `QUIPU_SIM_BUG` selects bugs, separated by commas. `QUIPU_SIM_SEEDS` sets the number of seeds per bug.
 
 use std::sync::Mutex;
 use std::time::Duration;
 
 use quipu::raft::mutations::{Mutation, activate};
 
-use crate::plan::{MIRROR_SEEDS, QUEUE_SEEDS, TRANSACTION_SEEDS};
+use crate::plan::{COMPACTION_SEEDS, MIRROR_SEEDS, QUEUE_SEEDS, TRANSACTION_SEEDS};
 use crate::runs::{FEDERATION, REPLICATION, Runs};
 use crate::{env, threads};
 
@@ -17,8 +17,11 @@ const SEEDS: u64 = 3_000;
 const TIME_MAX: Duration = Duration::from_secs(150);
 
 /// Not tested here. The simulation needs thousands of seeds to find these bugs. `tests/raft/refusals.rs`,
-/// `src/partition/tests/mirror.rs`, `tests/cluster/link_owners.rs` and `tests/raft/disks.rs` cover them.
-const TESTED_ELSEWHERE: [Mutation; 4] = [
+/// `src/partition/tests/mirror.rs`, `tests/cluster/link_owners.rs`, `tests/raft/disks.rs` and
+/// `tests/replication/compaction.rs` cover them.
+const TESTED_ELSEWHERE: [Mutation; 6] = [
+    Mutation::PassIgnoresRepair,
+    Mutation::SegmentsNotCounted,
     Mutation::RejectedWithoutCheck,
     Mutation::OldRoleAccepted,
     Mutation::LateSealAccepted,
@@ -54,7 +57,7 @@ const OF_QUEUES: [Mutation; 4] = [
 ];
 
 /// Only simulations with transactions can find these.
-const OF_TRANSACTIONS: [Mutation; 7] = [
+const OF_TRANSACTIONS: [Mutation; 13] = [
     Mutation::OpenTransactionRead,
     Mutation::OtherTransactionEnded,
     Mutation::EndNotConfirmed,
@@ -62,6 +65,26 @@ const OF_TRANSACTIONS: [Mutation; 7] = [
     Mutation::WriteForgotten,
     Mutation::UnknownStaysOpen,
     Mutation::HeldOffsetNotFenced,
+    Mutation::HeldOffsetIgnored,
+    Mutation::ExpiredCommitted,
+    Mutation::StartForgetsOutcome,
+    Mutation::ConfirmedEarly,
+    Mutation::CommitForgotten,
+    Mutation::LateEndWritten,
+];
+
+/// Only simulations with compaction can find these.
+const OF_COMPACTION: [Mutation; 10] = [
+    Mutation::TombstonesWaitForNoReplica,
+    Mutation::TombstonesRemovedAtOnce,
+    Mutation::LastRecordRemoved,
+    Mutation::CompactedKeysNotNoted,
+    Mutation::PartialPassCounted,
+    Mutation::SnapshotWithoutRecords,
+    Mutation::CopyForgetsReplaced,
+    Mutation::CopyCountsAsCompacted,
+    Mutation::CompactedFileNotSynced,
+    Mutation::CompactedNameNotSynced,
 ];
 
 /// Only simulations of several clusters can find these.
@@ -83,6 +106,7 @@ fn search(bug: Mutation) -> Option<(u64, String)> {
         _ if OF_MIRRORS.contains(&bug) => MIRROR_SEEDS,
         _ if OF_QUEUES.contains(&bug) => QUEUE_SEEDS,
         _ if OF_TRANSACTIONS.contains(&bug) => TRANSACTION_SEEDS,
+        _ if OF_COMPACTION.contains(&bug) => COMPACTION_SEEDS,
         _ => 0,
     };
     let runs = Runs {
@@ -103,7 +127,7 @@ fn search(bug: Mutation) -> Option<(u64, String)> {
 fn every_planted_bug_is_found() {
     let selected = std::env::var("QUIPU_SIM_BUG").ok();
     let is_selected = |bug: &Mutation| match &selected {
-        Some(name) => *name == format!("{bug:?}"),
+        Some(names) => names.split(',').any(|name| name == format!("{bug:?}")),
         None => ![&TESTED_ELSEWHERE[..], &REDUNDANT, &OF_GROUPS].concat().contains(bug),
     };
     std::panic::set_hook(Box::new(|_| ()));

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use quipu::batch::{BatchBuilder, Codec, Limits, Record, Scratch, verify_stored};
 use quipu::partition::{
-    Acks, Command, Compact, CompactError, CopiedRecords, Handle, RecordCopy, RequestError, compact,
-    compacted_before,
+    Acks, Command, Compact, CompactError, CopiedRecords, Handle, Pass, RecordCopy, RequestError,
+    compact, compacted_before,
 };
 use quipu::raft::Durability;
 use quipu::storage::fs::Fs;
@@ -398,6 +398,36 @@ async fn tombstones_stay_until_all_replicas_of_this_cluster_have_compacted() {
         compact(leader.committed(), &goal, 1 << 20, &mut |_| {}).unwrap();
         assert_eq!(leader.reader().compacted().first_deletion < end, has_tombstones);
     }
+}
+
+/// The pass has noted only the keys of the newest records. It would keep the older ones, and count them as compared.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_pass_ends_if_a_repair_brings_back_replaced_records() {
+    let mut world = World::start(1);
+    let mut ends = Vec::new();
+    for _ in 0..2 {
+        for _ in 0..5 {
+            world.append().await;
+        }
+        ends.push(world.history.len() as u64);
+    }
+    let handles = world.handles();
+    let has_all = |handle: &Handle| handle.status().high_watermark == ends[1];
+    wait_for("the records", || handles.iter().all(has_all).then_some(()));
+    let goal = |before| Compact { before, ..Compact::default() };
+    let log = handles[0].committed();
+    assert!(compact(log, &goal(ends[0]), 1 << 10, &mut |_| {}).unwrap().removed > 0);
+    assert_eq!(compacted_before(log.reader), 0, "a new replica would get the replaced records");
+    let mut pass = Pass::begin(log, &goal(ends[1]), 1 << 10, &mut |_| {}).unwrap();
+    let mut repair = RecordCopy::new(log.reader, 0..ends[0]).unwrap();
+    while let Some(offsets) = repair.wanted() {
+        repair
+            .add(&CopiedRecords::read(handles[1].committed(), offsets, 1 << 20).unwrap())
+            .unwrap();
+    }
+    repair.finish().unwrap();
+    assert!(matches!(pass.write_file(log, &mut |_| {}), Err(CompactError::Changed)));
+    assert_eq!(log.reader.compacted().compared_before, 0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -69,6 +69,8 @@ pub struct Plan {
     pub compact_every_ms: u64,
     /// Steps of compaction in which the power fails, per thousand.
     pub compaction_cuts: u64,
+    /// `delete.retention.ms`.
+    pub delete_retention_ms: u64,
     /// See `Node::is_prompt`.
     pub is_prompt: bool,
     /// True if all disks are slow after the faults, and a leader ends. A vote then takes longer than the election
@@ -168,6 +170,7 @@ impl Plan {
             has_compaction: seed >= COMPACTION_SEEDS,
             compact_every_ms: 0,
             compaction_cuts: 0,
+            delete_retention_ms: 0,
             is_prompt: seed % 16 == 15,
             are_disks_slow: seed % 16 == 14 && seed < MIRROR_SEEDS,
         };
@@ -197,6 +200,7 @@ impl Plan {
             plan.payload_max = plan.payload_max.clamp(100, 600);
             plan.compact_every_ms = rng.between(10, 50);
             plan.compaction_cuts = *rng.pick(&[0, 10, 50]).expect("a choice");
+            plan.delete_retention_ms = *rng.pick(&[0, 0, 300, 2_000]).expect("a choice");
         }
         plan
     }

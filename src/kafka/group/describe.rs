@@ -1,7 +1,12 @@
 //! FindCoordinator, ListGroups, DescribeGroups and DeleteGroups, also for the groups of gRPC clients.
 
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
 use super::classic::CONSUMER;
 use super::consumer::shown_id;
+use crate::api::Context;
 use crate::api::group::admin;
 use crate::cluster::State;
 use crate::group::{Group, Member, Mode};
@@ -18,8 +23,11 @@ use crate::kafka::metadata::{BrokerIds, host_and_port, is_live};
 use crate::kafka::{call, remove_repeated};
 use crate::proto::access::Permission;
 use crate::proto::v1::DeleteGroupRequest;
+use crate::types::NodeId;
 
 const TIMEOUT_MS: i32 = 10_000;
+const ELECTION_WAIT_MAX: Duration = Duration::from_secs(2);
+const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Serves a FindCoordinator request. The leader of the metadata coordinates all groups and transactions.
 pub(in crate::kafka) async fn find(
@@ -28,7 +36,7 @@ pub(in crate::kafka) async fn find(
 ) -> FindCoordinatorResponse {
     remove_repeated(&mut request.coordinator_keys, String::clone);
     let node = client.server.context.node();
-    let leader = node.metadata_leader().filter(|leader| is_live(&client.server.context, *leader));
+    let leader = coordinator_node(&client.server.context).await;
     let ids = BrokerIds::of(&node.state());
     let address = leader.and_then(|leader| Some((ids.get(leader), node.client_address(leader)?)));
     let coordinator = |key: String| match &address {
@@ -53,6 +61,19 @@ pub(in crate::kafka) async fn find(
         port: single.port,
         coordinators: request.coordinator_keys.into_iter().map(coordinator).collect(),
         ..FindCoordinatorResponse::default()
+    }
+}
+
+/// Returns the leader of the metadata. Waits for an election, because franz-go fails the records of a transaction if it
+/// finds no coordinator.
+async fn coordinator_node(context: &Context) -> Option<NodeId> {
+    let started = Instant::now();
+    loop {
+        let leader = context.node().metadata_leader().filter(|leader| is_live(context, *leader));
+        if leader.is_some() || started.elapsed() >= ELECTION_WAIT_MAX {
+            return leader;
+        }
+        sleep(LEADER_CHECK_INTERVAL).await;
     }
 }
 

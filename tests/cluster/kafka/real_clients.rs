@@ -380,7 +380,8 @@ async fn use_one_address(programs: Vec<Program>) {
         expected.insert(program.name, found);
     }
     let with_new_protocol = |program: &Program| Program { protocol: "consumer", ..*program };
-    let has_new_protocol = |program: &&Program| ["librdkafka", "java", "franz-go"].contains(&program.name);
+    let has_new_protocol =
+        |program: &&Program| ["librdkafka", "java", "franz-go"].contains(&program.name);
     let new = programs.iter().filter(has_new_protocol).map(with_new_protocol);
     let members: Vec<_> = programs.iter().copied().chain(new).collect();
     let count = (CODECS.len() * RECORDS).to_string();

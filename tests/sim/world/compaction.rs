@@ -12,9 +12,6 @@ use super::operator::OPERATOR;
 use super::{Event, World};
 use crate::clients::SentRequest;
 
-/// `delete.retention.ms`.
-pub(super) const DELETE_RETENTION_MS: u64 = 300;
-
 /// The unfinished work of a replica. It ends with the process.
 #[derive(Debug, Default)]
 pub struct Compactor {
@@ -144,7 +141,7 @@ impl World {
             bytes: (0, 0),
             last_record: status.high_watermark.saturating_sub(1),
             now_ms,
-            deletable_ms: now_ms - DELETE_RETENTION_MS.cast_signed(),
+            deletable_ms: now_ms - self.plan.delete_retention_ms.cast_signed(),
         };
         let next = facts.next(&state, 0.5, lowest);
         if next != state {
@@ -158,6 +155,14 @@ impl World {
             let delay_us = if self.rng.chance(50) { 500_000 } else { 50 };
             self.after(delay_us, Event::Request(sent));
         }
+    }
+
+    /// Returns true if a node has a replica of the newest membership. Clients and other nodes do not read from former ones.
+    pub(super) fn is_member(&self, id: NodeId) -> bool {
+        let group = self.table();
+        let newest = self.memberships.range((group, 0)..=(group, u64::MAX)).next_back();
+        let replica = self.nodes[&id].replicas.get(&group);
+        newest.zip(replica).is_some_and(|((_, members), replica)| members.contains(*replica))
     }
 
     fn are_connected(&self, a: NodeId, b: NodeId) -> bool {
@@ -214,7 +219,7 @@ impl World {
             };
             let other = NodeId(self.rng.between(1, self.plan.nodes));
             let bytes_max = self.rng.between(1, 4096) as usize;
-            if other != id && self.are_connected(id, other) {
+            if other != id && self.is_member(other) && self.are_connected(id, other) {
                 let found = self
                     .with_log(other, |log| CopiedRecords::read(log, offsets.clone(), bytes_max));
                 if let Some(found) =

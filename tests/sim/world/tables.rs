@@ -7,7 +7,6 @@ use quipu::partition::{CommittedLog, FetchError};
 use quipu::storage::{Access, Entry, Error};
 use quipu::types::NodeId;
 
-use super::compaction::DELETE_RETENTION_MS;
 use super::{Event, World};
 
 /// A key and its value. Without a value, the record deletes the key.
@@ -122,15 +121,17 @@ impl World {
 
     /// Continues a slow reader, with another replica each time.
     pub(super) fn read_slowly(&mut self) {
-        let next_us = self.rng.between(1, 40_000);
+        let retention_ms = self.plan.delete_retention_ms;
+        let pause_ms = if self.rng.chance(100) { retention_ms } else { 0 };
+        let next_us = self.rng.between(1, 40_000 + pause_ms * 1000);
         self.after(next_us, Event::ReadTable);
         let now_ms = self.time_us / 1000;
-        let is_in_time = |reader: &TableReader| now_ms < reader.started_ms + DELETE_RETENTION_MS;
+        let is_in_time = |reader: &TableReader| now_ms < reader.started_ms + retention_ms;
         let new = TableReader { started_ms: now_ms, ..TableReader::default() };
         let mut reader = self.table_reader.take().filter(is_in_time).unwrap_or(new);
         let id = NodeId(self.rng.between(1, self.plan.nodes));
         let bytes_max = self.rng.between(1, 8_000) as usize;
-        if self.continue_reading(&mut reader, id, bytes_max) == Some(false) {
+        if self.is_member(id) && self.continue_reading(&mut reader, id, bytes_max) == Some(false) {
             self.compare(&reader, id);
             self.tally.add("table-read-from-several-replicas", 1);
         } else {
