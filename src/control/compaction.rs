@@ -142,8 +142,7 @@ impl Compaction {
                 std::thread::sleep(time);
             };
             self.pass.spawn_blocking(move || {
-                let compact =
-                    || partition::compact(handle.committed(), &goal, memory_bytes, &mut pace);
+                let compact = || partition::compact(&handle, &goal, memory_bytes, &mut pace);
                 // A mistake in one partition must not stop the others.
                 let done = catch_unwind(AssertUnwindSafe(compact));
                 (log, done.unwrap_or(Err(CompactError::Panicked)))
@@ -189,8 +188,10 @@ impl Compaction {
         let Ok(state) = handle.compaction().await else { return Ok(()) };
         let lag_ms = rules.lag_min_ms.max(self.config.delay.as_millis() as u64);
         let end = |age_ms| offset_before(handle, time.before(age_ms), time.now_ms);
+        let before = end(lag_ms).await.unwrap_or(0);
         let facts = CompactFacts {
-            before: end(lag_ms).await.unwrap_or(0),
+            before,
+            is_quiet: before >= handle.status().high_watermark,
             overdue_before: end(rules.lag_max_ms.max(lag_ms)).await.unwrap_or(0),
             late_before: end(CompactFacts::DIRTY_MS.max(lag_ms)).await.unwrap_or(0),
             bytes: bytes(handle.reader()),

@@ -162,5 +162,7 @@ fn describe_dir(client: &Client, request: &DescribeLogDirsRequest) -> DescribeLo
 
 /// Returns the disk space of a partition in bytes.
 fn size_of(handle: &Handle) -> u64 {
-    handle.reader().segments().iter().map(|segment| segment.allocated_bytes()).sum()
+    let reader = handle.reader();
+    let compacted: u64 = reader.compacted_files().iter().map(|file| file.bytes()).sum();
+    compacted + reader.segments().iter().map(|segment| segment.allocated_bytes()).sum::<u64>()
 }

@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use prost::Message as _;
 use quipu::client::{
-    Client, ClientConfig, ConsumerConfig, Event, GroupConsumerConfig, GroupEvent, NewTopic,
+    Client, ClientConfig, ConsumerConfig, Error, Event, GroupConsumerConfig, GroupEvent, NewTopic,
     OffsetSpec, ProducerConfig, ProducerRecord,
 };
+use quipu::config::ServerConfig;
 use quipu::kafka::messages::apis::Api;
 use quipu::kafka::messages::records::MetadataResponse;
 use quipu::proto::v1::log_service_client::LogServiceClient;
@@ -21,6 +22,7 @@ use tokio::time::timeout;
 
 use crate::kafka::client::{Client as KafkaClient, metadata_of};
 use crate::links::{LINK, wait_for};
+use crate::processes::free_address;
 use crate::processes::tls::{channel, client_config, origin_access};
 use crate::support::{self, Cluster, TIMEOUT};
 
@@ -47,7 +49,12 @@ pub async fn balance(listener: TcpListener, nodes: Arc<Mutex<Vec<SocketAddr>>>) 
 pub async fn start() -> (Cluster, String) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
-    let cluster = Cluster::start_with(3, |config| config.advertise.clone_from(&address)).await;
+    // The system would give the port of a stopped node to another test.
+    let configure = |config: &mut ServerConfig| {
+        config.listen = free_address();
+        config.advertise.clone_from(&address);
+    };
+    let cluster = Cluster::start_with(3, configure).await;
     let nodes = cluster.addresses();
     tokio::spawn(balance(listener, Arc::new(Mutex::new(nodes))));
     (cluster, address)
@@ -56,6 +63,18 @@ pub async fn start() -> (Cluster, String) {
 fn connect(address: &str) -> Client {
     let config = ClientConfig { timeout: Duration::from_secs(30), ..client_config([address]) };
     Client::new(config).unwrap()
+}
+
+/// Creates something. On a busy machine, the outcome of a call can be unknown.
+async fn create<T>(call: impl AsyncFn() -> Result<T, Error>) {
+    let is_created = async || match call().await {
+        Err(error) if !error.to_string().contains("exists") => {
+            println!("{error}");
+            None
+        }
+        _ => Some(()),
+    };
+    support::wait_for("the creation", is_created).await;
 }
 
 /// Stores a record in each partition, with a new connection.
@@ -109,14 +128,14 @@ async fn read_as_member(address: &str, count: u32) {
 async fn an_address_of_all_nodes_is_enough_for_every_client() {
     let (mut cluster, address) = start().await;
     let client = connect(&address);
-    client.create_topic(NewTopic::new(TOPIC).partitions(PARTITIONS)).await.unwrap();
+    create(async || client.create_topic(NewTopic::new(TOPIC).partitions(PARTITIONS)).await).await;
     let group = CreateGroupRequest {
         name: "billing".into(),
         topics: vec![TOPIC.into()],
         start: Some(OffsetSpec::Earliest.into()),
         ..CreateGroupRequest::default()
     };
-    client.create_group(group).await.unwrap();
+    create(async || client.create_group(group.clone()).await).await;
     // Some Kafka clients lose records for nodes that share an address.
     let mut kafka = KafkaClient::connect(address.parse().unwrap()).await.unwrap();
     let found = support::wait_for("the topic", async || {
@@ -143,7 +162,7 @@ async fn an_address_of_all_nodes_is_enough_for_every_client() {
         access: origin_access(),
         ..CreateLinkRequest::default()
     };
-    mirroring.create_link(link).await.unwrap();
+    create(async || mirroring.create_link(link.clone()).await).await;
     wait_for(&mirroring, "not copied", |link| {
         link.partitions.iter().map(|copy| copy.end_offset).sum::<u64>() >= u64::from(records)
     })

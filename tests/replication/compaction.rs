@@ -174,7 +174,7 @@ impl World {
             return;
         }
         let memory = 64 + self.random.below(MEMORY_BYTES) as usize;
-        let pass = move || compact(handle.committed(), &goal, memory, &mut |_| {});
+        let pass = move || compact(&handle, &goal, memory, &mut |_| {});
         match tokio::task::spawn_blocking(pass).await.unwrap() {
             Ok(_) | Err(CompactError::Changed) => {}
             Err(error) => panic!("{error}"),
@@ -395,7 +395,7 @@ async fn tombstones_stay_until_all_replicas_of_this_cluster_have_compacted() {
     wait_for("the records", || (leader.status().high_watermark == end).then_some(()));
     for (finished_before, has_tombstones) in [(0, true), (end, false)] {
         let goal = Compact { before: end, deleted_before: end, finished_before, finished_ms: 0 };
-        compact(leader.committed(), &goal, 1 << 20, &mut |_| {}).unwrap();
+        compact(leader, &goal, 1 << 20, &mut |_| {}).unwrap();
         assert_eq!(leader.reader().compacted().first_deletion < end, has_tombstones);
     }
 }
@@ -416,9 +416,9 @@ async fn a_pass_ends_if_a_repair_brings_back_replaced_records() {
     wait_for("the records", || handles.iter().all(has_all).then_some(()));
     let goal = |before| Compact { before, ..Compact::default() };
     let log = handles[0].committed();
-    assert!(compact(log, &goal(ends[0]), 1 << 10, &mut |_| {}).unwrap().removed > 0);
+    assert!(compact(&handles[0], &goal(ends[0]), 1 << 10, &mut |_| {}).unwrap().removed > 0);
     assert_eq!(compacted_before(log.reader), 0, "a new replica would get the replaced records");
-    let mut pass = Pass::begin(log, &goal(ends[1]), 1 << 10, &mut |_| {}).unwrap();
+    let mut pass = Pass::begin(&|| log, &goal(ends[1]), 1 << 10, &mut |_| {}).unwrap();
     let mut repair = RecordCopy::new(log.reader, 0..ends[0]).unwrap();
     while let Some(offsets) = repair.wanted() {
         repair
@@ -426,8 +426,30 @@ async fn a_pass_ends_if_a_repair_brings_back_replaced_records() {
             .unwrap();
     }
     repair.finish().unwrap();
-    assert!(matches!(pass.write_file(log, &mut |_| {}), Err(CompactError::Changed)));
+    assert!(matches!(pass.write_file(&|| log, &mut |_| {}), Err(CompactError::Changed)));
     assert_eq!(log.reader.compacted().compared_before, 0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn records_that_are_deleted_during_a_pass_do_not_count_as_damaged() {
+    let mut world = World::start(1);
+    for _ in 0..60 {
+        world.append().await;
+    }
+    let end = world.history.len() as u64;
+    let leader = world.cluster().leader(0).clone();
+    wait_for("the records", || (leader.status().high_watermark == end).then_some(()));
+    let log = &|| leader.committed();
+    let goal = Compact { before: end, ..Compact::default() };
+    let mut pass = Pass::begin(log, &goal, 1 << 10, &mut |_| {}).unwrap();
+    assert!(pass.write_file(log, &mut |_| {}).unwrap());
+    world.with_leader(async |leader| leader.delete_records(end).await).await;
+    wait_for("the deletion of the segments", || {
+        (1..=3).for_each(|node| world.cluster().host(NodeId(node)).retain(&[partition(0)]));
+        (leader.reader().segments()[0].base_offset() == end).then_some(())
+    });
+    while pass.write_file(log, &mut |_| {}).unwrap() {}
+    assert_eq!(leader.reader().missing_records(), []);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -457,8 +479,7 @@ async fn twenty_million_keys_are_compacted_in_64_mib() {
     }
     let leader = cluster.leader(0);
     let goal = Compact { before: end, ..Compact::default() };
-    let passes = (1..)
-        .find(|_| compact(leader.committed(), &goal, 64 << 20, &mut |_| {}).unwrap().is_complete);
+    let passes = (1..).find(|_| compact(leader, &goal, 64 << 20, &mut |_| {}).unwrap().is_complete);
     println!("{passes:?} passes");
     let (mut next, mut count) = (0, 0);
     while next < end {

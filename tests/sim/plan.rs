@@ -186,23 +186,31 @@ impl Plan {
             plan.faults_ms /= 2;
         }
         if plan.has_transactions {
-            // A coordinator and three partitions. The checks need all records.
-            (plan.groups, plan.clients, plan.think_ms) = (4, 3, 60);
-            plan.retention_bytes = None;
-            plan.weights.retain(|(kind, _)| {
-                !matches!(kind, FaultKind::Retention | FaultKind::Damage | FaultKind::DamageOfAll)
-            });
+            plan.add_transactions();
         }
         if plan.has_compaction {
-            // The checks need all records.
-            (plan.groups, plan.clients, plan.retention_bytes) = (1, 4, None);
-            plan.faults_ms /= 2;
-            plan.payload_max = plan.payload_max.clamp(100, 600);
-            plan.compact_every_ms = rng.between(10, 50);
-            plan.compaction_cuts = *rng.pick(&[0, 10, 50]).expect("a choice");
-            plan.delete_retention_ms = *rng.pick(&[0, 0, 300, 2_000]).expect("a choice");
+            plan.add_compaction(&mut rng);
         }
         plan
+    }
+
+    fn add_transactions(&mut self) {
+        // A coordinator and three partitions. The checks need all records.
+        (self.groups, self.clients, self.think_ms) = (4, 3, 60);
+        self.retention_bytes = None;
+        self.weights.retain(|(kind, _)| {
+            !matches!(kind, FaultKind::Retention | FaultKind::Damage | FaultKind::DamageOfAll)
+        });
+    }
+
+    fn add_compaction(&mut self, rng: &mut Rng) {
+        // The checks need all records.
+        (self.groups, self.clients, self.retention_bytes) = (1, 4, None);
+        self.faults_ms /= 2;
+        self.payload_max = self.payload_max.clamp(100, 600);
+        self.compact_every_ms = rng.between(10, 50);
+        self.compaction_cuts = *rng.pick(&[0, 10, 50]).expect("a choice");
+        self.delete_retention_ms = *rng.pick(&[0, 0, 300, 2_000]).expect("a choice");
     }
 
     /// Adds corruption to some simulations, and much of it to a few.

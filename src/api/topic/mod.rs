@@ -5,6 +5,7 @@ pub(crate) mod describe;
 pub(crate) mod recover;
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout_at};
@@ -108,6 +109,12 @@ async fn create_named(
     let create = CreateTopic { id, name: request.name, config, partitions: placed, kafka_config };
     let id = propose(context, create, call.deadline).await?;
     drop(placing);
+    // A slow node applies the command late. It must not answer that the topic does not exist.
+    let mut states = context.node().watch_state();
+    let is_applied = |state: &Arc<State>| state.topic(id).is_some() || state.is_deleted(id);
+    if timeout_at(call.deadline, states.wait_for(is_applied)).await.is_err() {
+        return Err(Error::OutcomeUnknown);
+    }
     wait_for_leaders(context, id, 0, call.deadline).await;
     Ok(Created { id: Some(id), topic: api::Topic::default() })
 }

@@ -10,6 +10,8 @@ const DIRTY_BYTES: u64 = 64 << 20;
 pub struct CompactFacts {
     /// Records before this offset may be compacted.
     pub before: u64,
+    /// True if there are no later records.
+    pub is_quiet: bool,
     /// Records before this offset are older than `max.compaction.lag.ms`.
     pub overdue_before: u64,
     /// Records before this offset are older than [`Self::DIRTY_MS`].
@@ -34,7 +36,10 @@ impl CompactFacts {
         let (clean, dirty) = self.bytes;
         let is_worthwhile = dirty as f64 >= dirty_ratio * (clean + dirty) as f64
             && (dirty >= DIRTY_BYTES || self.late_before > state.before);
-        if is_worthwhile || self.overdue_before > state.before {
+        // The tombstones in a segment stay until all of its records are compacted. Later records may never come.
+        let is_unfinished =
+            state.may_ask() && finished_before.is_some_and(|found| found < state.before);
+        if is_worthwhile || self.overdue_before > state.before || (self.is_quiet && is_unfinished) {
             next.before = state.before.max(self.before);
         }
         if state.finished_before > state.deleted_before && state.finished_ms <= self.deletable_ms {
@@ -56,6 +61,7 @@ mod tests {
 
     const FACTS: CompactFacts = CompactFacts {
         before: 100,
+        is_quiet: false,
         overdue_before: 0,
         late_before: 0,
         bytes: (0, DIRTY_BYTES),
@@ -89,6 +95,17 @@ mod tests {
         assert_eq!(later.next(&state, 0.5, None).deleted_before, 100);
         let at_end = CompactFacts { last_record: 99, ..later };
         assert_eq!(at_end.next(&state, 0.5, None).deleted_before, 99, "the last record stays");
+    }
+
+    #[test]
+    fn the_rest_of_a_segment_is_compacted_when_no_more_records_come() {
+        let state = Compact { before: 90, ..Compact::default() };
+        let busy = CompactFacts { bytes: (DIRTY_BYTES, 1), ..FACTS };
+        let quiet = CompactFacts { is_quiet: true, ..busy };
+        assert_eq!(quiet.next(&state, 0.5, Some(80)).before, 100);
+        assert_eq!(busy.next(&state, 0.5, Some(80)).before, 90);
+        assert_eq!(quiet.next(&state, 0.5, Some(90)).before, 90, "the segment has ended there");
+        assert_eq!(quiet.next(&state, 0.5, None).before, 90, "a replica is down");
     }
 
     /// Otherwise, tombstones would stay forever in a busy log.

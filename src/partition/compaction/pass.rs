@@ -11,12 +11,14 @@ use super::CompactError;
 use super::writer::{RecordWriter, is_tombstone};
 use crate::batch::compact::KeyTable;
 use crate::batch::{Scratch, verify_stored};
-use crate::partition::{CommittedLog, Compact, FetchError};
+use crate::partition::{CommittedLog, Compact, FetchError, Handle};
 use crate::storage::{self, Access, Compacted, Entry, LogReader};
 
 /// Bytes that are read at once.
 const READ_BYTES: usize = 1 << 20;
 
+/// Returns the records that are committed now. Retention can delete some at any time during a pass.
+type CurrentLog<'a> = &'a dyn Fn() -> CommittedLog<'a>;
 /// Receives the number of bytes of each read, and may block.
 type Pace<'a> = &'a mut dyn FnMut(usize);
 
@@ -36,11 +38,12 @@ pub struct CompactReport {
 /// # Errors
 /// [`CompactError`]. The files that were completed before stay.
 pub fn compact(
-    log: CommittedLog<'_>,
+    handle: &Handle,
     goal: &Compact,
     memory_bytes: usize,
     pace: Pace<'_>,
 ) -> Result<CompactReport, CompactError> {
+    let log = &|| handle.committed();
     let mut pass = Pass::begin(log, goal, memory_bytes, pace)?;
     while pass.write_file(log, pace)? {}
     Ok(pass.report)
@@ -71,14 +74,14 @@ impl Pass {
     /// # Errors
     /// [`CompactError`]. The log is unchanged.
     pub fn begin(
-        log: CommittedLog<'_>,
+        log: CurrentLog<'_>,
         goal: &Compact,
         memory_bytes: usize,
         pace: Pace<'_>,
     ) -> Result<Self, CompactError> {
-        let reader = log.reader;
-        let compared = compared_before(log);
-        let before = between_entries(reader, goal.before.min(log.status.high_watermark))?;
+        let reader = log().reader;
+        let compared = compared_before(log());
+        let before = between_entries(reader, goal.before.min(log().status.high_watermark))?;
         let has_new = compared < before;
         let mut pass = Self {
             keys: KeyTable::new(if has_new { memory_bytes } else { 0 }, compared),
@@ -89,13 +92,13 @@ impl Pass {
         };
         pass.note_keys(log, pace)?;
         let end = between_entries(reader, pass.noted.end)?.max(reader.compacted_end());
-        pass.files = ranges(reader, log.log_start(), end).into();
+        pass.files = ranges(reader, log().log_start(), end).into();
         pass.files.retain(|range| has_new || has_deletable(reader, goal, range));
         Ok(pass)
     }
 
     /// Notes the latest record of each key, as far as the memory suffices.
-    fn note_keys(&mut self, log: CommittedLog<'_>, pace: Pace<'_>) -> Result<(), CompactError> {
+    fn note_keys(&mut self, log: CurrentLog<'_>, pace: Pace<'_>) -> Result<(), CompactError> {
         let mut scratch = Scratch::default();
         let mut next = self.noted.start;
         while next < self.noted.end {
@@ -128,18 +131,18 @@ impl Pass {
     /// [`CompactError`]. The pass must not continue.
     pub fn write_file(
         &mut self,
-        log: CommittedLog<'_>,
+        log: CurrentLog<'_>,
         pace: Pace<'_>,
     ) -> Result<bool, CompactError> {
         let Some(range) = self.files.pop_front() else { return Ok(false) };
-        let mut writer = RecordWriter::new(log.reader, range.start)?;
+        let mut writer = RecordWriter::new(log().reader, range.start)?;
         // DURABILITY: records of another replica may have replaced a damaged file. They can be older than records whose keys
         // were not noted. The writer detects later changes.
-        if compared_before(log) < self.noted.start {
+        if compared_before(log()) < self.noted.start {
             return Err(CompactError::Changed);
         }
         // Retention can have deleted a part of the range.
-        let mut next = range.start.max(log.log_start());
+        let mut next = range.start.max(log().status.log_start);
         while next < range.end {
             let (entries, after) = self.read(log, next..range.end, pace)?;
             let Self { keys, noted, deleted_before, report, .. } = self;
@@ -160,7 +163,7 @@ impl Pass {
             }
             next = after;
         }
-        let before = log.reader.compacted();
+        let before = log().reader.compacted();
         let replaced_before = before.replaced_before.max(self.noted.end);
         let state = Compacted { compared_before: self.noted.end, replaced_before, ..before };
         writer.finish(range.end, state).map(|()| true)
@@ -169,22 +172,22 @@ impl Pass {
     /// Reads committed records. Returns the offset to continue from.
     fn read(
         &self,
-        log: CommittedLog<'_>,
+        log: CurrentLog<'_>,
         offsets: Range<u64>,
         pace: Pace<'_>,
     ) -> Result<(Vec<Entry>, u64), CompactError> {
         let start = offsets.start;
-        let fetched = match log.fetch(offsets, READ_BYTES, Access::Blocking) {
+        let fetched = match log().fetch(offsets, READ_BYTES, Access::Blocking) {
             // Retention has deleted the records.
             Err(FetchError::OutOfRange { .. }) => return Err(CompactError::Changed),
             Err(error @ FetchError::Storage(storage::Error::Corrupt(_))) => {
                 // The other replicas delete the same entries when they have compacted them. Then Raft cannot repair them.
-                log.reader.want_records(log.log_start()..self.noted.end);
+                log().reader.want_records(log().log_start()..self.noted.end);
                 return Err(error.into());
             }
             fetched => fetched?,
         };
-        if fetched.next_offset <= start || log.reader.is_closed() {
+        if fetched.next_offset <= start || log().reader.is_closed() {
             return Err(CompactError::Changed);
         }
         pace(fetched.batches.iter().map(|entry| entry.payload.len()).sum());
@@ -208,7 +211,7 @@ fn has_deletable(reader: &LogReader, goal: &Compact, range: &Range<u64>) -> bool
 /// only in part.
 fn between_entries(reader: &LogReader, offset: u64) -> Result<u64, CompactError> {
     let compacted_end = reader.compacted_end();
-    if offset <= compacted_end {
+    if offset <= compacted_end.max(reader.log_start_offset()) {
         return Ok(offset);
     }
     let index = reader.index_of_offset(offset, Access::Blocking)?;

@@ -81,7 +81,7 @@ impl World {
             Ok(true) => self.after_change(id),
             Err(CompactError::Changed) => self.tally.add("compaction-overtaken", 1),
             Err(CompactError::Storage(Error::NoSpace { .. })) => {
-                self.tally.add("compaction-without-space", 1)
+                self.tally.add("compaction-without-space", 1);
             }
             Err(
                 CompactError::Storage(Error::Corrupt(_))
@@ -136,6 +136,7 @@ impl World {
         let now_ms = (self.time_us / 1000).cast_signed();
         let facts = CompactFacts {
             before,
+            is_quiet: lag == 0,
             overdue_before: if self.are_faults_over || self.rng.chance(500) { before } else { 0 },
             late_before: 0,
             bytes: (0, 0),
@@ -185,13 +186,13 @@ impl World {
             let memory_bytes =
                 if self.are_faults_over { 2048 } else { self.rng.between(64, 600) as usize };
             *pass = self
-                .with_log(id, |log| Pass::begin(log, &goal, memory_bytes, &mut |_| {}))
+                .with_log(id, |log| Pass::begin(&|| log, &goal, memory_bytes, &mut |_| {}))
                 .transpose()?;
             return Ok(false);
         };
         self.fail_soon(id);
         let is_written =
-            self.with_log(id, |log| running.write_file(log, &mut |_| {})).transpose()?
+            self.with_log(id, |log| running.write_file(&|| log, &mut |_| {})).transpose()?
                 == Some(true);
         self.tally.add("compacted-file-written", u64::from(is_written));
         *pass = is_written.then_some(running);
