@@ -359,7 +359,13 @@ impl Disk {
                 WriteOp::Reset { base, membership } => {
                     let membership = membership.clone();
                     let state = base.state.clone();
+                    let has_entries = log.tip().index > 0;
                     log.reset(base.tip, &Checkpoint { membership, state }.encode())?;
+                    // DURABILITY: the journal gets the membership next. After a restart, all entries before it count as
+                    // committed. So the old ones must be gone first.
+                    if has_entries {
+                        log.sync()?;
+                    }
                 }
                 WriteOp::Truncate { first_index, committed_index } => {
                     let checkpoint = shard.checkpoint_at(group, *first_index - 1);

@@ -304,7 +304,10 @@ impl Clients {
         match response {
             Response::NotLeader { leader: Some(leader) } => self.all[n].target = leader.node(),
             Response::NotLeader { leader: None } | Response::Unknown => {
-                self.all[n].target = NodeId(self.rng.between(1, nodes));
+                let any = self.rng.between(1, nodes);
+                // At the end, the client must find the only replica in time.
+                let next = self.all[n].target.0 % nodes + 1;
+                self.all[n].target = NodeId(if self.is_finishing { next } else { any });
             }
             _ => {}
         }

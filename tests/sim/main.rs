@@ -134,6 +134,13 @@ fn a_lost_tail_ends_when_a_later_leader_replaces_it() {
     run_fixed_seed(660_055);
 }
 
+/// The journal had the membership of a snapshot, and the log still had the entries of a former leader.
+#[test]
+fn an_interrupted_snapshot_commits_no_entry_of_the_old_log() {
+    run_fixed_seed(plan::COMPACTION_SEEDS + 12_786);
+    run_fixed_seed(plan::COMPACTION_SEEDS + 16_561);
+}
+
 /// Runs the seeds after `first`. `states` are counters that must not be zero.
 fn run_seeds(simulation: runs::Simulation, first: u64, states: &[&str]) {
     let seeds = env("QUIPU_SIM_SEEDS");

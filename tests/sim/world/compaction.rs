@@ -136,7 +136,7 @@ impl World {
         let now_ms = (self.time_us / 1000).cast_signed();
         let facts = CompactFacts {
             before,
-            is_quiet: lag == 0,
+            is_quiet: false,
             overdue_before: if self.are_faults_over || self.rng.chance(500) { before } else { 0 },
             late_before: 0,
             bytes: (0, 0),
