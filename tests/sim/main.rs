@@ -141,6 +141,13 @@ fn an_interrupted_snapshot_commits_no_entry_of_the_old_log() {
     run_fixed_seed(plan::COMPACTION_SEEDS + 16_561);
 }
 
+/// The compacted part ends within a batch of the segments.
+#[test]
+fn a_pass_reads_each_record_once() {
+    run_fixed_seed(plan::COMPACTION_SEEDS + 18_786);
+    run_fixed_seed(plan::COMPACTION_SEEDS + 19_119);
+}
+
 /// Runs the seeds after `first`. `states` are counters that must not be zero.
 fn run_seeds(simulation: runs::Simulation, first: u64, states: &[&str]) {
     let seeds = env("QUIPU_SIM_SEEDS");

@@ -110,7 +110,8 @@ impl Pass {
                     .map_err(|error| CompactError::Batch { offset: base_offset, error })?;
                 for record in batch.records() {
                     let offset = base_offset + u64::from(record.offset_delta);
-                    let is_new = self.noted.contains(&offset);
+                    // A copy can have ended within a batch, whose first records were then read before.
+                    let is_new = (next..self.noted.end).contains(&offset);
                     let Some(key) = record.key.filter(|_| is_new) else { continue };
                     if self.keys.insert(key, offset).is_err() {
                         self.noted.end = offset;
@@ -148,7 +149,7 @@ impl Pass {
             let Self { keys, noted, deleted_before, report, .. } = self;
             for entry in &entries {
                 writer.add(entry, |offset, record| {
-                    if !range.contains(&offset) {
+                    if !(next..range.end).contains(&offset) {
                         return false;
                     }
                     // If the memory was too small for a tombstone, the earlier records of its key are still there.
