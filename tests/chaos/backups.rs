@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use quipu::client::{OffsetSpec, ProducerConfig, ProducerRecord};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::clients::{PARTITIONS, Shared, TOPIC};
 use crate::cluster::{Cluster, HOSTS, TIMEOUT};
@@ -28,8 +28,17 @@ pub(crate) async fn run(seed: u64) -> Result<()> {
     writers.check_progress().await?;
     let before = writers.acknowledged();
     let last = back_up_and_restore(&mut cluster, writers, &mut rng).await?;
-    recover(&cluster, last).await?;
-    cluster.wait_until_healthy().await?;
+    // Older copies can still lead partitions for a moment after the newest one has started.
+    for attempt in 1.. {
+        recover(&cluster, last).await?;
+        match timeout(Duration::from_secs(15), cluster.wait_until_healthy()).await {
+            Ok(healthy) => {
+                healthy?;
+                break;
+            }
+            Err(_) => ensure!(attempt < 8, "the cluster is not healthy after the commands"),
+        }
+    }
 
     let read = read_all(&cluster.client(), TOPIC).await?;
     for (writer, before) in (0..).zip(before) {
