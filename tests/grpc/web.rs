@@ -20,8 +20,8 @@ use tonic::transport::Channel;
 use crate::http1::{Response, get, post, request, send};
 use crate::support::Cluster;
 
-/// Fields whose values depend on the call itself, and on other tests.
-const OF_THE_PROCESS: [&str; 3] = ["open_files", "memory_maps", "disk_free_bytes"];
+/// Fields whose values depend on the call itself, and on other tests. `text` has the metrics.
+const OF_THE_PROCESS: [&str; 4] = ["open_files", "memory_maps", "disk_free_bytes", "text"];
 
 /// Returns all calls with one request and one response.
 fn unary_calls() -> Vec<(Method, MethodDescriptor)> {
