@@ -1,9 +1,7 @@
 //! Faults of the disks under a link. Each cluster has one node, so no other replica helps.
 
-use std::fs;
-use std::time::Duration;
-
 use std::collections::BTreeSet;
+use std::fs;
 
 use quipu::client::{
     Client, ConsumerConfig, GroupConsumer, GroupConsumerConfig, GroupEvent, GroupStart, NewTopic,
@@ -13,7 +11,6 @@ use quipu::proto::v1::{
     AlterLinkRequest, CreateGroupRequest, DescribeLinkResponse, MirrorState, PromoteLinkRequest,
 };
 use tempfile::TempDir;
-use tokio::time::sleep;
 
 use crate::copies::copy_directory;
 use crate::link_owners::is_owner;
@@ -168,22 +165,25 @@ async fn one_of_two_clusters_that_took_over_by_force_keeps_the_topic() {
         copy_topic(client, &origin, "orders").await;
     }
     origin.node(1).kill();
-    for (client, values) in clients.iter().zip([200..250, 300..400]) {
-        let name = LINK.to_owned();
-        let force = PromoteLinkRequest { name, force: true, ..PromoteLinkRequest::default() };
-        client.promote_link(force).await.unwrap();
-        produce(client, "orders", values).await;
-    }
+    // A cluster that sees the other owner gives the topic up, so only one of them runs at a time.
+    second.node(1).kill();
+    promote_by_force(&clients[0]).await;
+    produce(&clients[0], "orders", 200..250).await;
+    first.node(1).kill();
+    second.start_all().await;
+    promote_by_force(&clients[1]).await;
+    produce(&clients[1], "orders", 300..400).await;
+    first.start_all().await;
     for (client, nodes) in clients.iter().zip([&second, &first]) {
         client.delete_link(LINK).await.unwrap();
         client.create_link(link_to(nodes, &["*"])).await.unwrap();
     }
-    let chosen = loop {
-        let owners = [is_owner(&clients[0], "orders").await, is_owner(&clients[1], "orders").await];
-        match owners {
-            [true, true] => sleep(Duration::from_millis(100)).await,
-            _ => break usize::from(owners[1]),
-        }
+    let has_copy = async |client: &Client| {
+        wait_for(client, "no copy", |link| !link.partitions.is_empty()).await;
+    };
+    let chosen = tokio::select! {
+        () = has_copy(&clients[0]) => 1,
+        () = has_copy(&clients[1]) => 0,
     };
     let [own, count] = [[150, 200][1 - chosen], [150, 200][chosen]];
     let [chosen, other] = [&clients[chosen], &clients[1 - chosen]];
@@ -195,6 +195,7 @@ async fn one_of_two_clusters_that_took_over_by_force_keeps_the_topic() {
         })
     })
     .await;
+    assert!(!is_owner(other, "orders").await);
     assert_eq!(records(other, "orders", own).await.len(), own);
     copy_again(other, "orders").await;
     wait_for(other, "not copied again", has_state("orders", MirrorState::Live, count as u64)).await;
@@ -239,6 +240,12 @@ async fn promote(client: &Client, topic: &str) {
     let topics = vec![topic.to_owned()];
     let promote = PromoteLinkRequest { name, topics, ..PromoteLinkRequest::default() };
     links::promote(client, promote).await;
+}
+
+async fn promote_by_force(client: &Client) {
+    let name = LINK.to_owned();
+    let force = PromoteLinkRequest { name, force: true, ..PromoteLinkRequest::default() };
+    client.promote_link(force).await.unwrap();
 }
 
 /// Reads until there are `count` different records.
