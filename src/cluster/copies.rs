@@ -20,6 +20,8 @@ pub struct CopyStatus {
     /// The name of the link.
     pub link: String,
     pub is_paused: bool,
+    /// True while a task copies the partition.
+    has_task: bool,
     /// True while the stream of the copy is open.
     pub is_open: bool,
     /// The first offset that is not copied yet.
@@ -47,6 +49,7 @@ impl CopyStatus {
         Self {
             link: link.to_owned(),
             is_paused: false,
+            has_task: false,
             is_open: false,
             end_offset: 0,
             append_time_ms: 0,
@@ -140,6 +143,7 @@ impl Copies {
     pub fn start(&self, log: LogId, link: &str) {
         let mut inner = self.lock();
         let status = inner.running.entry(log).or_insert_with(|| CopyStatus::new(link));
+        status.has_task = true;
         status.is_paused = false;
         status.failure = None;
     }
@@ -147,15 +151,27 @@ impl Copies {
     /// Notes that a copy no longer has a stream.
     pub fn end(&self, log: LogId) {
         self.update(log, |status| {
+            status.has_task = false;
             status.is_open = false;
             status.failure = None;
         });
     }
 
-    /// Keeps exactly the given copies of a link.
+    /// Notes the end that the local log had a moment ago. An open stream can have copied more since.
+    pub fn note_stored(&self, log: LogId, end_offset: u64, append_time_ms: i64) {
+        self.update(log, |status| {
+            if !status.is_open {
+                status.end_offset = end_offset;
+                status.append_time_ms = append_time_ms;
+            }
+        });
+    }
+
+    /// Keeps the given copies of a link, and those with a task, which can have started since.
     pub fn set_all(&self, link: &str, is_paused: bool, logs: &HashSet<LogId>) {
         let mut inner = self.lock();
-        inner.running.retain(|log, status| status.link != link || logs.contains(log));
+        let is_kept = |log: &LogId, status: &CopyStatus| status.has_task || logs.contains(log);
+        inner.running.retain(|log, status| status.link != link || is_kept(log, status));
         for log in logs {
             let status = inner.running.entry(*log).or_insert_with(|| CopyStatus::new(link));
             status.is_paused = is_paused;
@@ -165,7 +181,7 @@ impl Copies {
     /// Removes everything about deleted links.
     pub fn retain_links(&self, is_there: impl Fn(&str) -> bool) {
         let mut inner = self.lock();
-        inner.running.retain(|_, status| is_there(&status.link));
+        inner.running.retain(|_, status| status.has_task || is_there(&status.link));
         inner.totals.retain(|link, _| is_there(link));
     }
 
@@ -236,6 +252,24 @@ mod tests {
         assert!(status.lag_ms() >= 8_000);
         status.end_offset = 5;
         assert_eq!((status.state(), status.lag_ms()), (MirrorState::Live, 0));
+    }
+
+    #[test]
+    fn late_reports_do_not_undo_the_progress_of_a_copy() {
+        let copies = Copies::default();
+        let log = LogId(uuid::Uuid::from_u128(1));
+        copies.start(log, "hq");
+        copies.update(log, |status| {
+            status.is_open = true;
+            status.end_offset = 6;
+        });
+        copies.retain_links(|_| false);
+        copies.set_all("hq", false, &HashSet::new());
+        copies.note_stored(log, 0, 0);
+        assert_eq!(copies.get(log).map(|status| status.end_offset), Some(6));
+        copies.end(log);
+        copies.set_all("hq", false, &HashSet::new());
+        assert!(copies.get(log).is_none());
     }
 
     #[test]

@@ -125,13 +125,13 @@ impl Reporter {
     }
 
     fn copies<'a>(&self, state: &'a State, link: &Link) -> Vec<Copy<'a>> {
-        let handles = self.context.node().registry().handles().into_iter();
+        let handles = self.context.node().registry().select(Handle::is_leader).into_iter();
         let copy = |handle: Handle| {
             let (topic, partition) = topic_of(handle.group())?;
             let topic = state.topic(topic).filter(|topic| state.link_of(topic) == Some(link))?;
             Some(Copy { topic, partition, handle })
         };
-        handles.filter(Handle::is_leader).filter_map(copy).collect()
+        handles.filter_map(copy).collect()
     }
 
     /// Returns the progress of a copy. `groups` is the newest metadata, if it is known.
@@ -139,10 +139,8 @@ impl Reporter {
         let log = copy.handle.group();
         let has_contact = self.context.copies().get(log).is_some_and(|status| status.has_contact);
         if !has_contact && let Ok(Some(position)) = copy.handle.origin_position().await {
-            self.context.copies().update(log, |status| {
-                status.end_offset = position.tip.end_offset;
-                status.append_time_ms = position.tip.append_time_ms;
-            });
+            let tip = position.tip;
+            self.context.copies().note_stored(log, tip.end_offset, tip.append_time_ms);
         }
         let end_offset = copy.handle.status().high_watermark;
         let needed = match groups {
