@@ -568,6 +568,15 @@ impl Context {
         }
     }
 
+    /// Returns the reason why a topic does not accept records. Follows the newest metadata first if the topic is a
+    /// mirror, because clients do not retry then, and another node can have confirmed its promotion already.
+    pub async fn confirmed_read_only_error(&self, topic: &str) -> Error {
+        if let Error::ReadOnlyMirror { .. } = self.read_only_error(topic) {
+            self.refresh().await;
+        }
+        self.read_only_error(topic)
+    }
+
     /// Returns the location of a partition's leader. `hint` is the leader that another node has
     /// named.
     pub fn route(&self, log: LogId, hint: Option<NodeId>) -> Route {

@@ -7,7 +7,8 @@ use bytes::Bytes;
 use quipu::api::Limits;
 use quipu::batch::Codec;
 use quipu::cluster::command::{
-    CommandKind, CreateTopic, DeleteTopic, Id, Placement, TopicConfig, log_of, topic_id,
+    CommandKind, CreateMirror, CreateTopic, DeleteTopic, HandOver, Id, Link, MovingTopic,
+    OpenMirrors, OriginTopic, Placement, RemoteTopic, SetLink, TopicConfig, log_of, topic_id,
     topic_number,
 };
 use quipu::peer::{FORWARD_HEADER, FORWARD_OFF};
@@ -23,7 +24,7 @@ use tonic::{Code, Request, Status};
 use uuid::Uuid;
 
 use crate::nodes::wait_for;
-use crate::support::{Client, Cluster, batch_of, reason, request};
+use crate::support::{Cluster, PatientClient, batch_of, follow, reason, request};
 
 /// More than the preallocated space of a log.
 const BATCH_BYTES: usize = 500_000;
@@ -52,8 +53,11 @@ fn direct_within<T>(message: T, timeout: Duration) -> Request<T> {
 async fn without_a_quorum_records_can_be_read_but_not_written() {
     let cluster = Cluster::start(3, Limits::default()).await;
     cluster.topic("t", 1).await;
-    let mut client = cluster.nodes[0].client().await;
+    let mut client = cluster.nodes[0].patient_client();
     client.produce(request("t", 0, 1)).await.unwrap();
+    // A follower learns of the commit later.
+    let handle = cluster.nodes[0].node.replica(cluster.log("t", 0)).unwrap();
+    assert_eq!(handle.wait_for_offset(0).await, 1);
     for other in &cluster.nodes[1..] {
         other.stop().await;
     }
@@ -84,9 +88,8 @@ async fn an_uncommitted_batch_has_an_unknown_outcome() {
     let mut client = leader.client().await;
     let init = InitProducerRequest { topic: "t".into(), ..InitProducerRequest::default() };
     let known = client.init_producer(init).await.unwrap().into_inner();
-    for follower in cluster.followers("t", 0).await {
-        follower.stop().await;
-    }
+    // The batch must arrive before the leader steps down.
+    cluster.isolate(leader);
     let producer_id = known.producer_id;
     let producer_epoch = known.producer_epoch;
     let producer = Some(ProducerSequence { producer_id, producer_epoch, base_sequence: 0 });
@@ -99,7 +102,7 @@ async fn an_uncommitted_batch_has_an_unknown_outcome() {
 }
 
 /// Produces until a call fails. Returns the number of stored batches and the error.
-async fn fill(client: &mut Client) -> (u64, Status) {
+async fn fill(client: &mut PatientClient) -> (u64, Status) {
     for stored in 0..100 {
         if let Err(status) = client.produce(direct(large(stored))).await {
             return (stored, status);
@@ -112,7 +115,7 @@ async fn fill(client: &mut Client) -> (u64, Status) {
 async fn a_full_disk_rejects_batches_until_it_has_space() {
     let cluster = Cluster::single_node().await;
     cluster.topic("t", 1).await;
-    let mut client = cluster.nodes[0].client().await;
+    let mut client = cluster.nodes[0].patient_client();
     client.produce(large(0)).await.unwrap();
     cluster.nodes[0].is_full.store(true, Ordering::Relaxed);
     let (stored, first) = fill(&mut client).await;
@@ -234,4 +237,40 @@ async fn corrupt_records_without_another_replica_return_an_error() {
     assert_eq!(reason::<()>(Err(status)), ErrorReason::DataLoss);
     let behind = client.fetch(FetchRequest { offset: 1, ..fetch }).await.unwrap().into_inner();
     assert_eq!(behind.batches[0].base_offset, 1, "later batches must be readable");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_with_old_metadata_does_not_call_a_promoted_topic_a_mirror() {
+    let mut cluster = Cluster::single_node().await;
+    let remote = RemoteTopic { cluster: Uuid::new_v4().into(), topic: topic_id(7, Uuid::new_v4()) };
+    let topics = vec!["*".to_owned()];
+    let link = Link { name: "hq".to_owned(), cluster: remote.cluster, topics, ..Link::default() };
+    let set = SetLink { link: link.settings(), previous: None, nodes: Vec::new() };
+    cluster.propose(CommandKind::SetLink(set).into()).await;
+    let id = cluster.nodes[0].node.state().next_topic_id(Uuid::new_v4());
+    let partitions = vec![Placement { nodes: vec![1] }];
+    let create = CreateMirror {
+        topic: CreateTopic { id, name: "t".to_owned(), partitions, ..CreateTopic::default() },
+        origin: OriginTopic { remote, ..OriginTopic::default() },
+        root: remote.topic,
+        ..CreateMirror::default()
+    };
+    cluster.propose(CommandKind::CreateMirror(create).into()).await;
+    cluster.leader("t", 0).await;
+    let served = &mut cluster.nodes[0];
+    let mut client = served.client().await;
+    assert_eq!(reason(client.produce(request("t", 0, 1)).await), ErrorReason::ReadOnlyMirror);
+
+    served.following.abort();
+    let _ = (&mut served.following).await;
+    let topics = vec![MovingTopic { id, origin: remote.topic, origin_version: 0, owner_epoch: 1 }];
+    let hand_over = HandOver { token: Uuid::new_v4().into(), topics, ..HandOver::default() };
+    let open = OpenMirrors { link: link.name, hand_over, is_forced: true };
+    served.node.propose(CommandKind::OpenMirrors(open).into()).await;
+    let catch_up = async {
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        follow(served.node.clone());
+    };
+    let (produced, ()) = tokio::join!(client.produce(request("t", 0, 1)), catch_up);
+    assert_ne!(produced.err().as_ref().and_then(reason_of), Some(ErrorReason::ReadOnlyMirror));
 }

@@ -6,6 +6,9 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use bytes::Bytes;
+use hyper_util::client::legacy::Client as HttpClient;
+use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::rt::TokioExecutor;
 use quipu::api::{Context, Counters, Limits};
 use quipu::batch::{BatchBuilder, Codec, Limits as BatchLimits, Record};
 use quipu::cluster::command::{
@@ -29,7 +32,9 @@ use quipu::web::Web;
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
+use tokio::task::JoinHandle;
 use tonic::Status;
+use tonic::body::Body;
 use tonic::transport::{Channel, Endpoint};
 use uuid::Uuid;
 
@@ -37,6 +42,7 @@ use crate::full_disk::FullDiskFs;
 use crate::nodes::{CLUSTER, Network, create_replicas, raft_config, storage_config, wait_for};
 
 pub type Client = LogServiceClient<Channel>;
+pub type PatientClient = LogServiceClient<HttpClient<HttpConnector, Body>>;
 
 /// A node that serves clients on a port.
 pub struct TestNode {
@@ -45,12 +51,15 @@ pub struct TestNode {
     pub address: SocketAddr,
     /// While set, the disk has no free space.
     pub is_full: Arc<AtomicBool>,
+    /// The task that follows the metadata.
+    pub following: JoinHandle<()>,
     shutdown: watch::Sender<bool>,
 }
 
 pub struct Cluster {
     pub nodes: Vec<TestNode>,
     dir: TempDir,
+    partitions: Arc<Network<Replica>>,
 }
 
 impl Cluster {
@@ -74,7 +83,7 @@ impl Cluster {
             let node = start(dir.path(), n, &bootstrap, &networks, listener, &limits);
             nodes.push(node.await);
         }
-        let cluster = Self { nodes, dir };
+        let cluster = Self { nodes, dir, partitions: networks.1 };
         for initial_node in &bootstrap.initial_nodes {
             cluster.propose(CommandKind::RegisterNode(registration(initial_node)).into()).await;
         }
@@ -165,6 +174,11 @@ impl Cluster {
         self.nodes.iter().filter(|node| node.node.id() != leader).collect()
     }
 
+    /// Disconnects the partitions of a node from the other nodes. Unlike a stop of these nodes, it takes no time.
+    pub fn isolate(&self, node: &TestNode) {
+        self.partitions.isolate(node.node.id());
+    }
+
     /// Returns the high watermark on the leader of a partition.
     pub async fn high_watermark(&self, topic: &str, partition: u32) -> u64 {
         let leader = self.leader(topic, partition).await;
@@ -184,6 +198,16 @@ impl TestNode {
         LogServiceClient::new(self.channel().await)
             .max_encoding_message_size(64 << 20)
             .max_decoding_message_size(64 << 20)
+    }
+
+    /// Returns a client that leaves the time limit of a call to the server. The server answers at most 100 ms before the
+    /// limit, so other clients miss its answer on a busy machine.
+    pub fn patient_client(&self) -> PatientClient {
+        let mut connector = HttpConnector::new();
+        connector.set_nodelay(true);
+        let http: HttpClient<HttpConnector, Body> =
+            HttpClient::builder(TokioExecutor::new()).http2_only(true).build(connector);
+        LogServiceClient::with_origin(http, format!("http://{}", self.address).parse().unwrap())
     }
 
     /// Stops the replicas of the node. It still accepts calls.
@@ -243,8 +267,7 @@ async fn start(
     let node = Arc::new(node);
     metadata.connect(NodeId(n), node.metadata_shards());
     partitions.connect(NodeId(n), node.partition_shards());
-    let following = node.clone();
-    tokio::spawn(async move { following.follow().await });
+    let following = follow(node.clone());
     tokio::spawn(reconcile(node.clone()));
     // These nodes cannot request producer ids from the metadata leader.
     let first = node.cluster().first_producer_id() + n * 1_000_000;
@@ -262,7 +285,12 @@ async fn start(
         Ports::starting(peers, is_ready, false, limits.clone(), counters, None, Some(web)).await;
     ports.open(&context, None, None);
     tokio::spawn(ports.serve_clients(listener, stopped));
-    TestNode { node, context, address, is_full, shutdown }
+    TestNode { node, context, address, is_full, following, shutdown }
+}
+
+/// Lets a node follow the metadata.
+pub fn follow(node: Arc<Node>) -> JoinHandle<()> {
+    tokio::spawn(async move { node.follow().await })
 }
 
 /// Creates and deletes the replicas of a node to match the metadata.

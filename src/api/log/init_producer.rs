@@ -28,7 +28,7 @@ pub(crate) async fn init_producer(
     }
     let target = context.target(&request.topic, &request.topic_id, request.partition).await?;
     if !target.accepts_records {
-        return Err(context.read_only_error(&request.topic));
+        return Err(context.confirmed_read_only_error(&request.topic).await);
     }
     let request = InitProducerRequest { topic_id: target.topic_id.to_string(), ..request };
     let request = &request;

@@ -3,8 +3,6 @@
 //! A batch without a producer id is retried only if it was certainly not proposed. A batch with a
 //! producer or message id can be retried until its deadline, because it is stored only once.
 
-use std::future::ready;
-
 use futures_util::future::Either;
 use prost::Message as _;
 use tokio::time::timeout_at;
@@ -137,7 +135,9 @@ pub(super) fn check_for(
     target: PartitionRef,
 ) -> Computation<ValidatedRequest> {
     if !target.accepts_records {
-        return Either::Left(ready(Err(context.read_only_error(&request.topic))));
+        let context = context.clone();
+        let refuse = async move { Err(context.confirmed_read_only_error(&request.topic).await) };
+        return Either::Right(Box::pin(refuse));
     }
     let bytes = decompressed_bytes(&request.batch).unwrap_or(0);
     context.compute(bytes, move |scratch| validate(request, target, scratch))

@@ -45,7 +45,7 @@ pub(crate) async fn convert(
 ) -> Result<ConvertedBatch, Error> {
     let target = context.target(topic, "", partition).await?;
     if !target.accepts_records {
-        return Err(context.read_only_error(topic));
+        return Err(context.confirmed_read_only_error(topic).await);
     }
     let mut limits = batch_limits(&target.config);
     if records.len() <= limits.batch_bytes_max as usize {

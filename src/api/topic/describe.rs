@@ -160,7 +160,7 @@ pub(crate) async fn delete_records(
 ) -> Result<api::DeleteRecordsResponse, Error> {
     let target = context.target(&request.name, "", request.partition).await?;
     if !target.accepts_records {
-        return Err(context.read_only_error(&request.name));
+        return Err(context.confirmed_read_only_error(&request.name).await);
     }
     match context.route(target.log, None) {
         Route::Local(handle) => {
