@@ -231,7 +231,11 @@ pub(crate) async fn serve(
     let queue = group_id.unwrap_or_default();
     let search = Search { context, queue, call_id, is_repeated, partitions: &partitions, call };
     let found = if wait.is_zero() {
-        search.first().await.0
+        match search.first().await {
+            // The caller must not conclude that the partitions have no records.
+            (None, false) => return Err(Error::NoLeader),
+            (found, _) => found,
+        }
     } else {
         search.any(Instant::now() + wait).await
     };
