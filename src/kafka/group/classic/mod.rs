@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tokio::sync::{Notify, oneshot};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep_until, timeout};
 use uuid::Uuid;
 
 use self::protocol::{Classic, Joining, Outcome, Reply};
@@ -48,6 +48,8 @@ pub(super) const CONSUMER: &str = "consumer";
 const SESSION_TIMEOUTS_MS: std::ops::RangeInclusive<i32> = 2_000..=3_600_000;
 /// Maximum time between two checks for clients that have closed their connections.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Time for which the last member of a group waits until its departure is stored.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The classic groups that this node coordinates.
 #[derive(Debug)]
@@ -334,13 +336,27 @@ impl Coordinator {
                 let error_code = group.leave(&member_id, instance, Instant::now());
                 MemberResponse { member_id, group_instance_id, error_code }
             };
-            leaving.into_iter().map(leave).collect::<Vec<_>>()
+            (leaving.into_iter().map(leave).collect::<Vec<_>>(), group.has_members())
         });
-        let Some(members) = left else {
+        let Some((members, has_members)) = left else {
             return LeaveGroupResponse { error_code: NOT_COORDINATOR, ..Default::default() };
         };
+        if !has_members {
+            self.wait_until_empty(&group_id).await;
+        }
         let error_code = members.first().filter(|_| is_single).map_or(NONE, |left| left.error_code);
         LeaveGroupResponse { error_code, members, ..LeaveGroupResponse::default() }
+    }
+
+    /// Waits until the metadata knows that the last member has left. The client can then delete the group or its offsets.
+    async fn wait_until_empty(&self, name: &str) {
+        let mut states = self.context.node().watch_state();
+        let generation = states.borrow().groups().named(name).map(|group| group.generation);
+        let is_stored = |state: &Arc<State>| {
+            let group = state.groups().named(name);
+            group.is_none_or(|it| it.members.is_empty() || Some(it.generation) != generation)
+        };
+        let _ = timeout(LEAVE_TIMEOUT, states.wait_for(is_stored)).await;
     }
 
     /// Returns true if the members of a group are joining again.
@@ -385,7 +401,7 @@ impl Coordinator {
             return Err(UNKNOWN_MEMBER_ID);
         }
         self.load_or_create(name, &topics.iter().cloned().collect::<Vec<_>>(), 0).await?;
-        if self.groups().get(name).is_none_or(Classic::has_members) {
+        if self.groups().get(name).ok_or(NOT_COORDINATOR)?.has_members() {
             return Err(UNKNOWN_MEMBER_ID);
         }
         let state = self.context.node().state();
