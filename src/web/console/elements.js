@@ -78,15 +78,20 @@ export function ask({ title, fields = [], preview, action, kind = 'go', run }) {
       effect.replaceChildren(h('span.bad', { role: 'alert' }, error.message))
     }
   }
-  const describe = () => preview && attempt(async () => {
-    const [text, label = action] = await preview(values())
-    effect.replaceChildren(...[text].flat())
-    submit.textContent = label
-  })
+  // Previews and the action run one after the other. A late preview would describe what is done already.
+  let previews = Promise.resolve()
+  const describe = () => {
+    previews = previews.then(() => preview && attempt(async () => {
+      const [text, label = action] = await preview(values())
+      effect.replaceChildren(...[text].flat())
+      submit.textContent = label
+    }))
+  }
   const onsubmit = event => {
     event.preventDefault()
     submit.disabled = true
     attempt(async () => {
+      await previews
       await run(values())
       dialog.close()
     }).finally(() => { submit.disabled = false })

@@ -17,7 +17,7 @@ async function main() {
     page.setDefaultTimeout(120_000)
     const errors = []
     page.on('pageerror', error => errors.push(error.message))
-    page.on('console', message => message.type() === 'error' && errors.push(message.text()))
+    page.on('console', message => message.type() === 'error' && errors.push(`${message.location().url}: ${message.text()}`))
     await work(page)
     assert.deepEqual(errors, [])
   } finally {
