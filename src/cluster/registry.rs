@@ -169,8 +169,15 @@ impl Registry {
 
     /// Returns all replicas that run on this node.
     pub fn handles(&self) -> Vec<Handle> {
+        self.select(|_| true)
+    }
+
+    /// Returns the running replicas that meet a condition. Clones only their handles, which is most of the work with many
+    /// replicas. `is_wanted` must not block, because it runs with a lock.
+    pub fn select(&self, is_wanted: impl Fn(&Handle) -> bool) -> Vec<Handle> {
         let running = self.running.read().expect("no thread panics while it holds the lock");
-        running.values().map(|running| running.handle.clone()).collect()
+        let handles = running.values().map(|running| &running.handle);
+        handles.filter(|handle| is_wanted(handle)).cloned().collect()
     }
 
     /// Returns the memory budget that all appends share.

@@ -8,7 +8,7 @@
 
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use tokio::sync::watch;
@@ -140,13 +140,13 @@ impl Coordinator {
     /// Assigns the partitions of the groups that have changed, or whose topics may have changed.
     /// Returns the time at which the next group can be assigned that has to wait.
     async fn plan(&mut self, state: &State) -> Instant {
-        let topics = digest_of_topics(state);
+        let topics = LazyLock::new(|| digest_of_topics(state));
         let mut next_plan = Instant::now() + ASSIGN_INTERVAL;
         self.seen.retain(|id, _| state.groups().get(*id).is_some());
         self.assigned_at.retain(|_, at| at.elapsed() < ASSIGN_INTERVAL);
         // Queues and idle groups have no members.
         for group in state.groups().iter().filter(|group| !group.members.is_empty()) {
-            let now = (group.generation, topics);
+            let now = (group.generation, *topics);
             if self.seen.get(&group.id) == Some(&now) {
                 continue;
             }

@@ -47,9 +47,10 @@ pub(crate) async fn copy_missing(context: Context) {
                 continue;
             }
         }
-        for handle in context.node().registry().handles() {
+        let lacks_records = |handle: &Handle| !handle.reader().missing_records().is_empty();
+        for handle in context.node().registry().select(lacks_records) {
             let log = handle.group();
-            if !handle.reader().missing_records().is_empty() && running.insert(log) {
+            if running.insert(log) {
                 let context = context.clone();
                 let permits = permits.clone();
                 copies.spawn(async move { (log, copy_all(&context, &handle, &permits).await) });

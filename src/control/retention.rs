@@ -60,7 +60,7 @@ impl Expiry {
     async fn delete_expired(&mut self) {
         let time = self.read_clock();
         self.deleted.retain(|_, at| at.elapsed().as_millis() < u128::from(DELAY_MS_MIN));
-        for handle in self.context.node().registry().handles() {
+        for handle in self.context.node().registry().select(Handle::is_leader) {
             let state = self.context.node().state();
             let found = topic_of(handle.group());
             let topic = found.and_then(|(topic, _)| state.topic(topic));

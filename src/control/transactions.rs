@@ -13,6 +13,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use crate::api::Context;
 use crate::api::transaction::coordinator::{ask_outcome, coordinators, finish_old};
+use crate::partition::Handle;
 use crate::proto::internal::TransactionRef;
 use crate::types::LogId;
 
@@ -34,11 +35,9 @@ pub(crate) async fn finish_unfinished(context: Context) {
         let before = std::mem::take(&mut known);
         let now = Instant::now();
         let logs = coordinators(&context);
-        for handle in context.node().registry().handles() {
+        let is_coordinator = |handle: &Handle| logs.contains(&handle.group()) && handle.is_leader();
+        for handle in context.node().registry().select(is_coordinator) {
             let log = handle.group();
-            if !handle.is_leader() || !logs.contains(&log) {
-                continue;
-            }
             for id in handle.transactional_ids().await.unwrap_or_default() {
                 let key = (log, id.producer_id, id.number);
                 let since = *before.get(&key).unwrap_or(&now);
@@ -63,13 +62,13 @@ pub(crate) async fn resolve_open(context: Context) {
     loop {
         ticks.tick().await;
         let mut open = HashMap::new();
-        for handle in context.node().registry().handles() {
-            if handle.status().has_open_transactions && handle.is_leader() {
-                let found = handle.open_transactions().await.unwrap_or_default();
-                let log = handle.group();
-                let key = |id: &TransactionRef| (log, id.producer_id, id.number);
-                open.extend(found.into_iter().map(|found| (key(&found.id), found.id)));
-            }
+        let has_open =
+            |handle: &Handle| handle.status().has_open_transactions && handle.is_leader();
+        for handle in context.node().registry().select(has_open) {
+            let found = handle.open_transactions().await.unwrap_or_default();
+            let log = handle.group();
+            let key = |id: &TransactionRef| (log, id.producer_id, id.number);
+            open.extend(found.into_iter().map(|found| (key(&found.id), found.id)));
         }
         known.retain(|key, _| open.contains_key(key));
         let now = Instant::now();

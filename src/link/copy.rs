@@ -144,7 +144,7 @@ impl CopyTasks {
         if state.links().len() == 0 {
             return HashMap::new();
         }
-        let handles = self.context.node().registry().handles().into_iter();
+        let handles = self.context.node().registry().select(Handle::is_leader).into_iter();
         let job = |handle: Handle| {
             let (id, partition) = topic_of(handle.group())?;
             let topic = state.topic(id)?;
@@ -159,7 +159,7 @@ impl CopyTasks {
             };
             Some((job.handle.group(), job))
         };
-        handles.filter(Handle::is_leader).filter_map(job).collect()
+        handles.filter_map(job).collect()
     }
 
     /// Returns a client with a free stream.

@@ -74,8 +74,7 @@ impl Snapshot {
     }
 
     fn leaders(&self) -> u64 {
-        self.node().registry().handles().iter().filter(|handle| Handle::is_leader(handle)).count()
-            as u64
+        self.node().registry().select(Handle::is_leader).len() as u64
     }
 
     fn messages_dropped(&self) -> Vec<Series> {

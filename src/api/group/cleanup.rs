@@ -16,8 +16,7 @@ use crate::types::LogId;
 /// The newest metadata is unavailable. No offsets were deleted.
 pub async fn delete_orphaned_offsets(context: &Context) -> Result<(), Error> {
     let mut seen: Vec<(LogId, GroupId)> = Vec::new();
-    let leaders = context.node().registry().handles().into_iter().filter(Handle::is_leader);
-    for handle in leaders {
+    for handle in context.node().registry().select(Handle::is_leader) {
         let positions = handle.group_positions().await?;
         seen.extend(positions.into_iter().map(|position| (handle.group(), position.group)));
     }
