@@ -316,6 +316,14 @@ pub async fn add_user(admin: &Client, token: &Token, grants: &[(Permission, &str
     admin.call(request).await.unwrap();
 }
 
+/// Waits until all nodes know the changes that one of them knows. Until then, a node accepts a revoked token.
+pub(crate) async fn wait_for_metadata(cluster: &Cluster) {
+    let servers = || cluster.servers.iter().flatten();
+    let indexes = || servers().map(|server| server.node().state().applied_index());
+    let newest = indexes().max();
+    wait_for("the metadata on all nodes", async || (indexes().min() >= newest).then_some(())).await;
+}
+
 fn is_refused(reason: Option<ErrorReason>) -> bool {
     matches!(reason, Some(ErrorReason::InvalidToken | ErrorReason::PermissionDenied))
 }
@@ -435,6 +443,7 @@ async fn open_streams_end_when_their_user_loses_a_permission_or_the_token() {
     let revoke_tokens = vec![quipu::tls::token_id(token.hash().bytes())];
     alter(api::AlterUserRequest { revoke_tokens, ..Default::default() }).await;
     assert_eq!(reading.await.unwrap(), ErrorReason::InvalidToken);
+    wait_for_metadata(&cluster).await;
     let refused = producer.send(&record).await.unwrap().await.unwrap_err();
     assert!(matches!(refused, Error::FailedPrecondition(_)), "{refused:?}");
 }

@@ -21,13 +21,15 @@ const GROUP: &str = "billing";
 const SOURCE: &str = "orders";
 const OUTPUT: &str = "invoices";
 const PARTITIONS: u32 = 4;
+/// A session timeout after which no member of a busy machine loses its partitions.
+const LONG_SESSION_MS: u32 = 30_000;
 
 fn client(cluster: &Cluster) -> Client {
     Client::new(client_config([cluster.server(0).addresses().clients.to_string()])).unwrap()
 }
 
 /// Creates topics and the group.
-async fn create(client: &Client, topics: &[&str]) {
+async fn create(client: &Client, topics: &[&str], session_timeout_ms: u32) {
     for name in topics {
         let topic = CreateTopicRequest {
             name: (*name).to_owned(),
@@ -41,7 +43,7 @@ async fn create(client: &Client, topics: &[&str]) {
         name: GROUP.to_owned(),
         topics: vec![SOURCE.to_owned()],
         start: Some(OffsetSpec::Earliest.into()),
-        session_timeout_ms: 2_000,
+        session_timeout_ms,
         ..CreateGroupRequest::default()
     };
     client.create_group(group).await.unwrap();
@@ -110,7 +112,7 @@ async fn wait_for_members(client: &Client, members: usize) {
 async fn members_hand_over_partitions_without_repeating_records() {
     let mut cluster = Cluster::start(1).await;
     let client = client(&cluster);
-    create(&client, &[SOURCE]).await;
+    create(&client, &[SOURCE], LONG_SESSION_MS).await;
     send(&client, 0..50).await;
     let seen = Deliveries::default();
     let (stop_first, stops_first) = tokio::sync::watch::channel(false);
@@ -141,14 +143,21 @@ fn copy(record: &quipu::client::Record) -> Vec<Output> {
     vec![Output { value: record.value.clone(), ..Output::default() }]
 }
 
-/// Returns the numbers in the output topic by partition.
-async fn read_output(client: &Client) -> BTreeMap<u32, Vec<u64>> {
+/// Returns the numbers in the output topic by partition. It must have at least `count`.
+async fn read_output(client: &Client, count: u64) -> BTreeMap<u32, Vec<u64>> {
     let ends = client.list_offsets(OUTPUT, Vec::new(), OffsetSpec::Latest).await.unwrap();
-    let mut left: u64 = ends.iter().map(|end| end.offset).sum();
+    let mut left = ends.iter().map(|end| end.offset).sum::<u64>().max(count);
+    // These are repeated records, or aborted ones, which never arrive.
+    let surplus = left - count;
     let mut consumer = client.consumer(ConsumerConfig::new(OUTPUT, OffsetSpec::Earliest));
     let mut numbers: BTreeMap<u32, Vec<u64>> = BTreeMap::new();
     while left > 0 {
-        let event = timeout(TIMEOUT, consumer.next()).await.unwrap().unwrap();
+        let limit = if left > surplus { TIMEOUT } else { Duration::from_secs(5) };
+        let Ok(event) = timeout(limit, consumer.next()).await else {
+            assert!(left <= surplus, "{} records are missing", left - surplus);
+            break;
+        };
+        let event = event.unwrap();
         let Event::Record(record) = event else { panic!("{event:?}") };
         let number = std::str::from_utf8(record.value.as_deref().unwrap()).unwrap();
         numbers.entry(record.partition).or_default().push(number.parse().unwrap());
@@ -163,11 +172,16 @@ async fn an_interrupted_transformation_writes_each_record_once() {
     const RECORDS: u64 = 600;
     let mut cluster = Cluster::start(1).await;
     let client = client(&cluster);
-    create(&client, &[SOURCE, OUTPUT]).await;
+    create(&client, &[SOURCE, OUTPUT], 2_000).await;
     send(&client, 0..RECORDS).await;
     let has_all = async || {
         let ends = client.list_offsets(OUTPUT, Vec::new(), OffsetSpec::Latest).await.unwrap();
-        ends.iter().all(|end| end.offset >= RECORDS)
+        if ends.iter().any(|end| end.offset < RECORDS) {
+            return false;
+        }
+        // Aborted records have offsets, too.
+        let offsets = client.fetch_offsets(GROUP, Vec::new()).await.unwrap();
+        offsets.iter().all(|at| at.next_offset == RECORDS)
     };
     let mut runs = 0;
     while !has_all().await {
@@ -186,7 +200,7 @@ async fn an_interrupted_transformation_writes_each_record_once() {
     }
     println!("{runs} runs");
     let expected: Vec<u64> = (0..RECORDS).collect();
-    for (partition, numbers) in read_output(&client).await {
+    for (partition, numbers) in read_output(&client, RECORDS * u64::from(PARTITIONS)).await {
         assert_eq!(numbers, expected, "partition {partition}");
     }
     cluster.stop(0).await;
@@ -196,7 +210,7 @@ async fn an_interrupted_transformation_writes_each_record_once() {
 async fn a_transformation_stores_more_outputs_than_fit_into_a_batch() {
     let mut cluster = Cluster::start(1).await;
     let client = client(&cluster);
-    create(&client, &[SOURCE, OUTPUT]).await;
+    create(&client, &[SOURCE, OUTPUT], LONG_SESSION_MS).await;
     send(&client, 0..2).await;
     let config = TransformConfig { batch_bytes: usize::MAX, ..TransformConfig::new(GROUP, OUTPUT) };
     let mut transform = client.transform(config).await.unwrap();
@@ -206,8 +220,13 @@ async fn a_transformation_stores_more_outputs_than_fit_into_a_batch() {
     while records < 2 {
         records += transform.step(|_| vec![large.clone(); 3]).await.unwrap();
     }
-    let ends = client.list_offsets(OUTPUT, Vec::new(), OffsetSpec::Latest).await.unwrap();
-    assert_eq!(ends.iter().map(|end| end.offset).sum::<u64>(), 3 * records);
+    // A write waits only one second until the partitions have its outcome.
+    let stored = wait_for("the outputs", async || {
+        let ends = client.list_offsets(OUTPUT, Vec::new(), OffsetSpec::Latest).await.unwrap();
+        Some(ends.iter().map(|end| end.offset).sum::<u64>()).filter(|sum| *sum >= 3 * records)
+    })
+    .await;
+    assert_eq!(stored, 3 * records);
     cluster.stop(0).await;
 }
 

@@ -1,7 +1,8 @@
 //! Records above the usual message limit of the gRPC libraries, in a topic that allows them.
 
+use bytes::Bytes;
 use quipu::batch::Record;
-use quipu::client::{ConsumerConfig, Event, NewTopic, OffsetSpec, ProducerConfig};
+use quipu::client::{Client, ConsumerConfig, Event, NewTopic, OffsetSpec, ProducerConfig};
 use quipu::kafka::messages::apis::Api;
 use quipu::kafka::messages::records::ProduceResponse;
 use quipu::proto::error::reason_of;
@@ -11,7 +12,8 @@ use tonic::Request;
 
 use crate::kafka::client::{Client as KafkaClient, batch_of, fetch, produce, settle};
 use crate::processes::tls::channel;
-use crate::support::Cluster;
+use crate::queues::wait_for_leader;
+use crate::support::{Cluster, wait_for};
 use crate::tls::client;
 
 const TOPIC: &str = "large";
@@ -24,6 +26,23 @@ const SMALL_COUNT: usize = 6_000;
 fn noise(len: usize) -> Vec<u8> {
     let next = |state: &u64| Some(state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1));
     std::iter::successors(Some(7), next).map(|state| (state >> 33) as u8).take(len).collect()
+}
+
+/// Connects to the current leader. The large batches can cause an election.
+async fn connect(cluster: &Cluster, admin: &Client) -> KafkaClient {
+    let leader = wait_for_leader(admin, TOPIC).await;
+    KafkaClient::connect(cluster.server(leader as usize - 1).addresses().clients).await.unwrap()
+}
+
+/// Stores a batch of a Kafka client, and returns the error code. The batch needs a producer id, because it can be repeated.
+async fn store(cluster: &Cluster, admin: &Client, batch: Bytes) -> i16 {
+    let request = produce(TOPIC, batch);
+    settle(async || {
+        let mut kafka = connect(cluster, admin).await;
+        let stored: ProduceResponse = kafka.call(Api::Produce, 9, &request).await.unwrap();
+        stored.responses[0].partition_responses[0].error_code
+    })
+    .await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -39,23 +58,17 @@ async fn records_of_a_topic_with_higher_limits_reach_every_client() {
     // One record of a Kafka client, then one of a gRPC client, then many small ones in a batch.
     let small = noise(SMALL);
     let small = || Record { value: Some(&small), ..Record::default() };
-    let leader = admin.describe_topic(TOPIC).await.unwrap().partitions[0].leader_id;
-    let leader = cluster.server(leader as usize - 1).addresses().clients;
-    let mut kafka = KafkaClient::connect(leader).await.unwrap();
-    let mut store = async |batch| {
-        let request = produce(TOPIC, batch);
-        settle(async || {
-            let stored: ProduceResponse = kafka.call(Api::Produce, 9, &request).await.unwrap();
-            stored.responses[0].partition_responses[0].error_code
-        })
-        .await
-    };
-    assert_eq!(store(batch_of([large()], None)).await, 0);
+    assert_eq!(store(&cluster, &admin, batch_of([large()], Some((7, 0)))).await, 0);
     let producer = admin.producer(ProducerConfig::new(TOPIC)).await.unwrap();
     producer.send(&large()).await.unwrap().await.unwrap();
-    assert_eq!(store(batch_of((0..SMALL_COUNT).map(|_| small()), None)).await, 0);
+    let many = batch_of((0..SMALL_COUNT).map(|_| small()), Some((8, 0)));
+    assert_eq!(store(&cluster, &admin, many).await, 0);
 
-    let data = fetch(&mut kafka, TOPIC, 0).await.unwrap();
+    let data = wait_for("a response of the leader", async || {
+        let data = fetch(&mut connect(&cluster, &admin).await, TOPIC, 0).await.unwrap();
+        (data.error_code == 0).then_some(data)
+    })
+    .await;
     assert!(data.records.unwrap().len() > LARGE);
     let mut consumer = admin.consumer(ConsumerConfig::new(TOPIC, OffsetSpec::Earliest));
     for offset in 0..2 + SMALL_COUNT {
@@ -64,6 +77,13 @@ async fn records_of_a_topic_with_higher_limits_reach_every_client() {
         assert_eq!((record.offset as usize, record.value.unwrap().len()), (offset, expected));
     }
 
+    // The first node answers from its own replica, which can lag.
+    let node = cluster.server(0).node();
+    let log = node.state().topic_named(TOPIC).unwrap().log_id(0);
+    let end = 2 + SMALL_COUNT as u64;
+    let has_all = async || (node.replica(log)?.status().high_watermark == end).then_some(());
+    wait_for("all records on the first node", has_all).await;
+
     // A generated client accepts 4 MiB, unless it says something else.
     let generated = LogServiceClient::new(channel(address));
     let request = |offset| FetchRequest { topic: TOPIC.into(), offset, ..FetchRequest::default() };
@@ -71,7 +91,7 @@ async fn records_of_a_topic_with_higher_limits_reach_every_client() {
     assert_eq!(reason_of(&refused), Some(ErrorReason::MessageTooLarge));
     assert!(refused.message().contains("offset 1 "), "{refused}");
     let mut next = 2;
-    while next < 2 + SMALL_COUNT as u64 {
+    while next < end {
         let found = generated.clone().fetch(request(next)).await.unwrap().into_inner();
         assert!(found.next_offset > next && found.batches[0].base_offset == next);
         next = found.next_offset;

@@ -158,10 +158,11 @@ async fn expect_effect(effect: Effect, server: &Server, default: &Server) {
             );
         }
         Effect::RejectsCall => {
-            let client = client(server, short);
-            create_topic(&client).await;
-            let mut consumer = client.consumer(ConsumerConfig::new("t", OffsetSpec::Earliest));
+            let patient = client(server, TIMEOUT);
+            create_topic(&patient).await;
+            let mut consumer = patient.consumer(ConsumerConfig::new("t", OffsetSpec::Earliest));
             let _ = consumer.start().await.unwrap();
+            let client = client(server, short);
             let text = "the node is overloaded";
             fails_with(text, async || client.list_offsets("t", vec![], OffsetSpec::Latest).await)
                 .await;

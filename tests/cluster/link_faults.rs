@@ -5,7 +5,7 @@ use std::fs;
 
 use quipu::client::{
     Client, ConsumerConfig, GroupConsumer, GroupConsumerConfig, GroupEvent, GroupStart, NewTopic,
-    OffsetSpec,
+    OffsetSpec, Record,
 };
 use quipu::proto::v1::{
     AlterLinkRequest, CreateGroupRequest, DescribeLinkResponse, MirrorState, PromoteLinkRequest,
@@ -18,6 +18,7 @@ use crate::links::{self, LINK, link_to, produce, records, wait_for};
 use crate::operations::directories::damage;
 use crate::operations::disks::Disks;
 use crate::processes::{Nodes, TEST_SETTINGS};
+use crate::support;
 
 /// Returns a condition: the copies of a topic have this state and end.
 pub fn has_state(
@@ -112,18 +113,19 @@ async fn a_link_continues_when_a_full_disk_has_space_again() {
     let client = mirror.client();
     copy_topic(&client, &origin, "orders").await;
     disks.fill();
-    // The node checks the free space at intervals.
-    let producer = tokio::spawn({
-        let client = origin.client();
-        async move { produce(&client, "orders", 200..2_200).await }
-    });
-    wait_for(&client, "the full disk is not noticed", |link| {
-        link.partitions.iter().any(|copy| copy.state() == MirrorState::TargetFull)
+    // The node checks the free space at intervals. Only later records stop the copy.
+    let source = origin.client();
+    let mut next: u32 = 200;
+    support::wait_for("the full disk", async || {
+        produce(&source, "orders", next..next + 100).await;
+        next += 100;
+        let link = client.describe_link(LINK).await.ok()?;
+        link.partitions.iter().any(|copy| copy.state() == MirrorState::TargetFull).then_some(())
     })
     .await;
-    producer.await.unwrap();
     disks.free_space();
-    wait_for(&client, "not copied", has_state("orders", MirrorState::Live, 2_100)).await;
+    let count = u64::from(next - 100);
+    wait_for(&client, "not copied", has_state("orders", MirrorState::Live, count)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -199,7 +201,10 @@ async fn one_of_two_clusters_that_took_over_by_force_keeps_the_topic() {
     assert_eq!(records(other, "orders", own).await.len(), own);
     copy_again(other, "orders").await;
     wait_for(other, "not copied again", has_state("orders", MirrorState::Live, count as u64)).await;
-    assert_eq!(records(other, "orders", count).await, records(chosen, "orders", count).await);
+    let originals = records(chosen, "orders", count).await;
+    for (copy, original) in records(other, "orders", count).await.into_iter().zip(originals) {
+        assert_eq!(copy, Record { leader_epoch: copy.leader_epoch, ..original });
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

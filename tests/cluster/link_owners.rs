@@ -12,7 +12,7 @@ use quipu::client::{
 use quipu::proto::v1::{
     CreateGroupRequest, CreateLinkRequest, DeleteLinkRequest, DescribeLinkResponse,
     DescribeOriginRequest, GroupMode, HandOverRequest, HandOverStep, MirrorState, MovingTopic,
-    PromoteLinkRequest,
+    PromoteLinkRequest, TopicRole,
 };
 use tempfile::TempDir;
 use tokio::task::JoinHandle;
@@ -211,7 +211,10 @@ async fn the_origin_continues_if_the_connection_breaks_during_a_move() {
     for late in [complete, seal] {
         assert!(!client.hand_over(late).await.unwrap());
     }
-    assert!(is_owner(&client, "orders").await);
+    let described = client.call(DescribeOriginRequest::default()).await.unwrap();
+    let orders = described.topics.iter().find(|topic| topic.name == "orders").unwrap();
+    assert_eq!(orders.role(), TopicRole::Owner);
+    client.delete_records("orders", 0, 0).await.expect("the topic accepts changes");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -224,7 +227,7 @@ async fn a_deleted_topic_does_not_prevent_the_move_of_the_others() {
     clients[0].delete_topic("old").await.unwrap();
     promote(&clients[1], false).await;
     wait_for_owner(&clients[1], &[&clients[0]]).await;
-    assert!(is_owner(&clients[1], "old").await);
+    clients[1].delete_records("old", 0, 0).await.expect("the topic accepts changes");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -462,10 +465,11 @@ async fn copies_accept_records_after_their_origin_is_forgotten() {
     let client = mirror.client();
     create_group(&origin.client()).await;
     read(&origin.client(), 40).await;
-    let has_group = |link: &DescribeLinkResponse| link.groups.iter().any(|g| g.lag_records < 100);
+    let has_group = |link: &DescribeLinkResponse| link.groups.iter().any(|g| g.lag_records <= 61);
     wait_for(&client, "without the group", has_group).await;
-    // The link compares the groups every two seconds.
-    sleep(Duration::from_secs(4)).await;
+    // When the link copies a later topic, it has stored the group.
+    origin.client().create_topic(NewTopic::new("returns").partitions(1)).await.unwrap();
+    wait_for(&client, "not copied", |link| link.partitions.len() == 2).await;
     let forget = DeleteLinkRequest { name: LINK.to_owned(), forget: true };
     let refused = client.call(forget.clone()).await.unwrap_err();
     assert_eq!(refused.reason(), ErrorReason::FailedPrecondition, "the origin answers");

@@ -7,22 +7,23 @@ use std::time::Duration;
 
 use quipu::client::{
     Client, ConsumerConfig, Error, ErrorReason, Event, GroupConsumerConfig, GroupEvent, GroupStart,
-    NewTopic, OffsetSpec, ProducerConfig, ProducerRecord, Record,
+    NewTopic, OffsetSpec, Producer, ProducerConfig, ProducerRecord, Record,
 };
 use quipu::proto::v1::{
     AlterLinkRequest, CreateGroupRequest, CreateLinkRequest, DescribeLinkResponse, HandOverRequest,
-    HandOverStep, MirrorState, MovingTopic, PromoteLinkRequest, Topic,
+    HandOverStep, MirrorState, MovingTopic, PromoteLinkRequest,
 };
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep};
 
 use crate::processes::tls::{is_required, origin_access};
 use crate::processes::{Node, Nodes, TEST_SETTINGS, free_address, leader};
+use crate::support;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 pub const LINK: &str = "hq";
 
-/// Two clusters with three nodes each.
+/// Two clusters, usually with three nodes each.
 struct Clusters {
     origin: Nodes,
     mirror: Nodes,
@@ -31,11 +32,15 @@ struct Clusters {
 
 impl Clusters {
     async fn start() -> Self {
+        Self::start_with(3).await
+    }
+
+    async fn start_with(mirror_nodes: u64) -> Self {
         let root = TempDir::new().unwrap();
-        let mut clusters = ["origin", "mirror"].map(|name| {
+        let mut clusters = [("origin", 3), ("mirror", mirror_nodes)].map(|(name, count)| {
             let dir = root.path().join(name);
             std::fs::create_dir(&dir).unwrap();
-            Nodes::new(&dir, 3)
+            Nodes::new(&dir, count)
         });
         for nodes in &mut clusters {
             for node in nodes.iter_mut() {
@@ -50,12 +55,17 @@ impl Clusters {
     /// Starts two clusters. The second one has a complete copy of the topic `orders`.
     async fn with_copy(partitions: u32, records: u32) -> Self {
         let clusters = Self::start().await;
-        let origin = clusters.origin.client();
+        clusters.create_copy(partitions, records).await;
+        clusters
+    }
+
+    /// Creates the topic `orders` and a link, and waits for the copy.
+    async fn create_copy(&self, partitions: u32, records: u32) {
+        let origin = self.origin.client();
         origin.create_topic(NewTopic::new("orders").partitions(partitions)).await.unwrap();
         produce(&origin, "orders", 0..records).await;
-        clusters.mirror.client().create_link(clusters.request(&["*"])).await.unwrap();
-        clusters.wait_for_copies(partitions as usize, records.into()).await;
-        clusters
+        self.mirror.client().create_link(self.request(&["*"])).await.unwrap();
+        self.wait_for_copies(partitions as usize, records.into()).await;
     }
 
     /// Lets the origin ask the other cluster whether it has taken over topics. With TLS, this needs a link.
@@ -113,7 +123,9 @@ pub fn pause(paused: bool) -> AlterLinkRequest {
 }
 
 fn is_paused(link: &DescribeLinkResponse) -> bool {
-    link.partitions.iter().all(|partition| partition.state() == MirrorState::Paused)
+    // A partition is missing while its leader changes or does not answer.
+    !link.partitions.is_empty()
+        && link.partitions.iter().all(|partition| partition.state() == MirrorState::Paused)
 }
 
 pub fn link_to(nodes: &Nodes, topics: &[&str]) -> CreateLinkRequest {
@@ -128,6 +140,10 @@ pub fn link_to(nodes: &Nodes, topics: &[&str]) -> CreateLinkRequest {
 
 pub async fn produce(client: &Client, topic: &str, values: std::ops::Range<u32>) {
     let producer = client.producer(ProducerConfig::new(topic)).await.unwrap();
+    send(&producer, values).await;
+}
+
+async fn send(producer: &Producer, values: std::ops::Range<u32>) {
     let mut sent = Vec::new();
     for value in values {
         let value = value.to_string();
@@ -305,7 +321,10 @@ async fn groups_read_a_mirror_and_links_can_be_paused() {
     clusters.wait_for_copies(1, 200).await;
 
     mirror.delete_link(LINK).await.unwrap();
-    assert_eq!(reason(mirror.describe_link(LINK).await), ErrorReason::UnknownLink);
+    // The next call goes to another node, which can learn of the deletion later.
+    let describe = async || mirror.describe_link(LINK).await.err();
+    let unknown = support::wait_for("the deletion of the link", describe).await;
+    assert_eq!(unknown.reason(), ErrorReason::UnknownLink);
     produce(&origin, "orders", 200..300).await;
     mirror.create_link(clusters.request(&["orders"])).await.unwrap();
     clusters.wait_for_copies(1, 300).await;
@@ -319,9 +338,30 @@ fn promotion(force: bool) -> PromoteLinkRequest {
 /// Moves topics. A cluster refuses this while its copies are seconds behind, as on a busy machine.
 pub async fn promote(client: &Client, request: PromoteLinkRequest) {
     let started = Instant::now();
+    let mut may_have_moved = false;
     while let Err(error) = client.promote_link(request.clone()).await {
+        // A move continues after a call with an unknown outcome.
+        let text = error.to_string();
+        if may_have_moved && (text.contains("owns them already") || text.contains("already owns")) {
+            return;
+        }
+        may_have_moved |= matches!(error, Error::OutcomeUnknown(_));
         assert!(started.elapsed() < TIMEOUT, "the topics do not move: {error:?}");
         sleep(Duration::from_millis(200)).await;
+    }
+}
+
+/// Returns the number of records in the topic `orders`. Waits for partitions without a leader.
+async fn stored_records(client: &Client) -> u64 {
+    let ends = client.list_offsets("orders", Vec::new(), OffsetSpec::Latest).await.unwrap();
+    ends.iter().map(|end| end.offset).sum()
+}
+
+/// Waits until each node knows that another cluster owns the topic `orders`.
+async fn wait_until_moved(nodes: &Nodes) {
+    for node in nodes.iter() {
+        let owner = async || node.client().describe_topic("orders").await.ok()?.owner;
+        support::wait_for("the new owner", owner).await;
     }
 }
 
@@ -346,13 +386,16 @@ async fn a_promotion_loses_and_repeats_no_record_while_producers_run() {
 
     origin.create_group(group("shipping")).await.unwrap();
     let shipping = tokio::spawn(read_all_values(origin.clone(), "shipping", 9_000));
-    let producing = tokio::spawn({
-        let origin = origin.clone();
-        async move { produce(&origin, "orders", 1_000..9_000).await }
+    let producer = origin.producer(ProducerConfig::new("orders")).await.unwrap();
+    let producing = tokio::spawn(async move {
+        send(&producer, 1_000..8_900).await;
+        producer
     });
     sleep(Duration::from_millis(300)).await;
     promote(&mirror, promotion(false)).await;
-    producing.await.unwrap();
+    // The producer has records left, however long the promotion took.
+    let producer = producing.await.unwrap();
+    send(&producer, 8_900..9_000).await;
     let repeated = shipping.await.unwrap();
     println!("a running member got {repeated} records again");
 
@@ -360,12 +403,10 @@ async fn a_promotion_loses_and_repeats_no_record_while_producers_run() {
     let records = records(&mirror, "orders", 9_000).await;
     let values: HashSet<_> = records.iter().map(|record| record.value.clone().unwrap()).collect();
     assert_eq!(values.len(), 9_000, "records are repeated");
-    let end_of = |topic: Topic| -> u64 {
-        topic.partitions.iter().map(|partition| partition.high_watermark.unwrap()).sum()
-    };
-    assert_eq!(end_of(mirror.describe_topic("orders").await.unwrap()), 9_000);
-    let before = end_of(origin.describe_topic("orders").await.unwrap());
+    assert_eq!(stored_records(&mirror).await, 9_000);
+    let before = stored_records(&origin).await;
     assert!((1_000..9_000).contains(&before), "{before} records were stored before the promotion");
+    wait_until_moved(&clusters.origin).await;
     let rejected = origin.delete_records("orders", 0, 1).await;
     assert_eq!(reason(rejected), ErrorReason::TopicMoved);
 
@@ -384,7 +425,9 @@ async fn a_promotion_loses_and_repeats_no_record_while_producers_run() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_forced_promotion_works_without_the_origin_and_seals_it_later() {
-    let mut clusters = Clusters::with_copy(2, 500).await;
+    // The mirror has one node. A new leader would not know what is missing while the origin is down.
+    let mut clusters = Clusters::start_with(1).await;
+    clusters.create_copy(2, 500).await;
     clusters.link_back().await;
     let origin = clusters.origin.client();
     let mirror = clusters.mirror.client();
@@ -414,6 +457,7 @@ async fn a_forced_promotion_works_without_the_origin_and_seals_it_later() {
         // The origin copies the topic now, because it has a link.
         return;
     }
+    wait_until_moved(&clusters.origin).await;
     let orders = origin.describe_topic("orders").await.unwrap();
     let moving = MovingTopic { topic_id: orders.id, ..MovingTopic::default() };
     let step = HandOverStep::Reopen.into();

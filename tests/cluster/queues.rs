@@ -1,6 +1,8 @@
 //! Queues: each record is processed by one worker at a time, and finished once.
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
+use std::fs::File;
 use std::process::Stdio;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
@@ -63,6 +65,15 @@ pub(crate) async fn create_group(client: &Client, name: &str, mode: GroupMode) {
         ..CreateGroupRequest::default()
     };
     client.create_group(group).await.unwrap();
+}
+
+/// Returns the node that leads the first partition of a topic. Waits during an election.
+pub(crate) async fn wait_for_leader(client: &Client, topic: &str) -> u64 {
+    wait_for("a leader", async || {
+        let leader = client.describe_topic(topic).await.unwrap().partitions[0].leader_id;
+        (leader != 0).then_some(leader)
+    })
+    .await
 }
 
 /// Sends numbered records, one after the other.
@@ -165,7 +176,7 @@ async fn every_record_is_processed_although_a_leader_and_a_worker_die() {
     let workers: Vec<_> = (0..4).map(|_| work(&client, &ledger)).collect();
     let done = || ledger.lock().unwrap().done.len() as u64;
     wait_for("the first records", async || (done() > 30).then_some(())).await;
-    let leader = client.describe_topic(TOPIC).await.unwrap().partitions[0].leader_id;
+    let leader = wait_for_leader(&client, TOPIC).await;
     nodes.node(leader).kill();
     let are_done = async || {
         workers.iter().for_each(|worker| assert!(!worker.is_finished(), "a worker has failed"));
@@ -221,17 +232,22 @@ async fn an_interrupted_command_returns_its_record_and_a_queue_can_be_emptied() 
     let root = tempfile::tempdir().unwrap();
     let (nodes, client) = start(&root, 1, 1).await;
     send(&client, 0..3).await;
+    let errors = root.path().join("errors");
     let quipu = |args: &[&str]| {
         let mut command = command(env!("CARGO_BIN_EXE_quipu"));
         command.args(args).args(["--server", &nodes.servers()[0]]).stdin(Stdio::null());
-        Process::start(command.stdout(Stdio::null()).stderr(Stdio::null()))
+        Process::start(command.stdout(Stdio::null()).stderr(File::create(&errors).unwrap()))
     };
-    let mut worker = quipu(&["consume", "--group", QUEUE, "--exec", "sleep 600"]);
+    let started = root.path().join("started");
+    let script = format!("touch {}; sleep 600", started.display());
+    let mut worker = quipu(&["consume", "--group", QUEUE, "--exec", &script]);
+    wait_for("the command", async || started.exists().then_some(())).await;
     wait_for("a lease", async || (open(&client).await.1 == 1).then_some(())).await;
-    for _ in 0..2 {
-        worker.signal(rustix::process::Signal::TERM);
-        tokio::time::sleep(Duration::from_millis(500)).await;
-    }
+    worker.signal(rustix::process::Signal::TERM);
+    // Two signals count as one until the worker has noticed the first.
+    let has_noticed = || std::fs::read_to_string(&errors).unwrap().contains("Ctrl-C again");
+    wait_for("the first signal", async || has_noticed().then_some(())).await;
+    worker.signal(rustix::process::Signal::TERM);
     assert_eq!(worker.wait(TIMEOUT).unwrap().code(), Some(1));
     assert_eq!(open(&client).await.1, 0, "the record is not leased");
 
@@ -425,10 +441,11 @@ async fn a_worker_keeps_a_record_that_it_has_held_for_most_of_the_lease() {
     create_topic(&client, 1, 1).await;
     create_group(&client, QUEUE, GroupMode::Queue).await;
     send(&client, 0..1).await;
-    let lease = Duration::from_secs(4);
+    let lease = Duration::from_secs(6);
     let worker = client.worker(WorkerConfig { lease, ..WorkerConfig::new(QUEUE) });
     let job = worker.next().await.unwrap();
-    tokio::time::sleep(lease * 7 / 10).await;
+    // The worker relies on 9/10 of the lease. So less is left than its usual pause of a third.
+    tokio::time::sleep(lease * 6 / 10).await;
     let work = async {
         tokio::time::sleep(lease / 2).await;
         Ok::<_, &str>(())
@@ -501,7 +518,7 @@ async fn a_few_open_records_do_not_keep_the_log_of_a_topic_that_deletes_consumed
     let now = state().await;
     assert_eq!((now.dead_letters, now.retrying, now.delayed), (Some(1), Some(1), Some(1)));
 
-    let leader = client.describe_topic(TOPIC).await.unwrap().partitions[0].leader_id;
+    let leader = wait_for_leader(&client, TOPIC).await;
     cluster.stop(leader as usize - 1).await;
     let filter = Some(FailedRecordFilter {
         group: QUEUE.to_owned(),
@@ -574,10 +591,15 @@ async fn only_the_worker_that_gets_a_record_writes_to_the_log() {
     let client = connect(&cluster);
     create_topic(&client, 1, 1).await;
     create_group(&client, QUEUE, GroupMode::KeyedQueue).await;
+    let received = Cell::new(0);
     let receive = async || {
-        let group = QUEUE.to_owned();
-        let request = ReceiveRequest { group, wait_ms: Some(2_000), ..Default::default() };
-        client.call(request).await.unwrap().deliveries.len()
+        // The record can come after the end of a wait.
+        while received.get() == 0 {
+            let group = QUEUE.to_owned();
+            let request = ReceiveRequest { group, wait_ms: Some(2_000), ..Default::default() };
+            let count = client.call(request).await.unwrap().deliveries.len();
+            received.set(received.get() + count);
+        }
     };
     let handle = &cluster.server(0).node().registry().handles()[0];
     let before = handle.reader().last_index();
@@ -586,8 +608,9 @@ async fn only_the_worker_that_gets_a_record_writes_to_the_log() {
         send_one(&client, TOPIC, "key", "value", Duration::ZERO).await;
     };
     let waiting = futures_util::future::join_all((0..WORKERS).map(|_| receive()));
-    let (received, ()) = tokio::join!(waiting, send_late);
-    assert_eq!(received.iter().sum::<usize>(), 1);
+    let both = futures_util::future::join(waiting, send_late);
+    tokio::time::timeout(TIMEOUT, both).await.expect("a worker gets the record");
+    assert_eq!(received.get(), 1);
     let entries = handle.reader().last_index() - before;
     // Some workers can begin before the first one has the record.
     assert!(entries < 8, "{entries} entries were written for one record");
@@ -650,7 +673,7 @@ async fn delayed_records_come_at_their_time_although_the_leader_dies() {
     ack(&client, &first).await;
     let offsets = client.fetch_offsets(QUEUE, vec![]).await.unwrap();
     assert_eq!((offsets[0].delayed, offsets[0].lag), (Some(5), 0));
-    let leader = client.describe_topic(TOPIC).await.unwrap().partitions[0].leader_id;
+    let leader = wait_for_leader(&client, TOPIC).await;
     nodes.node(leader).kill();
     let mut received = BTreeSet::new();
     while received.len() < 5 {
@@ -676,13 +699,24 @@ async fn a_keyed_queue_delivers_the_records_of_a_key_one_after_the_other() {
     let b = next(&client, "keyed").await;
     assert_eq!((value(&a), value(&b)), ("a 1", "b 1"));
     assert_eq!(receive_now(&client, "keyed").await, None);
-    let receipts = vec![a.receipt.clone()];
-    let nack = NackRequest { receipts, retry_after_ms: Some(1_000), ..Default::default() };
-    client.call(nack).await.unwrap();
+    let nack = async |job: &Delivery, delay_ms: u64| {
+        let receipts = vec![job.receipt.clone()];
+        let nack = NackRequest { receipts, retry_after_ms: Some(delay_ms), ..Default::default() };
+        client.call(nack).await.unwrap();
+    };
+    nack(&a, 3_600_000).await;
     assert_eq!(receive_now(&client, "keyed").await, None, "a 2 waits for a 1");
     ack(&client, &b).await;
     let b = next(&client, "keyed").await;
     assert_eq!(value(&b), "b 2");
+    // Ends the long delay. The next one ends by itself.
+    let group = "keyed".to_owned();
+    let filter = Some(FailedRecordFilter { group, retrying: true, ..Default::default() });
+    let redrive = RedriveRecordsRequest { filter, ..Default::default() };
+    assert_eq!(client.call(redrive).await.unwrap().records, 1);
+    let a = next(&client, "keyed").await;
+    assert_eq!(value(&a), "a 1");
+    nack(&a, 1_000).await;
     for expected in ["a 1", "a 2", "a 3"] {
         let next = next(&client, "keyed").await;
         assert_eq!(value(&next), expected);

@@ -61,7 +61,13 @@ async fn receive(channel: Channel) -> Result<(), Status> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_call_fails_while_the_nodes_restart_one_by_one() {
-    let mut cluster = Cluster::start_with(3, |config| config.listen = free_address()).await;
+    let mut cluster = Cluster::start_with(3, |config| {
+        config.listen = free_address();
+        // On a busy machine, calls would fail because of unplanned elections or a stop that gives up.
+        config.raft.election_timeout = Duration::from_secs(4);
+        config.drain_timeout = Duration::from_secs(15);
+    })
+    .await;
     let nodes = cluster.addresses();
     let client = Client::new(client_config(nodes.iter().map(SocketAddr::to_string))).unwrap();
     for topic in ["orders", "nothing"] {

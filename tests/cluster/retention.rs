@@ -47,8 +47,12 @@ async fn retention_by_size_applies_between_rounds() {
         (lengths.map(|file| file.len()).sum::<u64>() <= 2 * RETENTION_BYTES).then_some(())
     })
     .await;
-    let starts = client.list_offsets(TOPIC, vec![0], OffsetSpec::Earliest).await.unwrap();
-    let kept = 64 - starts[0].offset;
+    // The deletion that the last records cause can follow their acknowledgement.
+    let kept = wait_for("the last deletion", async || {
+        let starts = client.list_offsets(TOPIC, vec![0], OffsetSpec::Earliest).await.unwrap();
+        Some(64 - starts[0].offset).filter(|kept| *kept <= 12)
+    })
+    .await;
     assert!((8..=12).contains(&kept), "{kept} of 64 records remain");
     server.stop().await;
 }

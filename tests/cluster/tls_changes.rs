@@ -23,7 +23,7 @@ use tokio::task::JoinSet;
 use tonic::transport::Endpoint;
 use uuid::Uuid;
 
-use crate::access::{add_user, create_user};
+use crate::access::{add_user, create_user, wait_for_metadata};
 use crate::processes::tls::{admin_token, authorities, files, read, token};
 use crate::processes::{Addresses, Node, command, free_address};
 use crate::startup::get;
@@ -213,7 +213,7 @@ async fn only_valid_certificates_replace_the_former_one_under_load() {
     issue(&tls, 2001);
     wait_for("the metric", async || is_refused(&node).then_some(())).await;
     let reason = "tls.crt has expired at 2001-01-01T00:00:00Z";
-    assert!(node.log().contains(reason), "{}", node.log_tail());
+    wait_for("the reason in the log", async || node.log().contains(reason).then_some(())).await;
     connect(&trusted).list_topics("").await.expect("new connections have the former certificate");
     load.progress().await;
 
@@ -278,6 +278,7 @@ async fn tokens_are_replaced_under_load() {
     let revoke_tokens = vec![token_id(old.hash().bytes())];
     let revoke = api::AlterUserRequest { revoke_tokens, ..Default::default() };
     alter(&connect(&owner), revoke).await;
+    wait_for_metadata(&cluster).await;
     let refused = connect(&old).list_topics("").await.unwrap_err();
     assert_eq!(refused.reason(), ErrorReason::InvalidToken);
     load.stop().await;
@@ -348,6 +349,8 @@ async fn nodes_that_have_used_tls_are_refused_without_it() {
         let cluster_id = Some(cluster_id.into());
         stranger.heartbeat(HeartbeatRequest { cluster_id, node, ..Default::default() }).await
     };
+    // The first node must know that the second one has TLS.
+    wait_for_metadata(&cluster).await;
     let refused = pretend(2).await.unwrap_err();
     assert_eq!(reason_of(&refused), Some(ErrorReason::TlsRequired));
     // The cluster still changes to TLS. The incarnation is wrong.

@@ -114,8 +114,12 @@ async fn records_of_several_partitions_appear_together_or_not_at_all() {
         assert_eq!(setting.values(topic, 2).await, ["a", "d"]);
     }
     let mut writer = setting.writer.clone();
-    let listed = writer.list_transactions(api::ListTransactionsRequest::default()).await.unwrap();
-    assert_eq!(listed.into_inner().transactions, []);
+    // The coordinator learns in the background that the partitions have the outcome.
+    wait_for("the end of all transactions", async || {
+        let listed = writer.list_transactions(api::ListTransactionsRequest::default()).await;
+        listed.unwrap().into_inner().transactions.is_empty().then_some(())
+    })
+    .await;
 }
 
 /// An outbox repeats a call after a crash, and several of its processes can run at the same time.
@@ -206,7 +210,13 @@ async fn a_group_stores_each_result_once_with_its_offsets() {
         // The member makes no commit of its own.
         member.close().await.unwrap();
     };
-    while setting.count("payments").await < RECORDS as u64 {
+    // Aborted records have offsets, too. So only the group knows whether all records were processed.
+    let has_work = async || {
+        let offsets = setting.client.fetch_offsets("billing", Vec::new()).await.unwrap();
+        offsets.iter().map(|at| at.next_offset).sum::<u64>() < RECORDS as u64
+    };
+    while has_work().await {
+        assert!(setting.count("payments").await < 2 * RECORDS as u64, "the work is repeated");
         tokio::join!(work(25), work(15));
     }
     assert_eq!(setting.values("payments", RECORDS).await, inputs);

@@ -11,8 +11,9 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use crate::http1::{Following, get, post};
+use crate::processes::Nodes;
 use crate::processes::tls::is_required;
-use crate::processes::{Nodes, leader};
+use crate::queues::wait_for_leader;
 use crate::support::wait_for;
 
 /// Starts three nodes with the topic `t`. Returns `None` if they need TLS, which these clients do not have.
@@ -32,7 +33,7 @@ async fn start(partitions: u32) -> Option<(TempDir, Nodes, Client)> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_response_continues_after_the_failure_of_a_leader() {
     let Some((_root, mut nodes, client)) = start(1).await else { return };
-    let victim = leader(&client, "t", 0).await;
+    let victim = wait_for_leader(&client, "t").await;
     let other = nodes.ids().find(|id| *id != victim).unwrap();
     let address = nodes.node(other).addresses.clients;
     let mut following = Following::start(address, "t?last=1", "").await;

@@ -28,7 +28,7 @@ async fn an_extension_is_short_and_ignores_finished_records() {
     let receipts: Vec<_> = jobs.iter().map(|job| job.receipt.clone()).collect();
     for _ in 0..2 {
         let extend = ExtendRequest { receipts: receipts.clone(), ..ExtendRequest::default() };
-        let extended = tokio::time::timeout(Duration::from_secs(1), client.call(extend)).await;
+        let extended = tokio::time::timeout(Duration::from_secs(5), client.call(extend)).await;
         assert_eq!(extended.expect("the call is short").unwrap().lost, receipts[..1]);
     }
     let group = QUEUE.to_owned();

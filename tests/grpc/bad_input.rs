@@ -179,7 +179,9 @@ async fn numbers_out_of_range_are_clamped_or_rejected() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_fetch_with_a_long_wait_returns_before_its_deadline() {
-    let (_cluster, mut client) = cluster().await;
+    let (cluster, _) = cluster().await;
+    // The server cancels a call that still waits at its deadline.
+    let mut client = cluster.nodes[0].patient_client();
     let fetch = FetchRequest { topic: "t".into(), max_wait_ms: 86_400_000, ..Default::default() };
     let mut request = Request::new(fetch);
     request.set_timeout(std::time::Duration::from_millis(500));

@@ -126,6 +126,20 @@ async fn plain_batches_begin_at_the_start_offset() {
     }
 }
 
+/// Returns the next records. Heartbeats can come before them.
+async fn next_data(responses: &mut Streaming<ConsumeResponse>) -> api::ConsumeData {
+    let data = async {
+        loop {
+            match next(responses).await.unwrap() {
+                ToClient::Data(data) => break data,
+                ToClient::Heartbeat(_) => {}
+                other => panic!("no records: {other:?}"),
+            }
+        }
+    };
+    tokio::time::timeout(TIMEOUT, data).await.expect("no records")
+}
+
 /// Returns a batch of 12 records with 1 MB each that is less than a tenth as long.
 fn compressible() -> Bytes {
     let mut builder = BatchBuilder::new(BatchLimits::default());
@@ -159,7 +173,7 @@ async fn readers_of_compressed_records_take_little_memory_while_they_do_not_read
     // Each reader gets a record, which uses up its credit. The other records are dropped.
     for (_, responses) in &mut stalled {
         let ToClient::Assigned(_) = next(responses).await.unwrap() else { panic!() };
-        let ToClient::Data(data) = next(responses).await.unwrap() else { panic!("no records") };
+        let data = next_data(responses).await;
         assert_eq!((data.next_offset, data.credit_used_bytes / 1_000_000), (1, 1));
     }
     let is_free = async || (buffer.used_bytes().0 <= STALLED as u64 * 1_100_000).then_some(());
@@ -168,7 +182,7 @@ async fn readers_of_compressed_records_take_little_memory_while_they_do_not_read
     for (requests, responses) in &mut stalled {
         let credit = ConsumeCredit { bytes: 1_100_000 };
         requests.send(to_request(ToServer::Credit(credit))).await.unwrap();
-        let ToClient::Data(data) = next(responses).await.unwrap() else { panic!("no records") };
+        let data = next_data(responses).await;
         assert_eq!((data.batches[0].base_offset, data.next_offset), (1, 2));
     }
     let (_requests, mut responses) = consume(&mut client, plain).await;

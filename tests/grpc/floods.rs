@@ -9,9 +9,9 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
 use crate::http2::{
-    ACK, DATA, GOAWAY, HEADERS, PREFACE, RST_STREAM, SETTINGS, call, frame, kinds_of,
+    ACK, DATA, GOAWAY, HEADERS, PING, PREFACE, RST_STREAM, SETTINGS, call, frame, kinds_of,
 };
-use crate::nodes::wait_for;
+use crate::nodes::{TIMEOUT, wait_for};
 use crate::support::Cluster;
 
 async fn connect(cluster: &Cluster) -> TcpStream {
@@ -21,20 +21,21 @@ async fn connect(cluster: &Cluster) -> TcpStream {
     stream
 }
 
-/// Reads frames until the connection ends or is idle for `timeout`. Returns types and payloads.
-async fn read_frames(stream: &mut TcpStream, timeout: Duration) -> Vec<(u8, Vec<u8>)> {
-    let mut frames = Vec::new();
+/// Reads frames until one has the expected type and payload. Returns false if the connection ends or stays idle.
+async fn receives(stream: &mut TcpStream, is_expected: impl Fn(u8, &[u8]) -> bool) -> bool {
     loop {
         let mut head = [0; 9];
-        let read = tokio::time::timeout(timeout, stream.read_exact(&mut head)).await;
+        let read = tokio::time::timeout(TIMEOUT, stream.read_exact(&mut head)).await;
         if !matches!(read, Ok(Ok(_))) {
-            return frames;
+            return false;
         }
         let mut payload = vec![0; u32::from_be_bytes([0, head[0], head[1], head[2]]) as usize];
         if stream.read_exact(&mut payload).await.is_err() {
-            return frames;
+            return false;
         }
-        frames.push((head[3], payload));
+        if is_expected(head[3], &payload) {
+            return true;
+        }
     }
 }
 
@@ -75,19 +76,17 @@ async fn incomplete_unary_calls_time_out_but_idle_streams_do_not() {
     stream.write_all(&call(1, "Produce")).await.unwrap();
     stream.write_all(&frame(DATA, 0, 1, &[0, 0, 0, 0, 9, 1])).await.unwrap();
     stream.write_all(&call(3, "ProduceStream")).await.unwrap();
-    let frames = read_frames(&mut stream, Duration::from_millis(1_500)).await;
-    let ended: Vec<_> = frames
-        .iter()
-        .filter(|(kind, payload)| {
-            *kind == HEADERS && payload.windows(11).any(|word| word == b"grpc-status")
-                || *kind == RST_STREAM
-        })
-        .collect();
-    assert!(!ended.is_empty(), "the unary call must end: {frames:?}");
+    let is_end = |kind: u8, payload: &[u8]| {
+        kind == HEADERS && payload.windows(11).any(|word| word == b"grpc-status")
+            || kind == RST_STREAM
+    };
+    assert!(receives(&mut stream, is_end).await, "the unary call must end");
     assert!(started.elapsed() < Duration::from_secs(5));
-    stream.write_all(&frame(SETTINGS, 0, 0, &[])).await.unwrap();
-    let frames = read_frames(&mut stream, Duration::from_millis(300)).await;
-    assert!(frames.iter().any(|(kind, _)| *kind == SETTINGS), "the connection must stay open");
+    // The other stream stays idle for longer than the limit.
+    tokio::time::sleep(Duration::from_millis(1_500)).await;
+    stream.write_all(&frame(PING, 0, 0, b"12345678")).await.unwrap();
+    let is_open = receives(&mut stream, |kind, payload| kind == PING && payload == b"12345678");
+    assert!(is_open.await, "the connection must stay open");
     assert_responsive(&cluster).await;
 }
 
@@ -136,6 +135,10 @@ async fn silent_connections_are_closed_and_connections_per_address_are_limited()
     let mut silent = TcpStream::connect(cluster.nodes[0].address).await.unwrap();
     let read = tokio::time::timeout(Duration::from_secs(5), silent.read(&mut [0; 1])).await;
     assert!(matches!(read, Ok(Ok(0) | Err(_))), "the silent connection must be closed: {read:?}");
+    // A connection keeps its place for a moment after its end.
+    let counters = cluster.nodes[0].context.counters();
+    let ended = || counters.connections_ended.load(Ordering::Relaxed);
+    wait_for("a free place", async || (ended() >= 1).then_some(())).await;
     let mut held = Vec::new();
     for _ in 0..3 {
         held.push(connect(&cluster).await);
@@ -143,10 +146,9 @@ async fn silent_connections_are_closed_and_connections_per_address_are_limited()
     let mut refused = TcpStream::connect(cluster.nodes[0].address).await.unwrap();
     let read = tokio::time::timeout(Duration::from_secs(5), refused.read(&mut [0; 1])).await;
     assert!(matches!(read, Ok(Ok(0) | Err(_))), "the last connection must be closed: {read:?}");
-    let counters = cluster.nodes[0].context.counters();
     assert_eq!(counters.connections_refused_of_address.load(Ordering::Relaxed), 1);
     held.pop();
-    tokio::time::sleep(Duration::from_millis(100)).await;
+    wait_for("a free place", async || (ended() >= 2).then_some(())).await;
     assert_responsive(&cluster).await;
 }
 

@@ -189,12 +189,11 @@ async fn a_call_with_an_unknown_outcome_forbids_automatic_retries() {
     let cluster = Cluster::start(3, Limits::default()).await;
     cluster.topic("t", 1).await;
     let leader = cluster.leader("t", 0).await;
-    for follower in cluster.followers("t", 0).await {
-        follower.stop().await;
-    }
+    // The batch must arrive before the leader steps down.
+    cluster.isolate(leader);
     let mut call = Request::new(request("t", 0, 1));
     call.set_timeout(Duration::from_millis(300));
-    let status = leader.client().await.produce(call).await.unwrap_err();
+    let status = leader.patient_client().produce(call).await.unwrap_err();
     assert_eq!(reason_of(&status), Some(ErrorReason::OutcomeUnknown), "{status:?}");
     // gRFC A6: a negative value tells the client's library not to retry.
     assert_eq!(status.metadata().get("grpc-retry-pushback-ms").unwrap(), "-1");
@@ -284,7 +283,7 @@ async fn records_without_a_partition_are_distributed_by_key() {
     cluster.nodes[1].stop().await;
     let mut call = Request::new(produce);
     call.set_timeout(Duration::from_secs(1));
-    let status = client.produce(call).await.unwrap_err();
+    let status = cluster.nodes[0].patient_client().produce(call).await.unwrap_err();
     assert!(status.metadata().get("grpc-retry-pushback-ms").is_some(), "{status:?}");
     let details = tonic_types::pb::Status::decode(status.details()).unwrap().details;
     let stored = details.iter().find(|any| any.type_url.ends_with(".ProduceResponse")).unwrap();

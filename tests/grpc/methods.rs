@@ -71,7 +71,8 @@ async fn every_call_is_limited_and_rejected_by_a_node_that_stops() {
     let mut client = node.client().await;
     let wait = FetchRequest { topic: "t".into(), max_wait_ms: 30_000, ..FetchRequest::default() };
     let waiting = tokio::spawn(async move { client.fetch(wait).await });
-    let is_limited = async || node.context.admit().is_err().then_some(());
+    // A test with `admit` would take the permit for a moment.
+    let is_limited = async || (!node.context.is_idle()).then_some(());
     wait_for("the only permit to be in use", is_limited).await;
     expect_all_rejected(&channel, ErrorReason::Overloaded).await;
     node.context.drain();

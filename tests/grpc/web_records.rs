@@ -38,6 +38,8 @@ async fn a_record_is_stored_and_read() {
     assert_eq!(stored, json!({ "partition": partition, "offset": 0 }));
     let again = post(address, path, b"\xff\0").await.json();
     assert_eq!(again, json!({ "partition": partition, "offset": 1 }), "the key decides");
+    // Records of the same millisecond are in the order of their partitions.
+    tokio::time::sleep(Duration::from_millis(2)).await;
     let other = (partition.as_u64().unwrap() + 1) % 3;
     let stored = post(address, &format!("/topics/t?partition={other}"), "").await.json();
     assert_eq!(stored, json!({ "partition": other, "offset": 0 }));
@@ -89,6 +91,8 @@ async fn parameters_select_the_records() {
     for n in 0..10 {
         let path = format!("/topics/t?partition={}&key=k{n}&header=h=head{n}", n % 2);
         assert_eq!(post(address, &path, format!("value {n}")).await.status, 200);
+        // Records of the same millisecond are in the order of their partitions.
+        tokio::time::sleep(Duration::from_millis(2)).await;
     }
     let all: Vec<_> = (0..10).map(|n| format!("value {n}")).collect();
     assert_eq!(values(address, "").await, all, "in the order of their times");

@@ -29,6 +29,9 @@ pub(crate) const TEST_SETTINGS: [&str; 4] = [
     "--shards=1",
 ];
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+const LEADER_TIMEOUT: Duration = Duration::from_secs(60);
+/// A thread that waits for a frozen disk does not stop at all.
+const SUSPEND_TIMEOUT: Duration = Duration::from_secs(3);
 const LOG_TAIL_LINES: usize = 12;
 /// Ports below the range from which the system assigns ports to other sockets.
 const PORTS: std::ops::Range<u16> = 10_000..32_000;
@@ -46,6 +49,15 @@ impl Process {
     pub(crate) fn signal(&self, signal: Signal) {
         let id = i32::try_from(self.0.id()).ok().and_then(Pid::from_raw);
         let _ = kill_process(id.expect("a process has an id"), signal);
+    }
+
+    /// Returns true if the system shows a thread that has neither stopped nor ended.
+    fn has_active_thread(&self) -> bool {
+        let Ok(threads) = fs::read_dir(format!("/proc/{}/task", self.0.id())) else { return false };
+        threads.flatten().any(|thread| {
+            let stat = fs::read_to_string(thread.path().join("stat")).unwrap_or_default();
+            stat.rsplit_once(") ").is_some_and(|(_, state)| state.starts_with(['R', 'S', 'D']))
+        })
     }
 
     /// Kills the process and waits until it has exited.
@@ -202,8 +214,13 @@ impl Node {
         self.process = None;
     }
 
+    /// Suspends the process, and waits for its threads. They run on for a moment after the signal.
     pub(crate) fn suspend(&self) {
         self.process().signal(Signal::STOP);
+        let started = Instant::now();
+        while self.process().has_active_thread() && started.elapsed() < SUSPEND_TIMEOUT {
+            std::thread::sleep(Duration::from_millis(1));
+        }
     }
 
     pub(crate) fn resume(&self) {
@@ -408,10 +425,18 @@ pub(crate) fn seeds<'a>(nodes: impl IntoIterator<Item = &'a Node>) -> String {
     nodes.into_iter().map(seed).collect::<Vec<_>>().join(",")
 }
 
-/// Returns the id of the node that leads a partition, or 0.
+/// Waits until a partition has a leader, and returns the id of its node.
 pub(crate) async fn leader(client: &Client, topic: &str, partition: usize) -> u64 {
-    let topic = client.describe_topic(topic).await.expect("the topic exists");
-    topic.partitions[partition].leader_id
+    let started = Instant::now();
+    loop {
+        let described = client.describe_topic(topic).await.expect("the topic exists");
+        let id = described.partitions[partition].leader_id;
+        if id != 0 {
+            return id;
+        }
+        assert!(started.elapsed() < LEADER_TIMEOUT, "{topic}/{partition} has no leader");
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
 }
 
 /// Creates a command without the environment variables and the input of this process. If test nodes need a

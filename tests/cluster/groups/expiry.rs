@@ -4,12 +4,14 @@ use std::time::{Duration, Instant};
 
 use quipu::proto::v1::topic_service_client::TopicServiceClient;
 use quipu::proto::v1::{
-    CommitOffsetsRequest, CreateGroupRequest, CreateTopicRequest, DeleteGroupRequest,
+    CommitOffsetsRequest, ConsumeJoin, CreateGroupRequest, CreateTopicRequest, DeleteGroupRequest,
     DescribeGroupRequest, FetchOffsetsRequest, GroupOffset, OffsetCommit,
     offset_commit_outcome::Outcome,
 };
 
-use super::setup::{channel, create_topic, groups, produce, produce_through, producer};
+use super::setup::{
+    channel, create_topic, groups, patient_group, produce, produce_through, producer,
+};
 use crate::members::{GROUP, Groups, Member, TOPIC, group, reason};
 use crate::support::{Cluster, wait_for};
 
@@ -89,9 +91,19 @@ async fn an_idle_group_expires_if_it_has_an_expiry_time() {
     let cluster = Cluster::start(3).await;
     create_topic(&cluster, TOPIC, 1).await;
     let mut client = groups(&cluster, 0).await;
-    let expiring = CreateGroupRequest { idle_expiry_ms: IDLE.as_millis() as u64, ..group() };
-    client.create_group(expiring).await.unwrap();
-    let mut member = Member::join(&cluster, 1).await;
+    let expiring =
+        CreateGroupRequest { idle_expiry_ms: IDLE.as_millis() as u64, ..patient_group() };
+    // On a busy machine, the group can expire before its first member has joined.
+    let mut member = wait_for("the first member", async || {
+        let created = Instant::now();
+        client.create_group(expiring.clone()).await.unwrap();
+        let joined = Member::join_as(&cluster, 1, ConsumeJoin::default()).await;
+        if let Err(error) = &joined {
+            assert!(reason(error) == "UNKNOWN_GROUP" && created.elapsed() >= IDLE, "{error:?}");
+        }
+        joined.ok()
+    })
+    .await;
     member.wait_for_partitions(1).await;
     client.create_group(other()).await.unwrap();
     tokio::time::sleep(IDLE * 2).await;

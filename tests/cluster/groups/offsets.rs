@@ -149,7 +149,8 @@ async fn resets_do_not_use_up_the_credit_of_a_slow_member() {
         client.reset_offsets(reset.clone()).await.unwrap();
     }
     let (mut received_bytes, mut heartbeats) = (0, 0);
-    while heartbeats < 3 {
+    while received_bytes < 16 << 20 {
+        assert!(heartbeats < 30, "the server sent only {received_bytes} bytes");
         match member.next().await.unwrap().unwrap() {
             Response::Data(data) => {
                 received_bytes += data.credit_used_bytes;
@@ -159,7 +160,6 @@ async fn resets_do_not_use_up_the_credit_of_a_slow_member() {
             _ => {}
         }
     }
-    assert!(received_bytes >= 16 << 20, "the server sent only {received_bytes} bytes");
 }
 
 #[tokio::test(flavor = "multi_thread")]

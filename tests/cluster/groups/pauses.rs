@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 
 use quipu::proto::v1::ConsumeCredit;
 
-use super::setup::{create_topic, groups, produce, produce_through, producer};
-use crate::members::{Member, Request, Response, TOPIC, group};
-use crate::support::Cluster;
+use super::setup::{create_topic, groups, patient_group, produce, produce_through, producer};
+use crate::members::{Member, Request, Response, TOPIC};
+use crate::support::{Cluster, wait_for};
 
 const PARTITIONS: u32 = 12;
 /// The measured partition. It stays with its owner, because members keep their first partitions.
@@ -65,7 +65,7 @@ async fn read(mut member: Member, gaps: Arc<Gaps>) {
 async fn a_partition_is_read_without_a_pause_while_members_join_and_leave() {
     let cluster = Cluster::start(3).await;
     create_topic(&cluster, TOPIC, PARTITIONS).await;
-    groups(&cluster, 0).await.create_group(group()).await.unwrap();
+    groups(&cluster, 0).await.create_group(patient_group()).await.unwrap();
     let gaps = Arc::new(Gaps::default());
     let mut readers = Vec::new();
     for n in 0..2 {
@@ -86,6 +86,9 @@ async fn a_partition_is_read_without_a_pause_while_members_join_and_leave() {
     });
     produce(&cluster, 1, 1).await;
     tokio::time::sleep(Duration::from_secs(1)).await;
+    // The first assignment of the partition must not count as a move.
+    let is_read = || gaps.last.lock().unwrap().is_some();
+    wait_for("the first record", async || is_read().then_some(())).await;
     let moves = gaps.moves.load(Ordering::Relaxed);
     gaps.take_longest();
     let began = Instant::now();

@@ -5,30 +5,34 @@ use std::time::{Duration, Instant};
 
 use quipu::cluster::command::Id;
 use quipu::proto::v1::{
-    AssignmentCommit, CommitOffsetsRequest, ConsumeCommit, ConsumeJoin, ErrorReason, LostReason,
-    OffsetCommit, offset_commit_outcome::Outcome,
+    AssignmentCommit, CommitOffsetsRequest, ConsumeCommit, ConsumeJoin, CreateGroupRequest,
+    ErrorReason, LostReason, OffsetCommit, offset_commit_outcome::Outcome,
 };
 use tonic::Code;
 
-use super::setup::{create_topic, groups, produce};
+use super::setup::{create_topic, groups, patient_group, produce};
 use crate::members::{
     GROUP, Member, Request, Response, TOPIC, group, outcome, reason, short_pause,
 };
 use crate::support::Cluster;
 
 async fn cluster_of(nodes: u64, partitions: u32) -> Cluster {
+    cluster_with(nodes, partitions, group()).await
+}
+
+async fn cluster_with(nodes: u64, partitions: u32, request: CreateGroupRequest) -> Cluster {
     let cluster = Cluster::start(nodes).await;
     create_topic(&cluster, TOPIC, partitions).await;
     for partition in 0..partitions {
         produce(&cluster, partition, 10).await;
     }
-    groups(&cluster, 0).await.create_group(group()).await.unwrap();
+    groups(&cluster, 0).await.create_group(request).await.unwrap();
     cluster
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_partition_is_reassigned_after_its_release_at_the_committed_offset() {
-    let cluster = cluster_of(3, 4).await;
+    let cluster = cluster_with(3, 4, patient_group()).await;
     let mut first = Member::join(&cluster, 0).await;
     first.wait_for_partitions(4).await;
     first.wait_for_offset(10).await;
@@ -58,7 +62,7 @@ async fn a_partition_is_reassigned_after_its_release_at_the_committed_offset() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn commits_right_before_a_release_are_kept() {
-    let cluster = cluster_of(3, 2).await;
+    let cluster = cluster_with(3, 2, patient_group()).await;
     let mut first = Member::join(&cluster, 0).await;
     first.wait_for_partitions(2).await;
     first.wait_for_offset(10).await;
@@ -110,6 +114,8 @@ async fn a_member_that_does_not_release_a_partition_loses_it_after_the_session_t
     let cluster = cluster_of(1, 2).await;
     let mut first = Member::join(&cluster, 0).await;
     first.wait_for_partitions(2).await;
+    // A partition without uncommitted records would be released at once.
+    first.wait_for_offset(10).await;
     let mut second = Member::join(&cluster, 0).await;
     let revoked = first.wait_for_revocation().await;
     second.wait_for_partitions(1).await;
@@ -125,13 +131,17 @@ async fn a_member_that_does_not_release_a_partition_loses_it_after_the_session_t
 
 #[tokio::test(flavor = "multi_thread")]
 async fn members_are_removed_when_they_are_stuck_or_leave() {
-    let cluster = cluster_of(1, 2).await;
+    let cluster = Cluster::start(1).await;
+    create_topic(&cluster, TOPIC, 2).await;
+    groups(&cluster, 0).await.create_group(group()).await.unwrap();
     let join = ConsumeJoin { processing_timeout_ms: 1_000, ..ConsumeJoin::default() };
     let mut first = Member::join_as(&cluster, 0, join).await.unwrap();
     first.wait_for_partitions(2).await;
-    first.wait_for_offset(10).await;
+    // The timeout begins with the first record.
+    produce(&cluster, 0, 1).await;
     let error = first.wait_for_error().await;
     assert_eq!(reason(&error), "SLOW_CONSUMER");
+    assert_eq!(first.next[&first.assignment_of(0)], 1);
     let error = Member::join_as(&cluster, 0, first.rejoin_request()).await.err().unwrap();
     assert_eq!(reason(&error), "UNKNOWN_MEMBER_ID");
 
@@ -144,7 +154,7 @@ async fn members_are_removed_when_they_are_stuck_or_leave() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_resumes_at_its_position_through_another_node() {
-    let mut cluster = cluster_of(3, 2).await;
+    let mut cluster = cluster_with(3, 2, patient_group()).await;
     let mut member = Member::join(&cluster, 1).await;
     member.wait_for_partitions(2).await;
     member.wait_for_offset(10).await;

@@ -3,11 +3,11 @@
 use quipu::batch::{BatchBuilder, Codec, Limits, Record};
 use quipu::proto::v1::log_service_client::LogServiceClient;
 use quipu::proto::v1::topic_service_client::TopicServiceClient;
-use quipu::proto::v1::{ConsumeJoin, CreateTopicRequest, ProduceRequest};
+use quipu::proto::v1::{ConsumeJoin, CreateGroupRequest, CreateTopicRequest, ProduceRequest};
 use tonic::Status;
 use tonic::transport::Endpoint;
 
-use crate::members::{Groups, Member, TOPIC};
+use crate::members::{Groups, Member, TOPIC, group};
 use crate::processes::tls::{Channel, connect};
 use crate::support::Cluster;
 
@@ -18,6 +18,11 @@ pub async fn channel(cluster: &Cluster, n: usize) -> Channel {
 
 pub async fn groups(cluster: &Cluster, n: usize) -> Groups {
     Groups::new(channel(cluster, n).await)
+}
+
+/// Returns the request for a group whose members keep their partitions during the pauses of a busy machine.
+pub fn patient_group() -> CreateGroupRequest {
+    CreateGroupRequest { session_timeout_ms: 30_000, ..group() }
 }
 
 pub async fn create_topic(cluster: &Cluster, name: &str, partitions: u32) {
@@ -34,7 +39,7 @@ pub async fn producer(cluster: &Cluster, n: usize) -> LogServiceClient<Channel> 
     LogServiceClient::new(channel(cluster, n).await)
 }
 
-/// Produces a record. Retries during a change of leaders, so the record can be stored twice.
+/// Produces a record. Retries during a change of leaders. Its id lets the partition store it once.
 pub async fn produce_through(client: &mut LogServiceClient<Channel>, partition: u32, value: &[u8]) {
     let mut builder = BatchBuilder::new(Limits::default());
     builder.append(&Record { value: Some(value), ..Record::default() }).unwrap();
@@ -42,6 +47,7 @@ pub async fn produce_through(client: &mut LogServiceClient<Channel>, partition: 
         topic: TOPIC.to_owned(),
         partition: Some(partition),
         batch: builder.build(Codec::None).unwrap(),
+        message_id: uuid::Uuid::new_v4().to_string(),
         ..ProduceRequest::default()
     };
     while let Err(status) = client.produce(request.clone()).await {

@@ -190,14 +190,22 @@ async fn partitions_are_added_and_records_deleted() {
         (codes.collect::<Vec<_>>() == [0, 0, 1, 3]).then_some(())
     })
     .await;
-    let described = client(&cluster, None).describe_topic(TOPIC).await.unwrap();
-    assert_eq!(
-        (described.partitions.len(), described.partitions[0].log_start_offset),
-        (3, Some(9))
-    );
+    // The node that describes the topic can lag.
+    let grpc = client(&cluster, None);
+    let log_start = wait_for("three partitions", async || {
+        let partitions = grpc.describe_topic(TOPIC).await.unwrap().partitions;
+        partitions[0].log_start_offset.filter(|_| partitions.len() == 3)
+    })
+    .await;
+    assert_eq!(log_start, 9);
 
     let request = DescribeLogDirsRequest::default();
-    let found: DescribeLogDirsResponse = call(&mut kafka, Api::DescribeLogDirs, 4, &request).await;
-    let partitions = &found.results[0].topics[0].partitions;
-    assert!(partitions.len() == 3 && partitions.iter().all(|found| found.partition_size > 0));
+    wait_for("three replicas with their sizes", async || {
+        let found: DescribeLogDirsResponse =
+            call(&mut kafka, Api::DescribeLogDirs, 4, &request).await;
+        let partitions = &found.results[0].topics[0].partitions;
+        let have_sizes = partitions.iter().all(|found| found.partition_size > 0);
+        (partitions.len() == 3 && have_sizes).then_some(())
+    })
+    .await;
 }

@@ -20,7 +20,7 @@ use quipu::kafka::messages::groups::{
 use quipu::server::Server;
 use tokio::time::{sleep, timeout};
 
-use super::client::Client;
+use super::client::{Client, settle};
 use super::{TOPIC, create_topic, nine_records, prepare, start, start_servers, store};
 use crate::link_progress::{commit, create_group, create_queue, log_start};
 use crate::links::produce;
@@ -80,7 +80,12 @@ impl Member {
     }
 
     pub async fn join(&mut self) {
-        assert_eq!(self.try_join().await, 0);
+        let join = async || {
+            let code = self.try_join().await;
+            self.client.follow_coordinator(code).await;
+            code
+        };
+        assert_eq!(settle(join).await, 0);
     }
 
     /// Joins the group and assigns the partition. Returns the error code.
@@ -122,9 +127,8 @@ impl Member {
             member_id: self.id.clone(),
             ..HeartbeatRequest::default()
         };
-        let response: HeartbeatResponse =
-            self.client.call(Api::Heartbeat, 3, &request).await.unwrap();
-        response.error_code
+        let code = |response: &HeartbeatResponse| response.error_code;
+        self.client.ask_coordinator(Api::Heartbeat, 3, &request, code).await
     }
 
     pub async fn commit(&mut self, offset: i64) -> i16 {
@@ -148,9 +152,8 @@ impl Member {
             topics,
             ..OffsetCommitRequest::default()
         };
-        let response: OffsetCommitResponse =
-            self.client.call(Api::OffsetCommit, 7, &request).await.unwrap();
-        response.topics[0].partitions[0].error_code
+        let code = |response: &OffsetCommitResponse| response.topics[0].partitions[0].error_code;
+        self.client.ask_coordinator(Api::OffsetCommit, 7, &request, code).await
     }
 
     pub async fn leave(&mut self) {
@@ -160,14 +163,19 @@ impl Member {
             members: vec![leaving],
             ..LeaveGroupRequest::default()
         };
-        let left: LeaveGroupResponse =
-            self.client.call(Api::LeaveGroup, 3, &request).await.unwrap();
-        assert_eq!(left.error_code, 0);
+        let code = |left: &LeaveGroupResponse| left.error_code;
+        assert_eq!(self.client.ask_coordinator(Api::LeaveGroup, 3, &request, code).await, 0);
         self.id.clear();
     }
 
     pub async fn committed(&mut self) -> i64 {
-        self.fetch_offset().await.committed_offset
+        wait_for("the committed offset", async || {
+            let found = self.fetch_offset().await;
+            self.client.follow_coordinator(found.error_code).await;
+            // The coordinator has changed, or the partition has no leader.
+            (![16, 88].contains(&found.error_code)).then_some(found.committed_offset)
+        })
+        .await
     }
 
     /// Deletes the offset of the group like a tool. Returns the error code.
@@ -235,6 +243,8 @@ async fn a_group_continues_with_another_coordinator_and_follows_a_reset() {
     let start = GroupStart::At(OffsetSpec::Earliest);
     let reset = nodes.client().reset_offsets(GROUP, Vec::new(), start, false).await.unwrap();
     assert_eq!(reset[0].new_offset, 0);
+    // This lets the coordinator catch up with the node that has served the reset.
+    assert_eq!(member.committed().await, 0);
     assert_eq!((member.commit(6).await, member.heartbeat().await), (25, 25));
     assert_eq!(member.try_join().await, 25, "some clients would keep their old positions");
     member.id.clear();
@@ -286,6 +296,8 @@ async fn a_reset_moves_members_that_have_not_committed() {
     let grpc = crate::tls::client(&cluster, None);
     let target = GroupStart::At(OffsetSpec::Offset(2));
     grpc.reset_offsets(GROUP, Vec::new(), target, false).await.unwrap();
+    // This lets the coordinator catch up with the node that has served the reset.
+    assert_eq!(member.committed().await, 2);
     assert_eq!((member.commit(9).await, member.heartbeat().await), (25, 25));
     member.id.clear();
     member.join().await;
@@ -301,8 +313,9 @@ async fn an_unchanged_commit_writes_nothing() {
     member.join().await;
     let nodes: Vec<_> = cluster.servers.iter().flatten().map(Server::node).collect();
     let log = nodes[0].state().topic_named(TOPIC).unwrap().log_id(0);
-    let indexes = || nodes.iter().map(|node| node.replica(log).unwrap().reader().last_index());
-    let last_index = || indexes().max();
+    // A slow node has no replica yet.
+    let replicas = || nodes.iter().filter_map(|node| node.replica(log));
+    let last_index = || replicas().map(|replica| replica.reader().last_index()).max();
     assert_eq!(member.commit(3).await, 0);
     let before = last_index();
     assert_eq!((member.commit(3).await, member.commit(3).await), (0, 0));

@@ -1,4 +1,4 @@
-//! A client of Kafka's protocol. It does what a test says, and retries nothing by itself.
+//! A client of Kafka's protocol. It does what a test says, and retries only where a test asks for it.
 
 use std::io;
 use std::net::SocketAddr;
@@ -31,6 +31,7 @@ use crate::support::wait_for;
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// The codes with which a server asks to try again: it elects a leader, or is busy.
 const RETRIABLE: [i16; 8] = [5, 6, 7, 14, 15, 16, 19, 51];
+const NOT_COORDINATOR: i16 = 16;
 
 /// Repeats a request until its error code is final.
 pub async fn settle(mut request: impl AsyncFnMut() -> i16) -> i16 {
@@ -46,11 +47,13 @@ impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
 pub struct Client {
     stream: Box<dyn Stream>,
     number: i32,
+    /// The length of the next message, if it was received already.
+    length: Option<u32>,
 }
 
 impl Client {
     pub async fn connect(address: SocketAddr) -> io::Result<Self> {
-        Ok(Self { stream: Box::new(TcpStream::connect(address).await?), number: 0 })
+        Ok(Self { stream: Box::new(TcpStream::connect(address).await?), number: 0, length: None })
     }
 
     /// Connects with TLS. `files` are those of the cluster.
@@ -65,7 +68,7 @@ impl Client {
         let tcp = TcpStream::connect(address).await.unwrap();
         let name = ServerName::from(address.ip());
         let stream = TlsConnector::from(Arc::new(config)).connect(name, tcp).await.unwrap();
-        Self { stream: Box::new(stream), number: 0 }
+        Self { stream: Box::new(stream), number: 0, length: None }
     }
 
     /// Requests a login. Returns the error code and the mechanisms.
@@ -117,10 +120,20 @@ impl Client {
         self.stream.write_u32(length).await.unwrap();
     }
 
+    /// Waits until the server has begun to send the next response.
+    pub async fn wait_for_response(&mut self) {
+        let length = timeout(TIMEOUT, self.stream.read_u32()).await.expect("the server answers");
+        self.length = Some(length.unwrap());
+    }
+
     /// Receives the next message after its length.
     pub async fn receive_raw(&mut self) -> io::Result<Bytes> {
         let received = async {
-            let mut message = vec![0; self.stream.read_u32().await? as usize];
+            let length = match self.length.take() {
+                Some(length) => length,
+                None => self.stream.read_u32().await?,
+            };
+            let mut message = vec![0; length as usize];
             self.stream.read_exact(&mut message).await?;
             Ok(message.into())
         };
@@ -148,6 +161,39 @@ impl Client {
     ) -> io::Result<R> {
         self.send(api, version, request).await?;
         self.receive(api, version).await
+    }
+
+    /// Sends a request to the coordinator until its error code is final.
+    pub async fn ask_coordinator<R: Value>(
+        &mut self,
+        api: Api,
+        version: i16,
+        request: &impl Value,
+        code_of: impl Fn(&R) -> i16,
+    ) -> i16 {
+        settle(async || {
+            let response: R = self.call(api, version, request).await.unwrap();
+            let code = code_of(&response);
+            self.follow_coordinator(code).await;
+            code
+        })
+        .await
+    }
+
+    /// Connects to the new coordinator if an error code asks for that. Nodes with one address must forward requests, so
+    /// their connections stay.
+    pub async fn follow_coordinator(&mut self, code: i16) {
+        if code != NOT_COORDINATOR {
+            return;
+        }
+        let request = MetadataRequest { topics: Some(Vec::new()), ..MetadataRequest::default() };
+        let found: MetadataResponse = self.call(Api::Metadata, 12, &request).await.unwrap();
+        let named = found.brokers.iter().find(|broker| broker.node_id == found.controller_id);
+        let Some(named) = named.filter(|_| found.brokers.len() > 1) else { return };
+        let address: SocketAddr = format!("{}:{}", named.host, named.port).parse().unwrap();
+        if let Ok(client) = Self::connect(address).await {
+            *self = client;
+        }
     }
 
     /// Returns true if the server closes the connection, perhaps after a response.

@@ -19,7 +19,7 @@ use quipu::kafka::messages::groups::{
 
 use super::classic::Member as ClassicMember;
 use super::client::{Client, settle};
-use super::{TOPIC, nine_records, start, store};
+use super::{TOPIC, connect_to_leader, nine_records, start, store};
 use crate::link_owners;
 use crate::processes::Nodes;
 use crate::support::{Cluster, wait_for};
@@ -59,7 +59,12 @@ impl Member {
 
     /// Sends heartbeats until one is answered, and follows the response. Returns its error code.
     pub async fn heartbeat(&mut self) -> i16 {
-        settle(async || self.try_heartbeat().await).await
+        settle(async || {
+            let code = self.try_heartbeat().await;
+            self.client.follow_coordinator(code).await;
+            code
+        })
+        .await
     }
 
     async fn try_heartbeat(&mut self) -> i16 {
@@ -410,9 +415,10 @@ async fn a_member_keeps_its_partitions_when_the_coordinator_is_killed() {
     let epoch = member.epoch;
     let coordinator = nodes.client().describe_cluster().await.unwrap().metadata_leader_id;
     nodes.node(coordinator).kill();
+    // A member gives a partition back if it has no leader for two seconds.
+    connect_to_leader(&addresses).await;
     member.client = ClassicMember::connect(&addresses).await;
-    wait_for("the new coordinator", async || (member.try_heartbeat().await == 0).then_some(()))
-        .await;
+    wait_for("the new coordinator", async || (member.heartbeat().await == 0).then_some(())).await;
     assert!(member.epoch > epoch && member.partitions.len() == 1, "{:?}", member.partitions);
 }
 

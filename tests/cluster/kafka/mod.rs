@@ -36,6 +36,7 @@ use quipu::kafka::messages::records::{
     OffsetForLeaderEpochResponse, OffsetForLeaderPartition, OffsetForLeaderTopic,
     PartitionProduceData, ProduceRequest, ProduceResponse,
 };
+use quipu::server::Server;
 use serde_json::json;
 use tokio::time::timeout;
 
@@ -573,12 +574,18 @@ async fn the_largest_batch_is_measured_as_its_producer_has_sent_it() {
     let record = Record { event_time_ms: Some(7), headers: &headers, ..Record::default() };
     let batch = batch_of(vec![record; 500], None);
     let admin = crate::tls::client(&cluster, None);
-    let mut client = connect_to_leader(&addresses).await;
     let mut codes = Vec::new();
     for limit in [batch.len(), batch.len() / 2] {
         let config = [("batch_bytes_max".to_owned(), limit.to_string())].into();
         admin.alter_topic(TOPIC, config, Vec::new()).await.unwrap();
-        tokio::time::sleep(Duration::from_millis(500)).await;
+        let has_limit = |server: &Server| {
+            let state = server.node().state();
+            let known = state.topic_named(TOPIC).and_then(|topic| topic.config.batch_bytes_max);
+            known == Some(limit as u32)
+        };
+        let have_all = async || cluster.servers.iter().flatten().all(has_limit).then_some(());
+        wait_for("the limit on all nodes", have_all).await;
+        let mut client = connect_to_leader(&addresses).await;
         let request = produce(TOPIC, batch.clone());
         let stored: ProduceResponse = client.call(Api::Produce, 9, &request).await.unwrap();
         codes.push(stored.responses[0].partition_responses[0].error_code);

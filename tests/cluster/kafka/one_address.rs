@@ -16,7 +16,7 @@ use super::client::{Client, batch, metadata_of, produce, settle};
 use super::consumer::Member;
 use super::{TOPIC, find_offset, nine_records, store};
 use crate::load_balancer;
-use crate::support::Cluster;
+use crate::support::{Cluster, wait_for};
 
 const PARTITIONS: i32 = 6;
 
@@ -63,8 +63,16 @@ async fn fetch(client: &mut Client, fetch_offset: i64, max_wait_ms: i32) -> usiz
 async fn each_node_stores_and_reads_the_records_of_all_partitions() {
     let (_cluster, mut clients, address) = start().await;
     for client in &mut clients {
-        let found: MetadataResponse =
-            client.call(Api::Metadata, 12, &metadata_of(TOPIC)).await.unwrap();
+        // Only the node that has created the topic has waited for the leaders.
+        let found = wait_for("the leaders", async || {
+            let found: MetadataResponse =
+                client.call(Api::Metadata, 12, &metadata_of(TOPIC)).await.unwrap();
+            let topic = found.topics.first()?;
+            let has_leaders = topic.error_code != 5
+                && topic.partitions.iter().all(|partition| partition.error_code != 5);
+            (has_leaders && found.controller_id != -1).then_some(found)
+        })
+        .await;
         let [broker] = &found.brokers[..] else { panic!("{found:?}") };
         assert_eq!(
             (broker.node_id, format!("{}:{}", broker.host, broker.port)),

@@ -1,7 +1,5 @@
 //! Kafka clients and the disks of the servers: deleted segments and full disks.
 
-use std::time::Duration;
-
 use quipu::client::NewTopic;
 use quipu::kafka::messages::apis::Api;
 use quipu::kafka::messages::records::{
@@ -55,7 +53,7 @@ async fn a_slow_client_gets_records_whose_segments_are_deleted() {
     .await;
     // The server cannot send all of the response before the client reads it.
     client.send(Api::Fetch, 12, &fetch_all(TOPIC, 0)).await.unwrap();
-    tokio::time::sleep(Duration::from_millis(500)).await;
+    client.wait_for_response().await;
     grpc.delete_records(TOPIC, 0, LARGE as u64).await.unwrap();
     wait_for("the deletion of segments", async || (segments_in(&log).len() == 1).then_some(()))
         .await;

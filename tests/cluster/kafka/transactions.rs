@@ -71,6 +71,7 @@ async fn init(
     let mut response = InitProducerIdResponse::default();
     settle(async || {
         response = client.call(Api::InitProducerId, 4, &request).await.unwrap();
+        client.follow_coordinator(response.error_code).await;
         response.error_code
     })
     .await;
@@ -94,7 +95,7 @@ impl Producer {
         request: &impl Value,
         code: impl Fn(&R) -> i16,
     ) -> i16 {
-        settle(async || code(&self.client.call(api, version, request).await.unwrap())).await
+        self.client.ask_coordinator(api, version, request, code).await
     }
 
     async fn add_partition(&mut self) -> i16 {
@@ -168,6 +169,15 @@ impl Producer {
     }
 }
 
+/// Waits until the partition has the outcomes of all transactions up to `end`.
+async fn wait_for_end(nodes: &[SocketAddr], end: i64) {
+    let is_over = async || {
+        let found = find_offset(&mut connect_to_leader(nodes).await, LATEST).await.ok()?;
+        (found.offset == end).then_some(())
+    };
+    wait_for("the end of the transaction", is_over).await;
+}
+
 /// Reads up to `end` like a client: each batch moves the position, also one without records for the user.
 async fn read(nodes: &[SocketAddr], end: i64) -> Vec<String> {
     let mut client = connect_to_leader(nodes).await;
@@ -238,15 +248,13 @@ async fn clients_get_the_codes_with_which_they_continue() {
     former.client = connect(&nodes).await;
     let fenced = (former.add_partition().await, former.hold_offset().await);
     assert_eq!(fenced, (90, 90));
+    // The coordinator waits only one second for the partition.
+    wait_for_end(&nodes, 1).await;
     assert_eq!((former.produce("late").await, former.end(true).await), (47, 90));
 
     producer.client = connect(&nodes).await;
     producer.write("too late").await;
-    let is_over = async || {
-        let end = find_offset(&mut connect_to_leader(&nodes).await, LATEST).await.ok()?;
-        (end.offset == 2).then_some(())
-    };
-    wait_for("the end of the transaction", is_over).await;
+    wait_for_end(&nodes, 2).await;
     assert_eq!(producer.produce("later").await, 48);
     assert_eq!((producer.add_partition().await, producer.hold_offset().await), (59, 22));
     // The client aborts what is aborted already.
@@ -261,7 +269,9 @@ async fn clients_get_the_codes_with_which_they_continue() {
     let mut member = Member::new(&nodes).await;
     member.join().await;
     assert_eq!((producer.hold_offset().await, member.committed().await), (0, -1));
-    assert_eq!((producer.end(true).await, member.committed().await), (0, 0));
+    assert_eq!(producer.end(true).await, 0);
+    wait_for_end(&nodes, 3).await;
+    assert_eq!(member.committed().await, 0);
     // It cannot abort a committed one. It must stop, because it would repeat the work.
     assert_eq!((producer.end(true).await, producer.end(false).await), (0, 48));
     assert_eq!(read(&nodes, 3).await, ["good"]);

@@ -104,7 +104,7 @@ async fn a_node_that_others_cannot_reach_leads_no_partitions() {
     load.progress(50).await;
     // Leadership moves to the preferred replicas after 5 s.
     let transfers = |cluster: &mut Cluster| {
-        let is_transfer = |line: &&str| line.contains("handed over") && line.contains("to=3.");
+        let is_transfer = |line: &&str| line.contains("transferring") && line.contains("to=3.");
         let logs = [1, 2].map(|id| cluster.node(id).log());
         logs.iter().flat_map(|log| log.lines()).filter(is_transfer).count()
     };
@@ -113,9 +113,8 @@ async fn a_node_that_others_cannot_reach_leads_no_partitions() {
     assert_eq!(transfers(&mut cluster), before);
     load.progress(50).await;
 
-    let output = cluster.try_run(&["doctor", "--timeout", "5s"]);
-    let findings = String::from_utf8_lossy(&output.stdout);
-    assert!(findings.contains("no connection from nodes 1 and 2"), "{findings}");
+    let doctor = ["doctor", "--timeout", "5s"];
+    cluster.wait_for_output(&doctor, "no connection from nodes 1 and 2").await;
     open.send_replace(true);
     cluster.wait_until_healthy().await;
     // Some leaderships may return to the preferred replicas at this moment.

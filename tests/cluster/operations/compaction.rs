@@ -56,10 +56,10 @@ impl Writer {
                 if is_over {
                     break;
                 }
-                // Some keys change seldom, and each fifth record deletes its key.
+                // Some keys change seldom, and each seventh record deletes its key.
                 let key = if n % 3 == 0 { n / 3 % KEYS } else { n % 5 };
                 let key = format!("key {key}");
-                let value = (n % 5 != 0).then(|| value_of(n));
+                let value = (n % 7 != 0).then(|| value_of(n));
                 let value_bytes = value.as_deref().map(str::as_bytes);
                 let record =
                     Record { key: Some(key.as_bytes()), value: value_bytes, ..Record::default() };
@@ -202,6 +202,8 @@ async fn a_replica_that_was_away_and_a_new_one_get_all_keys() {
     writer.progress(200).await;
     let away = 2;
     cluster.node(away).kill();
+    // One of the others may have been behind. Now both have records that this node lacks.
+    writer.progress(100).await;
     let others = [1, 3];
     let segments = others.map(|node| files(&mut cluster, node, &log, false).pop().unwrap());
     while segments.iter().any(|path| path.exists()) {
@@ -260,7 +262,9 @@ async fn a_damaged_segment_is_replaced_by_compacted_records() {
     writer.progress(600).await;
     let (table, records) = writer.stop().await;
     let victim = 1;
-    expect_all_records(&mut cluster, victim, records).await;
+    for node in cluster.ids() {
+        expect_all_records(&mut cluster, node, records).await;
+    }
     cluster.node(victim).kill();
     let damaged = files(&mut cluster, victim, &log, false).swap_remove(1);
     let mut bytes = std::fs::read(&damaged).unwrap();

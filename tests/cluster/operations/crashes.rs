@@ -15,6 +15,7 @@ use super::load::Load;
 use super::nodes::{Cluster, TOPIC};
 use crate::processes::leader;
 use crate::processes::tls::{Channel, channel};
+use crate::support::wait_for;
 
 const PARTITIONS: u32 = 3;
 const OTHER: &str = "other";
@@ -106,8 +107,9 @@ async fn no_record_is_lost_when_a_leader_is_suspended() {
     let other = cluster.ids().find(|id| *id != victim).unwrap();
     cluster.node(victim).suspend();
     sleep(Duration::from_secs(5)).await;
-    let new = leader(&cluster.node(other).client(), TOPIC, 0).await;
-    assert_ne!(new, victim, "there is no new leader");
+    let other = cluster.node(other).client();
+    wait_for("a new leader", async || (leader(&other, TOPIC, 0).await != victim).then_some(()))
+        .await;
     cluster.node(victim).resume();
     expect_all(cluster, &client, load).await;
 }

@@ -61,7 +61,7 @@ async fn a_node_without_its_data_directory_gets_all_replicas_again() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_second_data_directory_cannot_replace_a_running_node() {
     let mut cluster = Cluster::start(3).await;
-    let seen = cluster.seen_by(1).await.unwrap();
+    let seen = cluster.wait_until_seen_by(1).await;
     // The leader of the metadata decides about itself.
     let leader = seen.metadata_leader_id;
     let ids = [leader, cluster.ids().find(|id| *id != leader).unwrap()];
@@ -79,7 +79,7 @@ async fn a_second_data_directory_cannot_replace_a_running_node() {
         assert!(!duplicate.log().contains(" ready"), "{}", duplicate.log());
     }
     cluster.wait_until_healthy().await;
-    let after = cluster.seen_by(1).await.unwrap();
+    let after = cluster.wait_until_seen_by(1).await;
     let identities = |seen: &DescribeClusterResponse| -> Vec<_> {
         seen.nodes.iter().map(|node| (node.id, node.incarnation, node.address.clone())).collect()
     };
@@ -98,14 +98,14 @@ async fn a_copy_of_a_data_directory_cannot_run_next_to_the_original() {
     copy_directory(&cluster.node(NODE).data_dir, &duplicate.data_dir);
     cluster.node(NODE).start();
     cluster.wait_until_healthy().await;
-    let seen = cluster.seen_by(1).await.unwrap();
+    let seen = cluster.wait_until_seen_by(1).await;
 
     duplicate.start();
     assert!(!duplicate.wait().unwrap().success());
     assert!(duplicate.log().contains("node 2 runs already"), "{}", duplicate.log());
     load.progress(50).await;
     cluster.wait_until_healthy().await;
-    assert_eq!(cluster.seen_by(1).await.unwrap().nodes[1].address, seen.nodes[1].address);
+    assert_eq!(cluster.wait_until_seen_by(1).await.nodes[1].address, seen.nodes[1].address);
     load.stop().await.expect_all(&client).await;
 }
 
@@ -116,10 +116,12 @@ async fn a_lost_log_and_a_damaged_log_are_repaired() {
     let client = cluster.client();
     let mut load = Load::start(&client).await;
     load.progress(300).await;
-    let sent = load.stop().await;
-    cluster.node(NODE).kill();
     let logs = cluster.node(NODE).data_dir.join("logs");
     let [lost, damaged] = [0, 1].map(|n| logs.join(&topic.partitions[n].log_id));
+    cluster.wait_for_records(&lost, 300).await;
+    cluster.wait_for_synced_records(&damaged, 300).await;
+    let sent = load.stop().await;
+    cluster.node(NODE).kill();
     fs::remove_dir_all(&lost).unwrap();
     damage(&damaged, b"1:150");
     let is_intact = |cluster: &Cluster, log: &Path| {
@@ -154,8 +156,9 @@ async fn a_replica_without_the_start_of_its_log_is_replaced() {
         let record = Record { value: Some(&value), ..Record::default() };
         producer.send(&record).await.unwrap().await.unwrap();
     }
-    cluster.node(NODE).kill();
     let log = cluster.node(NODE).data_dir.join("logs").join(&topic.partitions[0].log_id);
+    cluster.wait_for_records(&log, RECORDS).await;
+    cluster.node(NODE).kill();
     let first = segments(&log).min().unwrap();
     let bytes = fs::metadata(&first).unwrap().len();
     fs::write(&first, vec![0; bytes as usize]).unwrap();
@@ -187,6 +190,10 @@ async fn logs_that_cannot_be_opened_are_kept_and_opened_later() {
     let log = |cluster: &mut Cluster, id| {
         cluster.node(id).data_dir.join("logs").join(&topic.partitions[0].log_id)
     };
+    for id in [2, 3] {
+        let log = log(&mut cluster, id);
+        cluster.wait_for_records(&log, 100).await;
+    }
     for id in [2, 3] {
         cluster.node(id).terminate().unwrap();
         let log = log(&mut cluster, id);
@@ -223,8 +230,9 @@ async fn the_scrubber_repairs_damage_that_no_client_reads() {
     let client = cluster.client();
     let mut load = Load::start(&client).await;
     load.progress(200).await;
-    let sent = load.stop().await;
     let log = cluster.node(2).data_dir.join("logs").join(&topic.partitions[0].log_id);
+    cluster.wait_for_synced_records(&log, 200).await;
+    let sent = load.stop().await;
     damage(&log, b"0:150");
     let verify = ["log", "verify", log.to_str().unwrap()];
     wait_for("a repaired log", async || cluster.try_run(&verify).status.success().then_some(()))
@@ -239,8 +247,9 @@ async fn the_last_replica_is_repaired_before_the_others_are_removed() {
     let client = cluster.client();
     let mut load = Load::start(&client).await;
     load.progress(200).await;
-    let sent = load.stop().await;
     let log = cluster.node(NODE).data_dir.join("logs").join(&topic.partitions[0].log_id);
+    cluster.wait_for_synced_records(&log, 200).await;
+    let sent = load.stop().await;
     damage(&log, b"0:150");
     client.move_partition(TOPIC, 0, vec![NODE]).await.unwrap();
     wait_for("one replica", async || {

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
+use quipu::client::Error;
 use quipu::proto::v1::log_service_client::LogServiceClient;
 use quipu::proto::v1::{ConsumeJoin, CreateTopicRequest};
 use tokio::time::timeout;
@@ -132,6 +133,8 @@ async fn members_on_a_node_with_a_full_disk_get_new_records() {
     let join = ConsumeJoin { credit_bytes: 64 << 20, ..ConsumeJoin::default() };
     let mut member = Member::join_through(full, join).await.unwrap();
     Disks::fill_one(&disks.0[0]);
+    // As leader, the full node rejects records until it has transferred the leadership itself.
+    cluster.client().transfer_leadership(members::TOPIC, 0, 2).await.unwrap();
     let mut other = LogServiceClient::new(channel(cluster.node(2).addresses.clients));
     for _ in 0..60 {
         produce_through(&mut other, 0, &[7; 500_000]).await;
@@ -164,7 +167,10 @@ async fn nodes_run_and_start_without_free_inodes() {
         wait_for("a response of the node", async || cluster.seen_by(id).await).await;
     }
     // The creation may have failed.
-    let _ = client.delete_topic("large").await;
+    wait_for("the deletion of the topic", async || {
+        matches!(client.delete_topic("large").await, Ok(_) | Err(Error::NotFound(_))).then_some(())
+    })
+    .await;
     cluster.wait_until_healthy().await;
     sent.expect_all(&client).await;
     let mut load = Load::start(&client).await;

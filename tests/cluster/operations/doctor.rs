@@ -14,6 +14,16 @@ fn diagnose(cluster: &Cluster, more: &[&str]) -> (Option<i32>, Value) {
     (output.status.code(), report)
 }
 
+/// Waits for a report with this exit code. Elections and slow disks are problems for a moment, and
+/// a node repeats its last report until it notices a change.
+async fn wait_for_report(cluster: &Cluster, code: i32) -> Value {
+    wait_for(&format!("a report with exit code {code}"), async || {
+        let (found, report) = diagnose(cluster, &[]);
+        (found == Some(code)).then_some(report)
+    })
+    .await
+}
+
 fn findings(report: &Value, is_problem: bool) -> Vec<&str> {
     let all = report["findings"].as_array().unwrap().iter();
     let of = all.filter(|finding| finding["is_problem"] == is_problem);
@@ -37,7 +47,9 @@ async fn a_node_with_other_tls_settings_does_not_count_as_dead() {
         let all = report["findings"].as_array()?;
         let found = all.iter().find(|finding| finding["about"][0] == "node 3")?;
         let what = found["what"].as_str()?;
-        what.starts_with("it runs").then(|| found["remedy"].as_str().unwrap().to_owned())
+        // A node that stops or starts refuses calls for another reason.
+        let is_lasting = what.starts_with("it runs") && !what.starts_with("it runs, but refuses");
+        is_lasting.then(|| found["remedy"].as_str().unwrap().to_owned())
     })
     .await;
     assert!(remedy.contains("tls.dir") && !remedy.contains("disk"), "{remedy}");
@@ -55,34 +67,30 @@ async fn the_doctor_reports_the_problems_of_a_cluster() {
     cluster.create_topic(2, 3).await;
     // The replicas of a new topic may still have to catch up.
     cluster.wait_until_healthy().await;
-    let (code, report) = diagnose(&cluster, &[]);
-    assert_eq!(
-        (code, report["nodes"].as_u64(), report["partitions"].as_u64()),
-        (Some(0), Some(3), Some(2))
-    );
+    let report = wait_for_report(&cluster, 0).await;
+    assert_eq!((report["nodes"].as_u64(), report["partitions"].as_u64()), (Some(3), Some(2)));
     assert_eq!(findings(&report, true), [""; 0]);
     let dir = cluster.node(1).data_dir.to_str().unwrap().to_owned();
     let (code, report) = diagnose(&cluster, &["--offline", "--data-dir", &dir]);
     assert_eq!((code, report["data_dir"].as_str()), (Some(0), Some(dir.as_str())));
 
     cluster.run(&["cluster", "drain", "2"]);
-    let (code, report) = diagnose(&cluster, &[]);
-    assert_eq!((code, findings(&report, false)), (Some(0), vec!["node 2"]));
+    let report = wait_for_report(&cluster, 0).await;
+    assert_eq!(findings(&report, false), ["node 2"]);
 
     cluster.node(3).kill();
-    let (code, report) = diagnose(&cluster, &[]);
+    let report = wait_for_report(&cluster, 1).await;
     let problems = findings(&report, true);
-    assert_eq!((code, report["ok"].as_bool()), (Some(1), Some(false)));
+    assert_eq!(report["ok"].as_bool(), Some(false));
     assert!(problems.contains(&"node 3"), "{problems:?}");
-    loop {
+    // The summary names other effects until the elections are over.
+    wait_for("the summary of the outage", async || {
         let (_, report) = diagnose(&cluster, &[]);
-        let summary = report["summary"].as_str().unwrap_or_default();
-        if summary.starts_with("Node 3 is down since ") {
-            let effect = "2 partitions have one copy fewer; nothing is lost.";
-            assert!(summary.ends_with(effect), "{summary}");
-            break;
-        }
-    }
+        let summary = report["summary"].as_str()?;
+        let effect = "2 partitions have one copy fewer; nothing is lost.";
+        (summary.starts_with("Node 3 is down since ") && summary.ends_with(effect)).then_some(())
+    })
+    .await;
 
     for id in [1, 2] {
         cluster.node(id).kill();

@@ -92,9 +92,7 @@ async fn other_nodes_take_over_from_a_node_whose_disk_hangs() {
             (!metrics.contains("quipu_storage_disk_wait_seconds 0\n")).then_some(())
         })
         .await;
-        let report = faulty.cluster.try_run(&["doctor"]);
-        let report = String::from_utf8_lossy(&report.stdout);
-        assert!(report.contains("the disk hangs"), "{report}");
+        faulty.cluster.wait_for_output(&["doctor"], "the disk hangs").await;
         if node == NODES {
             faulty.cluster.node(node).terminate().expect("the node stops without its disk");
         }

@@ -57,6 +57,11 @@ impl Load {
         println!("{records} records per partition after {} ms", started.elapsed().as_millis());
     }
 
+    /// Returns the number of records that a partition has acknowledged.
+    pub fn acknowledged(&self, partition: usize) -> u64 {
+        *self.acknowledged[partition].borrow()
+    }
+
     /// Stops, and waits until all records are acknowledged.
     pub async fn stop(self) -> Sent {
         self.stop.send_replace(true);

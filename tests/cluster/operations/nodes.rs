@@ -2,15 +2,17 @@
 
 use std::fs::File;
 use std::ops::{Deref, DerefMut};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Output, Stdio};
 use std::time::Duration;
 
 use quipu::proto::v1::{CreateTopicRequest, DescribeClusterResponse, Topic};
+use serde_json::Value;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use crate::processes::tls::expect_no_secret;
 use crate::processes::{Addresses, Node, Nodes, Process, TEST_SETTINGS, command};
+use crate::support::wait_for;
 
 pub(crate) const TOPIC: &str = "orders";
 /// Shorter than the election timeout in one of the tests.
@@ -76,6 +78,41 @@ impl Cluster {
         node.polling_client().describe_cluster().await.ok()
     }
 
+    /// Waits until a node answers and knows the leader of the metadata. Returns what it sees.
+    pub(crate) async fn wait_until_seen_by(&self, id: u64) -> DescribeClusterResponse {
+        wait_for("a description of the cluster", async || {
+            self.seen_by(id).await.filter(|seen| seen.metadata_leader_id != 0)
+        })
+        .await
+    }
+
+    /// Waits until the log in a directory has this number of records. Returns its last index.
+    ///
+    /// Only a majority of the replicas has a record when it is acknowledged.
+    pub(crate) async fn wait_for_records(&self, log: &Path, count: u64) -> u64 {
+        wait_for("the records of a replica", async || {
+            let stats = self.log_stats(log)?;
+            let has_all = stats["log_end_offset"].as_u64()? >= count;
+            stats["last_index"].as_u64().filter(|_| has_all)
+        })
+        .await
+    }
+
+    /// Waits until a log states that this number of records is on disk. Needs a running load.
+    pub(crate) async fn wait_for_synced_records(&self, log: &Path, count: u64) {
+        let index = self.wait_for_records(log, count).await;
+        wait_for("the sync of a replica", async || {
+            (self.log_stats(log)?["watermark"].as_u64()? >= index).then_some(())
+        })
+        .await;
+    }
+
+    fn log_stats(&self, log: &Path) -> Option<Value> {
+        let output = self.try_run(&["-o", "json", "log", "stats", log.to_str().unwrap()]);
+        let stats: Value = serde_json::from_slice(&output.stdout).ok()?;
+        Some(stats["logs"][0].clone())
+    }
+
     /// Creates [`TOPIC`].
     pub(crate) async fn create_topic(&self, partitions: u32, replicas: u32) -> Topic {
         self.create(TOPIC, partitions, replicas).await
@@ -106,6 +143,17 @@ impl Cluster {
     pub(crate) fn run(&self, args: &[&str]) {
         let output = self.try_run(args);
         assert!(output.status.success(), "quipu {args:?}: {output:?}");
+    }
+
+    /// Repeats a command until it prints a text. The doctor leaves out nodes that answer late.
+    pub(crate) async fn wait_for_output(&self, args: &[&str], text: &str) {
+        wait_for(text, async || {
+            let output = self.try_run(args);
+            let printed = String::from_utf8_lossy(&output.stdout);
+            println!("{printed}");
+            printed.contains(text).then_some(())
+        })
+        .await;
     }
 
     /// Starts a command with the addresses of all nodes. Returns it with the path of its output.

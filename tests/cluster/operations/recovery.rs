@@ -9,6 +9,7 @@ use serde_json::Value;
 use super::directories::damage;
 use super::load::{Load, Sent};
 use super::nodes::{Cluster, TOPIC};
+use crate::processes::leader;
 use crate::support::wait_for;
 
 /// Runs `quipu topic recover` for partition 0 with the copy on `node`.
@@ -40,6 +41,14 @@ fn log_on(cluster: &mut Cluster, node: u64, topic: &Topic) -> PathBuf {
     cluster.node(node).data_dir.join("logs").join(&topic.partitions[0].log_id)
 }
 
+/// Waits until all replicas of partition 0 have all records.
+async fn wait_for_copies(cluster: &mut Cluster, topic: &Topic, sent: &Sent) {
+    for node in &topic.partitions[0].replicas {
+        let log = log_on(cluster, *node, topic);
+        cluster.wait_for_records(&log, sent.0[0].len() as u64).await;
+    }
+}
+
 /// Produces records and waits until all are acknowledged.
 async fn fill(cluster: &Cluster) -> Sent {
     let mut load = Load::start(&cluster.client()).await;
@@ -55,7 +64,8 @@ async fn a_partition_can_continue_with_one_of_three_replicas() {
     let client = cluster.client();
     let topic = client.describe_topic(TOPIC).await.unwrap();
     let partition = &topic.partitions[0];
-    let node = partition.leader_id;
+    wait_for_copies(&mut cluster, &topic, &sent).await;
+    let node = leader(&client, TOPIC, 0).await;
     let (code, _, errors) = recover(&cluster, node, &["--yes"]);
     assert!(code == Some(5) && errors.contains("has a leader"), "{code:?}: {errors}");
 
@@ -101,7 +111,8 @@ async fn a_running_replica_that_was_not_selected_is_replaced() {
     let client = cluster.client();
     let topic = client.describe_topic(TOPIC).await.unwrap();
     let partition = &topic.partitions[0];
-    let node = partition.leader_id;
+    wait_for_copies(&mut cluster, &topic, &sent).await;
+    let node = leader(&client, TOPIC, 0).await;
     let mut others = partition.replicas.iter().copied().filter(|id| *id != node);
     let excluded = others.next().unwrap();
     for id in others {

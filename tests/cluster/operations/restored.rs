@@ -1,6 +1,8 @@
 //! Data directories that were restored from older copies, and clusters that lost most of their disks.
 
 use std::fs;
+use std::net::TcpStream;
+use std::path::Path;
 use std::time::Duration;
 
 use quipu::client::NewTopic;
@@ -63,7 +65,7 @@ async fn a_node_that_was_restored_from_an_older_copy_does_not_vote() {
     cluster.node(RESTORED).terminate().unwrap();
     cluster.node(RESTORED).start();
     cluster.wait_until_healthy().await;
-    let incarnation = cluster.seen_by(2).await.unwrap().nodes[2].incarnation;
+    let incarnation = cluster.wait_until_seen_by(2).await.nodes[2].incarnation;
 
     cluster.node(1).terminate().unwrap();
     load.progress(100).await;
@@ -125,11 +127,20 @@ async fn backups_of_different_times_continue_as_one_history() {
     }
     let sent = load.stop().await;
     cluster.iter_mut().for_each(Node::kill);
+    let stops = |node: &Node| node.log().matches("stopped in order").count();
+    let stops_before: Vec<usize> = cluster.iter().map(stops).collect();
     for id in cluster.ids() {
         restore(&mut cluster, id);
         cluster.node(id).start();
     }
     run_until_done(&cluster, &["cluster", "recover", "--node", "3", "--yes"]).await;
+    // The other nodes restart themselves. A node is left out while its port is closed.
+    for (node, before) in cluster.iter().zip(stops_before).take(2) {
+        wait_for("a node that starts again", async || {
+            (stops(node) > before && TcpStream::connect(node.addresses.peers).is_ok()).then_some(())
+        })
+        .await;
+    }
     run_until_done(&cluster, &["topic", "recover", "--all", "--yes"]).await;
     cluster.wait_until_healthy().await;
     let found = load::read_all(&client).await.remove(&0).unwrap();
@@ -182,15 +193,28 @@ async fn a_cluster_continues_from_backups_of_running_nodes() {
     fill(&cluster, 1, 2).await;
 }
 
+/// Lets the replica of partition 0 in `log` follow the load for more than a second. It records its commit index once a
+/// second. Only records below this index can diverge: a new leader overwrites the others.
+async fn wait_for_recorded_commit(cluster: &Cluster, log: &Path, load: &mut Load) {
+    for _ in 0..5 {
+        cluster.wait_for_records(log, load.acknowledged(0)).await;
+        load.progress(25).await;
+    }
+}
+
 /// No node recognizes the older backups, because they are too close together. Two nodes continue without the records that
 /// only the last backup has.
 #[tokio::test(flavor = "multi_thread")]
 async fn replicas_that_diverged_after_a_restore_are_replaced() {
     let mut cluster = Cluster::start(3).await;
-    cluster.create_topic(4, 3).await;
+    let topic = cluster.create_topic(4, 3).await;
+    let log = cluster.node(RESTORED).data_dir.join("logs").join(&topic.partitions[0].log_id);
     let mut load = Load::start(&cluster.client()).await;
     for id in cluster.ids() {
         load.progress(50).await;
+        if id == RESTORED {
+            wait_for_recorded_commit(&cluster, &log, &mut load).await;
+        }
         back_up(&mut cluster, id);
     }
     load.stop().await;
@@ -254,7 +278,7 @@ async fn a_majority_continues_although_the_metadata_was_recovered_on_another_nod
     .await;
     let client = cluster.node(2).client();
     client.create_topic(NewTopic::new("later").partitions(1).replicas(2)).await.unwrap();
-    assert!(cluster.node(2).is_ready());
+    wait_for("a ready node", async || cluster.node(2).is_ready().then_some(())).await;
 
     // The other node has no majority while one of its machines starts again.
     cluster.node(3).kill();

@@ -26,7 +26,8 @@ async fn deleting_a_topic_removes_its_files_and_a_new_topic_is_empty() {
         let dir = cluster.node(id).data_dir.join("logs");
         logs.extend(old.partitions.iter().map(|partition| dir.join(&partition.log_id)));
     }
-    assert!(logs.iter().all(|log| log.exists()), "{logs:?}");
+    // A majority is enough for the records, so a node may still create its replicas.
+    wait_for("the files", async || logs.iter().all(|log| log.exists()).then_some(())).await;
     assert_eq!(client.delete_topic(TOPIC).await.unwrap(), old.id);
     wait_for("the deletion of the files", async || {
         logs.iter().all(|log| !log.exists()).then_some(())

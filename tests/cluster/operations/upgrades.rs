@@ -21,6 +21,14 @@ async fn replace(cluster: &mut Cluster, load: &mut Load, id: u64, program: &str)
     load.progress(20).await;
 }
 
+/// Waits until the metadata has the earlier version for exactly these nodes. A node registers its version after its start.
+async fn wait_for_outdated(cluster: &Cluster, ids: &[u64]) {
+    wait_for("the versions in the metadata", async || {
+        (cluster.seen_by(1).await?.upgrade?.outdated_node_ids == ids).then_some(())
+    })
+    .await;
+}
+
 /// Returns the content of all files below a directory.
 fn contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut files = BTreeMap::new();
@@ -47,10 +55,12 @@ async fn an_upgrade_can_be_taken_back_until_it_is_finalized() {
         }
     }
     replace(&mut cluster, &mut load, 2, THIS).await;
+    wait_for_outdated(&cluster, &[2]).await;
     let refused = cluster.try_run(&["cluster", "finalize"]);
     let reason = String::from_utf8_lossy(&refused.stderr);
     assert!(reason.contains("node 2 has the earlier version"), "{reason}");
     replace(&mut cluster, &mut load, 2, NEXT).await;
+    wait_for_outdated(&cluster, &[]).await;
 
     let level = |cluster: &Cluster, id: u64| {
         let node = cluster.iter().find(|node| node.id == id).unwrap();

@@ -1,5 +1,6 @@
 """Stores and reads records through kafka-python, like the programs beside this one. See `real_clients.rs`."""
 
+import logging
 import os
 import sys
 import time
@@ -10,12 +11,17 @@ CONFIG = {"bootstrap_servers": os.environ["SERVERS"].split(","), "security_proto
           "ssl_cafile": os.environ["CA"], "sasl_mechanism": "PLAIN",
           "sasl_plain_username": os.environ["USER_NAME"], "sasl_plain_password": os.environ["TOKEN"]}
 
+# A test that fails shows this log.
+logging.basicConfig(level=logging.INFO, format="%(asctime)s %(name)s %(message).300s")
+
 
 def produce(topic):
     pauses = []
     # A new producer can fail if a node refuses the connection. The tests kill one after the first record.
     codecs = (None, "gzip", "snappy", "lz4", "zstd")
-    producers = [kafka.KafkaProducer(**CONFIG, compression_type=codec) for codec in codecs]
+    # With the defaults, a producer can keep a dead leader for 5 minutes, and pauses for 30 s between connections.
+    limits = {"metadata_max_age_ms": 3000, "reconnect_backoff_max_ms": 1000}
+    producers = [kafka.KafkaProducer(**CONFIG, **limits, compression_type=codec) for codec in codecs]
     for codec, producer in zip(codecs, producers):
         for first in range(0, 200, 10):
             started = time.monotonic()
