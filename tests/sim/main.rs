@@ -141,6 +141,12 @@ fn an_interrupted_snapshot_commits_no_entry_of_the_old_log() {
     run_fixed_seed(plan::COMPACTION_SEEDS + 16_561);
 }
 
+/// One replica has the missing entries. Another one has the first of them from an earlier term.
+#[test]
+fn a_repair_does_not_always_begin_with_an_abandoned_history() {
+    run_fixed_seed(plan::COMPACTION_SEEDS + 40_216);
+}
+
 /// The compacted part ends within a batch of the segments.
 #[test]
 fn a_pass_reads_each_record_once() {

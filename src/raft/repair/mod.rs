@@ -102,6 +102,8 @@ pub(super) struct RepairState {
     gap: Option<MissingEntries>,
     /// Received entries: the first of the missing ones, in order.
     received: Vec<Entry>,
+    /// The replica that has sent the first of them.
+    first_sender: Option<ReplicaId>,
     /// Number of requests. Determines the next replica to ask.
     requests: u64,
     /// Number of requests since the last received entries.
@@ -208,6 +210,12 @@ impl<M: StateMachine> Shard<M> {
             if repair.failed_requests > others.len() as u64 {
                 // Some received entries may belong to an abandoned history, so start again.
                 repair.received.clear();
+            }
+            // Each attempt begins with the replica after that of the last one. Otherwise, a replica with a part of an
+            // abandoned history could begin all of them.
+            let former = repair.first_sender.take_if(|_| repair.received.is_empty());
+            if let Some(position) = others.iter().position(|other| Some(*other) == former) {
+                repair.requests = position as u64;
             }
             repair.requests += 1;
             if let Some(to) = others.get((repair.requests % others.len().max(1) as u64) as usize) {
@@ -346,6 +354,7 @@ impl<M: StateMachine> Shard<M> {
             return;
         }
         repair.failed_requests = 0;
+        repair.first_sender.get_or_insert(from);
         assert!(!repair.received.is_empty(), "{group}: there must be received entries");
         if repair.next_missing().is_some() {
             let every_ms = 2 * self.config.heartbeat_interval_ms();
