@@ -170,7 +170,7 @@ impl World {
         !self.cut.contains(&(a, b)) && !self.cut.contains(&(b, a))
     }
 
-    /// Begins a pass, or writes its next file. Returns true if the log has changed.
+    /// Begins a pass, or writes its next files. Returns true if the log has changed.
     fn continue_pass(
         &mut self,
         id: NodeId,
@@ -191,12 +191,19 @@ impl World {
             return Ok(false);
         };
         self.fail_soon(id);
-        let is_written =
-            self.with_log(id, |log| running.write_file(&|| log, &mut |_| {})).transpose()?
-                == Some(true);
-        self.tally.add("compacted-file-written", u64::from(is_written));
-        *pass = is_written.then_some(running);
-        Ok(is_written)
+        // A long log has hundreds of files. Without faults, one for each step would only take time.
+        let files_max = if self.are_faults_over { 16 } else { 1 };
+        let mut files = 0;
+        while files < files_max {
+            let written = self.with_log(id, |log| running.write_file(&|| log, &mut |_| {}));
+            if written.transpose()? != Some(true) {
+                break;
+            }
+            files += 1;
+        }
+        self.tally.add("compacted-file-written", files);
+        *pass = (files == files_max).then_some(running);
+        Ok(files > 0)
     }
 
     /// Copies a part of the missing records from any other replica. Returns true if the log has changed.
