@@ -13,8 +13,7 @@ use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, UNIX_EPOCH};
 
-use tokio::sync::Mutex;
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 use uuid::Uuid;
 
 use super::context::Context;
@@ -32,8 +31,6 @@ use crate::types::now_ms;
 /// Interval at which open streams are checked if the metadata does not change: tokens expire, and
 /// `admin.token` can be deleted.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// Pause after the metadata could not be refreshed.
-const REFRESH_PAUSE: Duration = Duration::from_secs(5);
 /// The permissions for calls that every user may make.
 const NO_NEEDS: &[Need<'_>] = &[];
 const UNKNOWN_TOKEN: &str = "the token is not valid: it was revoked, or is not from this cluster";
@@ -65,8 +62,6 @@ pub enum AccessError {
 pub struct Access {
     state: Context,
     tls: Arc<NodeTls>,
-    /// When the last refresh of the metadata began that a refused call has caused, and whether it succeeded.
-    refreshed: Arc<Mutex<Option<(Instant, bool)>>>,
 }
 
 /// The name and the token that a client has sent. [`Access::authorize`] checks both at each use.
@@ -99,7 +94,7 @@ impl User {
 impl Access {
     /// Creates the access to the node of `state`.
     pub fn new(state: Context, tls: Arc<NodeTls>) -> Self {
-        Self { state, tls, refreshed: Arc::default() }
+        Self { state, tls }
     }
 
     /// Returns true unless the cluster still changes to TLS, and refuses no client.
@@ -129,25 +124,8 @@ impl Access {
             return Ok(());
         }
         // This node may not know a new user, token, permission or topic yet.
-        let is_newest = self.refresh().await;
+        let is_newest = self.state.refresh_before_refusal().await;
         Ok(check(&*self.state.local_state()?, user, request, is_newest)?)
-    }
-
-    /// Follows the newest metadata. Returns false if that fails. Calls that wait at the same time share one
-    /// request. After a failure, further calls do not wait for a while, so that invalid tokens cannot hold up
-    /// others while the metadata has no leader.
-    async fn refresh(&self) -> bool {
-        let arrived = Instant::now();
-        let mut refreshed = self.refreshed.lock().await;
-        if let Some((began, is_newest)) = *refreshed
-            && (began >= arrived || (!is_newest && began.elapsed() < REFRESH_PAUSE))
-        {
-            return is_newest;
-        }
-        let began = Instant::now();
-        let is_newest = self.state.refresh().await;
-        *refreshed = Some((began, is_newest));
-        is_newest
     }
 }
 

@@ -43,6 +43,8 @@ const PRODUCER_IDS: u64 = 1_000;
 const COPY_CHECKS_MAX: usize = 2;
 /// Time limit for following the newest metadata before a look-up.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time after a failed refresh in which calls are refused without another one.
+const REFRESH_PAUSE: Duration = Duration::from_secs(5);
 /// Time limit for finding the leader of the metadata for a command.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time after the end of a node for which responses wait for the new leaders of its partitions.
@@ -85,6 +87,8 @@ struct Inner {
     batch_checks: Arc<Semaphore>,
     copy_checks: Arc<Semaphore>,
     refilling: Mutex<()>,
+    /// The start of the last refresh that a refused call has caused, and true if it succeeded.
+    refreshed: Mutex<Option<(Instant, bool)>>,
     /// Locked while a call places new replicas.
     placing: Mutex<()>,
     sessions: Arc<Sessions>,
@@ -168,6 +172,7 @@ impl Context {
             batch_checks: Arc::new(Semaphore::new(limits.batch_checks_max)),
             copy_checks: Arc::new(Semaphore::new(COPY_CHECKS_MAX)),
             refilling: Mutex::default(),
+            refreshed: Mutex::default(),
             placing: Mutex::default(),
             sessions: Arc::default(),
             copies: Arc::default(),
@@ -343,6 +348,23 @@ impl Context {
     /// Applies the metadata up to the newest committed index. Returns false if that takes too long.
     pub async fn refresh(&self) -> bool {
         self.0.proposer.refresh(Instant::now() + REFRESH_TIMEOUT).await == Ok(true)
+    }
+
+    /// Like [`Self::refresh`], for a call that would be refused. Calls that wait at the same time share one request.
+    /// After a failure, further calls do not wait for a while, so that they cannot hold up others while the metadata
+    /// has no leader.
+    pub(super) async fn refresh_before_refusal(&self) -> bool {
+        let arrived = Instant::now();
+        let mut refreshed = self.0.refreshed.lock().await;
+        if let Some((began, is_newest)) = *refreshed
+            && (began >= arrived || (!is_newest && began.elapsed() < REFRESH_PAUSE))
+        {
+            return is_newest;
+        }
+        let began = Instant::now();
+        let is_newest = self.refresh().await;
+        *refreshed = Some((began, is_newest));
+        is_newest
     }
 
     /// Follows the newest metadata, and runs `find` on it.
@@ -572,7 +594,7 @@ impl Context {
     /// mirror, because clients do not retry then, and another node can have confirmed its promotion already.
     pub async fn confirmed_read_only_error(&self, topic: &str) -> Error {
         if let Error::ReadOnlyMirror { .. } = self.read_only_error(topic) {
-            self.refresh().await;
+            self.refresh_before_refusal().await;
         }
         self.read_only_error(topic)
     }
