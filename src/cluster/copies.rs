@@ -143,6 +143,7 @@ impl Copies {
     pub fn start(&self, log: LogId, link: &str) {
         let mut inner = self.lock();
         let status = inner.running.entry(log).or_insert_with(|| CopyStatus::new(link));
+        link.clone_into(&mut status.link);
         status.has_task = true;
         status.is_paused = false;
         status.failure = None;
