@@ -336,25 +336,24 @@ impl Coordinator {
                 let error_code = group.leave(&member_id, instance, Instant::now());
                 MemberResponse { member_id, group_instance_id, error_code }
             };
-            (leaving.into_iter().map(leave).collect::<Vec<_>>(), group.has_members())
+            (leaving.into_iter().map(leave).collect::<Vec<_>>(), group.unstored_empty_generation())
         });
-        let Some((members, has_members)) = left else {
+        let Some((members, emptied)) = left else {
             return LeaveGroupResponse { error_code: NOT_COORDINATOR, ..Default::default() };
         };
-        if !has_members {
-            self.wait_until_empty(&group_id).await;
+        // After the response, the client may delete the group or its offsets.
+        if let Some(generation) = emptied {
+            self.wait_until_stored(&group_id, generation).await;
         }
         let error_code = members.first().filter(|_| is_single).map_or(NONE, |left| left.error_code);
         LeaveGroupResponse { error_code, members, ..LeaveGroupResponse::default() }
     }
 
-    /// Waits until the metadata knows that the last member has left. The client can then delete the group or its offsets.
-    async fn wait_until_empty(&self, name: &str) {
+    /// Waits until the metadata has a generation of a group.
+    async fn wait_until_stored(&self, name: &str, generation: u64) {
         let mut states = self.context.node().watch_state();
-        let generation = states.borrow().groups().named(name).map(|group| group.generation);
         let is_stored = |state: &Arc<State>| {
-            let group = state.groups().named(name);
-            group.is_none_or(|it| it.members.is_empty() || Some(it.generation) != generation)
+            state.groups().named(name).is_none_or(|group| group.generation >= generation)
         };
         let _ = timeout(LEAVE_TIMEOUT, states.wait_for(is_stored)).await;
     }

@@ -251,6 +251,11 @@ impl Classic {
         self.members.is_empty() && self.ended.is_empty() && !self.is_storing && !self.is_changed
     }
 
+    /// Returns the generation in which the group has become empty, until the metadata has it.
+    pub(super) fn unstored_empty_generation(&self) -> Option<u64> {
+        (self.members.is_empty() && self.generation > self.stored).then_some(self.generation)
+    }
+
     pub(super) fn has_members(&self) -> bool {
         !self.members.is_empty()
     }
