@@ -32,6 +32,11 @@ const call = (page, method, request) => page.evaluate(async ([method, request]) 
 async function work(page) {
   const button = name => page.getByRole('button', { name, exact: true })
   const heading = text => page.locator('h1', { hasText: text }).waitFor()
+  // The record can appear before its dialog closes.
+  const send = async () => {
+    await button('Send').click()
+    await page.locator('dialog').waitFor({ state: 'detached' })
+  }
 
   console.log('sign in')
   await page.goto(`${NODE}/`)
@@ -50,13 +55,15 @@ async function work(page) {
     await button('New record').click()
     await page.getByLabel('Key', { exact: true }).fill(key)
     await page.getByLabel('Value', { exact: true }).fill(value)
-    await button('Send').click()
+    await send()
     await page.locator('tbody tr', { hasText: key }).waitFor()
   }
   await page.keyboard.press('/')
   await page.keyboard.type('ANNA'.toLowerCase())
   await page.keyboard.press('Enter')
   await page.locator('tbody tr', { hasText: 'ben' }).waitFor({ state: 'detached' })
+  // The table is empty until the first result arrives.
+  await page.locator('tbody tr', { hasText: 'anna' }).waitFor()
   await page.locator('body').click({ position: { x: 5, y: 700 } })
   await page.keyboard.press('j')
   await page.keyboard.press('Enter')
@@ -67,7 +74,7 @@ async function work(page) {
   console.log('send it again, changed')
   await button('Send again…').click()
   await page.locator('dialog textarea').fill('{"total":7}')
-  await button('Send').click()
+  await send()
   await page.locator('tbody tr', { hasText: '{"total":7}' }).waitFor()
 
   console.log('find a record whose topic is not known')
