@@ -24,6 +24,10 @@ use std::time::Duration;
 
 use runs::Runs;
 
+#[cfg(feature = "mimalloc")]
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// Default time limit.
 const TIME_MAX: Duration = Duration::from_secs(300);
 

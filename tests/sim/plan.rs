@@ -10,6 +10,9 @@ const DAMAGE_SALT: u64 = 0xEB;
 /// Longest duration of a sync of a slow disk, in microseconds.
 pub const SLOW_SYNC_US: u64 = 300_000;
 
+/// From this seed on, most simulations let idle nodes sleep: see [`Plan::steps_when_idle`].
+const SLEEPING_SEEDS: u64 = 1_000_000;
+
 /// From this seed on, simulations have a mirror.
 pub const MIRROR_SEEDS: u64 = 1 << 40;
 
@@ -73,6 +76,9 @@ pub struct Plan {
     pub delete_retention_ms: u64,
     /// See `Node::is_prompt`.
     pub is_prompt: bool,
+    /// True if a node steps after each sync round, even without inputs. That takes most of the time of a simulation. The
+    /// seeds that have found bugs depend on it.
+    pub steps_when_idle: bool,
     /// True if all disks are slow after the faults, and a leader ends. A vote then takes longer than the election
     /// timeout.
     pub are_disks_slow: bool,
@@ -172,6 +178,7 @@ impl Plan {
             compaction_cuts: 0,
             delete_retention_ms: 0,
             is_prompt: seed % 16 == 15,
+            steps_when_idle: !(SLEEPING_SEEDS..COMPACTION_SEEDS).contains(&seed),
             are_disks_slow: seed % 16 == 14 && seed < MIRROR_SEEDS,
         };
         // A leader ends then, and the others are needed.

@@ -120,7 +120,7 @@ pub struct World {
     rng: Rng,
     time_us: u64,
     /// Pending events by time and number.
-    events: BTreeMap<(u64, u64), Event>,
+    events: BTreeMap<(u64, u64), Box<Event>>,
     events_sent: u64,
     nodes: BTreeMap<NodeId, Node>,
     groups: Vec<LogId>,
@@ -271,7 +271,7 @@ impl World {
 
     fn after(&mut self, delay_us: u64, event: Event) {
         self.events_sent += 1;
-        self.events.insert((self.time_us + delay_us, self.events_sent), event);
+        self.events.insert((self.time_us + delay_us, self.events_sent), Box::new(event));
     }
 
     /// Runs the simulation: first with faults, then without, then the final checks. Returns a hash
@@ -344,7 +344,7 @@ impl World {
     fn next_event(&mut self, end_us: u64) -> Option<Event> {
         let next = self.events.first_entry().filter(|next| next.key().0 <= end_us)?;
         self.time_us = next.key().0;
-        Some(next.remove())
+        Some(*next.remove())
     }
 
     fn run_until(&mut self, end_us: u64, is_done: impl Fn(&Self) -> bool) -> bool {
@@ -479,8 +479,10 @@ impl World {
         let Some(running) = self.running(id, incarnation) else { return };
         running.is_sync_due = false;
         let synced = running.sync();
+        let is_idle = running.inputs.is_empty() && !self.plan.steps_when_idle;
         self.trace_event(id.0 << 40 | incarnation);
         match synced {
+            Ok(()) if is_idle => {}
             Ok(()) => self.wake(id, 0),
             Err(error) => self.fail_stop(id, &error),
         }

@@ -76,9 +76,10 @@ impl World {
             };
             self.tally.add(what, 1);
         }
-        let membership = found.membership().clone();
+        let is_changed = now.membership_index != before.membership_index || before.incarnation == 0;
+        let membership = is_changed.then(|| found.membership().clone());
         self.count_rare_events(before.rare_events, now.rare_events);
-        if now.membership_index != before.membership_index || before.incarnation == 0 {
+        if let Some(membership) = membership {
             self.check_membership(group, membership);
         }
         self.seen.insert((id, group), now);
