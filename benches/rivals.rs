@@ -34,6 +34,7 @@ use processes::Nodes;
 use quipu::batch::Record;
 use quipu::client::{Producer, ProducerConfig};
 use quipu::proto::v1::CreateTopicRequest;
+use tempfile::TempDir;
 use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
 
@@ -54,6 +55,9 @@ const MANY: u32 = 1_000;
 /// Retention size of each of the many partitions. Each receives twice this amount before the
 /// measurement, like the sixteen, because new files are slower to write than recycled ones.
 const MANY_KEPT_BYTES: usize = 1 << 20;
+
+/// The name of Quipu with files in memory. It has no target.
+const IN_MEMORY: &str = "files-in-memory-r3";
 
 /// Measures a part of the bench.
 type Part = fn(&mut Scoreboard, &BenchDirectory, &Runtime);
@@ -162,16 +166,26 @@ fn compare_with_others(
     let others = others.iter_mut().filter_map(|(name, driver)| Some((*name, driver.as_mut()?)));
     let lap_of = |driver: &mut Driver| driver.publish(LAP);
     let mut laps: Vec<_> = others.map(|(name, driver)| (name, || lap_of(driver))).collect();
+    let (nodes, _files) = start_in_memory(runtime);
+    let in_memory = self::producers(runtime, &nodes, "few", LOAD.streams as u32, FEW_KEPT_BYTES);
+    let memory_lap = &mut || Some(runtime.block_on(send(&in_memory, LOAD, LAP)));
     let quipu_lap = &mut || Some(runtime.block_on(send(producers, LOAD, LAP)));
     let mut sides: Vec<(&str, TimedLap<'_>)> = Vec::new();
     for (name, lap) in &mut laps {
         sides.push((name, lap));
     }
+    sides.push((IN_MEMORY, memory_lap));
     sides.push(("quipu-r3-synced", quipu_lap));
     let Load { streams, connections, in_flight, .. } = LOAD;
     let parameters =
         format!("partitions={streams}/connections={connections}/in-flight={in_flight}/size=1KiB");
     board.race(&comparison("rivals", parameters, 8.0), &mut sides, ROUNDS);
+}
+
+/// Starts three nodes whose files are in memory. They show what the processor allows.
+fn start_in_memory(runtime: &Runtime) -> (Nodes, TempDir) {
+    let files = tempfile::tempdir_in("/dev/shm").unwrap();
+    (Nodes::start(runtime, files.path(), 3), files)
 }
 
 /// Compares Quipu, which syncs, with Kafka's default, which does not. Both get their records from librdkafka.
@@ -181,9 +195,14 @@ fn with_kafka_client(board: &mut Scoreboard, directory: &BenchDirectory, runtime
     let nodes = Nodes::start(runtime, &root, 3);
     let quipu = warm_up(kafka::drive(&nodes.addresses, Vec::new(), &root, LOAD));
     let kafka = warm_up(kafka::start(&root, false, LOAD));
-    let (Some(mut quipu), Some(mut kafka)) = (quipu, kafka) else { return };
+    let (in_memory, files) = start_in_memory(runtime);
+    let memory = kafka::drive(&in_memory.addresses, Vec::new(), files.path(), LOAD);
+    let (Some(mut quipu), Some(mut kafka), Some(mut memory)) = (quipu, kafka, memory) else {
+        return;
+    };
     let sides: &mut [(&str, TimedLap<'_>)] = &mut [
         ("kafka-r3-default", &mut || kafka.publish(LONG_LAP)),
+        (IN_MEMORY, &mut || memory.publish(LONG_LAP)),
         ("quipu-r3-synced", &mut || quipu.publish(LONG_LAP)),
     ];
     let parameters = format!("partitions={}/connections={}", LOAD.streams, LOAD.connections);
