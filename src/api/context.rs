@@ -35,7 +35,7 @@ use crate::proto::UnaryRequest;
 use crate::proto::internal::GetMeasurementsResponse;
 use crate::shutdown::{Shutdown, Stage};
 use crate::telemetry::Metrics;
-use crate::types::{LogId, NodeId};
+use crate::types::{LogId, NodeId, spawn_blocking};
 
 /// Number of producer ids that a node reserves at once.
 const PRODUCER_IDS: u64 = 1_000;
@@ -684,6 +684,6 @@ async fn run_blocking<T: Send + 'static>(
         let _permit = permit;
         work()
     };
-    let done = tokio::task::spawn_blocking(with_permit).await;
+    let done = spawn_blocking(with_permit).await;
     done.map_err(|_| Error::Unexpected("work on another thread has ended early"))
 }

@@ -2,14 +2,13 @@
 //!
 //! A field that is not set is null. Values of enums have no prefix: `ACTIVE`, not `NODE_STATE_ACTIVE`.
 
-use std::collections::BTreeMap;
-
 use prost::{Message, Name};
 use prost_reflect::{DynamicMessage, Kind, ReflectMessage as _, Value};
 use serde::{Serialize, Serializer};
 
 use crate::batch::HexOrText;
 use crate::proto::DESCRIPTORS;
+use crate::types::CollectMap as _;
 
 /// A message that is printed as JSON.
 #[derive(Debug)]
@@ -67,7 +66,7 @@ impl Serialize for Field {
             // All maps of the API are from text to text.
             Value::Map(entries) => {
                 let texts = entries.iter().filter_map(|(k, v)| Some((k.as_str()?, v.as_str()?)));
-                texts.collect::<BTreeMap<_, _>>().serialize(serializer)
+                texts.collect_map().serialize(serializer)
             }
         }
     }

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use super::command::{Id, NodeState, Topic};
 use super::placement::{Counts, Slots, racks};
 use super::state::State;
-use crate::types::ReplicaId;
+use crate::types::{CollectMap as _, ReplicaId};
 
 /// A replica that moves to another node, or the leadership of a partition.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -70,7 +70,7 @@ impl TopicPlan {
         Self {
             id: topic.id,
             counts: Counts::of(&topic.partitions),
-            resting: resting.map(|(n, partition)| (n, nodes(&partition.replicas))).collect(),
+            resting: resting.map(|(n, partition)| (n, nodes(&partition.replicas))).collect_map(),
         }
     }
 }
@@ -84,7 +84,7 @@ impl<'a> Plan<'a> {
         let free = |node: u64| slots.get(&node).copied().unwrap_or_default().free;
         Self {
             state,
-            nodes: active.map(|node| (node.id, free(node.id))).collect(),
+            nodes: active.map(|node| (node.id, free(node.id))).collect_map(),
             all: Counts::of(state.topics().flat_map(|topic| &topic.partitions)),
             topics: state.topics().map(TopicPlan::of).collect(),
         }

@@ -21,10 +21,9 @@ pub struct PartitionHealth {
 /// The values from which the health of all partitions follows.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HealthInputs {
-    pub(super) metadata_index: u64,
-    /// Changes of the replicas on this node.
+    /// Changes of the replicas on this node, and of those in the metadata.
     pub(super) own_changes: u64,
-    /// Number of reports from all nodes.
+    /// Number of changes in the reports of all nodes.
     pub(super) reports: u64,
     /// The nodes that send no heartbeats.
     pub(super) silent: Vec<NodeId>,

@@ -15,6 +15,7 @@ use super::error::Rejection;
 use super::state::{CommandResult, State, unknown};
 use crate::group::subscription::{moved_topic, reads};
 use crate::group::{DeleteGroup, Group, Mode, TopicStartOffsets, link_group_name};
+use crate::types::CollectMap as _;
 
 /// Maximum number of links to other clusters, and of known clusters.
 const LINKS_MAX: usize = 64;
@@ -348,7 +349,7 @@ impl State {
             .iter()
             .filter(|topic| self.link_of(topic) == Some(link))
             .filter_map(|topic| Some((topic.origin()?.remote.topic, topic.id)))
-            .collect();
+            .collect_map();
         self.links.remove(name);
         self.adopt_groups(groups, &copies, time_ms);
         Ok(())

@@ -21,6 +21,7 @@
 //! | copies | `copies` | the state of the copies of other clusters' topics that this node runs |
 //! | links | `links` | the effect of commands for links to other clusters |
 //! | roles | `role` | which cluster accepts the records of a topic; no I/O |
+//! | rounds | `rounds` | the times of periodic work |
 //! | node | `node` | the interface for the server |
 
 mod addresses;
@@ -41,6 +42,7 @@ pub mod placement;
 mod registry;
 mod reports;
 mod role;
+mod rounds;
 mod state;
 #[cfg(test)]
 mod tests;
@@ -64,6 +66,7 @@ pub use self::node::{Node, Outdated, StartError};
 pub use self::placement::{PlacementError, ReplicaSlots, Slots};
 pub use self::registry::{ReconcileError, Registry, StoppedReplica};
 pub use self::reports::{Leader, ReplicaReport, ReplicaReports};
+pub use self::rounds::{IDLE_PAUSE_MAX, Rounds, next_tick, tick};
 pub use self::state::{
     CommandResult, INITIAL_INCARNATION, NODES_MAX, PARTITIONS_MAX, REPLICAS_MAX, State,
     TOPIC_PARTITIONS_MAX,

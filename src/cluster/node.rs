@@ -26,7 +26,7 @@ use crate::raft::{
     open_replica,
 };
 use crate::storage::{self, DataDir};
-use crate::types::{ClusterId, LogId, NodeId, ReplicaId};
+use crate::types::{ClusterId, CollectMap as _, LogId, NodeId, ReplicaId};
 
 /// Size limit of the metadata log. Nodes that need older entries get the state instead.
 const METADATA_BYTES_MAX: u64 = 16 << 20;
@@ -239,7 +239,13 @@ impl Node {
             match self.submit(Request::Read { beyond }).await {
                 Response::State(state) => {
                     beyond = state.applied_index();
-                    self.state.send_replace(state);
+                    self.state.send_modify(|known| {
+                        // With the lock, so that a reader of the new state also finds the new number.
+                        if !state.has_same_replicas(known) {
+                            self.partitions.counters().note_change();
+                        }
+                        *known = state;
+                    });
                 }
                 _ => tokio::time::sleep(std::time::Duration::from_millis(20)).await,
             }
@@ -355,7 +361,6 @@ impl Node {
     pub fn health_inputs(&self) -> HealthInputs {
         let state = self.state();
         HealthInputs {
-            metadata_index: state.applied_index(),
             own_changes: self.partitions.counters().changes(),
             reports: self.reports.updates(),
             silent: state
@@ -499,7 +504,7 @@ impl Node {
             let slots = self.liveness.replica_slots(other.node_id())?;
             Some((other.id, slots))
         });
-        others.chain([(self.id().0, self.replica_slots())]).collect()
+        others.chain([(self.id().0, self.replica_slots())]).collect_map()
     }
 
     /// Returns the last known states of the other nodes' data directories.

@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::command::{Node, NodeState, Partition, Placement};
 use super::state::State;
 use crate::proto::internal::Resource;
-use crate::types::{NodeId, ReplicaId};
+use crate::types::{CollectMap as _, NodeId, ReplicaId};
 
 /// Number of replicas that a node can still take.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -134,7 +134,7 @@ impl Loads {
             (node.id, Receiver { rack: node.rack.clone(), slots })
         };
         let all = Counts::of(state.topics().flat_map(|topic| &topic.partitions));
-        Self { nodes: nodes.map(receiver).collect(), all }
+        Self { nodes: nodes.map(receiver).collect_map(), all }
     }
 
     /// Adds nodes to `chosen` until it has `replicas` elements. `topic` has the other partitions of the topic.

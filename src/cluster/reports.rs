@@ -58,7 +58,7 @@ impl ReplicaReports {
         inspect(self.read().get(&log).map_or(&[], Vec::as_slice))
     }
 
-    /// Returns how often nodes have sent reports.
+    /// Returns how often the reports have changed.
     pub(super) fn updates(&self) -> u64 {
         self.updates.load(Ordering::Acquire)
     }
@@ -71,29 +71,40 @@ impl ReplicaReports {
         reports: impl IntoIterator<Item = (LogId, ReplicaReport)>,
         is_complete: bool,
     ) {
-        let mut reports = reports.into_iter().peekable();
-        if reports.peek().is_none() && !is_complete {
+        let reports: HashMap<_, _> = reports.into_iter().collect();
+        if reports.is_empty() && !is_complete {
             return;
         }
         let mut by_log = self.write();
-        // With the lock, so that a reader that knows the new number also finds the reports.
-        self.updates.fetch_add(1, Ordering::Release);
+        let mut has_changed = false;
         if is_complete {
-            by_log.values_mut().for_each(|of_log| of_log.retain(|(from, _)| *from != node));
-        }
-        for (log, report) in reports {
-            let of_log = by_log.entry(log).or_default();
-            of_log.retain(|(from, _)| *from != node);
-            if report != ReplicaReport::default() {
-                of_log.push((node, report));
+            for (_, of_log) in by_log.iter_mut().filter(|(log, _)| !reports.contains_key(log)) {
+                has_changed |= replace(of_log, node, ReplicaReport::default());
             }
         }
+        for (log, report) in reports {
+            has_changed |= replace(by_log.entry(log).or_default(), node, report);
+        }
+        // With the lock, so that a reader that knows the new number also finds the reports.
+        self.updates.fetch_add(has_changed.into(), Ordering::Release);
     }
 
     /// Removes the logs for which `is_there` returns false.
     pub fn retain(&self, is_there: impl Fn(LogId) -> bool) {
         self.write().retain(|log, _| is_there(*log));
     }
+}
+
+/// Replaces the report of a node in the reports about a log. Returns true if it differs from the one before.
+fn replace(of_log: &mut Vec<(NodeId, ReplicaReport)>, node: NodeId, report: ReplicaReport) -> bool {
+    let before = of_log.extract_if(.., |(from, _)| *from == node).last();
+    let has_changed = before.map(|(_, before)| before).unwrap_or_default() != report;
+    if report != ReplicaReport::default() {
+        // Most logs have one report.
+        of_log.reserve_exact(1);
+        of_log.push((node, report));
+    }
+    has_changed
 }
 
 /// Returns the leader with the highest term in the reports about a log.

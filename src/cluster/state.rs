@@ -20,7 +20,7 @@ use super::topics::Topics;
 use super::users::Users;
 use crate::group::{Group, Groups};
 use crate::proto::replicated;
-use crate::types::{Level, NodeId, ReplicaId};
+use crate::types::{CollectMap as _, Level, NodeId, ReplicaId};
 
 /// Incarnation of the first nodes of a cluster.
 pub const INITIAL_INCARNATION: u64 = 1;
@@ -95,6 +95,14 @@ impl State {
     /// Returns the index of the last applied entry.
     pub fn applied_index(&self) -> u64 {
         self.applied_index
+    }
+
+    /// Returns true if the nodes, the topics and all else that decides about replicas are the same as in an `earlier`
+    /// state. May return false although they are.
+    pub fn has_same_replicas(&self, earlier: &Self) -> bool {
+        self.topics.is_clone_of(&earlier.topics)
+            && self.nodes == earlier.nodes
+            && (self.level, self.rebalance) == (earlier.level, earlier.rebalance)
     }
 
     /// Returns the nodes, by id.
@@ -666,17 +674,17 @@ impl State {
         let users = checkpoint.users.into_iter().map(|user| (user.name.clone(), user));
         Ok(Self {
             applied_index: checkpoint.applied_index,
-            nodes: checkpoint.nodes.into_iter().map(|node| (node.id, node)).collect(),
+            nodes: checkpoint.nodes.into_iter().map(|node| (node.id, node)).collect_map(),
             topics: Topics::of(checkpoint.topics, checkpoint.deleted_below),
             gone: checkpoint.gone.into_iter().collect(),
             groups: Groups::of(checkpoint.groups),
-            links: checkpoint.links.into_iter().map(|link| (link.name.clone(), link)).collect(),
+            links: checkpoint.links.into_iter().map(|link| (link.name.clone(), link)).collect_map(),
             gaps: checkpoint
                 .gaps
                 .into_iter()
                 .map(|gap| ((gap.topic, gap.partition), gap))
-                .collect(),
-            clusters: checkpoint.clusters.into_iter().map(|other| (other.id, other)).collect(),
+                .collect_map(),
+            clusters: checkpoint.clusters.into_iter().map(|other| (other.id, other)).collect_map(),
             next_incarnation: checkpoint.next_incarnation,
             next_producer_id: checkpoint.next_producer_id,
             level: Level(checkpoint.level),

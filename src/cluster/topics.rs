@@ -14,8 +14,8 @@ use super::command::{Id, Partition, Topic, topic_id, topic_number};
 /// * The numbers in the ids only increase, so no id is used twice.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Topics {
-    by_id: BTreeMap<Id, Arc<Topic>>,
-    by_name: BTreeMap<Arc<str>, Id>,
+    by_id: Arc<BTreeMap<Id, Arc<Topic>>>,
+    by_name: Arc<BTreeMap<Arc<str>, Id>>,
     /// Number of partitions of all topics.
     partitions: usize,
     /// See [`Checkpoint::deleted_below`](super::command::Checkpoint::deleted_below).
@@ -28,6 +28,11 @@ impl Topics {
         let mut all = Self { deleted_below, ..Self::default() };
         topics.into_iter().for_each(|topic| all.insert(topic));
         all
+    }
+
+    /// Returns true if no topic has changed since one of the two was cloned from the other.
+    pub(super) fn is_clone_of(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.by_id, &other.by_id)
     }
 
     /// Returns the topics, by id.
@@ -47,12 +52,12 @@ impl Topics {
 
     /// Returns a topic for changes that keep its name and its number of partitions.
     pub(super) fn get_mut(&mut self, id: &Id) -> Option<&mut Topic> {
-        self.by_id.get_mut(id).map(Arc::make_mut)
+        Arc::make_mut(&mut self.by_id).get_mut(id).map(Arc::make_mut)
     }
 
     /// Returns all topics for such changes.
     pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = &mut Topic> {
-        self.by_id.values_mut().map(Arc::make_mut)
+        Arc::make_mut(&mut self.by_id).values_mut().map(Arc::make_mut)
     }
 
     pub(super) fn contains(&self, id: &Id) -> bool {
@@ -86,8 +91,8 @@ impl Topics {
     /// Adds a topic with a new id and a new name.
     pub(super) fn insert(&mut self, topic: Topic) {
         self.partitions += topic.partitions.len();
-        self.by_name.insert(topic.name.as_str().into(), topic.id);
-        self.by_id.insert(topic.id, Arc::new(topic));
+        Arc::make_mut(&mut self.by_name).insert(topic.name.as_str().into(), topic.id);
+        Arc::make_mut(&mut self.by_id).insert(topic.id, Arc::new(topic));
     }
 
     /// Adds partitions to an existing topic.
@@ -97,8 +102,8 @@ impl Topics {
     }
 
     pub(super) fn remove(&mut self, id: &Id) -> Option<Arc<Topic>> {
-        let topic = self.by_id.remove(id)?;
-        self.by_name.remove(topic.name.as_str());
+        let topic = Arc::make_mut(&mut self.by_id).remove(id)?;
+        Arc::make_mut(&mut self.by_name).remove(topic.name.as_str());
         self.partitions -= topic.partitions.len();
         self.deleted_below = self.deleted_below.max(topic_number(*id) + 1);
         Some(topic)

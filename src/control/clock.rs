@@ -7,11 +7,9 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use tokio::time::sleep;
-
 use crate::api::Context;
 use crate::cluster::command::{CommandKind, RecordTime};
-use crate::cluster::{Node, RECORD_INTERVAL_MS, State, Timeline};
+use crate::cluster::{Node, RECORD_INTERVAL_MS, State, Timeline, tick};
 use crate::types::{CLOCK_TOLERANCE_MS, EARLIEST_TIME_MS, now_ms};
 
 /// Interval at which the leader of the metadata checks its clock for jumps.
@@ -89,7 +87,7 @@ pub(crate) async fn record(context: Context) {
         let node = context.node();
         let is_agreed = node.compare_clocks();
         let is_first = !is_agreed || node.state().timeline().last_ms.is_none();
-        sleep(if is_first { FIRST_CHECK_INTERVAL } else { CHECK_INTERVAL }).await;
+        tick(if is_first { FIRST_CHECK_INTERVAL } else { CHECK_INTERVAL }).await;
         let Some(now_ms) = read_confirmed(node).ok().filter(|_| node.leads_metadata()) else {
             continue;
         };

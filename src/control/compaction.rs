@@ -6,7 +6,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::task::{JoinError, JoinSet, spawn_blocking};
+use tokio::task::{JoinError, JoinSet};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use super::clock::{self, ReliableTime};
@@ -23,7 +23,7 @@ use crate::partition::{
 };
 use crate::peer;
 use crate::storage::{self, LogReader};
-use crate::types::{LogId, NodeId};
+use crate::types::{CollectMap as _, LogId, NodeId, spawn_blocking};
 
 /// A node that has not answered for this time is not asked.
 const SILENT: Duration = Duration::from_secs(3);
@@ -47,7 +47,7 @@ pub(crate) async fn compact(context: Context, config: CompactionConfig) {
         }
         compaction.start_pass().await;
         let failures = compaction.failures.lasting(config.delay);
-        let problems = failures.chain(compaction.obstacles.lasting(config.delay)).collect();
+        let problems = failures.chain(compaction.obstacles.lasting(config.delay)).collect_map();
         compaction.context.counters().not_compacted.store(Arc::new(problems));
     }
 }
@@ -106,7 +106,13 @@ impl Compaction {
     /// Looks at all partitions, while a pass may be running.
     async fn run_round(&mut self) {
         let time = clock::read(self.context.node()).ok();
-        let handles = self.context.node().registry().handles();
+        let state = self.context.node().state();
+        let is_compacted = |handle: &Handle| {
+            let topic = topic_of(handle.group()).and_then(|(topic, _)| state.topic(topic));
+            topic.is_some_and(|topic| topic.compaction().is_some())
+                || handle.reader().compacted_end() > 0
+        };
+        let handles = self.context.node().registry().select(is_compacted);
         let logs: HashSet<_> = handles.iter().map(Handle::group).collect();
         self.due.retain(|log, _| logs.contains(log));
         self.obstacles.0.retain(|log, _| logs.contains(log));

@@ -12,12 +12,12 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use tokio::sync::watch;
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout_at};
+use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::clock::{self, ReliableTime};
 use crate::api::{Context, delete_orphaned_offsets};
 use crate::cluster::command::{self, CommandKind, Id};
-use crate::cluster::{Node, Rejection, State};
+use crate::cluster::{IDLE_PAUSE_MAX, Node, Rejection, Rounds, State, next_tick, tick};
 use crate::group::{DeleteGroup, Group, LeaveGroups, LeavingMember, Member, Mode};
 use crate::group::{disconnect_grace, plan};
 use crate::peer::ProposeError;
@@ -49,10 +49,8 @@ pub(crate) async fn publish_groups(context: Context) {
 
 /// Removes this node's members after the session timeout. Runs forever.
 pub(crate) async fn expire_members(context: Context) {
-    let mut ticks = interval(WATCH_EVERY);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
-        ticks.tick().await;
+        tick(WATCH_EVERY).await;
         let node = context.node();
         let overdue =
             context.sessions().expired(|| node.state(), node.id(), std::time::Instant::now());
@@ -81,8 +79,9 @@ async fn remove_members(context: &Context, leaving: Vec<LeavingMember>) {
 
 /// Deletes the offsets of deleted groups in partitions that this node leads. Runs forever.
 pub(crate) async fn forget(context: Context) {
+    let mut rounds = Rounds::new(context.node(), FORGET_EVERY);
     loop {
-        sleep(FORGET_EVERY).await;
+        rounds.next(IDLE_PAUSE_MAX).await;
         if let Err(error) = delete_orphaned_offsets(&context).await {
             tracing::debug!(%error, "cannot delete the offsets of deleted groups; trying again");
         }
@@ -98,7 +97,7 @@ pub(crate) async fn coordinate(context: Context) {
         if !context.node().leads_metadata() {
             // Another leader may have assigned partitions in the meantime.
             coordinator.seen.clear();
-            sleep(WATCH_EVERY).await;
+            tick(WATCH_EVERY).await;
             continue;
         }
         let state = states.borrow_and_update().clone();
@@ -107,10 +106,11 @@ pub(crate) async fn coordinate(context: Context) {
             last_check = Instant::now();
             coordinator.expire_groups(&state).await;
         }
-        sleep(BREATH).await;
+        let earliest = Instant::now() + BREATH;
         // The groups are checked after this time even without changes.
-        let next_check = next_plan.min(Instant::now() + WATCH_EVERY);
+        let next_check = next_plan.min(next_tick(WATCH_EVERY));
         let _ = timeout_at(next_check, changed(&mut states)).await;
+        sleep_until(earliest).await;
     }
 }
 

@@ -6,9 +6,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::{Instant, MissedTickBehavior, interval};
+use tokio::time::Instant;
 
-use crate::cluster::Node;
+use crate::cluster::{Node, tick};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Time without long waits after which the disk is no longer regarded as hanging. Leaderships would
@@ -17,11 +17,9 @@ const RECOVERY_TIME: Duration = Duration::from_secs(10);
 
 /// Runs forever. The disk hangs if a system call waits for it longer than `wait_max`.
 pub(crate) async fn watch(node: Arc<Node>, wait_max: Duration) {
-    let mut ticks = interval(CHECK_INTERVAL);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut last_hang: Option<Instant> = None;
     loop {
-        ticks.tick().await;
+        tick(CHECK_INTERVAL).await;
         let wait = node.dir().disk_wait();
         if wait >= wait_max {
             last_hang = Some(Instant::now());

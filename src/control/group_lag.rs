@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use tokio::task::{spawn_blocking, yield_now};
+use tokio::task::yield_now;
 
 use crate::cluster::command::{Link, Topic, topic_of};
 use crate::cluster::{Node, State};
@@ -13,7 +13,7 @@ use crate::group::{Group, link_group_name};
 use crate::partition::{Handle, Position, QueueCounts};
 use crate::proto::internal::{GroupLag, QueueTotals, Stall};
 use crate::storage::{self, Access, LogReader};
-use crate::types::{Id, LogId, now_ms};
+use crate::types::{Id, LogId, now_ms, spawn_blocking};
 
 /// Time without a commit that is reported. Members commit at least every few seconds, unless a record takes longer.
 const STALLED_MIN: Duration = Duration::from_secs(10);

@@ -8,11 +8,11 @@ use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 
 use crate::api::Context;
-use crate::cluster::{Outdated, ReplicaReport};
+use crate::cluster::{Outdated, ReplicaReport, tick};
 use crate::peer::{self, Heartbeat};
 use crate::types::{LogId, NodeId};
 
-/// Interval at which a node checks for changes.
+/// Interval of heartbeats while replicas change.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval of heartbeats without changes.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
@@ -25,24 +25,16 @@ type Reports = Arc<HashMap<LogId, ReplicaReport>>;
 /// Sends heartbeats forever, with one task for each other node.
 pub(crate) async fn announce(context: Context) {
     let node = context.node().clone();
-    let mut ticks = interval(CHECK_INTERVAL);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut changes = node.partition_shards().counters().watch_changes();
     let now = watch::Sender::new(Reports::default());
     let mut listeners: HashSet<NodeId> = HashSet::new();
     let mut speakers = tokio::task::JoinSet::new();
-    let mut seen: Option<u64> = None;
     loop {
-        ticks.tick().await;
-        let changes = node.partition_shards().counters().changes();
-        if seen.replace(changes) != Some(changes) {
-            let reports = node.report();
-            if **now.borrow() != reports {
-                node.reports().update(node.id(), reports.clone(), true);
-                now.send_replace(Arc::new(reports));
-            }
-        }
-        while let Some(ended) = speakers.try_join_next() {
-            listeners.remove(&ended.expect("sending heartbeats does not panic"));
+        changes.mark_unchanged();
+        let reports = node.report();
+        if **now.borrow() != reports {
+            node.reports().update(node.id(), reports.clone(), true);
+            now.send_replace(Arc::new(reports));
         }
         for to in node.state().nodes().map(crate::cluster::command::Node::node_id) {
             if to != node.id() && listeners.insert(to) {
@@ -52,6 +44,14 @@ pub(crate) async fn announce(context: Context) {
                     send_heartbeat(&context, to, updates).await;
                     to
                 });
+            }
+        }
+        tick(CHECK_INTERVAL).await;
+        tokio::select! {
+            // New nodes count as changes, too.
+            _ = changes.changed() => {}
+            Some(ended) = speakers.join_next() => {
+                listeners.remove(&ended.expect("sending heartbeats does not panic"));
             }
         }
     }

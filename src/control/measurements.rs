@@ -2,39 +2,46 @@
 
 use std::time::Duration;
 
-use tokio::task::spawn_blocking;
-use tokio::time::{Instant, MissedTickBehavior, interval};
-
 use super::group_lag::{self, Progress};
 use crate::api::Context;
+use crate::cluster::{Rounds, tick};
 use crate::partition::Handle;
-use crate::proto::internal::{GetMeasurementsResponse, ReplicaSize};
+use crate::proto::internal::{GetMeasurementsResponse, GroupLag, ReplicaSize};
+use crate::types::spawn_blocking;
 
 const INTERVAL: Duration = Duration::from_secs(5);
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The longest interval of an idle node.
+const IDLE_INTERVAL: Duration = Duration::from_secs(60);
+/// Interval while replicas change.
+const PAUSE: Duration = Duration::from_secs(1);
 
 /// Measures this node. Runs forever.
 pub(crate) async fn measure(context: Context) {
     let mut progress = Progress::default();
-    let mut measured: Option<(Instant, u64)> = None;
-    let mut ticks = interval(CHECK_INTERVAL);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut rounds = Rounds::new(context.node(), INTERVAL);
+    let mut changes = context.node().partition_shards().counters().watch_changes();
     loop {
-        let now = ticks.tick().await;
         let node = context.node().clone();
-        // Until a new leader has measured its partitions, they are missing in the lags.
-        let changes = node.partition_shards().counters().changes();
-        if measured.is_some_and(|(at, known)| now - at < INTERVAL && known == changes) {
-            continue;
-        }
-        measured = Some((now, changes));
+        changes.mark_unchanged();
         // The sizes of segments that were not used since the start are in files.
         let sizes = move || node.registry().handles().iter().map(size_of).collect();
         let replicas = spawn_blocking(sizes).await.expect("measuring a log does not panic");
         let (groups, stalls) = group_lag::measure(context.node(), &mut progress).await;
+        // Without any change, unread records become older, leases end, and delayed records become due.
+        let is_done = |lag: &GroupLag| {
+            let queue = lag.queue.unwrap_or_default();
+            [lag.records, queue.leased, queue.retrying, queue.delayed] == [0; 4]
+        };
+        let pause_max = if groups.iter().all(is_done) { IDLE_INTERVAL } else { INTERVAL };
         context.set_measurements(GetMeasurementsResponse { replicas, groups, stalls });
         let state = context.node().state();
         context.counters().retain_topics(|id| !state.is_deleted(id.into()));
+        tick(PAUSE).await;
+        tokio::select! {
+            () = rounds.next(pause_max) => {}
+            // Until a new leader has measured its partitions, they are missing in the lags.
+            _ = changes.changed() => {}
+        }
     }
 }
 

@@ -9,7 +9,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use tokio::time::{Instant, MissedTickBehavior, interval};
+use tokio::time::Instant;
 
 use super::reassignment::may_lead;
 use crate::api::Context;
@@ -19,7 +19,7 @@ use crate::cluster::command::{
     CommandKind, MovePartition, NodeState, RemoveNode, SetRebalance, Topic,
 };
 use crate::cluster::placement::{Counts, Departure};
-use crate::cluster::{INITIAL_INCARNATION, Node, Slots, State};
+use crate::cluster::{INITIAL_INCARNATION, Node, Slots, State, tick};
 use crate::raft::{Operation, ReplicaStats, Role};
 use crate::types::{NodeId, ReplicaId};
 
@@ -36,10 +36,8 @@ const DEADLINE: Duration = Duration::from_secs(5);
 pub(crate) async fn control(context: Context) {
     let node = context.node().clone();
     let proposer = context.proposer();
-    let mut ticks = interval(STEP_EVERY);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
-        ticks.tick().await;
+        tick(STEP_EVERY).await;
         if !node.leads_metadata() {
             continue;
         }

@@ -14,7 +14,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::command::{Partition, Topic};
-use crate::cluster::{Node, Outdated, PartitionHealth, State, Unavailable};
+use crate::cluster::{Node, Outdated, PartitionHealth, State, Unavailable, tick};
 use crate::types::ReplicaId;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -96,7 +96,7 @@ impl Readiness {
                 }
                 Some(_) => {}
             }
-            sleep(if ready_at.is_some() { CALM_CHECK_INTERVAL } else { CHECK_INTERVAL }).await;
+            tick(if ready_at.is_some() { CALM_CHECK_INTERVAL } else { CHECK_INTERVAL }).await;
         }
     }
 }

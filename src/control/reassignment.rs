@@ -13,7 +13,7 @@ use std::mem;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::{Instant, MissedTickBehavior, interval};
+use tokio::time::Instant;
 
 use super::transfers::Transfers;
 use super::verification::Verifications;
@@ -21,13 +21,13 @@ use crate::api::Context;
 use crate::cluster::command::{
     CommandKind, CompleteReassignment, Id, NodeState, Partition, topic_of,
 };
-use crate::cluster::{Node, Resource, State};
+use crate::cluster::{Node, Resource, State, tick};
 use crate::partition::Handle;
 use crate::peer::{self, ReplicaStatus};
 use crate::raft::{Operation, ReplicaStats, Role};
 use crate::types::{LogId, NodeId, ReplicaId};
 
-const STEP_EVERY: Duration = Duration::from_millis(200);
+const STEP_EVERY: Duration = Duration::from_millis(250);
 /// Time for which a leader leads before it transfers the partition to the preferred leader.
 const BALANCE_DELAY: Duration = Duration::from_secs(5);
 /// A node that has not answered for this time gets no leaderships.
@@ -60,22 +60,19 @@ impl ReassignmentTask {
 
     /// Runs forever.
     pub(crate) async fn run(self) {
-        let mut ticks = interval(STEP_EVERY);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut leading_since = LeadingSince::new();
         let mut ongoing = Ongoing::default();
-        let mut state_updates = self.node.watch_state();
         let mut has_work = true;
         let mut seen = None;
         loop {
-            ticks.tick().await;
+            tick(STEP_EVERY).await;
             let changes = self.node.partition_shards().counters().changes();
             let now = Some((changes, may_lead(&self.node, self.node.id())));
-            if !has_work && now == seen && !state_updates.has_changed().unwrap_or(false) {
+            if !has_work && now == seen {
                 continue;
             }
             seen = now;
-            let state = state_updates.borrow_and_update().clone();
+            let state = self.node.state();
             let rate_bytes = state.rebalance().map_or(0, |rebalance| rebalance.rate_bytes);
             self.node.partition_shards().counters().copy_rate.set(rate_bytes);
             has_work = self.step_all(&state, &mut leading_since, &mut ongoing).await;

@@ -10,9 +10,12 @@ use super::Readiness;
 use crate::cluster::command::{
     self, CommandKind, RecoverMetadata, RegisterNode, ReplaceReplica, topic_of,
 };
-use crate::cluster::{Node, Outdated, ReconcileError, Rejection, StoppedReplica};
+use crate::cluster::{
+    IDLE_PAUSE_MAX, Node, Outdated, ReconcileError, Rejection, State, StoppedReplica, tick,
+};
 use crate::peer::{Channels, ProposeError, Proposer};
 use crate::storage;
+use crate::types::spawn_blocking;
 
 const DEADLINE: Duration = Duration::from_secs(5);
 const PAUSE: Duration = Duration::from_millis(200);
@@ -61,13 +64,12 @@ pub(crate) async fn reconcile(
         let diverged = node.registry().diverged();
         let at = node.clone();
         let target = state.clone();
-        let done =
-            tokio::task::spawn_blocking(move || at.registry().reconcile(&target, is_current));
+        let done = spawn_blocking(move || at.registry().reconcile(&target, is_current));
         let mut is_whole = false;
         let mut is_blocked = true;
         match done.await.expect("reconciling does not panic") {
             Ok(stopped) => {
-                is_whole = stopped.is_empty();
+                is_whole = stopped.is_empty() && node.dir().level() >= state.level();
                 let blocked = stopped.iter().find(|replica| !replica.is_lost);
                 is_blocked = blocked.is_some();
                 if let Some(StoppedReplica { log, reason, .. }) = blocked {
@@ -94,14 +96,19 @@ pub(crate) async fn reconcile(
         if is_current && !is_blocked && state.node(node.id()).is_some() {
             readiness.finish_start();
         }
+        // Most commands are about groups, and reconciling reads the directories of all replicas.
+        let is_news = |now: &Arc<State>| match is_current && is_whole {
+            true => !now.has_same_replicas(&state),
+            false => now.applied_index() != state.applied_index(),
+        };
         let update = async {
             tokio::select! {
-                changed = states.changed() => changed.is_ok(),
+                changed = states.wait_for(is_news) => changed.is_ok(),
                 changed = present.changed(), if !is_current => changed.is_ok(),
                 () = wait_for_diverged(&node, &diverged) => true,
             }
         };
-        let limit = if is_whole { RETRY * 12 } else { RETRY };
+        let limit = if is_whole && diverged.is_empty() { IDLE_PAUSE_MAX } else { RETRY };
         // Failed steps are repeated after this time.
         let _ = timeout(limit, update).await;
     }
@@ -110,7 +117,7 @@ pub(crate) async fn reconcile(
 /// Waits until a replica stops because its log contradicts that of its group. `known` are the earlier ones.
 async fn wait_for_diverged(node: &Node, known: &[StoppedReplica]) {
     while node.registry().diverged().iter().all(|replica| known.contains(replica)) {
-        sleep(DIVERGED_CHECK_INTERVAL).await;
+        tick(DIVERGED_CHECK_INTERVAL).await;
     }
 }
 

@@ -7,13 +7,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::Semaphore;
-use tokio::task::{JoinSet, spawn_blocking};
-use tokio::time::{MissedTickBehavior, interval, sleep};
+use tokio::task::JoinSet;
+use tokio::time::sleep;
 
 use crate::api::Context;
+use crate::cluster::{IDLE_PAUSE_MAX, Rounds};
 use crate::partition::{CompactError, CopiedRecords, Handle, RecordCopy};
 use crate::peer;
-use crate::types::LogId;
+use crate::types::{LogId, spawn_blocking};
 
 const INTERVAL: Duration = Duration::from_millis(500);
 /// Pause after a failed copy.
@@ -23,16 +24,17 @@ const COPIED_TOGETHER: usize = 4;
 
 /// Copies missing records. Runs forever.
 pub(crate) async fn copy_missing(context: Context) {
-    let mut ticks = interval(INTERVAL);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut rounds = Rounds::new(context.node(), INTERVAL);
     let permits = Arc::new(Semaphore::new(COPIED_TOGETHER));
     let mut copies = JoinSet::new();
     let mut running = HashSet::new();
     // The last error of each partition. Each is logged once.
     let mut errors: HashMap<LogId, String> = HashMap::new();
+    let mut has_missing = true;
     loop {
+        let pause_max = if has_missing { INTERVAL } else { IDLE_PAUSE_MAX };
         tokio::select! {
-            _ = ticks.tick() => {}
+            () = rounds.next(pause_max) => {}
             Some(copied) = copies.join_next() => {
                 let (log, error): (LogId, Option<String>) = copied.expect("a copy does not panic");
                 running.remove(&log);
@@ -48,7 +50,9 @@ pub(crate) async fn copy_missing(context: Context) {
             }
         }
         let lacks_records = |handle: &Handle| !handle.reader().missing_records().is_empty();
-        for handle in context.node().registry().select(lacks_records) {
+        let lacking = context.node().registry().select(lacks_records);
+        has_missing = !lacking.is_empty();
+        for handle in lacking {
             let log = handle.group();
             if running.insert(log) {
                 let context = context.clone();

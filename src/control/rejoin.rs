@@ -10,6 +10,7 @@ use crate::api::Context;
 use crate::cluster::command::{self, CommandKind, RegisterNode, ReplaceMetadata};
 use crate::cluster::{Identity, NextStart, Node, Outdated, Rejection};
 use crate::peer::{self, ProposeError};
+use crate::types::spawn_blocking;
 
 const PAUSE: Duration = Duration::from_secs(1);
 /// Time after which the former metadata has lost its majority. With slow disks, an election takes several seconds.
@@ -26,7 +27,7 @@ pub(crate) async fn rejoin(context: Context, registration: command::Node) {
         identity = replace_diverged_metadata(&context) => identity,
     };
     let at = node.clone();
-    let restarted = tokio::task::spawn_blocking(move || at.restart(&identity)).await;
+    let restarted = spawn_blocking(move || at.restart(&identity)).await;
     if let Err(error) = restarted.expect("storing an identity does not panic") {
         tracing::error!(%error, "cannot prepare a new start");
     }

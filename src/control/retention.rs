@@ -7,7 +7,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use tokio::time::{Instant, MissedTickBehavior, interval};
+use tokio::time::Instant;
 
 use super::clock::{self, ClockError, ReliableTime};
 use super::group_lag::{GroupOffset, offsets_at};
@@ -15,23 +15,24 @@ use crate::api::Context;
 use crate::api::group::partitions::{GroupPartition, target};
 use crate::api::queue::content;
 use crate::cluster::command::topic_of;
+use crate::cluster::{Rounds, State};
 use crate::group::Mode;
 use crate::partition::{GroupId, Handle};
 use crate::storage::{self, Access};
-use crate::types::{CLOCK_TOLERANCE_MS, EARLIEST_TIME_MS, LogId};
+use crate::types::{CLOCK_TOLERANCE_MS, EARLIEST_TIME_MS, LogId, spawn_blocking};
 
 /// Number of logs to which the shards apply retention at once. Each call wakes them, but appends must not wait for long.
 const RETAINED_TOGETHER: usize = 32;
 /// Records may exceed the configured age by this time or by a tenth of that age.
 const DELAY_MS_MIN: u64 = 60_000;
+/// Maximum number of intervals between two rounds of an idle node.
+const IDLE_ROUNDS_MAX: u32 = 30;
 
 /// Applies retention to the partitions of this node. Runs forever.
 pub(crate) async fn retain(context: Context, every: Duration) {
-    let mut ticks = interval(every);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut rounds = Rounds::new(context.node(), every);
     let mut expiry = Expiry::new(&context);
     loop {
-        ticks.tick().await;
         expiry.delete_expired().await;
         let node = context.node();
         // Nodes that are down get the state instead of old entries.
@@ -41,7 +42,18 @@ pub(crate) async fn retain(context: Context, every: Duration) {
             node.partition_shards().retain(some);
             tokio::task::yield_now().await;
         }
+        // The next deletion of consumed records waits for its time.
+        let is_waiting = !expiry.deleted.is_empty();
+        rounds.next(if is_waiting { every } else { pause_max(&node.state(), every) }).await;
     }
+}
+
+/// Returns the longest pause between two rounds of an idle node, in which records only become older.
+fn pause_max(state: &State, every: Duration) -> Duration {
+    let ages = state.topics().filter_map(|topic| topic.retention().ms);
+    // `expired_offset` uses half of the delay.
+    let delay = ages.min().map_or(Duration::MAX, |age_ms| Duration::from_millis(age_ms / 10) / 4);
+    delay.min(every.saturating_mul(IDLE_ROUNDS_MAX))
 }
 
 /// Deletes records by age, and records that all groups have consumed.
@@ -217,7 +229,7 @@ pub(super) async fn offset_before(handle: &Handle, time_ms: i64, now_ms: i64) ->
         Err(storage::Error::WouldBlock) => {
             let handle = handle.clone();
             let read = move || handle.offset_after(time_ms, now_ms, Access::Blocking);
-            tokio::task::spawn_blocking(read).await.expect("a look-up does not panic")
+            spawn_blocking(read).await.expect("a look-up does not panic")
         }
         found => found,
     };

@@ -7,6 +7,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::cluster::Node;
 use crate::storage::{self, LogReader};
+use crate::types::spawn_blocking;
 
 /// Pause when there is nothing to read.
 const PAUSE: Duration = Duration::from_secs(60);
@@ -80,7 +81,7 @@ async fn scrub_file(
     scrub: impl FnOnce() -> storage::Result<()> + Send + 'static,
     end: Instant,
 ) -> bool {
-    let read = tokio::task::spawn_blocking(scrub).await.expect("reading a file does not panic");
+    let read = spawn_blocking(scrub).await.expect("reading a file does not panic");
     let read = read.inspect_err(|error| tracing::warn!(%error, "cannot scrub a file"));
     tokio::time::sleep_until(end).await;
     read.is_ok()

@@ -9,15 +9,16 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use tokio::time::{Instant, MissedTickBehavior, interval};
+use tokio::time::Instant;
 
 use crate::api::Context;
 use crate::api::transaction::coordinator::{ask_outcome, coordinators, finish_old};
+use crate::cluster::{IDLE_PAUSE_MAX, Rounds, tick};
 use crate::partition::Handle;
 use crate::proto::internal::TransactionRef;
 use crate::types::LogId;
 
-/// Interval between two questions, and the age of a transaction before the first one.
+/// Interval between two questions. The first one follows in the round after a transaction was found.
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between two looks at the unfinished transactions of the coordinators.
 const LOOK_INTERVAL: Duration = Duration::from_secs(10);
@@ -26,17 +27,14 @@ const AT_ONCE_MAX: usize = 100;
 
 /// Finishes the transactions of coordinators that this node leads, if the node that ran them has failed. Runs forever.
 pub(crate) async fn finish_unfinished(context: Context) {
-    let mut ticks = interval(LOOK_INTERVAL);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     // The time since which this node knows each transaction: its coordinator, its producer and its number.
     let mut known: HashMap<(LogId, u64, u64), Instant> = HashMap::new();
     loop {
-        ticks.tick().await;
+        tick(LOOK_INTERVAL).await;
         let before = std::mem::take(&mut known);
         let now = Instant::now();
-        let logs = coordinators(&context);
-        let is_coordinator = |handle: &Handle| logs.contains(&handle.group()) && handle.is_leader();
-        for handle in context.node().registry().select(is_coordinator) {
+        let here = coordinators(&context).into_iter().filter_map(|log| context.node().replica(log));
+        for handle in here.filter(Handle::is_leader) {
             let log = handle.group();
             for id in handle.transactional_ids().await.unwrap_or_default() {
                 let key = (log, id.producer_id, id.number);
@@ -55,16 +53,18 @@ pub(crate) async fn finish_unfinished(context: Context) {
 
 /// Asks for the outcomes of open transactions. Runs forever.
 pub(crate) async fn resolve_open(context: Context) {
-    let mut ticks = interval(INTERVAL);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut rounds = Rounds::new(context.node(), INTERVAL);
     // The time since which this node knows each transaction: its partition, its producer and its number.
     let mut known: HashMap<(LogId, u64, u64), Instant> = HashMap::new();
+    let mut has_any = true;
     loop {
-        ticks.tick().await;
+        rounds.next(if has_any { INTERVAL } else { IDLE_PAUSE_MAX }).await;
         let mut open = HashMap::new();
         let has_open =
             |handle: &Handle| handle.status().has_open_transactions && handle.is_leader();
-        for handle in context.node().registry().select(has_open) {
+        let handles = context.node().registry().select(has_open);
+        has_any = !handles.is_empty();
+        for handle in handles {
             let found = handle.open_transactions().await.unwrap_or_default();
             let log = handle.group();
             let key = |id: &TransactionRef| (log, id.producer_id, id.number);
@@ -76,7 +76,7 @@ pub(crate) async fn resolve_open(context: Context) {
             let age = now.duration_since(*known.entry(*key).or_insert(now));
             (key.0, *transaction, age)
         });
-        let old: Vec<_> = ages.filter(|(_, _, age)| *age >= INTERVAL).collect();
+        let old: Vec<_> = ages.filter(|(_, _, age)| !age.is_zero()).collect();
         let oldest =
             known.values().min().map_or(Duration::ZERO, |since| now.duration_since(*since));
         let oldest_ms = oldest.as_millis() as u64;

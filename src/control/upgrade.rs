@@ -5,12 +5,12 @@
 
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use super::clock;
 use crate::api::Context;
 use crate::cluster::command::{CommandKind, Node as Registered, SetLevel};
-use crate::cluster::{Node, State};
+use crate::cluster::{Node, State, tick};
 
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 /// Minimum time by which the end of the day is delayed. Each delay is an entry of the metadata.
@@ -22,7 +22,7 @@ const DEADLINE: Duration = Duration::from_secs(5);
 pub(crate) async fn finalize(context: Context) {
     let node = context.node();
     loop {
-        sleep(CHECK_INTERVAL).await;
+        tick(CHECK_INTERVAL).await;
         let Some(time) = clock::read(node).ok().filter(|_| node.leads_metadata()) else { continue };
         let is_healthy = || is_healthy(node);
         let next = next_command(&node.state(), is_healthy, time.now_ms, time.before(DAY_MS));

@@ -10,6 +10,8 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::types::CollectMap as _;
+
 /// A member of the group.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member<M> {
@@ -45,10 +47,11 @@ pub fn assign<M: Copy + Ord, P: Copy + Ord>(
         return BTreeMap::new();
     }
     let racks: BTreeMap<M, &str> =
-        members.iter().map(|member| (member.id, member.rack.as_str())).collect();
+        members.iter().map(|member| (member.id, member.rack.as_str())).collect_map();
     let shares: BTreeMap<P, &Quota<P>> =
-        shares.iter().map(|share| (share.partition, share)).collect();
-    let mut owned: BTreeMap<M, Vec<P>> = racks.keys().map(|member| (*member, Vec::new())).collect();
+        shares.iter().map(|share| (share.partition, share)).collect_map();
+    let mut owned: BTreeMap<M, Vec<P>> =
+        racks.keys().map(|member| (*member, Vec::new())).collect_map();
     let mut loose = Vec::new();
     for partition in shares.keys() {
         match owners.get(partition).and_then(|owner| owned.get_mut(owner)) {

@@ -13,7 +13,7 @@ use super::command::{
 use super::subscription::{is_pattern, matches, reads};
 use crate::cluster::Rejection;
 use crate::cluster::command::{Id, Topic};
-use crate::types::EARLIEST_TIME_MS;
+use crate::types::{CollectMap as _, EARLIEST_TIME_MS};
 
 /// Maximum number of groups in a cluster. Each partition can have the offsets of all of them.
 pub const GROUPS_MAX: usize = crate::partition::GROUPS_MAX;
@@ -54,8 +54,8 @@ impl Groups {
 
     /// Restores the groups of a checkpoint.
     pub(crate) fn of(groups: Vec<Group>) -> Self {
-        let by_name = groups.iter().map(|group| (group.name.clone(), group.id)).collect();
-        let by_id = groups.into_iter().map(|group| (group.id, Arc::new(group))).collect();
+        let by_name = groups.iter().map(|group| (group.name.clone(), group.id)).collect_map();
+        let by_id = groups.into_iter().map(|group| (group.id, Arc::new(group))).collect_map();
         Self { by_id, by_name }
     }
 

@@ -7,7 +7,7 @@ use super::subscription;
 use crate::cluster::State;
 use crate::cluster::command::{Id, Partition};
 use crate::group::{Group, Member, Mode, SetTargetAssignment, TargetAssignment};
-use crate::types::ReplicaId;
+use crate::types::{CollectMap as _, ReplicaId};
 
 /// Maximum number of changes at a time. More do not fit into a command.
 const PLANNED_MAX: usize = 50_000;
@@ -69,7 +69,7 @@ fn owners(group: &Group) -> BTreeMap<PartitionId, Id> {
     let assignments = group.assignments.iter().filter(|assignment| !assignment.revoking);
     assignments
         .map(|assignment| (assignment.partition_id(), assignment.next.unwrap_or(assignment.member)))
-        .collect()
+        .collect_map()
 }
 
 /// Returns the partitions that a group reads, by the members that read their topics. Members can have

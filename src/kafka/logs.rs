@@ -78,17 +78,18 @@ async fn delete_before(
         partition: partition_of(partition_index),
         ..ApiRequest::default()
     };
-    request.before_offset = match offset {
-        ALL => {
-            let target = context.target(topic, "", request.partition).await?;
-            let ends = vec![(OffsetSpec::Latest, target)];
-            let ends = look_up(context, topic, ends, client.call(timeout_ms)).await?;
-            ends.first().map_or(0, |end| end.offset)
-        }
-        _ => {
-            let offset = u64::try_from(offset);
-            offset.map_err(|_| Error::field(topic::BEFORE_OFFSET, "at least 0, or -1"))?
-        }
+    if offset < ALL {
+        return Err(Error::field(topic::BEFORE_OFFSET, "at least 0, or -1"));
+    }
+    let target = context.target(topic, "", request.partition).await?;
+    let ends = vec![(OffsetSpec::Latest, target)];
+    let ends = look_up(context, topic, ends, client.call(timeout_ms)).await?;
+    let end = ends.first().ok_or(Error::Unexpected("a look-up found nothing"))?;
+    request.before_offset = match u64::try_from(offset) {
+        Ok(offset) if offset > end.acknowledged_end => offset,
+        // Clients can name the end after an open transaction. Its records stay.
+        Ok(offset) => offset.min(end.high_watermark),
+        Err(_) => end.high_watermark,
     };
     let deleted = describe::delete_records(context, request, client.call(timeout_ms)).await?;
     Ok(deleted.log_start_offset)

@@ -22,7 +22,7 @@ use crate::cluster::command::{Id, Node, Partition, Topic};
 use crate::cluster::{State, Unavailable};
 use crate::proto::error::Effect;
 use crate::proto::v1::CreateTopicRequest;
-use crate::types::{LogId, NodeId, ReplicaId};
+use crate::types::{CollectMap as _, LogId, NodeId, ReplicaId};
 
 /// A node that did not answer for this time counts as down.
 const ALIVE_WITHIN: Duration = Duration::from_millis(2_500);
@@ -295,7 +295,7 @@ fn brokers(
         state.nodes().map(Node::node_id).filter(|id| is_cut_off || is_live(context, *id)).collect();
     let is_known = |node: &&Node| live.contains(&node.node_id()) || was_seen(node.node_id());
     let known: BTreeMap<_, _> =
-        state.nodes().filter(is_known).map(|node| (ids.get(node.node_id()), node)).collect();
+        state.nodes().filter(is_known).map(|node| (ids.get(node.node_id()), node)).collect_map();
     let brokers = known.into_iter().map(|(node_id, node)| {
         let (host, port) = host_and_port(&node.address);
         let rack = Some(node.rack.clone()).filter(|rack| !rack.is_empty());

@@ -25,6 +25,8 @@ pub(super) const LATEST: i64 = -1;
 pub(super) const EARLIEST: i64 = -2;
 const LAST_RECORD: i64 = -3;
 const EARLIEST_LOCAL: i64 = -4;
+/// The isolation level `read_uncommitted`.
+const READ_UNCOMMITTED: i8 = 0;
 const TIMEOUT_MS: i32 = 10_000;
 /// Size of the records among which one with a certain time is searched.
 const SEARCHED_BYTES: u32 = 1 << 20;
@@ -36,9 +38,10 @@ pub(super) async fn list(client: Client, mut request: ListOffsetsRequest) -> Lis
     let key = |topic: &ListOffsetsTopic| topic.name.clone();
     let number = |partition: &ListOffsetsPartition| partition.partition_index;
     remove_repeated_partitions(&mut request.topics, key, |topic| &mut topic.partitions, number);
+    let isolation = request.isolation_level;
     let of_topic = async |topic: ListOffsetsTopic| {
         let name = topic.name;
-        let one = |partition| find(&client, &name, partition);
+        let one = |partition| find(&client, &name, partition, isolation);
         let partitions = stream::iter(topic.partitions.into_iter().map(one))
             .buffered(AT_ONCE_MAX)
             .collect()
@@ -65,7 +68,7 @@ pub(super) async fn validate(
         let one = async |OffsetForLeaderPartition { partition, leader_epoch, .. }| {
             let number = partition_of(partition);
             match find_offset(&client, &topic, number, OffsetSpec::Latest, LATEST).await {
-                Ok(Found { offset: end_offset, .. }) => {
+                Ok(Found { acknowledged_end: end_offset, .. }) => {
                     EpochEndOffset { error_code: NONE, partition, leader_epoch, end_offset }
                 }
                 Err(error) => {
@@ -85,6 +88,7 @@ async fn find(
     client: &Client,
     topic: &str,
     partition: ListOffsetsPartition,
+    isolation: i8,
 ) -> ListOffsetsPartitionResponse {
     let ListOffsetsPartition { partition_index, timestamp, .. } = partition;
     let response = ListOffsetsPartitionResponse { partition_index, ..Default::default() };
@@ -95,13 +99,20 @@ async fn find(
         _ => return ListOffsetsPartitionResponse { error_code: INVALID_REQUEST, ..response },
     };
     match find_offset(client, topic, partition_of(partition_index), spec, timestamp).await {
-        Ok(Found { offset, time_ms, leader_epoch }) => ListOffsetsPartitionResponse {
-            error_code: NONE,
-            timestamp: time_ms,
-            offset,
-            leader_epoch,
-            ..response
-        },
+        Ok(Found { offset, time_ms, leader_epoch, acknowledged_end }) => {
+            // Streams and Connect read up to this end to restore their state. They would otherwise miss transactions that
+            // are committed, but still wait for their outcome here or follow an open one.
+            let has_open = timestamp == LATEST && isolation == READ_UNCOMMITTED;
+            let offset = if has_open { acknowledged_end } else { offset };
+            let timestamp = time_ms;
+            ListOffsetsPartitionResponse {
+                error_code: NONE,
+                timestamp,
+                offset,
+                leader_epoch,
+                ..response
+            }
+        }
         Err(error) => {
             let error_code = error::code(&client.server.context, &error);
             ListOffsetsPartitionResponse { error_code, ..response }
@@ -114,6 +125,8 @@ struct Found {
     offset: i64,
     time_ms: i64,
     leader_epoch: i32,
+    /// The end of the partition, including open transactions.
+    acknowledged_end: i64,
 }
 
 async fn find_offset(
@@ -132,15 +145,23 @@ async fn find_offset(
         // No majority is asked: if the records there are deleted by now, the client asks again.
         let status = handle.status();
         let offset = status.log_start.max(handle.reader().log_start_offset()) as i64;
-        return Ok(Found { offset, time_ms: -1, leader_epoch: epoch(status.term) });
+        let acknowledged_end = status.committed_end as i64;
+        return Ok(Found {
+            offset,
+            time_ms: -1,
+            leader_epoch: epoch(status.term),
+            acknowledged_end,
+        });
     }
     let found = look_up(context, topic, vec![(spec, target)], call).await?;
     let found = found.first().ok_or(Error::Unexpected("a look-up found nothing"))?;
     let leader_epoch = epoch(found.leader_epoch);
+    let acknowledged_end = found.acknowledged_end.max(found.high_watermark) as i64;
+    let result = |offset, time_ms| Found { offset, time_ms, leader_epoch, acknowledged_end };
     let (from, time_ms) = match requested {
         LAST_RECORD => (found.high_watermark.saturating_sub(1), i64::MIN),
         0.. => (found.offset, requested),
-        _ => return Ok(Found { offset: found.offset as i64, time_ms: -1, leader_epoch }),
+        _ => return Ok(result(found.offset as i64, -1)),
     };
     let request = FetchRequest {
         topic: topic.to_owned(),
@@ -152,8 +173,7 @@ async fn find_offset(
         ..FetchRequest::default()
     };
     let record = find_record(client, request, time_ms, call).await?;
-    let (offset, time_ms) = record.map_or((-1, -1), |(offset, time_ms)| (offset as i64, time_ms));
-    Ok(Found { offset, time_ms, leader_epoch })
+    Ok(record.map_or(result(-1, -1), |(offset, time_ms)| result(offset as i64, time_ms)))
 }
 
 /// Returns the first record from the offset of `request` on whose time is at least `time_ms`, with its time.

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use futures_util::stream::{BoxStream, FuturesOrdered, StreamExt as _};
-use tokio::task::{AbortHandle, JoinSet, spawn_blocking};
+use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep, timeout};
 use uuid::Uuid;
 
@@ -27,7 +27,7 @@ use crate::proto::v1::{
     self as api, ErrorDetail, ErrorReason, MirrorState, PullRequest, PullResponse, PullStart,
 };
 use crate::storage;
-use crate::types::LogId;
+use crate::types::{LogId, spawn_blocking};
 
 /// Pauses after failed attempts. Each is twice as long as the one before.
 const PAUSE_MIN: Duration = Duration::from_millis(100);

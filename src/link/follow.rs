@@ -20,7 +20,7 @@ use crate::cluster::command::{
     ADDITIONS_MAX, AddPartitions, AlterMirror, ChangeRoles, CommandKind, CreateMirror, CreateTopic,
     Id, Link, PartitionAddition, RemoteCluster, RoleChange, SetOriginGroups, Topic, TopicConfig,
 };
-use crate::cluster::{State, placement};
+use crate::cluster::{State, placement, tick};
 use crate::group::subscription::{is_linked, reads_name};
 use crate::group::{Group, Mode, link_group_name};
 use crate::proto::v1 as api;
@@ -61,7 +61,7 @@ pub(crate) async fn follow_clusters(context: Context) {
                 tasks.spawn(follow_cluster(context.clone(), partner.clone()))
             });
         }
-        sleep(CHECK_INTERVAL).await;
+        tick(CHECK_INTERVAL).await;
     }
 }
 

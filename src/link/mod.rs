@@ -35,7 +35,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::watch;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, timeout_at};
 use uuid::Uuid;
 
 use self::follow::existing_topics;
@@ -45,7 +45,7 @@ use crate::api::page::Page;
 use crate::api::{Context, Error, convert};
 use crate::client::{Client, ClientConfig, Tls, Token};
 use crate::cluster::command::{CommandKind, Link, LinkAccess, RemoveLink, SetLink};
-use crate::cluster::{Rejection, State};
+use crate::cluster::{Rejection, State, next_tick};
 use crate::group::link_group_name;
 use crate::group::subscription::is_linked;
 use crate::peer::RequestContext;
@@ -355,7 +355,7 @@ fn shown(link: &Link) -> api::Link {
 
 /// Waits for a change of the metadata, at most for [`CHECK_INTERVAL`].
 async fn wait_for_change(states: &mut watch::Receiver<Arc<State>>) {
-    if let Ok(Err(_)) = timeout(CHECK_INTERVAL, states.changed()).await {
+    if let Ok(Err(_)) = timeout_at(next_tick(CHECK_INTERVAL), states.changed()).await {
         // The node is stopping.
         std::future::pending::<()>().await;
     }

@@ -94,12 +94,13 @@ impl CommittedLog<'_> {
         let mut offset = offsets.start;
         let end = offsets.end.max(offset.saturating_add(1));
         let Self { reader, outcomes, .. } = *self;
-        let ReplicaStatus { committed_index, high_watermark, .. } = self.status;
+        let ReplicaStatus { committed_index, high_watermark, committed_end, .. } = self.status;
         let log_start = self.log_start();
         // Compacted records are committed, also if this replica has copied them and does not know it yet.
         let compacted_end = reader.compacted_end();
         let high_watermark = high_watermark.max(compacted_end);
-        if offset < log_start || offset > high_watermark {
+        // A reader can begin after the first record of an open transaction. It waits like the others.
+        if offset < log_start || offset > high_watermark.max(committed_end) {
             return Err(FetchError::OutOfRange { requested: offset, log_start, high_watermark });
         }
         let mut fetched =

@@ -185,7 +185,7 @@ impl LeaderState {
 #[derive(Debug)]
 pub struct Replica {
     state: State,
-    leader_state: Option<LeaderState>,
+    leader_state: Option<Box<LeaderState>>,
     /// Appends that wait for a quorum, each with its response.
     awaiting_quorum: Pending<Response>,
     /// Appends that wait for the leader's own disk, each with its response.
@@ -508,7 +508,7 @@ impl Replica {
             let waiting = self.waiting();
             assert!(waiting == 0, "{waiting} requests wait for a leader of an earlier term");
             let uncommitted = UncommittedBatches::new(&self.state);
-            self.leader_state = Some(LeaderState { term: group.term(), uncommitted });
+            self.leader_state = Some(Box::new(LeaderState { term: group.term(), uncommitted }));
         }
     }
 
@@ -740,7 +740,7 @@ fn apply_entry(state: &mut State, entry: &Entry) -> Result<Applied, Fault> {
 
 /// Returns the state of a leader, uncommitted entries included. `None` if the replica does not lead the group.
 fn leading<'a>(
-    leader_state: &'a mut Option<LeaderState>,
+    leader_state: &'a mut Option<Box<LeaderState>>,
     group: &Group,
 ) -> Option<&'a mut LeaderState> {
     let leader_state = leader_state.as_mut().filter(|state| state.is_current(group))?;

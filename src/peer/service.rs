@@ -40,7 +40,7 @@ use crate::proto::replicated;
 use crate::proto::stream::{self, BytesList};
 use crate::proto::v1::{ErrorDetail, ErrorReason};
 use crate::raft::{Frame, ReplicaView, Role, recorded_membership};
-use crate::types::{LogId, NodeId, ReplicaId};
+use crate::types::{LogId, NodeId, ReplicaId, spawn_blocking};
 
 /// Time for which a forwarded command may wait for a leader.
 const PROPOSE_DEADLINE: Duration = Duration::from_secs(5);
@@ -298,7 +298,7 @@ impl PeerService for PeerServer {
             return Err(Status::failed_precondition("the record names another directory"));
         }
         let bootstrap = self.bootstrap.clone();
-        let kept = tokio::task::spawn_blocking(move || bootstrap.join_cluster(&cluster)).await;
+        let kept = spawn_blocking(move || bootstrap.join_cluster(&cluster)).await;
         let kept = kept.map_err(|error| Status::internal(error.to_string()))?;
         let kept = kept.map_err(|error| Status::unavailable(error.to_string()))?;
         Ok(Response::new(BootstrapClusterResponse { bootstrap: Some(bootstrap_message(&kept)) }))
@@ -354,7 +354,7 @@ impl PeerService for PeerServer {
         {
             // The journal may wait for the disk, and the response must not.
             let node = node.clone();
-            drop(tokio::task::spawn_blocking(move || node.directories().record()));
+            drop(spawn_blocking(move || node.directories().record()));
         }
         let is_new =
             node.liveness().on_heartbeat(from, heartbeat.incarnation, heartbeat.is_complete);
@@ -409,7 +409,7 @@ impl PeerService for PeerServer {
         // DURABILITY: a restarted replica uses the membership in its journal. Replicas that left
         // are deleted only after a majority has stored the new membership there.
         let dir = node.dir().clone();
-        let synced = tokio::task::spawn_blocking(move || {
+        let synced = spawn_blocking(move || {
             let membership_index = recorded_membership(&dir, log);
             dir.journal().sync().map(|_| membership_index)
         });
@@ -449,7 +449,7 @@ impl PeerService for PeerServer {
         }
         let offsets = request.offset..request.end_offset;
         let read = move || CopiedRecords::read(handle.committed(), offsets, COPY_BYTES);
-        let read = tokio::task::spawn_blocking(read).await;
+        let read = spawn_blocking(read).await;
         let read = read.map_err(|error| Status::internal(error.to_string()))?;
         let CopiedRecords { entries, next_offset, state } =
             read.map_err(|error| Status::unavailable(error.to_string()))?;
@@ -511,7 +511,7 @@ async fn check_directory(node: &Arc<Node>, identity: Identity) -> Result<(), Sta
     check_incarnation(node, id, identity.incarnation, Some(identity.directory))?;
     let at = node.clone();
     let admit = move || at.directories().admit(identity.directory, &identity.starts);
-    let admitted = tokio::task::spawn_blocking(admit).await;
+    let admitted = spawn_blocking(admit).await;
     let admitted = admitted.map_err(|error| Status::internal(error.to_string()))?;
     if admitted.map_err(|error| Status::unavailable(error.to_string()))? {
         Ok(())

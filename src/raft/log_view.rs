@@ -126,8 +126,9 @@ impl RaftStorage {
         self.entry_bytes_max
     }
 
-    /// Forgets the sizes of payloads that are no longer in memory.
-    pub(super) fn forget_lengths(&mut self) {
+    /// Frees unused memory, and forgets the sizes of payloads that are no longer in memory.
+    pub(super) fn shrink(&mut self) {
+        self.tail.shrink_to_fit();
         self.entry_bytes_max = largest(&self.tail);
     }
 

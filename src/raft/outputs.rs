@@ -182,6 +182,8 @@ pub struct ReplicaStatus {
     pub committed_index: u64,
     /// Offset before which readers get records: the first one of an open transaction, or the end of the committed ones.
     pub high_watermark: u64,
+    /// Offset after the committed entries, including those of open transactions.
+    pub committed_end: u64,
     /// Earliest offset to keep.
     pub log_start: u64,
     /// True if transactions are open.
@@ -199,6 +201,7 @@ impl ReplicaStatus {
             leader: None,
             committed_index: 0,
             high_watermark: 0,
+            committed_end: 0,
             log_start: 0,
             has_open_transactions: false,
         }

@@ -24,7 +24,7 @@ use super::outputs::{Outputs, ReplicaStatus};
 use super::peers::{Heartbeat, Peers};
 use super::repair::{RepairState, send_repair_entries};
 use super::state_machine::{Clock, RequestId, StateMachine};
-use crate::types::{LogId, NodeId};
+use crate::types::{CollectMap as _, LogId, NodeId};
 
 /// A group with its state machine.
 #[derive(Debug)]
@@ -38,6 +38,11 @@ struct Slot<M> {
 }
 
 impl<M> Slot<M> {
+    /// Returns true if the group is quiescent and healthy.
+    fn is_asleep(&self) -> bool {
+        self.group.is_quiescent() && self.group.impairment().is_none()
+    }
+
     /// Adds the slot `at` to the `touched` ones, which are processed in this step.
     fn touch(&mut self, at: usize, touched: &mut Vec<usize>) {
         if !std::mem::replace(&mut self.is_touched, true) {
@@ -59,7 +64,8 @@ pub struct Shard<M: StateMachine> {
     tokens: u64,
     /// Group of each token that is not reported yet.
     waiting: FxHashMap<u64, LogId>,
-    /// The slots of all groups that are not quiescent, and some others. Only they tick, so that idle groups cost nothing.
+    /// The slots of all groups that are not [asleep](Slot::is_asleep), and some others. Only they tick and are searched for
+    /// problems, so that idle groups cost nothing.
     awake: BTreeSet<usize>,
     next_slice_ms: u64,
     slice: usize,
@@ -158,13 +164,13 @@ impl<M: StateMachine> Shard<M> {
 
     /// Returns the groups that are not healthy, as far as this shard knows.
     pub(super) fn impairments(&self) -> Impairments {
-        let groups = self.slots.iter().flatten().map(|slot| &slot.group);
+        let groups = self.awake.iter().filter_map(|at| Some(&self.slots[*at].as_ref()?.group));
         let impaired = groups.filter_map(|group| Some((group.id(), group.impairment()?)));
         let waiting = self.waiting_for_repairs().map(|group| {
             let reason = "its log is corrupt, and other replicas must repair it first".to_owned();
             (group, Impairment { stopped: Some(reason), ..Impairment::default() })
         });
-        impaired.chain(waiting).collect()
+        impaired.chain(waiting).collect_map()
     }
 
     fn slot(&self, id: LogId) -> Option<&Slot<M>> {
@@ -363,11 +369,13 @@ impl<M: StateMachine> Shard<M> {
             self.next_slice_ms += (self.config.tick_ms() / self.slices as u64).max(1);
             let due = self.awake.iter().copied().filter(|at| at % self.slices == self.slice);
             for at in due.collect::<Vec<_>>() {
-                let slot = self.slots[at].as_mut().filter(|slot| !slot.group.is_quiescent());
-                let Some(slot) = slot else {
+                let Some(slot) = self.slots[at].as_mut().filter(|slot| !slot.is_asleep()) else {
                     self.awake.remove(&at);
                     continue;
                 };
+                if slot.group.is_quiescent() {
+                    continue;
+                }
                 let id = slot.group.id();
                 slot.group.tick(now.wall_ms, |node| self.peers.is_alive(node, id));
                 slot.touch(at, &mut self.touched);
@@ -437,7 +445,9 @@ impl<M: StateMachine> Shard<M> {
         }
         slot.group.trim(slot.machine.applied_index());
         slot.advanced_ms = self.awake_ms;
-        if !slot.group.is_quiescent() {
+        if slot.is_asleep() {
+            slot.group.free_buffers();
+        } else {
             self.awake.insert(at);
         }
         Self::publish(slot, out);
@@ -445,12 +455,13 @@ impl<M: StateMachine> Shard<M> {
 
     fn publish(slot: &mut Slot<M>, out: &mut Outputs<M>) {
         let group = &slot.group;
-        let (index_before, end_before) =
-            slot.published.map_or((0, 0), |before| (before.committed_index, before.high_watermark));
+        let before = slot.published.unwrap_or(ReplicaStatus::unknown(group.id()));
+        let end_before = before.high_watermark;
         let is_leader = group.role() == Role::Leader;
         let readable = if is_leader { group.committed() } else { group.apply_limit() };
-        let committed_index = readable.max(index_before);
-        let committed_end = group.tip_at(committed_index).map_or(end_before, |tip| tip.end_offset);
+        let committed_index = readable.max(before.committed_index);
+        let committed_end =
+            group.tip_at(committed_index).map_or(before.committed_end, |tip| tip.end_offset);
         let readable_end = slot.machine.readable_end(group, committed_index).unwrap_or(end_before);
         let high_watermark = readable_end.max(end_before).min(committed_end);
         // With memory durability, acknowledged entries can be lost by a majority.
@@ -468,6 +479,7 @@ impl<M: StateMachine> Shard<M> {
             leader: group.leader(),
             committed_index,
             high_watermark,
+            committed_end,
             log_start: slot.machine.log_start().unwrap_or(0),
             has_open_transactions: slot.machine.has_open_transactions(),
         };

@@ -21,7 +21,7 @@ use crate::control::Readiness;
 use crate::peer::{self, Bootstrap, NodeIdentity, ProposeError};
 use crate::raft::{Membership, OpenError, create_replica, recover_replica};
 use crate::storage::{self, DataDir};
-use crate::types::{NodeId, ReplicaId};
+use crate::types::{NodeId, ReplicaId, spawn_blocking};
 
 const PAUSE: Duration = Duration::from_millis(200);
 /// Interval of the log lines of a waiting node.
@@ -265,7 +265,7 @@ pub(super) async fn register_node(
     let log = cluster.metadata_log();
     let bootstrap = bootstrap.clone();
     let dir = dir.clone();
-    let made = tokio::task::spawn_blocking(move || {
+    let made = spawn_blocking(move || {
         for found in dir.logs()? {
             let is_rejected = match next_start {
                 NextStart::Normal | NextStart::RecoverMetadata => false,
@@ -307,7 +307,7 @@ pub(super) async fn recover_metadata(
     let log = cluster.metadata_log();
     let bootstrap = bootstrap.clone();
     let dir = dir.clone();
-    let recovered = tokio::task::spawn_blocking(move || {
+    let recovered = spawn_blocking(move || {
         recover_replica::<Metadata>(&dir, log, identity.metadata_replica(), 0)?;
         Ok(bootstrap.set_incarnation(identity.incarnation).map_err(OpenError::from)?)
     });

@@ -10,9 +10,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::api;
-use crate::cluster::{Node, ReplicaSlots, Resource};
+use crate::cluster::{Node, ReplicaSlots, Resource, tick};
 use crate::storage::{self, DataDir};
 use crate::telemetry;
+use crate::types::spawn_blocking;
 
 /// Files that a new replica creates: a directory, a segment, its index, and the next segment.
 const FILES_PER_REPLICA: u64 = 4;
@@ -96,14 +97,14 @@ impl Capacity {
     pub(super) async fn report(self, node: Arc<Node>) {
         loop {
             let dir = node.dir().clone();
-            let free_files = tokio::task::spawn_blocking(move || free_files(&dir)).await;
+            let free_files = spawn_blocking(move || free_files(&dir)).await;
             let free_files = free_files.expect("reading the number of free inodes does not panic");
             node.set_replica_slots(if node.dir().is_full() {
                 ReplicaSlots { free: 0, limited_by: Resource::DiskSpace }
             } else {
                 self.replica_slots(node.registry().len() as u64, free_files)
             });
-            tokio::time::sleep(REPORT_INTERVAL).await;
+            tick(REPORT_INTERVAL).await;
         }
     }
 }

@@ -22,6 +22,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
@@ -46,7 +47,7 @@ use crate::raft::{AgreedClock, OnFatal, ShardPoolConfig};
 use crate::storage::fs::os::OsFs;
 use crate::storage::{self, DataDir};
 use crate::tls::{NodeTls, TlsError};
-use crate::types::Level;
+use crate::types::{Level, spawn_blocking};
 
 /// Time for which running calls may continue when a node stops.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(2);
@@ -251,7 +252,7 @@ impl Server {
 /// Closes all logs. Gives up if the disk hangs: the next start then recovers them.
 async fn close_logs(node: Arc<Node>) {
     let dir = node.dir().clone();
-    let mut stopped = tokio::task::spawn_blocking(move || node.stop());
+    let mut stopped = spawn_blocking(move || node.stop());
     loop {
         match timeout(DISK_CHECK_INTERVAL, &mut stopped).await {
             Ok(Ok(())) => return,
@@ -277,7 +278,7 @@ impl Prepared {
         let root = config.data_dir.clone();
         let storage = config.storage.clone();
         let node = config.node_id;
-        let opened = tokio::task::spawn_blocking(move || -> Result<_, ServeError> {
+        let opened = spawn_blocking(move || -> Result<_, ServeError> {
             let dir = Arc::new(DataDir::open(Arc::new(OsFs::new()), &root, storage)?);
             let identity = Identity::start(&dir, node)?;
             Ok((dir, identity))
@@ -373,9 +374,8 @@ async fn start_node(
     let partitions = pool(PoolKind::Partitions, config.shards);
     let append_budget = AppendBudget::new(config.append_buffer_bytes);
     let dir = opened.dir.clone();
-    let started = tokio::task::spawn_blocking(move || {
-        Node::start(identity, &dir, metadata, partitions, append_budget)
-    });
+    let started =
+        spawn_blocking(move || Node::start(identity, &dir, metadata, partitions, append_budget));
     let node = started.await.expect("starting a node does not panic")?;
     node.addresses().set_seeds(config.seeds.iter().cloned());
     Ok(Arc::new(node))
@@ -448,6 +448,11 @@ struct Tasks {
 
 impl Tasks {
     fn spawn(&mut self, task: impl Future<Output = ()> + Send + 'static) {
+        // With one type for all tasks, the code of the runtime is compiled once.
+        self.spawn_boxed(Box::pin(task));
+    }
+
+    fn spawn_boxed(&mut self, task: BoxFuture<'static, ()>) {
         let alarm = StopOnPanic(self.fatal.clone());
         self.set.spawn(async move {
             task.await;

@@ -19,7 +19,7 @@ use crate::peer::PeerServer;
 use crate::shutdown::Shutdown;
 use crate::telemetry::{self, Metrics, SampleSource};
 use crate::tls::NodeTls;
-use crate::types::now_ms;
+use crate::types::{now_ms, spawn_blocking};
 use crate::web::Web;
 use crate::{grpc, kafka};
 
@@ -214,7 +214,7 @@ async fn reload_tls(tls: Arc<NodeTls>, mut stops: watch::Receiver<bool>) {
     while tokio::time::timeout(TLS_RELOAD_INTERVAL, stops.wait_for(|stop| *stop)).await.is_err() {
         let files = tls.clone();
         // The disk can hang.
-        let reloaded = tokio::task::spawn_blocking(move || files.reload()).await;
+        let reloaded = spawn_blocking(move || files.reload()).await;
         let Ok(reloaded) = reloaded else { return };
         match reloaded {
             Ok(true) => tracing::info!("new connections use the changed TLS files"),

@@ -22,7 +22,7 @@ use super::error::{Fault, FaultKind};
 use super::number;
 use super::query::clean;
 use crate::proto::v1::{Delivery, Header, LogRecord};
-use crate::types::DELIVER_AT;
+use crate::types::{CollectMap as _, DELIVER_AT};
 
 const TYPE_PREFIX: &str = "sqs-type:";
 const SYSTEM_PREFIX: &str = "sqs:";
@@ -247,7 +247,7 @@ impl Message {
         let attribute = |(name, value): (&str, &[u8])| {
             (text(name.as_bytes()), Attribute::of(value, types.get(name).map(String::as_str)))
         };
-        let mut own: Attributes = own.into_iter().map(attribute).collect();
+        let mut own: Attributes = own.into_iter().map(attribute).collect_map();
         let value = value.unwrap_or_default();
         let body = String::from_utf8(value.into()).unwrap_or_else(|error| {
             own.insert(ENCODING.to_owned(), Attribute::string("base64"));

@@ -11,7 +11,7 @@ use crate::group::subscription::reads_name;
 use crate::proto::error::reason_of;
 use crate::proto::v1 as api;
 use crate::proto::v1::{ErrorReason, GroupMode, LogBoundary};
-use crate::types::now_ms;
+use crate::types::{CollectMap as _, now_ms};
 
 /// The end of the names of FIFO queues.
 pub(super) const FIFO: &str = ".fifo";
@@ -289,7 +289,7 @@ async fn count(caller: &Caller, name: &str) -> Result<BTreeMap<String, String>, 
         counts[0] += letters.map(|offset| offset.dead_letters.unwrap_or(0)).sum::<u64>();
     }
     let named = COUNTS.into_iter().zip(counts);
-    Ok(named.map(|(name, count)| (name.to_owned(), count.to_string())).collect())
+    Ok(named.map(|(name, count)| (name.to_owned(), count.to_string())).collect_map())
 }
 
 /// Returns the progress of a queue in each partition.

@@ -10,6 +10,7 @@ use super::error::{Fault, FaultKind};
 use crate::api::topic::config::{SQS_PREFIX as PREFIX, dead_letter_queue_in};
 use crate::cluster::command::Topic;
 use crate::proto::access::REDRIVE_POLICY_KEY;
+use crate::types::CollectMap as _;
 
 /// The key that a topic has if a client of SQS has created it, and which is deleted with its queue. Its value is the time,
 /// in seconds since 1970.
@@ -249,7 +250,7 @@ impl Settings<'_> {
     pub(super) fn shown(&self) -> BTreeMap<String, String> {
         let numbers = NUMBERS.iter().map(|number| (number.name, number.default.to_string()));
         let mut shown: BTreeMap<String, String> =
-            numbers.map(|(name, value)| (name.to_owned(), value)).collect();
+            numbers.map(|(name, value)| (name.to_owned(), value)).collect_map();
         let config = self.0.into_iter().flat_map(|topic| &topic.kafka_config);
         for (key, value) in config.filter(|(key, _)| !key.starts_with(TAG_PREFIX)) {
             if let Some(name) = key.strip_prefix(PREFIX) {
@@ -264,7 +265,7 @@ impl Settings<'_> {
         let tag = |(key, value): (&String, &String)| {
             Some((key.strip_prefix(TAG_PREFIX)?.to_owned(), value.clone()))
         };
-        config.filter_map(tag).collect()
+        config.filter_map(tag).collect_map()
     }
 
     /// Returns the name of the queue that shows the dead letters of this one.

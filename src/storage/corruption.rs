@@ -27,7 +27,7 @@ pub struct MissingEntries {
 }
 
 impl Shared {
-    /// Counts a change to the known or suspected corruption.
+    /// Counts a change to the known or suspected corruption, or to the missing records.
     pub(super) fn note_corruption(&self) {
         self.corruption_changes.fetch_add(1, Ordering::Release);
     }

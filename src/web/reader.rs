@@ -28,6 +28,7 @@ use crate::proto::v1::{
     Assignment, ConsumeAssign, ConsumeGap, ConsumeRequest, ConsumeResponse, ErrorReason,
     StoredBatch, consume_request,
 };
+use crate::types::CollectMap as _;
 use crate::types::text::time;
 
 /// Bytes of records after which a position follows. A client that lost its connection gets about as many again.
@@ -184,8 +185,8 @@ impl Reader {
             client,
             searches,
             scratch: Scratch::default(),
-            ends: assigned.iter().map(|a| (a.partition, a.high_watermark)).collect(),
-            next: Position(assigned.iter().map(|a| (a.partition, a.next_offset)).collect()),
+            ends: assigned.iter().map(|a| (a.partition, a.high_watermark)).collect_map(),
+            next: Position(assigned.iter().map(|a| (a.partition, a.next_offset)).collect_map()),
             unmarked: 0,
             mark_at: None,
             out: Vec::new(),

@@ -1,6 +1,5 @@
 //! The records of a topic: `POST /topics/NAME` stores one, and `GET /topics/NAME` reads them.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use futures_util::stream;
@@ -27,7 +26,7 @@ use crate::proto::v1::{
     ConsumeAssign, ListOffsetsRequest, LogBoundary, OffsetSpec, PartitionOffset, PartitionStart,
     ProduceRequest, ProduceResponse,
 };
-use crate::types::parse_time;
+use crate::types::{CollectMap as _, parse_time};
 
 /// The number of records that a request gets without a start.
 const NEWEST: usize = 50;
@@ -248,7 +247,7 @@ async fn assign(
             // The topic can have new partitions, and retention can have deleted the next records.
             let starts = look_up(partitions, LogBoundary::Earliest).await?;
             let starts = starts.iter().map(|start| (start.partition, start.offset));
-            let mut first: BTreeMap<_, _> = starts.collect();
+            let mut first = starts.collect_map();
             for (partition, offset) in next {
                 let start = first.entry(partition).or_default();
                 *start = offset.max(*start);

@@ -450,6 +450,7 @@ impl LogService for Node {
             log_start_offset: log.log_start_offset,
             high_watermark: log.next_offset,
             leader_epoch: 1,
+            acknowledged_end: log.next_offset,
         });
         let offsets = offsets.collect();
         Ok(Response::new(api::ListOffsetsResponse { topic_id: TOPIC_ID.into(), offsets }))

@@ -4,14 +4,16 @@
 
 use std::io;
 
-use tracing_subscriber::filter::{EnvFilter, LevelFilter};
+use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::fmt::{TestWriter, layer};
 use tracing_subscriber::layer::{Layer as _, SubscriberExt as _};
 use tracing_subscriber::util::SubscriberInitExt as _;
 
 /// Prints the logs of servers in this process. `RUST_LOG` selects them. Searches all of them for secrets.
 pub fn log() {
-    let printed = layer().with_writer(TestWriter::new).with_filter(EnvFilter::from_default_env());
+    let selected = std::env::var("RUST_LOG").unwrap_or_else(|_| "error".to_owned());
+    let selected: Targets = selected.parse().expect("RUST_LOG has levels and targets");
+    let printed = layer().with_writer(TestWriter::new).with_filter(selected);
     let searched = layer().with_writer(|| SecretSearch).with_filter(LevelFilter::INFO);
     let _ = tracing_subscriber::registry().with(printed).with(searched).try_init();
 }

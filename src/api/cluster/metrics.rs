@@ -5,7 +5,7 @@ use crate::api::error::Error;
 use crate::api::limits::RESPONSE_BYTES_MAX;
 use crate::peer::RequestContext;
 use crate::proto::v1 as api;
-use crate::types::NodeId;
+use crate::types::{NodeId, spawn_blocking};
 
 /// Maximum number of names in a request.
 const NAMES_MAX: usize = 100;
@@ -29,7 +29,7 @@ pub(crate) async fn get(
     let metrics = context.metrics().clone();
     let names = names.clone();
     // With many groups and topics, this takes long.
-    let text = tokio::task::spawn_blocking(move || metrics.text_of(&names)).await;
+    let text = spawn_blocking(move || metrics.text_of(&names)).await;
     let text = text.map_err(|_| Error::Unexpected("the metrics cannot be read"))?;
     if text.len() > RESPONSE_BYTES_MAX {
         let expected = format!("fewer metrics: these have {} bytes", text.len());

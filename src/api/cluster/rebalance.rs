@@ -9,6 +9,7 @@ use crate::cluster::balance::{ReplicaMove, balance};
 use crate::cluster::command::{CommandKind, Node, SetRebalance};
 use crate::peer::RequestContext;
 use crate::proto::v1::{self as api, RebalanceAction};
+use crate::types::spawn_blocking;
 
 /// Maximum number of moves in a response.
 const MOVES_MAX: usize = 1_000;
@@ -47,7 +48,7 @@ pub(super) async fn describe_rebalance(context: &Context) -> Result<api::Rebalan
     let slots = context.node().all_replica_slots();
     let planned = state.clone();
     let plan = move || balance(&planned, &slots, MOVES_MAX);
-    let moves = tokio::task::spawn_blocking(plan).await.expect("the planner does not panic");
+    let moves = spawn_blocking(plan).await.expect("the planner does not panic");
     let describe = |next: ReplicaMove| api::ReplicaMove {
         topic: state.topic(next.topic).map_or(String::new(), |topic| topic.name.clone()),
         partition: next.partition,

@@ -11,7 +11,7 @@ use crate::api::error::Error;
 use crate::cluster::{Identity, NextStart};
 use crate::peer::RequestContext;
 use crate::proto::v1 as api;
-use crate::types::{NodeId, ReplicaId, now_ms};
+use crate::types::{NodeId, ReplicaId, now_ms, spawn_blocking};
 
 /// Time that the metadata has to elect a leader.
 const ELECTION: Duration = Duration::from_secs(3);
@@ -48,7 +48,7 @@ pub(crate) async fn recover_metadata(
         let changed = Identity { directory, incarnation, next_start, ..current.clone() };
         tracing::warn!(incarnation, "an operator recovers the metadata from this node");
         let at = node.clone();
-        let stored = tokio::task::spawn_blocking(move || at.restart(&changed)).await;
+        let stored = spawn_blocking(move || at.restart(&changed)).await;
         stored.expect("storing an identity does not panic")?;
     }
     Ok(api::RecoverMetadataResponse {

@@ -15,7 +15,6 @@ use crate::api::group::commands::{execute_in_generation, fence};
 use crate::api::group::lag;
 use crate::api::transaction::coordinator::ask_outcome;
 use crate::group::Group;
-use crate::partition::FetchError;
 use crate::peer::{CallSource, RequestContext};
 use crate::proto::error::Effect;
 use crate::proto::internal::GroupOffset;
@@ -54,12 +53,9 @@ pub(super) async fn fence_and_load(
 ) -> Result<FencedPartition, Error> {
     let (previous, progress) = fence_partition(&context, &group, target, generation).await?;
     let GroupOffset { offset, high_watermark, .. } = progress;
-    if offset > high_watermark {
-        let log_start = progress.log_start_offset;
-        return Err(FetchError::OutOfRange { requested: offset, log_start, high_watermark }.into());
-    }
     let was_there = |resume: &ResumePosition| {
-        resume.generation == previous && (offset..=high_watermark).contains(&resume.next_offset)
+        resume.generation == previous
+            && (offset..=high_watermark.max(offset)).contains(&resume.next_offset)
     };
     let resumed = resume.filter(was_there).map(|resume| resume.next_offset);
     let next_offset = resumed.unwrap_or(offset);

@@ -15,6 +15,7 @@ use crate::api::error::Error;
 use crate::batch::{self, Limits, Scratch, Splitter, Verified, key, plain_bytes};
 use crate::peer::RequestContext;
 use crate::proto::v1::{ProduceRequest, ProduceResponse, RecordPosition};
+use crate::types::CollectMap as _;
 
 /// Maximum number of partitions that are written concurrently.
 const PARTITIONS_AT_ONCE: usize = 32;
@@ -135,7 +136,7 @@ fn split(
         batches.map(|batch| (batch.payload, batch.record_count)).collect()
     };
     let batches = splitters.into_iter().map(|(partition, splitter)| (partition, finish(splitter)));
-    SplitBatch { batches: batches.collect(), record_partitions }
+    SplitBatch { batches: batches.collect_map(), record_partitions }
 }
 
 /// Stores the batches of one partition in order, until one fails.

@@ -124,6 +124,7 @@ async fn earliest_from_any_replica(
             log_start_offset,
             high_watermark: found.high_watermark,
             leader_epoch: 0,
+            acknowledged_end: found.high_watermark,
         });
     }
 }
@@ -179,10 +180,11 @@ async fn look_up_local(
     })?;
     let status = handle.status();
     let log_start = status.log_start.max(handle.reader().log_start_offset());
+    let acknowledged_end = status.committed_end.max(high_watermark);
     let offset = match spec {
         OffsetSpec::Earliest => log_start,
         OffsetSpec::Latest => high_watermark,
-        OffsetSpec::Offset(requested) if requested < log_start || requested > high_watermark => {
+        OffsetSpec::Offset(requested) if requested < log_start || requested > acknowledged_end => {
             return Err(FetchError::OutOfRange { requested, log_start, high_watermark }.into());
         }
         OffsetSpec::Offset(offset) => offset,
@@ -197,6 +199,7 @@ async fn look_up_local(
         log_start_offset: log_start,
         high_watermark,
         leader_epoch: status.term,
+        acknowledged_end,
     })
 }
 

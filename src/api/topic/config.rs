@@ -6,7 +6,7 @@ use super::Config;
 use crate::api::error::Error;
 use crate::api::limits::{BATCH_BYTES, BATCH_BYTES_MAX, RECORD_BYTES_MAX, record_bytes_max};
 use crate::cluster::command::{CLEANUP_POLICY, Topic, TopicConfig};
-use crate::types::Unit;
+use crate::types::{CollectMap as _, Unit};
 
 const UNLIMITED: &str = "unlimited";
 
@@ -252,7 +252,7 @@ pub(crate) fn stored_keys(values: &HashMap<String, String>) -> BTreeMap<String, 
         };
         Some((name.clone(), value))
     };
-    values.iter().filter(|(name, _)| is_stored_key(name)).filter_map(stored).collect()
+    values.iter().filter(|(name, _)| is_stored_key(name)).filter_map(stored).collect_map()
 }
 
 /// Fails if a topic has too many such keys.

@@ -14,6 +14,7 @@ use crate::client::{
     Client, Consumer, ConsumerConfig, Event, GroupConsumerConfig, GroupEvent, OffsetSpec,
 };
 use crate::proto::v1::CreateGroupRequest;
+use crate::types::CollectMap as _;
 
 /// Time limit for stored records that have not arrived.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -21,7 +22,7 @@ const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Reads a topic from its beginning to its current end.
 pub(super) async fn read_all(client: &Client, topic: &str) -> anyhow::Result<Report> {
     let ends = client.list_offsets(topic, Vec::new(), OffsetSpec::Latest).await?;
-    let ends: BTreeMap<u32, u64> = ends.iter().map(|end| (end.partition, end.offset)).collect();
+    let ends: BTreeMap<u32, u64> = ends.iter().map(|end| (end.partition, end.offset)).collect_map();
     let mut consumer = client.consumer(ConsumerConfig::new(topic, OffsetSpec::Earliest));
     let mut records = 0;
     let mut bytes = 0;

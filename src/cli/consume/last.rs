@@ -7,6 +7,7 @@ use crate::cli::connection::with_topic_hint;
 use crate::cli::output::Output;
 use crate::client::{Client, ConsumerConfig, Event, OffsetSpec, Record};
 use crate::proto::v1::PartitionOffset;
+use crate::types::CollectMap as _;
 
 /// Prints the last `count` records of all partitions in the order of their append times.
 pub(super) async fn print(
@@ -29,7 +30,7 @@ pub(super) async fn print(
         return Ok(());
     }
     let config = ConsumerConfig { partitions, ..ConsumerConfig::new(topic, OffsetSpec::Earliest) };
-    let ends = ends.iter().filter(is_filled).map(|end| (end.partition, end.offset)).collect();
+    let ends = ends.iter().filter(is_filled).map(|end| (end.partition, end.offset)).collect_map();
     let consumer = client.consumer(config);
     let filter = Filter::default();
     let mut reader = Reader { consumer, ends: Some(ends), left: u64::MAX, filter };

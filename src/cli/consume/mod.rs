@@ -13,6 +13,7 @@ use super::output::{Format, Output, Printing};
 use super::record_json::line;
 use super::{ExitStatus, completions, progress};
 use crate::client::{Client, Consumer, ConsumerConfig, Event, Gap, OffsetSpec, Record};
+use crate::types::CollectMap as _;
 
 mod group;
 mod last;
@@ -156,7 +157,7 @@ async fn consume(
         Some(end) => {
             let call = client.list_offsets(topic, args.partitions.clone(), end);
             let ends = with_topic_hint(client, topic, call).await?.into_iter();
-            Some(ends.map(|end| (end.partition, end.offset)).collect())
+            Some(ends.map(|end| (end.partition, end.offset)).collect_map())
         }
         None => None,
     };

@@ -17,6 +17,7 @@ use crate::cli::record_json::line;
 use crate::client::{Client, ConsumerConfig, Event, OffsetSpec, ProducerConfig};
 use crate::storage::fs::os::OsFs;
 use crate::storage::fs::{File, Fs as _, OpenMode};
+use crate::types::CollectMap as _;
 
 const WRITE_BYTES: usize = 256 << 10;
 
@@ -67,7 +68,7 @@ pub(super) async fn export(
     let disk = OsFs::new();
     let created = disk.open(&partial, OpenMode::Create);
     let created = created.with_context(|| format!("cannot create {}", partial.display()))?;
-    let ends = ends.iter().map(|end| (end.partition, end.offset)).collect();
+    let ends = ends.iter().map(|end| (end.partition, end.offset)).collect_map();
     let consumer = client.consumer(ConsumerConfig::new(&args.name, OffsetSpec::Earliest));
     let filter = Filter::default();
     let reader = Reader { consumer, ends: Some(ends), left: u64::MAX, filter };

@@ -28,6 +28,7 @@ use crate::proto::v1::offset_spec::Spec;
 use crate::proto::v1::{
     self as api, Assignment, ConsumeAssign, ConsumeData, ErrorReason, LogBoundary, PartitionStart,
 };
+use crate::types::CollectMap as _;
 
 /// The maximum number of partitions of a subscription.
 const PARTITIONS_MAX: usize = 1000;
@@ -264,7 +265,7 @@ impl Consumer {
             high_watermark: assignment.high_watermark,
             log_start_offset: assignment.log_start_offset,
         };
-        self.positions = assignments.iter().map(|a| (a.partition, position(a))).collect();
+        self.positions = assignments.iter().map(|a| (a.partition, position(a))).collect_map();
         if let Some(first) = assignments.into_iter().next() {
             self.topic_id = first.topic_id;
         }

@@ -35,6 +35,7 @@ use crate::kafka::messages::groups::{
 use crate::kafka::messages::transactions::{
     TxnOffsetCommitRequest, TxnOffsetCommitRequestPartition, TxnOffsetCommitRequestTopic,
 };
+use crate::kafka::metadata::epoch;
 use crate::kafka::offsets::{EARLIEST, LATEST};
 use crate::kafka::{call, partition_of, remove_repeated, remove_repeated_partitions};
 use crate::partition::{Command, METADATA_BYTES_MAX, NO_START, OffsetCommit};
@@ -557,6 +558,11 @@ async fn fill_in(
             Ok(found) if found.offset != NO_START => {
                 response.committed_offset = found.offset as i64;
                 response.metadata = Some(found.metadata);
+                // The offset can be from another cluster. A client ignores leaders with an earlier epoch than its own.
+                let current = context.node().leader_of(log).map_or(0, |leader| leader.term);
+                if (1..=current).contains(&found.leader_epoch) {
+                    response.committed_leader_epoch = epoch(found.leader_epoch);
+                }
             }
             Ok(_) => {}
             Err(error) => {

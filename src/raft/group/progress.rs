@@ -7,7 +7,7 @@ use ::raft::Progress;
 
 use super::{Group, Role};
 use crate::raft::outputs::Fault;
-use crate::types::ReplicaId;
+use crate::types::{CollectMap as _, ReplicaId};
 
 /// Number of checks without a commit after which a leader with new entries counts as blocked.
 const BLOCKED_CHECKS: u64 = 5;
@@ -51,7 +51,7 @@ impl Group {
         if self.watch.term != term {
             // A new leader does not know yet which entries the others have.
             let others = self.membership.all().filter(|id| *id != self.replica);
-            let returning = others.map(|id| (id, Some(committed))).collect();
+            let returning = others.map(|id| (id, Some(committed))).collect_map();
             let uncommitted = (self.last_index(), 0);
             let expected = committed;
             self.watch = ProgressWatch { term, committed, expected, uncommitted, returning };

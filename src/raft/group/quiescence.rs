@@ -112,14 +112,17 @@ impl Group {
     fn quiesce_now(&mut self) {
         self.is_quiescent = true;
         self.is_commit_due = true;
-        self.free_buffers();
     }
 
-    /// Frees the library's buffers, which never shrink by themselves.
-    pub(super) fn free_buffers(&mut self) {
+    /// Frees the buffers of an idle group, which never shrink by themselves.
+    pub fn free_buffers(&mut self) {
+        self.proposed.shrink_to_fit();
+        self.pending_writes.shrink_to_fit();
+        self.outbox.shrink_to_fit();
+        self.reads.shrink_to_fit();
         self.node.raft.raft_log.unstable.entries.shrink_to_fit();
         self.node.raft.maybe_free_inflight_buffers();
-        self.node.mut_store().forget_lengths();
+        self.node.mut_store().shrink();
     }
 
     fn has_no_pending_work(&self) -> bool {

@@ -53,6 +53,8 @@ const STEPS_MAX: usize = 4;
 const SLOW_RUN: Duration = Duration::from_millis(5);
 /// Time without inline execution after a slow run.
 const AFTER_SLOW_RUN: Duration = Duration::from_secs(1);
+/// Time for which due maintenance waits for a tick of the groups, so that an idle shard wakes up once for both.
+const MAINTENANCE_WAIT_MS: u64 = 20;
 /// Interval at which a caller that waits for a response checks whether the shard is blocked.
 const RESPONSE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -158,7 +160,7 @@ impl<M: StateMachine> EventLoop<M> {
     /// Returns the time of the next run if no command arrives before.
     pub(super) fn due(&self) -> Instant {
         let has_more = !self.inputs.is_empty() || self.has_deferred_work;
-        let due_ms = self.shard.next_tick_ms().min(self.next_maintenance_ms.max(1));
+        let due_ms = self.shard.next_tick_ms().min(self.next_maintenance_ms + MAINTENANCE_WAIT_MS);
         self.started + Duration::from_millis(if has_more { 0 } else { due_ms })
     }
 
@@ -438,6 +440,15 @@ impl<M: StateMachine> Mailbox<M> {
         Ok(())
     }
 
+    /// Like [`Self::send`], but does not wake the shard's thread.
+    ///
+    /// # Errors
+    /// [`QueueError`].
+    pub(super) fn send_for_next_run(&self, command: Command<M>) -> Result<(), QueueError> {
+        self.queue.lock_with_space()?.commands.push(command);
+        Ok(())
+    }
+
     /// Queues a command for the shard's thread. Blocks while too many wait.
     ///
     /// # Errors
@@ -678,6 +689,10 @@ impl<T> CommandQueue<T> {
     /// # Errors
     /// [`QueueError`].
     pub(super) fn try_put(&self, command: T) -> Result<Put, QueueError> {
+        Ok(put(self.lock_with_space()?, command))
+    }
+
+    fn lock_with_space(&self) -> Result<MutexGuard<'_, State<T>>, QueueError> {
         let state = self.lock();
         if state.is_gone {
             return Err(QueueError::Gone);
@@ -685,7 +700,7 @@ impl<T> CommandQueue<T> {
         if state.commands.len() >= self.capacity {
             return Err(QueueError::Full);
         }
-        Ok(put(state, command))
+        Ok(state)
     }
 
     /// Adds a command. Blocks while the queue is full.

@@ -369,10 +369,13 @@ where
             if bundle.is_empty() {
                 continue;
             }
+            let can_wait = bundle.iter().all(|message| message.kind == MessageKind::Alive);
             let command = Command::Input(Input::Messages(bundle));
             let is_sent = match mailbox.is_blocked() {
                 // They would use memory, and be outdated when the disk answers again.
                 true => false,
+                // The next tick takes them before it looks for silent nodes.
+                false if can_wait => mailbox.send_for_next_run(command).is_ok(),
                 false if is_for_one => mailbox.send_and_run(command).is_ok(),
                 false => mailbox.send(command).is_ok(),
             };

@@ -4,11 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard};
 
+use tokio::sync::watch;
+
 use super::copy_rate::CopyRate;
 use crate::raft::error::Dropped;
 use crate::raft::group::{Impairment, Role};
 use crate::raft::outputs::ReplicaStatus;
-use crate::types::LogId;
+use crate::types::{CollectMap as _, LogId};
 
 /// Counters since the shards were started, and their current state.
 #[derive(Debug, Default)]
@@ -31,8 +33,10 @@ pub struct Counters {
     pub elections: AtomicU64,
     /// Times that a replica on this node learned of a new leader.
     pub leader_changes: AtomicU64,
-    /// Changes of the replicas on this node, and of their role, term, leader or health.
-    changes: AtomicU64,
+    /// See [`Self::changes`].
+    changes: watch::Sender<u64>,
+    /// See [`Self::statuses`].
+    statuses: AtomicU64,
     /// Behind a lock, because drops are rare.
     dropped: Mutex<BTreeMap<Dropped, u64>>,
     /// True if any group is stalled. Checked first, to avoid the lock.
@@ -67,6 +71,7 @@ impl Counters {
     /// Counts changes of a replica's status. Called after the status was published, so that a
     /// caller who sees an unchanged counter has not missed any change.
     pub(super) fn note_status(&self, before: &ReplicaStatus, now: &ReplicaStatus) {
+        self.statuses.fetch_add(1, Ordering::Release);
         if now.role != Role::Follower && now.term > before.term {
             count(&self.elections, 1);
         }
@@ -81,12 +86,23 @@ impl Counters {
 
     /// Counts a change. Called after the change can be seen.
     pub fn note_change(&self) {
-        self.changes.fetch_add(1, Ordering::Release);
+        self.changes.send_modify(|changes| *changes += 1);
     }
 
     /// Returns how often a replica on this node was added or removed, or has changed its role, term, leader or health.
+    /// Changes of the replicas in the metadata count, too.
     pub fn changes(&self) -> u64 {
-        self.changes.load(Ordering::Acquire)
+        *self.changes.borrow()
+    }
+
+    /// Watches [`Self::changes`].
+    pub fn watch_changes(&self) -> watch::Receiver<u64> {
+        self.changes.subscribe()
+    }
+
+    /// Returns how often a replica on this node has published another status. Each commit changes the status.
+    pub fn statuses(&self) -> u64 {
+        self.statuses.load(Ordering::Acquire)
     }
 
     /// Updates the state of a shard.
@@ -113,7 +129,7 @@ impl Counters {
     /// Returns the groups that are not healthy, as far as this node knows.
     pub fn impairments(&self) -> Impairments {
         let impairments = lock(&self.impairments);
-        impairments.values().flatten().map(|(group, found)| (*group, found.clone())).collect()
+        impairments.values().flatten().map(|(group, found)| (*group, found.clone())).collect_map()
     }
 
     /// Returns the state of all shards together.

@@ -2,10 +2,10 @@
 
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::AtomicBool;
 
 use crate::storage::entry::{Entry, EntryHeader, crc_from, u32_at, u64_at};
-use crate::storage::error::{Corruption, IoContext as _, Result};
+use crate::storage::error::{IoContext as _, Result};
 use crate::storage::fs::{File, Fs, OpenMode, read_exact_at};
 use crate::storage::header::{CHECKPOINT_POSITION, SegmentHeader};
 use crate::storage::index::SparseIndex;
@@ -140,13 +140,6 @@ impl CompactedFile {
     /// Returns the append time of the last entry, and the offset after the file.
     pub(in crate::storage) fn end(&self) -> (i64, u64) {
         (self.extent.last_time_ms, self.extent.end_offset)
-    }
-
-    /// Marks the file as damaged, so that it is replaced with the records of another replica.
-    pub(super) fn note_damage(&self, damage: &Corruption) {
-        if !self.is_damaged.swap(true, Ordering::Relaxed) {
-            tracing::error!(%damage, "compacted records are corrupt");
-        }
     }
 
     /// Reads entries with records from `offsets`. Returns the offset to continue from.

@@ -274,10 +274,18 @@ impl LogReader {
                     part = now;
                     continue;
                 }
-                (Err(Error::Corrupt(damage)), Some(file)) => file.note_damage(damage),
+                (Err(Error::Corrupt(damage)), Some(file)) => self.note_damage(file, damage),
                 _ => {}
             }
             return read.map(Some);
+        }
+    }
+
+    /// Marks a file as damaged, so that it is replaced with the records of another replica.
+    fn note_damage(&self, file: &CompactedFile, damage: &Corruption) {
+        if !file.is_damaged.swap(true, Ordering::Relaxed) {
+            tracing::error!(%damage, "compacted records are corrupt");
+            self.shared.note_corruption();
         }
     }
 
@@ -303,14 +311,14 @@ impl LogReader {
         let damage = |position, what| Corruption { file: segment.path(), position, what };
         let run = scan.runs.first().filter(|run| run.tip.index < file.extent.last_index);
         if let Some(run) = run {
-            file.note_damage(&damage(run.end, scan.reasons[0].clone()));
+            self.note_damage(file, &damage(run.end, scan.reasons[0].clone()));
         }
         if let Err(Error::Corrupt(damage)) = segment.check_checkpoint() {
-            file.note_damage(&damage);
+            self.note_damage(file, &damage);
         }
         for position in COPY_POSITIONS {
             if let Err(error) = SegmentHeader::read(&*disk, position) {
-                file.note_damage(&damage(position, error.to_string()));
+                self.note_damage(file, &damage(position, error.to_string()));
             }
         }
         Ok(())
@@ -321,7 +329,7 @@ impl LogReader {
     pub fn missing_records(&self) -> Vec<Range<u64>> {
         let wanted =
             self.compaction().wanted.lock().expect("no holder of the range panics").clone();
-        // Most logs are not compacted, and all of them are checked twice a second.
+        // Most logs are not compacted, and a busy node checks all of them twice a second.
         if wanted.is_empty() && self.compaction().end() == 0 {
             return Vec::new();
         }
@@ -349,7 +357,10 @@ impl LogReader {
 
     /// Makes [`Self::missing_records`] name these offsets, until the compacted part has them or retention has deleted them.
     pub fn want_records(&self, offsets: Range<u64>) {
-        *self.compaction().wanted.lock().expect("no holder of the range panics") = offsets;
+        let mut wanted = self.compaction().wanted.lock().expect("no holder of the range panics");
+        if std::mem::replace(&mut *wanted, offsets) != *wanted {
+            self.shared.note_corruption();
+        }
     }
 
     /// Deletes the files of the compacted part that end at or before `start`.

@@ -119,14 +119,22 @@ async fn connect_to_leader(nodes: &[SocketAddr]) -> Client {
     wait_for("a leader", find).await
 }
 
-/// Finds the first record of the topic with this time or a later one.
+/// Finds the first record of the topic with this time or a later one, for a consumer with `read_committed`.
 async fn find_offset(
     client: &mut Client,
     timestamp: i64,
 ) -> io::Result<ListOffsetsPartitionResponse> {
+    find_offset_with(client, timestamp, 1).await
+}
+
+async fn find_offset_with(
+    client: &mut Client,
+    timestamp: i64,
+    isolation_level: i8,
+) -> io::Result<ListOffsetsPartitionResponse> {
     let partition = ListOffsetsPartition { timestamp, ..ListOffsetsPartition::default() };
     let topic = ListOffsetsTopic { name: TOPIC.to_owned(), partitions: vec![partition] };
-    let request = ListOffsetsRequest { topics: vec![topic], ..ListOffsetsRequest::default() };
+    let request = ListOffsetsRequest { topics: vec![topic], isolation_level, ..Default::default() };
     let mut response: ListOffsetsResponse = client.call(Api::ListOffsets, 8, &request).await?;
     Ok(response.topics.remove(0).partitions.remove(0))
 }

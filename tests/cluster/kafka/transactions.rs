@@ -22,7 +22,9 @@ use tokio::time::timeout;
 
 use super::classic::Member;
 use super::client::{Client, batch, fetch, produce, settle, sign};
-use super::{LATEST, TOPIC, connect_to_leader, find_offset, start_servers, values_of};
+use super::{
+    LATEST, TOPIC, connect_to_leader, find_offset, find_offset_with, start_servers, values_of,
+};
 use crate::links::{self, LINK};
 use crate::load_balancer;
 use crate::processes::tls::origin_access;
@@ -215,6 +217,27 @@ async fn readers_continue_after_aborted_records() {
         assert_eq!(producer.end(is_committed).await, 0);
     }
     assert_eq!(read(&nodes, 6).await, ["b", "e"]);
+}
+
+/// Streams and Connect read up to the end with `read_uncommitted` before they continue with the state of another process.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_reader_can_wait_for_the_records_behind_an_open_transaction() {
+    let (_cluster, nodes) = start_servers().await;
+    let mut producer = Producer::start(&nodes, TIMEOUT_MS).await;
+    producer.write("open").await;
+    super::store(&nodes, &batch(&["behind".to_owned()], None)).await;
+    let mut client = connect_to_leader(&nodes).await;
+    let stable = find_offset(&mut client, LATEST).await.unwrap();
+    let end = find_offset_with(&mut client, LATEST, 0).await.unwrap();
+    assert_eq!((stable.offset, end.offset), (0, 2));
+    for offset in 0..=3 {
+        let found = fetch(&mut client, TOPIC, offset).await.unwrap();
+        let records = found.records.unwrap_or_default();
+        let out_of_range = i16::from(offset > end.offset);
+        assert_eq!((found.error_code, records.len()), (out_of_range, 0), "offset {offset}");
+    }
+    assert_eq!(producer.end(true).await, 0);
+    assert_eq!(read(&nodes, 2).await, ["open", "behind"]);
 }
 
 /// A client that gets no answer asks again on a new connection.

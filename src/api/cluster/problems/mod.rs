@@ -60,13 +60,14 @@ pub(crate) struct Found {
     response: api::FindProblemsResponse,
 }
 
-/// The state for which a result is valid: the health of the partitions, and the nodes that answer.
-type Inputs = (HealthInputs, Vec<u64>);
+/// The state for which a result is valid: the index of the metadata, the health of the partitions, and the nodes that
+/// answer.
+type Inputs = (u64, HealthInputs, Vec<u64>);
 
 fn inputs(context: &Context) -> Inputs {
     let state = context.node().state();
     let alive = state.nodes().filter(|node| is_alive(context, node.node_id()));
-    (context.node().health_inputs(), alive.map(|node| node.id).collect())
+    (state.applied_index(), context.node().health_inputs(), alive.map(|node| node.id).collect())
 }
 
 /// The description that a node has returned.

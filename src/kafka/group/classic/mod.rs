@@ -26,8 +26,8 @@ use super::{IDLE_MS_MAX, TEXT_BYTES_MAX, has_moved, new_group};
 use crate::api::convert::{check_group_name, check_name};
 use crate::api::group::admin;
 use crate::api::{Context, Error};
-use crate::cluster::State;
 use crate::cluster::command::{CommandKind, Id};
+use crate::cluster::{State, next_tick};
 use crate::group::subscription::reads_name;
 use crate::group::{Assignment, ClassicProtocol, CreateGroup, Group, Mode, SetClassicMembers};
 use crate::kafka::codec::{Bytes, Reader, Value};
@@ -106,7 +106,7 @@ impl Coordinator {
         });
         let outcomes = outcomes.collect();
         let next = groups.values().filter_map(Classic::next_tick).min();
-        let check = now + CHECK_INTERVAL;
+        let check = next_tick(CHECK_INTERVAL);
         (outcomes, next.map_or(check, |next| next.min(check)))
     }
 

@@ -29,6 +29,7 @@ use crate::kafka::group::shown;
 use crate::kafka::messages::groups::{
     JoinGroupResponse, JoinGroupResponseMember, SyncGroupRequest, SyncGroupResponse,
 };
+use crate::types::CollectMap as _;
 
 /// Time for which the first member of a group waits for others. Each new one extends it, up to the maximum.
 const FIRST_DELAY: Duration = Duration::from_millis(500);
@@ -213,7 +214,7 @@ impl Classic {
             };
             Some((client.id, loaded))
         };
-        let mut members: BTreeMap<_, _> = group.members.iter().filter_map(member).collect();
+        let mut members = group.members.iter().filter_map(member).collect_map();
         let mut ended = BTreeMap::new();
         // Only a reset of offsets changes the generations of assignments without a rebalance.
         let was_reset = |assigned: &Assignment| {
@@ -221,7 +222,7 @@ impl Classic {
         };
         if group.assignments.iter().any(was_reset) {
             let ids = std::mem::take(&mut members).into_iter();
-            ended = ids.map(|(id, member)| (id, member.expires_at)).collect();
+            ended = ids.map(|(id, member)| (id, member.expires_at)).collect_map();
         }
         let mut loaded = Self {
             stored: group.generation,

@@ -15,7 +15,7 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 use uuid::Uuid;
 
 pub(super) use self::held::Generations;
@@ -27,8 +27,8 @@ use super::{IDLE_MS_MAX, TEXT_BYTES_MAX, has_moved, new_group, shown};
 use crate::api::convert::check_group_name;
 use crate::api::group::commands;
 use crate::api::{Context, Error};
-use crate::cluster::State;
 use crate::cluster::command::{CommandKind, Id, log_of};
+use crate::cluster::{State, tick};
 use crate::group::subscription::moved_topic;
 use crate::group::{
     Assignment, CreateGroup, Group, JoinGroup, KAFKA_TOPICS_MAX, KafkaMember, LeaveGroups,
@@ -48,6 +48,7 @@ use crate::kafka::messages::groups::{
 use crate::peer::RequestContext;
 use crate::proto::access::Permission;
 use crate::proto::internal::CommandApplied;
+use crate::types::CollectMap as _;
 
 /// Epochs with which a client leaves. A static member keeps its partitions until its session ends.
 const LEAVE: i32 = -1;
@@ -200,7 +201,7 @@ impl Consumers {
     /// Removes members that do not respond in time. Runs forever.
     pub(in crate::kafka) async fn run(&self) {
         loop {
-            sleep(CHECK_INTERVAL).await;
+            tick(CHECK_INTERVAL).await;
             let now = Instant::now();
             let mut leaving = Vec::new();
             self.clients().retain(|(group, member), served| {
@@ -481,7 +482,7 @@ impl Consumers {
         assigned.retain(|partition, _| returning.may_have(partition));
         let fenced = self.fence(group, assigned.clone()).await;
         let logged = fenced.into_iter().map(|(partition, fenced)| (partition, fenced.previous));
-        returning.resume(assigned, &logged.collect()).ok_or(FENCED_MEMBER_EPOCH)
+        returning.resume(assigned, &logged.collect_map()).ok_or(FENCED_MEMBER_EPOCH)
     }
 
     /// Waits until the metadata fulfils a condition, for a limited time.
@@ -520,7 +521,7 @@ impl Consumers {
             let _ = self.context.propose(CommandKind::ReleaseAssignments(release)).await;
         }
         let fenced = self.fence(group, new).await.into_iter();
-        let new = fenced.map(|(partition, fenced)| (partition, fenced.generation)).collect();
+        let new = fenced.map(|(partition, fenced)| (partition, fenced.generation)).collect_map();
         self.with(group.id, member, |served| ConsumerGroupHeartbeatResponse {
             member_id: Some(request.member_id.clone()),
             member_epoch: shown(served.session),
@@ -545,7 +546,7 @@ impl Consumers {
         let fenced = commands::execute_in_generation(&self.context, group.id, fences, call).await;
         // The next heartbeat tries again.
         let ready = partitions.into_keys().zip(fenced);
-        ready.filter_map(|(partition, fenced)| Some((partition, fenced.ok()?))).collect()
+        ready.filter_map(|(partition, fenced)| Some((partition, fenced.ok()?))).collect_map()
     }
 
     /// Serves the last heartbeat of a member.
@@ -574,7 +575,7 @@ impl Consumers {
 /// Returns the assignments of a member.
 fn generations_of(group: &Group, member: Id) -> Generations {
     let generation = |assigned: &Assignment| (assigned.partition_id(), assigned.generation);
-    group.assignments_of(member).map(generation).collect()
+    group.assignments_of(member).map(generation).collect_map()
 }
 
 fn timeout_of(group: &Group) -> Duration {

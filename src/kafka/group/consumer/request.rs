@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use regex::RegexBuilder;
+use regex_lite::RegexBuilder;
 
 use super::held::PartitionId;
 use crate::api::convert::check_name;

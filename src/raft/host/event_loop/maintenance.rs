@@ -16,8 +16,8 @@ use crate::raft::state_machine::StateMachine;
 use crate::storage::{self, Access, LogReader};
 use crate::types::LogId;
 
-/// Interval of maintenance: idle logs are recorded and writes to full disks are retried.
-const MAINTENANCE_MS: u64 = 100;
+/// Minimum interval of maintenance: idle logs are recorded and writes to full disks are retried.
+const MAINTENANCE_MS: u64 = 90;
 /// Interval at which all groups are searched for problems.
 const HEALTH_CHECK_MS: u64 = 500;
 
