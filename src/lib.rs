@@ -17,6 +17,8 @@
 pub mod api;
 pub mod batch;
 #[cfg(feature = "server")]
+mod blocking;
+#[cfg(feature = "server")]
 pub mod cli;
 pub mod client;
 #[cfg(feature = "server")]

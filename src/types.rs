@@ -3,7 +3,7 @@
 //! Offsets, indices, terms and positions are plain `u64`. The name of a variable specifies the
 //! kind, for example `base_offset`, `last_index` or `position`.
 
-mod generic;
+mod collect;
 mod level;
 pub mod text;
 mod time;
@@ -16,9 +16,7 @@ use std::time::SystemTime;
 use prost::Message;
 use uuid::Uuid;
 
-pub(crate) use self::generic::CollectMap;
-#[cfg(feature = "server")]
-pub(crate) use self::generic::spawn_blocking;
+pub(crate) use self::collect::CollectMap;
 pub use self::level::Level;
 pub use self::time::parse_time;
 pub use self::trace_context::{InvalidTraceparent, TRACEPARENT, TraceContext};

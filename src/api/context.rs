@@ -24,6 +24,7 @@ use super::shared::Shared;
 use super::topic::describe::owner_of;
 use super::transaction::Writers;
 use crate::batch::Scratch;
+use crate::blocking::spawn_blocking;
 use crate::cluster::command::{
     AllocateProducerIds, CommandKind, Id, RoleState, Topic, TopicConfig,
 };
@@ -35,7 +36,7 @@ use crate::proto::UnaryRequest;
 use crate::proto::internal::GetMeasurementsResponse;
 use crate::shutdown::{Shutdown, Stage};
 use crate::telemetry::Metrics;
-use crate::types::{LogId, NodeId, spawn_blocking};
+use crate::types::{LogId, NodeId};
 
 /// Number of producer ids that a node reserves at once.
 const PRODUCER_IDS: u64 = 1_000;

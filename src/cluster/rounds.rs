@@ -28,8 +28,8 @@ pub async fn tick(period: Duration) {
 
 /// The times at which a task visits all replicas of a node.
 ///
-/// While anything happens to a replica or to the metadata, a round begins in each period. After that, each pause is twice as long as the
-/// one before. So work that becomes due some time after the last change waits at most for that time again.
+/// While anything happens to a replica or to the metadata, a round begins in each period. After that, each pause is twice
+/// as long as the one before. So work that becomes due some time after the last change waits at most for that time again.
 #[derive(Debug)]
 pub struct Rounds {
     node: Arc<Node>,

@@ -14,6 +14,7 @@ use super::group_lag::group_offsets;
 use super::retention::offset_before;
 use crate::api::Context;
 use crate::api::counters::{Cause, Obstacle, add};
+use crate::blocking::spawn_blocking;
 use crate::cluster::State;
 use crate::cluster::command::{Topic, topic_of};
 use crate::group::Mode;
@@ -23,7 +24,7 @@ use crate::partition::{
 };
 use crate::peer;
 use crate::storage::{self, LogReader};
-use crate::types::{CollectMap as _, LogId, NodeId, spawn_blocking};
+use crate::types::{CollectMap as _, LogId, NodeId};
 
 /// A node that has not answered for this time is not asked.
 const SILENT: Duration = Duration::from_secs(3);

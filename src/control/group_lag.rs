@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use tokio::task::yield_now;
 
+use crate::blocking::spawn_blocking;
 use crate::cluster::command::{Link, Topic, topic_of};
 use crate::cluster::{Node, State};
 use crate::group::subscription::{may_need, moved_topic, reads};
@@ -13,7 +14,7 @@ use crate::group::{Group, link_group_name};
 use crate::partition::{Handle, Position, QueueCounts};
 use crate::proto::internal::{GroupLag, QueueTotals, Stall};
 use crate::storage::{self, Access, LogReader};
-use crate::types::{Id, LogId, now_ms, spawn_blocking};
+use crate::types::{Id, LogId, now_ms};
 
 /// Time without a commit that is reported. Members commit at least every few seconds, unless a record takes longer.
 const STALLED_MIN: Duration = Duration::from_secs(10);

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use super::group_lag::{self, Progress};
 use crate::api::Context;
+use crate::blocking::spawn_blocking;
 use crate::cluster::{Rounds, tick};
 use crate::partition::Handle;
 use crate::proto::internal::{GetMeasurementsResponse, GroupLag, ReplicaSize};
-use crate::types::spawn_blocking;
 
 const INTERVAL: Duration = Duration::from_secs(5);
 /// The longest interval of an idle node.

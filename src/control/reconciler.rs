@@ -7,6 +7,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::Readiness;
+use crate::blocking::spawn_blocking;
 use crate::cluster::command::{
     self, CommandKind, RecoverMetadata, RegisterNode, ReplaceReplica, topic_of,
 };
@@ -15,7 +16,6 @@ use crate::cluster::{
 };
 use crate::peer::{Channels, ProposeError, Proposer};
 use crate::storage;
-use crate::types::spawn_blocking;
 
 const DEADLINE: Duration = Duration::from_secs(5);
 const PAUSE: Duration = Duration::from_millis(200);

@@ -11,10 +11,11 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use crate::api::Context;
+use crate::blocking::spawn_blocking;
 use crate::cluster::{IDLE_PAUSE_MAX, Rounds};
 use crate::partition::{CompactError, CopiedRecords, Handle, RecordCopy};
 use crate::peer;
-use crate::types::{LogId, spawn_blocking};
+use crate::types::LogId;
 
 const INTERVAL: Duration = Duration::from_millis(500);
 /// Pause after a failed copy.

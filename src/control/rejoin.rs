@@ -7,10 +7,10 @@ use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
 use crate::api::Context;
+use crate::blocking::spawn_blocking;
 use crate::cluster::command::{self, CommandKind, RegisterNode, ReplaceMetadata};
 use crate::cluster::{Identity, NextStart, Node, Outdated, Rejection};
 use crate::peer::{self, ProposeError};
-use crate::types::spawn_blocking;
 
 const PAUSE: Duration = Duration::from_secs(1);
 /// Time after which the former metadata has lost its majority. With slow disks, an election takes several seconds.

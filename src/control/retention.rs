@@ -14,12 +14,13 @@ use super::group_lag::{GroupOffset, offsets_at};
 use crate::api::Context;
 use crate::api::group::partitions::{GroupPartition, target};
 use crate::api::queue::content;
+use crate::blocking::spawn_blocking;
 use crate::cluster::command::topic_of;
 use crate::cluster::{Rounds, State};
 use crate::group::Mode;
 use crate::partition::{GroupId, Handle};
 use crate::storage::{self, Access};
-use crate::types::{CLOCK_TOLERANCE_MS, EARLIEST_TIME_MS, LogId, spawn_blocking};
+use crate::types::{CLOCK_TOLERANCE_MS, EARLIEST_TIME_MS, LogId};
 
 /// Number of logs to which the shards apply retention at once. Each call wakes them, but appends must not wait for long.
 const RETAINED_TOGETHER: usize = 32;

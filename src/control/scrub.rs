@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
+use crate::blocking::spawn_blocking;
 use crate::cluster::Node;
 use crate::storage::{self, LogReader};
-use crate::types::spawn_blocking;
 
 /// Pause when there is nothing to read.
 const PAUSE: Duration = Duration::from_secs(60);

@@ -17,6 +17,7 @@ use super::partner::Partner;
 use super::rate_limit::RateLimit;
 use super::wait_for_change;
 use crate::api::{Context, Error};
+use crate::blocking::spawn_blocking;
 use crate::client::{self, Client};
 use crate::cluster::command::{CommandKind, Gap, Link, Topic, log_of, topic_of};
 use crate::partition::{
@@ -27,7 +28,7 @@ use crate::proto::v1::{
     self as api, ErrorDetail, ErrorReason, MirrorState, PullRequest, PullResponse, PullStart,
 };
 use crate::storage;
-use crate::types::{LogId, spawn_blocking};
+use crate::types::LogId;
 
 /// Pauses after failed attempts. Each is twice as long as the one before.
 const PAUSE_MIN: Duration = Duration::from_millis(100);

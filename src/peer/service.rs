@@ -23,6 +23,7 @@ use super::transport::{
     ADDRESS_HEADER, CLUSTER_HEADER, EXCHANGE, IDENTITY_HEADER, OUTDATED_DIRECTORY,
     OUTDATED_METADATA, POOL_HEADER, PoolKind,
 };
+use crate::blocking::spawn_blocking;
 use crate::cluster::command::{Command, CommandKind, Id, RegisterNode};
 use crate::cluster::{self, Identity, Node, Outdated, ReplicaReport, ReplicaSlots};
 use crate::partition::{CopiedRecords, Handle, compacted_before};
@@ -40,7 +41,7 @@ use crate::proto::replicated;
 use crate::proto::stream::{self, BytesList};
 use crate::proto::v1::{ErrorDetail, ErrorReason};
 use crate::raft::{Frame, ReplicaView, Role, recorded_membership};
-use crate::types::{LogId, NodeId, ReplicaId, spawn_blocking};
+use crate::types::{LogId, NodeId, ReplicaId};
 
 /// Time for which a forwarded command may wait for a leader.
 const PROPOSE_DEADLINE: Duration = Duration::from_secs(5);

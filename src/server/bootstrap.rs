@@ -10,6 +10,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tokio::time::{Instant, sleep, timeout};
 use uuid::Uuid;
 
+use crate::blocking::spawn_blocking;
 use crate::cluster::VOTERS_MAX;
 use crate::cluster::command::{CommandKind, Node, RegisterNode};
 use crate::cluster::{
@@ -21,7 +22,7 @@ use crate::control::Readiness;
 use crate::peer::{self, Bootstrap, NodeIdentity, ProposeError};
 use crate::raft::{Membership, OpenError, create_replica, recover_replica};
 use crate::storage::{self, DataDir};
-use crate::types::{NodeId, ReplicaId, spawn_blocking};
+use crate::types::{NodeId, ReplicaId};
 
 const PAUSE: Duration = Duration::from_millis(200);
 /// Interval of the log lines of a waiting node.

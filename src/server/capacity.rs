@@ -10,10 +10,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::api;
+use crate::blocking::spawn_blocking;
 use crate::cluster::{Node, ReplicaSlots, Resource, tick};
 use crate::storage::{self, DataDir};
 use crate::telemetry;
-use crate::types::spawn_blocking;
 
 /// Files that a new replica creates: a directory, a segment, its index, and the next segment.
 const FILES_PER_REPLICA: u64 = 4;

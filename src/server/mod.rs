@@ -33,6 +33,7 @@ pub use self::metrics::catalog as metrics_catalog;
 use self::ports::{Listeners, Ports};
 pub use self::runtime::start_runtime;
 use crate::api::Context;
+use crate::blocking::spawn_blocking;
 use crate::cluster::{self, Identity, IdentityError, Node, StartError};
 use crate::config::ServerConfig;
 use crate::control::reassignment::ReassignmentTask;
@@ -47,7 +48,7 @@ use crate::raft::{AgreedClock, OnFatal, ShardPoolConfig};
 use crate::storage::fs::os::OsFs;
 use crate::storage::{self, DataDir};
 use crate::tls::{NodeTls, TlsError};
-use crate::types::{Level, spawn_blocking};
+use crate::types::Level;
 
 /// Time for which running calls may continue when a node stops.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(2);

@@ -13,13 +13,14 @@ use super::metrics::Snapshot;
 use super::{Addresses, Prepared, ServeError, service_manager};
 use crate::api::access::Access;
 use crate::api::{Context, Counters};
+use crate::blocking::spawn_blocking;
 use crate::config::ServerConfig;
 use crate::control::IsReady;
 use crate::peer::PeerServer;
 use crate::shutdown::Shutdown;
 use crate::telemetry::{self, Metrics, SampleSource};
 use crate::tls::NodeTls;
-use crate::types::{now_ms, spawn_blocking};
+use crate::types::now_ms;
 use crate::web::Web;
 use crate::{grpc, kafka};
 

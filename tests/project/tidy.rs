@@ -19,7 +19,7 @@ const LAYERS: [&[&str]; 10] = [
     &["storage"],
 ];
 /// Every layer may use these. They use only each other and the leaves.
-const UTILITIES: [&str; 2] = ["telemetry", "shutdown"];
+const UTILITIES: [&str; 3] = ["blocking", "telemetry", "shutdown"];
 /// Every module may use these. They use only each other.
 const LEAVES: [&str; 4] = ["batch", "proto", "tls", "types"];
 /// Modules whose documentation links to all others.
@@ -62,8 +62,8 @@ const OWNERS: [(&str, &[&str]); 9] = [
     ),
 ];
 /// Modules outside the layers that run tasks.
-const ASYNC_UTILITIES: [&str; 5] =
-    ["group/sessions.rs", "telemetry/", "shutdown.rs", "proto/", "tls/"];
+const ASYNC_UTILITIES: [&str; 6] =
+    ["blocking", "group/sessions.rs", "telemetry/", "shutdown.rs", "proto/", "tls/"];
 
 /// Lines of a file before its tests. A longer one probably has a second subject.
 const FILE_LINES_MAX: usize = 900;

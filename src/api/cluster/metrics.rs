@@ -3,9 +3,10 @@
 use crate::api::context::Context;
 use crate::api::error::Error;
 use crate::api::limits::RESPONSE_BYTES_MAX;
+use crate::blocking::spawn_blocking;
 use crate::peer::RequestContext;
 use crate::proto::v1 as api;
-use crate::types::{NodeId, spawn_blocking};
+use crate::types::NodeId;
 
 /// Maximum number of names in a request.
 const NAMES_MAX: usize = 100;

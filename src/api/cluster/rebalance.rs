@@ -4,12 +4,12 @@
 use super::is_alive;
 use crate::api::context::Context;
 use crate::api::error::Error;
+use crate::blocking::spawn_blocking;
 use crate::cluster::State;
 use crate::cluster::balance::{ReplicaMove, balance};
 use crate::cluster::command::{CommandKind, Node, SetRebalance};
 use crate::peer::RequestContext;
 use crate::proto::v1::{self as api, RebalanceAction};
-use crate::types::spawn_blocking;
 
 /// Maximum number of moves in a response.
 const MOVES_MAX: usize = 1_000;

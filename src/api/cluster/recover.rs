@@ -8,10 +8,11 @@ use uuid::Uuid;
 use super::{check_tls_settings, is_alive};
 use crate::api::context::Context;
 use crate::api::error::Error;
+use crate::blocking::spawn_blocking;
 use crate::cluster::{Identity, NextStart};
 use crate::peer::RequestContext;
 use crate::proto::v1 as api;
-use crate::types::{NodeId, ReplicaId, now_ms, spawn_blocking};
+use crate::types::{NodeId, ReplicaId, now_ms};
 
 /// Time that the metadata has to elect a leader.
 const ELECTION: Duration = Duration::from_secs(3);
