@@ -85,10 +85,13 @@ pub(super) async fn describe(
             named.into_iter().map(topic).collect()
         }
     };
+    // kafkajs fails without a controller among the brokers. Every node accepts the requests for one.
+    let leader = context.node().metadata_leader().map(|leader| ids.get(leader));
+    let leader = leader.filter(|id| brokers.iter().any(|broker| broker.node_id == *id));
     MetadataResponse {
         brokers,
         cluster_id: Some(context.node().cluster().0.to_string()),
-        controller_id: context.node().metadata_leader().map_or(-1, |leader| ids.get(leader)),
+        controller_id: leader.unwrap_or_else(|| ids.get(context.node().id())),
         topics,
         ..MetadataResponse::default()
     }

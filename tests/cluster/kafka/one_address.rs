@@ -70,7 +70,7 @@ async fn each_node_stores_and_reads_the_records_of_all_partitions() {
             let topic = found.topics.first()?;
             let has_leaders = topic.error_code != 5
                 && topic.partitions.iter().all(|partition| partition.error_code != 5);
-            (has_leaders && found.controller_id != -1).then_some(found)
+            has_leaders.then_some(found)
         })
         .await;
         let [broker] = &found.brokers[..] else { panic!("{found:?}") };

@@ -1,5 +1,6 @@
 """Stores and reads records through kafka-python, like the programs beside this one. See `real_clients.rs`."""
 
+import faulthandler
 import logging
 import os
 import sys
@@ -13,6 +14,8 @@ CONFIG = {"bootstrap_servers": os.environ["SERVERS"].split(","), "security_proto
 
 # A test that fails shows this log.
 logging.basicConfig(level=logging.INFO, format="%(asctime)s %(name)s %(message).300s")
+# The test would end a program that hangs without this log.
+faulthandler.dump_traceback_later(280, exit=True)
 
 
 def produce(topic):
