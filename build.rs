@@ -4,9 +4,8 @@
 //! is a slice of the receive buffer, and no record is encoded again.
 //!
 //! `OUT_DIR/descriptors.bin` has the descriptors of the files as they are, for reflection.
-//! `OUT_DIR/methods.rs` lists the calls for `src/proto/method.rs`, with the permissions that they need.
-//! `OUT_DIR/reasons.rs` lists the reasons of errors for `src/proto/error.rs`, with their consequences.
-//! `OUT_DIR/console.rs` has the files of the console for `src/web/files.rs`, in release builds.
+//! `OUT_DIR/methods.rs` lists the calls for `src/protocol/proto/method.rs`, with the permissions that they need.
+//! `OUT_DIR/reasons.rs` lists the reasons of errors for `src/protocol/proto/error.rs`, with their consequences.
 
 use std::collections::BTreeSet;
 use std::error::Error;
@@ -21,12 +20,12 @@ use prost_types::{
 };
 use protox::prost_reflect::{DescriptorPool, Kind, MessageDescriptor, Value};
 
-const PROTO_ROOT: &str = "proto";
-const CONSOLE: &str = "src/web/console";
+/// The script runs in `src/protocol`.
+const PROTO_ROOT: &str = "../../proto";
 /// What encodes and decodes the messages of all calls.
 const CODEC: &str = "crate::proto::codec::ExactCodec";
 const OPAQUE_MESSAGE: &str = ".quipu.v1.RecordBatch";
-/// The messages of calls that `src/proto/stream/encode.rs` encodes without copies of their payloads.
+/// The messages of calls that `src/protocol/proto/stream/encode.rs` encodes without copies of their payloads.
 const LARGE_MESSAGES: [&str; 5] = [
     "v1::ConsumeResponse",
     "v1::FetchResponse",
@@ -46,10 +45,8 @@ const REASONS: &str = "quipu.v1.ErrorReason";
 const HANDLING_OPTION: &str = "quipu.v1.handling";
 
 fn main() -> Result<(), Box<dyn Error>> {
-    println!("cargo:rerun-if-changed=build.rs");
     println!("cargo:rerun-if-changed={PROTO_ROOT}/quipu");
     let out = PathBuf::from(std::env::var("OUT_DIR")?);
-    fs::write(out.join("console.rs"), list_console()?)?;
 
     let mut compiler = protox::Compiler::new([PROTO_ROOT])?;
     compiler.include_source_info(true).include_imports(true);
@@ -77,21 +74,6 @@ fn main() -> Result<(), Box<dyn Error>> {
     let services = tonic_prost_build::configure().codec_path(CODEC);
     services.compile_fds_with_config(descriptors, config)?;
     Ok(())
-}
-
-/// Lists the files of the console with their contents. Debug builds read them when they run, and contain none.
-fn list_console() -> Result<String, Box<dyn Error>> {
-    if std::env::var("PROFILE")? == "debug" {
-        return Ok("[]".to_owned());
-    }
-    println!("cargo:rerun-if-changed={CONSOLE}");
-    let mut list = "[\n".to_owned();
-    for file in fs::read_dir(CONSOLE)? {
-        let path = file?.path().canonicalize()?;
-        let name = path.file_name().unwrap_or_default().to_string_lossy();
-        writeln!(list, "    ({name:?}, include_bytes!({path:?})),")?;
-    }
-    Ok(list + "]")
 }
 
 /// Lists the .proto files below `dir`, sorted, so that the output does not depend on the disk.

@@ -12,72 +12,42 @@
 //!
 //! [`docs::architecture`] describes the modules. Only those above are documented here.
 
-#[cfg(feature = "server")]
-#[doc(hidden)]
-pub mod api;
-pub mod batch;
-#[cfg(feature = "server")]
-mod blocking;
-#[cfg(feature = "server")]
-pub mod cli;
-pub mod client;
-#[cfg(feature = "server")]
-#[doc(hidden)]
-pub mod cluster;
-#[cfg(feature = "server")]
-pub mod config;
-#[cfg(feature = "server")]
-mod control;
 pub mod docs;
-#[cfg(feature = "server")]
-#[doc(hidden)]
-pub mod group;
-#[cfg(feature = "server")]
-#[doc(hidden)]
-pub mod grpc;
-#[cfg(feature = "server")]
-#[doc(hidden)]
-pub mod kafka;
-#[cfg(feature = "server")]
-#[doc(hidden)]
-pub mod link;
-#[cfg(feature = "server")]
-#[doc(hidden)]
-pub mod partition;
-#[cfg(feature = "server")]
-#[doc(hidden)]
-pub mod peer;
-pub mod proto;
-#[cfg(feature = "server")]
-#[doc(hidden)]
-pub mod raft;
-#[cfg(feature = "server")]
-pub mod server;
-#[cfg(feature = "server")]
-#[doc(hidden)]
-pub mod shutdown;
-#[cfg(feature = "server")]
-mod sqs;
-#[cfg(feature = "server")]
-#[doc(hidden)]
-pub mod storage;
-#[cfg(feature = "server")]
-#[doc(hidden)]
-pub mod telemetry;
-#[doc(hidden)]
-pub mod tls;
-pub mod types;
-#[cfg(feature = "server")]
-#[doc(hidden)]
-pub mod web;
 
-/// For the simulated file system, which unit tests share with the other tests.
-#[cfg(test)]
-extern crate self as quipu;
+#[cfg(feature = "server")]
+#[doc(inline)]
+pub use quipu_cli as cli;
+/// # Examples
+///
+/// Store records:
+///
+#[doc = concat!("```rust,no_run\n", include_str!("client/examples/produce.rs"), "```\n")]
+/// Read records by time:
+///
+#[doc = concat!("```rust,no_run\n", include_str!("client/examples/consume.rs"), "```\n")]
+/// Share the work in a consumer group:
+///
+#[doc = concat!("```rust,no_run\n", include_str!("client/examples/group.rs"), "```\n")]
+/// Give each record to one worker:
+///
+#[doc = concat!("```rust,no_run\n", include_str!("client/examples/worker.rs"), "```\n")]
+#[doc(inline)]
+pub use quipu_client as client;
+#[cfg(feature = "server")]
+#[doc(hidden)]
+pub use quipu_engine::{cluster, group, partition, raft, shutdown, storage, telemetry};
+#[cfg(feature = "server")]
+#[doc(hidden)]
+pub use quipu_node::{api, grpc, kafka, link, peer, web};
+#[cfg(feature = "server")]
+#[doc(inline)]
+pub use quipu_node::{config, server};
+#[doc(hidden)]
+pub use quipu_protocol::tls;
+#[doc(inline)]
+pub use quipu_protocol::{batch, proto, types};
 
 /// Compiles the Rust code in the README.
 #[cfg(doctest)]
 #[doc = include_str!("../README.md")]
 mod readme {}
-
-const _: () = assert!(usize::BITS == 64, "Quipu maps whole segments and needs 64-bit addresses");

@@ -4,11 +4,10 @@
 
 use prost::{Message, Name};
 use prost_reflect::{DynamicMessage, Kind, ReflectMessage as _, Value};
+use quipu_protocol::batch::HexOrText;
+use quipu_protocol::proto::DESCRIPTORS;
+use quipu_protocol::types::CollectMap as _;
 use serde::{Serialize, Serializer};
-
-use crate::batch::HexOrText;
-use crate::proto::DESCRIPTORS;
-use crate::types::CollectMap as _;
 
 /// A message that is printed as JSON.
 #[derive(Debug)]
@@ -83,8 +82,9 @@ fn enum_name(kind: &Kind, number: i32) -> String {
 
 #[cfg(test)]
 mod tests {
+    use quipu_protocol::proto::v1::{MirrorState, MirroredPartition, Topic};
+
     use super::*;
-    use crate::proto::v1::{MirrorState, MirroredPartition, Topic};
 
     #[test]
     fn messages_have_the_names_of_their_files() {

@@ -2,12 +2,12 @@
 
 use std::path::PathBuf;
 
+use quipu_engine::storage::fs::os::OsFs;
+use quipu_engine::storage::{BackupReport, back_up};
 use serde_json::json;
 
 use super::ExitStatus;
 use super::output::{Output, bytes, count};
-use crate::storage::fs::os::OsFs;
-use crate::storage::{BackupReport, back_up};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = AFTER_HELP)]

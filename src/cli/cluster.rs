@@ -4,6 +4,11 @@ mod recover;
 
 use std::time::Duration;
 
+use quipu_client::Client;
+use quipu_node::api::Health;
+use quipu_protocol::proto::v1::{
+    DescribeClusterResponse, GetMetricsRequest, Node, NodeState, Upgrade,
+};
 use serde::Serialize;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
@@ -13,9 +18,6 @@ use super::confirmation::Confirmation;
 use super::connection::with_topic_hint;
 use super::output::{Color, Format, Output, Table, count, optional, or_dash, time};
 use super::{ExitStatus, completions, rebalance};
-use crate::api::cluster::problems::Health;
-use crate::client::Client;
-use crate::proto::v1::{DescribeClusterResponse, GetMetricsRequest, Node, NodeState, Upgrade};
 
 const DRAIN_POLL: Duration = Duration::from_millis(200);
 /// Time without a transferred leadership after which a drained node keeps the others.

@@ -9,11 +9,11 @@ use clap::CommandFactory as _;
 use clap_complete::CompletionCandidate;
 use clap_complete::engine::ArgValueCompleter;
 use clap_complete::env::{CompleteEnv, Shells};
+use quipu_client::Client;
 
 use super::context::Contexts;
 use super::output::Output;
 use super::{Cli, ExitStatus, connection};
-use crate::client::Client;
 
 /// The variable with the name of the shell.
 const VARIABLE: &str = "COMPLETE";

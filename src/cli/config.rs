@@ -1,10 +1,10 @@
 //! `quipu config`: checks and prints the configuration of a server.
 
+use quipu_node::config::{self, KEYS, Key, Setting, Value, ValueSource};
 use serde::Serialize;
 
 use super::ExitStatus;
 use super::output::{Format, Output, Table};
-use crate::config::{self, KEYS, Key, Setting, Value, ValueSource};
 
 #[derive(Debug, clap::Args)]
 #[command(arg_required_else_help = true, after_help = AFTER_HELP)]

@@ -8,13 +8,13 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
+use quipu_engine::storage::fs::Fs as _;
+use quipu_engine::storage::fs::os::{OsFs, read_whole, replace};
 use serde::{Deserialize, Serialize};
 
 use super::connection::{SYSTEM_AUTHORITIES, parse_server, read_token};
 use super::output::{Format, Output, Table};
 use super::{ExitStatus, completions};
-use crate::storage::fs::Fs as _;
-use crate::storage::fs::os::{OsFs, read_whole, replace};
 
 #[derive(Debug, clap::Args)]
 #[command(arg_required_else_help = true, after_help = AFTER_HELP)]

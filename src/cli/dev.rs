@@ -10,19 +10,21 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use clap::value_parser;
 use futures_util::future::{join_all, select_all, try_join_all};
+use quipu_client::{Client, ClientConfig};
+use quipu_engine::shutdown::Shutdown;
+use quipu_engine::storage;
+use quipu_engine::telemetry::tracing::{Log, Logger};
+use quipu_engine::telemetry::{disable_huge_pages, raise_open_files_limit};
+use quipu_node::api;
+use quipu_node::config::ServerConfig;
+use quipu_node::kafka;
+use quipu_node::server::{ServeError, Server};
+use quipu_protocol::types::NodeId;
 use serde::Serialize;
 
 use super::ExitStatus;
 use super::output::{Format, Output, count};
 use super::ports::ReservedPort;
-use crate::client::{Client, ClientConfig};
-use crate::config::ServerConfig;
-use crate::server::{ServeError, Server};
-use crate::shutdown::Shutdown;
-use crate::telemetry::tracing::{Log, Logger};
-use crate::telemetry::{disable_huge_pages, raise_open_files_limit};
-use crate::types::NodeId;
-use crate::{api, kafka, storage};
 
 /// Starts a cluster for development
 #[derive(Debug, clap::Args)]

@@ -2,6 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use quipu_client::{Client, Error};
+use quipu_protocol::proto::v1::{
+    DropRecordsRequest, FailedRecord, FailedRecordFilter, ListFailedRecordsRequest,
+    RedriveRecordsRequest, RedriveRecordsResponse,
+};
 use serde_json::json;
 
 use super::api_message::ApiMessage;
@@ -9,11 +14,6 @@ use super::completions;
 use super::confirmation::Confirmation;
 use super::connection::with_group_hint;
 use super::output::{Format, Output, Table, count, time};
-use crate::client::{Client, Error};
-use crate::proto::v1::{
-    DropRecordsRequest, FailedRecord, FailedRecordFilter, ListFailedRecordsRequest,
-    RedriveRecordsRequest, RedriveRecordsResponse,
-};
 
 #[derive(Debug, clap::Args)]
 #[command(arg_required_else_help = true, after_help = AFTER_HELP)]

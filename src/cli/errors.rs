@@ -1,11 +1,11 @@
 //! `quipu errors`: explains the reasons in error messages.
 
+use quipu_client::ErrorReason;
+use quipu_protocol::proto::error::Handling;
 use serde::Serialize;
 
 use super::ExitStatus;
 use super::output::{Format, Output, Table};
-use crate::client::ErrorReason;
-use crate::proto::error::Handling;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = AFTER_HELP)]

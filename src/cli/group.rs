@@ -3,6 +3,10 @@
 use std::cmp::Reverse;
 use std::time::Duration;
 
+use quipu_client::{Client, GroupStart};
+use quipu_protocol::proto::v1::{
+    AlterGroupRequest, CreateGroupRequest, GroupMode, GroupOffset, TopicPartitions,
+};
 use serde_json::json;
 
 use super::confirmation::Confirmation;
@@ -10,10 +14,6 @@ use super::connection::{self, with_group_hint, with_topic_hint};
 use super::offset_spec::{Consent, parse_group_start};
 use super::output::{Format, Output, count};
 use super::{ExitStatus, completions};
-use crate::client::{Client, GroupStart};
-use crate::proto::v1::{
-    AlterGroupRequest, CreateGroupRequest, GroupMode, GroupOffset, TopicPartitions,
-};
 
 mod print;
 

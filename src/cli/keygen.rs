@@ -2,11 +2,11 @@
 
 use std::path::PathBuf;
 
+use quipu_protocol::tls;
 use serde::Serialize;
 
 use super::ExitStatus;
 use super::output::{Format, Output};
-use crate::tls;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = AFTER_HELP)]

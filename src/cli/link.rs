@@ -3,19 +3,19 @@
 use std::path::PathBuf;
 
 use anyhow::Context as _;
+use quipu_client::Client;
+use quipu_engine::storage::fs::os::read_whole;
+use quipu_protocol::proto::v1::{
+    AlterLinkRequest, CreateLinkRequest, DeleteLinkRequest, DescribeLinkResponse, Link,
+    MirrorState, MirroredPartition, OriginAccess, PromoteLinkRequest, PromoteLinkResponse,
+};
+use quipu_protocol::types::Unit;
 use serde::Serialize;
 
 use super::api_message::ApiMessage;
 use super::confirmation::Confirmation;
 use super::output::{Format, Output, Table, count, duration};
 use super::{completions, connection};
-use crate::client::Client;
-use crate::proto::v1::{
-    AlterLinkRequest, CreateLinkRequest, DeleteLinkRequest, DescribeLinkResponse, Link,
-    MirrorState, MirroredPartition, OriginAccess, PromoteLinkRequest, PromoteLinkResponse,
-};
-use crate::storage::fs::os::read_whole;
-use crate::types::Unit;
 
 #[derive(Debug, clap::Args)]
 #[command(arg_required_else_help = true, after_help = AFTER_HELP)]
@@ -470,7 +470,7 @@ fn print_status(
 mod tests {
     use clap::Parser as _;
 
-    use crate::cli::Cli;
+    use crate::Cli;
 
     #[test]
     fn every_option_of_a_link_can_be_changed_alone() {

@@ -7,10 +7,10 @@ use anyhow::Context as _;
 use clap::{Command, CommandFactory as _};
 use clap_mangen::Man;
 use clap_mangen::roff::{Roff, roman};
+use quipu_engine::storage::fs::Fs as _;
+use quipu_engine::storage::fs::os::{OsFs, replace};
 
 use super::{Cli, ExitStatus};
-use crate::storage::fs::Fs as _;
-use crate::storage::fs::os::{OsFs, replace};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = AFTER_HELP)]

@@ -1,7 +1,7 @@
 //! Parses positions in a topic: `earliest`, `latest`, offsets and times.
 
-use crate::client::{GroupStart, OffsetSpec};
-use crate::types::parse_time;
+use quipu_client::{GroupStart, OffsetSpec};
+use quipu_protocol::types::parse_time;
 
 const EXPECTED: &str = "use earliest, latest, an offset (42), an age (2h), a date (2026-12-01, in \
                         UTC) or a time (2026-12-01T10:00:00+01:00)";
@@ -57,8 +57,9 @@ impl Consent {
 
 #[cfg(test)]
 mod tests {
+    use quipu_protocol::types::now_ms;
+
     use super::*;
-    use crate::types::now_ms;
 
     #[test]
     fn positions_are_parsed() {

@@ -4,9 +4,8 @@ use std::fmt::Write as _;
 use std::io::{self, BufWriter, IsTerminal as _, StdoutLock, Write};
 
 use anyhow::Context as _;
+pub(super) use quipu_protocol::types::text::{bytes, count, duration, time};
 use serde::Serialize;
-
-pub(super) use crate::types::text::{bytes, count, duration, time};
 
 /// Width of a terminal that every table fits.
 const WIDTH: usize = 80;

@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
+use quipu_client::Client;
+use quipu_protocol::proto::v1::{RebalanceAction, RebalanceRequest, RebalanceResponse};
+use quipu_protocol::types::Unit;
+use quipu_protocol::types::text::node_names;
+
 use super::api_message::ApiMessage;
 use super::output::{Format, Output, Table, count};
 use super::progress;
-use crate::client::Client;
-use crate::proto::v1::{RebalanceAction, RebalanceRequest, RebalanceResponse};
-use crate::types::Unit;
-use crate::types::text::node_names;
 
 /// Interval at which the progress is requested.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

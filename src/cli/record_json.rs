@@ -4,11 +4,10 @@
 //! Text is a string. Bytes that are not UTF-8 are `{"hex": "ff00"}`. A value of null is a tombstone.
 
 use bytes::Bytes;
+use quipu_client::Record;
+use quipu_protocol::batch::{HeaderLine, HexOrText, RecordLine};
+use quipu_protocol::types::text::time;
 use serde::{Deserialize, Deserializer};
-
-use crate::batch::{HeaderLine, HexOrText, RecordLine};
-use crate::client::Record;
-use crate::types::text::time;
 
 /// Returns the line of a record.
 pub(super) fn line(record: &Record) -> RecordLine<'_> {
@@ -105,8 +104,9 @@ fn from_hex(hex: &str) -> Option<Bytes> {
 
 #[cfg(test)]
 mod tests {
+    use quipu_client::Header;
+
     use super::*;
-    use crate::client::Header;
 
     fn record() -> Record {
         Record {

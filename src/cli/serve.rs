@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use anyhow::Context as _;
+use quipu_engine::shutdown::Shutdown;
+use quipu_engine::telemetry::tracing::Logger;
+use quipu_engine::telemetry::{disable_huge_pages, raise_open_files_limit};
+use quipu_node::config::{self, ServerConfig};
+use quipu_node::server::{ServeError, Server, start_runtime};
 
 use super::{ExitStatus, report};
-use crate::config::{self, ServerConfig};
-use crate::server::{ServeError, Server, start_runtime};
-use crate::shutdown::Shutdown;
-use crate::telemetry::tracing::Logger;
-use crate::telemetry::{disable_huge_pages, raise_open_files_limit};
 
 /// Time that threads have to end when the process ends.
 const LAST_THREADS: Duration = Duration::from_millis(100);

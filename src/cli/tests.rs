@@ -113,7 +113,7 @@ fn fault(printed: &Printed) -> Option<String> {
 
 #[test]
 fn all_printed_commands_are_valid() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let root = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../.."));
     let mut texts = files(&root.join("src"), &["rs", "md"]);
     texts.retain(|path| !path.ends_with("cli/tests.rs"));
     texts.extend(files(&root.join("deploy"), &["md", "yaml"]));

@@ -7,6 +7,11 @@ mod transfer;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
 
+use quipu_client::{Client, ErrorReason};
+use quipu_protocol::proto::v1::{
+    CreateTopicRequest, HandOverRequest, HandOverStep, MovingTopic, Partition, Topic, TopicOwner,
+    TopicSummary, UnavailableReason, UnavailableReplica,
+};
 use serde_json::json;
 
 use super::api_message::ApiMessage;
@@ -14,11 +19,6 @@ use super::completions;
 use super::confirmation::Confirmation;
 use super::connection::with_topic_hint;
 use super::output::{Format, Output, Table, bytes, count, optional, or_dash};
-use crate::client::{Client, ErrorReason};
-use crate::proto::v1::{
-    CreateTopicRequest, HandOverRequest, HandOverStep, MovingTopic, Partition, Topic, TopicOwner,
-    TopicSummary, UnavailableReason, UnavailableReplica,
-};
 
 #[derive(Debug, clap::Args)]
 #[command(arg_required_else_help = true, after_help = AFTER_HELP)]

@@ -1,9 +1,10 @@
 //! `quipu transaction`: shows the open transactions, and aborts one.
 
+use quipu_client::Client;
+use quipu_protocol::proto::v1::{AbortTransactionRequest, TopicPartitions, Transaction};
+
 use super::api_message::ApiMessage;
 use super::output::{Format, Output, Table, or_dash};
-use crate::client::Client;
-use crate::proto::v1::{AbortTransactionRequest, TopicPartitions, Transaction};
 
 #[derive(Debug, clap::Args)]
 #[command(arg_required_else_help = true, after_help = AFTER_HELP)]

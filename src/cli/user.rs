@@ -2,6 +2,12 @@
 
 use std::time::{Duration, SystemTime};
 
+use quipu_client::{Client, Token};
+use quipu_protocol::proto::v1::{
+    AlterUserRequest, CreateUserRequest, DeleteUserRequest, Grant, NewToken, Permission, User,
+};
+use quipu_protocol::tls::token_id;
+use quipu_protocol::types::unix_ms;
 use serde::Serialize;
 use serde_json::json;
 
@@ -9,12 +15,6 @@ use super::api_message::ApiMessage;
 use super::confirmation::Confirmation;
 use super::output::{Format, Output, Table, count, time};
 use super::{completions, connection};
-use crate::client::{Client, Token};
-use crate::proto::v1::{
-    AlterUserRequest, CreateUserRequest, DeleteUserRequest, Grant, NewToken, Permission, User,
-};
-use crate::tls::token_id;
-use crate::types::unix_ms;
 
 #[derive(Debug, clap::Args)]
 #[command(arg_required_else_help = true, after_help = AFTER_HELP)]

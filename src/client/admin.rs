@@ -5,11 +5,11 @@ mod groups;
 
 use std::collections::HashMap;
 
-use super::consumer::OffsetSpec;
-use super::{Client, Error};
-use crate::proto::v1 as api;
+use quipu_protocol::proto::v1 as api;
 
 pub use self::groups::GroupStart;
+use super::consumer::OffsetSpec;
+use super::{Client, Error};
 
 /// The number of topics or groups per page.
 const PAGE_SIZE: u32 = 1000;

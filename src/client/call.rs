@@ -4,15 +4,16 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures_util::future::BoxFuture;
+use quipu_protocol::proto::error::Effect;
+use quipu_protocol::proto::stream::BytesList;
+use quipu_protocol::proto::v1::{ErrorReason, GetTopologyRequest};
+use quipu_protocol::proto::{Idempotency, Method, UnaryRequest};
 use tonic::Status;
 
 use super::connection::{Route, Topology};
 use super::retry::Failures;
 use super::{Client, Error, ErrorDetail, FailureSource};
-use crate::proto::error::Effect;
-use crate::proto::stream::BytesList;
-use crate::proto::v1::{ErrorReason, GetTopologyRequest};
-use crate::proto::{Idempotency, Method, UnaryRequest};
 
 /// The node that should get a request.
 #[derive(Debug, Clone, Copy)]
@@ -56,7 +57,18 @@ impl Client {
         response.decode().map_err(|status| Error::from(ErrorDetail::from(status)))
     }
 
-    async fn call_encoded(
+    /// The future has a box, so that the crates of callers need not compile it again.
+    fn call_encoded<'a>(
+        &'a self,
+        target: Target<'a>,
+        idempotency: Idempotency,
+        method: Method,
+        request: BytesList,
+    ) -> BoxFuture<'a, Result<BytesList, Error>> {
+        Box::pin(self.call_with_retries(target, idempotency, method, request))
+    }
+
+    async fn call_with_retries(
         &self,
         target: Target<'_>,
         idempotency: Idempotency,

@@ -14,6 +14,12 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
+use quipu_protocol::proto::limits::ACCEPTED_BYTES_HEADER;
+use quipu_protocol::proto::stream::{self, BytesList, DecodeMessage, EncodeMessage};
+use quipu_protocol::proto::v1::{ErrorReason, GetTopologyResponse};
+use quipu_protocol::proto::{Method, UnaryRequest};
+use quipu_protocol::tls::{self, Tls, Token};
+use quipu_protocol::types::{TRACEPARENT, TraceContext};
 use tokio::sync::watch;
 use tokio_stream::{Stream, StreamExt as _};
 use tonic::metadata::{Ascii, MetadataValue};
@@ -22,12 +28,6 @@ use tonic::{Code, Request, Status, Streaming};
 
 use super::retry::Breaker;
 use super::{ClientConfig, Error, ErrorDetail};
-use crate::proto::limits::ACCEPTED_BYTES_HEADER;
-use crate::proto::stream::{self, BytesList, DecodeMessage, EncodeMessage};
-use crate::proto::v1::{ErrorReason, GetTopologyResponse};
-use crate::proto::{Method, UnaryRequest};
-use crate::tls::{self, Tls, Token};
-use crate::types::{TRACEPARENT, TraceContext};
 
 /// Size limit of a message.
 const MESSAGE_BYTES_MAX: usize = 40 << 20;
@@ -552,8 +552,9 @@ fn bad_address(address: &str) -> Error {
 
 #[cfg(test)]
 mod tests {
+    use quipu_protocol::proto::v1::{Node as ApiNode, PartitionLeader, TopicTopology};
+
     use super::*;
-    use crate::proto::v1::{Node as ApiNode, PartitionLeader, TopicTopology};
 
     fn nodes(servers: &[&str]) -> Nodes {
         Nodes::new(&ClientConfig::new(servers.iter().copied())).unwrap()

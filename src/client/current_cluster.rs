@@ -147,11 +147,11 @@ impl CurrentCluster {
 
 #[cfg(test)]
 mod tests {
+    use quipu_protocol::proto::v1::GetTopologyResponse;
     use tonic::Code;
 
     use super::*;
-    use crate::client::ClientConfig;
-    use crate::proto::v1::GetTopologyResponse;
+    use crate::ClientConfig;
 
     const SECOND: Duration = Duration::from_secs(1);
 

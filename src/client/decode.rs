@@ -4,10 +4,10 @@ use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use quipu_protocol::batch::{Codec, Scratch, verify_stored};
+use quipu_protocol::proto::v1::StoredBatch;
 
 use super::{Error, Header, Record};
-use crate::batch::{self, Codec, RecordView, Scratch, verify_stored};
-use crate::proto::v1::StoredBatch;
 
 /// A decoder for batches. It reuses its memory for decompression.
 #[derive(Default)]
@@ -38,56 +38,41 @@ impl Decoder {
         mut take: impl FnMut(Record),
     ) -> Result<(), Error> {
         for stored in batches {
-            let of_partition = |record| Record { topic: topic.clone(), partition, ..record };
-            self.decode_one(stored, from, |record| take(of_partition(record))).map_err(
-                |source| Error::CorruptBatch { partition, base_offset: stored.base_offset, source },
-            )?;
+            let StoredBatch { base_offset, append_time_ms, leader_epoch, crc, .. } = *stored;
+            let payload = stored.payload();
+            let verified =
+                verify_stored(payload, Some(crc), stored.record_count, &mut self.scratch)
+                    .map_err(|source| Error::CorruptBatch { partition, base_offset, source })?;
+            let is_plain = verified.summary().codec == Codec::None;
+            let own = |bytes: &[u8]| {
+                if is_plain { payload.slice_ref(bytes) } else { Bytes::copy_from_slice(bytes) }
+            };
+            let header =
+                |(name, value): (&str, &[u8])| Header { name: name.into(), value: own(value) };
+            for view in verified.records().skip_to(from.saturating_sub(base_offset)) {
+                take(Record {
+                    topic: topic.clone(),
+                    partition,
+                    offset: base_offset + u64::from(view.offset_delta),
+                    append_time_ms,
+                    leader_epoch,
+                    key: view.key.map(own),
+                    value: view.value.map(own),
+                    headers: view.headers().map(header).collect(),
+                    event_time_ms: view.event_time_ms,
+                });
+            }
         }
         Ok(())
-    }
-
-    fn decode_one(
-        &mut self,
-        stored: &StoredBatch,
-        from: u64,
-        take: impl FnMut(Record),
-    ) -> Result<(), batch::Error> {
-        let payload = stored.payload();
-        let crc = Some(stored.crc);
-        let verified = verify_stored(payload, crc, stored.record_count, &mut self.scratch)?;
-        let is_plain = verified.summary().codec == Codec::None;
-        let own = |bytes: &[u8]| {
-            if is_plain { payload.slice_ref(bytes) } else { Bytes::copy_from_slice(bytes) }
-        };
-        let append_time_ms = stored.append_time_ms;
-        let leader_epoch = stored.leader_epoch;
-        let whole = |view: RecordView<'_>| Record {
-            offset: stored.base_offset + u64::from(view.offset_delta),
-            append_time_ms,
-            leader_epoch,
-            ..record(&view, own)
-        };
-        let selected = verified.records().skip_to(from.saturating_sub(stored.base_offset));
-        selected.map(whole).for_each(take);
-        Ok(())
-    }
-}
-
-fn record(view: &RecordView<'_>, own: impl Fn(&[u8]) -> Bytes) -> Record {
-    let header = |(name, value): (&str, &[u8])| Header { name: name.into(), value: own(value) };
-    Record {
-        key: view.key.map(&own),
-        value: view.value.map(&own),
-        headers: view.headers().map(header).collect(),
-        event_time_ms: view.event_time_ms,
-        ..Record::default()
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use quipu_protocol::batch::compact::PlacedBatch;
+    use quipu_protocol::batch::{self, BatchBuilder, Limits, payload_crc};
+
     use super::*;
-    use crate::batch::{BatchBuilder, Limits, payload_crc};
 
     fn stored(codec: Codec) -> StoredBatch {
         let mut builder = BatchBuilder::new(Limits::default());
@@ -137,14 +122,13 @@ mod tests {
         }
     }
 
-    #[cfg(feature = "server")]
     proptest::proptest! {
         #[test]
         fn compacted_records_keep_their_offsets(
-            (batches, mut expected) in crate::batch::compact::tests::compacted(),
+            (batches, mut expected) in quipu_protocol::batch::compact::samples::compacted(),
             from in 0..480_u64,
         ) {
-            let stored = |batch: batch::compact::PlacedBatch| StoredBatch {
+            let stored = |batch: PlacedBatch| StoredBatch {
                 base_offset: batch.base_offset,
                 record_count: batch.offset_count,
                 append_time_ms: batch.append_time_ms,

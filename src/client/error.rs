@@ -5,11 +5,10 @@ use std::error::Error as _;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quipu_protocol::batch;
+use quipu_protocol::proto::error::{Effect, detail_of, was_sent};
+use quipu_protocol::proto::v1::{self as api, ErrorReason};
 use tonic::{Code, Status};
-
-use crate::batch;
-use crate::proto::error::{Effect, detail_of, was_sent};
-use crate::proto::v1::{self as api, ErrorReason};
 
 /// The failure of a request, a record or a subscription. Each variant needs another reaction.
 #[derive(Debug, Clone, thiserror::Error)]

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use futures_util::stream::{BoxStream, StreamExt as _};
+use quipu_protocol::proto::Method;
+use quipu_protocol::proto::v1 as api;
 
 use super::call::Target;
 use super::{Client, Error, ErrorDetail};
-use crate::proto::Method;
-use crate::proto::v1 as api;
 
 /// Time limit for opening a stream. On a slow line, the answer waits for data of other streams.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(60);
@@ -124,7 +124,8 @@ impl Client {
     ///
     /// # Errors
     /// [`Error::Unavailable`].
-    pub(crate) async fn describe_origin(
+    #[doc(hidden)]
+    pub async fn describe_origin(
         &self,
         first: api::DescribeOriginRequest,
     ) -> Result<api::DescribeOriginResponse, Error> {
@@ -151,7 +152,8 @@ impl Client {
     /// # Errors
     /// [`Error::Unavailable`], [`Error::NotFound`], [`Error::FailedPrecondition`] if the log has
     /// diverged. The stream ends with an error if the leader changes.
-    pub(crate) async fn pull(
+    #[doc(hidden)]
+    pub async fn pull(
         &self,
         request: api::PullRequest,
     ) -> Result<BoxStream<'static, Result<api::PullResponse, Error>>, Error> {

@@ -9,15 +9,15 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::Poll;
 use std::time::Duration;
 
+use quipu_protocol::proto::UnaryRequest;
+use quipu_protocol::proto::error::Effect;
+use quipu_protocol::proto::v1 as api;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::call::Target;
 use super::current_cluster::{Choice, CurrentCluster};
 use super::retry::{Failures, random_number};
 use super::{Client, Error, ErrorDetail, Header, Record};
-use crate::proto::UnaryRequest;
-use crate::proto::error::Effect;
-use crate::proto::v1 as api;
 
 /// Maximum time that the server waits for a record before it answers.
 const WAIT_MAX: Duration = Duration::from_secs(20);
@@ -331,7 +331,7 @@ mod tests {
     use futures_util::future::join;
 
     use super::*;
-    use crate::client::ClientConfig;
+    use crate::ClientConfig;
 
     #[tokio::test]
     async fn work_does_not_continue_if_the_lease_ended_while_the_process_was_suspended() {

@@ -4,8 +4,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use bytes::Bytes;
-
-use crate::types::{DELIVER_AT, unix_ms};
+use quipu_protocol::types::{DELIVER_AT, unix_ms};
 
 /// A record from a partition.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -49,7 +48,7 @@ pub struct Header {
 /// Returns a header that makes queues deliver the record at this time. Other readers get it at once.
 ///
 /// ```
-/// # use quipu::client::{ProducerRecord, deliver_at};
+/// # use quipu_client::{ProducerRecord, deliver_at};
 /// # use std::time::{Duration, SystemTime};
 /// let (name, value) = deliver_at(SystemTime::now() + Duration::from_secs(60));
 /// let headers = [(name, value.as_bytes())];

@@ -1,6 +1,6 @@
 //! A builder for topics.
 
-use crate::proto::v1::CreateTopicRequest;
+use quipu_protocol::proto::v1::CreateTopicRequest;
 
 /// A topic to [create](super::Client::create_topic).
 ///

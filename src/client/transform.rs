@@ -8,6 +8,9 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use quipu_protocol::batch::{self, BatchBuilder, Codec, Limits, key};
+use quipu_protocol::proto::Idempotency;
+use quipu_protocol::proto::v1::{CommitOffsetsRequest, OffsetCommit, ProduceRequest, WriteRequest};
 use uuid::Uuid;
 
 use super::call::Target;
@@ -16,9 +19,6 @@ use super::{
     Assigned, Client, Commit, Error, ErrorReason, GroupConsumer, GroupConsumerConfig, GroupEvent,
     Header, Record, TopicPartition,
 };
-use crate::batch::{self, BatchBuilder, Codec, Limits, key};
-use crate::proto::Idempotency;
-use crate::proto::v1::{CommitOffsetsRequest, OffsetCommit, ProduceRequest, WriteRequest};
 
 /// The maximum number of events in a step before the outputs are stored.
 const EVENTS_MAX: usize = 10_000;

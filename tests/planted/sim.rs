@@ -17,7 +17,7 @@ const SEEDS: u64 = 3_000;
 const TIME_MAX: Duration = Duration::from_secs(150);
 
 /// Not tested here. The simulation needs thousands of seeds to find these bugs. `tests/raft/refusals.rs`,
-/// `src/partition/tests/mirror.rs`, `tests/cluster/link_owners.rs`, `tests/raft/disks.rs` and
+/// `src/engine/partition/tests/mirror.rs`, `tests/cluster/link_owners.rs`, `tests/raft/disks.rs` and
 /// `tests/replication/compaction.rs` cover them.
 const TESTED_ELSEWHERE: [Mutation; 6] = [
     Mutation::PassIgnoresRepair,

@@ -1,14 +1,13 @@
-//! House rules that rustfmt, rustc and clippy cannot check: the layers of the crate, the crates that
+//! House rules that rustfmt, rustc and clippy cannot check: the layers of modules, the crates that
 //! only one layer may use, the length of files, and plain words.
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
-/// The layers, the highest first. A module may use the modules of its own layer and of those below.
-const LAYERS: [&[&str]; 10] = [
-    &["main"],
-    &["cli"],
+/// The layers of `src/node` and `src/engine`, the highest first. A module may use the modules of its own layer and of
+/// those below. The manifests order the crates.
+const LAYERS: [&[&str]; 9] = [
     &["server", "config"],
     &["control", "grpc", "kafka", "link", "sqs", "web"],
     &["api"],
@@ -17,53 +16,46 @@ const LAYERS: [&[&str]; 10] = [
     &["partition"],
     &["raft"],
     &["storage"],
+    &["blocking", "telemetry", "shutdown"],
 ];
-/// Every layer may use these. They use only each other and the leaves.
-const UTILITIES: [&str; 3] = ["blocking", "telemetry", "shutdown"];
-/// Every module may use these. They use only each other.
-const LEAVES: [&str; 4] = ["batch", "proto", "tls", "types"];
-/// Modules whose documentation links to all others.
-const DOCUMENTATION: [&str; 2] = ["lib", "docs"];
-/// The client uses the public API and the leaves. Only these modules use the client: the last one to
-/// copy topics of other clusters.
-const CLIENT_USERS: [&str; 3] = ["main", "cli", "link"];
 
 /// Crates, and the parts of the tree that may use them.
-const OWNERS: [(&str, &[&str]); 9] = [
-    ("rustls::", &["tls/"]),
-    ("tonic::", &["grpc/", "sqs/", "web/", "peer/", "client/", "proto", "tls/"]),
-    ("::raft::", &["raft/"]),
+const OWNERS: [(&str, &[&str]); 10] = [
+    ("quipu_client::", &["cli/", "node/link/"]),
+    ("rustls::", &["protocol/tls/"]),
+    ("tonic::", &["node/grpc/", "node/sqs/", "node/web/", "node/peer/", "client/", "protocol/"]),
+    ("::raft::", &["engine/raft/"]),
     (
         "std::fs",
-        &["storage/fs/", "config/file.rs", "telemetry/process.rs", "tls/files.rs", "web/files.rs"],
+        &[
+            "engine/storage/fs/",
+            "engine/telemetry/process.rs",
+            "node/config/file.rs",
+            "node/web/files.rs",
+            "protocol/tls/files.rs",
+        ],
     ),
     ("tokio::fs", &[]),
-    ("rustix::", &["cli/consume/queue.rs", "storage/fs/", "telemetry/process.rs"]),
-    ("libc::", &["storage/fs/"]),
-    ("memmap2::", &["storage/fs/"]),
+    ("rustix::", &["cli/consume/queue.rs", "engine/storage/fs/", "engine/telemetry/process.rs"]),
+    ("libc::", &["engine/storage/fs/"]),
+    ("memmap2::", &["engine/storage/fs/"]),
     (
         "tokio::",
         &[
             "cli/",
-            "server/",
-            "control/",
-            "grpc/",
-            "kafka/",
-            "link/",
-            "sqs/",
-            "web/",
-            "api/",
-            "peer/",
-            "cluster/",
-            "partition/",
-            "raft/",
             "client/",
+            "engine/cluster/",
+            "engine/group/sessions.rs",
+            "engine/partition/",
+            "engine/raft/",
+            "engine/shutdown.rs",
+            "engine/telemetry/",
+            "node/",
+            "protocol/proto/",
+            "protocol/tls/",
         ],
     ),
 ];
-/// Modules outside the layers that run tasks.
-const ASYNC_UTILITIES: [&str; 6] =
-    ["blocking", "group/sessions.rs", "telemetry/", "shutdown.rs", "proto/", "tls/"];
 
 /// Lines of a file before its tests. A longer one probably has a second subject.
 const FILE_LINES_MAX: usize = 900;
@@ -80,9 +72,11 @@ struct Source {
 }
 
 impl Source {
-    /// The top module that the file belongs to.
-    fn module(&self) -> &str {
-        self.path.split('/').next().unwrap().trim_end_matches(".rs")
+    /// The top module that the file belongs to, if its crate has layers.
+    fn module(&self) -> Option<&str> {
+        let path = self.path.strip_prefix("node/").or(self.path.strip_prefix("engine/"))?;
+        let module = path.split('/').next()?.trim_end_matches(".rs");
+        (!["lib", "build"].contains(&module)).then_some(module)
     }
 
     /// The code without comments, in one line.
@@ -157,39 +151,18 @@ fn layer(module: &str) -> Option<usize> {
     LAYERS.iter().position(|layer| layer.contains(&module))
 }
 
-fn may_use(from: &str, to: &str) -> bool {
-    if from == to || LEAVES.contains(&to) || DOCUMENTATION.contains(&from) {
-        return true;
-    }
-    if to == "client" {
-        return CLIENT_USERS.contains(&from);
-    }
-    match (layer(from), layer(to)) {
-        (Some(from), Some(to)) => from <= to,
-        (Some(_), None) => UTILITIES.contains(&to),
-        (None, _) => UTILITIES.contains(&from) && UTILITIES.contains(&to),
-    }
-}
-
 #[test]
 fn modules_use_only_their_own_layer_and_those_below() {
-    assert!(may_use("server", "raft") && !may_use("raft", "server"));
     assert_eq!(modules_used("use crate::{a, b::{c, d}}; crate::e::f()"), ["a", "b", "e"].into());
-    let is_module = |name: &str| {
-        let others = UTILITIES.iter().chain(&LEAVES).chain(&DOCUMENTATION).chain(&["client"]);
-        layer(name).is_some() || others.clone().any(|other| *other == name)
-    };
     let mut breaches = Vec::new();
     for source in sources() {
-        let from = source.module();
-        assert!(
-            is_module(from),
-            "src/{}: give the module a layer in tests/project/tidy.rs",
-            source.path
-        );
+        let Some(module) = source.module() else { continue };
+        let Some(own) = layer(module) else {
+            panic!("src/{}: give the module a layer in tests/project/tidy.rs", source.path);
+        };
         let text = source.text();
-        let used = modules_used(&text).into_iter().filter(|to| is_module(to));
-        let upward = used.filter(|to| !may_use(from, to));
+        let is_above = |to: &&str| layer(to).is_some_and(|layer| layer < own);
+        let upward = modules_used(&text).into_iter().filter(is_above);
         breaches.extend(upward.map(|to| format!("src/{}: must not use `{to}`", source.path)));
     }
     expect_none(&breaches);
@@ -203,13 +176,11 @@ fn crates_are_used_by_their_owners_only() {
         for (name, owners) in OWNERS {
             let is_start = |at: usize| !text[..at].ends_with(|c: char| c.is_alphanumeric());
             let is_used = text.match_indices(name).any(|(at, _)| is_start(at));
-            let is_async =
-                name == "tokio::" && ASYNC_UTILITIES.iter().any(|u| source.path.starts_with(u));
-            if is_used && !is_async && !owners.iter().any(|owner| source.path.starts_with(owner)) {
+            if is_used && !owners.iter().any(|owner| source.path.starts_with(owner)) {
                 breaches.push(format!("src/{}: must not use `{name}`", source.path));
             }
         }
-        if source.path.starts_with("storage/") && text.contains("async ") {
+        if source.path.starts_with("engine/storage/") && text.contains("async ") {
             breaches.push(format!("src/{}: storage is synchronous", source.path));
         }
     }

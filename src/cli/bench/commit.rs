@@ -3,12 +3,12 @@
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
+use quipu_client::{Client, OffsetSpec, ProducerConfig};
+use quipu_protocol::batch::Record;
+use quipu_protocol::proto::v1::{CommitOffsetsRequest, CreateGroupRequest, OffsetCommit};
 
 use super::report::{Latencies, Report};
-use crate::batch::Record;
-use crate::cli::connection;
-use crate::client::{Client, OffsetSpec, ProducerConfig};
-use crate::proto::v1::{CommitOffsetsRequest, CreateGroupRequest, OffsetCommit};
+use crate::connection;
 
 /// Records of a partition, so that committed offsets can increase.
 const RECORDS: u64 = 1000;

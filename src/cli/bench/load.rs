@@ -4,14 +4,14 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
+use quipu_client::{Client, DeliveryFuture, Error, Producer, RecordMetadata};
+use quipu_protocol::batch::Record;
 use tokio::task::JoinHandle;
 
 use super::Plan;
 use super::noise::random_bytes;
 use super::report::{Latencies, Report};
-use crate::batch::Record;
-use crate::cli::connection;
-use crate::client::{Client, DeliveryFuture, Error, Producer, RecordMetadata};
+use crate::connection;
 
 /// The results of all producers.
 #[derive(Debug)]

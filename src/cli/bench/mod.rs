@@ -2,12 +2,13 @@
 
 use std::time::{Duration, Instant};
 
+use quipu_client::{Client, ProducerConfig};
+use quipu_protocol::proto::v1::CreateTopicRequest;
+
 use super::connection;
 use super::output::Output;
 use super::produce::Sending;
 use super::{ExitStatus, progress};
-use crate::client::{Client, ProducerConfig};
-use crate::proto::v1::CreateTopicRequest;
 
 mod commit;
 mod load;

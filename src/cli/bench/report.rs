@@ -6,7 +6,7 @@ use anyhow::Context as _;
 use hdrhistogram::Histogram;
 use serde::Serialize;
 
-use crate::cli::output::{Format, Output, bytes, count};
+use crate::output::{Format, Output, bytes, count};
 
 /// Latencies of up to an hour, in microseconds with three digits.
 const LATENCY_US_MAX: u64 = 3_600_000_000;

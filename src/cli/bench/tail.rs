@@ -4,17 +4,17 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
+use quipu_client::{
+    Client, Consumer, ConsumerConfig, Event, GroupConsumerConfig, GroupEvent, OffsetSpec,
+};
+use quipu_protocol::proto::v1::CreateGroupRequest;
+use quipu_protocol::types::CollectMap as _;
 use tokio::task::JoinHandle;
 
 use super::Plan;
 use super::load::Load;
 use super::report::{Latencies, Report};
-use crate::cli::connection;
-use crate::client::{
-    Client, Consumer, ConsumerConfig, Event, GroupConsumerConfig, GroupEvent, OffsetSpec,
-};
-use crate::proto::v1::CreateGroupRequest;
-use crate::types::CollectMap as _;
+use crate::connection;
 
 /// Time limit for stored records that have not arrived.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(10);

@@ -1,12 +1,12 @@
 //! `quipu cluster recover`: continues a cluster from one node after the loss of its metadata.
 
+use quipu_client::Client;
+use quipu_protocol::proto::v1::{RecoverMetadataRequest, RecoverMetadataResponse};
 use serde::Serialize;
 
-use crate::cli::api_message::ApiMessage;
-use crate::cli::confirmation::Confirmation;
-use crate::cli::output::{Format, Output, Table};
-use crate::client::Client;
-use crate::proto::v1::{RecoverMetadataRequest, RecoverMetadataResponse};
+use crate::api_message::ApiMessage;
+use crate::confirmation::Confirmation;
+use crate::output::{Format, Output, Table};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = AFTER_HELP)]

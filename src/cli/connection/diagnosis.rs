@@ -5,24 +5,23 @@ use std::io;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use quipu_client::{Client, ClientConfig, ErrorDetail, ErrorReason, FailureSource};
+use quipu_protocol::proto::v1::DescribeNodeResponse;
+use quipu_protocol::types::text::node_names;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
-
-use crate::client::{Client, ClientConfig, ErrorDetail, ErrorReason, FailureSource};
-use crate::proto::v1::DescribeNodeResponse;
-use crate::types::text::node_names;
 
 /// Time that each server has for each step.
 const STEP_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The reason why a command cannot go on, and the next step of the user.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(in crate::cli) struct Diagnosis {
-    pub(in crate::cli) cause: String,
-    pub(in crate::cli) remedy: String,
+pub(crate) struct Diagnosis {
+    pub(crate) cause: String,
+    pub(crate) remedy: String,
     /// Retries are useless.
-    pub(in crate::cli) is_final: bool,
+    pub(crate) is_final: bool,
 }
 
 impl fmt::Display for Diagnosis {
@@ -188,8 +187,9 @@ impl State {
 
 #[cfg(test)]
 mod tests {
+    use quipu_protocol::proto::v1::Silence;
+
     use super::*;
-    use crate::proto::v1::Silence;
 
     #[test]
     fn nodes_that_are_down_explain_a_missing_leader_only() {

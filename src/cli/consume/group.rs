@@ -7,17 +7,17 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
+use quipu_client::{
+    Assigned, Client, Commit, Error, GroupConsumer, GroupConsumerConfig, GroupEvent, TopicPartition,
+};
+use quipu_engine::telemetry::is_hangup_ignored;
+use quipu_protocol::proto::v1::{ErrorReason, GroupMode, GroupPartition};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 
 use super::{END_CHECK_INTERVAL, Printer, announce_gap, queue};
-use crate::cli::connection::with_group_hint;
-use crate::cli::output::Output;
-use crate::client::{
-    Assigned, Client, Commit, Error, GroupConsumer, GroupConsumerConfig, GroupEvent, TopicPartition,
-};
-use crate::proto::v1::{ErrorReason, GroupMode, GroupPartition};
-use crate::telemetry::is_hangup_ignored;
+use crate::connection::with_group_hint;
+use crate::output::Output;
 
 /// The options of a group member.
 #[derive(Debug, clap::Args)]

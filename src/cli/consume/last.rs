@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use quipu_client::{Client, ConsumerConfig, Event, OffsetSpec, Record};
+use quipu_protocol::proto::v1::PartitionOffset;
+use quipu_protocol::types::CollectMap as _;
+
 use super::{Args, Filter, Printer, Reader};
-use crate::cli::connection::with_topic_hint;
-use crate::cli::output::Output;
-use crate::client::{Client, ConsumerConfig, Event, OffsetSpec, Record};
-use crate::proto::v1::PartitionOffset;
-use crate::types::CollectMap as _;
+use crate::connection::with_topic_hint;
+use crate::output::Output;
 
 /// Prints the last `count` records of all partitions in the order of their append times.
 pub(super) async fn print(

@@ -5,6 +5,8 @@ use std::io::{self, IsTerminal as _};
 use std::time::Duration;
 
 use indicatif::ProgressBar;
+use quipu_client::{Client, Consumer, ConsumerConfig, Event, Gap, OffsetSpec, Record};
+use quipu_protocol::types::CollectMap as _;
 
 use self::template::Template;
 use super::connection::{self, add_hint, usage_error, with_topic_hint};
@@ -12,8 +14,6 @@ use super::offset_spec::{Consent, parse_start};
 use super::output::{Format, Output, Printing};
 use super::record_json::line;
 use super::{ExitStatus, completions, progress};
-use crate::client::{Client, Consumer, ConsumerConfig, Event, Gap, OffsetSpec, Record};
-use crate::types::CollectMap as _;
 
 mod group;
 mod last;

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, ensure};
 use futures_util::future::try_join_all;
+use quipu_client::{Client, Error, Failure, Job, JobOutcome, Worker, WorkerConfig};
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::process::{ChildStderr, Command};
@@ -15,9 +16,8 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::{Args, Printer};
-use crate::cli::connection::usage_error;
-use crate::cli::output::Output;
-use crate::client::{Client, Error, Failure, Job, JobOutcome, Worker, WorkerConfig};
+use crate::connection::usage_error;
+use crate::output::Output;
 
 /// Exit status of a command that rejects its record, `EX_DATAERR` of sysexits.h.
 const EXIT_REJECTED: i32 = 65;

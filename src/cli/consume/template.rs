@@ -2,8 +2,9 @@
 
 use std::str::FromStr;
 
-use crate::cli::output::{Output, time};
-use crate::client::Record;
+use quipu_client::Record;
+
+use crate::output::{Output, time};
 
 /// A parsed template.
 #[derive(Debug, PartialEq)]

@@ -6,6 +6,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
 use bytes::Bytes;
+use quipu_client::{Client, ConsumerConfig, Event, OffsetSpec, Record};
+use quipu_protocol::proto::v1::{CreateLinkRequest, MirrorState, PromoteLinkRequest};
 use serde::Serialize;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
@@ -14,9 +16,7 @@ use super::history::{Findings, Ledger};
 use super::nodes::Nodes;
 use super::senders::Senders;
 use super::{TOPIC, announce, create_topic, produce_all};
-use crate::cli::output::{Format, Output};
-use crate::client::{Client, ConsumerConfig, Event, OffsetSpec, Record};
-use crate::proto::v1::{CreateLinkRequest, MirrorState, PromoteLinkRequest};
+use crate::output::{Format, Output};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
+use quipu_client::{Record, RecordMetadata};
 
-use crate::cli::output::Output;
-use crate::client::{Record, RecordMetadata};
+use crate::output::Output;
 
 /// Name of the header that numbers the records of a partition.
 pub(super) const NUMBER: &str = "number";
@@ -124,8 +124,9 @@ fn number_of(record: &Record) -> Option<u64> {
 mod tests {
     use std::time::Instant;
 
+    use quipu_client::Header;
+
     use super::*;
-    use crate::client::Header;
 
     fn record(offset: u64, number: u64, value: &'static str) -> Record {
         let value = Some(Bytes::from_static(value.as_bytes()));

@@ -13,6 +13,10 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, bail};
 use bytes::Bytes;
 use clap::value_parser;
+use quipu_client::{Client, ConsumerConfig, Event, OffsetSpec, ProducerConfig, Record};
+use quipu_engine::storage::fs::os::read_whole;
+use quipu_protocol::proto::v1::CreateTopicRequest;
+use quipu_protocol::types::now_ms;
 use serde::Serialize;
 
 use self::history::Ledger;
@@ -20,10 +24,6 @@ use self::nodes::Nodes;
 use self::senders::{Senders, send};
 use super::ExitStatus;
 use super::output::{self, Format, Output};
-use crate::client::{Client, ConsumerConfig, Event, OffsetSpec, ProducerConfig, Record};
-use crate::proto::v1::CreateTopicRequest;
-use crate::storage::fs::os::read_whole;
-use crate::types::now_ms;
 
 /// Kills a leader of a temporary cluster and verifies all records
 #[derive(Debug, clap::Args)]

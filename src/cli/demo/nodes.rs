@@ -5,12 +5,12 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
+use quipu_client::{Client, ClientConfig};
+use quipu_engine::storage::fs::os::{append_to, read_whole};
 use tokio::process::{Child, Command};
 use tokio::time::{Instant, sleep};
 
-use crate::cli::ports::ReservedPort;
-use crate::client::{Client, ClientConfig};
-use crate::storage::fs::os::{append_to, read_whole};
+use crate::ports::ReservedPort;
 
 const NODES: u64 = 3;
 const TIMEOUT: Duration = Duration::from_secs(60);

@@ -6,6 +6,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::bail;
 use bytes::Bytes;
+use quipu_client::{Client, JobOutcome, OffsetSpec, Worker, WorkerConfig};
+use quipu_protocol::proto::v1::{
+    CreateGroupRequest, FailedRecord, FailedRecordFilter, GroupMode, ListFailedRecordsRequest,
+    RedriveRecordsRequest,
+};
 use serde::Serialize;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
@@ -13,12 +18,7 @@ use tokio::time::sleep;
 use super::history::Ledger;
 use super::nodes::Nodes;
 use super::{TOPIC, announce, create_topic, produce_all};
-use crate::cli::output::{Format, Output, count};
-use crate::client::{Client, JobOutcome, OffsetSpec, Worker, WorkerConfig};
-use crate::proto::v1::{
-    CreateGroupRequest, FailedRecord, FailedRecordFilter, GroupMode, ListFailedRecordsRequest,
-    RedriveRecordsRequest,
-};
+use crate::output::{Format, Output, count};
 
 const GROUP: &str = "billing";
 const ORDERS: usize = 2_000;

@@ -4,13 +4,13 @@ use std::time::{Duration, Instant};
 
 use anyhow::bail;
 use bytes::Bytes;
+use quipu_client::{Client, DeliveryFuture, Producer, ProducerConfig};
+use quipu_protocol::batch;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use super::TOPIC;
 use super::history::{Ledger, NUMBER};
-use crate::batch;
-use crate::client::{Client, DeliveryFuture, Producer, ProducerConfig};
 
 /// Time between two records of a partition.
 const PACE: Duration = Duration::from_millis(5);

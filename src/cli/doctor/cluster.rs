@@ -3,11 +3,13 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use quipu_client::{Client, ClientConfig, Error};
+use quipu_protocol::proto::v1::{
+    DescribeClusterResponse, FindProblemsRequest, FindProblemsResponse, Node,
+};
+use quipu_protocol::types::now_ms;
 
 use super::Finding;
-use crate::client::{Client, ClientConfig, Error};
-use crate::proto::v1::{DescribeClusterResponse, FindProblemsRequest, FindProblemsResponse, Node};
-use crate::types::now_ms;
 
 /// Time limit of the requests to one node.
 const NODE_TIMEOUT: Duration = Duration::from_secs(3);

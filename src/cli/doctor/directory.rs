@@ -3,11 +3,12 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use quipu_engine::storage::fs::os::OsFs;
+use quipu_engine::storage::{Inspector, Report};
+use quipu_engine::telemetry::{Process, filesystem_of};
+use quipu_protocol::types::text::count;
+
 use super::Finding;
-use crate::storage::fs::os::OsFs;
-use crate::storage::{Inspector, Report};
-use crate::telemetry::{Process, filesystem_of};
-use crate::types::text::count;
 
 /// Memory maps that the log engine needs, and the default of the kernel.
 const MAPPINGS_MIN: u64 = 65_530;

@@ -5,13 +5,13 @@ mod directory;
 
 use std::path::PathBuf;
 
+use quipu_protocol::proto::v1::Finding;
 use serde::{Serialize, Serializer};
 
 use super::ExitStatus;
 use super::api_message::ApiMessage;
 use super::connection;
 use super::output::{Color, Format, Output, count};
-use crate::proto::v1::Finding;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = AFTER_HELP)]

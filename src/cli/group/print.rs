@@ -2,16 +2,16 @@
 
 use std::cmp::Reverse;
 
-use serde::Serialize;
-
-use crate::cli::ExitStatus;
-use crate::cli::api_message::ApiMessage;
-use crate::cli::output::{Format, Output, Table, count, duration, optional, or_dash};
-use crate::proto::v1::{
+use quipu_protocol::proto::v1::{
     ErrorDetail, Group, GroupMember, GroupMode, GroupOffset, GroupPartition, GroupSummary,
     OffsetReset,
 };
-use crate::types::now_ms;
+use quipu_protocol::types::now_ms;
+use serde::Serialize;
+
+use crate::ExitStatus;
+use crate::api_message::ApiMessage;
+use crate::output::{Format, Output, Table, count, duration, optional, or_dash};
 
 #[derive(Serialize)]
 struct Lag<'a> {

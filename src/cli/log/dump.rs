@@ -4,14 +4,14 @@ use std::fmt::Write as _;
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 
+use quipu_engine::storage::{EntryHeader, EntryView, Kind, Report, Start};
+use quipu_protocol::batch::{self, Scratch, verify_stored};
+use quipu_protocol::types::{LogId, first_bytes};
 use serde::Serialize;
 
 use super::{Target, damage_line, finding_line, print_advice, verdict};
-use crate::batch::{self, Scratch, verify_stored};
-use crate::cli::ExitStatus;
-use crate::cli::output::{Format, Output, time};
-use crate::storage::{EntryHeader, EntryView, Kind, Report, Start};
-use crate::types::{LogId, first_bytes};
+use crate::ExitStatus;
+use crate::output::{Format, Output, time};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = AFTER_HELP)]

@@ -4,13 +4,13 @@ use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use quipu_engine::storage::fs::os::OsFs;
+use quipu_engine::storage::{Corruption, Inspector, Note, Report, Scope};
+use quipu_protocol::types::LogId;
 use serde::Serialize;
 
 use super::ExitStatus;
 use super::output::{Format, Output, count};
-use crate::storage::fs::os::OsFs;
-use crate::storage::{Corruption, Inspector, Note, Report, Scope};
-use crate::types::LogId;
 
 mod dump;
 mod stats;

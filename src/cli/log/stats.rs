@@ -1,9 +1,10 @@
 //! `quipu log stats`: prints the size and the state of logs and segments.
 
+use quipu_engine::storage::{LogReport, Report, SegmentReport};
+
 use super::{Document, Target, describe_scope, print_advice, print_findings, verdict};
-use crate::cli::ExitStatus;
-use crate::cli::output::{Format, Output, Table, bytes, count, optional, time};
-use crate::storage::{LogReport, Report, SegmentReport};
+use crate::ExitStatus;
+use crate::output::{Format, Output, Table, bytes, count, optional, time};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = AFTER_HELP)]

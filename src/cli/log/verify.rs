@@ -2,10 +2,11 @@
 
 use std::time::{Duration, Instant};
 
+use quipu_engine::storage::Report;
+
 use super::{Document, Target, describe_scope, print_advice, print_findings, verdict};
-use crate::cli::output::{Format, Output, bytes, count};
-use crate::cli::{ExitStatus, progress};
-use crate::storage::Report;
+use crate::output::{Format, Output, bytes, count};
+use crate::{ExitStatus, progress};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = AFTER_HELP)]

@@ -5,17 +5,16 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context as _, bail};
-
-use crate::batch::Limits;
-use crate::storage::fs::os::OsFs;
-use crate::storage::fs::{File, Fs as _, OpenMode};
+use quipu_engine::storage::fs::os::OsFs;
+use quipu_engine::storage::fs::{File, Fs as _, OpenMode};
+use quipu_protocol::batch::Limits;
 
 const READ_BYTES: usize = 256 << 10;
 /// Escapes and hexadecimal digits make a record of 1 MiB longer in JSON.
 const JSON_BYTES_MAX: usize = 8 << 20;
 
 /// The lines of an input. None of them is longer than a record can be.
-pub(in crate::cli) struct Lines {
+pub(crate) struct Lines {
     input: Box<dyn BufRead>,
     line_bytes_max: usize,
     /// The last line, without its newline.
@@ -26,7 +25,7 @@ pub(in crate::cli) struct Lines {
 
 impl Lines {
     /// Opens a file, or standard input if `path` is `None` or `-`.
-    pub(in crate::cli) fn open(path: Option<&Path>, is_json: bool) -> anyhow::Result<Self> {
+    pub(crate) fn open(path: Option<&Path>, is_json: bool) -> anyhow::Result<Self> {
         let input: Box<dyn BufRead> = match path.filter(|path| *path != Path::new("-")) {
             None => {
                 if io::stdin().is_terminal() {

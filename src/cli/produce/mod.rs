@@ -9,16 +9,17 @@ use serde::Serialize;
 mod lines;
 mod sender;
 
+use quipu_client::{Acks, Client, ProducerConfig};
+use quipu_engine::cluster::command::{CLEANUP_POLICY, keeps_all};
+use quipu_protocol::batch::Codec;
+use quipu_protocol::types::Unit;
+
 pub(super) use self::lines::Lines;
 pub(super) use self::sender::{LineFormat, Placement, Sender, Sent};
 use super::connection::{self, with_topic_hint};
 use super::output::{Format, Output, bytes, count, duration};
 use super::topic::parse_pair;
 use super::{ExitStatus, completions, progress};
-use crate::batch::Codec;
-use crate::client::{Acks, Client, ProducerConfig};
-use crate::cluster::command::{CLEANUP_POLICY, keeps_all};
-use crate::types::Unit;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = AFTER_HELP)]

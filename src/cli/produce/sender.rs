@@ -5,12 +5,12 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, bail};
 use indicatif::ProgressBar;
+use quipu_client::{DeliveryFuture, Producer, deliver_at};
+use quipu_protocol::batch::Record;
 
 use super::lines::{Lines, split};
-use crate::batch::Record;
-use crate::cli::output::count;
-use crate::cli::record_json::InputLine;
-use crate::client::{DeliveryFuture, Producer, deliver_at};
+use crate::output::count;
+use crate::record_json::InputLine;
 
 /// Records that wait for an acknowledgment, at most.
 const DELIVERIES_MAX: usize = 100_000;
@@ -19,7 +19,7 @@ const RECORDS_PER_UPDATE: u64 = 64;
 
 /// The form of the lines.
 #[derive(Debug, Clone, Copy)]
-pub(in crate::cli) enum LineFormat<'a> {
+pub(crate) enum LineFormat<'a> {
     /// A value, after its key if there is a separator.
     Text { key_separator: Option<&'a str> },
     /// A record as `consume -o json` writes it.
@@ -28,7 +28,7 @@ pub(in crate::cli) enum LineFormat<'a> {
 
 /// The partition of a record.
 #[derive(Debug, Clone, Copy)]
-pub(in crate::cli) enum Placement {
+pub(crate) enum Placement {
     /// Chosen by the key.
     ByKey,
     Fixed(u32),
@@ -38,12 +38,12 @@ pub(in crate::cli) enum Placement {
 
 /// The number and size of stored records.
 #[derive(Debug, Clone, Copy, Default)]
-pub(in crate::cli) struct Sent {
-    pub(in crate::cli) records: u64,
-    pub(in crate::cli) bytes: u64,
+pub(crate) struct Sent {
+    pub(crate) records: u64,
+    pub(crate) bytes: u64,
 }
 
-pub(in crate::cli) struct Sender<'a> {
+pub(crate) struct Sender<'a> {
     producer: Producer,
     format: LineFormat<'a>,
     placement: Placement,
@@ -58,7 +58,7 @@ pub(in crate::cli) struct Sender<'a> {
 }
 
 impl<'a> Sender<'a> {
-    pub(in crate::cli) fn new(
+    pub(crate) fn new(
         producer: Producer,
         format: LineFormat<'a>,
         placement: Placement,
@@ -78,7 +78,7 @@ impl<'a> Sender<'a> {
     ///
     /// # Errors
     /// The first line that is invalid or not stored. The lines before it are stored.
-    pub(in crate::cli) async fn run(mut self, lines: Lines) -> anyhow::Result<Sent> {
+    pub(crate) async fn run(mut self, lines: Lines) -> anyhow::Result<Sent> {
         // Reading blocks this thread only. The producer runs on others.
         let read = self.send_lines(lines).await;
         self.producer.flush().await;

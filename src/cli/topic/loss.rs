@@ -1,12 +1,13 @@
 //! Describes the records that a command for topics deletes.
 
-use crate::cli::connection::with_topic_hint;
-use crate::cli::output::count;
-use crate::client::{Client, OffsetSpec};
-use crate::cluster::command::{CLEANUP_POLICY, is_compacted, keeps_all};
-use crate::group::subscription;
-use crate::proto::v1::Partition;
-use crate::types::{Unit, now_ms};
+use quipu_client::{Client, OffsetSpec};
+use quipu_engine::cluster::command::{CLEANUP_POLICY, is_compacted, keeps_all};
+use quipu_engine::group::subscription;
+use quipu_protocol::proto::v1::Partition;
+use quipu_protocol::types::{Unit, now_ms};
+
+use crate::connection::with_topic_hint;
+use crate::output::count;
 
 /// Describes the loss of a topic.
 pub(super) async fn of_topic(client: &Client, name: &str) -> anyhow::Result<Option<String>> {

@@ -2,18 +2,18 @@
 
 mod all;
 
+use quipu_client::Client;
+use quipu_protocol::proto::v1::{
+    CopyState, PartitionCopy, RecoverPartitionRequest, RecoverPartitionResponse,
+};
 use serde::Serialize;
 
 use super::node_list;
-use crate::cli::api_message::ApiMessage;
-use crate::cli::completions;
-use crate::cli::confirmation::Confirmation;
-use crate::cli::connection::with_topic_hint;
-use crate::cli::output::{Format, Output, Table, or_dash, time};
-use crate::client::Client;
-use crate::proto::v1::{
-    CopyState, PartitionCopy, RecoverPartitionRequest, RecoverPartitionResponse,
-};
+use crate::api_message::ApiMessage;
+use crate::completions;
+use crate::confirmation::Confirmation;
+use crate::connection::with_topic_hint;
+use crate::output::{Format, Output, Table, or_dash, time};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = AFTER_HELP)]

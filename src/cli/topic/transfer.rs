@@ -5,19 +5,19 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context as _, bail};
+use quipu_client::{Client, ConsumerConfig, Event, OffsetSpec, ProducerConfig};
+use quipu_engine::storage::fs::os::OsFs;
+use quipu_engine::storage::fs::{File, Fs as _, OpenMode};
+use quipu_protocol::types::CollectMap as _;
 use serde::Serialize;
 
-use crate::cli::completions;
-use crate::cli::connection::with_topic_hint;
-use crate::cli::consume::{Filter, Reader};
-use crate::cli::output::{Format, Output, count};
-use crate::cli::produce::{LineFormat, Lines, Placement, Sender};
-use crate::cli::progress;
-use crate::cli::record_json::line;
-use crate::client::{Client, ConsumerConfig, Event, OffsetSpec, ProducerConfig};
-use crate::storage::fs::os::OsFs;
-use crate::storage::fs::{File, Fs as _, OpenMode};
-use crate::types::CollectMap as _;
+use crate::completions;
+use crate::connection::with_topic_hint;
+use crate::consume::{Filter, Reader};
+use crate::output::{Format, Output, count};
+use crate::produce::{LineFormat, Lines, Placement, Sender};
+use crate::progress;
+use crate::record_json::line;
 
 const WRITE_BYTES: usize = 256 << 10;
 
@@ -104,7 +104,7 @@ async fn write_records(
                 records += 1;
                 progress.inc(1);
             }
-            Event::Gap(gap) => crate::cli::consume::announce_gap(&gap),
+            Event::Gap(gap) => crate::consume::announce_gap(&gap),
         }
     }
     writer.flush().context("cannot write the file")?;

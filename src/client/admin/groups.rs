@@ -1,12 +1,13 @@
 //! Administrative calls for consumer groups and their offsets.
 
+use quipu_protocol::proto::Idempotency;
+use quipu_protocol::proto::v1 as api;
+use quipu_protocol::proto::v1::offset_commit_outcome::Outcome;
+use quipu_protocol::proto::v1::offset_spec::Spec;
+
 use super::PAGE_SIZE;
-use crate::client::call::Target;
-use crate::client::{Client, Error, ErrorDetail, OffsetSpec};
-use crate::proto::Idempotency;
-use crate::proto::v1 as api;
-use crate::proto::v1::offset_commit_outcome::Outcome;
-use crate::proto::v1::offset_spec::Spec;
+use crate::call::Target;
+use crate::{Client, Error, ErrorDetail, OffsetSpec};
 
 /// The offsets at which a group starts, in every partition that it reads.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -14,7 +14,15 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Instant;
 
+use futures_util::future::BoxFuture;
 use futures_util::stream::{self, Stream};
+use quipu_protocol::proto::error::Effect;
+use quipu_protocol::proto::v1::consume_response::Message;
+use quipu_protocol::proto::v1::offset_spec::Spec;
+use quipu_protocol::proto::v1::{
+    self as api, Assignment, ConsumeAssign, ConsumeData, ErrorReason, LogBoundary, PartitionStart,
+};
+use quipu_protocol::types::CollectMap as _;
 use tonic::Code;
 
 use self::subscription::Subscription;
@@ -22,13 +30,6 @@ use super::call::Target;
 use super::decode::Decoder;
 use super::retry::Failures;
 use super::{Client, Error, ErrorDetail, Gap, Record};
-use crate::proto::error::Effect;
-use crate::proto::v1::consume_response::Message;
-use crate::proto::v1::offset_spec::Spec;
-use crate::proto::v1::{
-    self as api, Assignment, ConsumeAssign, ConsumeData, ErrorReason, LogBoundary, PartitionStart,
-};
-use crate::types::CollectMap as _;
 
 /// The maximum number of partitions of a subscription.
 const PARTITIONS_MAX: usize = 1000;
@@ -185,19 +186,23 @@ impl Consumer {
     }
 
     /// Receives and handles one message, or recovers from a lost connection.
-    async fn advance(&mut self) -> Result<(), Error> {
-        if let Some(subscription) = &mut self.subscription {
-            subscription.give_back(std::mem::take(&mut self.message_bytes));
-        }
-        match self.on_message().await {
-            Ok(message) => {
-                if self.failures.clear() {
-                    self.client.note_recovery();
-                }
-                self.take(message)
+    ///
+    /// The future has a box, so that the crates of callers need not compile it again.
+    fn advance(&mut self) -> BoxFuture<'_, Result<(), Error>> {
+        Box::pin(async {
+            if let Some(subscription) = &mut self.subscription {
+                subscription.give_back(std::mem::take(&mut self.message_bytes));
             }
-            Err(failure) => self.recover(failure).await,
-        }
+            match self.on_message().await {
+                Ok(message) => {
+                    if self.failures.clear() {
+                        self.client.note_recovery();
+                    }
+                    self.take(message)
+                }
+                Err(failure) => self.recover(failure).await,
+            }
+        })
     }
 
     async fn on_message(&mut self) -> Result<Message, ErrorDetail> {

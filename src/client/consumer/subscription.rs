@@ -2,17 +2,17 @@
 
 use std::time::Duration;
 
+use quipu_protocol::proto::Method;
+use quipu_protocol::proto::v1::consume_request::Message;
+use quipu_protocol::proto::v1::consume_response::Message as ServerMessage;
+use quipu_protocol::proto::v1::{ConsumeAssign, ConsumeCredit, ConsumeRequest, ConsumeResponse};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
-use crate::client::ErrorDetail;
-use crate::client::connection::Route;
-use crate::client::credit::Credit;
-use crate::proto::Method;
-use crate::proto::v1::consume_request::Message;
-use crate::proto::v1::consume_response::Message as ServerMessage;
-use crate::proto::v1::{ConsumeAssign, ConsumeCredit, ConsumeRequest, ConsumeResponse};
+use crate::ErrorDetail;
+use crate::connection::Route;
+use crate::credit::Credit;
 
 /// The time without a message after which the stream is closed. Servers send one every 5 s, but on a
 /// slow line it waits for records.

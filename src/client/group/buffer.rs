@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use super::partitions::PartitionKey;
-use crate::client::Event;
+use crate::Event;
 
 /// The records of one message.
 #[derive(Debug)]
@@ -103,7 +103,7 @@ fn next_offset(event: &Event) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::client::Record;
+    use crate::Record;
 
     fn chunk(key: PartitionKey, first: u64, count: u64) -> FetchedRecords {
         let event = |offset| Event::Record(Record { offset, ..Record::default() });

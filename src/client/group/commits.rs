@@ -12,14 +12,14 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Instant;
 
+use quipu_protocol::proto::error::Effect;
+use quipu_protocol::proto::v1::assignment_commit_outcome::Outcome;
+use quipu_protocol::proto::v1::{AssignmentCommit, ConsumeCommit, ConsumeCommitted};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use super::partitions::PartitionKey;
-use crate::client::retry::{Backoff, random_fraction};
-use crate::client::{Error, ErrorDetail, ErrorReason};
-use crate::proto::error::Effect;
-use crate::proto::v1::assignment_commit_outcome::Outcome;
-use crate::proto::v1::{AssignmentCommit, ConsumeCommit, ConsumeCommitted};
+use crate::retry::{Backoff, random_fraction};
+use crate::{Error, ErrorDetail, ErrorReason};
 
 /// The maximum number of unanswered requests.
 const IN_FLIGHT_MAX: usize = 64;

@@ -9,14 +9,15 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
+use quipu_protocol::proto::v1::ConsumeJoin;
+
 use super::buffer::{Buffer, FetchedRecords, Taken};
 use super::commits::{CommitRequest, Commits, Waiter};
 use super::config::{CREDIT_BYTES_MIN, Commit, GroupConsumerConfig};
 use super::event::{Assigned, GroupEvent, Lost, Revoked, TopicPartition};
 use super::partitions::{PartitionKey, PartitionState, Partitions, RevocationPhase};
 use super::session::Session;
-use crate::client::{Error, ErrorDetail, ErrorReason, Event, LostReason};
-use crate::proto::v1::ConsumeJoin;
+use crate::{Error, ErrorDetail, ErrorReason, Event, LostReason};
 
 /// The sleep time if no timer is set.
 const IDLE: Duration = Duration::from_secs(60);

@@ -37,16 +37,15 @@ use futures_util::stream::{self, Stream};
 use tokio::sync::{Notify, Semaphore};
 use tokio::task::JoinHandle;
 
-use self::commits::{CommitRequest, Waiter};
-use self::member::Member;
-use self::task::Driver;
-use super::{Client, Error, ErrorDetail, Record};
-
 pub use self::commits::CommitFuture;
+use self::commits::{CommitRequest, Waiter};
 pub use self::config::{Commit, GroupConsumerConfig};
 pub use self::event::{
     Assigned, GroupEvent, Lost, Rebalance, Revoked, RevokedPartitions, TopicPartition,
 };
+use self::member::Member;
+use self::task::Driver;
+use super::{Client, Error, ErrorDetail, Record};
 
 /// The maximum number of unanswered commits with a caller that waits for them.
 const COMMITS_MAX: usize = 4096;

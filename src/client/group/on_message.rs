@@ -4,16 +4,17 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use quipu_protocol::proto::v1::consume_response::Message;
+use quipu_protocol::proto::v1::{
+    Assignment, ConsumeAssigned, ConsumeData, ConsumeGap, ConsumeHeartbeat, ConsumeJoined,
+    ConsumeRevoke,
+};
+
 use super::buffer::FetchedRecords;
 use super::event::Assigned;
 use super::member::{Member, Notification};
 use super::partitions::{PartitionKey, PartitionState, RevocationPhase};
-use crate::client::{ErrorDetail, Event, Gap, LostReason};
-use crate::proto::v1::consume_response::Message;
-use crate::proto::v1::{
-    Assignment, ConsumeAssigned, ConsumeData, ConsumeGap, ConsumeHeartbeat, ConsumeJoined,
-    ConsumeRevoke,
-};
+use crate::{ErrorDetail, Event, Gap, LostReason};
 
 /// The partition of the records in a message.
 #[derive(Debug)]

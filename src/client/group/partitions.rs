@@ -4,8 +4,9 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Instant;
 
+use quipu_protocol::proto::v1::{Assignment, ResumePosition};
+
 use super::event::TopicPartition;
-use crate::proto::v1::{Assignment, ResumePosition};
 
 /// The key of an assignment in this process. It stays the same on a new stream and is never reused.
 pub(super) type PartitionKey = u64;

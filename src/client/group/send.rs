@@ -2,13 +2,14 @@
 
 use std::time::Instant;
 
-use super::member::{Intent, Member};
-use super::partitions::{PartitionKey, PartitionState, RevocationPhase};
-use crate::client::LostReason;
-use crate::proto::v1::consume_request::Message;
-use crate::proto::v1::{
+use quipu_protocol::proto::v1::consume_request::Message;
+use quipu_protocol::proto::v1::{
     ConsumeCredit, ConsumeHeartbeat, ConsumeLeave, ConsumePause, ConsumeResume, ConsumeRevokeAck,
 };
+
+use super::member::{Intent, Member};
+use super::partitions::{PartitionKey, PartitionState, RevocationPhase};
+use crate::LostReason;
 
 impl Member {
     /// Returns the next request, and updates the state as if it was sent.

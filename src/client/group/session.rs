@@ -2,9 +2,10 @@
 
 use std::time::{Duration, Instant};
 
-use crate::client::ErrorDetail;
-use crate::client::credit::Credit;
-use crate::proto::v1::ConsumeJoined;
+use quipu_protocol::proto::v1::ConsumeJoined;
+
+use crate::ErrorDetail;
+use crate::credit::Credit;
 
 /// The time limit for the response to a join request.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(12);

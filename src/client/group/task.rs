@@ -8,6 +8,11 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use quipu_protocol::proto::Method;
+use quipu_protocol::proto::error::Effect;
+use quipu_protocol::proto::v1::consume_request::Message;
+use quipu_protocol::proto::v1::consume_response::Message as ServerMessage;
+use quipu_protocol::proto::v1::{ConsumeData, ConsumeRequest, ConsumeResponse};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
@@ -15,17 +20,12 @@ use tonic::Streaming;
 use super::Shared;
 use super::member::Intent;
 use super::session::Session;
-use crate::client::call::Target;
-use crate::client::connection::Route;
-use crate::client::current_cluster::{Choice, CurrentCluster};
-use crate::client::decode::Decoder;
-use crate::client::retry::Failures;
-use crate::client::{Client, Error, ErrorDetail, ErrorReason, Event};
-use crate::proto::Method;
-use crate::proto::error::Effect;
-use crate::proto::v1::consume_request::Message;
-use crate::proto::v1::consume_response::Message as ServerMessage;
-use crate::proto::v1::{ConsumeData, ConsumeRequest, ConsumeResponse};
+use crate::call::Target;
+use crate::connection::Route;
+use crate::current_cluster::{Choice, CurrentCluster};
+use crate::decode::Decoder;
+use crate::retry::Failures;
+use crate::{Client, Error, ErrorDetail, ErrorReason, Event};
 
 /// The maximum number of queued requests.
 const REQUESTS_MAX: usize = 16;

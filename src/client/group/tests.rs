@@ -5,18 +5,18 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use proptest::prelude::*;
+use quipu_protocol::proto::v1::assignment_commit_outcome::Outcome;
+use quipu_protocol::proto::v1::consume_request::Message;
+use quipu_protocol::proto::v1::consume_response::Message as ServerMessage;
+use quipu_protocol::proto::v1::{
+    Assignment, AssignmentCommitOutcome, ConsumeAssigned, ConsumeCommit, ConsumeCommitted,
+    ConsumeData, ConsumeJoin, ConsumeJoined, ConsumeLost, ConsumeRevoke,
+};
 
 use super::config::{Commit, GroupConsumerConfig};
 use super::event::GroupEvent;
 use super::member::Member;
-use crate::client::{ErrorDetail, Event, Record};
-use crate::proto::v1::assignment_commit_outcome::Outcome;
-use crate::proto::v1::consume_request::Message;
-use crate::proto::v1::consume_response::Message as ServerMessage;
-use crate::proto::v1::{
-    Assignment, AssignmentCommitOutcome, ConsumeAssigned, ConsumeCommit, ConsumeCommitted,
-    ConsumeData, ConsumeJoin, ConsumeJoined, ConsumeLost, ConsumeRevoke,
-};
+use crate::{ErrorDetail, Event, Record};
 
 const PARTITIONS: u32 = 3;
 

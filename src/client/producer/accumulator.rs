@@ -12,12 +12,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
+use quipu_protocol::batch::{self, BatchBuilder, Limits, Record};
 use tokio::sync::{Notify, oneshot, watch};
 
 use super::partitioner::Partitioner;
 use super::{Outcome, ProducerConfig};
-use crate::batch::{self, BatchBuilder, Limits, Record};
-use crate::client::Error;
+use crate::Error;
 
 /// The maximum number of records in a batch. Every server accepts it.
 const RECORDS_MAX: u32 = 100_000;

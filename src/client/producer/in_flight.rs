@@ -19,13 +19,13 @@ use std::collections::VecDeque;
 use std::time::Instant;
 
 use bytes::Bytes;
+use quipu_protocol::proto::error::Effect;
+use quipu_protocol::proto::v1::{ErrorReason, ProducerSequence};
+use quipu_protocol::types::{is_sequence_from, sequence_after};
 use tokio::sync::oneshot;
 
 use super::Outcome;
-use crate::client::{ErrorDetail, FailureSource};
-use crate::proto::error::Effect;
-use crate::proto::v1::{ErrorReason, ProducerSequence};
-use crate::types::{is_sequence_from, sequence_after};
+use crate::{ErrorDetail, FailureSource};
 
 /// An encoded batch with the callers that wait for its records.
 #[derive(Debug)]

@@ -21,6 +21,9 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
+use quipu_protocol::batch::{BatchBuilder, Codec, Record};
+use quipu_protocol::proto::v1::ErrorReason;
+use quipu_protocol::types::TRACEPARENT;
 use tokio::sync::oneshot::error::TryRecvError;
 use tokio::sync::{OnceCell, Semaphore, oneshot};
 
@@ -31,9 +34,6 @@ use self::stream::NodeStreams;
 use super::connection::Topology;
 use super::retry::random_fraction;
 use super::{Acks, Client, Error, ErrorDetail};
-use crate::batch::{BatchBuilder, Codec, Record};
-use crate::proto::v1::ErrorReason;
-use crate::types::TRACEPARENT;
 
 /// The maximum number of unanswered batches of a partition. A server remembers this many batches of
 /// a producer to detect duplicates. With more of them, it could reject a repeated batch as out of

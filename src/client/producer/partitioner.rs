@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use crate::batch::key;
+use quipu_protocol::batch::key;
 
 /// A partitioner: it places records by the hash of their key. Records without a key go to one
 /// partition until its batch is closed, then to the next partition.

@@ -7,6 +7,13 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use quipu_protocol::batch::payload_crc;
+use quipu_protocol::proto::Idempotency;
+use quipu_protocol::proto::error::Effect;
+use quipu_protocol::proto::v1::produce_stream_response::Outcome;
+use quipu_protocol::proto::v1::{
+    InitProducerRequest, ProduceRequest, ProduceStreamRequest, ProducerSequence,
+};
 use tokio::sync::mpsc::{self, error::TrySendError};
 use tokio::sync::{OnceCell, Semaphore};
 
@@ -14,18 +21,11 @@ use super::accumulator::{Accumulator, Next, PendingBatch};
 use super::in_flight::{AckAction, Batch, BatchFailure, BatchRequest, Done, InFlightBatches};
 use super::stream::{self, BatchResponse, NodeStreams, StreamHandle};
 use super::{ProducerConfig, RecordMetadata};
-use crate::batch::payload_crc;
-use crate::client::call::Target;
-use crate::client::connection::Topology;
-use crate::client::current_cluster::{Choice, CurrentCluster};
-use crate::client::retry::Failures;
-use crate::client::{Client, Error, ErrorDetail};
-use crate::proto::Idempotency;
-use crate::proto::error::Effect;
-use crate::proto::v1::produce_stream_response::Outcome;
-use crate::proto::v1::{
-    InitProducerRequest, ProduceRequest, ProduceStreamRequest, ProducerSequence,
-};
+use crate::call::Target;
+use crate::connection::Topology;
+use crate::current_cluster::{Choice, CurrentCluster};
+use crate::retry::Failures;
+use crate::{Client, Error, ErrorDetail};
 
 /// The time without a response after which the client closes a stream with unanswered requests.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);

@@ -11,15 +11,15 @@ use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
 
+use quipu_protocol::proto::Method;
+use quipu_protocol::proto::v1::produce_stream_response::Outcome;
+use quipu_protocol::proto::v1::{ProduceStreamRequest, ProduceStreamResponse};
 use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
 use tokio_stream::wrappers::ReceiverStream;
 
-use crate::client::ErrorDetail;
-use crate::client::connection::Route;
-use crate::proto::Method;
-use crate::proto::v1::produce_stream_response::Outcome;
-use crate::proto::v1::{ProduceStreamRequest, ProduceStreamResponse};
+use crate::ErrorDetail;
+use crate::connection::Route;
 
 /// The maximum number of queued requests of a stream. The producer's buffer space limits their
 /// bytes.
@@ -224,8 +224,8 @@ async fn read(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::client::ClientConfig;
-    use crate::client::connection::Nodes;
+    use crate::ClientConfig;
+    use crate::connection::Nodes;
 
     fn listen(listeners: &Listeners, partition: u32, since: u32) -> mpsc::Receiver<BatchResponse> {
         let (responses, queue) = mpsc::channel(2);

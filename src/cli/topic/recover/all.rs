@@ -1,11 +1,11 @@
 //! Recovers all partitions without a leader.
 
+use quipu_client::Client;
+use quipu_protocol::proto::v1::RecoverPartitionRequest;
 use serde::Serialize;
 
 use super::Args;
-use crate::cli::output::{Format, Output, Table, optional, or_dash};
-use crate::client::Client;
-use crate::proto::v1::RecoverPartitionRequest;
+use crate::output::{Format, Output, Table, optional, or_dash};
 
 /// A partition without a leader.
 #[derive(Serialize)]

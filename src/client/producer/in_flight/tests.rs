@@ -3,10 +3,10 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
+use quipu_protocol::types::SEQUENCE_MAX;
 use tonic::Code;
 
 use super::*;
-use crate::types::SEQUENCE_MAX;
 
 fn batch(record_count: u32) -> Batch {
     Batch {
@@ -45,7 +45,7 @@ fn send(window: &mut InFlightBatches) -> Vec<(u32, String, u64, u32)> {
 
 fn rejection(reason: ErrorReason) -> ErrorDetail {
     let failure = ErrorDetail::local(Code::FailedPrecondition, reason, "no".into());
-    ErrorDetail { origin: crate::client::FailureSource::Server, ..failure }
+    ErrorDetail { origin: crate::FailureSource::Server, ..failure }
 }
 
 fn out_of_order(expected: u32, found: u32) -> ErrorDetail {

@@ -1,0 +1,359 @@
+//! The command line: one file for each command.
+//!
+//! Commands print data on standard output, as a table or as JSON. Progress, hints and errors go to
+//! standard error. No other module depends on this one.
+//!
+//! | exit code | meaning |
+//! |---|---|
+//! | 0 | success |
+//! | 1 | the command failed, or found a fault |
+//! | 2 | the command line or the configuration is invalid |
+//! | 3 | the topic, group, file or other object does not exist |
+//! | 4 | the cluster is unavailable, or the outcome is unknown |
+//! | 5 | the state of the cluster does not allow the change |
+
+use std::io::{self, Write as _};
+use std::process::ExitCode;
+
+use clap::error::ErrorKind;
+use clap::{CommandFactory as _, Parser, Subcommand};
+use quipu_client::{self as client, Client};
+use quipu_engine::storage::Error;
+use quipu_node::config as server_config;
+use quipu_node::server::ServeError;
+
+mod api_message;
+mod backup;
+mod bench;
+mod cluster;
+mod completions;
+mod config;
+mod confirmation;
+mod connection;
+mod consume;
+mod context;
+mod demo;
+mod dev;
+mod dlq;
+mod doctor;
+mod errors;
+mod group;
+mod keygen;
+mod link;
+mod log;
+mod manual;
+mod offset_spec;
+mod other_tools;
+mod output;
+mod ports;
+mod produce;
+mod progress;
+mod rebalance;
+mod record_json;
+mod serve;
+#[cfg(test)]
+mod tests;
+mod topic;
+mod transaction;
+mod user;
+
+use self::connection::{Diagnosis, Hint};
+use self::output::{Format, Output, Printing};
+
+const EXIT_FAILED: u8 = 1;
+const EXIT_USAGE: u8 = 2;
+const EXIT_NOT_FOUND: u8 = 3;
+const EXIT_UNAVAILABLE: u8 = 4;
+const EXIT_PRECONDITION: u8 = 5;
+
+/// A partitioned, replicated, append-only log server.
+#[derive(Debug, Parser)]
+#[command(name = "quipu", version, arg_required_else_help = true, after_help = AFTER_HELP)]
+struct Cli {
+    /// Output format: table or json; `consume` also has raw and templates
+    #[arg(short, long, global = true, value_name = "FORMAT", value_parser = Printing::parse)]
+    output: Option<Printing>,
+    #[command(flatten)]
+    remote: connection::Args,
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// Create, show, change and delete topics
+    Topic(topic::Args),
+    /// Send records, one per line
+    Produce(produce::Args),
+    /// Read records
+    Consume(consume::Args),
+    /// Create, show, reset and delete consumer groups
+    Group(group::Args),
+    /// Show, redrive and drop the dead letters of a queue
+    Dlq(dlq::Args),
+    /// Show the open transactions, and abort one
+    Transaction(transaction::Args),
+    /// Copy topics of other clusters
+    Link(link::Args),
+    /// Show the cluster and manage its nodes
+    Cluster(cluster::Args),
+    /// Name clusters and select one
+    Context(context::Args),
+    /// Create the files with which a cluster uses TLS and has users
+    Keygen(keygen::Args),
+    /// Create users and tokens, and change permissions
+    User(user::Args),
+    /// Measure throughput and latency
+    Bench(bench::Args),
+    /// Explain the reasons in error messages
+    Errors(errors::Args),
+    /// Print a completion script for a shell
+    Completions(completions::Args),
+    /// Write the manual pages
+    Manual(manual::Args),
+    /// Check and print the configuration of a server
+    Config(config::Args),
+    /// Inspect log files on disk without a server
+    Log(log::Args),
+    /// Copy the data directory of a node while it runs
+    Backup(backup::Args),
+    /// Find faults of a cluster or a data directory
+    Doctor(doctor::Args),
+    /// Kill a leader of a temporary cluster and verify all records
+    Demo(demo::Args),
+    /// Start a cluster for development
+    Dev(dev::Args),
+    /// Start a node of a cluster
+    Serve(Box<serve::Args>),
+}
+
+const AFTER_HELP: &str = "\
+Examples:
+  quipu dev                                start a cluster for development
+  quipu topic create orders --partitions 6
+  quipu produce orders < orders.txt
+  quipu consume orders --from earliest
+  quipu group create billing --topic orders --from earliest
+  quipu consume --group billing            continue at the group's offsets
+  quipu doctor                             find faults and their remedies
+  quipu log verify /var/lib/quipu          check the checksums of all files
+
+Exit codes: 0 success, 1 failure or fault found, 2 invalid command line or configuration,
+3 not found, 4 unavailable or outcome unknown, 5 not allowed in the current state";
+
+/// Runs the command that the process was started with.
+pub fn main() -> ExitCode {
+    completions::complete_for_shell();
+    let cli = Cli::try_parse().unwrap_or_else(|error| exit_with_usage(&error));
+    let mut output = Output::new(cli.format());
+    let done = cli.run(&mut output).and_then(|verdict| output.flush().map(|()| verdict));
+    match done {
+        Ok(ExitStatus::Good) => ExitCode::SUCCESS,
+        Ok(ExitStatus::Bad) => ExitCode::from(EXIT_FAILED),
+        Ok(ExitStatus::Misconfigured) => ExitCode::from(EXIT_USAGE),
+        // The reader of a pipe has closed it, as `head` does.
+        Err(error) if is_broken_pipe(&error) => ExitCode::SUCCESS,
+        Err(error) => {
+            let _ = writeln!(io::stderr(), "{}", report(&error));
+            ExitCode::from(exit_code(&error))
+        }
+    }
+}
+
+/// Prints why the arguments are invalid, or the requested help, and exits.
+fn exit_with_usage(error: &clap::Error) -> ! {
+    // Without standard error, nothing can be reported.
+    let _ = error.print();
+    let args: Vec<String> = std::env::args().skip(1).collect();
+    if let Some(command) = other_tools::hint(&args).filter(|_| error.use_stderr()) {
+        let _ = writeln!(io::stderr(), "\nhint: {command}");
+    }
+    std::process::exit(error.exit_code())
+}
+
+impl Cli {
+    fn run(&self, output: &mut Output) -> anyhow::Result<ExitStatus> {
+        match &self.command {
+            Command::Topic(args) => {
+                self.call(async |client| topic::run(args, &client, output).await)
+            }
+            Command::Produce(args) => produce::run(args, &self.remote, output),
+            Command::Consume(args) => {
+                let printing = self.output.as_ref().unwrap_or(&Printing::Raw);
+                consume::run(args, printing, &self.remote, output)
+            }
+            Command::Group(args) => {
+                self.call(async |client| group::run(args, &client, output).await)
+            }
+            Command::Dlq(args) => self.call(async |client| dlq::run(args, &client, output).await),
+            Command::Transaction(args) => {
+                self.call(async |client| transaction::run(args, &client, output).await)
+            }
+            Command::Link(args) => self.call(async |client| link::run(args, &client, output).await),
+            Command::Cluster(args) => {
+                self.call(async |client| cluster::run(args, &client, output).await)
+            }
+            Command::Bench(args) => bench::run(args, &self.remote, output),
+            Command::Context(args) => context::run(args, output),
+            Command::Keygen(args) => keygen::run(args, output),
+            Command::User(args) => self.call(async |client| user::run(args, &client, output).await),
+            Command::Errors(args) => errors::run(args, output),
+            Command::Completions(args) => completions::run(args, output),
+            Command::Manual(args) => manual::run(args),
+            Command::Config(args) => config::run(args, output),
+            Command::Log(args) => log::run(args, output),
+            Command::Backup(args) => backup::run(args, output),
+            Command::Doctor(args) => doctor::run(args, &self.remote, output),
+            Command::Demo(args) => demo::run(args, output),
+            Command::Dev(args) => dev::run(args, output),
+            Command::Serve(args) => serve::run(args),
+        }
+    }
+
+    /// Runs a command with a client.
+    fn call<T: Into<ExitStatus>>(
+        &self,
+        command: impl AsyncFnOnce(Client) -> anyhow::Result<T>,
+    ) -> anyhow::Result<ExitStatus> {
+        Ok(self.remote.run(command)?.into())
+    }
+
+    /// Returns the format for data other than records. Exits if the format is for records only.
+    fn format(&self) -> Format {
+        let prints_records = matches!(self.command, Command::Consume(_));
+        match &self.output {
+            None => Format::Table,
+            Some(Printing::Format(format)) => *format,
+            Some(Printing::Raw | Printing::Template(_)) if prints_records => Format::Table,
+            Some(Printing::Raw | Printing::Template(_)) => {
+                let message = "this command prints a table or json: use -o table or -o json";
+                Self::command().error(ErrorKind::InvalidValue, message).exit()
+            }
+        }
+    }
+}
+
+/// The result of a command that did not fail.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum ExitStatus {
+    Good,
+    Bad,
+    Misconfigured,
+}
+
+impl From<()> for ExitStatus {
+    fn from((): ()) -> Self {
+        Self::Good
+    }
+}
+
+fn is_broken_pipe(error: &anyhow::Error) -> bool {
+    let source = error.root_cause().downcast_ref::<io::Error>();
+    source.is_some_and(|source| source.kind() == io::ErrorKind::BrokenPipe)
+}
+
+/// Returns the lines that report an error: the error, its causes and a hint.
+fn report(error: &anyhow::Error) -> String {
+    let advice = advice(error).map_or(String::new(), |advice| format!("\nhint: {advice}"));
+    format!("error: {}{advice}", message(error))
+}
+
+/// Returns the error and its causes, except causes that its text contains already.
+fn message(error: &anyhow::Error) -> String {
+    let mut message = error.to_string();
+    for cause in error.chain().skip(1).map(ToString::to_string) {
+        if !message.contains(&cause) {
+            message = format!("{message}: {cause}");
+        }
+    }
+    message
+}
+
+fn exit_code(error: &anyhow::Error) -> u8 {
+    if let Some(error) = remote_error(error) {
+        return remote_exit_code(error);
+    }
+    if error.is::<Diagnosis>() {
+        return EXIT_UNAVAILABLE;
+    }
+    if error.is::<errors::UnknownReason>() || error.is::<context::UnknownContext>() {
+        return EXIT_NOT_FOUND;
+    }
+    if error.is::<server_config::Error>()
+        || error.is::<connection::InvalidVariable>()
+        || error.is::<connection::InvalidAuthorities>()
+        || error.is::<connection::UnreadableToken>()
+    {
+        return EXIT_USAGE;
+    }
+    match error.downcast_ref::<Error>() {
+        Some(Error::UnknownLog { .. }) => EXIT_NOT_FOUND,
+        Some(Error::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
+            EXIT_NOT_FOUND
+        }
+        _ => EXIT_FAILED,
+    }
+}
+
+fn remote_exit_code(error: &client::Error) -> u8 {
+    use client::Error as E;
+    match error {
+        E::NotFound(_) | E::OffsetOutOfRange(_) => EXIT_NOT_FOUND,
+        E::Unavailable(_) | E::ResourceExhausted(_) | E::OutcomeUnknown(_) => EXIT_UNAVAILABLE,
+        E::FailedPrecondition(_) | E::AlreadyExists(_) | E::Fenced(_) => EXIT_PRECONDITION,
+        E::InvalidRequest(_) | E::DataLoss(_) | E::Internal(_) => EXIT_FAILED,
+        E::Record(_) | E::CorruptBatch { .. } | E::Closed => EXIT_FAILED,
+    }
+}
+
+fn remote_error(error: &anyhow::Error) -> Option<&client::Error> {
+    error.downcast_ref()
+}
+
+/// Returns the next step for the user.
+fn advice(error: &anyhow::Error) -> Option<&str> {
+    if let Some(diagnosis) = error.downcast_ref::<Diagnosis>() {
+        return Some(&diagnosis.remedy);
+    }
+    match error.downcast_ref::<Hint>() {
+        Some(hint) => Some(&hint.text),
+        None => match remote_error(error) {
+            Some(error) if is_future_time(error) => {
+                Some("add --allow-future to skip all existing records")
+            }
+            Some(error) => error.hint(),
+            None => storage_advice(storage_error(error)?),
+        },
+    }
+}
+
+/// Returns true if the server refused a start time because it is in the future.
+fn is_future_time(error: &client::Error) -> bool {
+    let metadata = error.failure().map(|failure| &failure.metadata);
+    metadata.and_then(|values| values.get("field")).is_some_and(|field| field == "time_ms")
+}
+
+fn storage_error(error: &anyhow::Error) -> Option<&Error> {
+    match error.downcast_ref() {
+        Some(ServeError::Storage(error)) => Some(error),
+        _ => error.downcast_ref(),
+    }
+}
+
+fn storage_advice(error: &Error) -> Option<&'static str> {
+    match error {
+        Error::UnknownLog { .. } => Some("list all logs with `quipu log stats DIR`"),
+        Error::Io { source, .. } => match source.kind() {
+            io::ErrorKind::NotFound => Some("check the path: it is the server's data directory"),
+            io::ErrorKind::PermissionDenied => {
+                Some("run this as the user that owns the data directory")
+            }
+            _ => None,
+        },
+        Error::NotADataDirectory { .. } => Some(
+            "use a data directory (it has a file format.toml), a directory logs/<id> in it, or a \
+             .seg file",
+        ),
+        _ => None,
+    }
+}

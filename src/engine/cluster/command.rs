@@ -1,0 +1,623 @@
+//! Commands of the metadata log, and their encoding.
+//!
+//! Commands, rejections and checkpoints are protobuf messages. The tag of a field identifies it on
+//! disk and is never reused. An unknown command stops the replica: if it skipped the command, its
+//! state would differ from the others.
+
+use std::collections::BTreeMap;
+
+use prost::Message;
+pub use quipu_protocol::types::Id;
+use quipu_protocol::types::{Level, NodeId, ReplicaId};
+
+pub use super::links::{Gap, Link, LinkAccess, SetOriginGroups};
+pub use super::role::{
+    Follow, HandOverTo, OriginTopic, RemoteTopic, RoleEvent, RoleState, Seal, SealAt, TopicRole,
+    YieldTo,
+};
+pub use super::timeline::RecordTime;
+use super::timeline::Timeline;
+pub use super::topic::{
+    ADDITIONS_MAX, CLEANUP_POLICY, Partition, PartitionAddition, Recovery, Retention, Topic,
+    TopicConfig, is_compacted, keeps_all, log_of, topic_id, topic_number, topic_of,
+};
+pub use super::users::{Grant, SetUser, User, UserToken};
+use crate::group::{
+    AlterGroup, CreateGroup, DeleteGroup, Group, JoinGroup, LeaveGroups, LeavePartitions,
+    RaiseGenerations, ReleaseAssignments, SetClassicMembers, SetLinkGroup, SetTargetAssignment,
+};
+
+/// Administrative state of a node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, prost::Enumeration)]
+#[repr(i32)]
+pub enum NodeState {
+    /// The node has all roles.
+    Active = 0,
+    /// The node keeps its replicas but must not lead.
+    Draining = 1,
+    /// The node gives up its replicas and leaves the cluster.
+    Decommissioning = 2,
+}
+
+/// A node in the metadata.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Node {
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    /// Number of the node's data directory, unique in the cluster. Part of the id of its metadata
+    /// replica.
+    #[prost(uint64, tag = "2")]
+    pub incarnation: u64,
+    /// Id of the data directory.
+    #[prost(message, required, tag = "3")]
+    pub directory: Id,
+    /// Address for clients.
+    #[prost(string, tag = "4")]
+    pub address: String,
+    /// Address for other nodes.
+    #[prost(string, tag = "5")]
+    pub peer_address: String,
+    /// Rack, or empty.
+    #[prost(string, tag = "6")]
+    pub rack: String,
+    #[prost(string, tag = "7")]
+    pub version: String,
+    #[prost(enumeration = "NodeState", tag = "8")]
+    pub state: i32,
+    /// Address for metrics and health checks, or empty.
+    #[prost(string, tag = "9")]
+    pub http_address: String,
+    /// True if the node has TLS. Then its messages count only with TLS.
+    #[prost(bool, tag = "10")]
+    pub has_tls: bool,
+    /// See [`Self::supported_level`].
+    #[prost(uint32, tag = "11")]
+    pub level: u32,
+}
+
+impl Node {
+    /// Returns the node's id.
+    pub fn node_id(&self) -> NodeId {
+        NodeId(self.id)
+    }
+
+    /// Returns the id of the node's metadata replica.
+    pub fn metadata_replica(&self) -> ReplicaId {
+        ReplicaId::new(self.node_id(), self.incarnation)
+    }
+
+    /// Returns the highest level that the version of the node supports.
+    pub fn supported_level(&self) -> Level {
+        Level(self.level).max(Level::FIRST)
+    }
+}
+
+/// Another cluster.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct RemoteCluster {
+    #[prost(message, required, tag = "1")]
+    pub id: Id,
+    /// Addresses for clients.
+    #[prost(string, repeated, tag = "2")]
+    pub servers: Vec<String>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, prost::Enumeration)]
+#[repr(i32)]
+pub enum HandOverPhase {
+    /// The origin seals the topics, and the copies wait for the seals. The hand-over can be aborted.
+    Sealing = 0,
+    /// This cluster has all records, and the origin has to confirm the new owner. Only its answer ends
+    /// the hand-over.
+    Confirming = 1,
+}
+
+/// A hand-over of topics from the origin to this cluster.
+#[derive(Clone, PartialEq, Eq, Hash, Message)]
+pub struct HandOver {
+    /// Random id, part of the seals.
+    #[prost(message, required, tag = "1")]
+    pub token: Id,
+    #[prost(message, repeated, tag = "2")]
+    pub topics: Vec<MovingTopic>,
+    #[prost(enumeration = "HandOverPhase", tag = "3")]
+    pub phase: i32,
+    /// True if groups may skip records that the origin has and this cluster has deleted.
+    #[prost(bool, tag = "4")]
+    pub may_skip_records: bool,
+}
+
+/// A topic that moves to this cluster.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Message)]
+pub struct MovingTopic {
+    /// Id in this cluster.
+    #[prost(message, required, tag = "1")]
+    pub id: Id,
+    #[prost(message, required, tag = "2")]
+    pub origin: Id,
+    /// Version of its role in the origin, before the hand-over.
+    #[prost(uint64, tag = "3")]
+    pub origin_version: u64,
+    /// Owner epoch of this cluster after the hand-over.
+    #[prost(uint64, tag = "4")]
+    pub owner_epoch: u64,
+}
+
+/// Registers a node, or updates its properties.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct RegisterNode {
+    /// The node. Its incarnation and state are ignored.
+    #[prost(message, required, tag = "1")]
+    pub node: Node,
+    /// True for a node of the bootstrap, which has incarnation 1.
+    #[prost(bool, tag = "2")]
+    pub is_initial: bool,
+    /// The lost data directory that this one replaces.
+    #[prost(message, optional, tag = "3")]
+    pub replaces: Option<Id>,
+}
+
+/// Continues the cluster with the metadata of one node, after the majority of its replicas was lost.
+///
+/// Later entries may be lost that have used ids, so the ids continue far above the known ones.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct RecoverMetadata {
+    #[prost(uint64, tag = "1")]
+    pub node: u64,
+    /// Its new incarnation. The other nodes get new ones, too, and copy the metadata again.
+    #[prost(uint64, tag = "2")]
+    pub incarnation: u64,
+    /// The new id of its data directory.
+    #[prost(message, required, tag = "3")]
+    pub directory: Id,
+}
+
+/// Gives a node a new replica of the metadata, because the log of the present one contradicts that of the others. The
+/// other replicas on the node stay.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct ReplaceMetadata {
+    #[prost(uint64, tag = "1")]
+    pub node: u64,
+    /// Its present incarnation.
+    #[prost(uint64, tag = "2")]
+    pub incarnation: u64,
+}
+
+/// Sets the administrative state of a node.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct SetNodeState {
+    #[prost(uint64, tag = "1")]
+    pub node: u64,
+    #[prost(enumeration = "NodeState", tag = "2")]
+    pub state: i32,
+}
+
+/// Removes a node without replicas from the cluster.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct RemoveNode {
+    #[prost(uint64, tag = "1")]
+    pub node: u64,
+}
+
+/// Nodes of a partition.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Placement {
+    /// The nodes, the preferred leader first.
+    #[prost(uint64, repeated, tag = "1")]
+    pub nodes: Vec<u64>,
+}
+
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct CreateTopic {
+    /// See [`State::next_topic_id`](super::State::next_topic_id).
+    #[prost(message, required, tag = "1")]
+    pub id: Id,
+    #[prost(string, tag = "2")]
+    pub name: String,
+    #[prost(message, required, tag = "3")]
+    pub config: TopicConfig,
+    /// Nodes of its partitions.
+    #[prost(message, repeated, tag = "4")]
+    pub partitions: Vec<Placement>,
+    /// See [`Topic::kafka_config`].
+    #[prost(btree_map = "string, string", tag = "5")]
+    pub kafka_config: BTreeMap<String, String>,
+}
+
+/// Changes the configuration of a topic.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct AlterTopic {
+    #[prost(message, required, tag = "1")]
+    pub id: Id,
+    /// The complete new configuration.
+    #[prost(message, required, tag = "2")]
+    pub config: TopicConfig,
+    /// The current configuration, as known by the caller.
+    #[prost(message, required, tag = "3")]
+    pub previous: TopicConfig,
+    /// The complete new [`Topic::kafka_config`].
+    #[prost(btree_map = "string, string", tag = "4")]
+    pub kafka_config: BTreeMap<String, String>,
+    /// The current one, as known by the caller.
+    #[prost(btree_map = "string, string", tag = "5")]
+    pub previous_kafka_config: BTreeMap<String, String>,
+}
+
+/// Adds partitions to a topic.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct AddPartitions {
+    #[prost(message, required, tag = "1")]
+    pub id: Id,
+    /// Current number of partitions.
+    #[prost(uint32, tag = "2")]
+    pub from: u32,
+    /// Nodes of the new partitions.
+    #[prost(message, repeated, tag = "3")]
+    pub partitions: Vec<Placement>,
+    /// The new value of [`Topic::additions`].
+    #[prost(message, repeated, tag = "4")]
+    pub additions: Vec<PartitionAddition>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct DeleteTopic {
+    #[prost(message, required, tag = "1")]
+    pub id: Id,
+}
+
+/// Starts a reassignment of a partition's replicas to other nodes.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct MovePartition {
+    #[prost(message, required, tag = "1")]
+    pub id: Id,
+    #[prost(uint32, tag = "2")]
+    pub partition: u32,
+    /// Current replicas, as known by the caller.
+    #[prost(uint64, repeated, tag = "3")]
+    pub replicas: Vec<u64>,
+    /// The new nodes, the preferred leader first.
+    #[prost(uint64, repeated, tag = "4")]
+    pub nodes: Vec<u64>,
+    /// Replicas after the current reassignment, which this one replaces. As known by the caller.
+    #[prost(uint64, repeated, tag = "5")]
+    pub target_replicas: Vec<u64>,
+}
+
+/// Replaces a lost replica by a new one on the same node.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct ReplaceReplica {
+    #[prost(message, required, tag = "1")]
+    pub id: Id,
+    #[prost(uint32, tag = "2")]
+    pub partition: u32,
+    #[prost(uint64, tag = "3")]
+    pub replica: u64,
+}
+
+/// Completes the reassignment of a partition.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct CompleteReassignment {
+    #[prost(message, required, tag = "1")]
+    pub id: Id,
+    #[prost(uint32, tag = "2")]
+    pub partition: u32,
+    /// Replicas of the reassignment.
+    #[prost(uint64, repeated, tag = "3")]
+    pub target_replicas: Vec<u64>,
+}
+
+/// Recovers a partition that lost its majority from the copy of its log on one node.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct RecoverPartition {
+    #[prost(message, required, tag = "1")]
+    pub id: Id,
+    #[prost(uint32, tag = "2")]
+    pub partition: u32,
+    /// All replicas known by the caller, including those of an unfinished reassignment.
+    #[prost(uint64, repeated, tag = "3")]
+    pub replicas: Vec<u64>,
+    /// Nodes of the new replicas. The first one has the copy.
+    #[prost(uint64, repeated, tag = "4")]
+    pub nodes: Vec<u64>,
+    /// See [`Recovery::leader_epoch`].
+    #[prost(uint64, tag = "5")]
+    pub leader_epoch: u64,
+    /// See [`Recovery::log_end_offset`].
+    #[prost(uint64, tag = "6")]
+    pub log_end_offset: u64,
+}
+
+/// Allocates producer ids to a node.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct AllocateProducerIds {
+    /// Number of ids.
+    #[prost(uint64, tag = "1")]
+    pub count: u64,
+    /// First id of the cluster. Each cluster has its own range, because producers continue in
+    /// another cluster after a hand-over.
+    #[prost(uint64, tag = "2")]
+    pub first: u64,
+}
+
+/// Creates or changes a link.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct SetLink {
+    /// The new settings: see [`Link::settings`].
+    #[prost(message, required, tag = "1")]
+    pub link: Link,
+    /// The current settings, as known by the caller. Missing to create the link.
+    #[prost(message, optional, tag = "2")]
+    pub previous: Option<Link>,
+    /// Addresses of the origin's nodes.
+    #[prost(string, repeated, tag = "3")]
+    pub nodes: Vec<String>,
+}
+
+/// Deletes a link. Its topics are kept.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct RemoveLink {
+    /// Empty to forget a cluster without a link.
+    #[prost(string, tag = "1")]
+    pub name: String,
+    /// A cluster that is gone for good. This one forgets it, with the records that it keeps for it.
+    #[prost(message, optional, tag = "2")]
+    pub lost_cluster: Option<Id>,
+}
+
+/// Creates a topic that copies one of another cluster.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct CreateMirror {
+    #[prost(message, required, tag = "1")]
+    pub topic: CreateTopic,
+    #[prost(message, required, tag = "2")]
+    pub origin: OriginTopic,
+    /// Owner epoch of the copied topic.
+    #[prost(uint64, tag = "3")]
+    pub owner_epoch: u64,
+    /// See [`Topic::root`].
+    #[prost(message, required, tag = "4")]
+    pub root: Id,
+    /// See [`Topic::additions`].
+    #[prost(message, repeated, tag = "5")]
+    pub additions: Vec<PartitionAddition>,
+}
+
+/// Adopts a new configuration of the copied topic.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct AlterMirror {
+    #[prost(message, required, tag = "1")]
+    pub id: Id,
+    /// The new configuration in the other cluster.
+    #[prost(message, required, tag = "2")]
+    pub config: TopicConfig,
+    /// See [`Topic::kafka_config`].
+    #[prost(btree_map = "string, string", tag = "3")]
+    pub kafka_config: BTreeMap<String, String>,
+}
+
+/// Replaces the hand-over of a link, if it is still in the expected phase.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct SetHandOver {
+    #[prost(string, tag = "1")]
+    pub link: String,
+    #[prost(message, optional, tag = "2")]
+    pub before: Option<HandOver>,
+    #[prost(message, optional, tag = "3")]
+    pub after: Option<HandOver>,
+}
+
+/// Makes copied topics accept records, and creates the groups of the origin that read them.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct OpenMirrors {
+    #[prost(string, tag = "1")]
+    pub link: String,
+    /// The hand-over, which must be the current one unless `is_forced`.
+    #[prost(message, required, tag = "2")]
+    pub hand_over: HandOver,
+    /// True to continue without the origin.
+    #[prost(bool, tag = "3")]
+    pub is_forced: bool,
+}
+
+/// Changes the roles of topics: either all, or none if one of the events is late.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct ChangeRoles {
+    #[prost(message, repeated, tag = "1")]
+    pub changes: Vec<RoleChange>,
+    /// The other cluster, with its current addresses.
+    #[prost(message, optional, tag = "2")]
+    pub cluster: Option<RemoteCluster>,
+}
+
+/// An event for the role of a topic.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct RoleChange {
+    #[prost(message, required, tag = "1")]
+    pub topic: Id,
+    /// The event. Missing if a newer version wrote it.
+    #[prost(oneof = "RoleEvent", tags = "2, 3, 4, 5, 6, 7")]
+    pub event: Option<RoleEvent>,
+}
+
+/// The settings of a rebalance, during which replicas move until all nodes have about the same number.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct Rebalance {
+    /// Maximum number of bytes per second that each node sends to new replicas. Zero for no limit.
+    #[prost(uint64, tag = "1")]
+    pub rate_bytes: u64,
+    /// Index of the command that started it.
+    #[prost(uint64, tag = "2")]
+    pub index: u64,
+}
+
+/// Starts, changes or ends the rebalance.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct SetRebalance {
+    /// See [`Rebalance::rate_bytes`]. Missing to end the rebalance.
+    #[prost(uint64, optional, tag = "1")]
+    pub rate_bytes: Option<u64>,
+    /// Index of the rebalance to end. Missing for any.
+    #[prost(uint64, optional, tag = "2")]
+    pub index: Option<u64>,
+}
+
+/// Finalizes an upgrade now or later: the cluster uses a level that all nodes support.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct SetLevel {
+    #[prost(uint32, tag = "1")]
+    pub level: u32,
+    /// The time from which on the cluster uses the level, if all replicas stay healthy. In milliseconds since 1970.
+    /// Missing to use it now.
+    #[prost(int64, optional, tag = "2")]
+    pub at_ms: Option<i64>,
+}
+
+/// Declares the commands: each with its tag, below the level to which it belongs.
+macro_rules! commands {
+    ($($level:path => { $($tag:tt $name:ident,)+ })+) => {
+        /// Type of a command.
+        #[derive(Clone, PartialEq, Eq, prost::Oneof)]
+        #[allow(clippy::large_enum_variant, reason = "commands are few")]
+        pub enum CommandKind {
+            $($(#[prost(message, tag = $tag)] $name($name),)+)+
+        }
+
+        /// A command of the metadata log.
+        #[derive(Clone, PartialEq, Eq, Message)]
+        pub struct Command {
+            /// The command. Missing if a newer version wrote it.
+            #[prost(oneof = "CommandKind", tags($($($tag,)+)+))]
+            pub kind: Option<CommandKind>,
+        }
+
+        impl Command {
+            /// Returns the level to which the command belongs. A new field belongs to a new level if it is set.
+            pub fn level(&self) -> Level {
+                match self.kind {
+                    $(Some($(CommandKind::$name(_))|+) => $level,)+
+                    None => Level::FIRST,
+                }
+            }
+        }
+    };
+}
+
+/// Its addresses are stored, because this cluster shares topics with it.
+type SetCluster = RemoteCluster;
+type NoteGap = Gap;
+
+// `docs/storage-format.md` has the next tag.
+commands! {
+    Level::FIRST => {
+        1 RegisterNode,
+        2 SetNodeState,
+        3 RemoveNode,
+        4 CreateTopic,
+        5 AlterTopic,
+        6 AddPartitions,
+        7 DeleteTopic,
+        8 MovePartition,
+        9 ReplaceReplica,
+        10 CompleteReassignment,
+        11 AllocateProducerIds,
+        12 CreateGroup,
+        13 DeleteGroup,
+        14 JoinGroup,
+        15 LeaveGroups,
+        16 SetTargetAssignment,
+        17 ReleaseAssignments,
+        18 RaiseGenerations,
+        19 RecoverPartition,
+        20 SetLink,
+        21 RemoveLink,
+        22 CreateMirror,
+        23 AlterMirror,
+        24 SetOriginGroups,
+        25 SetHandOver,
+        26 OpenMirrors,
+        29 RecoverMetadata,
+        32 RecordTime,
+        33 SetRebalance,
+        34 ChangeRoles,
+        35 SetCluster,
+        38 SetLinkGroup,
+        40 NoteGap,
+        41 SetUser,
+        42 AlterGroup,
+        43 SetClassicMembers,
+        44 LeavePartitions,
+        45 ReplaceMetadata,
+        46 SetLevel,
+    }
+}
+
+impl From<CommandKind> for Command {
+    fn from(kind: CommandKind) -> Self {
+        Self { kind: Some(kind) }
+    }
+}
+
+/// The state after an entry.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Checkpoint {
+    /// Index of the entry.
+    #[prost(uint64, tag = "1")]
+    pub applied_index: u64,
+    /// The nodes, by id.
+    #[prost(message, repeated, tag = "2")]
+    pub nodes: Vec<Node>,
+    /// The topics, by id.
+    #[prost(message, repeated, tag = "3")]
+    pub topics: Vec<Topic>,
+    /// The next incarnation of a node or a replica.
+    #[prost(uint64, tag = "5")]
+    pub next_incarnation: u64,
+    #[prost(uint64, tag = "6")]
+    pub next_producer_id: u64,
+    /// Data directories of removed nodes.
+    #[prost(message, repeated, tag = "7")]
+    pub gone: Vec<Id>,
+    /// The consumer groups, by id.
+    #[prost(message, repeated, tag = "8")]
+    pub groups: Vec<Group>,
+    /// The level that the cluster uses.
+    #[prost(uint32, tag = "9")]
+    pub level: u32,
+    /// The links, by name.
+    #[prost(message, repeated, tag = "10")]
+    pub links: Vec<Link>,
+    /// The time of the cluster.
+    #[prost(message, required, tag = "12")]
+    pub timeline: Timeline,
+    /// The current rebalance, if any.
+    #[prost(message, optional, tag = "13")]
+    pub rebalance: Option<Rebalance>,
+    /// The gaps of copied partitions.
+    #[prost(message, repeated, tag = "11")]
+    pub gaps: Vec<Gap>,
+    /// Other clusters that share topics with this one, by id.
+    #[prost(message, repeated, tag = "14")]
+    pub clusters: Vec<RemoteCluster>,
+    /// The users, by name.
+    #[prost(message, repeated, tag = "15")]
+    pub users: Vec<User>,
+    /// The incarnations that the lost ends of the metadata may have used.
+    #[prost(message, repeated, tag = "16")]
+    pub lost_incarnations: Vec<IncarnationRange>,
+    /// Topics with lower [numbers](topic_number) that are not in `topics` were deleted.
+    #[prost(uint64, tag = "17")]
+    pub deleted_below: u64,
+    /// An upgrade that will be finalized.
+    #[prost(message, optional, tag = "18")]
+    pub upgrade: Option<SetLevel>,
+}
+
+/// Incarnations of nodes and replicas.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct IncarnationRange {
+    #[prost(uint64, tag = "1")]
+    pub start: u64,
+    /// Exclusive.
+    #[prost(uint64, tag = "2")]
+    pub end: u64,
+}

@@ -1,0 +1,502 @@
+//! The effect of commands for links and hand-overs on the state of the cluster.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
+
+use prost::Message;
+use quipu_protocol::types::CollectMap as _;
+
+use super::command::{
+    AlterMirror, ChangeRoles, CreateMirror, HandOver, HandOverPhase, Id, OpenMirrors, OriginTopic,
+    RemoteCluster, RemoveLink, RoleChange, RoleEvent, RoleState, SetHandOver, SetLink, Topic,
+    TopicConfig, TopicRole,
+};
+use super::error::Rejection;
+use super::state::{CommandResult, State, unknown};
+use crate::group::subscription::{moved_topic, reads};
+use crate::group::{DeleteGroup, Group, Mode, TopicStartOffsets, link_group_name};
+
+/// Maximum number of links to other clusters, and of known clusters.
+const LINKS_MAX: usize = 64;
+/// Maximum number of topics and patterns of a link, in each of its lists.
+const LINK_TOPICS_MAX: usize = 1_000;
+
+/// A link to another cluster, the origin, whose topics are copied.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Link {
+    #[prost(string, tag = "1")]
+    pub name: String,
+    /// Id of the origin.
+    #[prost(message, required, tag = "2")]
+    pub cluster: Id,
+    /// Addresses of the origin for clients: those that the operator gave, and those of its nodes.
+    #[prost(string, repeated, tag = "3")]
+    pub servers: Vec<String>,
+    /// Names and patterns of the copied topics.
+    #[prost(string, repeated, tag = "4")]
+    pub topics: Vec<String>,
+    /// Names and patterns of topics that are not copied.
+    #[prost(string, repeated, tag = "5")]
+    pub excluded_topics: Vec<String>,
+    #[prost(bool, tag = "6")]
+    pub is_paused: bool,
+    /// The hand-overs of topics to this cluster that have not ended.
+    #[prost(message, repeated, tag = "7")]
+    pub hand_overs: Vec<HandOver>,
+    /// The consumer groups of the origin. They continue here when topics are handed over.
+    #[prost(message, repeated, tag = "8")]
+    pub groups: Vec<Group>,
+    /// Name of the copies, with `*` for the name of the copied topic. Empty for the same name.
+    #[prost(string, tag = "9")]
+    pub rename: String,
+    /// Maximum number of bytes per second that the cluster receives. Zero for no limit.
+    #[prost(uint64, tag = "10")]
+    pub rate_bytes: u64,
+    /// Addresses that the operator gave.
+    #[prost(string, repeated, tag = "11")]
+    pub given_servers: Vec<String>,
+    /// Names of copied topics whose copies were deleted. The link does not create them again. Names that the origin no
+    /// longer has are removed.
+    #[prost(string, repeated, tag = "12")]
+    pub deleted_topics: Vec<String>,
+    /// Missing for an origin without TLS.
+    #[prost(message, optional, tag = "13")]
+    pub access: Option<LinkAccess>,
+}
+
+/// The access to an origin with TLS. Its `Debug` hides the token.
+#[derive(Clone, PartialEq, Eq, Hash, Message)]
+#[prost(skip_debug)]
+pub struct LinkAccess {
+    /// The certificates of the origin, in PEM form.
+    #[prost(string, tag = "1")]
+    pub ca: String,
+    /// The token of a user of the origin, as text.
+    #[prost(string, tag = "2")]
+    pub token: String,
+}
+
+impl fmt::Debug for LinkAccess {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("LinkAccess").finish_non_exhaustive()
+    }
+}
+
+/// Stores the consumer groups of an origin.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct SetOriginGroups {
+    #[prost(string, tag = "1")]
+    pub link: String,
+    #[prost(message, repeated, tag = "2")]
+    pub groups: Vec<Group>,
+}
+
+/// Records that are missing in a copied partition, because the origin deleted them first.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct Gap {
+    #[prost(message, required, tag = "1")]
+    pub topic: Id,
+    #[prost(uint32, tag = "2")]
+    pub partition: u32,
+    /// Offset of the first missing record.
+    #[prost(uint64, tag = "3")]
+    pub first_offset: u64,
+    /// Offset after the last missing record.
+    #[prost(uint64, tag = "4")]
+    pub end_offset: u64,
+    /// Number of missing records.
+    #[prost(uint64, tag = "5")]
+    pub records: u64,
+    /// Time of the last change, in milliseconds since 1970. Ignored in the command.
+    #[prost(int64, tag = "6")]
+    pub time_ms: i64,
+}
+
+impl Link {
+    /// Returns the link without what the cluster itself changes.
+    pub fn settings(&self) -> Self {
+        Self { servers: Vec::new(), hand_overs: Vec::new(), groups: Vec::new(), ..self.clone() }
+    }
+
+    /// Adds the addresses that the nodes of the origin have now to those that the operator gave, and
+    /// removes all others.
+    pub fn set_servers(&mut self, nodes: &[String]) {
+        self.servers.clone_from(&self.given_servers);
+        let new = nodes.iter().filter(|node| !self.given_servers.contains(node));
+        self.servers.extend(new.cloned());
+    }
+
+    /// Returns the name that the copy of a topic has in this cluster.
+    pub fn copy_name(&self, topic: &str) -> String {
+        if self.rename.is_empty() { topic.to_owned() } else { self.rename.replace('*', topic) }
+    }
+
+    /// Returns the name that the topic of a copy has in the origin.
+    pub fn original_name<'a>(&self, copy: &'a str) -> &'a str {
+        let (before, after) = self.rename.split_once('*').unwrap_or_default();
+        let name = copy.strip_prefix(before).and_then(|name| name.strip_suffix(after));
+        name.unwrap_or(copy)
+    }
+}
+
+impl State {
+    /// Returns the links to other clusters, by name.
+    pub fn links(&self) -> impl ExactSizeIterator<Item = &Link> {
+        self.links.values()
+    }
+
+    pub fn link(&self, name: &str) -> Option<&Link> {
+        self.links.get(name)
+    }
+
+    /// Returns the link through which a topic is copied, if there is one.
+    pub fn link_of(&self, topic: &Topic) -> Option<&Link> {
+        self.link_to(topic.origin()?)
+    }
+
+    fn link_to(&self, origin: OriginTopic) -> Option<&Link> {
+        let is_its = |link: &&Link| {
+            link.cluster == origin.remote.cluster && link.rename.is_empty() != origin.is_renamed
+        };
+        self.links.values().find(is_its)
+    }
+
+    /// Notes that a topic is deleted. If it is a copy, its link does not create it again.
+    pub(super) fn note_deleted_copy(&mut self, topic: &Topic) {
+        let Some(link) = self.link_of(topic).map(|link| link.name.clone()) else { return };
+        let link = self.links.get_mut(&link).expect("the link was just found");
+        let original = link.original_name(&topic.name).to_owned();
+        if !link.deleted_topics.contains(&original) {
+            link.deleted_topics.push(original);
+        }
+    }
+
+    /// Returns the other clusters that share topics with this one, by id.
+    pub fn clusters(&self) -> impl ExactSizeIterator<Item = &RemoteCluster> {
+        self.clusters.values()
+    }
+
+    /// Returns another cluster that shares topics with this one.
+    pub fn cluster(&self, id: Id) -> Option<&RemoteCluster> {
+        self.clusters.get(&id)
+    }
+
+    pub(super) fn set_cluster(
+        &mut self,
+        cluster: &RemoteCluster,
+    ) -> Result<CommandResult, Rejection> {
+        if self.clusters.len() >= LINKS_MAX && !self.clusters.contains_key(&cluster.id) {
+            return Err(Rejection::LimitReached(LINKS_MAX as u64));
+        }
+        self.note_cluster(cluster);
+        Ok(0)
+    }
+
+    /// Stores the addresses of another cluster, also for its links.
+    fn note_cluster(&mut self, cluster: &RemoteCluster) {
+        for link in self.links.values_mut().filter(|link| link.cluster == cluster.id) {
+            link.set_servers(&cluster.servers);
+        }
+        self.clusters.insert(cluster.id, cluster.clone());
+    }
+
+    pub(super) fn create_mirror(
+        &mut self,
+        create: &CreateMirror,
+    ) -> Result<CommandResult, Rejection> {
+        let is_deleted = |link: &Link| {
+            let original = link.original_name(&create.topic.name);
+            link.deleted_topics.iter().any(|deleted| deleted == original)
+        };
+        // The copy was deleted after the leader had compared the topics.
+        if self.link_to(create.origin).is_some_and(is_deleted) {
+            return Err(Rejection::Stale);
+        }
+        let result = self.create_topic(&create.topic)?;
+        let topic = self.topics.get_mut(&create.topic.id).expect("the topic was just created");
+        topic.role = TopicRole::of_copy(create.origin, create.owner_epoch);
+        topic.origin_kafka_config.clone_from(&create.topic.kafka_config);
+        topic.root = Some(create.root);
+        topic.additions.clone_from(&create.additions);
+        Ok(result)
+    }
+
+    /// Changes the roles of topics, and updates the groups that read them.
+    pub(super) fn change_roles(
+        &mut self,
+        change: &ChangeRoles,
+    ) -> Result<CommandResult, Rejection> {
+        let mut roles = Vec::new();
+        for change in &change.changes {
+            let topic = self.topics.get(&change.topic).ok_or_else(|| unknown(change.topic))?;
+            let event = change.event.as_ref().ok_or(Rejection::Stale)?;
+            roles.push((change.topic, topic.role.next(event)?));
+        }
+        if let Some(cluster) = &change.cluster {
+            self.note_cluster(cluster);
+        }
+        let is_opened = |change: &&RoleChange| matches!(change.event, Some(RoleEvent::TakeOver(_)));
+        let opened: Vec<_> = change.changes.iter().filter(is_opened).map(|c| c.topic).collect();
+        let mut moved = Vec::new();
+        for (id, role) in roles {
+            let topic = self.topics.get_mut(&id).expect("the topic was just found");
+            let before = topic.successor();
+            topic.role = role;
+            moved.extend((topic.successor() != before).then_some((id, before.is_none())));
+        }
+        self.move_groups(&moved);
+        let opened: Vec<_> = opened.iter().filter_map(|id| self.topics.get(id)).collect();
+        self.groups.reopen(&opened);
+        Ok(0)
+    }
+
+    /// Adopts what has changed in the configuration of the copied topic, except for the durability, which is fixed.
+    pub(super) fn alter_mirror(&mut self, alter: &AlterMirror) -> Result<CommandResult, Rejection> {
+        let topic = self.topics.get_mut(&alter.id).ok_or_else(|| unknown(alter.id))?;
+        let Some(RoleState::Copy(origin)) = &mut topic.role.state else {
+            return Err(Rejection::Stale);
+        };
+        if origin.config != alter.config {
+            origin.config = alter.config;
+            topic.config = TopicConfig { is_memory: topic.config.is_memory, ..alter.config };
+        }
+        if topic.origin_kafka_config != alter.kafka_config {
+            topic.origin_kafka_config.clone_from(&alter.kafka_config);
+            topic.kafka_config.clone_from(&alter.kafka_config);
+        }
+        Ok(0)
+    }
+
+    pub(super) fn set_link(&mut self, set: &SetLink) -> Result<CommandResult, Rejection> {
+        let SetLink { link, previous, nodes } = set;
+        let is_taken = |other: &&Link| {
+            // A topic can have two copies: one with its name, and one with another name.
+            (other.cluster, other.rename.is_empty()) == (link.cluster, link.rename.is_empty())
+                && (previous.is_none() || other.name != link.name)
+        };
+        if let Some(other) = self.links.values().find(is_taken) {
+            return Err(Rejection::LinkExists(other.name.clone()));
+        }
+        match (self.links.get(&link.name), previous) {
+            (Some(_), None) => return Err(Rejection::LinkExists(link.name.clone())),
+            (None, Some(_)) => return Err(Rejection::UnknownLink(link.name.clone())),
+            (None, None) if self.links.len() >= LINKS_MAX => {
+                return Err(Rejection::LimitReached(LINKS_MAX as u64));
+            }
+            // Otherwise, the caller would undo a change that another one has just made.
+            (Some(known), Some(previous)) if known.settings() != *previous => {
+                return Err(Rejection::Stale);
+            }
+            _ => {}
+        }
+        if link.topics.is_empty()
+            || link.topics.len().max(link.excluded_topics.len()) > LINK_TOPICS_MAX
+        {
+            let text = format!("a link must have 1 to {LINK_TOPICS_MAX} topics or patterns");
+            return Err(Rejection::Invalid(text));
+        }
+        let mut link = link.clone();
+        if let Some(known) = self.links.remove(&link.name) {
+            link = Link { hand_overs: known.hand_overs, groups: known.groups, ..link };
+        }
+        let cluster = RemoteCluster { id: link.cluster, servers: nodes.clone() };
+        self.links.insert(link.name.clone(), link);
+        // The cluster is remembered when the link is deleted: one of them may take over a topic of the
+        // other one.
+        self.note_cluster(&cluster);
+        Ok(0)
+    }
+
+    pub(super) fn remove_link(
+        &mut self,
+        remove: &RemoveLink,
+        time_ms: i64,
+    ) -> Result<CommandResult, Rejection> {
+        if !remove.name.is_empty() {
+            self.remove_named_link(&remove.name, time_ms)?;
+        }
+        if let Some(lost) = remove.lost_cluster
+            && !self.links.values().any(|link| link.cluster == lost)
+        {
+            self.clusters.remove(&lost);
+            let name = link_group_name(lost.uuid(), false);
+            let is_its =
+                |group: &&Arc<Group>| group.mode() == Mode::Link && group.name.starts_with(&name);
+            let ids: Vec<_> = self.groups.iter().filter(is_its).map(|group| group.id).collect();
+            for id in ids {
+                self.groups.delete(DeleteGroup { id, force: true, generation: None })?;
+            }
+        }
+        Ok(0)
+    }
+
+    fn remove_named_link(&mut self, name: &str, time_ms: i64) -> Result<(), Rejection> {
+        let link = self.links.get(name).ok_or_else(|| Rejection::UnknownLink(name.to_owned()))?;
+        let is_moving = |hand_over: &HandOver| {
+            hand_over.topics.iter().any(|moving| self.topics.contains(&moving.id))
+        };
+        // DURABILITY: the origin may have confirmed this cluster as the owner, which has to open the
+        // topics then.
+        if link.hand_overs.iter().any(is_moving) {
+            let text = "the link is moving topics; wait until `quipu link promote` has ended";
+            return Err(Rejection::Invalid(text.to_owned()));
+        }
+        // DURABILITY: the copies can accept records later. Without their groups, the copied offsets would be deleted.
+        let groups = link.groups.clone();
+        let copies: BTreeMap<_, _> = self
+            .topics
+            .iter()
+            .filter(|topic| self.link_of(topic) == Some(link))
+            .filter_map(|topic| Some((topic.origin()?.remote.topic, topic.id)))
+            .collect_map();
+        self.links.remove(name);
+        self.adopt_groups(groups, &copies, time_ms);
+        Ok(())
+    }
+
+    /// Creates the groups of another cluster that read some of its topics. `local_ids` has the ids of these topics in
+    /// this cluster.
+    fn adopt_groups(&mut self, groups: Vec<Group>, local_ids: &BTreeMap<Id, Id>, time_ms: i64) {
+        let is_adopted = |topic: &&Topic| local_ids.values().any(|id| *id == topic.id);
+        let adopted: Vec<_> = self.topics.iter().filter(is_adopted).cloned().collect();
+        for group in groups {
+            if !adopted.iter().any(|topic| reads(&group, topic)) {
+                continue;
+            }
+            let starts = group.starts.iter().filter_map(|start| {
+                let topic = *local_ids.get(&start.topic)?;
+                Some(TopicStartOffsets { topic, offsets: start.offsets.clone() })
+            });
+            let group = Group { starts: starts.collect(), ..group };
+            self.groups.take_over(group, time_ms);
+        }
+    }
+
+    fn link_mut(&mut self, name: &str) -> Result<&mut Link, Rejection> {
+        self.links.get_mut(name).ok_or_else(|| Rejection::UnknownLink(name.to_owned()))
+    }
+
+    pub(super) fn set_origin_groups(
+        &mut self,
+        set: &SetOriginGroups,
+    ) -> Result<CommandResult, Rejection> {
+        let link = self.link_mut(&set.link)?;
+        // The origin may have given up its groups by now. They are needed here.
+        let is_confirming = |hand_over: &HandOver| hand_over.phase() == HandOverPhase::Confirming;
+        if !link.hand_overs.iter().any(is_confirming) {
+            link.groups.clone_from(&set.groups);
+            self.groups.mark_moved(&set.groups);
+        }
+        Ok(0)
+    }
+
+    /// Returns the records that a copied partition lacks, if there are any.
+    pub fn gap(&self, topic: Id, partition: u32) -> Option<&Gap> {
+        self.gaps.get(&(topic, partition))
+    }
+
+    /// Adds a gap to those of its partition. Repeating the command has no effect.
+    pub(super) fn note_gap(&mut self, gap: &Gap, time_ms: i64) -> Result<CommandResult, Rejection> {
+        self.topics.get(&gap.topic).ok_or_else(|| unknown(gap.topic))?;
+        let known = self.gaps.entry((gap.topic, gap.partition));
+        let known = known.or_insert(Gap { end_offset: 0, records: 0, ..*gap });
+        if known.end_offset < gap.end_offset {
+            known.end_offset = gap.end_offset;
+            known.records += gap.records;
+            known.time_ms = time_ms;
+        }
+        Ok(0)
+    }
+
+    /// Begins, continues or ends a hand-over, if it is still in the phase `before`.
+    pub(super) fn set_hand_over(&mut self, set: &SetHandOver) -> Result<CommandResult, Rejection> {
+        let SetHandOver { link, before, after } = set;
+        let mut new = after.iter().filter(|_| before.is_none()).flat_map(|after| &after.topics);
+        let is_copy = |id: Id| self.topics.get(&id).is_some_and(|topic| topic.origin().is_some());
+        // An earlier hand-over can have opened the topics since the request.
+        let is_late = !new.all(|moving| is_copy(moving.id));
+        let link = self.link_mut(link)?;
+        let is_current = match before {
+            Some(before) => link.hand_overs.contains(before),
+            None => link.hand_overs.is_empty(),
+        };
+        if is_late || !is_current {
+            return Err(Rejection::Stale);
+        }
+        link.hand_overs.retain(|hand_over| Some(hand_over) != before.as_ref());
+        link.hand_overs.extend(after.clone());
+        Ok(0)
+    }
+
+    /// Makes copied topics accept records, and creates the groups of the origin that read them. All
+    /// of this is one command, so that a hand-over is either complete or has no effect.
+    pub(super) fn open_mirrors(
+        &mut self,
+        open: &OpenMirrors,
+        time_ms: i64,
+    ) -> Result<CommandResult, Rejection> {
+        let OpenMirrors { link, hand_over, is_forced } = open;
+        let groups = self.link_mut(link)?.groups.clone();
+        if !is_forced && !self.link_mut(link)?.hand_overs.contains(hand_over) {
+            return Err(Rejection::Stale);
+        }
+        let mut opened = Vec::new();
+        let mut local_ids: BTreeMap<Id, Id> = BTreeMap::new();
+        for moving in &hand_over.topics {
+            // A topic can have been deleted or opened in the meantime.
+            let Some(topic) = self.topics.get(&moving.id) else { continue };
+            let role = topic.role.next(&RoleEvent::TakeOver(moving.owner_epoch));
+            opened.extend(role.ok().map(|role| (moving.id, role)));
+            local_ids.insert(moving.origin, moving.id);
+        }
+        if opened.is_empty() && *is_forced {
+            return Err(Rejection::Stale);
+        }
+        self.delete_moved_groups(&groups, &opened);
+        let ids: Vec<_> = opened.iter().map(|(id, _)| *id).collect();
+        for (id, role) in opened {
+            self.topics.get_mut(&id).expect("the topic was just found").role = role;
+        }
+        let link = self.link_mut(link)?;
+        link.hand_overs.retain(|earlier| earlier.token != hand_over.token);
+        for earlier in &mut link.hand_overs {
+            earlier.topics.retain(|moving| !ids.contains(&moving.id));
+        }
+        link.hand_overs.retain(|earlier| !earlier.topics.is_empty());
+        local_ids.retain(|_, id| ids.contains(id));
+        self.adopt_groups(groups, &local_ids, time_ms);
+        self.move_groups(&ids.into_iter().map(|id| (id, false)).collect::<Vec<_>>());
+        Ok(0)
+    }
+
+    /// Deletes groups that had moved to the origin together with topics that now come back, and that
+    /// the origin has deleted since then.
+    fn delete_moved_groups(&mut self, groups: &[Group], opened: &[(Id, TopicRole)]) {
+        let reads_opened = |group: &Group| {
+            let mut topics = opened.iter().filter_map(|(id, _)| self.topics.get(id));
+            topics.any(|topic| reads(group, topic))
+        };
+        let is_deleted = |group: &Group| {
+            group.has_moved
+                && reads_opened(group)
+                && moved_topic(self, group).is_some()
+                && !groups.iter().any(|known| known.id == group.id)
+        };
+        let all = self.groups.iter();
+        let deleted: Vec<_> = all.filter(|group| is_deleted(group)).map(|group| group.id).collect();
+        for id in deleted {
+            let _ = self.groups.delete(DeleteGroup { id, force: true, generation: None });
+        }
+    }
+
+    /// Updates the groups that read topics whose cluster has changed. The second field is true if this cluster was the
+    /// owner.
+    fn move_groups(&mut self, topics: &[(Id, bool)]) {
+        let changed: Vec<_> = topics
+            .iter()
+            .filter_map(|(id, was_own)| Some((self.topics.get(id)?, *was_own)))
+            .collect();
+        self.groups.follow_topics(&changed, &self.topics.iter().collect::<Vec<_>>());
+    }
+}

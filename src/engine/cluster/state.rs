@@ -1,0 +1,714 @@
+//! The replicated state of the cluster, and the effect of each command on it. Depends only on the
+//! log.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use prost::Message as _;
+use quipu_protocol::proto::replicated;
+use quipu_protocol::types::{CollectMap as _, Level, NodeId, ReplicaId};
+use uuid::Uuid;
+
+use super::command::{
+    AddPartitions, AlterTopic, Checkpoint, Command, CommandKind, CompleteReassignment, CreateTopic,
+    Gap, Id, IncarnationRange, Link, MovePartition, Node, NodeState, Partition, Placement,
+    Rebalance, RecordTime, RecoverMetadata, RecoverPartition, Recovery, RegisterNode,
+    RemoteCluster, ReplaceMetadata, ReplaceReplica, RoleState, SetLevel, SetNodeState,
+    SetRebalance, Topic,
+};
+use super::error::Rejection;
+use super::timeline::Timeline;
+use super::topics::Topics;
+use super::users::Users;
+use crate::group::{Group, Groups};
+
+/// Incarnation of the first nodes of a cluster.
+pub const INITIAL_INCARNATION: u64 = 1;
+/// Maximum number of partitions in a cluster.
+pub const PARTITIONS_MAX: usize = 100_000;
+/// Maximum number of partitions of a topic.
+pub const TOPIC_PARTITIONS_MAX: usize = 10_000;
+/// Maximum number of replicas of a partition.
+pub const REPLICAS_MAX: usize = 7;
+/// Maximum number of nodes in a cluster.
+pub const NODES_MAX: usize = 128;
+
+/// Number of producer ids that stay unused after the metadata was recovered.
+const PRODUCER_IDS_SKIPPED: u64 = 1 << 30;
+
+/// The state of the cluster after an entry of the metadata log.
+///
+/// * Equal on all nodes at the same applied index.
+/// * Incarnations, producer ids and topic ids are never reused.
+/// * Replicas of a partition are on different nodes, and so are the target replicas.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct State {
+    applied_index: u64,
+    nodes: BTreeMap<u64, Node>,
+    pub(super) topics: Topics,
+    /// Data directories of removed nodes. They must not be used again, because other groups have
+    /// forgotten their votes.
+    gone: BTreeSet<Id>,
+    pub(super) groups: Groups,
+    pub(super) links: BTreeMap<String, Link>,
+    /// The gaps of copied partitions, merged for each partition.
+    pub(super) gaps: BTreeMap<(Id, u32), Gap>,
+    /// Other clusters that share topics with this one.
+    pub(super) clusters: BTreeMap<Id, RemoteCluster>,
+    next_incarnation: u64,
+    /// See [`Checkpoint::lost_incarnations`].
+    lost_incarnations: Vec<IncarnationRange>,
+    next_producer_id: u64,
+    level: Level,
+    upgrade: Option<SetLevel>,
+    timeline: Timeline,
+    rebalance: Option<Rebalance>,
+    pub(super) users: Users,
+}
+
+/// Result of a command: an incarnation, a producer id, a session, a generation, or 0.
+pub type CommandResult = u64;
+
+impl State {
+    /// Returns the state of a log that starts after entry `index`.
+    pub fn starting_after(index: u64) -> Self {
+        Self {
+            applied_index: index,
+            nodes: BTreeMap::new(),
+            topics: Topics::default(),
+            gone: BTreeSet::new(),
+            groups: Groups::default(),
+            links: BTreeMap::new(),
+            gaps: BTreeMap::new(),
+            clusters: BTreeMap::new(),
+            next_incarnation: INITIAL_INCARNATION + 1,
+            lost_incarnations: Vec::new(),
+            next_producer_id: 1,
+            level: Level::FIRST,
+            upgrade: None,
+            timeline: Timeline::default(),
+            rebalance: None,
+            users: Users::default(),
+        }
+    }
+
+    /// Returns the index of the last applied entry.
+    pub fn applied_index(&self) -> u64 {
+        self.applied_index
+    }
+
+    /// Returns true if the nodes, the topics and all else that decides about replicas are the same as in an `earlier`
+    /// state. May return false although they are.
+    pub fn has_same_replicas(&self, earlier: &Self) -> bool {
+        self.topics.is_clone_of(&earlier.topics)
+            && self.nodes == earlier.nodes
+            && (self.level, self.rebalance) == (earlier.level, earlier.rebalance)
+    }
+
+    /// Returns the nodes, by id.
+    pub fn nodes(&self) -> impl ExactSizeIterator<Item = &Node> {
+        self.nodes.values()
+    }
+
+    pub fn node(&self, node: NodeId) -> Option<&Node> {
+        self.nodes.get(&node.0)
+    }
+
+    /// Returns the topics, by id.
+    pub fn topics(&self) -> impl ExactSizeIterator<Item = &Topic> {
+        self.topics.iter()
+    }
+
+    pub fn topic(&self, id: Id) -> Option<&Topic> {
+        self.topics.get(&id)
+    }
+
+    pub fn topic_named(&self, name: &str) -> Option<&Topic> {
+        self.topics.named(name)
+    }
+
+    /// Returns the topics by name, starting at `from`.
+    pub fn topics_from(&self, from: &str) -> impl Iterator<Item = &Topic> {
+        self.topics.named_from(from)
+    }
+
+    /// Returns true if the topic was deleted. Returns false if it may be created later.
+    pub fn is_deleted(&self, topic: Id) -> bool {
+        self.topics.is_deleted(topic)
+    }
+
+    /// Returns the id for a new topic. `random` makes it unique among all clusters.
+    pub fn next_topic_id(&self, random: Uuid) -> Id {
+        self.topics.next_id(random)
+    }
+
+    /// Returns the consumer groups.
+    pub fn groups(&self) -> &Groups {
+        &self.groups
+    }
+
+    /// Returns the time of the cluster.
+    pub fn timeline(&self) -> &Timeline {
+        &self.timeline
+    }
+
+    /// Returns the level that the cluster uses.
+    pub fn level(&self) -> Level {
+        self.level
+    }
+
+    /// Returns the highest level that all nodes support.
+    pub fn supported_level(&self) -> Level {
+        self.nodes.values().map(Node::supported_level).min().unwrap_or(self.level)
+    }
+
+    /// Returns the upgrade that will be finalized.
+    pub fn upgrade(&self) -> Option<SetLevel> {
+        self.upgrade
+    }
+
+    /// Returns the number of partitions whose replicas are being moved.
+    pub fn moving_partitions(&self) -> usize {
+        let partitions = self.topics.iter().flat_map(|topic| &topic.partitions);
+        partitions.filter(|partition| !partition.target_replicas.is_empty()).count()
+    }
+
+    pub fn rebalance(&self) -> Option<Rebalance> {
+        self.rebalance
+    }
+
+    /// Returns by how much records exceed the retention time of their topic, because the clocks have
+    /// jumped or the cluster was off. Returns the maximum of all topics.
+    pub fn retention_delay_ms(&self, now_ms: i64) -> u64 {
+        let ages = self.topics.iter().filter_map(|topic| topic.retention().ms);
+        let delay_ms = |age_ms: u64| {
+            let expected_ms = now_ms.saturating_sub_unsigned(age_ms);
+            expected_ms.abs_diff(self.timeline.time_before(now_ms, age_ms))
+        };
+        ages.map(delay_ms).max().unwrap_or(0)
+    }
+
+    /// Returns the number of partitions of all topics.
+    pub fn partitions(&self) -> usize {
+        self.topics.partitions()
+    }
+
+    /// Skips an entry that is not a command.
+    pub fn skip(&mut self, index: u64) {
+        assert!(
+            index == self.applied_index + 1,
+            "cannot apply entry {index} after entry {}",
+            self.applied_index
+        );
+        self.applied_index = index;
+    }
+
+    /// Sets the idle time of groups with an impossible one to `time_ms`.
+    pub fn correct_clock(&mut self, time_ms: i64) {
+        self.groups.correct_clock(time_ms);
+    }
+
+    /// Applies the command in entry `index`, appended at `time_ms`. Returns `None` if this version does not
+    /// know the command, or the level that the cluster uses from there on.
+    ///
+    /// # Panics
+    /// If the entry does not follow the last one.
+    pub fn apply(
+        &mut self,
+        index: u64,
+        time_ms: i64,
+        command: &Command,
+    ) -> Option<Result<CommandResult, Rejection>> {
+        let kind = command.kind.as_ref()?;
+        let level = self.level_after(kind);
+        if level > Level::NEWEST {
+            return None;
+        }
+        self.skip(index);
+        let result = match kind {
+            CommandKind::SetLevel(set) => self.set_level(*set),
+            CommandKind::RegisterNode(register) => self.register(register),
+            CommandKind::SetNodeState(set) => self.set_node_state(*set),
+            CommandKind::RemoveNode(remove) => self.remove_node(remove.node),
+            CommandKind::RecoverMetadata(recover) => self.recover(*recover),
+            CommandKind::ReplaceMetadata(replace) => self.replace_metadata(*replace),
+            CommandKind::CreateTopic(create) => self.create_topic(create),
+            CommandKind::AlterTopic(alter) => self.alter_topic(alter),
+            CommandKind::AddPartitions(add) => self.add_partitions(add),
+            CommandKind::DeleteTopic(delete) => self.delete_topic(delete.id),
+            CommandKind::MovePartition(r#move) => self.move_partition(r#move),
+            CommandKind::ReplaceReplica(replace) => self.replace_replica(*replace),
+            CommandKind::CompleteReassignment(finish) => self.finish_move(finish),
+            CommandKind::RecoverPartition(recover) => self.recover_partition(recover),
+            CommandKind::SetLink(set) => self.set_link(set),
+            CommandKind::RemoveLink(remove) => self.remove_link(remove, time_ms),
+            CommandKind::CreateMirror(create) => self.create_mirror(create),
+            CommandKind::AlterMirror(alter) => self.alter_mirror(alter),
+            CommandKind::SetOriginGroups(set) => self.set_origin_groups(set),
+            CommandKind::SetHandOver(set) => self.set_hand_over(set),
+            CommandKind::OpenMirrors(open) => self.open_mirrors(open, time_ms),
+            CommandKind::RecordTime(record) => self.record_time(*record),
+            CommandKind::SetRebalance(set) => self.set_rebalance(*set),
+            CommandKind::ChangeRoles(change) => self.change_roles(change),
+            CommandKind::SetCluster(cluster) => self.set_cluster(cluster),
+            CommandKind::AllocateProducerIds(allocate) => {
+                let first = self.next_producer_id.max(allocate.first);
+                self.next_producer_id = first.saturating_add(allocate.count);
+                Ok(first)
+            }
+            CommandKind::NoteGap(gap) => self.note_gap(gap, time_ms),
+            CommandKind::SetUser(set) => self.set_user(set),
+            CommandKind::CreateGroup(create) => self.groups.create(create, time_ms),
+            CommandKind::SetClassicMembers(set) => {
+                let done = self.groups.set_classic(set, time_ms);
+                self.groups.limit_topics(set.group, |name| self.topics.named(name).is_some());
+                done
+            }
+            CommandKind::SetLinkGroup(set) => self.groups.set_link(set, time_ms),
+            CommandKind::AlterGroup(alter) => self.groups.alter(*alter),
+            CommandKind::DeleteGroup(delete) => self.groups.delete(*delete),
+            CommandKind::LeavePartitions(leave) => self.groups.leave_partitions(leave),
+            CommandKind::JoinGroup(join) => {
+                let done = self.groups.join(join);
+                self.groups.limit_topics(join.group, |name| self.topics.named(name).is_some());
+                done
+            }
+            CommandKind::LeaveGroups(leave) => self.groups.leave(leave, time_ms),
+            CommandKind::SetTargetAssignment(plan) => self.groups.plan(plan),
+            CommandKind::ReleaseAssignments(release) => self.groups.release(release),
+            CommandKind::RaiseGenerations(raise) => self.groups.raise(raise),
+        };
+        if result.is_ok() {
+            self.level = level;
+        }
+        Some(result)
+    }
+
+    fn record_time(&mut self, record: RecordTime) -> Result<CommandResult, Rejection> {
+        if self.timeline.last_ms != record.previous_ms {
+            return Err(Rejection::Stale);
+        }
+        self.timeline.record(record.now_ms, record.jumped_ms);
+        Ok(0)
+    }
+
+    fn set_rebalance(&mut self, set: SetRebalance) -> Result<CommandResult, Rejection> {
+        let current = self.rebalance.map(|rebalance| rebalance.index);
+        if set.index.is_some() && set.index != current {
+            return Err(Rejection::Stale);
+        }
+        let index = self.applied_index;
+        self.rebalance = set.rate_bytes.map(|rate_bytes| Rebalance { rate_bytes, index });
+        Ok(0)
+    }
+
+    fn take_incarnation(&mut self) -> u64 {
+        self.next_incarnation += 1;
+        self.next_incarnation - 1
+    }
+
+    /// Returns the level that the cluster uses after a command.
+    fn level_after(&self, kind: &CommandKind) -> Level {
+        match kind {
+            // A new cluster has no data to which an earlier version could return.
+            CommandKind::RegisterNode(first) if self.nodes.is_empty() => {
+                first.node.supported_level()
+            }
+            CommandKind::SetLevel(set) if set.at_ms.is_none() && self.may_set_level(*set) => {
+                Level(set.level)
+            }
+            _ => self.level,
+        }
+    }
+
+    fn may_set_level(&self, set: SetLevel) -> bool {
+        Level(set.level) > self.level && Level(set.level) <= self.supported_level()
+    }
+
+    fn set_level(&mut self, set: SetLevel) -> Result<CommandResult, Rejection> {
+        if !self.may_set_level(set) {
+            return Err(Rejection::Stale);
+        }
+        self.upgrade = Some(set).filter(|set| set.at_ms.is_some());
+        Ok(0)
+    }
+
+    fn register(&mut self, register: &RegisterNode) -> Result<CommandResult, Rejection> {
+        let RegisterNode { node: new, is_initial, replaces } = register;
+        if new.supported_level() < self.level {
+            return Err(Rejection::Invalid(format!(
+                "version {} is too old: the upgrade of the cluster is finalized; start a newer version",
+                new.version
+            )));
+        }
+        if !(1..=NodeId::MAX).contains(&new.id) {
+            return Err(Rejection::Invalid(format!("a node id must be 1 to {}", NodeId::MAX)));
+        }
+        if self.gone.contains(&new.directory) {
+            let text = "this data directory belongs to a removed node; use another, empty one";
+            return Err(Rejection::Invalid(text.to_owned()));
+        }
+        let known = self.nodes.get(&new.id);
+        let is_same = known.is_some_and(|known| known.directory == new.directory);
+        let is_replaced = known.is_some_and(|known| *replaces == Some(known.directory));
+        if known.is_some() && !is_same && !is_replaced {
+            return Err(Rejection::NodeInUse(new.id));
+        }
+        if known.is_none() && self.nodes.len() >= NODES_MAX {
+            return Err(Rejection::LimitReached(NODES_MAX as u64));
+        }
+        let (incarnation, state) = match known {
+            Some(known) if is_same => (known.incarnation, known.state),
+            Some(known) => {
+                let state = known.state;
+                (self.take_incarnation(), state)
+            }
+            None if *is_initial => (INITIAL_INCARNATION, NodeState::Active as i32),
+            None => (self.take_incarnation(), NodeState::Active as i32),
+        };
+        self.nodes.insert(new.id, Node { incarnation, state, ..new.clone() });
+        // A node that has returned to an earlier version takes the upgrade back.
+        let supported = self.supported_level();
+        self.upgrade = self.upgrade.filter(|upgrade| Level(upgrade.level) <= supported);
+        if is_replaced {
+            self.replace_all_on(NodeId(new.id));
+        }
+        Ok(incarnation)
+    }
+
+    /// Assigns new replica ids for all replicas on a node, because its disk is lost.
+    fn replace_all_on(&mut self, node: NodeId) {
+        for topic in self.topics.iter_mut() {
+            for partition in &mut topic.partitions {
+                let is_there = |id: &u64| ReplicaId(*id).node() == node;
+                if partition.replicas.iter().chain(&partition.target_replicas).any(is_there) {
+                    let new = ReplicaId::new(node, self.next_incarnation);
+                    self.next_incarnation += 1;
+                    retarget(partition, node, new);
+                }
+            }
+        }
+    }
+
+    /// Returns true if this metadata has created `replica`, not another one or a part that was lost.
+    pub fn has_created(&self, replica: ReplicaId) -> bool {
+        replica.incarnation() < self.next_incarnation && !self.is_of_lost_history(replica)
+    }
+
+    /// Returns true if a part of the metadata that was lost may have created `replica`. It can have the only copy of
+    /// its partition.
+    pub fn is_of_lost_history(&self, replica: ReplicaId) -> bool {
+        let incarnation = replica.incarnation();
+        self.lost_incarnations.iter().any(|lost| (lost.start..lost.end).contains(&incarnation))
+    }
+
+    /// Continues the cluster after `recover.node` has recovered the metadata.
+    ///
+    /// DURABILITY: the lost entries may have created replicas and producer ids, and generations of
+    /// groups. None of them is used again.
+    fn recover(&mut self, recover: RecoverMetadata) -> Result<CommandResult, Rejection> {
+        let RecoverMetadata { node, incarnation, directory } = recover;
+        let known = self.nodes.get_mut(&node).ok_or(Rejection::UnknownNode(node))?;
+        if incarnation <= known.incarnation {
+            return Err(Rejection::Stale);
+        }
+        known.incarnation = incarnation;
+        known.directory = directory;
+        let lost = IncarnationRange { start: self.next_incarnation, end: incarnation };
+        self.lost_incarnations.push(lost);
+        self.next_incarnation = self.next_incarnation.max(incarnation + 1);
+        for other in self.nodes.values_mut().filter(|other| other.id != node) {
+            other.incarnation = self.next_incarnation;
+            self.next_incarnation += 1;
+        }
+        self.next_producer_id += PRODUCER_IDS_SKIPPED;
+        self.groups.recover();
+        Ok(0)
+    }
+
+    fn replace_metadata(&mut self, replace: ReplaceMetadata) -> Result<CommandResult, Rejection> {
+        let new = self.next_incarnation;
+        let known =
+            self.nodes.get_mut(&replace.node).ok_or(Rejection::UnknownNode(replace.node))?;
+        if known.incarnation != replace.incarnation {
+            return Err(Rejection::Stale);
+        }
+        known.incarnation = new;
+        self.next_incarnation += 1;
+        Ok(new)
+    }
+
+    fn set_node_state(&mut self, set: SetNodeState) -> Result<CommandResult, Rejection> {
+        let node = self.nodes.get_mut(&set.node).ok_or(Rejection::UnknownNode(set.node))?;
+        if node.state() == NodeState::Decommissioning && set.state() == NodeState::Draining {
+            let node = set.node;
+            let text =
+                format!("node {node} is being removed; `quipu cluster undrain {node}` keeps it");
+            return Err(Rejection::Invalid(text));
+        }
+        node.state = set.state().into();
+        Ok(0)
+    }
+
+    fn remove_node(&mut self, node: u64) -> Result<CommandResult, Rejection> {
+        let known = self.nodes.get(&node).ok_or(Rejection::UnknownNode(node))?;
+        if known.state() != NodeState::Decommissioning {
+            return Err(Rejection::Stale);
+        }
+        let mut all = self.topics.iter().flat_map(|topic| &topic.partitions);
+        if all.any(|partition| partition.all_replicas().any(|id| id.node().0 == node)) {
+            return Err(Rejection::NodeHasReplicas(node));
+        }
+        let removed = self.nodes.remove(&node);
+        self.gone.extend(removed.map(|node| node.directory));
+        Ok(0)
+    }
+
+    /// Creates partitions with new replicas.
+    fn new_partitions(&mut self, placements: &[Placement]) -> Result<Vec<Partition>, Rejection> {
+        let count = self.partitions();
+        if count + placements.len() > PARTITIONS_MAX {
+            return Err(Rejection::LimitReached(PARTITIONS_MAX as u64));
+        }
+        placements.iter().try_for_each(|placement| self.check_nodes(&placement.nodes))?;
+        let found = |placement: &Placement| {
+            let replicas: Vec<u64> =
+                placement.nodes.iter().map(|node| self.new_replica(*node)).collect();
+            Partition { initial_replicas: replicas.clone(), replicas, ..Partition::default() }
+        };
+        Ok(placements.iter().map(found).collect())
+    }
+
+    fn new_replica(&mut self, node: u64) -> u64 {
+        ReplicaId::new(NodeId(node), self.take_incarnation()).0
+    }
+
+    fn check_nodes(&self, nodes: &[u64]) -> Result<(), Rejection> {
+        if let Some(unknown) = nodes.iter().find(|node| !self.nodes.contains_key(node)) {
+            return Err(Rejection::UnknownNode(*unknown));
+        }
+        let different: BTreeSet<_> = nodes.iter().collect();
+        if different.len() != nodes.len() || nodes.is_empty() || nodes.len() > REPLICAS_MAX {
+            let text =
+                format!("a partition must have 1 to {REPLICAS_MAX} replicas on different nodes");
+            return Err(Rejection::Invalid(text));
+        }
+        Ok(())
+    }
+
+    pub(super) fn create_topic(
+        &mut self,
+        create: &CreateTopic,
+    ) -> Result<CommandResult, Rejection> {
+        if self.topics.named(&create.name).is_some() || self.topics.contains(&create.id) {
+            return Err(Rejection::TopicExists(create.name.clone()));
+        }
+        // Another topic with this number or a later one was created and deleted since the request.
+        if self.is_deleted(create.id) {
+            return Err(Rejection::Stale);
+        }
+        let count = create.partitions.len();
+        if count == 0 || count > TOPIC_PARTITIONS_MAX || create.id.low as u32 != 0 {
+            let text = format!("a topic must have 1 to {TOPIC_PARTITIONS_MAX} partitions");
+            return Err(Rejection::Invalid(text));
+        }
+        let partitions = self.new_partitions(&create.partitions)?;
+        let CreateTopic { id, name, config, kafka_config, .. } = create.clone();
+        let topic = Topic { id, name, config, partitions, kafka_config, ..Topic::default() };
+        self.topics.insert(topic);
+        Ok(0)
+    }
+
+    fn alter_topic(&mut self, alter: &AlterTopic) -> Result<CommandResult, Rejection> {
+        let topic = self.topics.get_mut(&alter.id).ok_or_else(|| unknown(alter.id))?;
+        if topic.config.is_memory != alter.config.is_memory {
+            return Err(Rejection::Invalid("the durability of a topic cannot be changed".into()));
+        }
+        // Otherwise, the caller would undo a change that another one has just made.
+        if topic.config != alter.previous || topic.kafka_config != alter.previous_kafka_config {
+            return Err(Rejection::Stale);
+        }
+        topic.config = alter.config;
+        topic.kafka_config.clone_from(&alter.kafka_config);
+        Ok(0)
+    }
+
+    fn add_partitions(&mut self, add: &AddPartitions) -> Result<CommandResult, Rejection> {
+        let topic = self.topics.get(&add.id).ok_or_else(|| unknown(add.id))?;
+        let count = topic.partitions.len();
+        // DURABILITY: the other cluster would not have the records of a partition that is added after the
+        // seal.
+        let is_sealed =
+            matches!(topic.role.state, Some(RoleState::Sealed(_) | RoleState::Moved(_)));
+        if count != add.from as usize || is_sealed {
+            return Err(Rejection::Stale);
+        }
+        if count + add.partitions.len() > TOPIC_PARTITIONS_MAX {
+            return Err(Rejection::LimitReached(TOPIC_PARTITIONS_MAX as u64));
+        }
+        let partitions = self.new_partitions(&add.partitions)?;
+        self.topics.extend(&add.id, partitions);
+        let topic = self.topics.get_mut(&add.id).expect("the topic exists");
+        topic.additions.clone_from(&add.additions);
+        Ok(0)
+    }
+
+    fn delete_topic(&mut self, id: Id) -> Result<CommandResult, Rejection> {
+        let topic = self.topics.remove(&id).ok_or_else(|| unknown(id))?;
+        self.note_deleted_copy(&topic);
+        self.groups.forget_topic(id, &topic.name);
+        self.gaps.retain(|(topic, _), _| *topic != id);
+        Ok(0)
+    }
+
+    fn partition_mut(&mut self, id: Id, partition: u32) -> Result<&mut Partition, Rejection> {
+        let topic = self.topics.get_mut(&id).ok_or_else(|| unknown(id))?;
+        let found = topic.partitions.get_mut(partition as usize);
+        found.ok_or(Rejection::UnknownPartition(partition.into()))
+    }
+
+    fn move_partition(&mut self, r#move: &MovePartition) -> Result<CommandResult, Rejection> {
+        self.check_nodes(&r#move.nodes)?;
+        let partition = self.partition_mut(r#move.id, r#move.partition)?.clone();
+        let is_known = partition.replicas == r#move.replicas
+            && partition.target_replicas == r#move.target_replicas;
+        if !is_known {
+            return Err(Rejection::Stale);
+        }
+        let kept = |node: &u64| partition.replica_on(NodeId(*node)).map(|replica| replica.0);
+        let target: Vec<u64> = r#move
+            .nodes
+            .iter()
+            .map(|node| kept(node).unwrap_or_else(|| self.new_replica(*node)))
+            .collect();
+        let found = self.partition_mut(r#move.id, r#move.partition)?;
+        let is_moving = !found.target_replicas.is_empty();
+        // DURABILITY: replicas of the former target may vote already. Their nodes keep them until the group
+        // has removed them.
+        found.replicas = partition.all_replicas().map(|replica| replica.0).collect();
+        let is_there = !is_moving && target == found.replicas;
+        found.target_replicas = if is_there { Vec::new() } else { target };
+        Ok(0)
+    }
+
+    fn replace_replica(&mut self, replace: ReplaceReplica) -> Result<CommandResult, Rejection> {
+        let partition = self.partition_mut(replace.id, replace.partition)?.clone();
+        let lost = ReplicaId(replace.replica);
+        if partition.replica_on(lost.node()) != Some(lost) {
+            return Err(Rejection::Stale);
+        }
+        let new = ReplicaId(self.new_replica(lost.node().0));
+        retarget(self.partition_mut(replace.id, replace.partition)?, lost.node(), new);
+        Ok(new.0)
+    }
+
+    fn finish_move(&mut self, finish: &CompleteReassignment) -> Result<CommandResult, Rejection> {
+        let partition = self.partition_mut(finish.id, finish.partition)?;
+        if partition.target_replicas != finish.target_replicas || finish.target_replicas.is_empty()
+        {
+            return Err(Rejection::Stale);
+        }
+        partition.replicas = std::mem::take(&mut partition.target_replicas);
+        Ok(0)
+    }
+
+    /// Makes a new replica on the first node the only one. The others are added by a reassignment.
+    fn recover_partition(
+        &mut self,
+        recover: &RecoverPartition,
+    ) -> Result<CommandResult, Rejection> {
+        self.check_nodes(&recover.nodes)?;
+        let known = self.partition_mut(recover.id, recover.partition)?.all_replicas();
+        if !known.map(|replica| replica.0).eq(recover.replicas.iter().copied()) {
+            return Err(Rejection::Stale);
+        }
+        // DURABILITY: nodes that had replicas get new ids, too. Their replicas may have
+        // acknowledged entries that the copy lacks, and voted in terms that it does not know.
+        let target: Vec<u64> = recover.nodes.iter().map(|node| self.new_replica(*node)).collect();
+        let replica = target[0];
+        let RecoverPartition { leader_epoch, log_end_offset, .. } = *recover;
+        let partition = self.partition_mut(recover.id, recover.partition)?;
+        partition.recovery = Some(Recovery { replica, leader_epoch, log_end_offset });
+        partition.replicas = vec![replica];
+        partition.target_replicas = if target.len() > 1 { target } else { Vec::new() };
+        Ok(replica)
+    }
+
+    /// Encodes the state. Equal states have equal bytes.
+    pub fn checkpoint(&self) -> Bytes {
+        let checkpoint = Checkpoint {
+            applied_index: self.applied_index,
+            nodes: self.nodes.values().cloned().collect(),
+            topics: self.topics.iter().cloned().collect(),
+            deleted_below: self.topics.deleted_below(),
+            next_incarnation: self.next_incarnation,
+            next_producer_id: self.next_producer_id,
+            gone: self.gone.iter().copied().collect(),
+            groups: self.groups.iter().map(|group| Group::clone(group)).collect(),
+            level: self.level.0,
+            upgrade: self.upgrade,
+            links: self.links.values().cloned().collect(),
+            timeline: self.timeline.clone(),
+            rebalance: self.rebalance,
+            gaps: self.gaps.values().copied().collect(),
+            clusters: self.clusters.values().cloned().collect(),
+            users: self.users.values().cloned().collect(),
+            lost_incarnations: self.lost_incarnations.clone(),
+        };
+        checkpoint.encode_to_vec().into()
+    }
+
+    /// Decodes a state.
+    ///
+    /// # Errors
+    /// The reason why the bytes are invalid.
+    pub fn from_checkpoint(bytes: &[u8]) -> Result<Self, String> {
+        let checkpoint: Checkpoint =
+            replicated::decode(bytes).map_err(|error| format!("the checkpoint: {error}"))?;
+        if checkpoint.next_incarnation <= INITIAL_INCARNATION || checkpoint.next_producer_id == 0 {
+            return Err("the next incarnation or producer id in the checkpoint is invalid".into());
+        }
+        if Level(checkpoint.level) > Level::NEWEST {
+            return Err("the checkpoint was written by a newer version; upgrade this node".into());
+        }
+        let users = checkpoint.users.into_iter().map(|user| (user.name.clone(), user));
+        Ok(Self {
+            applied_index: checkpoint.applied_index,
+            nodes: checkpoint.nodes.into_iter().map(|node| (node.id, node)).collect_map(),
+            topics: Topics::of(checkpoint.topics, checkpoint.deleted_below),
+            gone: checkpoint.gone.into_iter().collect(),
+            groups: Groups::of(checkpoint.groups),
+            links: checkpoint.links.into_iter().map(|link| (link.name.clone(), link)).collect_map(),
+            gaps: checkpoint
+                .gaps
+                .into_iter()
+                .map(|gap| ((gap.topic, gap.partition), gap))
+                .collect_map(),
+            clusters: checkpoint.clusters.into_iter().map(|other| (other.id, other)).collect_map(),
+            next_incarnation: checkpoint.next_incarnation,
+            next_producer_id: checkpoint.next_producer_id,
+            level: Level(checkpoint.level),
+            upgrade: checkpoint.upgrade,
+            timeline: checkpoint.timeline,
+            rebalance: checkpoint.rebalance,
+            users: Users::new(users.collect()),
+            lost_incarnations: checkpoint.lost_incarnations,
+        })
+    }
+}
+
+/// Replaces the replica on `node` by `new` in the target replicas.
+fn retarget(partition: &mut Partition, node: NodeId, new: ReplicaId) {
+    let replaced = partition
+        .desired_replicas()
+        .iter()
+        .map(|id| if ReplicaId(*id).node() == node { new.0 } else { *id });
+    partition.target_replicas = replaced.collect();
+    if partition.target_replicas == partition.replicas {
+        partition.target_replicas.clear();
+    }
+}
+
+pub(super) fn unknown(id: Id) -> Rejection {
+    Rejection::UnknownTopic(id.uuid().to_string())
+}

@@ -1,0 +1,261 @@
+//! A topic in the metadata: its configuration, its partitions and their replicas.
+
+use std::collections::BTreeMap;
+
+use prost::Message;
+use quipu_protocol::types::{Id, LogId, NodeId, ReplicaId};
+use uuid::Uuid;
+
+use super::role::{OriginTopic, RemoteTopic, RoleState, TopicRole};
+
+/// Configuration of a topic. Missing values have defaults.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct TopicConfig {
+    /// Batches are acknowledged from memory, before they are on disk.
+    #[prost(bool, tag = "1")]
+    pub is_memory: bool,
+    /// Retention time of records in milliseconds.
+    #[prost(uint64, optional, tag = "2")]
+    pub retention_ms: Option<u64>,
+    /// Maximum size of a partition in bytes.
+    #[prost(uint64, optional, tag = "3")]
+    pub retention_bytes: Option<u64>,
+    /// Maximum size of a record in bytes.
+    #[prost(uint32, optional, tag = "4")]
+    pub record_bytes_max: Option<u32>,
+    /// Maximum size of a batch in bytes.
+    #[prost(uint32, optional, tag = "5")]
+    pub batch_bytes_max: Option<u32>,
+    /// Records are kept until every group of the topic has committed them.
+    #[prost(bool, tag = "6")]
+    pub is_kept_until_consumed: bool,
+}
+
+/// A partition in the metadata. Replicas are ids as in [`ReplicaId`].
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Partition {
+    /// Current replicas of the Raft group, the preferred leader first. If a reassignment was replaced by another one,
+    /// also the new replicas of the former.
+    #[prost(uint64, repeated, tag = "1")]
+    pub replicas: Vec<u64>,
+    /// Replicas after the current reassignment. Empty without one.
+    #[prost(uint64, repeated, tag = "2")]
+    pub target_replicas: Vec<u64>,
+    /// First replicas of the Raft group. Only they start without a snapshot.
+    #[prost(uint64, repeated, tag = "3")]
+    pub initial_replicas: Vec<u64>,
+    /// The last recovery after the loss of a majority, if any.
+    #[prost(message, optional, tag = "4")]
+    pub recovery: Option<Recovery>,
+}
+
+/// Recovery of a partition from the copy of its log on one node, without its former replicas.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct Recovery {
+    /// The replica that takes over the copy.
+    #[prost(uint64, tag = "1")]
+    pub replica: u64,
+    /// Highest known leader epoch. The replica uses a higher one.
+    #[prost(uint64, tag = "2")]
+    pub leader_epoch: u64,
+    /// Log end offset of the copy, exclusive.
+    #[prost(uint64, tag = "3")]
+    pub log_end_offset: u64,
+}
+
+impl Partition {
+    /// Returns all current and future replicas.
+    pub fn all_replicas(&self) -> impl Iterator<Item = ReplicaId> {
+        let is_new = |id: &&u64| !self.replicas.contains(id);
+        let all = self.replicas.iter().chain(self.target_replicas.iter().filter(is_new));
+        all.copied().map(ReplicaId)
+    }
+
+    /// Returns the replicas that the partition has after the current reassignment.
+    pub fn desired_replicas(&self) -> &[u64] {
+        if self.target_replicas.is_empty() { &self.replicas } else { &self.target_replicas }
+    }
+
+    /// Returns true if `node` has a replica after the current reassignment.
+    pub fn stays_on(&self, node: NodeId) -> bool {
+        self.desired_replicas().iter().any(|id| ReplicaId(*id).node() == node)
+    }
+
+    /// Returns the desired replica on `node`: the newer one if there are two.
+    pub fn replica_on(&self, node: NodeId) -> Option<ReplicaId> {
+        self.all_replicas().filter(|replica| replica.node() == node).max()
+    }
+
+    /// Returns true if a recovery excluded `replica`: its log may have records that the partition
+    /// has lost.
+    pub fn is_left_out(&self, replica: ReplicaId) -> bool {
+        let is_older = self.recovery.is_some_and(|recovery| replica.0 < recovery.replica);
+        is_older && !self.all_replicas().any(|known| known == replica)
+    }
+}
+
+/// The configuration key that lets a topic keep only the latest record of each key.
+pub const CLEANUP_POLICY: &str = "cleanup.policy";
+
+/// Returns true if a topic with this value of [`CLEANUP_POLICY`] keeps only the latest record of each key.
+pub fn is_compacted(policy: Option<&String>) -> bool {
+    policy.is_some_and(|policy| policy.contains("compact"))
+}
+
+/// Returns true if retention deletes no records of a topic with this value of [`CLEANUP_POLICY`].
+pub fn keeps_all(policy: Option<&String>) -> bool {
+    policy.is_some_and(|policy| policy.contains("compact") && !policy.contains("delete"))
+}
+
+/// The rules by which records are deleted. `None` for no limit.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Retention {
+    pub ms: Option<u64>,
+    pub bytes: Option<u64>,
+    /// True if records are deleted when all groups have read them, but not before.
+    pub is_until_consumed: bool,
+}
+
+/// A topic in the metadata.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Topic {
+    /// Id of the topic. The lowest 32 bits are 0, because they number the logs of its partitions.
+    #[prost(message, required, tag = "1")]
+    pub id: Id,
+    #[prost(string, tag = "2")]
+    pub name: String,
+    #[prost(message, required, tag = "3")]
+    pub config: TopicConfig,
+    /// Partitions, by number.
+    #[prost(message, repeated, tag = "4")]
+    pub partitions: Vec<Partition>,
+    /// Role of the topic in this cluster.
+    #[prost(message, required, tag = "5")]
+    pub role: TopicRole,
+    /// Id of the topic from which this one and all copies descend. Missing if it is this one.
+    #[prost(message, optional, tag = "6")]
+    pub root: Option<Id>,
+    /// Configuration under the names of Kafka: the rules of compaction, and keys that only Kafka's tools read.
+    #[prost(btree_map = "string, string", tag = "7")]
+    pub kafka_config: BTreeMap<String, String>,
+    /// If this topic is a copy, the last known [`Self::kafka_config`] in the other cluster.
+    #[prost(btree_map = "string, string", tag = "8")]
+    pub origin_kafka_config: BTreeMap<String, String>,
+    /// The last additions of partitions, the latest one last. At most [`ADDITIONS_MAX`].
+    #[prost(message, repeated, tag = "9")]
+    pub additions: Vec<PartitionAddition>,
+}
+
+/// Maximum number of [`PartitionAddition`]s that a topic keeps.
+pub const ADDITIONS_MAX: usize = 8;
+
+/// An addition of partitions to a topic. Afterwards, the records of a key can be in another partition.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct PartitionAddition {
+    /// Log end offsets of the former partitions right before, by number.
+    #[prost(uint64, repeated, tag = "1")]
+    pub log_ends: Vec<u64>,
+}
+
+impl PartitionAddition {
+    /// Returns the offset of the first record in a partition that may be later than the addition.
+    pub fn end(&self, partition: u32) -> u64 {
+        self.log_ends.get(partition as usize).copied().unwrap_or(0)
+    }
+}
+
+impl Topic {
+    pub fn log_id(&self, partition: u32) -> LogId {
+        log_of(self.id, partition)
+    }
+
+    /// Returns the partitions in order, each with its log.
+    pub fn logs(&self) -> impl Iterator<Item = (LogId, &Partition)> {
+        (0..).zip(&self.partitions).map(|(n, partition)| (self.log_id(n), partition))
+    }
+
+    /// Returns true if this cluster accepts the records of the topic.
+    pub fn accepts_records(&self) -> bool {
+        self.role.state.is_none()
+    }
+
+    /// Returns the copied topic, if this one is a copy.
+    pub fn origin(&self) -> Option<OriginTopic> {
+        match self.role.state {
+            Some(RoleState::Copy(origin)) => Some(origin),
+            _ => None,
+        }
+    }
+
+    /// Returns the owner of the topic if it is another cluster.
+    pub fn remote_owner(&self) -> Option<RemoteTopic> {
+        match self.role.state {
+            Some(RoleState::Moved(owner)) => Some(owner),
+            Some(RoleState::Copy(origin)) => Some(origin.remote),
+            None | Some(RoleState::Sealed(_)) => None,
+        }
+    }
+
+    /// Returns the cluster in which the clients of this topic continue, if it was here before.
+    pub fn successor(&self) -> Option<Id> {
+        match self.role.state {
+            Some(RoleState::Moved(owner)) => Some(owner.cluster),
+            Some(RoleState::Copy(OriginTopic { remote, was_owned: true, .. })) => {
+                Some(remote.cluster)
+            }
+            _ => None,
+        }
+    }
+
+    /// Returns true if the topic keeps only the latest record of each key.
+    pub fn is_compacted(&self) -> bool {
+        is_compacted(self.kafka_config.get(CLEANUP_POLICY))
+    }
+
+    /// Returns the rules of retention. Like in Kafka, a topic with compaction alone has none.
+    pub fn retention(&self) -> Retention {
+        if keeps_all(self.kafka_config.get(CLEANUP_POLICY)) {
+            Retention::default()
+        } else {
+            Retention {
+                ms: self.config.retention_ms,
+                bytes: self.config.retention_bytes,
+                is_until_consumed: self.config.is_kept_until_consumed,
+            }
+        }
+    }
+
+    /// Returns the id that the topic has in common with its copies in other clusters.
+    pub fn root(&self) -> Id {
+        self.root.unwrap_or(self.id)
+    }
+}
+
+/// Number of random bits after the number of a topic in the upper half of its id. With those in the lower half, no
+/// two clusters have the same id.
+const TOPIC_RANDOM_BITS: u32 = 24;
+
+/// Returns the id of the topic with this number, which has 40 bits.
+pub fn topic_id(number: u64, random: Uuid) -> Id {
+    let Id { high, low } = random.into();
+    let high = number << TOPIC_RANDOM_BITS | high >> (u64::BITS - TOPIC_RANDOM_BITS);
+    Id { high, low: low >> 32 << 32 }
+}
+
+/// Returns the number of a topic. A cluster numbers its topics in the order of their creation.
+pub fn topic_number(topic: Id) -> u64 {
+    topic.high >> TOPIC_RANDOM_BITS
+}
+
+/// Returns the log of a topic's partition.
+pub fn log_of(topic: Id, partition: u32) -> LogId {
+    assert!(topic.low as u32 == 0, "the lowest 32 bits of a topic's id must be 0");
+    LogId(Uuid::from_u64_pair(topic.high, topic.low | u64::from(partition + 1)))
+}
+
+/// Returns the topic and the partition of a log.
+pub fn topic_of(log: LogId) -> Option<(Id, u32)> {
+    let (high, low) = log.0.as_u64_pair();
+    let partition = (low as u32).checked_sub(1)?;
+    Some((Id { high, low: low >> 32 << 32 }, partition))
+}

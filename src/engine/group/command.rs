@@ -1,0 +1,460 @@
+//! Commands for consumer groups, and their encoding: see [`crate::cluster::command`].
+
+use prost::Message;
+
+use super::classic::{ClassicMember, ClassicProtocol};
+use crate::cluster::command::Id;
+
+/// Way in which a group distributes records.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, prost::Enumeration)]
+#[repr(i32)]
+pub enum Mode {
+    /// Each partition is read in order by one member at a time.
+    Stream = 0,
+    /// Each record is processed by one worker. The group has no members: see `quipu_node::api::queue`.
+    Queue = 1,
+    /// A queue that delivers the records of a key one after the other.
+    KeyedQueue = 2,
+    /// The members are Kafka clients, and one of them assigns the partitions: see [`super::classic`].
+    Classic = 3,
+    /// The group stands for a cluster that copies topics of this one. It has no members. Its offsets
+    /// show what that cluster and its groups have not read.
+    Link = 4,
+}
+
+impl Mode {
+    /// Returns true if the records go to workers instead of members.
+    pub fn is_queue(self) -> bool {
+        matches!(self, Self::Queue | Self::KeyedQueue)
+    }
+}
+
+/// The configured start of a group, for display. [`Group::starts`] has the resulting offsets.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Start {
+    #[prost(oneof = "StartOffset", tags = "1, 2, 3, 4, 5")]
+    pub offset: Option<StartOffset>,
+}
+
+/// Start of a group, as configured.
+#[derive(Clone, PartialEq, Eq, prost::Oneof)]
+pub enum StartOffset {
+    /// The log start.
+    #[prost(bool, tag = "1")]
+    Earliest(bool),
+    /// The log end.
+    #[prost(bool, tag = "2")]
+    Latest(bool),
+    #[prost(uint64, tag = "3")]
+    Offset(u64),
+    /// A time in milliseconds since 1970.
+    #[prost(int64, tag = "4")]
+    TimeMs(i64),
+    /// The committed offsets of the group with this name.
+    #[prost(string, tag = "5")]
+    Group(String),
+}
+
+/// Start offsets of a group in a topic.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct TopicStartOffsets {
+    #[prost(message, required, tag = "1")]
+    pub topic: Id,
+    /// Offsets by partition. Partitions added later are read from offset 0.
+    #[prost(uint64, repeated, tag = "2")]
+    pub offsets: Vec<u64>,
+}
+
+/// A member of a consumer group.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Member {
+    /// Random id, chosen when the member first joined.
+    #[prost(message, required, tag = "1")]
+    pub id: Id,
+    /// Instance id of a static member, or empty.
+    #[prost(string, tag = "2")]
+    pub instance: String,
+    /// Name that the client has given itself.
+    #[prost(string, tag = "3")]
+    pub client_id: String,
+    /// Rack, or empty.
+    #[prost(string, tag = "4")]
+    pub rack: String,
+    /// Node that serves the member.
+    #[prost(uint64, tag = "5")]
+    pub node: u64,
+    /// Generation in which the member last joined. Identifies its session.
+    #[prost(uint64, tag = "6")]
+    pub session: u64,
+    /// Random id of the last join. A repeated request with the same id is not a new join.
+    #[prost(message, required, tag = "7")]
+    pub join_id: Id,
+    /// The Kafka client, if the server assigns its partitions.
+    #[prost(message, optional, tag = "8")]
+    pub kafka: Option<KafkaMember>,
+    /// The Kafka client, if another member assigns its partitions. Only in [`Mode::Classic`].
+    #[prost(message, optional, tag = "9")]
+    pub classic: Option<ClassicMember>,
+    /// IP address of the client.
+    #[prost(string, tag = "10")]
+    pub address: String,
+}
+
+impl Member {
+    /// Returns true if the member reads a topic of its group.
+    pub fn reads(&self, topic: &str) -> bool {
+        self.kafka.as_ref().is_none_or(|kafka| kafka.topics.iter().any(|name| name == topic))
+    }
+}
+
+/// A member that is a Kafka client, in a group whose partitions the server assigns.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct KafkaMember {
+    /// Id that the client has chosen.
+    #[prost(string, tag = "1")]
+    pub member_id: String,
+    /// Names of the topics that the member reads.
+    #[prost(string, repeated, tag = "2")]
+    pub topics: Vec<String>,
+    /// The topics in `topics` that the client has named.
+    #[prost(string, repeated, tag = "3")]
+    pub named_topics: Vec<String>,
+    /// A regular expression for the others, or empty.
+    #[prost(string, tag = "4")]
+    pub pattern: String,
+    /// Time in which the client must give a partition back.
+    #[prost(uint32, tag = "5")]
+    pub rebalance_timeout_ms: u32,
+}
+
+/// Assignment of a partition to a member.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct Assignment {
+    #[prost(message, required, tag = "1")]
+    pub topic: Id,
+    #[prost(uint32, tag = "2")]
+    pub partition: u32,
+    #[prost(message, required, tag = "3")]
+    pub member: Id,
+    /// Generation of the assignment.
+    #[prost(uint64, tag = "4")]
+    pub generation: u64,
+    /// The next member. The current one must release the partition.
+    #[prost(message, optional, tag = "5")]
+    pub next: Option<Id>,
+    /// True if the current member must release the partition and there is no next one.
+    #[prost(bool, tag = "6")]
+    pub revoking: bool,
+}
+
+impl Assignment {
+    /// Returns the topic and the number of the partition.
+    pub fn partition_id(&self) -> (Id, u32) {
+        (self.topic, self.partition)
+    }
+
+    /// Returns true if the member must release the partition.
+    pub fn is_revoked(&self) -> bool {
+        self.next.is_some() || self.revoking
+    }
+}
+
+/// A consumer group.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Group {
+    /// Random id. Identifies the group in the logs of partitions.
+    #[prost(message, required, tag = "1")]
+    pub id: Id,
+    #[prost(string, tag = "2")]
+    pub name: String,
+    /// Way in which the group distributes records.
+    #[prost(enumeration = "Mode", tag = "3")]
+    pub mode: i32,
+    /// Names of its topics, and patterns.
+    #[prost(string, repeated, tag = "4")]
+    pub topics: Vec<String>,
+    #[prost(message, required, tag = "5")]
+    pub start: Start,
+    #[prost(message, repeated, tag = "6")]
+    pub starts: Vec<TopicStartOffsets>,
+    /// Session timeout in milliseconds.
+    #[prost(uint32, tag = "7")]
+    pub session_timeout_ms: u32,
+    /// Time without members after which the group is deleted, in milliseconds. 0 disables it.
+    #[prost(uint64, tag = "8")]
+    pub expire_after_idle_ms: u64,
+    /// Incremented with each change of members or assignments.
+    #[prost(uint64, tag = "9")]
+    pub generation: u64,
+    /// The members, by id.
+    #[prost(message, repeated, tag = "10")]
+    pub members: Vec<Member>,
+    /// The assignments, by topic and partition.
+    #[prost(message, repeated, tag = "11")]
+    pub assignments: Vec<Assignment>,
+    /// Time since which the group has no members, in milliseconds since 1970.
+    #[prost(int64, tag = "12")]
+    pub idle_since_ms: i64,
+    /// True if another cluster has taken over one of its topics since it was created. When it has
+    /// taken over all of them, the members continue there.
+    #[prost(bool, tag = "13")]
+    pub has_moved_topics: bool,
+    /// The protocol of the members. Only in [`Mode::Classic`].
+    #[prost(message, optional, tag = "14")]
+    pub classic: Option<ClassicProtocol>,
+    /// Names and patterns of topics that the group does not read. Only in [`Mode::Link`].
+    #[prost(string, repeated, tag = "16")]
+    pub excluded_topics: Vec<String>,
+    /// Number of failed deliveries that make a record of a queue a dead letter. 0 means the default.
+    #[prost(uint32, tag = "17")]
+    pub failures_max: u32,
+    /// True if a queue delivers no records.
+    #[prost(bool, tag = "18")]
+    pub is_paused: bool,
+    /// True if the cluster that has taken over its topics has the group too. If it is missing there later, it was deleted.
+    #[prost(bool, tag = "20")]
+    pub has_moved: bool,
+    /// Partitions whose offsets were deleted while no member read them. The group needs none of their records until a
+    /// member reads the topic again.
+    #[prost(message, repeated, tag = "23")]
+    pub left: Vec<TopicPartitions>,
+}
+
+/// Partitions of a topic.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct TopicPartitions {
+    /// The name of the topic.
+    #[prost(string, tag = "1")]
+    pub topic: String,
+    #[prost(uint32, repeated, tag = "2")]
+    pub partitions: Vec<u32>,
+}
+
+/// Maximum number of generations of a group in one cluster.
+const GENERATIONS_MAX: u64 = 1 << 32;
+
+impl Group {
+    /// Returns the definition of the group, without its members, for other clusters.
+    pub fn definition(&self) -> Self {
+        Self {
+            members: Vec::new(),
+            assignments: Vec::new(),
+            generation: self.first_generation(),
+            has_moved_topics: false,
+            has_moved: false,
+            classic: None,
+            ..self.clone()
+        }
+    }
+
+    /// Returns the first generation of the group in this cluster.
+    pub fn first_generation(&self) -> u64 {
+        self.generation / GENERATIONS_MAX * GENERATIONS_MAX
+    }
+
+    /// Continues after another cluster had taken over the topics of the group, and was lost.
+    pub(super) fn return_home(&mut self) {
+        self.take_over(self.generation + GENERATIONS_MAX);
+    }
+
+    /// Moves the group to this cluster. Its generations continue after all those in `origin`.
+    ///
+    /// DURABILITY: the logs of partitions show by the generation which of two offsets is the later one.
+    pub(super) fn take_over(&mut self, origin_generation: u64) {
+        let last = self.generation.max(origin_generation);
+        self.generation = (last / GENERATIONS_MAX + 1) * GENERATIONS_MAX;
+    }
+
+    pub fn member(&self, id: Id) -> Option<&Member> {
+        self.members.binary_search_by_key(&id, |member| member.id).ok().map(|at| &self.members[at])
+    }
+
+    pub fn assignment(&self, topic: Id, partition: u32) -> Option<&Assignment> {
+        let found =
+            self.assignments.binary_search_by_key(&(topic, partition), Assignment::partition_id);
+        found.ok().map(|at| &self.assignments[at])
+    }
+
+    pub fn assignments_of(&self, member: Id) -> impl Iterator<Item = &Assignment> {
+        self.assignments.iter().filter(move |assignment| assignment.member == member)
+    }
+
+    /// Returns the offset of the first record that the group needs in a partition of the topic with this id and name.
+    /// `offset` is the one in the log of the partition.
+    ///
+    /// DURABILITY: a group without an offset can still read everything. It needs nothing only after its offset was
+    /// deleted.
+    pub fn first_needed(
+        &self,
+        (topic, name): (Id, &str),
+        partition: u32,
+        offset: Option<u64>,
+    ) -> Option<u64> {
+        let is_left =
+            |left: &TopicPartitions| left.topic == name && left.partitions.contains(&partition);
+        match offset {
+            None if self.left.iter().any(is_left) => None,
+            None => Some(self.start_offset(topic, partition).unwrap_or(0)),
+            known => known,
+        }
+    }
+
+    /// Returns the offset at which the group starts in a partition. `None` if the group has no start
+    /// for the topic: then clients of Kafka choose one, and all others start at 0.
+    pub fn start_offset(&self, topic: Id, partition: u32) -> Option<u64> {
+        let start = self.starts.iter().find(|start| start.topic == topic)?;
+        // The start is 0 in partitions that were added later.
+        Some(start.offsets.get(partition as usize).copied().unwrap_or(0))
+    }
+}
+
+/// Creates a group, without members or assignments and with generation 0.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct CreateGroup {
+    #[prost(message, required, tag = "1")]
+    pub group: Group,
+}
+
+/// Creates the group of another cluster's link, or replaces its topics.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct SetLinkGroup {
+    #[prost(message, required, tag = "1")]
+    pub group: Group,
+}
+
+/// Changes a queue.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct AlterGroup {
+    #[prost(message, required, tag = "1")]
+    pub id: Id,
+    /// See [`Group::failures_max`].
+    #[prost(uint32, optional, tag = "2")]
+    pub failures_max: Option<u32>,
+    /// See [`Group::is_paused`].
+    #[prost(bool, optional, tag = "3")]
+    pub is_paused: Option<bool>,
+}
+
+/// Notes that a group needs no more records of partitions, because its offsets there were deleted.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct LeavePartitions {
+    #[prost(message, required, tag = "1")]
+    pub group: Id,
+    /// The generation in which no member reads them.
+    #[prost(uint64, tag = "2")]
+    pub generation: u64,
+    #[prost(message, repeated, tag = "3")]
+    pub left: Vec<TopicPartitions>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct DeleteGroup {
+    #[prost(message, required, tag = "1")]
+    pub id: Id,
+    /// Delete the group even if it has members.
+    #[prost(bool, tag = "2")]
+    pub force: bool,
+    /// The generation in which the group was idle for too long. Missing to delete it in any generation.
+    #[prost(uint64, optional, tag = "3")]
+    pub generation: Option<u64>,
+}
+
+/// Adds a member, or reconnects it. Returns the session.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct JoinGroup {
+    #[prost(message, required, tag = "1")]
+    pub group: Id,
+    /// The member. Its session is ignored.
+    #[prost(message, required, tag = "2")]
+    pub member: Member,
+    /// True if the member was in the group before.
+    #[prost(bool, tag = "3")]
+    pub is_returning: bool,
+}
+
+/// A member that leaves a group.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct LeavingMember {
+    #[prost(message, required, tag = "1")]
+    pub group: Id,
+    #[prost(message, required, tag = "2")]
+    pub member: Id,
+    /// Its session. A member that has joined again stays.
+    #[prost(uint64, tag = "3")]
+    pub session: u64,
+}
+
+/// Removes members that leave or whose sessions have expired.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct LeaveGroups {
+    #[prost(message, repeated, tag = "1")]
+    pub leaving: Vec<LeavingMember>,
+}
+
+/// Target assignment of a partition.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct TargetAssignment {
+    #[prost(message, required, tag = "1")]
+    pub topic: Id,
+    #[prost(uint32, tag = "2")]
+    pub partition: u32,
+    /// The member. Missing if the group no longer reads the partition.
+    #[prost(message, optional, tag = "3")]
+    pub member: Option<Id>,
+}
+
+/// Sets the target assignments that differ from the current ones.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct SetTargetAssignment {
+    #[prost(message, required, tag = "1")]
+    pub group: Id,
+    /// Generation for which the assignment was computed.
+    #[prost(uint64, tag = "2")]
+    pub generation: u64,
+    #[prost(message, repeated, tag = "3")]
+    pub planned: Vec<TargetAssignment>,
+}
+
+/// A partition that was released by its member.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct ReleasedPartition {
+    #[prost(message, required, tag = "1")]
+    pub topic: Id,
+    #[prost(uint32, tag = "2")]
+    pub partition: u32,
+    /// Generation of the assignment.
+    #[prost(uint64, tag = "3")]
+    pub generation: u64,
+}
+
+/// Releases partitions of a member.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct ReleaseAssignments {
+    #[prost(message, required, tag = "1")]
+    pub group: Id,
+    #[prost(message, required, tag = "2")]
+    pub member: Id,
+    #[prost(message, repeated, tag = "3")]
+    pub released: Vec<ReleasedPartition>,
+}
+
+/// A partition whose log has a later generation than the metadata.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct RaisedGeneration {
+    #[prost(message, required, tag = "1")]
+    pub topic: Id,
+    #[prost(uint32, tag = "2")]
+    pub partition: u32,
+    #[prost(uint64, tag = "3")]
+    pub log_generation: u64,
+}
+
+/// Assigns partitions again after their offsets were reset, with a generation above the one in the
+/// log.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct RaiseGenerations {
+    #[prost(message, required, tag = "1")]
+    pub group: Id,
+    #[prost(message, repeated, tag = "2")]
+    pub raised: Vec<RaisedGeneration>,
+}

@@ -1,0 +1,495 @@
+//! The effect of each command on the groups. Depends only on the log.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+use std::sync::Arc;
+
+use quipu_protocol::types::{CollectMap as _, EARLIEST_TIME_MS};
+
+use super::classic::KAFKA_TOPICS_MAX;
+use super::command::{
+    AlterGroup, Assignment, CreateGroup, DeleteGroup, Group, JoinGroup, LeaveGroups,
+    LeavePartitions, LeavingMember, Member, Mode, RaiseGenerations, ReleaseAssignments,
+    SetLinkGroup, SetTargetAssignment, TargetAssignment, TopicPartitions,
+};
+use super::subscription::{is_pattern, matches, reads};
+use crate::cluster::Rejection;
+use crate::cluster::command::{Id, Topic};
+
+/// Maximum number of groups in a cluster. Each partition can have the offsets of all of them.
+pub const GROUPS_MAX: usize = crate::partition::GROUPS_MAX;
+/// Maximum number of members of a group.
+pub const MEMBERS_MAX: usize = 1_000;
+/// Maximum number of topics and patterns of a group.
+pub const TOPICS_MAX: usize = 100;
+
+/// All groups. Clones share them until they change.
+///
+/// * Names and ids are unique.
+/// * Members and assignments are sorted, and every assignment is for an existing member.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Groups {
+    by_id: BTreeMap<Id, Arc<Group>>,
+    by_name: BTreeMap<String, Id>,
+}
+
+impl Groups {
+    pub fn get(&self, id: Id) -> Option<&Arc<Group>> {
+        self.by_id.get(&id)
+    }
+
+    pub fn named(&self, name: &str) -> Option<&Arc<Group>> {
+        self.by_name.get(name).map(|id| &self.by_id[id])
+    }
+
+    /// Returns the groups, by id.
+    pub fn iter(&self) -> impl ExactSizeIterator<Item = &Arc<Group>> {
+        self.by_id.values()
+    }
+
+    /// Returns the groups by name, starting at `from`.
+    pub fn named_from(&self, from: &str) -> impl Iterator<Item = &Arc<Group>> {
+        let names = self.by_name.range::<str, _>((Bound::Included(from), Bound::Unbounded));
+        names.map(|(_, id)| &self.by_id[id])
+    }
+
+    /// Restores the groups of a checkpoint.
+    pub(crate) fn of(groups: Vec<Group>) -> Self {
+        let by_name = groups.iter().map(|group| (group.name.clone(), group.id)).collect_map();
+        let by_id = groups.into_iter().map(|group| (group.id, Arc::new(group))).collect_map();
+        Self { by_id, by_name }
+    }
+
+    pub(crate) fn create(&mut self, create: &CreateGroup, time_ms: i64) -> Result<u64, Rejection> {
+        let group = &create.group;
+        if self.by_name.contains_key(&group.name) || self.by_id.contains_key(&group.id) {
+            return Err(Rejection::GroupExists(group.name.clone()));
+        }
+        if self.by_id.len() >= GROUPS_MAX {
+            return Err(Rejection::LimitReached(GROUPS_MAX as u64));
+        }
+        let needs_topics = !matches!(group.mode(), Mode::Link | Mode::Classic);
+        if needs_topics && !(1..=TOPICS_MAX).contains(&group.topics.len()) {
+            return Err(Rejection::Invalid(format!("a group must have 1 to {TOPICS_MAX} topics")));
+        }
+        let group = Group {
+            members: Vec::new(),
+            assignments: Vec::new(),
+            idle_since_ms: time_ms,
+            has_moved_topics: false,
+            has_moved: false,
+            ..group.clone()
+        };
+        self.by_name.insert(group.name.clone(), group.id);
+        self.by_id.insert(group.id, Arc::new(group));
+        Ok(0)
+    }
+
+    /// Creates the group of another cluster's link, or replaces its topics.
+    pub(crate) fn set_link(&mut self, set: &SetLinkGroup, time_ms: i64) -> Result<u64, Rejection> {
+        let new = &set.group;
+        let known = self.by_name.get(&new.name).and_then(|id| self.by_id.get_mut(id));
+        match known.map(Arc::make_mut) {
+            None => self.create(&CreateGroup { group: new.clone() }, time_ms),
+            Some(known) if known.mode() == Mode::Link => {
+                known.topics.clone_from(&new.topics);
+                known.excluded_topics.clone_from(&new.excluded_topics);
+                Ok(0)
+            }
+            Some(_) => Err(Rejection::GroupExists(new.name.clone())),
+        }
+    }
+
+    pub(crate) fn alter(&mut self, alter: AlterGroup) -> Result<u64, Rejection> {
+        let group = self.by_id.get_mut(&alter.id).ok_or_else(|| unknown(alter.id))?;
+        let group = Arc::make_mut(group);
+        group.failures_max = alter.failures_max.unwrap_or(group.failures_max);
+        group.is_paused = alter.is_paused.unwrap_or(group.is_paused);
+        Ok(0)
+    }
+
+    pub(crate) fn leave_partitions(&mut self, leave: &LeavePartitions) -> Result<u64, Rejection> {
+        let group = self.group_mut(leave.group)?;
+        // DURABILITY: a member can have joined since, and needs the records.
+        if group.generation != leave.generation {
+            return Err(Rejection::Stale);
+        }
+        let mut left: BTreeMap<String, BTreeSet<u32>> = BTreeMap::new();
+        for TopicPartitions { topic, partitions } in group.left.drain(..).chain(leave.left.clone())
+        {
+            left.entry(topic).or_default().extend(partitions);
+        }
+        let left = left.into_iter().map(|(topic, partitions)| TopicPartitions {
+            topic,
+            partitions: partitions.into_iter().collect(),
+        });
+        group.left = left.collect();
+        Ok(group.generation)
+    }
+
+    pub(crate) fn delete(&mut self, delete: DeleteGroup) -> Result<u64, Rejection> {
+        let group = self.by_id.get(&delete.id).ok_or_else(|| unknown(delete.id))?;
+        let members = group.members.len() as u64;
+        // DURABILITY: a member can have read records since, and left again.
+        if delete.generation.is_some_and(|expected| expected != group.generation) {
+            return Err(Rejection::Stale);
+        }
+        if members > 0 && !delete.force {
+            return Err(Rejection::GroupNotEmpty { group: group.name.clone(), members });
+        }
+        self.by_name.remove(&group.name);
+        self.by_id.remove(&delete.id);
+        Ok(0)
+    }
+
+    /// Updates the groups that read one of the `changed` topics after these have moved to another
+    /// cluster, or back. The second field of a topic is true if this cluster was its owner.
+    pub(crate) fn follow_topics(&mut self, changed: &[(&Topic, bool)], topics: &[&Topic]) {
+        for group in self.by_id.values_mut() {
+            let is_local = group.mode() != Mode::Link;
+            if is_local && changed.iter().any(|(topic, _)| reads(group, topic)) {
+                let mut read = topics.iter().filter(|topic| reads(group, topic));
+                let is_moved = read.any(|topic| topic.successor().is_some());
+                // Groups that were created after the first move read the copies of this cluster.
+                let was_own =
+                    changed.iter().any(|(topic, was_own)| *was_own && reads(group, topic));
+                let group = Arc::make_mut(group);
+                group.has_moved_topics = is_moved && (group.has_moved_topics || was_own);
+                // Another cluster may have the topics now.
+                group.has_moved = false;
+                // The members notice the new generation.
+                group.generation += 1;
+            }
+        }
+    }
+
+    /// Returns those of another cluster's groups that have moved there, and are not marked yet.
+    pub fn newly_moved(&self, groups: &[Group]) -> impl Iterator<Item = Id> {
+        let known = groups.iter().filter_map(|group| self.by_id.get(&group.id));
+        known.filter(|known| known.has_moved_topics && !known.has_moved).map(|known| known.id)
+    }
+
+    /// Marks those of another cluster's groups that have moved there.
+    pub(crate) fn mark_moved(&mut self, groups: &[Group]) {
+        for id in self.newly_moved(groups).collect::<Vec<_>>() {
+            self.by_id.get_mut(&id).map(Arc::make_mut).expect("it was just found").has_moved = true;
+        }
+    }
+
+    /// Lets the generations of groups that read `topics` continue above those of the cluster that had taken over, and
+    /// was lost.
+    pub(crate) fn reopen(&mut self, topics: &[&Topic]) {
+        for group in self.by_id.values_mut() {
+            if group.mode() != Mode::Link && topics.iter().any(|topic| reads(group, topic)) {
+                Arc::make_mut(group).return_home();
+            }
+        }
+    }
+
+    /// Creates a group of another cluster whose topics are taken over. If it exists since an earlier
+    /// hand-over, adds its start offsets for further topics. A local group with its name is kept.
+    pub(crate) fn take_over(&mut self, mut group: Group, time_ms: i64) {
+        let Some(known) = self.by_id.get_mut(&group.id).map(Arc::make_mut) else {
+            group.take_over(0);
+            // Fails if there is a local group of its name.
+            let _ = self.create(&CreateGroup { group }, time_ms);
+            return;
+        };
+        known.take_over(group.generation);
+        for start in group.starts {
+            if !known.starts.iter().any(|other| other.topic == start.topic) {
+                known.starts.push(start);
+            }
+        }
+    }
+
+    /// Lets the generations of all groups continue above those that lost entries may have used.
+    pub(crate) fn recover(&mut self) {
+        for group in self.by_id.values_mut().map(Arc::make_mut) {
+            group.take_over(group.generation);
+        }
+    }
+
+    pub(super) fn group_mut(&mut self, id: Id) -> Result<&mut Group, Rejection> {
+        self.by_id.get_mut(&id).map(Arc::make_mut).ok_or_else(|| unknown(id))
+    }
+
+    pub(crate) fn join(&mut self, join: &JoinGroup) -> Result<u64, Rejection> {
+        let known = self.by_id.get(&join.group).ok_or_else(|| unknown(join.group))?;
+        check_join(known, join)?;
+        let same = known.member(join.member.id).filter(|m| m.join_id == join.member.join_id);
+        if let Some(member) = same {
+            return Ok(member.session);
+        }
+        let group = self.group_mut(join.group)?;
+        let replaced = member_with_instance(group, &join.member).map(|previous| previous.id);
+        if group.mode() == Mode::Classic {
+            group.mode = Mode::Stream.into();
+            group.classic = None;
+        }
+        group.generation += 1;
+        let member = Member { session: group.generation, ..join.member.clone() };
+        add_topics(group, member.kafka.iter().flat_map(|kafka| &kafka.topics));
+        group.left.retain(|left| !member.reads(&left.topic));
+        if let Some(replaced) = replaced {
+            group.members.retain(|member| member.id != replaced);
+            replace_member(group, replaced, member.id);
+        }
+        let session = member.session;
+        match group.members.binary_search_by_key(&member.id, |member| member.id) {
+            Ok(at) => group.members[at] = member,
+            Err(at) => group.members.insert(at, member),
+        }
+        reassign(group, join.member.id);
+        Ok(session)
+    }
+
+    /// Removes members. Members that have joined again stay.
+    pub(crate) fn leave(&mut self, leave: &LeaveGroups, time_ms: i64) -> Result<u64, Rejection> {
+        for leaving in &leave.leaving {
+            let group = self.by_id.get_mut(&leaving.group);
+            if let Some(group) = group.filter(|group| matches_session(group, leaving)) {
+                remove_member(Arc::make_mut(group), leaving.member, time_ms);
+            }
+        }
+        Ok(0)
+    }
+
+    pub(crate) fn plan(&mut self, plan: &SetTargetAssignment) -> Result<u64, Rejection> {
+        let known = self.by_id.get(&plan.group).ok_or_else(|| unknown(plan.group))?;
+        let is_member =
+            |planned: &TargetAssignment| planned.member.is_none_or(|id| known.member(id).is_some());
+        if known.generation != plan.generation || !plan.planned.iter().all(is_member) {
+            return Err(Rejection::Stale);
+        }
+        let group = self.group_mut(plan.group)?;
+        for planned in &plan.planned {
+            follow_plan(group, planned);
+        }
+        Ok(group.generation)
+    }
+
+    pub(crate) fn release(&mut self, release: &ReleaseAssignments) -> Result<u64, Rejection> {
+        let group = self.group_mut(release.group)?;
+        for released in &release.released {
+            let partition_id = (released.topic, released.partition);
+            let found =
+                group.assignments.binary_search_by_key(&partition_id, Assignment::partition_id);
+            let Ok(at) = found else { continue };
+            let assignment = group.assignments[at];
+            if assignment.member == release.member && assignment.generation == released.generation {
+                end_assignment(group, at);
+            }
+        }
+        Ok(group.generation)
+    }
+
+    pub(crate) fn raise(&mut self, raise: &RaiseGenerations) -> Result<u64, Rejection> {
+        let group = self.group_mut(raise.group)?;
+        let latest = raise.raised.iter().map(|raised| raised.log_generation).max().unwrap_or(0);
+        // Nodes must not use what they know about the progress of a queue before its reset.
+        let next = group.generation + u64::from(group.mode().is_queue());
+        group.generation = next.max(latest);
+        for raised in &raise.raised {
+            let partition_id = (raised.topic, raised.partition);
+            let found =
+                group.assignments.binary_search_by_key(&partition_id, Assignment::partition_id);
+            let Ok(at) = found else { continue };
+            // An equal generation was assigned by the metadata, and its member reads the current
+            // offset from the log.
+            if group.assignments[at].generation < raised.log_generation {
+                group.generation += 1;
+                group.assignments[at].generation = group.generation;
+            }
+        }
+        Ok(group.generation)
+    }
+
+    /// Sets the idle time of groups with an impossible one to `time_ms`.
+    pub(crate) fn correct_clock(&mut self, time_ms: i64) {
+        let is_possible =
+            |group: &Group| (EARLIEST_TIME_MS..=time_ms).contains(&group.idle_since_ms);
+        for group in self.by_id.values_mut().filter(|group| !is_possible(group)) {
+            Arc::make_mut(group).idle_since_ms = time_ms;
+        }
+    }
+
+    /// Removes the names of missing topics from a group with too many topics. Kafka clients can name any. The topics
+    /// of current members stay: they can be created later.
+    pub(crate) fn limit_topics(&mut self, id: Id, exists: impl Fn(&str) -> bool) {
+        let known = self.by_id.get_mut(&id);
+        if let Some(group) = known.filter(|group| group.topics.len() > KAFKA_TOPICS_MAX) {
+            let Group { topics, members, .. } = Arc::make_mut(group);
+            let named: BTreeSet<_> = members.iter().flat_map(kafka_topics).collect();
+            topics.retain(|name| is_pattern(name) || exists(name) || named.contains(name));
+        }
+    }
+
+    /// Removes a deleted topic from all groups. Its name stays, because it can be created again, unless former Kafka
+    /// clients have named many topics.
+    pub(crate) fn forget_topic(&mut self, topic: Id, name: &str) {
+        let has_name = |group: &Group| {
+            group.topics.len() > TOPICS_MAX
+                && group.topics.iter().any(|known| known == name)
+                && !group.members.iter().flat_map(kafka_topics).any(|named| named == name)
+        };
+        for group in self.by_id.values_mut().filter(|group| has_name(group)) {
+            Arc::make_mut(group).topics.retain(|known| known != name);
+        }
+        let is_concerned = |group: &Group| {
+            let mut assigned = group.assignments.iter();
+            assigned.any(|assignment| assignment.topic == topic)
+                || group.starts.iter().any(|start| start.topic == topic)
+                || group.left.iter().any(|left| left.topic == name)
+        };
+        for group in self.by_id.values_mut().filter(|group| is_concerned(group)) {
+            let group = Arc::make_mut(group);
+            group.assignments.retain(|assignment| assignment.topic != topic);
+            group.starts.retain(|start| start.topic != topic);
+            group.left.retain(|left| left.topic != name);
+            group.generation += 1;
+        }
+    }
+}
+
+/// Returns the names of the topics that a Kafka client reads.
+fn kafka_topics(member: &Member) -> &[String] {
+    member.kafka.as_ref().map_or(&[], |kafka| &kafka.topics)
+}
+
+fn unknown(id: Id) -> Rejection {
+    Rejection::UnknownGroup(id.uuid().to_string())
+}
+
+/// Adds topics that Kafka clients read. The others stay: the group has offsets for them, and clients that read them may
+/// return.
+///
+/// DURABILITY: with `retention=consumed`, topics keep records only for groups that read them.
+pub(super) fn add_topics<'a>(group: &mut Group, topics: impl IntoIterator<Item = &'a String>) {
+    let (patterns, names): (Vec<&String>, Vec<&String>) =
+        group.topics.iter().partition(|known| is_pattern(known));
+    let names: BTreeSet<&String> = names.into_iter().collect();
+    let is_new = |topic: &&String| {
+        !names.contains(topic) && !patterns.iter().any(|pattern| matches(pattern, topic))
+    };
+    let new: BTreeSet<String> = topics.into_iter().filter(is_new).cloned().collect();
+    group.topics.extend(new);
+}
+
+/// Returns another member with the same instance id.
+fn member_with_instance<'a>(group: &'a Group, new: &Member) -> Option<&'a Member> {
+    let is_previous = |member: &&Member| member.instance == new.instance && member.id != new.id;
+    group.members.iter().find(is_previous).filter(|_| !new.instance.is_empty())
+}
+
+fn check_join(group: &Group, join: &JoinGroup) -> Result<(), Rejection> {
+    let reason = match group.mode() {
+        Mode::Stream => None,
+        Mode::Classic if !group.members.is_empty() => {
+            return Err(Rejection::GroupHasKafkaClients(group.name.clone()));
+        }
+        Mode::Classic if group.topics.is_empty() && join.member.kafka.is_none() => {
+            Some("the group has no topics")
+        }
+        Mode::Classic => None,
+        Mode::Queue | Mode::KeyedQueue => Some("the group is a queue; read it with Receive"),
+        Mode::Link => {
+            Some("the group belongs to a cluster that copies topics of this one; use another group")
+        }
+    };
+    if let Some(reason) = reason {
+        return Err(Rejection::Invalid(reason.to_owned()));
+    }
+    let new = &join.member;
+    let is_known = group.member(new.id).is_some();
+    let previous = member_with_instance(group, new);
+    if join.is_returning && !is_known {
+        return Err(match previous {
+            Some(_) => Rejection::FencedInstance(new.instance.clone()),
+            None => Rejection::UnknownMember(new.id.uuid().to_string()),
+        });
+    }
+    let topics = new.kafka.as_ref().map_or(0, |kafka| kafka.topics.len());
+    if topics > KAFKA_TOPICS_MAX {
+        return Err(Rejection::LimitReached(KAFKA_TOPICS_MAX as u64));
+    }
+    if !is_known && previous.is_none() && group.members.len() >= MEMBERS_MAX {
+        return Err(Rejection::LimitReached(MEMBERS_MAX as u64));
+    }
+    Ok(())
+}
+
+/// Moves all current and next assignments of a member to another one.
+fn replace_member(group: &mut Group, from: Id, to: Id) {
+    for assignment in &mut group.assignments {
+        if assignment.member == from {
+            assignment.member = to;
+        }
+        if assignment.next == Some(from) {
+            assignment.next = Some(to);
+        }
+    }
+}
+
+/// Gives the assignments of a member new generations, because it starts again on its new stream.
+fn reassign(group: &mut Group, member: Id) {
+    for assignment in group.assignments.iter_mut().filter(|assignment| assignment.member == member)
+    {
+        group.generation += 1;
+        assignment.generation = group.generation;
+    }
+}
+
+fn matches_session(group: &Group, leaving: &LeavingMember) -> bool {
+    group.member(leaving.member).is_some_and(|member| member.session == leaving.session)
+}
+
+fn remove_member(group: &mut Group, member: Id, now_ms: i64) {
+    group.generation += 1;
+    group.members.retain(|known| known.id != member);
+    for assignment in
+        group.assignments.iter_mut().filter(|assignment| assignment.next == Some(member))
+    {
+        assignment.next = None;
+    }
+    for at in (0..group.assignments.len()).rev() {
+        if group.assignments[at].member == member {
+            end_assignment(group, at);
+        }
+    }
+    if group.members.is_empty() {
+        group.idle_since_ms = now_ms;
+    }
+}
+
+/// Assigns a partition to its next member, or removes the assignment.
+fn end_assignment(group: &mut Group, at: usize) {
+    group.generation += 1;
+    let assignment = &mut group.assignments[at];
+    match assignment.next.take() {
+        Some(next) => {
+            assignment.member = next;
+            assignment.generation = group.generation;
+        }
+        None => drop(group.assignments.remove(at)),
+    }
+}
+
+fn follow_plan(group: &mut Group, planned: &TargetAssignment) {
+    group.generation += 1;
+    let generation = group.generation;
+    let partition_id = (planned.topic, planned.partition);
+    match group.assignments.binary_search_by_key(&partition_id, Assignment::partition_id) {
+        Ok(at) => {
+            let assignment = &mut group.assignments[at];
+            assignment.revoking = planned.member.is_none();
+            assignment.next = planned.member.filter(|member| *member != assignment.member);
+        }
+        Err(at) => {
+            let Some(member) = planned.member else { return };
+            let TargetAssignment { topic, partition, .. } = *planned;
+            let new = Assignment { topic, partition, member, generation, ..Assignment::default() };
+            group.assignments.insert(at, new);
+        }
+    }
+}

@@ -1,0 +1,17 @@
+//! The replicated logs of a node, and the states that it computes from them.
+
+#![allow(missing_docs, reason = "only the other crates of Quipu use this one")]
+
+pub mod cluster;
+pub mod group;
+pub mod partition;
+pub mod raft;
+pub mod shutdown;
+pub mod storage;
+pub mod telemetry;
+
+/// For the simulated file system, which unit tests share with the other tests.
+#[cfg(test)]
+extern crate self as quipu;
+
+const _: () = assert!(usize::BITS == 64, "Quipu maps whole segments and needs 64-bit addresses");

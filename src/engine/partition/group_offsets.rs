@@ -1,0 +1,595 @@
+//! Committed offsets of consumer groups, protected by the group's generation.
+//!
+//! * [`FenceGeneration`] and [`ResetOffsets`] create a group, but a commit does not. So a late
+//!   commit cannot restore a deleted group's offset.
+//! * A commit of an older generation is rejected. A commit of a newer generation is accepted and
+//!   fences all older ones.
+//! * Only a reset can decrease an offset. A commit below the current offset is rejected, even in a
+//!   newer generation: its sender has read from an outdated position. A commit of the same offset
+//!   is accepted and updates the metadata.
+//! * Commits of Kafka clients ([`Command::SetOffset`]) create the group and can decrease the offset.
+//! * An offset above the log end is rejected. One below the log start is kept: the consumer
+//!   learns about the gap when it fetches.
+//! * There are at most [`GROUPS_MAX`] groups. Further ones are rejected; no group is evicted. When the metadata has
+//!   deleted a group, a command deletes its offset.
+//! * A queue also has open records below its offset: see [`super::queue`].
+
+use std::collections::BTreeMap;
+
+use prost::Message;
+use quipu_protocol::proto::internal::{ListOpenRequest, OpenRecord};
+use quipu_protocol::types::Id;
+
+use super::command::{Command, FenceGeneration, GroupId, NO_START, OffsetCommit, ResetOffsets};
+use super::error::{CommandError, Rejection};
+use super::queue::{LeaderTime, Queue, QueueContext, QueueCounts, QueueState};
+use super::queue_command::{LeaseRecords, Leased, SettleRecords, Settlement};
+use super::queues::Queues;
+use super::state::Reply;
+
+/// Maximum number of groups of a partition. A cluster has no more.
+pub const GROUPS_MAX: usize = 10_000;
+
+/// A group's committed offset.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct CommittedOffset {
+    /// Next offset to read.
+    #[prost(uint64, tag = "1")]
+    pub offset: u64,
+    /// Leader epoch of the last record read. 0 at the start and after a reset.
+    #[prost(uint64, tag = "2")]
+    pub leader_epoch: u64,
+    /// Member that committed the offset. `None` at the start and after a reset.
+    #[prost(message, optional, tag = "3")]
+    pub member: Option<Id>,
+    /// Data that the member stored with the offset.
+    #[prost(string, tag = "4")]
+    pub metadata: String,
+}
+
+impl CommittedOffset {
+    fn of(commit: &OffsetCommit) -> Self {
+        Self {
+            offset: commit.offset,
+            leader_epoch: commit.leader_epoch,
+            member: Some(commit.member),
+            metadata: commit.metadata.clone(),
+        }
+    }
+
+    /// Creates an offset that no member has committed.
+    fn at(offset: u64) -> Self {
+        Self { offset, ..Self::default() }
+    }
+}
+
+/// One consumer group.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Group {
+    /// Current generation. Commits of older ones are rejected.
+    #[prost(uint64, tag = "1")]
+    pub generation: u64,
+    /// `None` until the group is fenced or reset for the first time.
+    #[prost(message, optional, tag = "2")]
+    pub position: Option<CommittedOffset>,
+    /// [`ResetOffsets::id`] of the last reset.
+    #[prost(uint64, tag = "5")]
+    pub reset_id: u64,
+}
+
+impl Group {
+    /// Returns a value that increases with each commit.
+    fn progress(&self) -> (u64, Option<u64>) {
+        (self.generation, self.position.as_ref().map(|position| position.offset))
+    }
+}
+
+/// A group in a checkpoint.
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct GroupEntry {
+    #[prost(message, required, tag = "1")]
+    id: GroupId,
+    #[prost(message, required, tag = "2")]
+    group: Group,
+    #[prost(message, optional, tag = "3")]
+    queue: Option<QueueState>,
+}
+
+/// The progress of a group in the partition.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Position {
+    pub group: GroupId,
+    /// Offset of the first record that the group needs in the log. `None` if the group has no offset yet.
+    pub offset: Option<u64>,
+    /// The records that the group has, if it is a queue.
+    pub queue: Option<QueueCounts>,
+}
+
+impl Position {
+    /// Returns the offset of the first record that the group has not processed, and the number of such
+    /// records. `start` is the offset of a group that has none yet. Dead letters and records before their
+    /// delivery time do not count.
+    pub fn lag(&self, start: u64, log: std::ops::Range<u64>) -> (u64, u64) {
+        let offset = self.offset.unwrap_or(start);
+        let stream =
+            QueueCounts { cursor: offset, first_pending: offset, ..QueueCounts::default() };
+        let counts = self.queue.unwrap_or(stream);
+        (counts.first_pending.max(log.start), counts.lag(log.end, log.start))
+    }
+}
+
+/// A queue that may not have an offset in the partition yet.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct QueueRef {
+    pub group: GroupId,
+    /// Its offset in this case.
+    pub start: u64,
+}
+
+/// A call of a worker that waits for records.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct QueueCall {
+    pub queue: QueueRef,
+    /// See [`LeaseRecords::call`].
+    pub id: u64,
+    /// True if an earlier call with this id may have leased records. Only these count.
+    pub is_repeated: bool,
+    /// Only new records before this offset count.
+    pub end: u64,
+}
+
+/// Position and time of a command in the log.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct ApplyContext<'a> {
+    pub(super) log_start: u64,
+    /// Log end offset before the entry, exclusive.
+    pub(super) log_end: u64,
+    /// Offset of the first record that readers must not get yet, or the log end.
+    pub(super) readable_end: u64,
+    /// Log time of the entry.
+    pub(super) now_ms: i64,
+    pub(super) leader_epoch: u64,
+    /// The groups of the origin, if the partition is a mirror.
+    pub(super) origin: Option<&'a GroupOffsets>,
+}
+
+/// All groups of a partition.
+///
+/// * At most [`GROUPS_MAX`].
+/// * `queues` has the open records of groups in `by_id`.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct GroupOffsets {
+    by_id: BTreeMap<GroupId, Group>,
+    queues: Queues,
+}
+
+impl GroupOffsets {
+    pub fn get(&self, group: &GroupId) -> Option<&Group> {
+        self.by_id.get(group)
+    }
+
+    pub fn iter(&self) -> impl Iterator<Item = (&GroupId, &Group)> {
+        self.by_id.iter()
+    }
+
+    /// Returns the progress of each group, by id, as of the last command.
+    pub fn positions(&self) -> Vec<Position> {
+        self.positions_at(LeaderTime::default())
+    }
+
+    /// Like [`Self::positions`], at this time.
+    pub(super) fn positions_at(&self, leader: LeaderTime) -> Vec<Position> {
+        let position = |(id, group): (&GroupId, &Group)| {
+            let offset = group.position.as_ref().map(|position| position.offset);
+            let queue = self.queues.get(id);
+            let counts = queue
+                .map(|queue| queue.counts(offset.unwrap_or(0), self.queues.limit(queue), leader));
+            let first_needed = queue.and_then(Queue::first_in_log).or(offset);
+            Position { group: *id, offset: first_needed, queue: counts }
+        };
+        self.by_id.iter().map(position).collect()
+    }
+
+    /// Returns true if a group needs records before `offset`. `ignored` groups do not count.
+    pub(super) fn needs_before(&self, offset: u64, ignored: &[GroupId]) -> bool {
+        let needs = |position: &Position| position.offset.unwrap_or(0) < offset;
+        let mut needing = self.positions().into_iter().filter(needs);
+        needing.any(|position| !ignored.contains(&position.group))
+    }
+
+    /// Returns the offset of the first record that a queue has never delivered.
+    pub(super) fn cursor(&self, queue: &QueueRef, log_start: u64) -> u64 {
+        let position = self.by_id.get(&queue.group).and_then(|group| group.position.as_ref());
+        position.map_or(queue.start, |position| position.offset).max(log_start)
+    }
+
+    /// Returns the time until a queue has a record for a call: see [`Queue::wait_ms`].
+    pub(super) fn queue_wait_ms(
+        &self,
+        call: &QueueCall,
+        log: std::ops::Range<u64>,
+        leader: LeaderTime,
+    ) -> Option<u64> {
+        let new = self.cursor(&call.queue, log.start)..log.end.min(call.end);
+        match self.queues.get(&call.queue.group) {
+            Some(known) if known.has_leased(call.id) => Some(0),
+            _ if call.is_repeated => None,
+            Some(known) => {
+                // The next lease removes records that retention has deleted. They would count as dead letters, and fill the queue.
+                if known.has_deletable(log.start) {
+                    Some(0)
+                } else {
+                    known.wait_ms(new, leader, self.queues.limit(known))
+                }
+            }
+            None => (!new.is_empty()).then_some(0),
+        }
+    }
+
+    /// Counts the records of a queue.
+    pub(super) fn queue_counts(
+        &self,
+        queue: &QueueRef,
+        log_start: u64,
+        leader: LeaderTime,
+    ) -> QueueCounts {
+        let cursor = self.cursor(queue, log_start);
+        let none = QueueCounts { cursor, first_pending: cursor, ..QueueCounts::default() };
+        let found = self.queues.get(&queue.group);
+        found.map_or(none, |queue| queue.counts(cursor, self.queues.limit(queue), leader))
+    }
+
+    /// Returns open records of a queue.
+    pub(super) fn open_records(
+        &self,
+        id: &GroupId,
+        request: &ListOpenRequest,
+        leader: LeaderTime,
+    ) -> Vec<OpenRecord> {
+        self.queues.get(id).map(|queue| queue.list(request, leader)).unwrap_or_default()
+    }
+
+    /// Adds the groups of an origin, up to the maximum number.
+    ///
+    /// A local group can have the same id, because it had moved here before, or because its members were
+    /// faster than the hand-over. The later commit counts: generations increase when a group moves, and
+    /// offsets increase within a generation.
+    pub(super) fn merge(&mut self, mut origin: Self, is_complete: bool) {
+        for (id, copied) in origin.by_id {
+            let local = self.by_id.remove(&id);
+            if let Some(local) = local.filter(|local| local.progress() > copied.progress()) {
+                self.put(id, local);
+                continue;
+            }
+            self.queues.remove(&id);
+            if self.by_id.len() < GROUPS_MAX {
+                self.put(id, copied);
+                let mut queue = origin.queues.remove(&id);
+                queue.iter_mut().for_each(|queue| queue.leave_leader(is_complete));
+                if let Some(queue) = queue {
+                    self.queues.insert(id, queue);
+                }
+            }
+        }
+    }
+
+    /// Applies a command to a group. Returns `None` if the command is not for a group.
+    pub(super) fn apply(
+        &mut self,
+        command: &Command,
+        context: ApplyContext<'_>,
+    ) -> Option<Result<Reply, Rejection>> {
+        match command {
+            Command::OffsetCommit(commit) => Some(self.commit(commit, context)),
+            Command::SetOffset(commit) => Some(self.set_offset(commit, context)),
+            Command::ResetOffsets(reset) => Some(self.reset(reset, context)),
+            Command::DeleteGroup(group) => Some(self.delete(group)),
+            Command::FenceGeneration(fence) => Some(self.fence(fence, context)),
+            Command::LeaseRecords(lease) => Some(self.lease(lease, context)),
+            Command::SettleRecords(settle) => Some(self.settle(settle, context)),
+            Command::InitProducer(_)
+            | Command::SetRole(_)
+            | Command::Compact(_)
+            | Command::BeginTransaction(_)
+            | Command::HoldOffset(_)
+            | Command::HoldRecords(_)
+            | Command::EndTransaction(_)
+            | Command::Coordinate(_) => None,
+        }
+    }
+
+    /// Checks an offset that a transaction commits later. Fences earlier generations, like the commit. Returns the offset
+    /// to hold, which is not below the current one: a late request of a Kafka client can belong to an earlier transaction.
+    pub(super) fn check_held(
+        &mut self,
+        commit: &OffsetCommit,
+        creates_group: bool,
+        context: ApplyContext<'_>,
+    ) -> Result<OffsetCommit, Rejection> {
+        let group = match self.find(&commit.group, context)? {
+            None if !creates_group => return Err(Rejection::UnknownGroup),
+            group => group.unwrap_or_default(),
+        };
+        check_generation(&group, commit.generation)?;
+        let committed = group.position.as_ref().map_or(0, |position| position.offset);
+        if !creates_group {
+            check_end(commit.offset, context)?;
+            if commit.offset < committed {
+                return Err(Rejection::OffsetRegressed { committed });
+            }
+        }
+        let offset = commit.offset.min(context.log_end).max(committed);
+        self.put(commit.group, Group { generation: commit.generation, ..group });
+        Ok(OffsetCommit { offset, ..commit.clone() })
+    }
+
+    /// Commits the offset of a transaction that is committed. Has no effect if the group was deleted, or has a later offset.
+    pub(super) fn commit_held(&mut self, commit: &OffsetCommit) {
+        if let Some(group) = self.by_id.get_mut(&commit.group)
+            && group.position.as_ref().is_none_or(|position| position.offset <= commit.offset)
+        {
+            group.position = Some(CommittedOffset::of(commit));
+        }
+    }
+
+    /// Returns true if the workers still have all of these records.
+    pub(super) fn has_leases(&self, settle: &SettleRecords) -> bool {
+        let queue = self.queues.get(&settle.group);
+        queue.is_some_and(|queue| settle.deliveries.iter().all(|id| queue.has_lease(id)))
+    }
+
+    /// Settles records in another way than the command says.
+    pub(super) fn set_leases(
+        &mut self,
+        settle: &SettleRecords,
+        settlement: Settlement,
+        context: ApplyContext<'_>,
+    ) -> Result<Reply, Rejection> {
+        let settlement = Some(settlement);
+        self.settle(&SettleRecords { settlement, ..settle.clone() }, context)
+    }
+
+    fn commit(
+        &mut self,
+        commit: &OffsetCommit,
+        context: ApplyContext<'_>,
+    ) -> Result<Reply, Rejection> {
+        let OffsetCommit { generation, offset, .. } = *commit;
+        let group = self.find(&commit.group, context)?.ok_or(Rejection::UnknownGroup)?;
+        check_generation(&group, generation)?;
+        check_end(offset, context)?;
+        match &group.position {
+            Some(CommittedOffset { offset: committed, .. }) if offset < *committed => {
+                return Err(Rejection::OffsetRegressed { committed: *committed });
+            }
+            _ => {}
+        }
+        let group = Group { generation, position: Some(CommittedOffset::of(commit)), ..group };
+        self.put(commit.group, group);
+        Ok(Reply::OffsetCommitted { offset, generation })
+    }
+
+    /// Commits an offset of a Kafka client. Kafka accepts every offset of the current generation. One
+    /// beyond the log end becomes the log end. A queue cannot go back: its records would be open twice.
+    ///
+    /// DURABILITY: if the first offset of a group is beyond the log end, it comes from a deleted topic of the same name.
+    /// It has no effect. Otherwise, the group would skip the records that the new topic has already.
+    fn set_offset(
+        &mut self,
+        commit: &OffsetCommit,
+        context: ApplyContext<'_>,
+    ) -> Result<Reply, Rejection> {
+        if self.queues.get(&commit.group).is_some() {
+            return self.commit(commit, context);
+        }
+        let group = self.find(&commit.group, context)?.unwrap_or_default();
+        check_generation(&group, commit.generation)?;
+        let generation = commit.generation;
+        let offset = commit.offset.min(context.log_end);
+        let position = CommittedOffset { offset, ..CommittedOffset::of(commit) };
+        let is_known = group.position.is_some() || commit.offset <= context.log_end;
+        let group = Group { generation, position: is_known.then_some(position), ..group };
+        self.put(commit.group, group);
+        Ok(Reply::OffsetCommitted { offset, generation })
+    }
+
+    /// Returns true if the last command of the group was an equal commit. `log_end` limits its offset.
+    pub(super) fn has_offset(&self, commit: &OffsetCommit, log_end: u64) -> bool {
+        let group =
+            self.by_id.get(&commit.group).filter(|group| group.generation == commit.generation);
+        let offset = commit.offset.min(log_end);
+        let position = CommittedOffset { offset, ..CommittedOffset::of(commit) };
+        group.is_some_and(|group| group.position == Some(position))
+    }
+
+    /// Returns the response to a fence if the group has its generation and an offset already.
+    pub(super) fn fenced(&self, fence: &FenceGeneration) -> Option<Reply> {
+        let group = self.by_id.get(&fence.group)?;
+        let generation = fence.generation;
+        let offset = group.position.as_ref()?.offset;
+        let previous = generation;
+        (group.generation == generation).then_some(Reply::GenerationFenced {
+            generation,
+            previous,
+            offset,
+        })
+    }
+
+    fn reset(
+        &mut self,
+        reset: &ResetOffsets,
+        context: ApplyContext<'_>,
+    ) -> Result<Reply, Rejection> {
+        let offset = reset.offset;
+        check_end(offset, context)?;
+        let group = self.find(&reset.group, context)?.unwrap_or_default();
+        if reset.id != 0 && group.reset_id == reset.id {
+            let offset = group.position.map_or(offset, |position| position.offset);
+            return Ok(Reply::OffsetsReset { offset, generation: group.generation });
+        }
+        let last = self.by_id.get(&reset.group).map_or(0, |group| group.reset_id);
+        if reset.after.is_some_and(|known| known != last) {
+            return Err(Rejection::OutdatedReset);
+        }
+        let generation = group
+            .generation
+            .max(reset.above)
+            .checked_add(1)
+            .ok_or(Rejection::GenerationExhausted)?;
+        let position = Some(CommittedOffset::at(offset));
+        let group = Group { generation, position, reset_id: reset.id };
+        self.put(reset.group, group);
+        self.queues.change(&reset.group, |queue, _| queue.reset(context.now_ms));
+        Ok(Reply::OffsetsReset { offset, generation })
+    }
+
+    fn delete(&mut self, id: &GroupId) -> Result<Reply, Rejection> {
+        let group = self.by_id.remove(id).ok_or(Rejection::UnknownGroup)?;
+        self.queues.remove(id);
+        Ok(Reply::GroupDeleted { generation: group.generation })
+    }
+
+    /// Fences older generations and returns the group's offset, which fenced members can no longer
+    /// change.
+    fn fence(
+        &mut self,
+        fence: &FenceGeneration,
+        context: ApplyContext<'_>,
+    ) -> Result<Reply, Rejection> {
+        let FenceGeneration { generation, is_new, .. } = *fence;
+        let group = self.find(&fence.group, context)?.unwrap_or_default();
+        check_generation(&group, generation)?;
+        let previous = group.generation;
+        assert!(
+            previous <= generation,
+            "generation {generation} cannot fence the later one {previous}"
+        );
+        // With memory durability, acknowledged records may be lost, so the start may be above the
+        // log end.
+        let first = if is_new { context.log_start } else { 0 };
+        let start = CommittedOffset::at(fence.start.max(first).min(context.log_end));
+        let start = Some(start).filter(|_| fence.start != NO_START);
+        let position = group.position.clone().or(start);
+        let offset = position.as_ref().map_or(NO_START, |position| position.offset);
+        self.put(fence.group, Group { generation, position, ..group });
+        Ok(Reply::GenerationFenced { generation, previous, offset })
+    }
+
+    /// Gives records of a queue to a worker. Creates the queue if necessary.
+    fn lease(
+        &mut self,
+        lease: &LeaseRecords,
+        context: ApplyContext<'_>,
+    ) -> Result<Reply, Rejection> {
+        check_queue(&lease.group, context)?;
+        let group = self.find(&lease.group, context)?.unwrap_or_default();
+        let start = lease.start.min(context.log_end);
+        let cursor = group.position.as_ref().map_or(start, |position| position.offset);
+        let new = cursor.max(context.log_start)..context.readable_end;
+        if self.queues.get(&lease.group).is_none() {
+            self.queues.insert(lease.group, Queue::new(context.now_ms));
+        }
+        let leader = context.leader_time(lease.leader_ms, lease.wall_ms);
+        let unread = context.log_start.saturating_sub(cursor);
+        let leased = self.queues.change(&lease.group, |queue, limit| {
+            queue.advance(leader);
+            let skipped = unread + queue.delete_before(context.log_start);
+            let context = QueueContext { limit, log_time_ms: context.now_ms };
+            Leased { skipped, ..queue.lease(lease, new, leader, context) }
+        });
+        let leased = leased.expect("the queue exists");
+        let generation = group.generation.max(lease.generation);
+        let position = Some(CommittedOffset::at(leased.cursor));
+        let group = Group { generation, position, ..group };
+        self.put(lease.group, group);
+        Ok(Reply::Leased(leased))
+    }
+
+    fn settle(
+        &mut self,
+        settle: &SettleRecords,
+        context: ApplyContext<'_>,
+    ) -> Result<Reply, Rejection> {
+        check_queue(&settle.group, context)?;
+        let fault = "the outcome of the records is missing";
+        let malformed = CommandError::Malformed { position: 0, fault };
+        let settlement = settle.settlement.ok_or(malformed)?;
+        let group = self.by_id.get(&settle.group).and_then(|group| group.position.as_ref());
+        let cursor = group.map_or(0, |position| position.offset);
+        let settled = self.queues.change(&settle.group, |queue, limit| {
+            queue.advance(context.leader_time(settle.leader_ms, 0));
+            let context = QueueContext { limit, log_time_ms: context.now_ms };
+            queue.settle(settle, settlement, cursor, context)
+        });
+        settled.map(Reply::Settled).ok_or(Rejection::UnknownGroup)
+    }
+
+    /// Returns a group before a change. On a mirror, it continues where it was in the origin.
+    fn find(&self, id: &GroupId, context: ApplyContext<'_>) -> Result<Option<Group>, Rejection> {
+        let local = self.by_id.get(id);
+        if local.is_none() && self.by_id.len() >= GROUPS_MAX {
+            return Err(Rejection::TooManyGroups { max: GROUPS_MAX });
+        }
+        let copied = context.origin.and_then(|origin| origin.get(id));
+        Ok(local.into_iter().chain(copied).max_by_key(|group| group.progress()).cloned())
+    }
+
+    fn put(&mut self, id: GroupId, group: Group) {
+        let generation = group.generation;
+        let before = self.by_id.insert(id, group).map_or(0, |before| before.generation);
+        assert!(generation >= before, "a generation cannot decrease from {before} to {generation}");
+        let count = self.by_id.len();
+        assert!(count <= GROUPS_MAX, "{count} groups exceed the maximum of {GROUPS_MAX}");
+    }
+
+    /// Returns the groups for a checkpoint, by id.
+    pub(super) fn entries(&self) -> Vec<GroupEntry> {
+        let entry = |(id, group): (&GroupId, &Group)| {
+            let queue = self.queues.get(id).map(Queue::state);
+            GroupEntry { id: *id, group: group.clone(), queue }
+        };
+        self.by_id.iter().map(entry).collect()
+    }
+
+    /// Restores the groups of a checkpoint.
+    ///
+    /// # Errors
+    /// The reason why a queue is invalid.
+    pub(super) fn from_entries(entries: Vec<GroupEntry>) -> Result<Self, &'static str> {
+        let mut groups = Self::default();
+        for GroupEntry { id, group, queue } in entries {
+            groups.by_id.insert(id, group);
+            if let Some(queue) = queue {
+                groups.queues.insert(id, Queue::from_state(queue)?);
+            }
+        }
+        Ok(groups)
+    }
+}
+
+impl ApplyContext<'_> {
+    fn leader_time(&self, monotonic_ms: u64, wall_ms: i64) -> LeaderTime {
+        LeaderTime { epoch: self.leader_epoch, monotonic_ms, wall_ms }
+    }
+}
+
+/// Fails for a queue of the origin. Its workers use the other cluster until the topic has moved here.
+/// Otherwise both clusters would deliver its records.
+fn check_queue(group: &GroupId, context: ApplyContext<'_>) -> Result<(), Rejection> {
+    if context.origin.is_some_and(|origin| origin.by_id.contains_key(group)) {
+        Err(Rejection::ReadOnlyMirror)
+    } else {
+        Ok(())
+    }
+}
+
+fn check_generation(group: &Group, generation: u64) -> Result<(), Rejection> {
+    let current = group.generation;
+    let is_late = generation < current;
+    if is_late { Err(Rejection::IllegalGeneration { current }) } else { Ok(()) }
+}
+
+fn check_end(offset: u64, context: ApplyContext<'_>) -> Result<(), Rejection> {
+    let log_end = context.log_end;
+    if offset > log_end { Err(Rejection::OffsetBeyondEnd { log_end }) } else { Ok(()) }
+}

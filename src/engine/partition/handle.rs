@@ -1,0 +1,702 @@
+//! Handles to partitions, for the rest of the server.
+//!
+//! An append first reserves memory for its bytes and then enters a queue. So both the number and
+//! the total size of waiting appends are limited. Reads do not use the shard: they read the log up
+//! to the published high watermark.
+
+use std::future::Future;
+use std::ops::Range;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use quipu_protocol::proto::internal::{
+    ListOpenRequest, OpenRecord, TransactionRef, TransactionalId,
+};
+use quipu_protocol::types::{CLOCK_TOLERANCE_MS, EARLIEST_TIME_MS, Level, LogId, ReplicaId};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot, watch};
+use uuid::Uuid;
+
+use super::command::{Command, Compact, GroupId};
+use super::error::Rejection;
+use super::fetch::{CommittedLog, FetchError, Fetched};
+use super::group_offsets::{Group, Position, QueueCall, QueueRef};
+use super::mirror::{CopyStart, Mirror, OriginPosition};
+use super::outcomes::Outcomes;
+use super::queue::{LeaderTime, QueueCounts};
+use super::replica::{Acks, Replica, Request, Response};
+use super::state::{Reply as CommandResult, State};
+use super::transactions::OpenTransaction;
+use crate::raft::{
+    Durability, ReplicaHandle, ReplicaStatus, Reply, Role, Shard, ShardPool, SubmitError,
+};
+use crate::storage::{self, Access, Entry, LogReader};
+
+/// Handle to a partition's replica on this node. Cheap to clone.
+#[derive(Debug, Clone)]
+pub struct Handle {
+    group: LogId,
+    shard_pool: Arc<ShardPool<Replica>>,
+    replica: ReplicaHandle,
+    budget: AppendBudget,
+    outcomes: Arc<Outcomes>,
+}
+
+/// Memory budget for waiting appends, with a separate one for copies of other clusters. Clones share
+/// it.
+#[derive(Debug, Clone)]
+pub struct AppendBudget {
+    appends: Budget,
+    /// Half as large. Links that catch up take all they get, and must not hold up producers.
+    copies: Budget,
+}
+
+impl AppendBudget {
+    /// Creates a budget of `bytes` for all partitions that share it. A larger batch takes all of
+    /// it.
+    pub fn new(bytes: u32) -> Self {
+        Self { appends: Budget::new(bytes), copies: Budget::new(bytes.div_ceil(2)) }
+    }
+
+    /// Returns the bytes that appends use, and the total.
+    pub fn used_bytes(&self) -> (u64, u64) {
+        let Budget { permits, bytes } = &self.appends;
+        let free = permits.available_permits() as u64;
+        (u64::from(*bytes).saturating_sub(free), (*bytes).into())
+    }
+}
+
+#[derive(Debug, Clone)]
+struct Budget {
+    permits: Arc<Semaphore>,
+    bytes: u32,
+}
+
+impl Budget {
+    fn new(bytes: u32) -> Self {
+        assert!(bytes > 0, "the budget for appends must not be 0");
+        Self { permits: Arc::new(Semaphore::new(bytes as usize)), bytes }
+    }
+
+    async fn take(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
+        let bytes = u32::try_from(bytes).unwrap_or(u32::MAX).clamp(1, self.bytes);
+        self.permits.clone().acquire_many_owned(bytes).await.ok()
+    }
+
+    /// Reserves memory if it is available at once.
+    fn try_take(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
+        let bytes = u32::try_from(bytes).unwrap_or(u32::MAX).clamp(1, self.bytes);
+        self.permits.clone().try_acquire_many_owned(bytes).ok()
+    }
+}
+
+/// Result of a successful append.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Appended {
+    /// Offset of the first record.
+    pub base_offset: u64,
+    /// Durability of the partition.
+    pub durability: Durability,
+    /// True if an earlier attempt has stored the batch.
+    pub is_duplicate: bool,
+}
+
+/// A submitted batch. Resolves to the result of the append. Batches are appended in the order of
+/// their submission. If this future is dropped, the outcome is unknown.
+///
+/// If the disk hangs, the outcome is unknown, too. The future notices this when it is polled.
+#[derive(Debug)]
+pub struct AppendFuture {
+    receiver: oneshot::Receiver<Response>,
+    group: LogId,
+    shard_pool: Arc<ShardPool<Replica>>,
+}
+
+impl AppendFuture {
+    /// Returns the result if it is available. Must not be called again after that.
+    pub fn try_outcome(&mut self) -> Option<Result<Appended, RequestError>> {
+        match self.receiver.try_recv() {
+            Ok(response) => Some(appended(response)),
+            Err(oneshot::error::TryRecvError::Empty) => self.if_blocked(),
+            Err(oneshot::error::TryRecvError::Closed) => Some(Err(RequestError::Unknown)),
+        }
+    }
+
+    fn if_blocked(&self) -> Option<Result<Appended, RequestError>> {
+        self.shard_pool.is_blocked(self.group).then_some(Err(RequestError::Unknown))
+    }
+
+    /// Waits for the result.
+    pub async fn outcome(self) -> Result<Appended, RequestError> {
+        let response = self.shard_pool.response(self.group, self.receiver).await;
+        response.map_or(Err(RequestError::Unknown), appended)
+    }
+}
+
+impl Future for AppendFuture {
+    type Output = Result<Appended, RequestError>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        match Pin::new(&mut self.receiver).poll(cx) {
+            // A shard that stops without a response may have written the batch.
+            Poll::Ready(response) => {
+                Poll::Ready(response.map_or(Err(RequestError::Unknown), appended))
+            }
+            Poll::Pending => self.if_blocked().map_or(Poll::Pending, Poll::Ready),
+        }
+    }
+}
+
+/// The result of copying entries. Resolves when they are committed.
+#[derive(Debug)]
+pub struct CopyFuture {
+    receiver: oneshot::Receiver<Response>,
+}
+
+impl Future for CopyFuture {
+    type Output = Result<(), RequestError>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        Poll::Ready(match ready!(Pin::new(&mut self.receiver).poll(cx)) {
+            Ok(Response::Copied) => Ok(()),
+            Ok(other) => Err(error_of(&other)),
+            Err(_) => Err(RequestError::Unknown),
+        })
+    }
+}
+
+/// The role of a partition, and the seal of its origin if it is a mirror.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct CurrentRole {
+    pub role: super::role::Role,
+    /// Token of the seal that the mirror has copied.
+    pub copied_seal: Option<Uuid>,
+}
+
+/// Reason why a request to a partition failed.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum RequestError {
+    /// This replica is not the leader. Nothing was changed.
+    #[error("this replica is not the leader of the partition")]
+    NotLeader {
+        /// The leader, if known.
+        leader: Option<ReplicaId>,
+    },
+    /// A leadership transfer is in progress. Nothing was changed.
+    #[error("a leadership transfer is in progress; try again")]
+    Transferring,
+    /// The batch or command was rejected. Nothing was changed.
+    #[error(transparent)]
+    Rejected(Rejection),
+    /// The disk of the leader is full. Nothing was changed.
+    #[error("the disk of the partition's leader is full")]
+    DiskFull,
+    /// An earlier version does not know the request, and nodes can still return to it. Nothing was changed.
+    #[error(
+        "this needs the new version, and the upgrade is not finalized; when all nodes have the version, run \
+         `quipu cluster finalize`"
+    )]
+    NotFinalized,
+    /// The node is overloaded or stopping. Nothing was changed.
+    #[error(transparent)]
+    Overloaded(#[from] SubmitError),
+    /// The data may or may not be stored, now or later.
+    #[error("the outcome is unknown: it may be stored or not; retry with the same sequence number")]
+    Unknown,
+}
+
+impl RequestError {
+    /// Returns true if the same request may succeed later without a change by the client.
+    pub fn is_retriable(&self) -> bool {
+        match self {
+            Self::NotLeader { .. }
+            | Self::Transferring
+            | Self::DiskFull
+            | Self::Overloaded(_)
+            | Self::Unknown => true,
+            Self::NotFinalized => false,
+            Self::Rejected(rejection) => rejection.is_retriable(),
+        }
+    }
+}
+
+impl Handle {
+    /// Creates a handle to a replica. Its appends use the shared `budget`.
+    pub fn new(
+        group: LogId,
+        shard_pool: Arc<ShardPool<Replica>>,
+        replica: ReplicaHandle,
+        budget: AppendBudget,
+    ) -> Self {
+        Self { group, shard_pool, replica, budget, outcomes: Arc::default() }
+    }
+
+    /// Returns the partition's id.
+    pub fn group(&self) -> LogId {
+        self.group
+    }
+
+    /// Appends a batch and waits as `acks` requires. Only succeeds on the leader, which sets index,
+    /// term, offset and time of the entry.
+    ///
+    /// First waits for memory. If the future is dropped after that, the outcome is unknown.
+    ///
+    /// # Errors
+    /// [`RequestError`].
+    pub async fn append(&self, batch: Entry, acks: Acks) -> Result<Appended, RequestError> {
+        self.submit(batch, acks).await?.outcome().await
+    }
+
+    /// Submits a batch once there is memory for it. If the future is dropped before, nothing has
+    /// happened.
+    ///
+    /// # Errors
+    /// [`RequestError::Overloaded`], [`RequestError::DiskFull`]. Nothing was changed.
+    pub async fn submit(&self, batch: Entry, acks: Acks) -> Result<AppendFuture, RequestError> {
+        self.check_disk()?;
+        let permit = self.budget.appends.take(batch.payload.len()).await;
+        self.send(Request::Append { batch, acks }, permit)
+    }
+
+    /// Submits a batch if there is memory for it at once.
+    ///
+    /// # Errors
+    /// [`RequestError::Overloaded`], also if there is no memory. [`RequestError::DiskFull`].
+    /// Nothing was changed.
+    pub fn try_submit(&self, batch: Entry, acks: Acks) -> Result<AppendFuture, RequestError> {
+        self.check_disk()?;
+        let permit =
+            self.budget.appends.try_take(batch.payload.len()).ok_or(SubmitError::Overloaded)?;
+        self.send(Request::Append { batch, acks }, Some(permit))
+    }
+
+    /// Rejects records if the disk is full. In the log they would wait for space and delay later
+    /// entries, which may free some.
+    fn check_disk(&self) -> Result<(), RequestError> {
+        if self.shard_pool.is_full(self.group) { Err(RequestError::DiskFull) } else { Ok(()) }
+    }
+
+    /// Rejects requests that the replicas of an earlier version do not know. They would stop.
+    fn check_level(&self, request: &Request) -> Result<(), RequestError> {
+        let level = self.shard_pool.dir().level();
+        if level < Level::NEWEST && request.level() > level {
+            Err(RequestError::NotFinalized)
+        } else {
+            Ok(())
+        }
+    }
+
+    fn send(
+        &self,
+        request: Request,
+        permit: Option<OwnedSemaphorePermit>,
+    ) -> Result<AppendFuture, RequestError> {
+        self.check_level(&request)?;
+        let (sender, receiver) = oneshot::channel();
+        self.shard_pool.submit_and_run(self.group, request, Reply { sender, permit })?;
+        Ok(AppendFuture { receiver, group: self.group, shard_pool: self.shard_pool.clone() })
+    }
+
+    /// Executes a command.
+    ///
+    /// # Errors
+    /// [`RequestError`].
+    pub async fn command(&self, command: Command) -> Result<CommandResult, RequestError> {
+        let permit = self.budget.appends.take(1).await;
+        match self.request(Request::Command(command), permit).await? {
+            Response::Applied(reply) => Ok(reply),
+            other => Err(error_of(&other)),
+        }
+    }
+
+    /// Submits a command, without waiting for its result. It comes before all later requests in the log.
+    ///
+    /// # Errors
+    /// [`RequestError::Overloaded`]. Nothing was changed.
+    pub fn submit_command(&self, command: Command) -> Result<(), RequestError> {
+        self.send(Request::Command(command), None).map(drop)
+    }
+
+    /// Advances the log start to `offset` on all replicas. Returns the new log start.
+    ///
+    /// # Errors
+    /// [`RequestError`].
+    pub async fn delete_records(&self, offset: u64) -> Result<u64, RequestError> {
+        let permit = self.budget.appends.take(1).await;
+        match self.request(Request::DeleteRecords(offset), permit).await? {
+            Response::LogStart(offset) => Ok(offset),
+            other => Err(error_of(&other)),
+        }
+    }
+
+    /// As [`Self::delete_records`], but deletes nothing if a group of the partition needs one of the records. `ignored`
+    /// groups do not count.
+    ///
+    /// # Errors
+    /// [`RequestError`].
+    pub async fn delete_consumed(
+        &self,
+        offset: u64,
+        ignored: Vec<GroupId>,
+    ) -> Result<u64, RequestError> {
+        let permit = self.budget.appends.take(1).await;
+        match self.request(Request::DeleteConsumed { offset, ignored }, permit).await? {
+            Response::LogStart(offset) => Ok(offset),
+            other => Err(error_of(&other)),
+        }
+    }
+
+    /// Returns the high watermark, confirmed by a quorum after the call started.
+    ///
+    /// Cancel safe: changes nothing.
+    ///
+    /// # Errors
+    /// [`RequestError`].
+    pub async fn read_index(&self) -> Result<u64, RequestError> {
+        match self.request(Request::ReadIndex, None).await? {
+            Response::ReadIndex { high_watermark } => Ok(high_watermark),
+            other => Err(error_of(&other)),
+        }
+    }
+
+    /// Calls a function with the state of this replica, as of the last applied entry. After
+    /// [`Self::read_index`], the state includes all earlier acknowledged commands.
+    ///
+    /// Cancel safe: changes nothing.
+    async fn read<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&State) -> T + Send + 'static,
+    ) -> Result<T, RequestError> {
+        self.read_at(|state, _| read(state)).await
+    }
+
+    /// Like [`Self::read`], with the time. It only makes sense on the leader.
+    async fn read_at<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&State, LeaderTime) -> T + Send + 'static,
+    ) -> Result<T, RequestError> {
+        let group = self.group;
+        let wall_ms = self.shard_pool.clock().wall_ms();
+        let read = move |shard: &Shard<Replica>| {
+            let epoch = shard.group(group)?.term();
+            let time = LeaderTime { epoch, monotonic_ms: shard.stepped_ms(), wall_ms };
+            Some(read(shard.machine(group)?.state(), time))
+        };
+        let result = self.shard_pool.read(group, read)?;
+        let result = self.shard_pool.response(group, result).await.ok_or(RequestError::Unknown)?;
+        result.ok_or(RequestError::NotLeader { leader: None })
+    }
+
+    /// Returns the state of a consumer group, or `None` if it is unknown.
+    ///
+    /// # Errors
+    /// [`RequestError`].
+    pub async fn group_progress(&self, group: GroupId) -> Result<Option<Group>, RequestError> {
+        self.read(move |state| state.progress().get(&group).cloned()).await
+    }
+
+    /// Counts the records of a queue. Only the leader knows which leases have ended.
+    ///
+    /// # Errors
+    /// [`RequestError`].
+    pub async fn queue_counts(&self, queue: QueueRef) -> Result<QueueCounts, RequestError> {
+        let counts =
+            move |state: &State, now| state.progress().queue_counts(&queue, state.log_start(), now);
+        self.read_at(counts).await
+    }
+
+    /// Returns open records of a queue.
+    ///
+    /// # Errors
+    /// [`RequestError`].
+    pub async fn open_records(
+        &self,
+        queue: GroupId,
+        request: ListOpenRequest,
+    ) -> Result<Vec<OpenRecord>, RequestError> {
+        self.read_at(move |state, now| state.progress().open_records(&queue, &request, now)).await
+    }
+
+    /// Returns the progress of all consumer groups. Only the leader knows which leases have ended.
+    ///
+    /// # Errors
+    /// [`RequestError`].
+    pub async fn group_positions(&self) -> Result<Vec<Position>, RequestError> {
+        self.read_at(|state, now| state.progress().positions_at(now)).await
+    }
+
+    /// Returns the progress of the origin's consumer groups. Empty if the partition is no mirror.
+    ///
+    /// # Errors
+    /// [`RequestError`].
+    pub async fn origin_group_positions(&self) -> Result<Vec<Position>, RequestError> {
+        let positions = |mirror: &Mirror| mirror.state().progress().positions();
+        self.read(move |state| state.mirror().map(positions).unwrap_or_default()).await
+    }
+
+    /// Returns the open transactions of the partition.
+    ///
+    /// # Errors
+    /// [`RequestError`].
+    pub async fn open_transactions(&self) -> Result<Vec<OpenTransaction>, RequestError> {
+        self.read(|state| state.producers().open_transactions().cloned().collect()).await
+    }
+
+    /// Returns an open transaction that holds an offset of a group, and the generation of the offset.
+    ///
+    /// # Errors
+    /// [`RequestError`].
+    pub async fn held_offset(
+        &self,
+        group: GroupId,
+    ) -> Result<Option<(TransactionRef, u64)>, RequestError> {
+        self.read(move |state| {
+            let mut open = state.producers().open_transactions();
+            open.find_map(|open| Some((open.id, open.held_offset(&group)?.generation)))
+        })
+        .await
+    }
+
+    /// Returns the unfinished transactions of the coordinator in this log.
+    ///
+    /// # Errors
+    /// [`RequestError`].
+    pub async fn transactional_ids(&self) -> Result<Vec<TransactionalId>, RequestError> {
+        self.read(State::transactional_ids).await
+    }
+
+    /// Returns what this replica has to compact.
+    ///
+    /// # Errors
+    /// [`RequestError`].
+    pub async fn compaction(&self) -> Result<Compact, RequestError> {
+        self.read(State::compaction).await
+    }
+
+    /// Returns the offset before which tombstones can be missing in the log that this partition copies.
+    ///
+    /// # Errors
+    /// [`RequestError`].
+    pub async fn copied_deletions(&self) -> Result<u64, RequestError> {
+        let deleted_before = |mirror: &Mirror| mirror.state().compaction().deleted_before;
+        self.read(move |state| state.mirror().map_or(0, deleted_before)).await
+    }
+
+    /// Returns the role of the partition.
+    ///
+    /// # Errors
+    /// [`RequestError`].
+    pub async fn role(&self) -> Result<CurrentRole, RequestError> {
+        let seal = |mirror: &Mirror| mirror.state().role().seal;
+        let role = move |state: &State| CurrentRole {
+            role: state.role(),
+            copied_seal: state.mirror().and_then(seal),
+        };
+        self.read(role).await
+    }
+
+    /// Returns the time until a queue has a record for a call of a worker, unless new ones arrive earlier.
+    /// Returns `None` if none waits.
+    ///
+    /// Cancel safe: changes nothing.
+    ///
+    /// # Errors
+    /// [`RequestError`].
+    pub async fn queue_wait(&self, call: QueueCall) -> Result<Option<Duration>, RequestError> {
+        match self.request(Request::QueueWait(call), None).await? {
+            Response::QueueWait(wait_ms) => Ok(wait_ms.map(Duration::from_millis)),
+            other => Err(error_of(&other)),
+        }
+    }
+
+    /// Returns the position of a mirror in the log of its origin, uncommitted entries included. Returns
+    /// `None` if the partition copies no log yet.
+    ///
+    /// # Errors
+    /// [`RequestError`].
+    pub async fn origin_position(&self) -> Result<Option<OriginPosition>, RequestError> {
+        match self.request(Request::OriginPosition, None).await? {
+            Response::OriginPosition(position) => Ok(position),
+            other => Err(error_of(&other)),
+        }
+    }
+
+    /// Starts to copy the log of an origin, or continues after deleted entries.
+    ///
+    /// # Errors
+    /// [`RequestError`]. [`Rejection::NotContinued`] if the mirror is at a later position or copies
+    /// another log.
+    pub async fn start_copy(&self, start: CopyStart) -> Result<(), RequestError> {
+        self.check_disk()?;
+        let permit = self.budget.copies.take(start.state.len()).await;
+        match self.request(Request::StartCopy(start), permit).await? {
+            Response::Copied => Ok(()),
+            other => Err(error_of(&other)),
+        }
+    }
+
+    /// Submits entries of the origin that follow `after`, once there is memory for them. The receiver
+    /// gets the result when they are committed. Entries are appended in the order of the calls.
+    ///
+    /// # Errors
+    /// [`RequestError::Overloaded`], [`RequestError::DiskFull`]. Nothing was changed.
+    pub async fn copy(
+        &self,
+        after: OriginPosition,
+        entries: Vec<Entry>,
+    ) -> Result<CopyFuture, RequestError> {
+        self.check_disk()?;
+        let bytes = entries.iter().map(|entry| entry.payload.len()).sum();
+        let permit = self.budget.copies.take(bytes).await;
+        let (sender, receiver) = oneshot::channel();
+        let request = Request::Copy { after, entries };
+        self.check_level(&request)?;
+        self.shard_pool.submit_and_run(self.group, request, Reply { sender, permit })?;
+        Ok(CopyFuture { receiver })
+    }
+
+    async fn request(
+        &self,
+        request: Request,
+        permit: Option<OwnedSemaphorePermit>,
+    ) -> Result<Response, RequestError> {
+        self.check_level(&request)?;
+        let (sender, receiver) = oneshot::channel();
+        self.shard_pool.submit(self.group, request, Reply { sender, permit })?;
+        // A shard that stops or hangs without a response may have executed the request.
+        self.shard_pool.response(self.group, receiver).await.ok_or(RequestError::Unknown)
+    }
+
+    /// Returns the last published status of the replica.
+    pub fn status(&self) -> ReplicaStatus {
+        *self.replica.published.borrow()
+    }
+
+    /// Returns true if the replica is the leader and accepts appends.
+    pub fn is_leader(&self) -> bool {
+        let status = self.status();
+        status.role == Role::Leader && status.is_writable && !self.is_blocked()
+    }
+
+    /// Returns the records that are committed now.
+    pub fn committed(&self) -> CommittedLog<'_> {
+        CommittedLog { reader: self.reader(), status: self.status(), outcomes: &self.outcomes }
+    }
+
+    /// Returns true if the disk hangs and blocks the replica. Its status is then outdated.
+    pub fn is_blocked(&self) -> bool {
+        self.shard_pool.is_blocked(self.group)
+    }
+
+    /// Watches the status of the replica. Closed when the replica stops.
+    pub fn watch(&self) -> watch::Receiver<ReplicaStatus> {
+        self.replica.published.clone()
+    }
+
+    /// Waits until the high watermark is above `offset`, and returns it. If the replica stops,
+    /// returns the last high watermark.
+    ///
+    /// Cancel safe: changes nothing.
+    pub async fn wait_for_offset(&self, offset: u64) -> u64 {
+        let mut published = self.replica.published.clone();
+        let waited = published.wait_for(|now| now.high_watermark > offset).await;
+        waited.map_or_else(|_| self.status().high_watermark, |now| now.high_watermark)
+    }
+
+    /// Returns a reader of the log. The caller must limit its results to the high watermark.
+    pub fn reader(&self) -> &LogReader {
+        &self.replica.reader
+    }
+
+    /// Returns the offset after the last record that is older than `time_ms`, or `None` if there is
+    /// none.
+    ///
+    /// Records written with a wrong clock count as old as the clock's correction.
+    ///
+    /// # Errors
+    /// As [`LogReader::offset_after`].
+    pub fn offset_after(
+        &self,
+        time_ms: i64,
+        now_ms: i64,
+        access: Access,
+    ) -> storage::Result<Option<u64>> {
+        let end_ms = now_ms.max(time_ms).saturating_add(CLOCK_TOLERANCE_MS);
+        self.reader().offset_after(time_ms, EARLIEST_TIME_MS..end_ms, access)
+    }
+
+    /// Returns the offset of the first record that is not older than `time_ms`, or `None` if there
+    /// is none.
+    ///
+    /// # Errors
+    /// As [`Self::offset_after`].
+    pub fn offset_for_time(
+        &self,
+        time_ms: i64,
+        now_ms: i64,
+        access: Access,
+    ) -> storage::Result<Option<u64>> {
+        let ReplicaStatus { high_watermark, log_start, .. } = self.status();
+        let older = self.offset_after(time_ms, now_ms, access)?;
+        let log_start = log_start.max(self.reader().log_start_offset());
+        let offset = older.unwrap_or(log_start).max(log_start);
+        Ok((offset < high_watermark).then_some(offset))
+    }
+
+    /// Reads the committed record batches with these offsets. Returns about `bytes_max` bytes, but at
+    /// least one batch if there is any.
+    ///
+    /// # Errors
+    /// [`FetchError`].
+    pub fn fetch(
+        &self,
+        offsets: Range<u64>,
+        bytes_max: usize,
+        access: Access,
+    ) -> Result<Fetched, FetchError> {
+        self.committed().fetch(offsets, bytes_max, access)
+    }
+}
+
+fn appended(response: Response) -> Result<Appended, RequestError> {
+    match response {
+        Response::Appended { base_offset, durability, is_duplicate, .. } => {
+            Ok(Appended { base_offset, durability, is_duplicate })
+        }
+        other => Err(error_of(&other)),
+    }
+}
+
+fn error_of(response: &Response) -> RequestError {
+    match *response {
+        Response::NotLeader { leader } => RequestError::NotLeader { leader },
+        Response::Transferring => RequestError::Transferring,
+        Response::Rejected(rejection) => RequestError::Rejected(rejection),
+        Response::Unknown
+        | Response::Appended { .. }
+        | Response::Applied(_)
+        | Response::LogStart(_)
+        | Response::ReadIndex { .. }
+        | Response::QueueWait(_)
+        | Response::OriginPosition(_)
+        | Response::Copied => RequestError::Unknown,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    #[test]
+    fn copies_wait_for_memory_and_leave_that_of_producers() {
+        let budget = AppendBudget::new(100);
+        let copy = budget.copies.take(30).now_or_never().unwrap();
+        assert!(budget.copies.take(30).now_or_never().is_none());
+        assert!(budget.appends.try_take(100).is_some());
+        drop(copy);
+        assert!(budget.copies.take(1_000).now_or_never().is_some());
+    }
+}

@@ -1,0 +1,428 @@
+//! Mirrors: partitions that copy the log of a partition in another cluster, the *origin*.
+//!
+//! The log of a mirror has the entries of the origin, in their order:
+//!
+//! | entry of the origin | entry of the mirror |
+//! |---|---|
+//! | record batch | the same entry, with an index and a term of the mirror |
+//! | any other entry | an entry of kind [`Kind::Copied`] with its header and payload |
+//!
+//! The first copied entry follows a *start*: an entry of kind [`Kind::Copied`] with the position and
+//! the state of the origin. Another start follows if the origin has deleted entries before they were
+//! copied. All other entries are local, such as membership changes and offset commits of local
+//! groups. They have no records, so all offsets are those of the origin.
+//!
+//! The state of a mirror includes the state of the origin after the last copied entry. Both clusters
+//! compute it with the same function from the same entries. So records, the position of the copy,
+//! producers and group offsets are always durable together.
+//!
+//! ```text
+//! 0 u8 1, start    1 u64 role version   9 u64 log end offset of the mirror   17 position
+//!                  69.. checkpoint of the origin
+//! 0 u8 2, entry    1 [u8; 80] header                    81.. payload
+//!
+//! position: [u8; 16] log id   u64 index   u64 term   u64 end offset   i64 append time, ms   u32 chain
+//! ```
+
+use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use quipu_protocol::types::{Level, LogId};
+use uuid::Uuid;
+
+use super::command::{Command, Compact};
+use super::error::{CommandError, Rejection};
+use super::producers::{Producers, SequenceCheck};
+use super::role::Role;
+use super::state::{Applied, Effect, State, StoredBatch};
+use crate::storage::{
+    ABORTED, Entry, EntryHeader, HEADER_BYTES, HeaderError, Kind, PAYLOAD_BYTES_MAX, TRANSACTIONAL,
+    Tip,
+};
+
+const START: u8 = 1;
+const ENTRY: u8 = 2;
+/// Length of an encoded [`OriginPosition`].
+pub(super) const POSITION_BYTES: usize = 52;
+/// Maximum size of the state of an origin.
+const STATE_BYTES_MAX: usize = PAYLOAD_BYTES_MAX as usize - START_BYTES;
+/// Length of a start before the state.
+const START_BYTES: usize = 17 + POSITION_BYTES;
+/// Start value for the checksums of headers in payloads, which have checksums of their own.
+const HEADER_SEED: u32 = 0;
+
+/// A position in the log of an origin.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct OriginPosition {
+    pub log: LogId,
+    /// Tip of the log at this position.
+    pub tip: Tip,
+}
+
+impl OriginPosition {
+    /// Encodes the position for another cluster.
+    pub fn to_bytes(&self) -> Bytes {
+        let mut bytes = BytesMut::with_capacity(POSITION_BYTES);
+        self.encode(&mut bytes);
+        bytes.freeze()
+    }
+
+    /// Decodes the output of [`Self::to_bytes`].
+    pub fn from_bytes(mut bytes: &[u8]) -> Option<Self> {
+        let position = Self::decode(&mut bytes)?;
+        bytes.is_empty().then_some(position)
+    }
+
+    pub(super) fn encode(&self, bytes: &mut BytesMut) {
+        bytes.put_slice(self.log.0.as_bytes());
+        bytes.put_u64_le(self.tip.index);
+        bytes.put_u64_le(self.tip.term);
+        bytes.put_u64_le(self.tip.end_offset);
+        bytes.put_i64_le(self.tip.append_time_ms);
+        bytes.put_u32_le(self.tip.chain_checksum);
+    }
+
+    pub(super) fn decode(reader: &mut &[u8]) -> Option<Self> {
+        let log = LogId(Uuid::from_slice(reader.split_off(..16)?).ok()?);
+        let tip = Tip {
+            index: reader.try_get_u64_le().ok()?,
+            term: reader.try_get_u64_le().ok()?,
+            end_offset: reader.try_get_u64_le().ok()?,
+            append_time_ms: reader.try_get_i64_le().ok()?,
+            chain_checksum: reader.try_get_u32_le().ok()?,
+        };
+        Some(Self { log, tip })
+    }
+
+    /// Returns the position after compacted records that end before `end_offset`. The origin has deleted the entries from
+    /// which they come, so a state must follow before its next entries.
+    pub fn after_records(log: LogId, end_offset: u64) -> Self {
+        Self { log, tip: Tip { end_offset, ..Tip::EMPTY } }
+    }
+
+    /// Returns true for a position after compacted records.
+    pub fn is_after_records(&self) -> bool {
+        self.tip.index == 0 && self.tip.end_offset > 0
+    }
+
+    /// Returns the position after `last`, which follows this one.
+    pub fn at(&self, last: &EntryHeader) -> Self {
+        // The first entry of a log has no records. So this one comes from the compacted part, with an index of its own.
+        if self.tip.index == 0 && last.is_compacted() {
+            Self::after_records(self.log, last.end_offset())
+        } else {
+            Self { tip: last.tip(), ..*self }
+        }
+    }
+
+    /// Returns the position after `next`, an entry of the origin.
+    ///
+    /// # Errors
+    /// [`Rejection::NotContinued`] if the entry does not follow this position.
+    pub fn after(&self, next: &EntryHeader) -> Result<Self, Rejection> {
+        if self.tip.index == 0 && next.is_compacted() {
+            let is_next = next.kind == Kind::Records && next.base_offset >= self.tip.end_offset;
+            return if is_next { Ok(self.at(next)) } else { Err(Rejection::NotContinued) };
+        }
+        // A term begins with a no-op, so a copied record batch has the term of the entry before.
+        let has_known_term = next.kind != Kind::Records || next.term == self.tip.term;
+        let is_next = has_known_term && self.tip.check_continued_by(next).is_ok();
+        let is_same_history = self.tip.check_chain_to(next).is_ok();
+        if is_next && is_same_history { Ok(self.at(next)) } else { Err(Rejection::NotContinued) }
+    }
+
+    /// Returns the header that a copied record batch has in the log of the origin.
+    fn header_of(&self, copy: &EntryHeader) -> EntryHeader {
+        let Tip { index, term, chain_checksum, .. } = self.tip;
+        let mut header = EntryHeader { index: index + 1, term, synced_index: 0, ..*copy };
+        header.chain_checksum = header.chain_after(chain_checksum);
+        header
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct CopyStart {
+    /// The position that the first copied entry follows.
+    pub position: OriginPosition,
+    /// Checkpoint of the origin at this position.
+    pub state: Bytes,
+    /// Version of the role in which this partition copies. So a late start cannot turn a partition
+    /// that has taken over into a mirror again.
+    pub role_version: u64,
+    /// Offset after the last record that both logs have. The origin can have deleted records after it.
+    pub common_end: u64,
+}
+
+impl CopyStart {
+    /// Creates the start of a copy that gets compacted records first, from `offset` on. Tombstones before `deleted_before`
+    /// are missing among them.
+    pub fn before_records(log: LogId, offset: u64, deleted_before: u64) -> Self {
+        let compaction = Compact { deleted_before, ..Compact::default() };
+        let state = State { compaction, ..State::new() }.checkpoint();
+        let position = OriginPosition::after_records(log, offset);
+        Self { position, state, role_version: 0, common_end: offset }
+    }
+
+    /// Creates the entry of a mirror whose log ends at `log_end`. `known` is the log that it has copied before.
+    pub(super) fn to_entry(&self, log_end: u64, known: Option<LogId>) -> Entry {
+        let mut payload = BytesMut::with_capacity(START_BYTES + self.state.len());
+        payload.put_u8(START);
+        payload.put_u64_le(self.role_version);
+        payload.put_u64_le(log_end);
+        self.position.encode(&mut payload);
+        payload.put_slice(&self.state);
+        let mut entry = origin_entry(payload.freeze());
+        let Tip { end_offset, append_time_ms, .. } = self.position.tip;
+        if end_offset > log_end || known == Some(self.position.log) {
+            // The outcome of earlier transactions may be among the missing entries.
+            entry.header.flags = TRANSACTIONAL | ABORTED;
+        }
+        entry.at_time(append_time_ms).with_records(end_offset, 0)
+    }
+}
+
+/// Reason for not copying an entry or a state.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum CopyError {
+    /// It was damaged on the way.
+    #[error("received damaged data: {0}")]
+    Damaged(String),
+    /// A newer version wrote it. In the log it would stop the replicas.
+    #[error("the origin runs a newer version ({0}); upgrade this cluster")]
+    Incompatible(String),
+    /// The state of the origin does not fit into an entry.
+    #[error(
+        "the origin has {0} bytes of groups, producers and unfinished records in this partition, which is too \
+         much to copy; drop dead letters there, or delete groups"
+    )]
+    TooLarge(usize),
+}
+
+impl CopyStart {
+    /// Checks a start that another cluster sent.
+    ///
+    /// # Errors
+    /// [`CopyError`].
+    pub fn check(self) -> Result<Self, CopyError> {
+        let bytes = self.state.len();
+        if bytes > STATE_BYTES_MAX {
+            return Err(CopyError::TooLarge(bytes));
+        }
+        match State::from_checkpoint(&self.state) {
+            Ok(state) if state.applied_index == self.position.tip.index => Ok(self),
+            Ok(_) => Err(CopyError::Damaged("the state is from another position".to_owned())),
+            Err(reason) => Err(CopyError::Incompatible(reason.to_owned())),
+        }
+    }
+}
+
+/// Encodes the header of an entry for another cluster.
+pub fn encode_header(header: &EntryHeader) -> Bytes {
+    let header = EntryHeader { synced_index: 0, ..*header };
+    Bytes::copy_from_slice(&header.encode(HEADER_SEED))
+}
+
+/// Decodes an entry that another cluster sent.
+///
+/// # Errors
+/// [`CopyError`].
+pub fn decode_entry(header: &[u8], payload: Bytes) -> Result<Entry, CopyError> {
+    let header = header.try_into().map_err(|_| CopyError::Damaged("a header is cut".to_owned()))?;
+    let header = EntryHeader::decode(header, HEADER_SEED).map_err(|error| match error {
+        HeaderError::Unknown { .. } => CopyError::Incompatible(error.to_string()),
+        _ => CopyError::Damaged(error.to_string()),
+    })?;
+    let entry = Entry { header, payload };
+    if !entry.is_intact() {
+        return Err(CopyError::Damaged(format!("the payload of entry {}", header.index)));
+    }
+    match level_of(&entry) {
+        Err(error) if !error.is_deterministic() => Err(CopyError::Incompatible(error.to_string())),
+        _ => Ok(entry),
+    }
+}
+
+/// Returns the level to which an entry with its payload belongs. The origin can have copied it from a third cluster,
+/// and this one from another.
+///
+/// # Errors
+/// As [`Command::decode`].
+pub(super) fn level_of(entry: &Entry) -> Result<Level, CommandError> {
+    let mut header = entry.header;
+    let mut payload = &*entry.payload;
+    let mut level = header.level();
+    while header.kind == Kind::Copied {
+        match Payload::decode(payload)? {
+            Payload::Start { state, .. } => return origin_state(state).map(|_| level),
+            Payload::Entry(copied, rest) => (header, payload) = (copied, rest),
+        }
+        level = level.max(header.level());
+    }
+    match header.kind {
+        Kind::Control => Ok(level.max(Command::decode(payload)?.level())),
+        _ => Ok(level),
+    }
+}
+
+/// Decodes the state in the start of a copy.
+fn origin_state(state: &[u8]) -> Result<State, CommandError> {
+    // The leader has decoded the state, so it is valid for the version of the leader.
+    State::from_checkpoint(state).map_err(|_| CommandError::UnknownFormat { found: START })
+}
+
+/// Creates the entry of a mirror for an entry of the origin.
+pub(super) fn copy_of(mut entry: Entry) -> Entry {
+    // This index belongs to a replica of the origin.
+    entry.header.synced_index = 0;
+    if entry.header.kind == Kind::Records {
+        return entry;
+    }
+    let mut payload = BytesMut::with_capacity(1 + HEADER_BYTES + entry.payload.len());
+    payload.put_u8(ENTRY);
+    payload.put_slice(&encode_header(&entry.header));
+    payload.put_slice(&entry.payload);
+    let mut copy = origin_entry(payload.freeze()).at_time(entry.header.append_time_ms);
+    if entry.header.is_transactional() {
+        // Readers look for the end of a transaction.
+        copy.header.producer_id = entry.header.producer_id;
+        copy.header.flags = entry.header.flags;
+    }
+    copy
+}
+
+fn origin_entry(payload: Bytes) -> Entry {
+    let payload_crc = crc32fast::hash(&payload);
+    Entry::new(Kind::Copied, 0, 0, payload, payload_crc)
+}
+
+/// The payload of an entry of kind [`Kind::Copied`].
+enum Payload<'a> {
+    Start { role_version: u64, log_end: u64, position: OriginPosition, state: &'a [u8] },
+    Entry(EntryHeader, &'a [u8]),
+}
+
+impl<'a> Payload<'a> {
+    fn decode(mut bytes: &'a [u8]) -> Result<Self, CommandError> {
+        let malformed = |fault| CommandError::Malformed { position: 0, fault };
+        match bytes.try_get_u8().map_err(|_| malformed("the payload is empty"))? {
+            START => {
+                let fault = "the start of a copy is truncated";
+                let role_version = bytes.try_get_u64_le().map_err(|_| malformed(fault))?;
+                let log_end = bytes.try_get_u64_le().map_err(|_| malformed(fault))?;
+                let position = OriginPosition::decode(&mut bytes).ok_or(malformed(fault))?;
+                Ok(Self::Start { role_version, log_end, position, state: bytes })
+            }
+            ENTRY => {
+                let fault = "the header of a copied entry is invalid";
+                let header = bytes.split_off(..HEADER_BYTES).and_then(|b| b.try_into().ok());
+                let header = EntryHeader::decode(header.ok_or(malformed(fault))?, HEADER_SEED);
+                let header = header.map_err(|error| match error {
+                    HeaderError::Unknown { .. } => CommandError::UnknownFormat { found: ENTRY },
+                    _ => malformed(fault),
+                });
+                Ok(Self::Entry(header?, bytes))
+            }
+            found => Err(CommandError::UnknownFormat { found }),
+        }
+    }
+}
+
+/// The copied part of a mirror's state.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Mirror {
+    /// Position after the last copied entry.
+    pub(super) position: OriginPosition,
+    /// State of the origin at this position.
+    pub(super) state: State,
+}
+
+impl Mirror {
+    /// Returns the position after the last copied entry.
+    pub fn position(&self) -> OriginPosition {
+        self.position
+    }
+
+    /// Returns the state of the origin at this position.
+    pub fn state(&self) -> &State {
+        &self.state
+    }
+
+    fn apply(&mut self, header: &EntryHeader, payload: &[u8]) -> Applied {
+        self.position.tip = header.tip();
+        self.state.apply(header, payload)
+    }
+
+    /// Applies a copied record batch. Returns the result that it had in the origin.
+    pub(super) fn apply_records(&mut self, copy: &EntryHeader) -> StoredBatch {
+        if self.position.tip.index == 0 && copy.is_compacted() {
+            self.position = self.position.at(copy);
+            let EntryHeader { base_offset, record_count, .. } = *copy;
+            return StoredBatch { base_offset, record_count, verdict: SequenceCheck::Next };
+        }
+        let header = self.position.header_of(copy);
+        match self.apply(&header, &[]).effect {
+            Effect::Records(stored) => stored,
+            other => unreachable!("a record batch has the effect {other:?}"),
+        }
+    }
+}
+
+impl State {
+    /// Returns true if a copy can start in a log with this state and end.
+    pub(super) fn may_start_copy(&self, log_end: u64, start: &CopyStart) -> bool {
+        let current = self.role().version;
+        let next_offset = start.position.tip.end_offset;
+        match self.mirror().map(Mirror::position) {
+            Some(position) if position.log == start.position.log => {
+                // Compacted records can follow any entry, if the next ones were deleted.
+                let index = start.position.tip.index;
+                let is_later = (index == 0 || position.tip.index < index) && next_offset >= log_end;
+                is_later && start.role_version == current
+            }
+            // DURABILITY: the records are from another log, or there are none. So the copy must continue
+            // after the last one that both logs have, and a partition that has taken over must not become
+            // a mirror because of a late request.
+            _ => {
+                let is_due = start.role_version > current;
+                is_due && (start.common_end == log_end || log_end == 0) && next_offset >= log_end
+            }
+        }
+    }
+
+    /// Applies an entry of kind [`Kind::Copied`].
+    pub(super) fn apply_copied_entry(
+        &mut self,
+        header: &EntryHeader,
+        payload: &[u8],
+    ) -> Result<(), Rejection> {
+        match Payload::decode(payload)? {
+            Payload::Start { role_version, log_end, position, state } => {
+                let state = origin_state(state)?;
+                if self.log_start == log_end {
+                    // There are no records before the start, and none will follow.
+                    self.log_start = header.base_offset;
+                }
+                if self.mirror.is_none() {
+                    // The producers continue in the copied state.
+                    self.producers = Producers::default();
+                }
+                self.role = Role { version: role_version, ..Role::default() };
+                // Until the next state arrives, the former one has the groups and producers.
+                let known = self.mirror.take().filter(|known| {
+                    position.is_after_records() && known.position.log == position.log
+                });
+                let state = known.map_or(state, |known| known.state);
+                self.mirror = Some(Box::new(Mirror { position, state }));
+            }
+            Payload::Entry(copied, payload) => {
+                let mirror = self.mirror.as_mut().ok_or(Rejection::NotContinued)?;
+                mirror.position.after(&copied)?;
+                let rejection = mirror.apply(&copied, payload).rejection();
+                if let Some(unknown) = rejection.filter(|found| !found.is_deterministic()) {
+                    return Err(unknown);
+                }
+            }
+        }
+        let copied_start = self.mirror.as_ref().map_or(0, |mirror| mirror.state.log_start);
+        self.log_start = self.log_start.max(copied_start);
+        Ok(())
+    }
+}

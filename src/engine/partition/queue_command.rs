@@ -1,0 +1,194 @@
+//! The commands to queues and their results. [`super::queue`] has their effects.
+
+use bytes::Bytes;
+use prost::{Message, Oneof};
+pub use quipu_protocol::proto::internal::{Leased, Settled};
+
+use super::command::GroupId;
+
+/// Maximum number of deliveries in a [`SettleRecords`].
+pub const SETTLED_MAX: usize = 64;
+/// Maximum number of records in an [`Upcoming`].
+pub const UPCOMING_MAX: usize = 1_000;
+/// Maximum length of the error in a [`SettleRecords`], in bytes.
+pub const ERROR_BYTES_MAX: usize = 200;
+
+/// Leases records of a queue to a worker: either new ones, or one that was delivered before.
+///
+/// A record that makes its worker fail is delivered alone, so that it does not take others with it.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct LeaseRecords {
+    #[prost(message, required, tag = "1")]
+    pub group: GroupId,
+    /// Offset of a queue that has none yet.
+    #[prost(uint64, tag = "2")]
+    pub start: u64,
+    /// Maximum number of records.
+    #[prost(uint32, tag = "3")]
+    pub count_max: u32,
+    /// Length of the lease.
+    #[prost(uint64, tag = "4")]
+    pub lease_ms: u64,
+    /// Monotonic time of the leader, which sets it.
+    #[prost(uint64, tag = "5")]
+    pub leader_ms: u64,
+    /// The next records, if their content matters.
+    #[prost(message, optional, tag = "6")]
+    pub upcoming: Option<Upcoming>,
+    /// True for a keyed queue. It delivers only records that were in an [`Upcoming`].
+    #[prost(bool, tag = "7")]
+    pub is_keyed: bool,
+    /// See [`SettleRecords::failures_max`].
+    #[prost(uint32, tag = "8")]
+    pub failures_max: u32,
+    /// Milliseconds since 1970 by the clock of the leader, which sets it.
+    #[prost(int64, tag = "9")]
+    pub wall_ms: i64,
+    /// Identifies the call of the worker. Not 0. If the command is repeated because its response was lost,
+    /// it returns the same records.
+    #[prost(uint64, tag = "10")]
+    pub call: u64,
+    /// The number of earlier calls with this id. The command has no effect on records that a later call has got.
+    #[prost(uint32, tag = "12")]
+    pub repetition: u32,
+    /// First generation of the queue in the cluster that leases the records. It shows which of two clusters has
+    /// changed the queue later.
+    #[prost(uint64, tag = "11")]
+    pub generation: u64,
+}
+
+/// The next records of a queue. They become open records, and the cursor moves after them.
+///
+/// It has no effect on records that other workers have received in the meantime.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Upcoming {
+    /// The offsets that were read.
+    #[prost(uint64, tag = "1")]
+    pub start: u64,
+    #[prost(uint64, tag = "2")]
+    pub end: u64,
+    /// The records by offset, at most [`UPCOMING_MAX`]. There are none at the other offsets.
+    #[prost(message, repeated, tag = "3")]
+    pub records: Vec<UpcomingRecord>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct UpcomingRecord {
+    #[prost(uint64, tag = "1")]
+    pub offset: u64,
+    /// Time before which it is not delivered, in milliseconds since 1970. 0 for none.
+    #[prost(int64, tag = "2")]
+    pub deliver_at_ms: i64,
+    /// Hash of the key, in a keyed queue.
+    #[prost(fixed32, optional, tag = "3")]
+    pub key: Option<u32>,
+}
+
+/// Ends or extends the leases of records, or changes other open records.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct SettleRecords {
+    #[prost(message, required, tag = "1")]
+    pub group: GroupId,
+    /// The records, at most [`SETTLED_MAX`].
+    #[prost(message, repeated, tag = "2")]
+    pub deliveries: Vec<DeliveryId>,
+    #[prost(oneof = "Settlement", tags = "3, 4, 5, 8, 10, 12, 13, 14")]
+    pub settlement: Option<Settlement>,
+    /// Monotonic time of the leader, which sets it.
+    #[prost(uint64, tag = "6")]
+    pub leader_ms: u64,
+    /// The reason of a failure, for operators. At most [`ERROR_BYTES_MAX`] bytes.
+    #[prost(string, tag = "7")]
+    pub error: String,
+    /// Number of failed deliveries that make a record a dead letter. 0 means [`super::FAILURES_MAX`].
+    #[prost(uint32, tag = "9")]
+    pub failures_max: u32,
+    /// The content of each record, for [`Settlement::Keep`].
+    #[prost(message, repeated, tag = "11")]
+    pub contents: Vec<Content>,
+}
+
+/// The content of a record.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Content {
+    /// Time when it was appended, in milliseconds since 1970.
+    #[prost(int64, tag = "1")]
+    pub append_time_ms: i64,
+    /// An encoded `LogRecord`.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub record: Bytes,
+}
+
+/// Identifies one delivery of a record.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Message)]
+pub struct DeliveryId {
+    /// See [`Leased::epoch`].
+    #[prost(uint64, tag = "1")]
+    pub epoch: u64,
+    #[prost(uint64, tag = "2")]
+    pub offset: u64,
+    /// The number of the delivery, counted from 1.
+    #[prost(uint32, tag = "3")]
+    pub delivery: u32,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Oneof)]
+pub enum Settlement {
+    /// The records are finished. Always true.
+    #[prost(bool, tag = "3")]
+    Finish(bool),
+    /// The leases end after this time, in milliseconds.
+    #[prost(uint64, tag = "4")]
+    Extend(u64),
+    /// The worker returns the records.
+    #[prost(message, tag = "5")]
+    Return(Return),
+    /// An operator delivers failed records again, at once and with a new count of failures. Always true.
+    #[prost(bool, tag = "8")]
+    Redrive(bool),
+    /// The queue keeps the content of the records in its state, up to [`super::KEPT_BYTES_MAX`]. So the log can be
+    /// deleted before they are finished. Always true.
+    #[prost(bool, tag = "10")]
+    Keep(bool),
+    /// The leases end after this time, in milliseconds, also if they would end later. The records come again at that time.
+    /// A lease that was shortened only becomes longer: a node that hung can send an earlier command after a later one.
+    #[prost(uint64, tag = "12")]
+    SetLease(u64),
+    /// A worker gets dead letters. They stay dead letters when their leases end.
+    #[prost(message, tag = "13")]
+    LeaseDead(LeaseDead),
+    /// The leases end after this time, in milliseconds, because the transaction that has held them was aborted.
+    #[prost(uint64, tag = "14")]
+    Release(u64),
+}
+
+/// Leases dead letters, each of which its last delivery identifies.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct LeaseDead {
+    /// See [`LeaseRecords::call`].
+    #[prost(uint64, tag = "1")]
+    pub call: u64,
+    #[prost(uint64, tag = "2")]
+    pub lease_ms: u64,
+}
+
+/// The end of a lease without success.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct Return {
+    /// True if the worker has failed to process the record.
+    #[prost(bool, tag = "1")]
+    pub has_failed: bool,
+    /// Time until the next delivery. By default it grows with the number of failures.
+    #[prost(uint64, optional, tag = "2")]
+    pub delay_ms: Option<u64>,
+    /// True if no worker can process the record, which becomes a dead letter at once.
+    #[prost(bool, tag = "3")]
+    pub is_rejected: bool,
+    /// The record has a delivery time, before which it was leased. See [`UpcomingRecord::deliver_at_ms`].
+    #[prost(int64, tag = "4")]
+    pub deliver_at_ms: i64,
+    /// The [`Leased::repetition`] of a node that does not give the record to the worker. It has no effect after a later
+    /// one: the worker may get the record from another node.
+    #[prost(uint32, optional, tag = "5")]
+    pub repetition: Option<u32>,
+}

@@ -1,0 +1,227 @@
+//! The transactions in which a partition takes part.
+//!
+//! A [coordinator](super::coordinator) decides whether a transaction is committed. The partition only follows:
+//!
+//! | command | effect |
+//! |---|---|
+//! | [`TransactionRef`] | the partition accepts the batches of a transaction |
+//! | [`HoldOffset`], [`HoldRecords`] | keeps a command for the case that the transaction is committed |
+//! | [`EndTransaction`] | runs or drops these commands |
+//!
+//! Readers get no records from the first one of an open transaction on. Later, they skip the batches of an aborted one.
+//! To know these, a reader looks for the next entry of the producer with an [`EndTransaction`]. Its header has the producer
+//! and the outcome.
+//!
+//! A transaction cannot stay open. The leader of the partition asks the coordinator, and a transaction that the coordinator
+//! does not know is aborted.
+
+use prost::Message;
+use quipu_protocol::proto::internal::{TransactionRef, TransactionalId};
+
+use super::command::{GroupId, OffsetCommit};
+use super::error::Rejection;
+use super::group_offsets::ApplyContext;
+use super::queue_command::{SETTLED_MAX, SettleRecords, Settlement};
+use super::state::{Reply, State};
+use crate::storage::{ABORTED, EntryHeader, TRANSACTIONAL};
+
+/// Maximum number of open transactions of a partition. Further ones are refused for now.
+pub(super) const OPEN_TRANSACTIONS_MAX: usize = 4096;
+/// Maximum number of commands about records that a transaction holds.
+const HELD_SETTLEMENTS_MAX: usize = 1_000usize.div_ceil(SETTLED_MAX) * 2;
+/// Length of a lease while a transaction holds the success of its worker: seven days. The outcome comes within seconds,
+/// unless a majority of the nodes is down.
+const HELD_LEASE_MS: u64 = 7 * 24 * 60 * 60 * 1000;
+/// Length of the lease after the transaction was aborted. The worker can try again.
+const NEXT_LEASE_MS: u64 = 30_000;
+
+/// Commits an offset when the transaction is committed.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct HoldOffset {
+    #[prost(message, required, tag = "1")]
+    pub transaction: TransactionRef,
+    #[prost(message, required, tag = "2")]
+    pub commit: OffsetCommit,
+    /// Creates the group if it is unknown, for Kafka clients.
+    #[prost(bool, tag = "3")]
+    pub creates_group: bool,
+}
+
+/// Finishes records of a queue when the transaction is committed. Until then, the worker keeps them.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct HoldRecords {
+    #[prost(message, required, tag = "1")]
+    pub transaction: TransactionRef,
+    #[prost(message, required, tag = "2")]
+    pub finish: SettleRecords,
+}
+
+/// Ends a transaction in the partition.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct EndTransaction {
+    #[prost(uint64, tag = "1")]
+    pub producer_id: u64,
+    /// Batches of earlier epochs are rejected from here on.
+    #[prost(uint32, tag = "2")]
+    pub producer_epoch: u32,
+    #[prost(uint64, tag = "3")]
+    pub number: u64,
+    #[prost(bool, tag = "4")]
+    pub is_committed: bool,
+    /// Monotonic time of the leader, which sets it.
+    #[prost(uint64, tag = "5")]
+    pub leader_ms: u64,
+}
+
+impl EndTransaction {
+    /// Puts the producer and the outcome into the header of the entry, for readers.
+    pub(super) fn mark(&self, header: &mut EntryHeader) {
+        header.producer_id = self.producer_id;
+        header.flags = TRANSACTIONAL | if self.is_committed { 0 } else { ABORTED };
+    }
+}
+
+/// An open transaction of a producer.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct OpenTransaction {
+    #[prost(message, required, tag = "1")]
+    pub id: TransactionRef,
+    /// Offset of its first record. `None` if it has none yet.
+    #[prost(uint64, optional, tag = "2")]
+    pub first_offset: Option<u64>,
+    /// At most one for each group.
+    #[prost(message, repeated, tag = "3")]
+    offsets: Vec<OffsetCommit>,
+    #[prost(message, repeated, tag = "4")]
+    records: Vec<SettleRecords>,
+}
+
+impl OpenTransaction {
+    pub(super) fn new(id: TransactionRef) -> Self {
+        Self { id, ..Self::default() }
+    }
+
+    /// Returns the offset that the transaction holds for a group.
+    pub fn held_offset(&self, group: &GroupId) -> Option<&OffsetCommit> {
+        self.offsets.iter().find(|commit| commit.group == *group)
+    }
+
+    fn drop_offset(&mut self, group: &GroupId) {
+        self.offsets.retain(|commit| commit.group != *group);
+    }
+}
+
+impl State {
+    /// Returns the offset from which on readers must wait: that of the first record of an open transaction. `None` if there
+    /// is none.
+    pub fn first_undecided(&self) -> Option<u64> {
+        let first = match self.mirror() {
+            Some(mirror) => mirror.state().first_undecided(),
+            None => self.producers.first_undecided(),
+        };
+        // Retention by size can delete such records.
+        first.map(|first| first.max(self.log_start))
+    }
+
+    /// Returns true if transactions are open. Those of a copied log end with the entries of its origin.
+    pub fn has_open_transactions(&self) -> bool {
+        self.producers.open_transactions().next().is_some()
+    }
+
+    /// Returns the transactional ids that have an open transaction here, or one whose end not all partitions have confirmed.
+    pub fn transactional_ids(&self) -> Vec<TransactionalId> {
+        self.coordinator.unfinished()
+    }
+
+    pub(super) fn begin_transaction(&mut self, id: &TransactionRef) -> Result<Reply, Rejection> {
+        self.producers.check_begin(id)?;
+        self.producers.begin(id, self.time.now_ms);
+        Ok(Reply::TransactionChanged)
+    }
+
+    /// Holds an offset. It never becomes lower: a late command can belong to an earlier transaction of the client.
+    pub(super) fn hold_offset(
+        &mut self,
+        hold: &HoldOffset,
+        context: ApplyContext<'_>,
+    ) -> Result<Reply, Rejection> {
+        self.producers.check_begin(&hold.transaction)?;
+        let mut commit = self.progress.check_held(&hold.commit, hold.creates_group, context)?;
+        let transaction = self.producers.begin(&hold.transaction, self.time.now_ms);
+        if let Some(held) = transaction.held_offset(&commit.group) {
+            commit.offset = commit.offset.max(held.offset);
+        }
+        transaction.drop_offset(&commit.group);
+        transaction.offsets.push(commit);
+        Ok(Reply::TransactionChanged)
+    }
+
+    pub(super) fn hold_records(
+        &mut self,
+        hold: &HoldRecords,
+        context: ApplyContext<'_>,
+    ) -> Result<Reply, Rejection> {
+        self.producers.check_begin(&hold.transaction)?;
+        let held = self.producers.transaction(hold.transaction.producer_id);
+        if held.is_some_and(|held| held.records.contains(&hold.finish)) {
+            return Ok(Reply::TransactionChanged);
+        }
+        if held.is_some_and(|held| held.records.len() >= HELD_SETTLEMENTS_MAX) {
+            return Err(Rejection::TooManyTransactions { max: HELD_SETTLEMENTS_MAX });
+        }
+        if !self.progress.has_leases(&hold.finish) {
+            return Err(Rejection::LeaseLost);
+        }
+        self.check_not_held(&hold.finish, Some(hold.transaction.producer_id))?;
+        self.progress.set_leases(&hold.finish, Settlement::Extend(HELD_LEASE_MS), context)?;
+        let transaction = self.producers.begin(&hold.transaction, self.time.now_ms);
+        transaction.records.push(hold.finish.clone());
+        Ok(Reply::TransactionChanged)
+    }
+
+    /// Rejects a command for records that a transaction holds, unless it is that of the producer `own`. The results of a record
+    /// would be stored twice if a second transaction finished it, or if another worker got it.
+    pub(super) fn check_not_held(
+        &self,
+        settle: &SettleRecords,
+        own: Option<u64>,
+    ) -> Result<(), Rejection> {
+        let others =
+            self.producers.open_transactions().filter(|open| Some(open.id.producer_id) != own);
+        let held = others.flat_map(|open| &open.records).filter(|held| held.group == settle.group);
+        let mut deliveries = held.flat_map(|held| &held.deliveries);
+        if deliveries.any(|id| settle.deliveries.contains(id)) {
+            return Err(Rejection::TransactionOpen);
+        }
+        Ok(())
+    }
+
+    /// Ends a transaction. If another one of the producer is open, nothing changes.
+    pub(super) fn end_transaction(
+        &mut self,
+        end: &EndTransaction,
+        context: ApplyContext<'_>,
+    ) -> Result<Reply, Rejection> {
+        let ended = self.producers.end(end, self.time.now_ms)?;
+        let OpenTransaction { offsets, records, .. } = ended.unwrap_or_default();
+        for mut settle in records {
+            settle.leader_ms = end.leader_ms;
+            let settlement = if end.is_committed {
+                Settlement::Finish(true)
+            } else {
+                Settlement::Release(NEXT_LEASE_MS)
+            };
+            // The queue may have been reset or deleted in the meantime.
+            let _ = self.progress.set_leases(&settle, settlement, context);
+        }
+        for commit in offsets.into_iter().filter(|_| end.is_committed) {
+            self.progress.commit_held(&commit);
+        }
+        Ok(Reply::TransactionChanged)
+    }
+
+    /// Drops the offsets that transactions hold for a group, because it was reset or deleted.
+    pub(super) fn drop_held_offsets(&mut self, group: &GroupId) {
+        self.producers.change_transactions(|transaction| transaction.drop_offset(group));
+    }
+}

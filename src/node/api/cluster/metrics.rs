@@ -1,0 +1,41 @@
+//! Returns the metrics of any node, so that clients need no access to the HTTP ports.
+
+use quipu_protocol::proto::v1 as api;
+use quipu_protocol::types::NodeId;
+
+use crate::api::context::Context;
+use crate::api::error::Error;
+use crate::api::limits::RESPONSE_BYTES_MAX;
+use crate::blocking::spawn_blocking;
+use crate::peer::RequestContext;
+
+/// Maximum number of names in a request.
+const NAMES_MAX: usize = 100;
+
+pub(crate) async fn get(
+    context: &Context,
+    request: api::GetMetricsRequest,
+    call: RequestContext,
+) -> Result<api::GetMetricsResponse, Error> {
+    let api::GetMetricsRequest { node_id, names } = &request;
+    if names.len() > NAMES_MAX {
+        return Err(Error::field("names", format!("at most {NAMES_MAX} names")));
+    }
+    if ![0, context.node().id().0].contains(node_id) {
+        let node = NodeId(*node_id);
+        if !call.may_forward || context.latest_state().await?.node(node).is_none() {
+            return Err(Error::UnknownNode(*node_id));
+        }
+        return context.forward(node, request, call).await;
+    }
+    let metrics = context.metrics().clone();
+    let names = names.clone();
+    // With many groups and topics, this takes long.
+    let text = spawn_blocking(move || metrics.text_of(&names)).await;
+    let text = text.map_err(|_| Error::Unexpected("the metrics cannot be read"))?;
+    if text.len() > RESPONSE_BYTES_MAX {
+        let expected = format!("fewer metrics: these have {} bytes", text.len());
+        return Err(Error::field("names", expected));
+    }
+    Ok(api::GetMetricsResponse { text })
+}

@@ -1,0 +1,376 @@
+//! Describes nodes, drains them and moves replicas and leaders.
+
+pub(crate) mod metrics;
+pub(crate) mod node;
+pub(crate) mod problems;
+mod quarantine;
+pub(crate) mod rebalance;
+pub(crate) mod recover;
+pub(crate) mod upgrade;
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use quipu_engine::cluster::command::{self, CommandKind, MovePartition, NodeState, SetNodeState};
+use quipu_engine::cluster::placement::{self, Counts, Departure};
+use quipu_engine::cluster::{HealthTotals, State};
+use quipu_protocol::proto::v1::{self as api, SilenceCause};
+use quipu_protocol::types::{LogId, NodeId, ReplicaId, now_ms};
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::api::context::{Context, Route};
+use crate::api::error::Error;
+use crate::api::limits::NAMED_PARTITIONS_MAX;
+use crate::api::page::Page;
+use crate::peer::{self, RequestContext};
+
+/// A node that has not answered for this long counts as dead.
+const ALIVE_WITHIN: Duration = Duration::from_secs(3);
+const CHECK_INTERVAL: Duration = Duration::from_millis(20);
+
+pub(crate) async fn describe(
+    context: &Context,
+    _: api::DescribeClusterRequest,
+    _: RequestContext,
+) -> Result<api::DescribeClusterResponse, Error> {
+    let state = context.latest_state().await?;
+    let node = context.node();
+    let health = node.health();
+    let metadata = node.inspect_metadata().await;
+    // During a change, a majority of the former voters must also run.
+    let voters = metadata.into_iter().flat_map(|metadata| match metadata.membership {
+        membership if membership.is_joint() => membership.outgoing,
+        membership => membership.voters,
+    });
+    let voters: BTreeSet<_> = voters.map(|replica| replica.node().0).collect();
+    Ok(api::DescribeClusterResponse {
+        cluster_id: node.cluster().0.to_string(),
+        metadata_leader_id: node.metadata_leader().map_or(0, |leader| leader.0),
+        metadata_voter_ids: voters.into_iter().collect(),
+        responding_node_id: node.id().0,
+        nodes: nodes(context, &state, &health),
+        topic_count: state.topics().len() as u32,
+        partition_count: state.partitions() as u32,
+        offline_partitions: health.offline as u32,
+        under_replicated_partitions: health.under_replicated as u32,
+        reassigning_partitions: state.moving_partitions() as u32,
+        retention_delay_ms: state.retention_delay_ms(now_ms()),
+        upgrade: upgrade::describe(&state),
+    })
+}
+
+fn nodes(context: &Context, state: &State, health: &HealthTotals) -> Vec<api::Node> {
+    let node = context.node();
+    let replicas_on = |id: u64| {
+        let all = state.topics().flat_map(|topic| &topic.partitions);
+        let there = |partition: &&command::Partition| {
+            partition.all_replicas().any(|replica| replica.node().0 == id)
+        };
+        all.filter(there).count() as u32
+    };
+    let described = |registered: &command::Node| api::Node {
+        id: registered.id,
+        address: registered.address.clone(),
+        peer_address: registered.peer_address.clone(),
+        rack: registered.rack.clone(),
+        version: registered.version.clone(),
+        state: state_number(registered.state()).into(),
+        alive: is_alive(context, registered.node_id()),
+        replica_count: replicas_on(registered.id),
+        leader_count: health.leaders.get(&registered.node_id()).map_or(0, |count| *count as u32),
+        incarnation: registered.incarnation,
+        clock_ahead_ms: node.clock_deviation_ms(registered.node_id()).unwrap_or(0),
+        last_seen_ms: last_seen_ms(context, registered.node_id()),
+        silence: silence(context, registered.node_id()),
+    };
+    state.nodes().map(described).collect()
+}
+
+fn is_alive(context: &Context, id: NodeId) -> bool {
+    context.node().liveness().is_alive(id, ALIVE_WITHIN)
+}
+
+/// Returns the time at which a node last answered, or 0 if it is alive.
+fn last_seen_ms(context: &Context, id: NodeId) -> i64 {
+    let unseen_for = context.node().liveness().unseen_for(id).filter(|_| !is_alive(context, id));
+    unseen_for.map_or(0, |time| now_ms() - time.as_millis() as i64)
+}
+
+/// Returns the reason why a node does not answer, if it does not.
+fn silence(context: &Context, id: NodeId) -> Option<api::Silence> {
+    let silence = context.node().liveness().last_silence(id);
+    silence.filter(|_| !is_alive(context, id))
+}
+
+/// Fails if one of `nodes` runs with other TLS settings than this one.
+///
+/// DURABILITY: an operator continues without the data of these nodes, and it may be newer.
+pub(crate) fn check_tls_settings(
+    context: &Context,
+    nodes: impl IntoIterator<Item = NodeId>,
+) -> Result<(), Error> {
+    for id in nodes {
+        let silence = silence(context, id).unwrap_or_default();
+        if matches!(silence.cause(), SilenceCause::Tls | SilenceCause::ClusterKey) {
+            return Err(Error::Precondition(format!(
+                "node {id} runs, and its data may be newer; correct its TLS settings, or stop it first: {}",
+                silence.error
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Returns the reason why the server of one of `nodes` must run. `None` if no node finds a sign of them.
+///
+/// DURABILITY: an operator gives up the data of these nodes. A server with other settings never answers, and a broken
+/// connection can hide it from some nodes, so every node is queried.
+async fn find_running(context: &Context, nodes: &[NodeId], call: RequestContext) -> Option<String> {
+    let own = context.node().id();
+    if nodes.contains(&own) {
+        return Some(format!("node {own} serves this call"));
+    }
+    let since = Instant::now();
+    // The server may have started since the last call.
+    let liveness = context.node().liveness();
+    let is_called = || nodes.iter().all(|id| liveness.was_called_since(*id, since.into_std()));
+    while !is_called() && since.elapsed() < ALIVE_WITHIN {
+        sleep(CHECK_INTERVAL).await;
+    }
+    loop {
+        let state = context.node().state();
+        let others = state.nodes().map(command::Node::node_id).filter(|id| !nodes.contains(id));
+        let asked = others.map(async |other| find_running_from(context, other, nodes, call).await);
+        let found = join_all(asked).await.into_iter().flatten().next()?;
+        // A node that has just ended still counts as alive for a moment.
+        if !found.is_answer || since.elapsed() >= ALIVE_WITHIN {
+            return Some(found.reason);
+        }
+        sleep(CHECK_INTERVAL * 10).await;
+    }
+}
+
+/// A sign that the server of a node runs.
+struct Sign {
+    reason: String,
+    /// True if it has answered. Otherwise, it refuses its calls.
+    is_answer: bool,
+}
+
+async fn find_running_from(
+    context: &Context,
+    other: NodeId,
+    nodes: &[NodeId],
+    call: RequestContext,
+) -> Option<Sign> {
+    let request = api::DescribeNodeRequest {};
+    let described = if other == context.node().id() {
+        node::describe(context, request, call).await
+    } else {
+        timeout(ALIVE_WITHIN, context.forward(other, request, call)).await.ok()?
+    };
+    let silent = described.ok()?.silent_nodes;
+    nodes.iter().find_map(|id| match silent.get(&id.0) {
+        None => Some(Sign { reason: format!("node {id} answers node {other}"), is_answer: true }),
+        Some(silence) if silence.is_running() => {
+            let reason = format!("node {id} runs, but refuses node {other}: {}", silence.error);
+            Some(Sign { reason, is_answer: false })
+        }
+        Some(_) => None,
+    })
+}
+
+fn describe_one(context: &Context, id: u64) -> Result<api::Node, Error> {
+    let node = context.node();
+    let nodes = nodes(context, &node.state(), &node.health());
+    nodes.into_iter().find(|node| node.id == id).ok_or(Error::UnknownNode(id))
+}
+
+pub(crate) async fn topology(
+    context: &Context,
+    request: api::GetTopologyRequest,
+    _: RequestContext,
+) -> Result<api::GetTopologyResponse, Error> {
+    // Repeated names count once.
+    let names: BTreeSet<String> = request.topics.into_iter().collect();
+    if names.len() > NAMED_PARTITIONS_MAX {
+        let expected = format!("at most {NAMED_PARTITIONS_MAX} names");
+        return Err(Error::field("topics", expected));
+    }
+    context.latest_state().await?;
+    let node = context.node();
+    if names.iter().any(|name| node.state().topic_named(name).is_none()) {
+        context.refresh().await;
+    }
+    let state = node.state();
+    let names = names.range(request.page_token..);
+    let topics = names.filter_map(|name| state.topic_named(name));
+    context.wait_for_next_leaders(&topics.clone().map(|topic| topic.id).collect::<Vec<_>>()).await;
+    let leader = |(n, (log, partition)): (usize, (LogId, &command::Partition))| {
+        let leader = node.live_leader_of(log);
+        api::PartitionLeader {
+            partition: n as u32,
+            leader_id: leader.map_or(0, |leader| leader.node.0),
+            leader_epoch: leader.map_or(0, |leader| leader.term),
+            replicas: partition.replicas.iter().map(|id| ReplicaId(*id).node().0).collect(),
+        }
+    };
+    let topics = topics.map(|topic| api::TopicTopology {
+        name: topic.name.clone(),
+        id: topic.id.uuid().to_string(),
+        root_id: topic.root().uuid().to_string(),
+        partitions: topic.logs().enumerate().map(leader).collect(),
+    });
+    let nodes = nodes(context, &state, &node.health());
+    let partners = state.clusters().map(|other| other.servers.join(",")).collect();
+    let mut response = api::GetTopologyResponse { nodes, partners, ..Default::default() };
+    let (topics, next) = Page::beside(&response).take(topics, usize::MAX);
+    response.topics = topics;
+    response.next_page_token = next.map(|topic| topic.name).unwrap_or_default();
+    Ok(response)
+}
+
+/// Moves all leaderships away from a node.
+pub(crate) async fn drain(
+    context: &Context,
+    request: api::DrainNodeRequest,
+    _: RequestContext,
+) -> Result<api::DrainNodeResponse, Error> {
+    let node = set_state(context, request.node_id, NodeState::Draining).await?;
+    Ok(api::DrainNodeResponse { node: Some(node) })
+}
+
+/// Lets a drained node lead partitions again.
+pub(crate) async fn undrain(
+    context: &Context,
+    request: api::UndrainNodeRequest,
+    _: RequestContext,
+) -> Result<api::UndrainNodeResponse, Error> {
+    let node = set_state(context, request.node_id, NodeState::Active).await?;
+    Ok(api::UndrainNodeResponse { node: Some(node) })
+}
+
+async fn set_state(context: &Context, node: u64, state: NodeState) -> Result<api::Node, Error> {
+    let set = SetNodeState { node, state: state.into() };
+    context.propose(CommandKind::SetNodeState(set)).await?;
+    describe_one(context, node)
+}
+
+pub(crate) async fn move_partition(
+    context: &Context,
+    request: api::MovePartitionRequest,
+    _: RequestContext,
+) -> Result<api::MovePartitionResponse, Error> {
+    context.refresh().await;
+    let target = context.target(&request.topic, "", request.partition).await?;
+    let state = context.node().state();
+    let unknown = request.replicas.iter().find(|id| state.node(NodeId(**id)).is_none());
+    if let Some(unknown) = unknown {
+        return Err(Error::UnknownNode(*unknown));
+    }
+    let topic = state
+        .topic_named(&request.topic)
+        .ok_or_else(|| Error::UnknownTopic(request.topic.clone()))?;
+    let partition = &topic.partitions[target.partition as usize];
+    let slots = context.node().all_replica_slots();
+    placement::check_move(&slots, partition, &request.replicas)?;
+    let r#move = MovePartition {
+        id: topic.id,
+        partition: target.partition,
+        replicas: partition.replicas.clone(),
+        nodes: request.replicas,
+        target_replicas: partition.target_replicas.clone(),
+    };
+    context.propose(CommandKind::MovePartition(r#move)).await?;
+    Ok(api::MovePartitionResponse {})
+}
+
+pub(crate) async fn transfer(
+    context: &Context,
+    request: api::TransferLeadershipRequest,
+    call: RequestContext,
+) -> Result<api::TransferLeadershipResponse, Error> {
+    let target = context.target(&request.topic, "", request.partition).await?;
+    let state = context.node().state();
+    let topic = state
+        .topic_named(&request.topic)
+        .ok_or_else(|| Error::UnknownTopic(request.topic.clone()))?;
+    let partition = &topic.partitions[target.partition as usize];
+    let mut replicas = partition.replicas.iter().copied().map(ReplicaId);
+    let to = replicas.find(|replica| replica.node().0 == request.target_node_id);
+    let to = to.ok_or_else(|| {
+        Error::Precondition(format!(
+            "node {} has no replica of this partition; move it there first",
+            request.target_node_id
+        ))
+    })?;
+    loop {
+        let current = context.node().leader_of(target.log);
+        if let Some(leader) = current.filter(|leader| leader.node == to.node()) {
+            return Ok(api::TransferLeadershipResponse { leader_epoch: leader.term });
+        }
+        request_transfer(context, target.log, to).await;
+        if Instant::now() + CHECK_INTERVAL >= call.deadline {
+            let text = "the node did not become leader; check that it runs and has all records";
+            return Err(Error::Precondition(text.to_owned()));
+        }
+        sleep(CHECK_INTERVAL * 10).await;
+    }
+}
+
+async fn request_transfer(context: &Context, log: LogId, to: ReplicaId) {
+    match context.route(log, None) {
+        Route::Local(_) => {
+            // Repeats the transfer until it is done or the deadline is over.
+            let _ = context.node().partition_shards().transfer(log, to);
+        }
+        Route::Remote(node) => {
+            if let Ok(channel) = context.channel(node) {
+                let cluster = context.node().cluster();
+                let _ = peer::transfer_replica(channel, cluster, log, to).await;
+            }
+        }
+        Route::Unknown => {}
+    }
+}
+
+pub(crate) async fn decommission(
+    context: &Context,
+    request: api::DecommissionNodeRequest,
+    call: RequestContext,
+) -> Result<api::DecommissionNodeResponse, Error> {
+    let api::DecommissionNodeRequest { node_id: node, permanently_lost } = request;
+    context.refresh().await;
+    let state = context.node().state();
+    state.node(NodeId(node)).ok_or(Error::UnknownNode(node))?;
+    // An operator who removes a node as dead will erase its disk next.
+    if permanently_lost && let Some(proof) = find_running(context, &[NodeId(node)], call).await {
+        let expected = format!("false: stop the node first, because {proof}");
+        return Err(Error::field("permanently_lost", expected));
+    }
+    let is_there = |partition: &&command::Partition| {
+        partition.all_replicas().any(|replica| replica.node().0 == node)
+    };
+    let slots = context.node().all_replica_slots();
+    let partitions = || state.topics().flat_map(|topic| &topic.partitions).filter(is_there);
+    let departure = Departure::new(&state, &slots, node);
+    let can_move = |partition| departure.nodes(&Counts::default(), partition).map(drop);
+    partitions().try_for_each(can_move)?;
+    if !permanently_lost && !is_alive(context, NodeId(node)) {
+        return Err(Error::Precondition(format!(
+            "node {node} does not answer: start it first; if it never returns, use --dead, or `permanently_lost` in the API"
+        )));
+    }
+    let replicas_remaining = partitions().count() as u32;
+    set_state(context, node, NodeState::Decommissioning).await?;
+    Ok(api::DecommissionNodeResponse { replicas_remaining })
+}
+
+fn state_number(state: NodeState) -> api::NodeState {
+    match state {
+        NodeState::Active => api::NodeState::Active,
+        NodeState::Draining => api::NodeState::Draining,
+        NodeState::Decommissioning => api::NodeState::Decommissioning,
+    }
+}

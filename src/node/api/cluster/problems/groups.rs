@@ -1,0 +1,96 @@
+//! Rules about consumer groups: their limits, and members that do not advance.
+
+use quipu_engine::cluster::State;
+use quipu_engine::cluster::command::topic_of;
+use quipu_engine::group::{GROUPS_MAX, Group, Groups, KAFKA_TOPICS_MAX, Member, Mode};
+use quipu_protocol::proto::internal::Stall;
+use quipu_protocol::proto::v1::Finding;
+use quipu_protocol::types::LogId;
+use quipu_protocol::types::text::{count, time};
+
+/// Time without a commit from which a member is a problem. Kafka clients have the same limit, `max.poll.interval.ms`, and
+/// `alerts.yaml`, too.
+const STALLED_MS_MAX: i64 = 5 * 60 * 1000;
+
+/// Returns the findings about all groups.
+pub(super) fn check(groups: &Groups) -> impl Iterator<Item = Finding> {
+    let of_groups = groups.iter().filter_map(|group| of_group(group));
+    of_number(groups.iter().len()).into_iter().chain(of_groups)
+}
+
+/// Returns a finding if the cluster can soon have no new groups.
+fn of_number(groups: usize) -> Option<Finding> {
+    let what = format!("{} of at most {GROUPS_MAX}", count(groups as u64, "consumer group"));
+    let remedy = "delete those that are not used any more with `quipu group delete`, and give all processes of \
+                  a service the same group id; further groups cannot commit offsets";
+    (groups >= GROUPS_MAX / 5 * 4).then(|| Finding::problem("cluster", what, remedy))
+}
+
+/// Returns a finding if Kafka consumers of a group can read no further topics.
+fn of_group(group: &Group) -> Option<Finding> {
+    let is_full = group.mode() == Mode::Stream && group.topics.len() >= KAFKA_TOPICS_MAX;
+    let what = format!("reads {KAFKA_TOPICS_MAX} topics, and none of those that are created later");
+    let remedy = "let several groups read the topics, each with its own pattern";
+    is_full.then(|| Finding::problem(&format!("group {}", group.name), what, remedy))
+}
+
+/// Returns the finding of a member that commits nothing, although there are records for it.
+pub(super) fn of_stall(state: &State, stall: &Stall, now_ms: i64) -> Option<Finding> {
+    let group = state.groups().get(stall.group_id?)?;
+    let member = group.member(stall.member_id?)?;
+    let (topic, partition) = topic_of(LogId::of(stall.log_id))?;
+    let about = format!("{}/{partition}", state.topic(topic)?.name);
+    is_late(stall.since_ms, now_ms).then(|| stalled(group, member, &about, stall.since_ms))
+}
+
+fn is_late(since_ms: i64, now_ms: i64) -> bool {
+    now_ms.saturating_sub(since_ms) >= STALLED_MS_MAX
+}
+
+fn stalled(group: &Group, member: &Member, partition: &str, since_ms: i64) -> Finding {
+    let Member { client_id, address, .. } = member;
+    let what = format!(
+        "member {client_id} of group {} at {address} is connected, but has committed nothing since {}, although \
+         there are records",
+        group.name,
+        time(since_ms)
+    );
+    let remedy = format!(
+        "see its log: it may hang, or fail at one record; after a restart, other members continue. To skip the \
+         record, see `quipu group reset --help`; `quipu group lag {}` shows the offset",
+        group.name
+    );
+    Finding::problem(partition, what, remedy)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn limits_are_reported_before_groups_and_topics_are_missing() {
+        assert_eq!(of_number(GROUPS_MAX / 2), None);
+        assert!(of_number(GROUPS_MAX - 1).unwrap().what.starts_with("9999 consumer groups"));
+        let group = |topics| Group {
+            mode: Mode::Stream.into(),
+            topics: vec![String::new(); topics],
+            ..Group::default()
+        };
+        assert_eq!(of_group(&group(KAFKA_TOPICS_MAX - 1)), None);
+        assert!(of_group(&group(KAFKA_TOPICS_MAX)).is_some());
+    }
+
+    #[test]
+    fn a_member_that_does_not_advance_is_named_with_its_address_and_the_time() {
+        let since_ms = 1_767_225_600_000;
+        assert!(!is_late(since_ms, since_ms + STALLED_MS_MAX - 1));
+        assert!(is_late(since_ms, since_ms + STALLED_MS_MAX));
+        let group = Group { name: "billing".to_owned(), ..Group::default() };
+        let client_id = "worker-7".to_owned();
+        let member = Member { client_id, address: "10.0.0.9".to_owned(), ..Member::default() };
+        let found = stalled(&group, &member, "orders/3", since_ms);
+        assert_eq!(found.about, ["orders/3"]);
+        let expected = "member worker-7 of group billing at 10.0.0.9 is connected";
+        assert!(found.what.starts_with(expected) && found.what.contains("since 2026-01-01T"));
+    }
+}

@@ -1,0 +1,241 @@
+//! Rules about the links to other clusters, and about the clusters that copy topics of this one.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use quipu_protocol::proto::v1::{
+    DescribeLinkResponse, Finding, GroupOffset, Link, MirrorState, MirroredPartition, TopicOwner,
+};
+use quipu_protocol::types::now_ms;
+use quipu_protocol::types::text::{count, duration};
+
+/// Lag from which a copy is a problem.
+const LAG_MS_MAX: u64 = 60_000;
+/// Lag from which a cluster that copies this one is a problem.
+pub(super) const NEEDED_SECONDS_MAX: u64 = 600;
+/// Time for which missed records are reported.
+const MISSED_FOR: Duration = Duration::from_secs(7 * 24 * 3600);
+
+/// Returns the findings about the links of this cluster.
+pub(super) fn check(links: &[DescribeLinkResponse]) -> Vec<Finding> {
+    links.iter().flat_map(of_link).collect()
+}
+
+/// Returns a finding if another cluster owns a topic that no link copies.
+pub(super) fn of_topic_elsewhere(
+    topic: &str,
+    owner: &TopicOwner,
+    links: &[DescribeLinkResponse],
+) -> Option<Finding> {
+    let mut origins = links.iter().filter_map(|status| status.link.as_ref());
+    if origins.any(|link| link.origin_cluster_id == owner.cluster_id) {
+        return None;
+    }
+    let about = format!("topic {topic}");
+    let reopen = "if that cluster is lost, run `quipu topic reopen TOPIC`";
+    Some(match &owner.addresses[..] {
+        [] => Finding::problem(&about, "belongs to a lost cluster: it accepts no records", reopen),
+        addresses => {
+            let addresses = addresses.join(",");
+            let what =
+                format!("the cluster at {addresses} accepts its records, and this one has no copy");
+            let copy =
+                format!("`quipu link create NAME --from {addresses} --topics TOPIC` copies it");
+            Finding::note(&about, what, format!("{copy}; {reopen}"))
+        }
+    })
+}
+
+fn of_link(status: &DescribeLinkResponse) -> Vec<Finding> {
+    let link = &status.link.clone().unwrap_or_default();
+    let name = &link.name;
+    let about = format!("link {name}");
+    let mut findings = Vec::new();
+    if let Some(error) = &status.origin_error {
+        let what = format!("{}; {}", error.message, missing(status));
+        let remedy = "copying continues when the other cluster answers; to work without it, see \
+                      `quipu link promote --help`";
+        findings.push(Finding::problem(&about, what, remedy));
+    } else if link.paused {
+        let what = format!("paused; {}", missing(status));
+        findings.push(Finding::note(&about, what, format!("`quipu link resume {name}` continues")));
+    } else if lag_ms(status) > LAG_MS_MAX {
+        let remedy = format!("see `quipu link status {name} --partitions`");
+        findings.push(Finding::problem(&about, missing(status), remedy));
+    }
+    findings.extend(missed(&about, status));
+    findings.extend(not_copied(link, &about, status));
+    let is_renewed = |topic: &String| status.existing_topics.contains(topic);
+    let broken = status.partitions.iter().filter(|partition| {
+        use MirrorState::{Damaged, Diverged, Incompatible, OriginDeleted, TargetFull};
+        let state = partition.state();
+        matches!(state, Damaged | Diverged | Incompatible | OriginDeleted | TargetFull)
+            && !is_renewed(&partition.topic)
+    });
+    findings.extend(broken.map(|partition| {
+        let message = partition.error.as_ref().map(|error| error.message.as_str());
+        let what = format!("{} is not copied: {}", partition.topic, message.unwrap_or("unknown"));
+        let remedy = match partition.state() {
+            MirrorState::OriginDeleted => format!(
+                "its records are only here: keep it with `quipu link promote {name} --topics {topic}`, or, \
+                 if nobody needs them, run `quipu topic delete {topic}`",
+                topic = partition.topic
+            ),
+            _ => format!("see `quipu link status {name} --partitions`"),
+        };
+        Finding::problem(&about, what, remedy)
+    }));
+    findings
+}
+
+fn lag_ms(status: &DescribeLinkResponse) -> u64 {
+    status.partitions.iter().map(|partition| partition.lag_ms).max().unwrap_or(0)
+}
+
+/// Describes what the copies lack.
+fn missing(status: &DescribeLinkResponse) -> String {
+    let lag = |p: &MirroredPartition| p.origin_high_watermark.saturating_sub(p.end_offset);
+    let age = duration(lag_ms(status));
+    match status.partitions.iter().map(lag).sum() {
+        0 => format!("records of the last {age} may be missing here"),
+        known => format!("{} are missing here, up to {age} old", count(known, "record")),
+    }
+}
+
+fn missed(about: &str, status: &DescribeLinkResponse) -> Option<Finding> {
+    let since_ms = now_ms() - MISSED_FOR.as_millis() as i64;
+    let missed = status.partitions.iter().filter(|p| p.missed_time_ms > since_ms);
+    let mut records = 0;
+    let mut names = Vec::new();
+    for partition in missed {
+        records += partition.missed_records;
+        names.push(format!("{}/{}", partition.topic, partition.partition));
+    }
+    let first = names.first()?;
+    let what = format!(
+        "the other cluster deleted {} before they were copied, in {} such as {first}",
+        count(records, "record"),
+        count(names.len() as u64, "partition")
+    );
+    let remedy = "extend the retention in the other cluster, for example with `quipu topic alter \
+                  TOPIC --config retention_ms=14days`";
+    Some(Finding::problem(about, what, remedy))
+}
+
+/// Returns the topics of the other cluster that have no copy here.
+fn not_copied(link: &Link, about: &str, status: &DescribeLinkResponse) -> Vec<Finding> {
+    let name = &link.name;
+    let is_old_copy = |topic: &str| status.partitions.iter().any(|p| p.topic == topic);
+    let mut findings: Vec<Finding> = Vec::new();
+    for topic in &status.existing_topics {
+        findings.push(if is_old_copy(topic) {
+Finding::problem(
+                about,
+                format!("topic {topic} was deleted and created again there; only the old one is here"),
+                format!(
+                    "if nobody needs the old records, copy the new topic with `quipu topic delete {topic}` \
+                     and `quipu link alter {name} --copy-again {topic}`"
+                ),
+            )
+        } else {
+Finding::problem(
+                about,
+                format!("topic {topic} is not copied: this cluster has its own topic of that name"),
+                format!(
+                    "accept this with `quipu link alter {name} --except {}`, or copy it under another name: \
+                     see `quipu link create --help`",
+                    quoted(&link.excluded_topics, std::slice::from_ref(topic))
+                ),
+            )
+        });
+    }
+    if !status.other_topics.is_empty() {
+        let what = format!("does not copy these topics: {}", status.other_topics.join(", "));
+        let topics = quoted(&link.topics, &status.other_topics);
+        let remedy = format!("to copy them, run `quipu link alter {name} --topics {topics}`");
+        findings.push(Finding::note(about, what, remedy));
+    }
+    findings
+}
+
+/// Returns topics and patterns as one argument for a shell.
+fn quoted(known: &[String], new: &[String]) -> String {
+    format!("'{}'", [known, new].concat().join(","))
+}
+
+/// Returns a finding if a cluster that copies topics of this one holds back the deletion of old records.
+pub(super) fn of_other_cluster(group: &str, offsets: &[GroupOffset]) -> Option<Finding> {
+    let lag_ms = offsets.iter().map(|offset| offset.lag_ms).max().unwrap_or(0);
+    if lag_ms < NEEDED_SECONDS_MAX * 1000 {
+        return None;
+    }
+    let mut by_topic: BTreeMap<&str, u64> = BTreeMap::new();
+    for offset in offsets.iter().filter(|offset| offset.lag > 0) {
+        *by_topic.entry(&offset.topic).or_default() += offset.lag;
+    }
+    let records = count(by_topic.values().sum(), "record");
+    let topics: Vec<_> = by_topic.into_keys().collect();
+    let what = format!(
+        "a cluster that copies topics of this one has not read {records} of {}, up to {} old; they are \
+         kept for it",
+        topics.join(", "),
+        duration(lag_ms)
+    );
+    let cluster = group.trim_start_matches("link.").trim_end_matches(".renamed");
+    let remedy = format!(
+        "see `quipu link status` there; if its link was deleted, run `quipu group delete {group}`; if that \
+         cluster is gone for good, run `quipu link delete {cluster} --forget`"
+    );
+    Some(Finding::problem(&format!("group {group}"), what, remedy))
+}
+
+#[cfg(test)]
+mod tests {
+    use quipu_protocol::proto::v1::ErrorDetail;
+
+    use super::*;
+
+    fn link() -> Link {
+        let topics = vec!["orders*".to_owned()];
+        let excluded_topics = vec!["*.tmp".to_owned()];
+        Link { name: "hq".to_owned(), topics, excluded_topics, ..Link::default() }
+    }
+
+    fn partition(state: MirrorState) -> MirroredPartition {
+        let topic = "orders".to_owned();
+        MirroredPartition { topic, state: state.into(), ..MirroredPartition::default() }
+    }
+
+    #[test]
+    fn only_partitions_that_are_not_copied_are_problems() {
+        let partitions = vec![partition(MirrorState::Live), partition(MirrorState::Diverged)];
+        let mut status =
+            DescribeLinkResponse { link: Some(link()), partitions, ..Default::default() };
+        assert_eq!(of_link(&status).len(), 1);
+        status.partitions.pop();
+        assert!(of_link(&status).is_empty());
+        status.partitions[0].lag_ms = LAG_MS_MAX + 1;
+        assert_eq!(of_link(&status).len(), 1);
+        status.origin_error = Some(ErrorDetail::default());
+        assert_eq!(of_link(&status).len(), 1);
+    }
+
+    #[test]
+    fn topics_without_a_copy_are_reported_with_complete_commands() {
+        let mut status = DescribeLinkResponse {
+            link: Some(link()),
+            partitions: vec![partition(MirrorState::OriginDeleted)],
+            existing_topics: vec!["orders".to_owned(), "orders-2".to_owned()],
+            other_topics: vec!["payments".to_owned()],
+            ..DescribeLinkResponse::default()
+        };
+        let findings = of_link(&status);
+        let has = |remedy: &str| findings.iter().any(|finding| finding.remedy.contains(remedy));
+        assert_eq!(findings.len(), 3, "{findings:?}");
+        assert!(has("--copy-again orders`"), "{findings:?}");
+        assert!(has("--except '*.tmp,orders-2'"), "{findings:?}");
+        assert!(has("--topics 'orders*,payments'"), "{findings:?}");
+        status = DescribeLinkResponse::default();
+        assert!(of_link(&status).is_empty());
+    }
+}

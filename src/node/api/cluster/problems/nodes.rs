@@ -1,0 +1,226 @@
+//! Rules about single nodes: their disks, files, limits and clients.
+
+use quipu_protocol::proto::v1::{
+    DescribeNodeResponse, ErrorReason, Finding, OffsetRange, QuarantinedLog, RefusedCall,
+    StoppedReplica, UncompactedPartition,
+};
+use quipu_protocol::types::text::{bytes, count, time};
+
+use super::cluster::name;
+
+/// Remaining validity of a certificate from which it has to be replaced. `alerts.yaml` has the same.
+const CERTIFICATE_VALIDITY_MIN_MS: i64 = 14 * 24 * 60 * 60 * 1000;
+
+/// Returns the findings of a node about itself.
+pub(super) fn check(described: &DescribeNodeResponse) -> Vec<Finding> {
+    let about = name(described.node_id);
+    let problem = |what: String, remedy: &str| Finding::problem(&about, what, remedy);
+    let mut findings = Vec::new();
+    if described.disk_failed {
+        let remedy = "check the disk and the kernel's log, then restart the node";
+        findings.push(problem("a write or a sync to the disk failed".to_owned(), remedy));
+    }
+    if described.disk_hanging {
+        let remedy = "check the disk and the kernel's log; if the disk does not answer again, restart \
+                      the machine or replace the node; until then other nodes lead its partitions";
+        findings.push(problem("the disk hangs: its calls do not return".to_owned(), remedy));
+    }
+    let free_bytes = described.disk_free_bytes;
+    let limit_bytes = described.disk_free_limit_bytes;
+    if free_bytes < limit_bytes.saturating_mul(2) {
+        let limit = bytes(limit_bytes);
+        let what = format!("{} of disk space free; below {limit}", bytes(free_bytes));
+        let what = format!("{what} it rejects records");
+        let remedy =
+            "free disk space, or shorten the retention of a topic: see `quipu topic alter --help`";
+        findings.push(problem(what, remedy));
+    }
+    if described.replicas_blocked_by_disk_space > 0 {
+        let blocked = count(described.replicas_blocked_by_disk_space.into(), "replica");
+        let what = format!("{blocked} stopped for lack of disk space");
+        findings.push(problem(what, "free disk space; they then continue"));
+    }
+    findings.extend(of_certificates(&about, described));
+    findings.extend(of_corruption(&about, described));
+    let stopped = described.stopped_replicas.iter();
+    findings.extend(stopped.map(|stopped| of_stopped(&about, stopped)));
+    findings.extend(described.uncompacted_partitions.iter().map(of_uncompacted));
+    findings.extend(of_quarantine(&about, &described.quarantined_logs));
+    findings.extend(of_limits(&about, described));
+    findings.extend(described.refused_calls.iter().map(of_refused));
+    findings
+}
+
+fn of_certificates(about: &str, described: &DescribeNodeResponse) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    if !described.tls_error.is_empty() {
+        let what = format!("changed TLS files are not used: {}", described.tls_error);
+        let remedy = "correct the files in `tls.dir`; until then the node uses the former ones";
+        findings.push(Finding::problem(about, what, remedy));
+    }
+    let expires_ms = described.certificate_expires_ms;
+    let left_ms = expires_ms - described.clock_ms;
+    if expires_ms > 0 && left_ms < CERTIFICATE_VALIDITY_MIN_MS {
+        let what = if left_ms > 0 {
+            format!("tls.crt expires at {}", time(expires_ms))
+        } else {
+            format!("tls.crt has expired at {}: clients cannot connect", time(expires_ms))
+        };
+        let remedy = "replace tls.crt and tls.key in `tls.dir`; the node needs no restart";
+        findings.push(Finding::problem(about, what, remedy));
+    }
+    findings
+}
+
+/// Names the records that only logs in quarantine have. The others are counted together.
+fn of_quarantine(about: &str, logs: &[QuarantinedLog]) -> Vec<Finding> {
+    let missing = |log: &&QuarantinedLog| log.missing_records.is_some_and(|r| r.start < r.end);
+    let (with_records, others): (Vec<_>, Vec<_>) = logs.iter().partition(missing);
+    let name_records = |log: &QuarantinedLog| {
+        let QuarantinedLog { name, topic, partition, .. } = log;
+        let OffsetRange { start, end } = log.missing_records.unwrap_or_default();
+        let what = format!(
+            "only quarantine/{name} on {about} has its former records {start} to {}",
+            end - 1
+        );
+        let remedy = format!(
+            "in the data directory of {about}, print the log with `quipu log dump quarantine/{name} --records`, and \
+             send again what you need; then delete the log"
+        );
+        Finding::note(&format!("{topic}/{partition}"), what, remedy)
+    };
+    let mut findings: Vec<_> = with_records.into_iter().map(name_records).collect();
+    if !others.is_empty() {
+        let names: Vec<&str> = others.iter().map(|log| log.name.as_str()).collect();
+        let what = format!("logs in quarantine: {}", names.join(", "));
+        let remedy = "delete them from the directory `quarantine` if their partitions have leaders \
+                      and all records; if one has no leader: quipu topic recover";
+        findings.push(Finding::note(about, what, remedy));
+    }
+    findings
+}
+
+fn of_stopped(node: &str, stopped: &StoppedReplica) -> Finding {
+    let about = format!("{}/{}", stopped.topic, stopped.partition);
+    let what = format!("the replica on {node} does not run: {}", stopped.reason);
+    let remedy = if stopped.lost {
+        "start the nodes with the other replicas, which replace it; if a majority of them is \
+             lost: quipu topic recover"
+    } else {
+        "remove the cause, then restart the node"
+    };
+    Finding::problem(&about, what, remedy)
+}
+
+fn of_uncompacted(partition: &UncompactedPartition) -> Finding {
+    let about = format!("{}/{}", partition.topic, partition.partition);
+    let what = format!("its compaction is late: {}", partition.reason);
+    Finding::problem(&about, what, "remove the cause; compaction then continues by itself")
+}
+
+fn of_corruption(about: &str, described: &DescribeNodeResponse) -> Option<Finding> {
+    let logs = count(described.corrupt_logs.into(), "corrupt log");
+    let remedy = "start the nodes with the other replicas, which repair them";
+    (described.corrupt_logs > 0).then(|| Finding::problem(about, logs, remedy))
+}
+
+fn of_limits(about: &str, described: &DescribeNodeResponse) -> Vec<Finding> {
+    let is_near = |used: u64, max: u64| max > 0 && used > max / 5 * 4;
+    let DescribeNodeResponse { open_files, open_files_max, .. } = described;
+    let DescribeNodeResponse { memory_maps, memory_maps_max, .. } = described;
+    let mut findings = Vec::new();
+    if is_near(*open_files, *open_files_max) {
+        let what = format!("{open_files} of {open_files_max} open files in use");
+        findings.push(Finding::problem(about, what, "raise `ulimit -n` and restart the node"));
+    }
+    if is_near(*memory_maps, *memory_maps_max) {
+        let what = format!("{memory_maps} of {memory_maps_max} memory maps in use");
+        let remedy = "raise vm.max_map_count, or lower `storage.open_segments_max`";
+        findings.push(Finding::problem(about, what, remedy));
+    }
+    findings
+}
+
+/// Returns the finding of calls that a client may not make.
+fn of_refused(call: &RefusedCall) -> Finding {
+    let error = call.error.clone().unwrap_or_default();
+    let (cause, remedy) = match error.reason() {
+        ErrorReason::PermissionDenied => {
+            let (cause, remedy) = error.message.split_once(": ").unwrap_or_default();
+            (cause, remedy.trim_start_matches("an administrator can allow it with "))
+        }
+        ErrorReason::TlsRequired => {
+            ("it does not use TLS", "give it ca.crt and a token: see `quipu user create --help`")
+        }
+        _ => (error.message.as_str(), "give it a token: see `quipu user create --help`"),
+    };
+    let effect = if call.accepted {
+        "will fail as soon as the nodes require TLS"
+    } else {
+        "were refused in the last hour"
+    };
+    let calls = match error.reason() {
+        ErrorReason::PermissionDenied => format!("calls of {}", call.method),
+        _ => "its calls".to_owned(),
+    };
+    let what = format!("{calls} {effect}: {cause}");
+    Finding::note(&format!("client {}", call.client), what, remedy)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn described(node: u64) -> DescribeNodeResponse {
+        DescribeNodeResponse {
+            node_id: node,
+            disk_free_bytes: 100,
+            disk_free_limit_bytes: 10,
+            open_files: 10,
+            open_files_max: 100,
+            memory_maps: 10,
+            memory_maps_max: 100,
+            ..DescribeNodeResponse::default()
+        }
+    }
+
+    #[test]
+    fn a_sound_node_gives_no_findings_and_each_fault_one() {
+        assert_eq!(check(&described(1)), []);
+        let faults: [fn(&mut DescribeNodeResponse); 11] = [
+            |node| node.disk_failed = true,
+            |node| node.disk_hanging = true,
+            |node| node.disk_free_bytes = 15,
+            |node| node.replicas_blocked_by_disk_space = 1,
+            |node| node.corrupt_logs = 1,
+            |node| node.open_files = 90,
+            |node| node.memory_maps = 90,
+            |node| node.stopped_replicas = vec![Default::default()],
+            |node| node.uncompacted_partitions = vec![Default::default()],
+            |node| node.tls_error = "tls.key is not valid".to_owned(),
+            |node| node.certificate_expires_ms = 1,
+        ];
+        for (n, fault) in faults.into_iter().enumerate() {
+            let mut described = described(1);
+            fault(&mut described);
+            let found = check(&described);
+            assert!(found.len() == 1 && found[0].is_problem, "{n}: {found:?}");
+        }
+    }
+
+    #[test]
+    fn records_that_only_a_log_in_quarantine_has_are_named() {
+        let log = |name: &str, missing: Option<(u64, u64)>| QuarantinedLog {
+            name: name.to_owned(),
+            topic: "t".to_owned(),
+            partition: 3,
+            missing_records: missing.map(|(start, end)| OffsetRange { start, end }),
+        };
+        let logs = [log("a", Some((5, 9))), log("b", None), log("c", Some((9, 9)))];
+        let found = of_quarantine("node 1", &logs);
+        assert_eq!(found.len(), 2, "{found:?}");
+        assert_eq!(found[0].about, ["t/3"]);
+        assert!(found[0].what.ends_with("records 5 to 8"), "{found:?}");
+        assert_eq!(found[1].what, "logs in quarantine: b, c");
+    }
+}

@@ -1,0 +1,48 @@
+//! Describes the logs in quarantine on this node, and finds the records that only they have.
+
+use std::time::{Duration, Instant};
+
+use quipu_engine::cluster::Node;
+use quipu_engine::cluster::command::{Topic, topic_of};
+use quipu_engine::storage;
+use quipu_protocol::proto::v1 as api;
+use quipu_protocol::types::LogId;
+use tokio::time::timeout;
+
+use crate::api::context::Context;
+
+/// Time limit for the answer of the disk.
+const DISK_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time after which no more logs are compared with their partitions.
+const COMPARISON_MAX: Duration = Duration::from_millis(500);
+
+/// Returns the logs in quarantine, or none if the disk does not answer.
+pub(super) async fn describe(context: &Context) -> Vec<api::QuarantinedLog> {
+    let node = context.node().clone();
+    let described = context.read_cold(move || describe_all(&node).unwrap_or_default());
+    timeout(DISK_TIMEOUT, described).await.map_or(Vec::new(), Result::unwrap_or_default)
+}
+
+fn describe_all(node: &Node) -> storage::Result<Vec<api::QuarantinedLog>> {
+    let until = Instant::now() + COMPARISON_MAX;
+    let state = node.state();
+    let describe = |name: String| {
+        let id = name.split('.').next().and_then(LogId::parse);
+        let target = id.and_then(topic_of).and_then(|(id, n)| Some((state.topic(id)?, n)));
+        let live = id.and_then(|id| node.replica(id));
+        let missing = match (id, live) {
+            (Some(id), Some(live)) if Instant::now() < until => {
+                node.dir().only_in_quarantine(&name, id, live.reader()).ok().flatten()
+            }
+            _ => None,
+        };
+        api::QuarantinedLog {
+            topic: target.map_or(String::new(), |(topic, _): (&Topic, u32)| topic.name.clone()),
+            partition: target.map_or(0, |(_, partition)| partition),
+            missing_records: missing
+                .map(|range| api::OffsetRange { start: range.start, end: range.end }),
+            name,
+        }
+    };
+    Ok(node.dir().quarantined_logs()?.into_iter().map(describe).collect())
+}

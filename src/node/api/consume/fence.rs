@@ -1,0 +1,114 @@
+//! Fences the former owner of a partition and loads the committed offset.
+//!
+//! The fence comes first. All earlier commits are then in the response, and the former owner can
+//! commit nothing more. So the offset that is read cannot change any more.
+
+use std::future::Future;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quipu_engine::group::Group;
+use quipu_protocol::proto::error::Effect;
+use quipu_protocol::proto::internal::GroupOffset;
+use quipu_protocol::proto::v1::{ErrorReason, ResumePosition};
+use tokio::time::sleep;
+
+use crate::api::Error;
+use crate::api::context::{Context, PartitionRef};
+use crate::api::group::commands::{execute_in_generation, fence};
+use crate::api::group::lag;
+use crate::api::transaction::coordinator::ask_outcome;
+use crate::peer::{CallSource, RequestContext};
+
+const PAUSE: Duration = Duration::from_millis(100);
+
+/// A partition whose log has a fence for this member.
+#[derive(Debug)]
+pub(super) struct FencedPartition {
+    /// The next offset to read.
+    pub(super) next_offset: u64,
+    /// True if the member continues from its own position.
+    pub(super) is_resumed: bool,
+    /// The group's committed offset.
+    pub(super) progress: GroupOffset,
+}
+
+/// Fences a partition for its owner in `generation`. Retries until it succeeds.
+///
+/// `resume` is the member's last position. The member continues there if no other member had the
+/// partition since.
+///
+/// Cancel safe: a fence without a waiting caller rejects only members that no longer own the
+/// partition.
+///
+/// # Errors
+/// [`ErrorReason::IllegalGeneration`] if the partition has a later generation, which the next
+/// metadata shows. All other errors are final.
+pub(super) async fn fence_and_load(
+    context: Context,
+    group: Arc<Group>,
+    target: PartitionRef,
+    generation: u64,
+    resume: Option<ResumePosition>,
+) -> Result<FencedPartition, Error> {
+    let (previous, progress) = fence_partition(&context, &group, target, generation).await?;
+    let GroupOffset { offset, high_watermark, .. } = progress;
+    let was_there = |resume: &ResumePosition| {
+        resume.generation == previous
+            && (offset..=high_watermark.max(offset)).contains(&resume.next_offset)
+    };
+    let resumed = resume.filter(was_there).map(|resume| resume.next_offset);
+    let next_offset = resumed.unwrap_or(offset);
+    Ok(FencedPartition { next_offset, is_resumed: resumed.is_some(), progress })
+}
+
+/// Fences all earlier generations, then reads the group's offset. Also returns the previous
+/// generation.
+async fn fence_partition(
+    context: &Context,
+    group: &Group,
+    target: PartitionRef,
+    generation: u64,
+) -> Result<(u64, GroupOffset), Error> {
+    let start = group.start_offset(target.topic_id.into(), target.partition).unwrap_or(0);
+    let fence = || {
+        let commands = vec![fence(group, target.log, generation)];
+        execute_in_generation(context, group.id, commands, call())
+    };
+    let inspect = || lag::inspect(context, group.id, vec![(target.log, start)], call());
+    loop {
+        let fenced = repeat(&fence).await?;
+        let progress = repeat(&inspect).await?;
+        if progress.generation == generation && progress.held_by.is_none() {
+            return Ok((fenced.previous, progress));
+        }
+        if let Some(transaction) = &progress.held_by {
+            // The former owner can still commit an offset that it has sent before. It comes now, or never.
+            let is_urgent = progress.held_generation < generation;
+            let resolved = ask_outcome(context, target.log, transaction, Duration::ZERO, is_urgent);
+            if !resolved.await.unwrap_or(false) {
+                sleep(PAUSE).await;
+            }
+        }
+        // Offsets were reset in the meantime, or another member has the partition. The log rejects the next fence.
+    }
+}
+
+fn call() -> RequestContext {
+    RequestContext::for_stream_item(CallSource::INTERNAL)
+}
+
+/// Repeats a request to one partition until it succeeds or fails for good.
+async fn repeat<T, F: Future<Output = Vec<Result<T, Error>>>>(
+    request: impl Fn() -> F,
+) -> Result<T, Error> {
+    loop {
+        match request().await.pop().unwrap_or(Err(Error::NoLeader)) {
+            // Until this cluster copies the topic back, or the member continues in the other one.
+            Err(error) if error.reason() == Some(ErrorReason::TopicMoved) => {}
+            Err(error) if error.effect() != Effect::Final => {}
+            done => return done,
+        }
+        sleep(PAUSE).await;
+    }
+}

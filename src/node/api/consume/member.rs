@@ -1,0 +1,437 @@
+//! A member of a group: follows the group's metadata, and commits and releases what the client
+//! processes.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::future::Future;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use prost::Message as _;
+use quipu_engine::cluster::Rejection;
+use quipu_engine::cluster::command::{CommandKind, Id};
+use quipu_engine::group::{
+    Group, LeaveGroups, LeavingMember, ReleaseAssignments, ReleasedPartition, Session,
+    disconnect_grace,
+};
+use quipu_protocol::proto::error::Effect;
+use quipu_protocol::proto::v1::consume_response::Message as Response;
+use quipu_protocol::proto::v1::{self as api, ErrorReason};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, sleep_until};
+
+use super::assignments::{Action, AssignmentPhase, Assignments, left_ms};
+use super::fence::{FencedPartition, fence_and_load};
+use super::join::{Joined, heartbeat_interval};
+use super::multi_fetch::Position;
+use crate::api::context::{Context, PartitionRef};
+use crate::api::error::Error;
+use crate::api::group::admin::check_cluster;
+use crate::api::group::offsets::{Commit, check_metadata, commit};
+use crate::api::limits::NAMED_PARTITIONS_MAX;
+use crate::peer::{CallSource, RequestContext};
+
+/// Time between two attempts to release partitions.
+const PAUSE: Duration = Duration::from_millis(50);
+/// Maximum number of unanswered commits of a stream. At the limit, further requests are not read.
+const COMMITS_MAX: usize = 64;
+/// Size of the unanswered commits above which further requests are not read, in bytes.
+const COMMITS_BYTES_MAX: usize = 1 << 20;
+
+type Fencing = Pin<Box<dyn Future<Output = (u64, Result<FencedPartition, Error>)> + Send>>;
+type Committing = Pin<Box<dyn Future<Output = api::ConsumeCommitted> + Send>>;
+type Releasing = Pin<Box<dyn Future<Output = ()> + Send>>;
+
+/// An instruction from the member to its stream.
+pub(super) enum Output {
+    Send(Response),
+    Read {
+        assignment_id: u64,
+        topic: String,
+        target: PartitionRef,
+        position: Position,
+    },
+    /// Send no more records of an assignment.
+    Stop(u64),
+}
+
+/// A request that waits for the commits before it.
+enum Queued {
+    Commit(api::ConsumeCommit),
+    Release(Vec<u64>),
+}
+
+/// A member of a group.
+///
+/// * One commit runs at a time, so that an earlier offset never replaces a later one.
+pub(super) struct Member {
+    context: Context,
+    group: Arc<Group>,
+    id: Id,
+    /// The generation in which this stream joined.
+    number: u64,
+    instance_id: String,
+    /// Keeps the member connected while it exists.
+    _session: Session,
+    groups: watch::Receiver<Option<Arc<Group>>>,
+    resume: Vec<api::ResumePosition>,
+    assignments: Assignments,
+    fencings: FuturesUnordered<Fencing>,
+    queue: VecDeque<Queued>,
+    /// Size of the commits in `queue`.
+    queued_bytes: usize,
+    committing: Option<Committing>,
+    releasing: FuturesUnordered<Releasing>,
+    outputs: Vec<Output>,
+    is_leaving: bool,
+}
+
+impl Member {
+    pub(super) fn new(context: &Context, joined: Joined) -> Result<Self, Error> {
+        let Joined { join, group, member, number, session, group_updates } = joined;
+        let grace = group.member(member).map(|member| disconnect_grace(&group, member));
+        let response = api::ConsumeJoined {
+            group_id: group.id.uuid().to_string(),
+            member_id: member.uuid().to_string(),
+            session_timeout_ms: group.session_timeout_ms,
+            heartbeat_interval_ms: heartbeat_interval(&group).as_millis() as u32,
+            disconnect_timeout_ms: grace.unwrap_or_default().as_millis() as u32,
+        };
+        let mut member = Self {
+            context: context.clone(),
+            group,
+            id: member,
+            number,
+            instance_id: join.instance_id,
+            _session: session,
+            groups: group_updates,
+            resume: join.positions,
+            assignments: Assignments::default(),
+            fencings: FuturesUnordered::new(),
+            queue: VecDeque::new(),
+            queued_bytes: 0,
+            committing: None,
+            releasing: FuturesUnordered::new(),
+            outputs: vec![Output::Send(Response::Joined(response))],
+            is_leaving: false,
+        };
+        member.follow()?;
+        Ok(member)
+    }
+
+    pub(super) fn heartbeat_interval(&self) -> Duration {
+        heartbeat_interval(&self.group)
+    }
+
+    pub(super) fn take_outputs(&mut self) -> Vec<Output> {
+        std::mem::take(&mut self.outputs)
+    }
+
+    /// Returns false while the member has too many unanswered commits, or leaves.
+    pub(super) fn accepts_requests(&self) -> bool {
+        let has_space = self.queue.len() < COMMITS_MAX && self.queued_bytes < COMMITS_BYTES_MAX;
+        !self.is_leaving && has_space
+    }
+
+    pub(super) fn is_leaving(&self) -> bool {
+        self.is_leaving
+    }
+
+    /// Returns true once the member wants to leave and its commits are answered.
+    pub(super) fn is_done(&self) -> bool {
+        self.is_leaving && self.committing.is_none() && self.outputs.is_empty()
+    }
+
+    /// Returns true if the client has records that it has not committed.
+    pub(super) fn has_uncommitted(&self) -> bool {
+        self.assignments.has_uncommitted()
+    }
+
+    /// Notes that the client was sent records below `next_offset`.
+    pub(super) fn on_delivered(&mut self, assignment_id: u64, next_offset: u64) {
+        self.assignments.on_delivered(assignment_id, next_offset);
+    }
+
+    pub(super) fn on_commit(&mut self, commit: api::ConsumeCommit) -> Result<(), Error> {
+        if commit.offsets.len() > NAMED_PARTITIONS_MAX {
+            let expected = format!("at most {NAMED_PARTITIONS_MAX} offsets");
+            return Err(Error::field("commit.offsets", expected));
+        }
+        self.queued_bytes += commit.encoded_len();
+        self.queue.push_back(Queued::Commit(commit));
+        self.run_queue();
+        Ok(())
+    }
+
+    pub(super) fn on_revoke_ack(&mut self, assignment_ids: Vec<u64>) {
+        // Repeated ids count once.
+        let known: BTreeSet<u64> =
+            assignment_ids.into_iter().filter(|id| self.assignments.get(*id).is_some()).collect();
+        self.queue.push_back(Queued::Release(known.into_iter().collect()));
+        self.run_queue();
+    }
+
+    pub(super) fn on_leave(&mut self) {
+        self.is_leaving = true;
+    }
+
+    /// Waits for the next event and processes it.
+    ///
+    /// Cancel safe: work that has begun continues with the next call.
+    ///
+    /// # Errors
+    /// The client is no longer a member, or a partition cannot be claimed.
+    pub(super) async fn step(&mut self) -> Result<(), Error> {
+        let revoked_until = self.assignments.deadline();
+        let overdue = async {
+            match revoked_until {
+                Some(deadline) => sleep_until(deadline).await,
+                None => std::future::pending().await,
+            }
+        };
+        let committing = async {
+            match &mut self.committing {
+                Some(committing) => committing.await,
+                None => std::future::pending().await,
+            }
+        };
+        tokio::select! {
+            biased;
+            changed = self.groups.changed() => match changed {
+                Ok(()) => self.follow()?,
+                Err(_) => return Err(Error::Draining),
+            },
+            committed = committing => self.on_committed(committed),
+            Some((assignment_id, claimed)) = self.fencings.next() => {
+                self.on_claimed(assignment_id, claimed)?;
+            }
+            Some(()) = self.releasing.next() => {}
+            () = overdue => {
+                let actions = self.assignments.expire_revocations(Instant::now());
+                self.apply_actions(actions);
+            }
+        }
+        Ok(())
+    }
+
+    /// Leaves the group, so that other members get the partitions at once.
+    pub(super) async fn leave(&mut self) {
+        let leaving = LeavingMember { group: self.group.id, member: self.id, session: self.number };
+        let leave = CommandKind::LeaveGroups(LeaveGroups { leaving: vec![leaving] });
+        if let Err(error) = self.context.propose(leave).await {
+            // The group removes a disconnected member by itself.
+            tracing::info!(%error, "cannot leave a group now; the session timeout applies");
+        }
+    }
+
+    /// Compares the assignments with the newest metadata of the group.
+    fn follow(&mut self) -> Result<(), Error> {
+        let group = self.groups.borrow_and_update().clone();
+        let unknown = || Rejection::UnknownGroup(self.group.name.clone());
+        let group = group.ok_or_else(unknown)?;
+        check_cluster(&self.context, &group)?;
+        match group.member(self.id) {
+            Some(member) if member.session == self.number => {}
+            Some(_) => {
+                let text = "the member has joined again on another stream".to_owned();
+                return Err(Error::Precondition(text));
+            }
+            None => return Err(self.removal(&group).into()),
+        }
+        let state = self.context.node().state();
+        let actions = self.assignments.follow(&state, &group, self.id, Instant::now());
+        self.group = group;
+        self.apply_actions(actions);
+        Ok(())
+    }
+
+    /// Returns the reason why the member is not in the group any more.
+    fn removal(&self, group: &Group) -> Rejection {
+        let is_replaced = group.members.iter().any(|member| member.instance == self.instance_id);
+        if is_replaced && !self.instance_id.is_empty() {
+            Rejection::FencedInstance(self.instance_id.clone())
+        } else {
+            Rejection::UnknownMember(self.id.uuid().to_string())
+        }
+    }
+
+    fn apply_actions(&mut self, actions: Vec<Action>) {
+        let mut revoked = Vec::new();
+        let mut released = Vec::new();
+        for action in actions {
+            match action {
+                Action::Claim(assignment_id) => self.start_fencing(assignment_id),
+                Action::Revoke(assignment_id) => {
+                    self.outputs.push(Output::Stop(assignment_id));
+                    revoked.push(assignment_id);
+                }
+                Action::Lose(assignment_id, reason) => {
+                    self.outputs.push(Output::Stop(assignment_id));
+                    let assignment_ids = vec![assignment_id];
+                    let lost = api::ConsumeLost { assignment_ids, reason: reason.into() };
+                    self.outputs.push(Output::Send(Response::Lost(lost)));
+                }
+                Action::Release(partition) => released.push(partition),
+            }
+        }
+        if !revoked.is_empty() {
+            let revoke = self.revocation(revoked);
+            self.outputs.push(Output::Send(Response::Revoke(revoke)));
+            released.extend(self.assignments.release_processed());
+        }
+        if !released.is_empty() {
+            let release = release(self.context.clone(), self.group.id, self.id, released);
+            self.releasing.push(Box::pin(release));
+        }
+    }
+
+    fn revocation(&self, assignment_ids: Vec<u64>) -> api::ConsumeRevoke {
+        let until = assignment_ids.iter().find_map(|id| match self.assignments.get(*id)?.phase {
+            AssignmentPhase::Revoked(until) => Some(until),
+            AssignmentPhase::Fencing | AssignmentPhase::Active | AssignmentPhase::Releasing => None,
+        });
+        let deadline_ms = until.map_or(0, |until| left_ms(until, Instant::now()));
+        api::ConsumeRevoke { assignment_ids, deadline_ms }
+    }
+
+    fn start_fencing(&mut self, assignment_id: u64) {
+        let assignment =
+            self.assignments.get(assignment_id).expect("an assignment exists until it is claimed");
+        let target = assignment.target;
+        let generation = assignment.generation;
+        let topic_id = target.topic_id.to_string();
+        let is_same =
+            |at: &api::ResumePosition| at.topic_id == topic_id && at.partition == target.partition;
+        let resume = self.resume.iter().position(is_same).map(|at| self.resume.swap_remove(at));
+        let context = self.context.clone();
+        let group = self.group.clone();
+        self.fencings.push(Box::pin(async move {
+            (assignment_id, fence_and_load(context, group, target, generation, resume).await)
+        }));
+    }
+
+    /// Sends a fenced partition to the client.
+    fn on_claimed(
+        &mut self,
+        assignment_id: u64,
+        claimed: Result<FencedPartition, Error>,
+    ) -> Result<(), Error> {
+        let claimed = match claimed {
+            Ok(claimed) => claimed,
+            // The next metadata will show the new generation.
+            Err(error) if error.reason() == Some(ErrorReason::IllegalGeneration) => return Ok(()),
+            // The topic was deleted, or the partition was assigned to another member.
+            Err(_) if self.assignments.get(assignment_id).is_none() => return Ok(()),
+            Err(error) => return Err(error),
+        };
+        let FencedPartition { next_offset, is_resumed, progress } = claimed;
+        if !self.assignments.activate(assignment_id, next_offset, progress.offset) {
+            return Ok(());
+        }
+        let activated =
+            self.assignments.get(assignment_id).expect("an activated assignment exists");
+        let position = Position {
+            next_offset,
+            high_watermark: progress.high_watermark,
+            log_start_offset: progress.log_start_offset,
+        };
+        let assignment = api::Assignment {
+            assignment_id,
+            topic: activated.topic.clone(),
+            topic_id: activated.target.topic_id.to_string(),
+            partition: activated.target.partition,
+            generation: activated.generation,
+            next_offset,
+            resumed: is_resumed,
+            metadata: progress.metadata,
+            high_watermark: position.high_watermark,
+            log_start_offset: position.log_start_offset,
+        };
+        let topic = assignment.topic.clone();
+        let target = activated.target;
+        let assigned = api::ConsumeAssigned { assignments: vec![assignment] };
+        self.outputs.push(Output::Send(Response::Assigned(assigned)));
+        self.outputs.push(Output::Read { assignment_id, topic, target, position });
+        Ok(())
+    }
+
+    /// Starts the next commit if none is running, and releases partitions whose earlier commits are
+    /// done.
+    fn run_queue(&mut self) {
+        while self.committing.is_none()
+            && let Some(queued) = self.queue.pop_front()
+        {
+            match queued {
+                Queued::Commit(commit) => {
+                    self.queued_bytes -= commit.encoded_len();
+                    self.start_commit(commit);
+                }
+                Queued::Release(assignment_ids) => {
+                    let actions = self.assignments.release(&assignment_ids);
+                    self.apply_actions(actions);
+                }
+            }
+        }
+    }
+
+    fn start_commit(&mut self, request: api::ConsumeCommit) {
+        let context = self.context.clone();
+        let group = self.group.clone();
+        let member = self.id;
+        let commits = request.offsets.iter().map(|offset| self.commit_of(offset)).collect();
+        self.committing = Some(Box::pin(async move {
+            use api::assignment_commit_outcome::Outcome;
+            let call = RequestContext::for_stream_item(CallSource::INTERNAL);
+            let outcomes = commit(&context, &group, member, commits, call).await;
+            let outcome = |(offset, outcome): (&api::AssignmentCommit, Result<u64, Error>)| {
+                let error = |error: Error| Outcome::Error(error.detail());
+                let outcome = Some(outcome.map_or_else(error, Outcome::NextOffset));
+                api::AssignmentCommitOutcome { assignment_id: offset.assignment_id, outcome }
+            };
+            let outcomes = request.offsets.iter().zip(outcomes).map(outcome).collect();
+            api::ConsumeCommitted { request_id: request.request_id, outcomes }
+        }));
+    }
+
+    fn commit_of(&self, offset: &api::AssignmentCommit) -> Result<Commit, Error> {
+        check_metadata(&offset.metadata)?;
+        let assignment =
+            self.assignments.committable(offset.assignment_id).ok_or(Error::NotOwner)?;
+        Ok(Commit {
+            log: assignment.target.log,
+            generation: assignment.generation,
+            next_offset: offset.next_offset,
+            leader_epoch: offset.leader_epoch,
+            metadata: offset.metadata.clone(),
+        })
+    }
+
+    fn on_committed(&mut self, committed: api::ConsumeCommitted) {
+        use api::assignment_commit_outcome::Outcome;
+        self.committing = None;
+        for outcome in &committed.outcomes {
+            if let Some(Outcome::NextOffset(next_offset)) = outcome.outcome {
+                self.assignments.on_committed(outcome.assignment_id, next_offset);
+            }
+        }
+        self.outputs.push(Output::Send(Response::Committed(committed)));
+        let released = self.assignments.release_processed();
+        if !released.is_empty() {
+            let release = release(self.context.clone(), self.group.id, self.id, released);
+            self.releasing.push(Box::pin(release));
+        }
+        self.run_queue();
+    }
+}
+
+/// Records in the metadata that a member has released partitions. Retries until it succeeds.
+async fn release(context: Context, group: Id, member: Id, released: Vec<ReleasedPartition>) {
+    let release = ReleaseAssignments { group, member, released };
+    while let Err(error) = context.propose(CommandKind::ReleaseAssignments(release.clone())).await {
+        if error.effect() == Effect::Final {
+            return;
+        }
+        sleep(PAUSE).await;
+    }
+}

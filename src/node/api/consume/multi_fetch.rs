@@ -1,0 +1,419 @@
+//! Reads records of many partitions in turn, as they arrive.
+//!
+//! It reads from the local replica or through another node, as far as the credit allows. A
+//! partition that is unreadable or remote delays no other partition. The credit is used when the
+//! records are sent.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::future::Future;
+use std::pin::Pin;
+use std::time::Duration;
+
+use futures_util::future::FutureExt as _;
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use quipu_engine::partition::Handle;
+use quipu_protocol::proto::error::Effect;
+use quipu_protocol::proto::v1::{FetchRequest, FetchResponse, StoredBatch};
+use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::api::Error;
+use crate::api::context::{Context, PartitionRef};
+use crate::api::counters::add;
+use crate::api::log::fetch;
+use crate::api::read_buffer::Disconnect;
+use crate::peer::{CallSource, RequestContext};
+
+/// Approximate size of a message with records, in bytes.
+const MESSAGE_BYTES: u32 = 1 << 20;
+/// Maximum number of concurrent reads.
+const READS_MAX: usize = 4;
+/// Wait time of a fetch from another node.
+const REMOTE_WAIT: Duration = Duration::from_secs(5);
+/// Interval at which a wait for the local replica checks that the replica can follow its leader.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// Number of checks after which the leader is asked although the replica seems to work.
+const CHECKS_MAX: u32 = 12;
+/// Pause before a partition is read again after an error.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// Time after which an unreadable partition is an error.
+const READ_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The position of a partition's reader, and the bounds of its log.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Position {
+    /// The next offset to read.
+    pub(super) next_offset: u64,
+    /// First offset that is not committed, as of the last response.
+    pub(super) high_watermark: u64,
+    /// First offset that can be read, as of the last response.
+    pub(super) log_start_offset: u64,
+}
+
+/// The result of a partition's turn.
+#[derive(Debug)]
+pub(super) enum FetchEvent {
+    /// Records.
+    Data {
+        /// The name of the topic.
+        topic: String,
+        /// The index of the partition.
+        partition: u32,
+        /// The batches, in order.
+        batches: Vec<StoredBatch>,
+        /// The offset at which the read began. The first batch may begin before it.
+        from_offset: u64,
+        /// The position after these batches.
+        position: Position,
+    },
+    /// Records were deleted before they were read.
+    Gap {
+        /// The first missing offset.
+        from_offset: u64,
+        /// The offset at which reading continues.
+        to_offset: u64,
+    },
+    /// The partition cannot be read, permanently or for too long. It is not read again.
+    Failed(Error),
+}
+
+/// The state of a partition's reader.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum ReadState {
+    /// In the queue of partitions that may have records.
+    Ready,
+    /// A read is running.
+    Read,
+    /// Waiting for new records.
+    Wait,
+    /// The partition failed.
+    Failed,
+}
+
+/// A partition of a fetcher.
+#[derive(Debug)]
+struct PartitionReader {
+    topic: String,
+    target: PartitionRef,
+    position: Position,
+    at: ReadState,
+    is_paused: bool,
+    /// True while the local replica cannot follow the leader, for example because its disk is full.
+    reads_leader: bool,
+    /// The time of the first error since the last successful read.
+    failing_since: Option<Instant>,
+    /// Ends the wait for records when the partition is removed.
+    waits: Option<oneshot::Sender<()>>,
+}
+
+/// A running read: the partition's key, its part of the credit, and the result.
+type Read = Pin<Box<dyn Future<Output = (u64, u32, Result<FetchResponse, Error>)> + Send>>;
+/// A running wait for new records. The partition may have some when it ends. The last value is the new
+/// one of `reads_leader`.
+type Wait = Pin<Box<dyn Future<Output = (u64, bool)> + Send>>;
+
+/// Reads partitions. Each has a key that the owner chose and never uses again.
+///
+/// * A partition has at most one running read, so that its records arrive in order.
+/// * `reserved` is the part of the credit that running reads may use.
+pub(super) struct MultiFetcher {
+    context: Context,
+    origin: CallSource,
+    client: Disconnect,
+    parts: BTreeMap<u64, PartitionReader>,
+    ready: VecDeque<u64>,
+    reading: FuturesUnordered<Read>,
+    waiting: FuturesUnordered<Wait>,
+    /// Bytes that may be sent. Negative after a message that was larger than the remaining credit.
+    credit: i64,
+    reserved: i64,
+    /// True if there are records and no credit for them.
+    is_stalled: bool,
+}
+
+impl MultiFetcher {
+    pub(super) fn new(
+        context: Context,
+        origin: CallSource,
+        credit: i64,
+        client: Disconnect,
+    ) -> Self {
+        Self {
+            context,
+            origin,
+            client,
+            is_stalled: false,
+            parts: BTreeMap::new(),
+            ready: VecDeque::new(),
+            reading: FuturesUnordered::new(),
+            waiting: FuturesUnordered::new(),
+            credit,
+            reserved: 0,
+        }
+    }
+
+    /// Returns the remaining credit.
+    pub(super) fn credit(&self) -> i64 {
+        self.credit
+    }
+
+    pub(super) fn add_credit(&mut self, bytes: u32) {
+        self.credit = self.credit.saturating_add(i64::from(bytes));
+        self.is_stalled &= self.credit <= 0;
+    }
+
+    /// Uses credit for a message that is sent.
+    pub(super) fn use_credit(&mut self, bytes: u32) {
+        self.credit -= i64::from(bytes);
+    }
+
+    /// Returns true if `has_records` is true and there is no credit for them. Counts the first time.
+    pub(super) fn is_stalled(&mut self, has_records: bool) -> bool {
+        let is_stalled = has_records && self.credit <= 0;
+        if is_stalled && !std::mem::replace(&mut self.is_stalled, true) {
+            add(&self.context.counters().credit_stalls, 1);
+        }
+        is_stalled
+    }
+
+    /// Adds a partition under a new key.
+    pub(super) fn add(
+        &mut self,
+        key: u64,
+        topic: String,
+        target: PartitionRef,
+        position: Position,
+    ) {
+        let part = PartitionReader {
+            topic,
+            target,
+            position,
+            at: ReadState::Ready,
+            is_paused: false,
+            reads_leader: false,
+            failing_since: None,
+            waits: None,
+        };
+        let before = self.parts.insert(key, part);
+        assert!(before.is_none(), "the key {key} was used before");
+        self.ready.push_back(key);
+    }
+
+    /// Removes a partition. The result of a running read is dropped.
+    pub(super) fn remove(&mut self, key: u64) {
+        self.parts.remove(&key);
+        self.ready.retain(|ready| *ready != key);
+    }
+
+    /// Pauses or resumes a partition.
+    pub(super) fn pause(&mut self, key: u64, is_paused: bool) {
+        let Some(part) = self.parts.get_mut(&key) else { return };
+        let was_paused = std::mem::replace(&mut part.is_paused, is_paused);
+        // The partition may still be in the queue.
+        if was_paused && !is_paused && !self.ready.contains(&key) {
+            self.enqueue(key);
+        }
+    }
+
+    /// Returns the position of each partition.
+    pub(super) fn positions(&self) -> impl Iterator<Item = (u64, Position)> {
+        self.parts.iter().map(|(key, part)| (*key, part.position))
+    }
+
+    /// Waits for the next event of a partition.
+    ///
+    /// Cancel safe: reads that have begun continue with the next call.
+    pub(super) async fn next(&mut self) -> (u64, FetchEvent) {
+        loop {
+            self.start_reads();
+            self.is_stalled(!self.ready.is_empty());
+            tokio::select! {
+                Some((key, reserved, found)) = self.reading.next() => {
+                    self.reserved -= i64::from(reserved);
+                    if let Some(event) = self.complete(key, found) {
+                        return (key, event);
+                    }
+                }
+                Some((key, reads_leader)) = self.waiting.next() => {
+                    self.wake(key, reads_leader);
+                }
+                else => std::future::pending().await,
+            }
+        }
+    }
+
+    fn enqueue(&mut self, key: u64) {
+        let Some(part) = self.parts.get_mut(&key).filter(|part| !part.is_paused) else { return };
+        if part.at == ReadState::Ready {
+            self.ready.push_back(key);
+        }
+    }
+
+    fn start_reads(&mut self) {
+        while self.reading.len() < READS_MAX && self.credit > self.reserved {
+            let Some(key) = self.ready.pop_front() else { return };
+            let left = u32::try_from(self.credit - self.reserved).unwrap_or(u32::MAX);
+            let bytes = left.min(MESSAGE_BYTES);
+            let Some(part) = self.parts.get_mut(&key).filter(|part| !part.is_paused) else {
+                continue;
+            };
+            part.at = ReadState::Read;
+            self.reserved += i64::from(bytes);
+            let request = request(part, bytes, Duration::ZERO);
+            let context = self.context.clone();
+            let client = self.client.clone();
+            let call = RequestContext::for_stream_item(self.origin);
+            self.reading.push(Box::pin(async move {
+                (key, bytes, fetch::fetch(&context, request, call, &client).await)
+            }));
+        }
+    }
+
+    /// Processes the result of a read. Returns `None` if there is nothing to report.
+    fn complete(&mut self, key: u64, found: Result<FetchResponse, Error>) -> Option<FetchEvent> {
+        let part = self.parts.get_mut(&key)?;
+        match found {
+            Ok(found) => self.deliver(key, found),
+            Err(error) => {
+                let from_offset = part.position.next_offset;
+                if let Some(to_offset) = error.log_start().filter(|start| *start > from_offset) {
+                    part.position.next_offset = to_offset;
+                    part.position.log_start_offset = to_offset;
+                    part.at = ReadState::Ready;
+                    self.enqueue(key);
+                    return Some(FetchEvent::Gap { from_offset, to_offset });
+                }
+                self.back_off(key, error)
+            }
+        }
+    }
+
+    fn deliver(&mut self, key: u64, found: FetchResponse) -> Option<FetchEvent> {
+        let part = self.parts.get_mut(&key)?;
+        part.failing_since = None;
+        let position = &mut part.position;
+        position.high_watermark = position.high_watermark.max(found.high_watermark);
+        position.log_start_offset = found.log_start_offset;
+        // Without batches, the client continues after records that are not shown.
+        if found.next_offset <= position.next_offset {
+            self.wait_for_more(key);
+            return None;
+        }
+        let from_offset = position.next_offset;
+        position.next_offset = found.next_offset;
+        part.at = ReadState::Ready;
+        let position = part.position;
+        let topic = part.topic.clone();
+        let partition = part.target.partition;
+        self.enqueue(key);
+        let batches = found.batches;
+        Some(FetchEvent::Data { topic, partition, batches, from_offset, position })
+    }
+
+    /// Retries an unreadable partition later. Returns an error if it has been unreadable for too
+    /// long.
+    fn back_off(&mut self, key: u64, error: Error) -> Option<FetchEvent> {
+        let part = self.parts.get_mut(&key)?;
+        let is_passing = error.effect() != Effect::Final;
+        let since = *part.failing_since.get_or_insert_with(Instant::now);
+        if !is_passing || since.elapsed() > READ_TIMEOUT {
+            part.at = ReadState::Failed;
+            return Some(FetchEvent::Failed(error));
+        }
+        let reads_leader = part.reads_leader;
+        self.wait(key, sleep(RETRY_DELAY).map(move |()| reads_leader));
+        None
+    }
+
+    /// Enqueues the partition again when it has more records.
+    fn wait_for_more(&mut self, key: u64) {
+        let Some(part) = self.parts.get(&key) else { return };
+        let offset = part.position.next_offset;
+        let context = self.context.clone();
+        let origin = self.origin;
+        let reads_leader = part.reads_leader;
+        let local = self.context.node().replica(part.target.log);
+        let has_caught_up = |handle: &Handle| handle.status().high_watermark >= offset;
+        if let Some(handle) = local.filter(|handle| !reads_leader || has_caught_up(handle)) {
+            let request = FetchRequest { leader_only: true, ..request(part, 1, Duration::ZERO) };
+            return self.wait(key, wait_for_replica(context, handle, request, origin));
+        }
+        let request = request(part, 1, REMOTE_WAIT);
+        let client = self.client.clone();
+        self.wait(key, async move {
+            let call = RequestContext::for_stream_item(origin);
+            // The response is dropped: the partition is read again, with the current credit.
+            if fetch::fetch(&context, request, call, &client).await.is_err() {
+                sleep(RETRY_DELAY).await;
+            }
+            reads_leader
+        });
+    }
+
+    fn wait(&mut self, key: u64, until: impl Future<Output = bool> + Send + 'static) {
+        let Some(part) = self.parts.get_mut(&key) else { return };
+        part.at = ReadState::Wait;
+        let (waits, removed) = oneshot::channel();
+        part.waits = Some(waits);
+        self.waiting.push(Box::pin(async move {
+            let reads_leader = tokio::select! {
+                reads_leader = until => reads_leader,
+                _ = removed => false,
+            };
+            (key, reads_leader)
+        }));
+    }
+
+    fn wake(&mut self, key: u64, reads_leader: bool) {
+        let Some(part) = self.parts.get_mut(&key) else { return };
+        part.reads_leader = reads_leader;
+        part.at = ReadState::Ready;
+        self.enqueue(key);
+    }
+}
+
+/// Waits until the local replica may have more records. Returns true if the leader has some that the
+/// replica does not get, because its disk is full or hangs, or it has stopped.
+async fn wait_for_replica(
+    context: Context,
+    handle: Handle,
+    request: FetchRequest,
+    origin: CallSource,
+) -> bool {
+    for check in 1.. {
+        let waited = timeout(CHECK_INTERVAL, handle.wait_for_offset(request.offset)).await;
+        if let Ok(high_watermark) = waited {
+            // The replica has stopped, or its disk is full while the others commit records.
+            if high_watermark.min(handle.reader().log_end_offset()) <= request.offset {
+                sleep(RETRY_DELAY).await;
+            }
+            return false;
+        }
+        let node = context.node();
+        let is_stalled = node.partition_shards().is_full(handle.group())
+            || node.is_disk_hanging(node.id())
+            || handle.is_blocked();
+        if handle.is_leader() || !(is_stalled || check % CHECKS_MAX == 0) {
+            continue;
+        }
+        let call = RequestContext::for_stream_item(origin).for_node();
+        let found = fetch::fetch(&context, request.clone(), call, &Disconnect::new()).await;
+        if found.is_ok_and(|found| !found.batches.is_empty()) {
+            return true;
+        }
+    }
+    false
+}
+
+fn request(part: &PartitionReader, max_bytes: u32, wait: Duration) -> FetchRequest {
+    FetchRequest {
+        topic: part.topic.clone(),
+        topic_id: part.target.topic_id.to_string(),
+        partition: part.target.partition,
+        offset: part.position.next_offset,
+        max_bytes,
+        max_wait_ms: wait.as_millis() as u32,
+        leader_only: part.reads_leader,
+        end_offset: None,
+    }
+}

@@ -1,0 +1,690 @@
+//! The state that all services of a node share.
+
+use std::cell::RefCell;
+use std::future::{Ready, ready};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use arc_swap::ArcSwap;
+use futures_util::future::{BoxFuture, Either};
+use quipu_engine::cluster::command::{
+    AllocateProducerIds, CommandKind, Id, RoleState, Topic, TopicConfig,
+};
+use quipu_engine::cluster::{CommandResult, Copies, Node, Rejection, State};
+use quipu_engine::group::Sessions;
+use quipu_engine::partition::Handle;
+use quipu_engine::shutdown::{Shutdown, Stage};
+use quipu_engine::telemetry::Metrics;
+use quipu_protocol::batch::Scratch;
+use quipu_protocol::proto::UnaryRequest;
+use quipu_protocol::proto::internal::GetMeasurementsResponse;
+use quipu_protocol::types::{LogId, NodeId};
+use tokio::sync::{Mutex, MutexGuard, OwnedSemaphorePermit, Semaphore};
+use tokio::time::{Instant, sleep};
+use uuid::Uuid;
+
+use super::cluster::problems::Found;
+use super::convert;
+use super::counters::Counters;
+use super::error::Error;
+use super::limits::Limits;
+use super::measurements::Measurements;
+use super::queue::key_order::KeyOrders;
+use super::read_buffer::ReadBuffer;
+use super::shared::Shared;
+use super::topic::describe::owner_of;
+use super::transaction::Writers;
+use crate::blocking::spawn_blocking;
+use crate::peer::{self, Channel, Channels, ProposeError, Proposer, RequestContext};
+
+/// Number of producer ids that a node reserves at once.
+const PRODUCER_IDS: u64 = 1_000;
+/// Maximum number of concurrent searches through the files of logs.
+const COPY_CHECKS_MAX: usize = 2;
+/// Time limit for following the newest metadata before a look-up.
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time after a failed refresh in which calls are refused without another one.
+const REFRESH_PAUSE: Duration = Duration::from_secs(5);
+/// Time limit for finding the leader of the metadata for a command.
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time after the end of a node for which responses wait for the new leaders of its partitions.
+const ELECTION_WAIT_MAX: Duration = Duration::from_secs(1);
+const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(5);
+
+/// Computations that decompress or copy more bytes run on other threads. That many take less than a millisecond.
+const COMPUTED_HERE_MAX: usize = 256 << 10;
+
+thread_local! {
+    /// Space for the decompressed records of short computations.
+    static SCRATCH: RefCell<Scratch> = RefCell::default();
+}
+
+/// The result of a computation, or its end on another thread.
+pub(crate) type Computation<T> =
+    Either<Ready<Result<T, Error>>, BoxFuture<'static, Result<T, Error>>>;
+
+/// The state that all services of a node share. A cheap clone.
+#[derive(Debug, Clone)]
+pub struct Context(Arc<Inner>);
+
+#[derive(Debug)]
+struct Inner {
+    node: Arc<Node>,
+    channels: Arc<Channels>,
+    proposer: Proposer,
+    limits: Limits,
+    counters: Arc<Counters>,
+    metrics: Arc<Metrics>,
+    /// The last search for problems.
+    problems: Shared<Found>,
+    /// The last measurements of this node.
+    own_measurements: ArcSwap<GetMeasurementsResponse>,
+    all_measurements: Shared<Measurements>,
+    shutdown: Shutdown,
+    calls: Arc<Semaphore>,
+    read_buffer: ReadBuffer,
+    cold_reads: Arc<Semaphore>,
+    batch_checks: Arc<Semaphore>,
+    copy_checks: Arc<Semaphore>,
+    refilling: Mutex<()>,
+    /// The start of the last refresh that a refused call has caused, and true if it succeeded.
+    refreshed: Mutex<Option<(Instant, bool)>>,
+    /// Locked while a call places new replicas.
+    placing: Mutex<()>,
+    sessions: Arc<Sessions>,
+    copies: Arc<Copies>,
+    key_orders: KeyOrders,
+    writers: Writers,
+    /// True once the node has applied the metadata up to an index that a quorum confirmed.
+    has_caught_up: AtomicBool,
+    /// True once the node has asked the other clusters whether they have taken over topics.
+    has_checked_owners: AtomicBool,
+}
+
+/// A topic, and the metadata in which it was found.
+#[derive(Debug, Clone)]
+pub struct TopicRef {
+    state: Arc<State>,
+    id: Id,
+}
+
+impl TopicRef {
+    pub fn topic(&self) -> &Topic {
+        self.state.topic(self.id).expect("it was found in this state")
+    }
+
+    /// The topic's id.
+    pub fn id(&self) -> Uuid {
+        self.id.uuid()
+    }
+}
+
+/// A partition of a topic.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub struct PartitionRef {
+    /// The topic's id.
+    pub topic_id: Uuid,
+    /// The partition's number.
+    pub partition: u32,
+    /// The partition's log.
+    pub log: LogId,
+    /// The topic's configuration.
+    pub config: TopicConfig,
+    /// False if another cluster accepts the records: see [`Context::read_only_error`].
+    pub accepts_records: bool,
+    /// True if the topic is compacted by key.
+    pub needs_keys: bool,
+}
+
+/// The location of a partition's leader.
+#[derive(Debug)]
+pub enum Route {
+    /// This node.
+    Local(Handle),
+    /// Another node.
+    Remote(NodeId),
+    /// No leader is known.
+    Unknown,
+}
+
+impl Context {
+    /// Creates the state that the services of `node` share.
+    pub fn new(
+        node: Arc<Node>,
+        channels: Arc<Channels>,
+        limits: Limits,
+        counters: Arc<Counters>,
+        metrics: Arc<Metrics>,
+    ) -> Self {
+        Self(Arc::new(Inner {
+            proposer: Proposer::new(node.clone(), channels.clone()),
+            node,
+            channels,
+            counters,
+            metrics,
+            problems: Shared::default(),
+            own_measurements: ArcSwap::default(),
+            all_measurements: Shared::default(),
+            shutdown: Shutdown::new(),
+            calls: Arc::new(Semaphore::new(limits.requests_in_flight_max)),
+            read_buffer: ReadBuffer::new(limits.client_memory_bytes / 2),
+            cold_reads: Arc::new(Semaphore::new(limits.cold_reads_max)),
+            batch_checks: Arc::new(Semaphore::new(limits.batch_checks_max)),
+            copy_checks: Arc::new(Semaphore::new(COPY_CHECKS_MAX)),
+            refilling: Mutex::default(),
+            refreshed: Mutex::default(),
+            placing: Mutex::default(),
+            sessions: Arc::default(),
+            copies: Arc::default(),
+            key_orders: KeyOrders::default(),
+            writers: Writers::default(),
+            has_caught_up: AtomicBool::new(false),
+            has_checked_owners: AtomicBool::new(false),
+            limits,
+        }))
+    }
+
+    pub fn node(&self) -> &Arc<Node> {
+        &self.0.node
+    }
+
+    /// Returns the known state of keyed queues whose topics got more partitions.
+    pub(super) fn key_orders(&self) -> &KeyOrders {
+        &self.0.key_orders
+    }
+
+    /// Returns the unused names for transactions of clients without one.
+    pub(super) fn writers(&self) -> &Writers {
+        &self.0.writers
+    }
+
+    /// Returns the channels to other nodes.
+    pub fn channels(&self) -> &Arc<Channels> {
+        &self.0.channels
+    }
+
+    /// Returns the proposer for metadata commands.
+    pub fn proposer(&self) -> &Proposer {
+        &self.0.proposer
+    }
+
+    /// Returns the limits for clients and peers.
+    pub fn limits(&self) -> &Limits {
+        &self.0.limits
+    }
+
+    /// Returns the sessions of the group members that this node serves.
+    pub fn sessions(&self) -> &Arc<Sessions> {
+        &self.0.sessions
+    }
+
+    /// Returns the copies of other clusters' partitions that this node runs.
+    pub fn copies(&self) -> &Copies {
+        &self.0.copies
+    }
+
+    /// Returns the memory for records that clients have not read yet.
+    pub fn read_buffer(&self) -> &ReadBuffer {
+        &self.0.read_buffer
+    }
+
+    pub fn counters(&self) -> &Arc<Counters> {
+        &self.0.counters
+    }
+
+    /// Returns the result of the last search for problems.
+    pub(super) fn problems(&self) -> &Shared<Found> {
+        &self.0.problems
+    }
+
+    /// Returns the last measurements of this node.
+    pub(crate) fn own_measurements(&self) -> Arc<GetMeasurementsResponse> {
+        self.0.own_measurements.load_full()
+    }
+
+    /// Stores the measurements of this node.
+    pub(crate) fn set_measurements(&self, measured: GetMeasurementsResponse) {
+        self.0.own_measurements.store(Arc::new(measured));
+    }
+
+    /// Returns the last measurements of all nodes.
+    pub(super) fn all_measurements(&self) -> &Shared<Measurements> {
+        &self.0.all_measurements
+    }
+
+    /// Returns the metrics of this node.
+    pub(crate) fn metrics(&self) -> &Arc<Metrics> {
+        &self.0.metrics
+    }
+
+    /// Ends all waits for records and all long streams. Further calls are served: their clients have not noticed yet
+    /// that they must use another node.
+    pub fn drain(&self) {
+        self.0.shutdown.drain();
+    }
+
+    /// Rejects further calls.
+    pub fn close(&self) {
+        self.0.shutdown.stop();
+    }
+
+    /// Returns true once [`Self::drain`] was called.
+    pub fn is_draining(&self) -> bool {
+        self.0.shutdown.stage() >= Stage::Draining
+    }
+
+    /// Waits until [`Self::drain`] is called.
+    ///
+    /// Cancel safe: it has no effect but the wait.
+    pub async fn draining(&self) {
+        self.0.shutdown.draining().await;
+    }
+
+    /// Returns true if no call is in progress.
+    pub fn is_idle(&self) -> bool {
+        self.0.calls.available_permits() == self.0.limits.requests_in_flight_max
+    }
+
+    /// Admits a call. The caller holds the permit for the duration of the call.
+    ///
+    /// # Errors
+    /// [`Error::Draining`] after [`Self::close`]; [`Error::Overloaded`].
+    pub fn admit(&self) -> Result<OwnedSemaphorePermit, Error> {
+        if self.0.shutdown.stage() == Stage::Stopping {
+            return Err(Error::Draining);
+        }
+        self.0.calls.clone().try_acquire_owned().map_err(|_| Error::Overloaded)
+    }
+
+    /// Admits a call as soon as there are fewer than the maximum, also while the node is drained. For
+    /// protocols whose clients cannot be told to use another node.
+    pub(crate) async fn wait_for_permit(&self) -> OwnedSemaphorePermit {
+        let permit = self.0.calls.clone().acquire_owned().await;
+        permit.expect("the semaphore is never closed")
+    }
+
+    /// Waits until no other call places new replicas. Topics that are created at the same time would otherwise get the
+    /// same nodes.
+    pub(super) async fn lock_placement(&self) -> MutexGuard<'_, ()> {
+        self.0.placing.lock().await
+    }
+
+    /// Runs `read` on a thread that may wait for a disk, as soon as a permit is free.
+    pub(crate) async fn read_cold<T: Send + 'static>(
+        &self,
+        read: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Error> {
+        super::counters::add(&self.counters().cold_reads, 1);
+        run_blocking(&self.0.cold_reads, read).await
+    }
+
+    /// Runs a search through the files of a log on another thread, as soon as a permit is free. Reads for consumers
+    /// do not wait for it.
+    pub(super) async fn check_copy<T: Send + 'static>(
+        &self,
+        check: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Error> {
+        run_blocking(&self.0.copy_checks, check).await
+    }
+
+    /// Runs a computation about records: at once, or on another thread if it takes long. `bytes` is the number of
+    /// bytes that it decompresses or copies. Checksums and the search for the ends of records take a tenth of
+    /// the time, so they do not count.
+    ///
+    /// The computation gets a buffer for decompressed records.
+    pub(crate) fn compute<T: Send + 'static>(
+        &self,
+        bytes: usize,
+        computation: impl FnOnce(&mut Scratch) -> Result<T, Error> + Send + 'static,
+    ) -> Computation<T> {
+        if bytes <= COMPUTED_HERE_MAX {
+            return Either::Left(ready(SCRATCH.with_borrow_mut(computation)));
+        }
+        let permits = self.0.batch_checks.clone();
+        let computation = move || computation(&mut Scratch::default());
+        Either::Right(Box::pin(async move { run_blocking(&permits, computation).await? }))
+    }
+
+    /// Applies the metadata up to the newest committed index. Returns false if that takes too long.
+    pub async fn refresh(&self) -> bool {
+        self.0.proposer.refresh(Instant::now() + REFRESH_TIMEOUT).await == Ok(true)
+    }
+
+    /// Like [`Self::refresh`], for a call that would be refused. Calls that wait at the same time share one request.
+    /// After a failure, further calls do not wait for a while, so that they cannot hold up others while the metadata
+    /// has no leader.
+    pub(super) async fn refresh_before_refusal(&self) -> bool {
+        let arrived = Instant::now();
+        let mut refreshed = self.0.refreshed.lock().await;
+        if let Some((began, is_newest)) = *refreshed
+            && (began >= arrived || (!is_newest && began.elapsed() < REFRESH_PAUSE))
+        {
+            return is_newest;
+        }
+        let began = Instant::now();
+        let is_newest = self.refresh().await;
+        *refreshed = Some((began, is_newest));
+        is_newest
+    }
+
+    /// Follows the newest metadata, and runs `find` on it.
+    ///
+    /// # Errors
+    /// Those of `find`. [`Error::Starting`] or [`Error::NoLeader`] if something is missing and this node
+    /// cannot follow the newest metadata, which may have it.
+    pub async fn find_newest<T>(
+        &self,
+        find: impl FnOnce() -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        let is_newest = self.refresh().await;
+        match find() {
+            Err(error) if is_missing(&error) && !is_newest => {
+                Err(self.local_state().err().unwrap_or(Error::NoLeader))
+            }
+            found => found,
+        }
+    }
+
+    /// Returns the metadata, no older than the start of this node. If no leader of the metadata
+    /// answers, returns the state that this node has.
+    ///
+    /// # Errors
+    /// [`Error::Starting`].
+    pub async fn latest_state(&self) -> Result<Arc<State>, Error> {
+        if !self.0.has_caught_up.load(Ordering::Relaxed) {
+            match self.0.proposer.refresh(Instant::now() + REFRESH_TIMEOUT).await {
+                Ok(true) => self.0.has_caught_up.store(true, Ordering::Relaxed),
+                Ok(false) => return Err(Error::Starting),
+                Err(_) => {}
+            }
+        }
+        self.local_state()
+    }
+
+    /// Returns the metadata of this node, once it is part of the cluster.
+    ///
+    /// # Errors
+    /// [`Error::Starting`].
+    pub fn local_state(&self) -> Result<Arc<State>, Error> {
+        let state = self.node().state();
+        let is_registered = state.node(self.node().id()).is_some();
+        is_registered.then_some(state).ok_or(Error::Starting)
+    }
+
+    /// Notes that this node knows which topics other clusters have taken over.
+    pub(crate) fn confirm_ownership(&self) {
+        self.0.has_checked_owners.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns false if another cluster accepts the records of a topic, or can have taken it over while this
+    /// node was down.
+    pub(super) fn accepts_records(&self, state: &State, topic: &Topic) -> bool {
+        // DURABILITY: otherwise a cluster that returns would acknowledge records that the owner never gets.
+        let is_checked =
+            state.clusters().len() == 0 || self.0.has_checked_owners.load(Ordering::Relaxed);
+        topic.accepts_records() && is_checked
+    }
+
+    /// Proposes a metadata command, and returns its result.
+    ///
+    /// # Errors
+    /// [`Error::NoLeader`], [`Error::OutcomeUnknown`], or the reason for which the command was
+    /// rejected.
+    pub async fn propose(&self, kind: CommandKind) -> Result<CommandResult, Error> {
+        let proposed = self.0.proposer.propose(kind, Instant::now() + PROPOSE_TIMEOUT).await;
+        match proposed {
+            Ok(proposed) => Ok(proposed.result),
+            Err(ProposeError::Rejected(rejection)) => Err(rejection.into()),
+            Err(ProposeError::NoLeader) => Err(Error::NoLeader),
+            Err(ProposeError::Unknown) => Err(Error::OutcomeUnknown),
+        }
+    }
+
+    /// Returns true if a command that creates a topic or a group was applied although it returned an error: it was
+    /// sent twice, or its response was lost. `is_there` looks for the new id.
+    pub(super) async fn is_applied(
+        &self,
+        error: &Error,
+        is_there: impl Fn(&State) -> bool,
+    ) -> bool {
+        let is_open = matches!(
+            error,
+            Error::OutcomeUnknown
+                | Error::Metadata(Rejection::TopicExists(_) | Rejection::GroupExists(_))
+        );
+        if is_open {
+            self.refresh().await;
+        }
+        is_open && is_there(&self.node().state())
+    }
+
+    /// Returns an unused producer id.
+    ///
+    /// # Errors
+    /// As [`Self::propose`].
+    pub async fn producer_id(&self) -> Result<u64, Error> {
+        loop {
+            if let Some(id) = self.node().take_producer_id() {
+                return Ok(id);
+            }
+            // One refill runs at a time, so that no ids are wasted.
+            let _permit = self.0.refilling.lock().await;
+            if let Some(id) = self.node().take_producer_id() {
+                return Ok(id);
+            }
+            self.refill_producer_ids().await?;
+        }
+    }
+
+    /// Reserves producer ids for this node, which has none left.
+    async fn refill_producer_ids(&self) -> Result<(), Error> {
+        let first = self.node().cluster().first_producer_id();
+        let allocate = AllocateProducerIds { count: PRODUCER_IDS, first };
+        let first = self.propose(CommandKind::AllocateProducerIds(allocate)).await?;
+        self.node().put_producer_ids(first..first.saturating_add(PRODUCER_IDS));
+        Ok(())
+    }
+
+    /// Finds a topic by name, and by id if one is given. Follows the newest metadata if necessary.
+    ///
+    /// # Errors
+    /// [`Error::InvalidName`], [`Error::UnknownTopic`], [`Error::UnknownTopicId`], or those of
+    /// [`Self::find_newest`].
+    pub async fn lookup(&self, topic: &str, topic_id: &str) -> Result<TopicRef, Error> {
+        match self.find(topic, topic_id) {
+            Err(error) if is_missing(&error) => {
+                self.find_newest(|| self.find(topic, topic_id)).await
+            }
+            found => found,
+        }
+    }
+
+    /// Finds a partition. Follows the newest metadata if necessary.
+    ///
+    /// # Errors
+    /// As [`Self::lookup`], and [`Error::UnknownPartition`].
+    pub async fn target(
+        &self,
+        topic: &str,
+        topic_id: &str,
+        partition: u32,
+    ) -> Result<PartitionRef, Error> {
+        match self.find_target(topic, topic_id, partition) {
+            Err(error) if is_missing(&error) => {
+                self.find_newest(|| self.find_target(topic, topic_id, partition)).await
+            }
+            found => found,
+        }
+    }
+
+    /// Finds a topic in the metadata of this node.
+    ///
+    /// # Errors
+    /// As [`Self::lookup`].
+    pub fn find(&self, topic: &str, topic_id: &str) -> Result<TopicRef, Error> {
+        let requested = convert::topic_id(topic_id)?;
+        if convert::is_internal(topic) {
+            return Err(Error::InvalidName(topic.to_owned()));
+        }
+        let state = self.node().state();
+        let Some(named) = state.topic_named(topic) else {
+            convert::check_name(topic)?;
+            return Err(Error::UnknownTopic(topic.to_owned()));
+        };
+        let id = named.id;
+        if requested.is_some_and(|requested| requested != id.uuid()) {
+            return Err(Error::UnknownTopicId(topic_id.to_owned()));
+        }
+        Ok(TopicRef { state, id })
+    }
+
+    /// Finds a partition in the metadata of this node.
+    ///
+    /// # Errors
+    /// As [`Self::target`].
+    pub fn find_target(
+        &self,
+        topic: &str,
+        topic_id: &str,
+        partition: u32,
+    ) -> Result<PartitionRef, Error> {
+        let found = self.find(topic, topic_id)?;
+        let found_topic = found.topic();
+        let partitions = found_topic.partitions.len();
+        if partition as usize >= partitions {
+            let topic = topic.to_owned();
+            return Err(Error::UnknownPartition { topic, partition, partitions });
+        }
+        let log = found_topic.log_id(partition);
+        let config = found_topic.config;
+        let accepts_records = self.accepts_records(&found.state, found_topic);
+        let needs_keys = found_topic.is_compacted();
+        let topic_id = found.id();
+        Ok(PartitionRef { topic_id, partition, log, config, accepts_records, needs_keys })
+    }
+
+    /// Returns the reason why a topic does not accept records.
+    pub fn read_only_error(&self, topic: &str) -> Error {
+        let state = self.node().state();
+        let Some(found) = state.topic_named(topic) else { return Error::NoLeader };
+        if let Some(successor) = found.successor() {
+            let servers = state.cluster(successor).map(|cluster| cluster.servers.join(","));
+            return Error::TopicMoved {
+                topic: topic.to_owned(),
+                cluster_id: successor.uuid().to_string(),
+                addresses: servers.unwrap_or_default(),
+                group_id: None,
+            };
+        }
+        match found.role.state {
+            Some(RoleState::Copy(_)) => {
+                let owner = owner_of(&state, found).unwrap_or_default();
+                let addresses = owner.addresses.join(",");
+                Error::ReadOnlyMirror { topic: topic.to_owned(), addresses }
+            }
+            None if self.accepts_records(&state, found) => {
+                // The partition has not changed its role yet.
+                Error::NoLeader
+            }
+            _ => Error::TopicMoving(topic.to_owned()),
+        }
+    }
+
+    /// Returns the reason why a topic does not accept records. Follows the newest metadata first if the topic is a
+    /// mirror, because clients do not retry then, and another node can have confirmed its promotion already.
+    pub async fn confirmed_read_only_error(&self, topic: &str) -> Error {
+        if let Error::ReadOnlyMirror { .. } = self.read_only_error(topic) {
+            self.refresh_before_refusal().await;
+        }
+        self.read_only_error(topic)
+    }
+
+    /// Returns the location of a partition's leader. `hint` is the leader that another node has
+    /// named.
+    pub fn route(&self, log: LogId, hint: Option<NodeId>) -> Route {
+        let node = self.node();
+        if let Some(handle) = node.replica(log).filter(Handle::is_leader) {
+            return Route::Local(handle);
+        }
+        let leader = hint.or_else(|| node.live_leader_of(log).map(|leader| leader.node));
+        leader.filter(|leader| *leader != node.id()).map_or(Route::Unknown, Route::Remote)
+    }
+
+    /// Waits until all partitions of topics have leaders, if a node has just ended. Its clients would otherwise ask
+    /// again and again, or only after a long pause.
+    pub(crate) async fn wait_for_next_leaders(&self, topics: &[Id]) {
+        let node = self.node();
+        loop {
+            let state = node.state();
+            let has_just_ended = |id| node.liveness().has_just_ended(id, ELECTION_WAIT_MAX);
+            let has_leaders =
+                |topic: &Topic| topic.logs().all(|(log, _)| node.live_leader_of(log).is_some());
+            if !state.nodes().any(|node| has_just_ended(node.node_id()))
+                || topics.iter().filter_map(|id| state.topic(*id)).all(has_leaders)
+            {
+                return;
+            }
+            sleep(LEADER_CHECK_INTERVAL).await;
+        }
+    }
+
+    /// Returns the channel to another node.
+    ///
+    /// # Errors
+    /// [`Error::NoLeader`] if its address is unknown.
+    pub fn channel(&self, node: NodeId) -> Result<Channel, Error> {
+        let address = self.node().peer_address(node).ok_or(Error::NoLeader)?;
+        self.channels().get(node, &address).map_err(|_| Error::NoLeader)
+    }
+
+    /// Sends a request to another node on behalf of a call.
+    ///
+    /// # Errors
+    /// The error of the other node, or of the connection to it.
+    pub async fn forward<Q: UnaryRequest>(
+        &self,
+        node: NodeId,
+        request: Q,
+        call: RequestContext,
+    ) -> Result<Q::Response, Error> {
+        self.counters().forward(Q::METHOD);
+        Ok(peer::forward(self.channel(node)?, request, call).await?)
+    }
+
+    /// Returns the error that this node does not lead a partition, with the leader if it is known.
+    pub fn not_leader(&self, log: LogId) -> Error {
+        let leader = self
+            .node()
+            .live_leader_of(log)
+            .map(|leader| leader.node)
+            .filter(|leader| *leader != self.node().id());
+        let Some(node) = leader else { return Error::NoLeader };
+        Error::NotLeader { leader, address: self.node().client_address(node) }
+    }
+}
+
+/// Returns true if something is missing in the metadata of this node. Newer metadata may have it.
+pub(super) fn is_missing(error: &Error) -> bool {
+    matches!(
+        error,
+        Error::UnknownTopic(_)
+            | Error::UnknownTopicId(_)
+            | Error::UnknownPartition { .. }
+            | Error::Metadata(Rejection::UnknownGroup(_) | Rejection::UnknownLink(_))
+    )
+}
+
+async fn run_blocking<T: Send + 'static>(
+    permits: &Arc<Semaphore>,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, Error> {
+    let permit = permits.clone().acquire_owned().await.map_err(|_| Error::Draining)?;
+    // The permit is held until the work ends, even if no caller waits for it any more.
+    let with_permit = move || {
+        let _permit = permit;
+        work()
+    };
+    let done = spawn_blocking(with_permit).await;
+    done.map_err(|_| Error::Unexpected("work on another thread has ended early"))
+}

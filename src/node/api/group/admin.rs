@@ -1,0 +1,418 @@
+//! Creates, describes, lists and deletes groups.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::time::Duration;
+
+use quipu_engine::cluster::command::{CommandKind, Id};
+use quipu_engine::cluster::{Rejection, State};
+use quipu_engine::group::subscription;
+use quipu_engine::group::{
+    AlterGroup, Assignment, CreateGroup, DeleteGroup, Group, Mode, Start, StartOffset, TOPICS_MAX,
+    TopicStartOffsets,
+};
+use quipu_engine::partition::{Command, FAILURES_MAX, FenceGeneration, NO_START};
+use quipu_protocol::proto::error::Effect;
+use quipu_protocol::proto::v1 as api;
+use tokio::time::Instant;
+use uuid::Uuid;
+
+use super::commands::execute;
+use super::{lag, offsets, partitions};
+use crate::api::context::{Context, PartitionRef};
+use crate::api::convert;
+use crate::api::error::Error;
+use crate::api::measurements;
+use crate::api::page::{Page, page_size, parse_partition_token, partition_token};
+use crate::peer::RequestContext;
+
+const SESSION_TIMEOUT_MS: u32 = 30_000;
+const SESSION_TIMEOUT_MS_MIN: u32 = 2_000;
+const SESSION_TIMEOUT_MS_MAX: u32 = 3_600_000;
+/// Time limit for the lags of members.
+const LAG_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum of [`Group::failures_max`].
+const ATTEMPTS_MAX: u32 = 1_000;
+
+pub(crate) async fn create(
+    context: &Context,
+    request: api::CreateGroupRequest,
+    call: RequestContext,
+) -> Result<api::CreateGroupResponse, Error> {
+    let start = partitions::parse_start_offset(request.start.clone(), "start")?;
+    let group = group_of(&request, start.clone())?;
+    let find = || {
+        let state = context.local_state()?;
+        if state.groups().named(&group.name).is_some() {
+            return Err(Rejection::GroupExists(group.name.clone()).into());
+        }
+        check_topics(&state, &group)?;
+        Ok(state)
+    };
+    let state = context.find_newest(find).await?;
+    let starts = starts(context, &state, &group, &start, call).await?;
+    let group = Group { starts, ..group };
+    if !request.validate_only {
+        let create = CreateGroup { group: group.clone() };
+        let is_there = |state: &State| state.groups().get(group.id).is_some();
+        match context.propose(CommandKind::CreateGroup(create)).await {
+            Err(error) if context.is_applied(&error, is_there).await => {}
+            done => drop(done?),
+        }
+        hold_records(context, &group, |_| true, call).await?;
+    }
+    let (group, _) = shown(&context.node().state(), &group, "")?;
+    Ok(api::CreateGroupResponse { group: Some(group) })
+}
+
+/// Adds a new group to its partitions, or a group to its new `topics`, so that they keep the records that it needs. Only
+/// partitions that delete consumed records have to know it.
+///
+/// DURABILITY: a leader decides a deletion with the groups that it knows, and the group may be newer. Its entry in the
+/// log decides: the partition refuses a deletion that comes after it, and after an earlier one the group begins later.
+///
+/// # Errors
+/// [`Error::OutcomeUnknown`] if a partition does not answer. The group exists nevertheless.
+pub(crate) async fn hold_records(
+    context: &Context,
+    group: &Group,
+    topics: impl Fn(&str) -> bool,
+    call: RequestContext,
+) -> Result<(), Error> {
+    let state = context.node().state();
+    let deletes = |found: &partitions::GroupPartition| {
+        let PartitionRef { config, accepts_records, .. } = found.target;
+        config.is_kept_until_consumed && accepts_records && topics(&found.topic)
+    };
+    let register = |found: partitions::GroupPartition| {
+        let PartitionRef { topic_id, partition, log, .. } = found.target;
+        let start = group.start_offset(topic_id.into(), partition).unwrap_or(NO_START);
+        let fence = FenceGeneration { group: group.id, generation: 0, is_new: true, start };
+        (log, Command::FenceGeneration(fence))
+    };
+    let found = partitions::all(&state, group).into_iter().filter(deletes);
+    for held in execute(context, found.map(register).collect(), call).await {
+        // A partition that has the group already rejects the command.
+        if held.is_err_and(|error| error.effect() != Effect::Final) {
+            return Err(Error::OutcomeUnknown);
+        }
+    }
+    Ok(())
+}
+
+/// Creates the group of a request, without its start offsets.
+fn group_of(request: &api::CreateGroupRequest, start: StartOffset) -> Result<Group, Error> {
+    convert::check_name(&request.name)?;
+    let mode = match api::GroupMode::try_from(request.mode) {
+        Ok(api::GroupMode::Unspecified | api::GroupMode::Stream) => Mode::Stream,
+        Ok(api::GroupMode::Queue) => Mode::Queue,
+        Ok(api::GroupMode::KeyedQueue) => Mode::KeyedQueue,
+        Ok(api::GroupMode::Classic | api::GroupMode::Link) | Err(_) => {
+            let expected = "GROUP_MODE_STREAM, GROUP_MODE_QUEUE or GROUP_MODE_KEYED_QUEUE";
+            return Err(Error::field("mode", expected));
+        }
+    };
+    if mode.is_queue() && request.idle_expiry_ms > 0 {
+        return Err(Error::field("idle_expiry_ms", "0 for a queue, which has no members"));
+    }
+    let failures_max = request.max_attempts;
+    check_attempts(mode, failures_max)?;
+    if !(1..=TOPICS_MAX).contains(&request.topics.len()) {
+        return Err(Error::field("topics", format!("1 to {TOPICS_MAX} topics or patterns")));
+    }
+    let session_timeout_ms = match request.session_timeout_ms {
+        0 => SESSION_TIMEOUT_MS,
+        given if (SESSION_TIMEOUT_MS_MIN..=SESSION_TIMEOUT_MS_MAX).contains(&given) => given,
+        _ => {
+            let expected = format!("{SESSION_TIMEOUT_MS_MIN} to {SESSION_TIMEOUT_MS_MAX}, or 0");
+            return Err(Error::field("session_timeout_ms", expected));
+        }
+    };
+    let mut topics = request.topics.clone();
+    // The order of topics is their priority in a queue.
+    if !mode.is_queue() {
+        topics.sort();
+    }
+    let mut seen = BTreeSet::new();
+    topics.retain(|topic| seen.insert(topic.clone()));
+    Ok(Group {
+        id: Uuid::new_v4().into(),
+        name: request.name.clone(),
+        mode: mode.into(),
+        topics,
+        start: Start { offset: Some(start) },
+        session_timeout_ms,
+        expire_after_idle_ms: request.idle_expiry_ms,
+        failures_max,
+        ..Group::default()
+    })
+}
+
+fn check_attempts(mode: Mode, failures_max: u32) -> Result<(), Error> {
+    if failures_max > if mode.is_queue() { ATTEMPTS_MAX } else { 0 } {
+        let expected = format!("at most {ATTEMPTS_MAX} for a queue, and 0 for a stream");
+        return Err(Error::field("max_attempts", expected));
+    }
+    Ok(())
+}
+
+/// Checks that the topics exist and that the patterns can match a name.
+fn check_topics(state: &State, group: &Group) -> Result<(), Error> {
+    for topic in &group.topics {
+        // A wildcard may stand for a valid character.
+        let bad = convert::check_name(&topic.replace('*', "x"));
+        bad.map_err(|_| Error::InvalidName(topic.clone()))?;
+        if !subscription::is_pattern(topic) && state.topic_named(topic).is_none() {
+            return Err(Error::UnknownTopic(topic.clone()));
+        }
+    }
+    Ok(())
+}
+
+/// Looks up the start offsets of the group in all existing partitions.
+async fn starts(
+    context: &Context,
+    state: &State,
+    group: &Group,
+    start: &StartOffset,
+    call: RequestContext,
+) -> Result<Vec<TopicStartOffsets>, Error> {
+    let partitions = partitions::all(state, group);
+    let offsets = partitions::offsets(context, start, &partitions, call).await?;
+    let mut starts: BTreeMap<Id, Vec<u64>> = BTreeMap::new();
+    for (partition, offset) in partitions.iter().zip(offsets) {
+        starts.entry(partition.target.topic_id.into()).or_default().push(offset?);
+    }
+    Ok(starts.into_iter().map(|(topic, offsets)| TopicStartOffsets { topic, offsets }).collect())
+}
+
+/// Finds a group by name in the newest metadata.
+///
+/// # Errors
+/// [`Error::InvalidName`], [`Rejection::UnknownGroup`], or those of [`Context::find_newest`].
+pub(crate) async fn find(
+    context: &Context,
+    name: &str,
+) -> Result<(std::sync::Arc<State>, std::sync::Arc<Group>), Error> {
+    let find = || {
+        let state = context.local_state()?;
+        if let Some(group) = state.groups().named(name).cloned() {
+            return Ok((state, group));
+        }
+        convert::check_group_name(name)?;
+        Err(Rejection::UnknownGroup(name.to_owned()).into())
+    };
+    context.find_newest(find).await
+}
+
+/// Checks that no other cluster has taken over the group.
+///
+/// # Errors
+/// [`Error::TopicMoved`] with the addresses of that cluster.
+pub(crate) fn check_cluster(context: &Context, group: &Group) -> Result<(), Error> {
+    let state = context.node().state();
+    let Some(topic) = subscription::moved_topic(&state, group) else { return Ok(()) };
+    Err(match context.read_only_error(&topic.name) {
+        Error::TopicMoved { topic, cluster_id, addresses, .. } => {
+            let group_id = Some(group.id.uuid().to_string());
+            Error::TopicMoved { topic, cluster_id, addresses, group_id }
+        }
+        error => error,
+    })
+}
+
+pub(crate) async fn describe(
+    context: &Context,
+    request: api::DescribeGroupRequest,
+    call: RequestContext,
+) -> Result<api::DescribeGroupResponse, Error> {
+    let (state, group) = find(context, &request.group).await?;
+    let (mut described, next_page_token) = shown(&state, &group, &request.page_token)?;
+    if !described.members.is_empty() {
+        add_progress(context, &state, &group, &mut described.members, call).await?;
+    }
+    Ok(api::DescribeGroupResponse { group: Some(described), next_page_token })
+}
+
+/// Adds the lags of the members, and the times since which they do not advance. Partitions without a leader do not count.
+async fn add_progress(
+    context: &Context,
+    state: &State,
+    group: &Group,
+    members: &mut [api::GroupMember],
+    call: RequestContext,
+) -> Result<(), Error> {
+    let deadline = call.deadline.min(Instant::now() + LAG_TIMEOUT);
+    let offsets = offsets::measure(context, state, group, RequestContext { deadline, ..call });
+    let mut lags: HashMap<String, u64> = HashMap::new();
+    for offset in offsets.await {
+        *lags.entry(offset.member_id).or_default() += offset.lag;
+    }
+    let measured = measurements::collect(context).await?;
+    let stalls: Vec<_> = measured
+        .stalls
+        .iter()
+        .filter(|stall| stall.group_id == Some(group.id))
+        .map(|stall| (shown_id(stall.member_id), stall.since_ms))
+        .collect();
+    for member in members {
+        member.lag = lags.get(&member.member_id).copied().unwrap_or(0);
+        let since = stalls.iter().filter(|(stalled, _)| *stalled == member.member_id);
+        member.stalled_since_ms = since.map(|(_, since_ms)| *since_ms).min().unwrap_or(0);
+    }
+    Ok(())
+}
+
+fn shown_id(id: Option<Id>) -> String {
+    id.unwrap_or_default().uuid().to_string()
+}
+
+pub(crate) async fn list(
+    context: &Context,
+    request: api::ListGroupsRequest,
+    _: RequestContext,
+) -> Result<api::ListGroupsResponse, Error> {
+    context.refresh().await;
+    let state = context.local_state()?;
+    let measured = measurements::collect(context).await?;
+    let size = page_size(request.page_size);
+    let from = request.page_token.as_str().max(request.prefix.as_str());
+    let groups = state.groups().named_from(from);
+    let found = groups.take_while(|group| group.name.starts_with(&request.prefix));
+    let summaries = found.map(|group| api::GroupSummary {
+        name: group.name.clone(),
+        id: group.id.uuid().to_string(),
+        mode: shown_mode(group).into(),
+        topics: group.topics.clone(),
+        member_count: group.members.len() as u32,
+        lag: measured.lag(group.id).map(|lag| lag.records),
+        lag_ms: measured.lag(group.id).map(|lag| lag.seconds * 1000),
+    });
+    let mut response = api::ListGroupsResponse::default();
+    let (groups, next) = Page::beside(&response).take(summaries, size);
+    response.groups = groups;
+    response.next_page_token = next.map(|group| group.name).unwrap_or_default();
+    Ok(response)
+}
+
+pub(crate) async fn alter(
+    context: &Context,
+    request: api::AlterGroupRequest,
+    _: RequestContext,
+) -> Result<api::AlterGroupResponse, Error> {
+    let (_, group) = find(context, &request.group).await?;
+    if !group.mode().is_queue() {
+        let text = format!("group {:?} is no queue, and has nothing to change", group.name);
+        return Err(Error::WrongGroupMode(text));
+    }
+    check_attempts(group.mode(), request.max_attempts.unwrap_or(0))?;
+    let alter =
+        AlterGroup { id: group.id, failures_max: request.max_attempts, is_paused: request.paused };
+    context.propose(CommandKind::AlterGroup(alter)).await?;
+    let (state, group) = find(context, &request.group).await?;
+    let (group, _) = shown(&state, &group, "")?;
+    Ok(api::AlterGroupResponse { group: Some(api::Group { partitions: Vec::new(), ..group }) })
+}
+
+pub(crate) async fn delete(
+    context: &Context,
+    request: api::DeleteGroupRequest,
+    call: RequestContext,
+) -> Result<api::DeleteGroupResponse, Error> {
+    let (state, group) = find(context, &request.group).await?;
+    if group.mode().is_queue() && !request.force {
+        let starts = partitions::starts(&group, &partitions::all(&state, &group));
+        let mut records = 0;
+        for found in lag::inspect(context, group.id, starts, call).await {
+            records += lag::unfinished(&found?);
+        }
+        if records > 0 {
+            return Err(Error::QueueNotEmpty { group: request.group, records });
+        }
+    }
+    let delete = DeleteGroup { id: group.id, force: request.force, generation: None };
+    context.propose(CommandKind::DeleteGroup(delete)).await?;
+    Ok(api::DeleteGroupResponse { group_id: group.id.uuid().to_string() })
+}
+
+/// Converts a group for clients, with a page of its partitions. Returns the token of the next page.
+fn shown(state: &State, group: &Group, page_token: &str) -> Result<(api::Group, String), Error> {
+    let start = parse_partition_token(page_token)?;
+    let members = group.members.iter().map(|member| api::GroupMember {
+        member_id: member.id.uuid().to_string(),
+        instance_id: member.instance.clone(),
+        client_id: member.client_id.clone(),
+        rack: member.rack.clone(),
+        node_id: member.node,
+        partition_count: group.assignments_of(member.id).count() as u32,
+        address: member.address.clone(),
+        lag: 0,
+        stalled_since_ms: 0,
+    });
+    let partitions = partitions::all(state, group).into_iter();
+    let partitions = partitions
+        .skip_while(|partition| (partition.topic.as_str(), partition.target.partition) < start);
+    let partitions = partitions.map(|partition| {
+        let topic = partition.target.topic_id.into();
+        let number = partition.target.partition;
+        shown_partition(partition.topic, number, group.assignment(topic, number))
+    });
+    let mut described = api::Group {
+        name: group.name.clone(),
+        id: group.id.uuid().to_string(),
+        mode: shown_mode(group).into(),
+        topics: group.topics.clone(),
+        start: group.start.offset.clone().map(to_offset_spec),
+        session_timeout_ms: group.session_timeout_ms,
+        idle_expiry_ms: group.expire_after_idle_ms,
+        generation: group.generation,
+        members: members.collect(),
+        partitions: Vec::new(),
+        max_attempts: group.mode().is_queue().then_some(match group.failures_max {
+            0 => FAILURES_MAX,
+            max => max,
+        }),
+        paused: group.mode().is_queue().then_some(group.is_paused),
+    };
+    let (partitions, next) = Page::beside(&described).take(partitions, usize::MAX);
+    described.partitions = partitions;
+    let next = next.map(|next| partition_token(&next.topic, next.partition));
+    Ok((described, next.unwrap_or_default()))
+}
+
+fn shown_mode(group: &Group) -> api::GroupMode {
+    match group.mode() {
+        Mode::Stream => api::GroupMode::Stream,
+        Mode::Queue => api::GroupMode::Queue,
+        Mode::KeyedQueue => api::GroupMode::KeyedQueue,
+        Mode::Classic => api::GroupMode::Classic,
+        Mode::Link => api::GroupMode::Link,
+    }
+}
+
+fn shown_partition(
+    topic: String,
+    partition: u32,
+    assigned: Option<&Assignment>,
+) -> api::GroupPartition {
+    let id = |id: Id| id.uuid().to_string();
+    api::GroupPartition {
+        topic,
+        partition,
+        member_id: assigned.map(|assigned| id(assigned.member)).unwrap_or_default(),
+        generation: assigned.map_or(0, |assigned| assigned.generation),
+        target_member_id: assigned.and_then(|assigned| assigned.next).map(id).unwrap_or_default(),
+    }
+}
+
+fn to_offset_spec(start: StartOffset) -> api::OffsetSpec {
+    use api::LogBoundary;
+    use api::offset_spec::Spec;
+    let spec = match start {
+        StartOffset::Earliest(_) => Spec::Boundary(LogBoundary::Earliest.into()),
+        StartOffset::Latest(_) => Spec::Boundary(LogBoundary::Latest.into()),
+        StartOffset::Offset(offset) => Spec::Offset(offset),
+        StartOffset::TimeMs(time_ms) => Spec::TimeMs(time_ms),
+        StartOffset::Group(group) => Spec::Group(group),
+    };
+    api::OffsetSpec { spec: Some(spec), allow_future_time: false }
+}

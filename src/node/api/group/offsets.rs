@@ -1,0 +1,423 @@
+//! Commits, fetches and resets the offsets of groups.
+
+use std::sync::Arc;
+
+use quipu_engine::cluster::State;
+use quipu_engine::cluster::command::Id;
+use quipu_engine::group::{Group, Mode, RaisedGeneration};
+use quipu_engine::partition::{Command, METADATA_BYTES_MAX, OffsetCommit, ResetOffsets};
+use quipu_protocol::proto::internal::{CommandApplied, GroupOffset};
+use quipu_protocol::proto::v1 as api;
+use quipu_protocol::types::{LogId, now_ms};
+use uuid::Uuid;
+
+use super::admin::{check_cluster, find};
+use super::commands::{execute, execute_in_generation, fence, raise_generations};
+use super::partitions::{self, GroupPartition};
+use super::{lag, run_valid};
+use crate::api::context::{Context, PartitionRef};
+use crate::api::error::Error;
+use crate::api::limits::NAMED_PARTITIONS_MAX;
+use crate::api::page::{Page, page_size, parse_partition_token, partition_token};
+use crate::peer::RequestContext;
+
+/// Maximum number of partitions whose offsets one call resets.
+const RESETS_MAX: usize = 5_000;
+/// Number of generations that members with Kafka's classic protocol can begin during a reset. Only a commit tells the log
+/// of their generation, so the reset must fence all of them: they may have read the old offset.
+const JOINS_MAX: u64 = 1_000;
+/// The member id of commits by clients that are not members.
+const NO_MEMBER: Id = Id { high: u64::MAX, low: u64::MAX };
+
+/// A checked offset commit.
+#[derive(Debug, Clone)]
+pub(crate) struct Commit {
+    pub(crate) log: LogId,
+    pub(crate) generation: u64,
+    pub(crate) next_offset: u64,
+    pub(crate) leader_epoch: u64,
+    pub(crate) metadata: String,
+}
+
+impl Commit {
+    pub(crate) fn of(self, group: Id, member: Id) -> OffsetCommit {
+        OffsetCommit {
+            group,
+            generation: self.generation,
+            member,
+            offset: self.next_offset,
+            leader_epoch: self.leader_epoch,
+            metadata: self.metadata,
+        }
+    }
+}
+
+/// Commits those offsets of a group that are valid, each in its partition. Returns the outcomes in the order of the
+/// commits.
+///
+/// A commit can be repeated: the same offset has no further effect.
+pub(crate) async fn commit(
+    context: &Context,
+    group: &Group,
+    member: Id,
+    commits: Vec<Result<Commit, Error>>,
+    call: RequestContext,
+) -> Vec<Result<u64, Error>> {
+    let command = |commit: Commit| {
+        let log = commit.log;
+        (log, Command::OffsetCommit(commit.of(group.id, member)))
+    };
+    let commands = commits.into_iter().map(|commit| commit.map(command)).collect();
+    let execute = |commands| async move {
+        let committed = execute_in_generation(context, group.id, commands, call).await;
+        context.counters().count_commits(&committed);
+        committed
+    };
+    let committed = run_valid(commands, execute).await;
+    committed.into_iter().map(|committed| committed.map(|committed| committed.offset)).collect()
+}
+
+/// Checks the metadata that a client stores with its offset.
+pub(crate) fn check_metadata(metadata: &str) -> Result<(), Error> {
+    if metadata.len() > METADATA_BYTES_MAX {
+        return Err(Error::field("metadata", format!("at most {METADATA_BYTES_MAX} bytes")));
+    }
+    Ok(())
+}
+
+/// Serves a call that commits offsets.
+pub(crate) async fn commit_call(
+    context: &Context,
+    request: api::CommitOffsetsRequest,
+    call: RequestContext,
+) -> Result<api::CommitOffsetsResponse, Error> {
+    let CheckedCommits { group, member, commits } = check_commits(context, &request, call).await?;
+    let outcomes = commit(context, &group, member, commits, call).await;
+    let outcomes = request.offsets.into_iter().zip(outcomes).map(|(offset, outcome)| {
+        use api::offset_commit_outcome::Outcome;
+        let failed = |error: Error| Outcome::Error(error.detail());
+        let outcome = outcome.map_or_else(failed, Outcome::NextOffset);
+        let topic = offset.topic;
+        let partition = offset.partition;
+        api::OffsetCommitOutcome { topic, partition, outcome: Some(outcome) }
+    });
+    Ok(api::CommitOffsetsResponse { outcomes: outcomes.collect() })
+}
+
+/// The offsets of a request, each checked for itself.
+pub(crate) struct CheckedCommits {
+    pub(crate) group: Arc<Group>,
+    pub(crate) member: Id,
+    pub(crate) commits: Vec<Result<Commit, Error>>,
+}
+
+/// Checks a request that commits offsets.
+pub(crate) async fn check_commits(
+    context: &Context,
+    request: &api::CommitOffsetsRequest,
+    call: RequestContext,
+) -> Result<CheckedCommits, Error> {
+    if request.offsets.len() > NAMED_PARTITIONS_MAX {
+        let expected = format!("at most {NAMED_PARTITIONS_MAX} offsets");
+        return Err(Error::field("offsets", expected));
+    }
+    let (state, group) = known_or_new(context, request).await?;
+    check_cluster(context, &group)?;
+    if group.mode().is_queue() {
+        let text = format!("group {:?} is a queue: acknowledge its records with Ack", group.name);
+        return Err(Error::WrongGroupMode(text));
+    }
+    let member = member_of(&request.member_id)?;
+    let offsets = request.offsets.iter();
+    let mut commits = offsets.map(|offset| checked(&state, &group, member, offset)).collect();
+    if member.is_none() {
+        let complete = |commits| add_generations(context, &group, commits, call);
+        commits = run_valid(commits, complete).await;
+    }
+    let member = member.unwrap_or(NO_MEMBER);
+    Ok(CheckedCommits { group, member, commits })
+}
+
+/// Returns the group as this node knows it. If the request refers to newer metadata, follows that
+/// first.
+async fn known_or_new(
+    context: &Context,
+    request: &api::CommitOffsetsRequest,
+) -> Result<(Arc<State>, Arc<Group>), Error> {
+    let state = context.local_state()?;
+    let newest = request.offsets.iter().map(|offset| offset.generation).max().unwrap_or(0);
+    let is_known = |topic: &str| state.topic_named(topic).is_some();
+    let are_topics_known = request.offsets.iter().all(|offset| is_known(&offset.topic));
+    match state.groups().named(&request.group).cloned() {
+        Some(group) if newest > 0 && newest <= group.generation && are_topics_known => {
+            Ok((state, group))
+        }
+        _ => find(context, &request.group).await,
+    }
+}
+
+/// Parses the optional id of a member.
+pub(crate) fn member_of(text: &str) -> Result<Option<Id>, Error> {
+    if text.is_empty() {
+        return Ok(None);
+    }
+    let id = uuid::Uuid::try_parse(text).map(Id::from);
+    id.map(Some).map_err(|_| Error::field("member_id", "a UUID that this group gave"))
+}
+
+fn checked(
+    state: &State,
+    group: &Group,
+    member: Option<Id>,
+    offset: &api::OffsetCommit,
+) -> Result<Commit, Error> {
+    check_metadata(&offset.metadata)?;
+    let target = target_of(state, group, offset)?;
+    let assigned = group.assignment(target.topic_id.into(), target.partition);
+    let generation = match (member, offset.generation) {
+        (Some(member), 0) => {
+            let own = assigned.filter(|assigned| assigned.member == member);
+            own.ok_or(Error::NotOwner)?.generation
+        }
+        // No member has this generation yet. Only the log knows whether a generation is too old.
+        (Some(_), given) if given > group.generation => {
+            let expected = "the one in which the member got the partition";
+            return Err(Error::field("generation", expected));
+        }
+        (Some(_), given) => given,
+        (None, 0) if assigned.is_none() => 0,
+        (None, 0) => return Err(Error::NotOwner),
+        (None, _) => return Err(Error::field("generation", "0 without a member")),
+    };
+    Ok(Commit {
+        log: target.log,
+        generation,
+        next_offset: offset.next_offset,
+        leader_epoch: offset.leader_epoch,
+        metadata: offset.metadata.clone(),
+    })
+}
+
+fn target_of(
+    state: &State,
+    group: &Group,
+    offset: &api::OffsetCommit,
+) -> Result<PartitionRef, Error> {
+    let unknown = || Error::UnknownTopic(offset.topic.clone());
+    let topic = state.topic_named(&offset.topic).ok_or_else(unknown)?;
+    partitions::check_reads(group, topic)?;
+    let requested = crate::api::convert::topic_id(&offset.topic_id)?;
+    if requested.is_some_and(|requested| requested != topic.id.uuid()) {
+        return Err(Error::UnknownTopicId(offset.topic_id.clone()));
+    }
+    let partitions = topic.partitions.len();
+    if offset.partition as usize >= partitions {
+        let topic = offset.topic.clone();
+        let partition = offset.partition;
+        return Err(Error::UnknownPartition { topic, partition, partitions });
+    }
+    Ok(partitions::target(topic, offset.partition))
+}
+
+/// Adds the current generations to the commits of a client without membership. A later member fences this client.
+async fn add_generations(
+    context: &Context,
+    group: &Group,
+    commits: Vec<Commit>,
+    call: RequestContext,
+) -> Vec<Result<Commit, Error>> {
+    // The fence registers the group where it is new. Elsewhere it is rejected, and the error has
+    // the current generation.
+    let fences = commits.iter().map(|commit| fence(group, commit.log, 0)).collect();
+    let fenced = execute(context, fences, call).await;
+    let complete = |(commit, fenced): (Commit, Result<CommandApplied, Error>)| {
+        let generation = match fenced {
+            Ok(fenced) => fenced.generation,
+            Err(error) => error.generation().unwrap_or(0),
+        };
+        // DURABILITY: a later generation can belong to a member that this node does not know yet. Then the
+        // log rejects the commit, which could skip records that the member has not read.
+        Ok(Commit { generation: generation.min(group.generation), ..commit })
+    };
+    commits.into_iter().zip(fenced).map(complete).collect()
+}
+
+/// Returns a page of the offsets of a group.
+pub(crate) async fn fetch(
+    context: &Context,
+    request: api::FetchOffsetsRequest,
+    call: RequestContext,
+) -> Result<api::FetchOffsetsResponse, Error> {
+    let (state, group) = find(context, &request.group).await?;
+    let partitions = partitions::named(&state, &group, &request.topics)?;
+    let (partitions, after_page) =
+        page_of(partitions, &request.page_token, page_size(request.page_size))?;
+    let starts = partitions::starts(&group, &partitions);
+    let found = lag::inspect(context, group.id, starts, call).await;
+    let now_ms = now_ms();
+    let offsets = partitions
+        .into_iter()
+        .zip(found)
+        .map(|(partition, found)| shown(&group, partition, found, now_ms));
+    // The metadata of offsets can be long.
+    let mut response = api::FetchOffsetsResponse::default();
+    let (offsets, next) = Page::beside(&response).take(offsets, usize::MAX);
+    response.offsets = offsets;
+    response.next_page_token =
+        next.map_or(after_page, |next| partition_token(&next.topic, next.partition));
+    Ok(response)
+}
+
+/// Returns the offsets of a group in all partitions, as their leaders know them.
+pub(crate) async fn measure(
+    context: &Context,
+    state: &State,
+    group: &Group,
+    call: RequestContext,
+) -> Vec<api::GroupOffset> {
+    let partitions = partitions::all(state, group);
+    let starts = partitions::starts(group, &partitions);
+    let found = lag::measure(context, group.id, starts, call).await;
+    let now_ms = now_ms();
+    let found = partitions.into_iter().zip(found);
+    found.map(|(partition, found)| shown(group, partition, found, now_ms)).collect()
+}
+
+/// Returns the partitions of a page, and the token of the next one.
+fn page_of(
+    mut partitions: Vec<GroupPartition>,
+    token: &str,
+    count_max: usize,
+) -> Result<(Vec<GroupPartition>, String), Error> {
+    let start = parse_partition_token(token)?;
+    partitions.retain(|found| (found.topic.as_str(), found.target.partition) >= start);
+    let rest = partitions.split_off(partitions.len().min(count_max));
+    let next = rest.first().map(|next| partition_token(&next.topic, next.target.partition));
+    Ok((partitions, next.unwrap_or_default()))
+}
+
+fn shown(
+    group: &Group,
+    partition: GroupPartition,
+    found: Result<GroupOffset, Error>,
+    now_ms: i64,
+) -> api::GroupOffset {
+    let GroupPartition { topic, target } = partition;
+    let assigned = group.assignment(target.topic_id.into(), target.partition);
+    let shown = api::GroupOffset {
+        topic,
+        partition: target.partition,
+        member_id: assigned.map(|assigned| assigned.member.uuid().to_string()).unwrap_or_default(),
+        ..api::GroupOffset::default()
+    };
+    let progress = match found {
+        Ok(progress) => progress,
+        Err(error) => {
+            return api::GroupOffset { error: Some(error.detail()), ..shown };
+        }
+    };
+    let next_readable = progress.offset.max(progress.log_start_offset);
+    let unread = progress.high_watermark.saturating_sub(next_readable);
+    let is_queue = group.mode().is_queue();
+    let age_ms = progress.oldest_unread_ms.map_or(0, |oldest_ms| now_ms.saturating_sub(oldest_ms));
+    api::GroupOffset {
+        next_offset: progress.offset,
+        committed: progress.is_committed,
+        metadata: progress.metadata,
+        leader_epoch: progress.leader_epoch,
+        generation: progress.generation,
+        log_start_offset: progress.log_start_offset,
+        high_watermark: progress.high_watermark,
+        lag: unread + progress.blocked + progress.leased + progress.retrying,
+        lag_ms: u64::try_from(age_ms).unwrap_or(0),
+        skipped_records: next_readable - progress.offset,
+        leased: is_queue.then_some(progress.leased),
+        retrying: is_queue.then_some(progress.retrying),
+        dead_letters: is_queue.then_some(progress.dead_letters),
+        delayed: is_queue.then_some(progress.delayed),
+        full: is_queue.then_some(progress.is_full),
+        ..shown
+    }
+}
+
+/// Serves a call that resets offsets.
+pub(crate) async fn reset(
+    context: &Context,
+    request: api::ResetOffsetsRequest,
+    call: RequestContext,
+) -> Result<api::ResetOffsetsResponse, Error> {
+    let to = partitions::parse_start_offset(request.target.clone(), "to")?;
+    let (state, group) = find(context, &request.group).await?;
+    check_cluster(context, &group)?;
+    let partitions = partitions::named(&state, &group, &request.topics)?;
+    let (partitions, next_page_token) = page_of(partitions, &request.page_token, RESETS_MAX)?;
+    let starts = partitions::starts(&group, &partitions);
+    let before = lag::inspect(context, group.id, starts, call).await;
+    let after = partitions::offsets(context, &to, &partitions, call).await?;
+    let change = |(before, after): (Result<_, Error>, Result<_, Error>)| Ok((before?, after?));
+    let mut changes = before.into_iter().zip(after).map(change).collect();
+    if !request.validate_only {
+        changes = move_positions(context, &group, &partitions, changes, call).await?;
+    }
+    let resets = partitions.into_iter().zip(changes).map(|(partition, change)| {
+        let (before, after, error) = match change {
+            Ok((before, after)) => (before, after, None),
+            Err(error) => (GroupOffset::default(), 0, Some(error.detail())),
+        };
+        let GroupPartition { topic, target } = partition;
+        api::OffsetReset {
+            topic,
+            partition: target.partition,
+            old_offset: before.offset,
+            new_offset: after,
+            unfinished: group.mode().is_queue().then(|| lag::unfinished(&before)),
+            error,
+        }
+    });
+    Ok(api::ResetOffsetsResponse { resets: resets.collect(), next_page_token })
+}
+
+/// The state of a group in a partition before a reset, and its new offset.
+type Change = (GroupOffset, u64);
+
+/// Resets offsets in the logs of the partitions, and makes the members restart from there. Returns the changes that
+/// were made.
+///
+/// If the call ends between the two steps, the next commit of each member is rejected, and the
+/// member restarts then: see [`execute_in_generation`].
+async fn move_positions(
+    context: &Context,
+    group: &Group,
+    partitions: &[GroupPartition],
+    changes: Vec<Result<Change, Error>>,
+    call: RequestContext,
+) -> Result<Vec<Result<Change, Error>>, Error> {
+    // DURABILITY: otherwise, the next commit of a Kafka member would undo the reset.
+    let above = if group.mode() == Mode::Classic { group.generation + JOINS_MAX } else { 0 };
+    // A queue would deliver records again that were acknowledged since the first attempt.
+    let id = Uuid::new_v4().as_u64_pair().0;
+    let command = |(target, (before, offset)): &(PartitionRef, Change)| {
+        // If this node hangs now, the caller may reset the group through another one.
+        let after = Some(before.reset_id);
+        let reset = ResetOffsets { group: group.id, offset: *offset, above, id, after };
+        (target.log, Command::ResetOffsets(reset))
+    };
+    let resets = partitions
+        .iter()
+        .zip(changes)
+        .map(|(partition, change)| Ok((partition.target, change?)))
+        .collect();
+    let reset = |resets: Vec<(PartitionRef, Change)>| async move {
+        let done = execute(context, resets.iter().map(command).collect(), call).await;
+        let done = resets.into_iter().zip(done);
+        done.map(|((target, change), done)| Ok((target, change, done?.generation))).collect()
+    };
+    let done: Vec<Result<_, Error>> = run_valid(resets, reset).await;
+    let raised = done.iter().flatten().map(|(target, _, log_generation)| RaisedGeneration {
+        topic: target.topic_id.into(),
+        partition: target.partition,
+        log_generation: *log_generation,
+    });
+    raise_generations(context, group.id, raised.collect()).await?;
+    Ok(done.into_iter().map(|done| done.map(|(_, change, _)| change)).collect())
+}

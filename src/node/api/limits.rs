@@ -1,0 +1,129 @@
+//! Limits on the connections, streams, bytes and time that clients and peers can use.
+
+use std::time::Duration;
+
+use quipu_engine::cluster::command::TopicConfig;
+use quipu_engine::storage::PAYLOAD_BYTES_MAX;
+use quipu_protocol::batch;
+
+/// Maximum size of a response with more than one batch, in bytes.
+pub const RESPONSE_BYTES_MAX: usize = 3_670_016;
+/// Maximum size of a batch, in bytes, unless its topic has another one. The response with such a batch fits a message.
+pub const BATCH_BYTES: u32 = RESPONSE_BYTES_MAX as u32;
+/// Maximum size of a record, in bytes, unless its topic has another one.
+pub const RECORD_BYTES: u32 = 1 << 20;
+/// The largest limits that a topic can have.
+pub const BATCH_BYTES_MAX: u32 = batch::Limits::LARGEST.batch_bytes_max;
+pub const RECORD_BYTES_MAX: u32 = batch::Limits::LARGEST.record_bytes_max;
+/// Maximum size of a request with a batch, in bytes. As it arrives, it counts for the memory of its client.
+pub const PRODUCE_MESSAGE_BYTES_MAX: usize = PAYLOAD_BYTES_MAX as usize + (1 << 20);
+/// Maximum number of partitions that one request may name.
+pub const NAMED_PARTITIONS_MAX: usize = 1_000;
+
+/// Returns the maximum size of a record in a topic, in bytes. It grows with that of a batch.
+pub fn record_bytes_max(config: &TopicConfig) -> u32 {
+    let growing = RECORD_BYTES.max(config.batch_bytes_max.unwrap_or(0));
+    config.record_bytes_max.unwrap_or(growing).min(RECORD_BYTES_MAX)
+}
+
+/// The limits of a node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Limits {
+    /// Maximum number of client connections. One address gets at most half of those that others
+    /// leave free.
+    pub connections_max: usize,
+    /// Maximum number of connections from other nodes.
+    pub peer_connections_max: usize,
+    /// Time limit for the HTTP/2 preface of a connection.
+    pub handshake_timeout: Duration,
+    /// Time limit for the arrival of a unary request.
+    pub body_timeout: Duration,
+    /// Maximum age of a client's connection; `None` for no limit. After that its streams end, and the
+    /// client reconnects.
+    pub connection_age_max: Option<Duration>,
+    /// Maximum time for which a client of `Consume` may process records without a commit, or leave
+    /// records unread.
+    pub processing_timeout: Duration,
+    /// Maximum number of streams of a client connection.
+    pub streams_per_connection_max: u32,
+    /// Maximum number of streams of a connection from another node.
+    pub peer_streams_max: u32,
+    /// Maximum number of concurrent calls, including streams.
+    pub requests_in_flight_max: usize,
+    /// Memory for all that the node holds for clients. One half is for converted records that they have not read yet:
+    /// see [`super::read_buffer`]. The other one is for the rest: see [`quipu_protocol::proto::stream::ClientMemory`].
+    pub client_memory_bytes: usize,
+    /// Maximum number of concurrent reads that may wait for a disk.
+    pub cold_reads_max: usize,
+    /// Maximum number of concurrent checks of large compressed batches.
+    pub batch_checks_max: usize,
+    /// Maximum number of unanswered requests of one produce stream.
+    pub produce_requests_max: usize,
+    /// Maximum size of all unanswered batches of one produce stream, in bytes.
+    pub produce_bytes_max: usize,
+    /// Number of partitions of new topics, unless the request specifies it.
+    pub topic_partitions: u32,
+    /// The configuration of new topics, for keys that the request does not specify.
+    pub topic_defaults: TopicConfig,
+}
+
+impl Default for Limits {
+    fn default() -> Self {
+        Self {
+            connections_max: 8_192,
+            peer_connections_max: 4_096,
+            handshake_timeout: Duration::from_secs(5),
+            body_timeout: Duration::from_secs(10),
+            connection_age_max: None,
+            processing_timeout: Duration::from_secs(5 * 60),
+            streams_per_connection_max: 1_000,
+            peer_streams_max: 4_096,
+            requests_in_flight_max: 20_000,
+            client_memory_bytes: 1 << 30,
+            cold_reads_max: 16,
+            batch_checks_max: 2,
+            produce_requests_max: 4_096,
+            produce_bytes_max: 32 << 20,
+            topic_partitions: 1,
+            topic_defaults: TopicConfig::default(),
+        }
+    }
+}
+
+/// The set of connections that a limit applies to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Scope {
+    /// All connections to a port of the node.
+    Node,
+    /// The connections from one address.
+    Address,
+}
+
+/// The reason why all calls on a connection fail.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Refusal {
+    /// The connection is above a limit.
+    TooMany(TooManyConnections),
+    /// The client does not use TLS.
+    NoTls,
+}
+
+/// A connection is above a limit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("too many connections: {}", explain(*.scope, *.max))]
+pub struct TooManyConnections {
+    /// The set that is full.
+    pub scope: Scope,
+    /// The number of its connections.
+    pub max: usize,
+}
+
+fn explain(scope: Scope, max: usize) -> String {
+    match scope {
+        Scope::Node => format!("the node takes {max}; use another node, or try again later"),
+        Scope::Address => format!(
+            "{max} come from this address, and the rest is for others; share connections between \
+             clients, or raise limits.connections_max"
+        ),
+    }
+}

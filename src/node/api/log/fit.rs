@@ -1,0 +1,75 @@
+//! Fits records into the messages that a client accepts. The default of the gRPC libraries is 4 MiB, and a batch can be
+//! larger.
+
+use quipu_protocol::batch::plain_bytes;
+use quipu_protocol::proto::v1::{FetchResponse, StoredBatch};
+use tokio::time::timeout_at;
+
+use crate::api::Error;
+use crate::api::consume::records::to_plain;
+use crate::api::context::Context;
+use crate::api::convert::encoded_bytes;
+use crate::api::limits::RESPONSE_BYTES_MAX;
+use crate::api::read_buffer::Disconnect;
+use crate::peer::RequestContext;
+
+/// Space for the other fields of a message.
+const HEAD_BYTES: usize = 1 << 10;
+
+/// Removes batches that do not fit from the end of a response. A first batch that does not fit is split. `from` is the
+/// requested offset.
+///
+/// # Errors
+/// [`Error::MessageTooLarge`]; [`Error::Overloaded`].
+pub(super) async fn fit(
+    context: &Context,
+    mut response: FetchResponse,
+    from: u64,
+    call: RequestContext,
+    client: &Disconnect,
+) -> Result<FetchResponse, Error> {
+    let bytes_max = call.accepted_bytes.saturating_sub(HEAD_BYTES);
+    let fitting = count_up_to(&response.batches, bytes_max);
+    if fitting == response.batches.len() {
+        return Ok(response);
+    }
+    if fitting == 0 {
+        let stored = response.batches.swap_remove(0);
+        let offset = from.max(stored.base_offset);
+        let end = stored.base_offset + u64::from(stored.record_count);
+        let reserved = context.read_buffer().reserve(plain_bytes(stored.payload()));
+        let mut reserved =
+            timeout_at(call.deadline, reserved).await.map_err(|_| Error::Overloaded)?;
+        let plain = to_plain(context, stored, offset).await?;
+        response.batches = plain.into_iter().flatten().collect();
+        let Some(first) = response.batches.first().map(|first| first.base_offset) else {
+            // Compaction has deleted the rest of the batch.
+            return Ok(FetchResponse { next_offset: end, ..response });
+        };
+        let fitting = count_up_to(&response.batches, bytes_max.min(RESPONSE_BYTES_MAX));
+        if fitting == 0 {
+            let max = call.accepted_bytes as u64;
+            return Err(Error::MessageTooLarge { offset: first, max });
+        }
+        response.batches.truncate(fitting);
+        let bytes = response.batches.iter().map(|batch| batch.batch.len()).sum();
+        let records = response.batches.iter_mut().map(|batch| &mut batch.batch);
+        reserved.split(bytes).hold(records, client);
+    } else {
+        response.batches.truncate(fitting);
+    }
+    let last = response.batches.last();
+    response.next_offset =
+        last.map_or(from, |last| last.base_offset + u64::from(last.record_count));
+    Ok(response)
+}
+
+/// Returns the number of batches that fit into `bytes_max` bytes together.
+fn count_up_to(batches: &[StoredBatch], bytes_max: usize) -> usize {
+    let mut bytes = 0;
+    let fits = |batch: &&StoredBatch| {
+        bytes += encoded_bytes(batch);
+        bytes <= bytes_max
+    };
+    batches.iter().take_while(fits).count()
+}

@@ -1,0 +1,222 @@
+//! ListOffsets: looks up offsets in the current state of partitions.
+//!
+//! The high watermark needs a leader that a quorum has confirmed after the request arrived. For the
+//! log start, the state of any replica is sufficient for a reader.
+
+use std::collections::HashSet;
+use std::time::Duration;
+
+use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
+use quipu_engine::partition::{FetchError, Handle, RequestError};
+use quipu_engine::storage::{self, Access};
+use quipu_protocol::proto::error::Effect;
+use quipu_protocol::proto::v1::{
+    FetchRequest, ListOffsetsRequest, ListOffsetsResponse, PartitionOffset,
+};
+use quipu_protocol::types::{NodeId, now_ms};
+use tokio::time::{Instant, timeout_at};
+
+use super::fetch;
+use crate::api::Error;
+use crate::api::context::{Context, PartitionRef, Route};
+use crate::api::convert::{self, OffsetSpec};
+use crate::api::leaders::{Kind, send_to_leader};
+use crate::api::limits::NAMED_PARTITIONS_MAX;
+use crate::api::read_buffer::Disconnect;
+use crate::peer::RequestContext;
+
+/// Maximum number of partitions that are looked up concurrently.
+const AT_ONCE_MAX: usize = 32;
+/// Time limit for finding a leader if any replica can answer.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Serves a ListOffsets request.
+pub(crate) async fn list_offsets(
+    context: &Context,
+    request: ListOffsetsRequest,
+    call: RequestContext,
+) -> Result<ListOffsetsResponse, Error> {
+    let mut partitions = request.partitions;
+    let mut named = HashSet::new();
+    partitions.retain(|partition| named.insert(*partition));
+    if partitions.len() > NAMED_PARTITIONS_MAX {
+        let expected = format!("at most {NAMED_PARTITIONS_MAX} partitions");
+        return Err(Error::field("partitions", expected));
+    }
+    let spec = convert::parse_offset_spec("spec", request.spec)?;
+    let topic = request.topic.as_str();
+    let found = context.lookup(topic, &request.topic_id).await?;
+    if partitions.is_empty() {
+        partitions = (0..found.topic().partitions.len() as u32).collect();
+    }
+    let mut targets = Vec::with_capacity(partitions.len());
+    for partition in partitions {
+        let target = context.target(topic, &request.topic_id, partition).await?;
+        targets.push((spec, target));
+    }
+    let offsets = look_up(context, topic, targets, call).await?;
+    Ok(ListOffsetsResponse { topic_id: found.id().to_string(), offsets })
+}
+
+/// Looks up one position per partition. Returns the results in the order of the partitions.
+pub(crate) async fn look_up(
+    context: &Context,
+    topic: &str,
+    targets: Vec<(OffsetSpec, PartitionRef)>,
+    call: RequestContext,
+) -> Result<Vec<PartitionOffset>, Error> {
+    let one = |(spec, target)| look_up_one(context, topic, target, spec, call);
+    stream::iter(targets.into_iter().map(one)).buffered(AT_ONCE_MAX).try_collect().await
+}
+
+/// Looks up the start offsets of a reader. If the leader of a partition does not answer soon, any
+/// replica can return the log start.
+pub(crate) async fn resolve_start_offsets(
+    context: &Context,
+    topic: &str,
+    targets: Vec<(OffsetSpec, PartitionRef)>,
+    call: RequestContext,
+) -> Result<Vec<PartitionOffset>, Error> {
+    let one = async |(spec, target)| {
+        if spec != OffsetSpec::Earliest {
+            return look_up_one(context, topic, target, spec, call).await;
+        }
+        let leader_deadline = Instant::now() + LEADER_TIMEOUT;
+        let of_leader = RequestContext { deadline: call.deadline.min(leader_deadline), ..call };
+        match look_up_one(context, topic, target, spec, of_leader).await {
+            Err(error) if error.effect() != Effect::Final => {
+                earliest_from_any_replica(context, topic, target, call).await.map_err(|_| error)
+            }
+            sure => sure,
+        }
+    };
+    stream::iter(targets.into_iter().map(one)).buffered(AT_ONCE_MAX).try_collect().await
+}
+
+/// Returns the log start of a partition as any replica knows it. That replica may lag.
+async fn earliest_from_any_replica(
+    context: &Context,
+    topic: &str,
+    target: PartitionRef,
+    call: RequestContext,
+) -> Result<PartitionOffset, Error> {
+    let mut fetch = FetchRequest {
+        topic: topic.to_owned(),
+        topic_id: target.topic_id.to_string(),
+        partition: target.partition,
+        max_bytes: 1,
+        ..FetchRequest::default()
+    };
+    loop {
+        let call = call.for_node();
+        let found = match fetch::fetch(context, fetch.clone(), call, &Disconnect::new()).await {
+            Ok(found) => found,
+            Err(error) => match error.log_start().filter(|start| *start > fetch.offset) {
+                Some(log_start) => {
+                    fetch.offset = log_start;
+                    continue;
+                }
+                None => return Err(error),
+            },
+        };
+        let log_start_offset = found.log_start_offset.max(fetch.offset);
+        return Ok(PartitionOffset {
+            partition: target.partition,
+            offset: log_start_offset,
+            log_start_offset,
+            high_watermark: found.high_watermark,
+            leader_epoch: 0,
+            acknowledged_end: found.high_watermark,
+        });
+    }
+}
+
+async fn look_up_one(
+    context: &Context,
+    topic: &str,
+    target: PartitionRef,
+    spec: OffsetSpec,
+    call: RequestContext,
+) -> Result<PartitionOffset, Error> {
+    let attempt = |hint| async move {
+        let attempt = attempt(context, topic, target, spec, call, hint);
+        timeout_at(call.deadline, attempt).await.unwrap_or(Err(Error::NoLeader))
+    };
+    send_to_leader(Kind::Query, call, attempt).await
+}
+
+async fn attempt(
+    context: &Context,
+    topic: &str,
+    target: PartitionRef,
+    spec: OffsetSpec,
+    call: RequestContext,
+    hint: Option<NodeId>,
+) -> Result<PartitionOffset, Error> {
+    match context.route(target.log, hint) {
+        Route::Local(handle) => look_up_local(context, &handle, target, spec).await,
+        Route::Remote(node) if call.may_forward => {
+            let request = ListOffsetsRequest {
+                topic: topic.to_owned(),
+                topic_id: target.topic_id.to_string(),
+                partitions: vec![target.partition],
+                spec: Some(spec.into()),
+            };
+            let response = context.forward(node, request, call).await?;
+            let first = response.offsets.into_iter().next();
+            first.ok_or(Error::Unexpected("a response has no offset"))
+        }
+        Route::Remote(_) | Route::Unknown => Err(context.not_leader(target.log)),
+    }
+}
+
+async fn look_up_local(
+    context: &Context,
+    handle: &Handle,
+    target: PartitionRef,
+    spec: OffsetSpec,
+) -> Result<PartitionOffset, Error> {
+    let high_watermark = handle.read_index().await.map_err(|error| match error {
+        RequestError::NotLeader { .. } => context.not_leader(target.log),
+        error => error.into(),
+    })?;
+    let status = handle.status();
+    let log_start = status.log_start.max(handle.reader().log_start_offset());
+    let acknowledged_end = status.committed_end.max(high_watermark);
+    let offset = match spec {
+        OffsetSpec::Earliest => log_start,
+        OffsetSpec::Latest => high_watermark,
+        OffsetSpec::Offset(requested) if requested < log_start || requested > acknowledged_end => {
+            return Err(FetchError::OutOfRange { requested, log_start, high_watermark }.into());
+        }
+        OffsetSpec::Offset(offset) => offset,
+        OffsetSpec::Time(time_ms) => {
+            let found = offset_for_time(context, handle, time_ms).await?;
+            found.map_or(high_watermark, |offset| offset.min(high_watermark))
+        }
+    };
+    Ok(PartitionOffset {
+        partition: target.partition,
+        offset,
+        log_start_offset: log_start,
+        high_watermark,
+        leader_epoch: status.term,
+        acknowledged_end,
+    })
+}
+
+async fn offset_for_time(
+    context: &Context,
+    handle: &Handle,
+    time_ms: i64,
+) -> Result<Option<u64>, Error> {
+    let now_ms = now_ms();
+    match handle.offset_for_time(time_ms, now_ms, Access::NonBlocking) {
+        Err(storage::Error::WouldBlock) => {
+            let reading = handle.clone();
+            let read = move || reading.offset_for_time(time_ms, now_ms, Access::Blocking);
+            Ok(context.read_cold(read).await??)
+        }
+        found => Ok(found?),
+    }
+}

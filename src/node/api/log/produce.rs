@@ -1,0 +1,357 @@
+//! Stores the batch of a Produce request, and checks those of streams for [`produce_stream`](super::produce_stream).
+//!
+//! A batch without a producer id is retried only if it was certainly not proposed. A batch with a
+//! producer or message id can be retried until its deadline, because it is stored only once.
+
+use futures_util::future::Either;
+use prost::Message as _;
+use quipu_engine::cluster::command::TopicConfig;
+use quipu_engine::partition::{
+    Acks, AppendFuture, Appended, CONTINUES, Command, FIRST_MESSAGE_ID, Handle, MAY_REPEAT_CHANGED,
+    Rejection, RequestError, set_message_id,
+};
+use quipu_engine::storage::{self, Kind as EntryKind, TRANSACTIONAL};
+use quipu_protocol::batch::{self, Scratch, Summary, Verified, decompressed_bytes};
+use quipu_protocol::proto::internal::TransactionRef;
+use quipu_protocol::proto::v1::{
+    Acks as ApiAcks, KafkaBatch, ProduceRequest, ProduceResponse, ProducerSequence,
+};
+use quipu_protocol::types::NodeId;
+use tokio::time::timeout_at;
+
+use super::by_key::produce_by_key;
+use crate::api::Error;
+use crate::api::context::{Computation, Context, PartitionRef, Route};
+use crate::api::convert;
+use crate::api::counters::{Counters, add};
+use crate::api::leaders::{Kind, send_to_leader};
+use crate::api::limits::{BATCH_BYTES, BATCH_BYTES_MAX, record_bytes_max};
+use crate::peer::RequestContext;
+
+/// Maximum length of the id of a message.
+const MESSAGE_ID_BYTES_MAX: usize = 1_024;
+
+/// Serves a Produce request.
+pub(crate) async fn produce(
+    context: &Context,
+    request: ProduceRequest,
+    call: RequestContext,
+) -> Result<ProduceResponse, Error> {
+    match request.partition {
+        Some(_) => produce_to_partition(context, request, call).await,
+        None => produce_by_key(context, request, call).await,
+    }
+}
+
+/// Stores a batch in the partition that its request names: sends it to the leader until it is stored, rejected, or out
+/// of time.
+pub(super) async fn produce_to_partition(
+    context: &Context,
+    request: ProduceRequest,
+    call: RequestContext,
+) -> Result<ProduceResponse, Error> {
+    let checked = check(context, request).await?;
+    store(context, &checked, call).await
+}
+
+/// Sends a batch to the leader of its partition until it is stored, rejected, or out of time.
+pub(in crate::api) async fn store(
+    context: &Context,
+    checked: &ValidatedRequest,
+    call: RequestContext,
+) -> Result<ProduceResponse, Error> {
+    let kind = if checked.is_idempotent() { Kind::Command } else { Kind::Once };
+    send_to_leader(kind, call, |hint| attempt(context, checked, call, hint)).await
+}
+
+async fn attempt(
+    context: &Context,
+    checked: &ValidatedRequest,
+    call: RequestContext,
+    hint: Option<NodeId>,
+) -> Result<ProduceResponse, Error> {
+    match context.route(checked.target.log, hint) {
+        Route::Local(handle) => append(context, &handle, checked, call).await,
+        Route::Remote(node) if call.may_forward => forward(context, node, checked, call).await,
+        Route::Remote(_) | Route::Unknown => Err(context.not_leader(checked.target.log)),
+    }
+}
+
+async fn append(
+    context: &Context,
+    handle: &Handle,
+    checked: &ValidatedRequest,
+    call: RequestContext,
+) -> Result<ProduceResponse, Error> {
+    let appending = submit_to(handle, checked, call).await?;
+    match timeout_at(call.deadline, appending.outcome()).await {
+        Ok(appended) => checked.response(context, appended),
+        Err(_) => Err(Error::OutcomeUnknown),
+    }
+}
+
+pub(super) async fn submit_to(
+    handle: &Handle,
+    checked: &ValidatedRequest,
+    call: RequestContext,
+) -> Result<AppendFuture, Error> {
+    if let Some(begin) = checked.transaction.filter(|transaction| transaction.number > 0) {
+        // If it fails, the batch does, too.
+        handle.submit_command(Command::BeginTransaction(begin))?;
+    }
+    let submitted = handle.submit(checked.batch.clone(), checked.acks);
+    let submitted = timeout_at(call.deadline, submitted).await.map_err(|_| Error::Overloaded)?;
+    Ok(submitted?)
+}
+
+async fn forward(
+    context: &Context,
+    node: NodeId,
+    checked: &ValidatedRequest,
+    call: RequestContext,
+) -> Result<ProduceResponse, Error> {
+    let forwarded = context.forward(node, checked.to_forward(), call);
+    timeout_at(call.deadline, forwarded).await.unwrap_or(Err(Error::OutcomeUnknown))
+}
+
+/// Checks a request. Follows the newest metadata if necessary.
+pub(in crate::api) async fn check(
+    context: &Context,
+    request: ProduceRequest,
+) -> Result<ValidatedRequest, Error> {
+    let partition = request.partition.ok_or_else(no_partition)?;
+    let target = context.target(&request.topic, &request.topic_id, partition).await?;
+    check_for(context, request, target).await
+}
+
+pub(super) fn no_partition() -> Error {
+    Error::field("partition", "given in each request of a stream")
+}
+
+/// Checks a request for a partition: at once, or on another thread if it has to decompress much.
+pub(super) fn check_for(
+    context: &Context,
+    request: ProduceRequest,
+    target: PartitionRef,
+) -> Computation<ValidatedRequest> {
+    if !target.accepts_records {
+        let context = context.clone();
+        let refuse = async move { Err(context.confirmed_read_only_error(&request.topic).await) };
+        return Either::Right(Box::pin(refuse));
+    }
+    let bytes = decompressed_bytes(&request.batch).unwrap_or(0);
+    context.compute(bytes, move |scratch| validate(request, target, scratch))
+}
+
+fn validate(
+    request: ProduceRequest,
+    target: PartitionRef,
+    scratch: &mut Scratch,
+) -> Result<ValidatedRequest, Error> {
+    let mut limits = batch_limits(&target.config);
+    if request.kafka != KafkaBatch::Unspecified as i32 {
+        // The node of the client has compared the size that the batch had before it was converted.
+        limits = converted_limits(limits);
+    }
+    let verified = batch::verify(&request.batch, request.crc, &limits, scratch)?;
+    if target.needs_keys {
+        check_keys(&verified)?;
+    }
+    let summary = verified.summary();
+    let crc = verified.crc();
+    ValidatedRequest::new(request, target, summary, crc)
+}
+
+/// Checks that all records have a key.
+///
+/// # Errors
+/// [`Error::KeyRequired`].
+pub(super) fn check_keys(batch: &Verified<'_>) -> Result<(), Error> {
+    let record_index = batch.records().position(|record| record.key.is_none());
+    record_index.map_or(Ok(()), |index| Err(Error::KeyRequired { record_index: index as u32 }))
+}
+
+fn acks_of(number: i32) -> Result<Acks, Error> {
+    match ApiAcks::try_from(number) {
+        Ok(ApiAcks::Unspecified | ApiAcks::Quorum) => Ok(Acks::Quorum),
+        Ok(ApiAcks::Leader) => Ok(Acks::Leader),
+        Ok(ApiAcks::None) => Ok(Acks::None),
+        Err(_) => Err(Error::field("acks", "0 to 3")),
+    }
+}
+
+/// Returns the flags for the entry of a batch.
+fn flags_of(kafka: i32) -> Result<u16, Error> {
+    match KafkaBatch::try_from(kafka) {
+        Ok(KafkaBatch::Unspecified) => Ok(0),
+        Ok(KafkaBatch::Next) => Ok(MAY_REPEAT_CHANGED),
+        Ok(KafkaBatch::Continues) => Ok(MAY_REPEAT_CHANGED | CONTINUES),
+        Err(_) => Err(Error::field("kafka", "0 to 2")),
+    }
+}
+
+/// Fails if a request cannot have a message id.
+pub(super) fn check_message_id(request: &ProduceRequest, records: u32) -> Result<(), Error> {
+    if request.message_id.len() > MESSAGE_ID_BYTES_MAX {
+        return Err(Error::field("message_id", format!("at most {MESSAGE_ID_BYTES_MAX} bytes")));
+    }
+    if request.producer.is_some() {
+        return Err(Error::field("message_id", "missing, because `producer` is given"));
+    }
+    match records {
+        1 => Ok(()),
+        _ => Err(Error::field("batch", "a single record, because `message_id` is given")),
+    }
+}
+
+/// Returns the limits for the batches of a topic.
+pub(super) fn batch_limits(config: &TopicConfig) -> batch::Limits {
+    let defaults = batch::Limits::default();
+    let batch_bytes_max = config.batch_bytes_max.unwrap_or(BATCH_BYTES).min(BATCH_BYTES_MAX);
+    batch::Limits {
+        batch_bytes_max,
+        record_bytes_max: record_bytes_max(config),
+        uncompressed_bytes_max: defaults.uncompressed_bytes_max.max(4 * batch_bytes_max),
+        ..defaults
+    }
+}
+
+/// Returns the limits for the batch of a Kafka client in Quipu's format. It can be larger than the client has sent it.
+pub(super) fn converted_limits(limits: batch::Limits) -> batch::Limits {
+    let batch_bytes_max = match limits.batch_bytes_max {
+        ..=BATCH_BYTES => BATCH_BYTES,
+        large => 2 * large,
+    };
+    batch::Limits { batch_bytes_max, ..limits }
+}
+
+/// A request whose fields and batch are valid.
+#[derive(Debug, Clone)]
+pub(in crate::api) struct ValidatedRequest {
+    pub(in crate::api) target: PartitionRef,
+    pub(in crate::api) batch: storage::Entry,
+    pub(super) acks: Acks,
+    /// The transaction of the batch. It begins with the batch if it has a number.
+    transaction: Option<TransactionRef>,
+    /// The request for other nodes.
+    request: ProduceRequest,
+}
+
+impl ValidatedRequest {
+    /// Creates the entry of a valid batch from the other fields of its request.
+    ///
+    /// # Errors
+    /// [`Error::InvalidField`].
+    pub(super) fn new(
+        request: ProduceRequest,
+        target: PartitionRef,
+        summary: Summary,
+        crc: u32,
+    ) -> Result<Self, Error> {
+        let acks = acks_of(request.acks)?;
+        let mut batch = storage::Entry::new(EntryKind::Records, 0, 0, request.batch.clone(), crc)
+            .with_records(0, summary.record_count);
+        batch.header.format = summary.codec.number() as u8;
+        batch.header.flags = flags_of(request.kafka)?;
+        if let Some(sequence) = request.producer {
+            if sequence.producer_id == 0 || sequence.producer_id >= FIRST_MESSAGE_ID {
+                return Err(Error::field(
+                    "producer.producer_id",
+                    "an id that InitProducer returned",
+                ));
+            }
+            let epoch = u16::try_from(sequence.producer_epoch)
+                .map_err(|_| Error::field("producer.producer_epoch", "at most 65535"))?;
+            batch.header.producer_id = sequence.producer_id;
+            batch.header.producer_epoch = epoch;
+            batch.header.base_sequence = sequence.base_sequence;
+        }
+        if !request.message_id.is_empty() {
+            check_message_id(&request, summary.record_count)?;
+            set_message_id(&mut batch.header, &request.message_id);
+        }
+        let transaction = if request.transaction.is_empty() {
+            None
+        } else {
+            let decoded = TransactionRef::decode(request.transaction.clone());
+            Some(decoded.map_err(|_| Error::field("transaction", "missing"))?)
+        };
+        if transaction.is_some() {
+            batch.header.flags |= TRANSACTIONAL;
+        }
+        Ok(Self { target, batch, acks, transaction, request })
+    }
+
+    /// Makes the batch a part of a transaction. `base_sequence` is the number of records before it in the partition.
+    pub(in crate::api) fn add_to(&mut self, transaction: TransactionRef, base_sequence: u32) {
+        let TransactionRef { producer_id, producer_epoch, .. } = transaction;
+        self.request.producer =
+            Some(ProducerSequence { producer_id, producer_epoch, base_sequence });
+        self.request.transaction = transaction.encode_to_vec().into();
+        self.transaction = Some(transaction);
+        let header = &mut self.batch.header;
+        header.flags |= TRANSACTIONAL;
+        header.producer_id = producer_id;
+        header.producer_epoch = producer_epoch as u16;
+        header.base_sequence = base_sequence;
+    }
+
+    /// Returns true if repeated requests store the batch only once.
+    fn is_idempotent(&self) -> bool {
+        self.batch.header.producer_id != 0
+    }
+
+    /// Lets the batch follow missing ones.
+    ///
+    /// DURABILITY: see [`CONTINUES`].
+    pub(super) fn continue_after_gap(&mut self) {
+        self.batch.header.flags |= CONTINUES;
+        self.request.kafka = KafkaBatch::Continues.into();
+    }
+
+    /// Returns the request for another node. Its topic id excludes a new topic with the same name.
+    pub(super) fn to_forward(&self) -> ProduceRequest {
+        let topic_id = self.target.topic_id.to_string();
+        let crc = Some(self.batch.header.payload_crc);
+        ProduceRequest { topic_id, crc, ..self.request.clone() }
+    }
+
+    /// Creates the response for the result of the local replica. Counts a stored batch.
+    pub(super) fn response(
+        &self,
+        context: &Context,
+        appended: Result<Appended, RequestError>,
+    ) -> Result<ProduceResponse, Error> {
+        let appended = appended.map_err(|error| match error {
+            RequestError::NotLeader { .. } => context.not_leader(self.target.log),
+            RequestError::Rejected(Rejection::ReadOnlyMirror | Rejection::Sealed) => {
+                context.read_only_error(&self.request.topic)
+            }
+            error => error.into(),
+        })?;
+        self.count_stored(context.counters(), appended.is_duplicate);
+        Ok(ProduceResponse {
+            topic_id: self.target.topic_id.to_string(),
+            base_offset: appended.base_offset,
+            record_count: self.batch.header.record_count,
+            durability: convert::durability(appended.durability).into(),
+            positions: Vec::new(),
+            is_duplicate: appended.is_duplicate,
+        })
+    }
+
+    fn count_stored(&self, counters: &Counters, is_duplicate: bool) {
+        let bytes = self.batch.payload.len() as u64;
+        let records = self.batch.header.record_count.into();
+        add(&counters.batches_in, 1);
+        add(&counters.duplicates, is_duplicate.into());
+        add(&counters.bytes_in, bytes);
+        add(&counters.records_in, records);
+        let topic = counters.topic(self.target.topic_id);
+        add(&topic.bytes_in, bytes);
+        add(&topic.records_in, records);
+    }
+}
+
+#[cfg(test)]
+mod tests;

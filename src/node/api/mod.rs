@@ -1,0 +1,66 @@
+//! The meaning of requests: validates them, executes them on this node, or forwards them to the
+//! responsible node.
+//!
+//! This module knows the messages in `proto/quipu/v1`, but not how they arrive: `grpc` serves them.
+//! [`quipu_engine::cluster`] and [`quipu_engine::partition`] store the records and know the leaders.
+//!
+//! | file | purpose |
+//! |---|---|
+//! | `context` | the state that all requests share: the node, its connections, look-ups |
+//! | `log` | stores and reads records |
+//! | `consume` | streams of records for groups and single clients |
+//! | `group` | consumer groups and their offsets |
+//! | `queue` | records for single workers |
+//! | `transaction` | changes in several partitions that become visible together |
+//! | `measurements` | the sizes of partitions and the lags of groups on all nodes |
+//! | `topic`, `cluster`, `user` | administration of them |
+//! | `leaders` | repeats requests until the leaders of partitions have answered |
+//! | `access` | tokens and permissions of clients |
+//! | `refused` | the calls that clients may not make |
+//! | `error`, `error_detail` | the errors of requests, and their messages for clients |
+//! | `limits` | limits for clients and peers |
+//! | `read_buffer` | the memory for records that clients have not read yet |
+//! | `page` | pages of long lists |
+//! | `shared` | results that callers share |
+//! | `lifetime` | the end of streams, and its reasons |
+//! | `counters` | counters of requests, records and connections |
+//! | `convert` | conversion between values of the API and of the server |
+//!
+//! # Invariants
+//! * **Checks come before changes.** A rejected call has changed nothing.
+//! * **A server retries only requests that were certainly not applied**, or that can be applied
+//!   twice without harm. If a deadline ends after a proposal, the response is "outcome unknown".
+//! * **Every wait has a time limit**, and every queue has a limit in bytes or elements.
+//! * **Large payloads are not copied.** A batch is a slice of the bytes that were read from the
+//!   connection, and is sent to other nodes and to readers from there. See
+//!   [`quipu_protocol::proto::stream`].
+
+pub mod access;
+pub(crate) mod cluster;
+pub(crate) mod consume;
+mod context;
+pub mod convert;
+pub mod counters;
+mod error;
+mod error_detail;
+pub(crate) mod group;
+mod leaders;
+pub(crate) mod lifetime;
+pub mod limits;
+pub(crate) mod log;
+pub(crate) mod measurements;
+pub(crate) mod page;
+pub(crate) mod queue;
+pub mod read_buffer;
+pub mod refused;
+mod shared;
+pub(crate) mod topic;
+pub(crate) mod transaction;
+pub(crate) mod user;
+
+pub use self::cluster::problems::Health;
+pub use self::context::{Context, PartitionRef, Route, TopicRef};
+pub use self::counters::{Counters, code_name};
+pub use self::error::Error;
+pub use self::group::delete_orphaned_offsets;
+pub use self::limits::Limits;

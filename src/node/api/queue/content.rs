@@ -1,0 +1,132 @@
+//! Reads the content of records for a queue.
+//!
+//! A topic with `retention=consumed` keeps its log from the first record on that a group still needs. So that
+//! one dead letter does not keep the whole log, the queue keeps the content of such records in its state.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use quipu_engine::group::Group;
+use quipu_engine::partition::{
+    Command, Content, DeliveryId, Handle, SETTLED_MAX, SettleRecords, Settlement,
+};
+use quipu_protocol::proto::internal::{ListOpenRequest, OpenRecordKind};
+use quipu_protocol::proto::v1 as api;
+
+use crate::api::consume::records::select;
+use crate::api::context::{Context, PartitionRef};
+use crate::api::error::Error;
+use crate::api::group::commands::execute;
+use crate::api::group::partitions::GroupPartition;
+use crate::api::log::fetch::fetch;
+use crate::api::read_buffer::Disconnect;
+use crate::peer::{CallSource, RequestContext};
+
+/// Fetches the records with these offsets. If a replica has deleted them, asks the leader: replicas delete their files
+/// at different times.
+pub(super) async fn fetch_from(
+    context: &Context,
+    topic: &str,
+    target: &PartitionRef,
+    offsets: Range<u64>,
+    call: RequestContext,
+) -> Result<api::FetchResponse, Error> {
+    let request = |leader_only| api::FetchRequest {
+        topic: topic.to_owned(),
+        topic_id: target.topic_id.to_string(),
+        partition: target.partition,
+        offset: offsets.start,
+        max_bytes: 0,
+        // The replica of this node may get the records a little later.
+        max_wait_ms: 1_000,
+        leader_only,
+        end_offset: Some(offsets.end),
+    };
+    let call = call.for_node();
+    match fetch(context, request(false), call, &Disconnect::new()).await {
+        Err(error) if error.log_start().is_some() => {
+            fetch(context, request(true), call, &Disconnect::new()).await
+        }
+        fetched => fetched,
+    }
+}
+
+/// Reads a single record from the log. Returns `None` if there is none at this offset.
+pub(super) async fn read(
+    context: &Context,
+    GroupPartition { topic, target }: &GroupPartition,
+    offset: u64,
+    call: RequestContext,
+) -> Result<Option<Content>, Error> {
+    let response = fetch_from(context, topic, target, offset..offset + 1, call).await?;
+    for stored in response.batches {
+        let append_time_ms = stored.append_time_ms;
+        let mut found = select(context, stored, offset..offset + 1).await?;
+        if let Some((_, record)) = found.pop() {
+            return Ok(Some(Content { append_time_ms, record }));
+        }
+    }
+    Ok(None)
+}
+
+/// Lets a queue keep the content of its open records before an offset, in a partition that this node leads.
+/// Ends at the first record that is larger than the `free` space.
+///
+/// # Errors
+/// A record cannot be read, or this node does not lead the partition any more.
+pub(crate) async fn keep(
+    context: &Context,
+    queue: &Arc<Group>,
+    partition: &GroupPartition,
+    handle: &Handle,
+    end: u64,
+    mut free: u64,
+) -> Result<(), Error> {
+    let mut from = 0;
+    loop {
+        let mut request = ListOpenRequest {
+            from_offset: from,
+            count_max: SETTLED_MAX as u32,
+            ..Default::default()
+        };
+        request.set_kind(OpenRecordKind::InLog);
+        let mut keep = SettleRecords {
+            group: queue.id,
+            settlement: Some(Settlement::Keep(true)),
+            ..SettleRecords::default()
+        };
+        let mut is_full = false;
+        let open = handle.open_records(queue.id, request).await?;
+        if open.first().is_none_or(|first| first.offset >= end) {
+            return Ok(());
+        }
+        for open in open.into_iter().take_while(|open| open.offset < end) {
+            let call = RequestContext::for_stream_item(CallSource::LOCAL_ONLY);
+            from = open.offset + 1;
+            let Some(content) = read(context, partition, open.offset, call).await? else {
+                continue;
+            };
+            let bytes = content.record.len() as u64;
+            is_full = bytes > free;
+            if is_full {
+                break;
+            }
+            free -= bytes;
+            keep.deliveries.push(DeliveryId {
+                epoch: open.epoch,
+                offset: open.offset,
+                delivery: open.delivery,
+            });
+            keep.contents.push(content);
+        }
+        if !keep.deliveries.is_empty() {
+            let command = (partition.target.log, Command::SettleRecords(keep));
+            let call = RequestContext::for_stream_item(CallSource::LOCAL_ONLY);
+            let kept = execute(context, vec![command], call).await;
+            kept.into_iter().try_for_each(|kept| kept.map(drop))?;
+        }
+        if is_full {
+            return Ok(());
+        }
+    }
+}

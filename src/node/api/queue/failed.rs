@@ -1,0 +1,310 @@
+//! Dead letters: lists the failed records of a queue, gives them to workers, delivers them again, or drops them.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use prost::Message as _;
+use quipu_engine::group::Group;
+use quipu_engine::partition::{Content, DeliveryId, LeaseDead, SETTLED_MAX, Settlement};
+use quipu_protocol::proto::internal::{ListOpenRequest, OpenRecord, OpenRecordKind};
+use quipu_protocol::proto::v1 as api;
+
+use super::open::{self, COUNT_MAX};
+use super::receipt::Receipt;
+use super::receive::{Demand, queue_named};
+use super::{content, settle};
+use crate::api::context::Context;
+use crate::api::error::Error;
+use crate::api::group::commands::execute;
+use crate::api::group::partitions::{self, GroupPartition};
+use crate::peer::RequestContext;
+
+/// Size of the records in a page, in bytes. The last one can be larger.
+const PAGE_BYTES: usize = 2 << 20;
+
+/// The records that a request selects.
+struct Selection {
+    queue: Arc<Group>,
+    partitions: Vec<GroupPartition>,
+    filter: api::FailedRecordFilter,
+}
+
+/// The records that a request has changed.
+#[derive(Debug, Clone, Copy, Default)]
+struct Changed {
+    records: u64,
+    /// The number of records that should have been delivered again, but that retention has deleted.
+    deleted: u64,
+    /// Time of the last failure of all of them.
+    last_failed_ms: i64,
+}
+
+impl Selection {
+    async fn new(
+        context: &Context,
+        filter: Option<api::FailedRecordFilter>,
+    ) -> Result<Self, Error> {
+        let filter = filter.ok_or_else(|| Error::field("filter", "given"))?;
+        let queue = queue_named(context, &filter.group).await?;
+        let state = context.local_state()?;
+        let selected = api::TopicPartitions {
+            topic: filter.topic.clone(),
+            partitions: filter.partition.into_iter().collect(),
+        };
+        let selected = Some(selected).filter(|selected| !selected.topic.is_empty());
+        let partitions = partitions::named(&state, &queue, selected.as_slice())?;
+        Ok(Self { queue, partitions, filter })
+    }
+
+    /// Returns selected records of a partition, from an offset on.
+    async fn read(
+        &self,
+        context: &Context,
+        partition: &GroupPartition,
+        from: u64,
+        count_max: u32,
+        call: RequestContext,
+    ) -> Result<Vec<OpenRecord>, Error> {
+        let mut request = ListOpenRequest {
+            from_offset: from.max(self.filter.offset.unwrap_or(0)),
+            error: self.filter.error.clone(),
+            count_max,
+            failed_until_ms: self.filter.failed_until_ms,
+            ..ListOpenRequest::default()
+        };
+        if self.filter.retrying {
+            request.set_kind(OpenRecordKind::Failed);
+        }
+        let log = partition.target.log;
+        let mut found = open::list(context, self.queue.id, log, request, call).await?;
+        if let Some(offset) = self.filter.offset {
+            found.retain(|record| record.offset == offset);
+        }
+        Ok(found)
+    }
+
+    /// Settles all selected records, up to a number. With `validate_only`, counts them.
+    async fn settle(
+        &self,
+        context: &Context,
+        max_records: u64,
+        settlement: Settlement,
+        validate_only: bool,
+        call: RequestContext,
+    ) -> Result<Changed, Error> {
+        let max_records = if max_records == 0 { u64::MAX } else { max_records };
+        let mut changed = Changed::default();
+        for partition in &self.partitions {
+            let mut from = 0;
+            while changed.records < max_records {
+                let left = (max_records - changed.records).min(COUNT_MAX.into()) as u32;
+                let found = self.read(context, partition, from, left, call).await?;
+                let Some(last) = found.last() else { break };
+                from = last.offset + 1;
+                let failed_ms = found.iter().map(|record| record.failed_ms);
+                changed.last_failed_ms = failed_ms.fold(changed.last_failed_ms, i64::max);
+                // A deleted record cannot be delivered, only finished.
+                let is_lost = |record: &OpenRecord| {
+                    record.is_deleted && matches!(settlement, Settlement::Redrive(_))
+                };
+                let (deleted, found): (Vec<_>, Vec<_>) = found.into_iter().partition(is_lost);
+                changed.records += found.len() as u64;
+                changed.deleted += deleted.len() as u64;
+                if validate_only {
+                    continue;
+                }
+                let finished = Settlement::Finish(true);
+                self.settle_in(context, partition, &deleted, finished, call).await?;
+                // Another operator was faster.
+                changed.records -=
+                    self.settle_in(context, partition, &found, settlement, call).await?;
+            }
+        }
+        Ok(changed)
+    }
+
+    /// Settles records of a partition. Returns the number of records that have changed since they were read.
+    async fn settle_in(
+        &self,
+        context: &Context,
+        partition: &GroupPartition,
+        records: &[OpenRecord],
+        settlement: Settlement,
+        call: RequestContext,
+    ) -> Result<u64, Error> {
+        let command = |chunk: &[OpenRecord]| {
+            let ids = chunk.iter().map(|record| DeliveryId {
+                epoch: record.epoch,
+                offset: record.offset,
+                delivery: record.delivery,
+            });
+            (partition.target.log, settle::command(&self.queue, ids, settlement, ""))
+        };
+        let commands = records.chunks(SETTLED_MAX).map(command).collect();
+        let mut lost = 0;
+        for settled in execute(context, commands, call).await {
+            lost += u64::from(settled?.settled.unwrap_or_default().lost.count_ones());
+        }
+        Ok(lost)
+    }
+}
+
+pub(crate) async fn list(
+    context: &Context,
+    request: api::ListFailedRecordsRequest,
+    call: RequestContext,
+) -> Result<api::ListFailedRecordsResponse, Error> {
+    let selection = Selection::new(context, request.filter).await?;
+    let size = if request.page_size == 0 { COUNT_MAX } else { request.page_size.min(COUNT_MAX) };
+    let (first, mut from) = parse_token(&request.page_token)?;
+    let mut response = api::ListFailedRecordsResponse::default();
+    let mut bytes = 0;
+    for (n, partition) in selection.partitions.iter().enumerate().skip(first) {
+        let left = size - response.records.len() as u32;
+        for open in selection.read(context, partition, from, left, call).await? {
+            from = open.offset + 1;
+            let content = match &open.record {
+                _ if !request.with_records => None,
+                Some(record) => Some(record.clone()),
+                // A damaged record is listed without its content.
+                None => {
+                    let read = content::read(context, partition, open.offset, call).await;
+                    read.ok().flatten().map(|content| content.record)
+                }
+            };
+            let record = shown(partition, open, content);
+            bytes += record.encoded_len();
+            response.records.push(record);
+            if response.records.len() as u32 == size || bytes > PAGE_BYTES {
+                response.next_page_token = format!("{n}.{from}");
+                return Ok(response);
+            }
+        }
+        from = 0;
+    }
+    Ok(response)
+}
+
+/// Parses the token of a page: the number of a partition, and an offset.
+fn parse_token(token: &str) -> Result<(usize, u64), Error> {
+    if token.is_empty() {
+        return Ok((0, 0));
+    }
+    let parts = token.split_once('.');
+    let parsed = parts.and_then(|(n, from)| Some((n.parse().ok()?, from.parse().ok()?)));
+    parsed.ok_or_else(|| Error::field("page_token", "that of the previous response"))
+}
+
+fn shown(
+    partition: &GroupPartition,
+    record: OpenRecord,
+    content: Option<Bytes>,
+) -> api::FailedRecord {
+    api::FailedRecord {
+        topic: partition.topic.clone(),
+        partition: partition.target.partition,
+        offset: record.offset,
+        failures: record.failures,
+        error: record.error,
+        first_failed_ms: record.first_failed_ms,
+        failed_ms: record.failed_ms,
+        is_dead: record.is_dead,
+        record: content.and_then(|content| api::LogRecord::decode(content).ok()),
+    }
+}
+
+/// Leases dead letters to a worker. Others may be faster, so there can be fewer than requested.
+pub(super) async fn lease(
+    context: &Context,
+    queue: &Arc<Group>,
+    partitions: Vec<GroupPartition>,
+    Demand { count_max, lease_ms, call_id, .. }: Demand,
+    call: RequestContext,
+) -> Result<Vec<api::Delivery>, Error> {
+    let mut deliveries = Vec::new();
+    let mut bytes = 0;
+    for partition in &partitions {
+        let GroupPartition { topic, target } = partition;
+        let count_max = (count_max - deliveries.len() as u32).min(SETTLED_MAX as u32);
+        if count_max == 0 || bytes > PAGE_BYTES {
+            break;
+        }
+        let mut request = ListOpenRequest { count_max, ..ListOpenRequest::default() };
+        request.set_kind(OpenRecordKind::Leasable);
+        let mut letters = open::list(context, queue.id, target.log, request, call).await?;
+        letters.retain(|letter| !letter.is_deleted);
+        // Only letters that fit into the response are leased.
+        let mut contents = Vec::new();
+        for letter in &mut letters {
+            let content = match letter.record.take() {
+                Some(record) => Some(Content { append_time_ms: letter.append_time_ms, record }),
+                None => content::read(context, partition, letter.offset, call).await.ok().flatten(),
+            };
+            bytes += content.as_ref().map_or(0, |content| content.record.len());
+            if bytes > PAGE_BYTES && !(deliveries.is_empty() && contents.is_empty()) {
+                break;
+            }
+            contents.push(content);
+        }
+        letters.truncate(contents.len());
+        if letters.is_empty() {
+            continue;
+        }
+        let id = |letter: &OpenRecord| DeliveryId {
+            epoch: letter.epoch,
+            offset: letter.offset,
+            delivery: letter.delivery,
+        };
+        let lease = Settlement::LeaseDead(LeaseDead { call: call_id, lease_ms });
+        let command = (target.log, settle::command(queue, letters.iter().map(id), lease, ""));
+        let applied = execute(context, vec![command], call).await.pop();
+        let settled = applied.unwrap_or(Err(Error::NoLeader))?.settled.unwrap_or_default();
+        for (n, (letter, content)) in letters.into_iter().zip(contents).enumerate() {
+            if settled.leased >> n & 1 == 0 {
+                continue;
+            }
+            let mut id = id(&letter);
+            id.delivery += 1;
+            let receipt =
+                Receipt { group: queue.id, topic: topic.clone(), partition: target.partition, id };
+            // An unreadable record stays a dead letter.
+            let Some(Content { append_time_ms, record }) = content else { continue };
+            deliveries.push(api::Delivery {
+                receipt: receipt.to_string(),
+                record: api::LogRecord::decode(record).ok(),
+                attempt: letter.failures + 1,
+                topic: topic.clone(),
+                partition: target.partition,
+                offset: letter.offset,
+                append_time_ms,
+            });
+        }
+    }
+    Ok(deliveries)
+}
+
+pub(crate) async fn redrive(
+    context: &Context,
+    request: api::RedriveRecordsRequest,
+    call: RequestContext,
+) -> Result<api::RedriveRecordsResponse, Error> {
+    let selection = Selection::new(context, request.filter).await?;
+    let redrive = Settlement::Redrive(true);
+    let changed =
+        selection.settle(context, request.max_records, redrive, request.validate_only, call);
+    let Changed { records, deleted, .. } = changed.await?;
+    Ok(api::RedriveRecordsResponse { records, deleted })
+}
+
+pub(crate) async fn drop(
+    context: &Context,
+    request: api::DropRecordsRequest,
+    call: RequestContext,
+) -> Result<api::DropRecordsResponse, Error> {
+    let selection = Selection::new(context, request.filter).await?;
+    let finish = Settlement::Finish(true);
+    let changed =
+        selection.settle(context, request.max_records, finish, request.validate_only, call);
+    let Changed { records, last_failed_ms, .. } = changed.await?;
+    Ok(api::DropRecordsResponse { records, last_failed_ms })
+}

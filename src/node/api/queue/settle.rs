@@ -1,0 +1,246 @@
+//! Ack, Nack and Extend: end or extend the leases of records.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use quipu_engine::group::{Group, subscription};
+use quipu_engine::partition::{
+    Command, DeliveryId, ERROR_BYTES_MAX, Rejection, RequestError, Return, SETTLED_MAX,
+    SettleRecords, Settled, Settlement,
+};
+use quipu_protocol::proto::v1 as api;
+use quipu_protocol::proto::v1::ErrorReason;
+use quipu_protocol::types::{Id, LogId, first_bytes};
+
+use super::receipt::Receipt;
+use super::receive::{LEASE_MS_MAX, lease_ms};
+use crate::api::context::Context;
+use crate::api::counters::add;
+use crate::api::error::Error;
+use crate::api::group::admin::check_cluster;
+use crate::api::group::commands::execute;
+use crate::peer::RequestContext;
+
+/// Maximum number of receipts in a request.
+const RECEIPTS_MAX: usize = 1_000;
+
+/// Deliveries of a queue, with their receipts.
+type Deliveries = (Arc<Group>, Vec<(String, DeliveryId)>);
+
+/// Receipts of settled records.
+#[derive(Debug, Default)]
+struct Outcome {
+    /// The records that were delivered again, or whose queue was reset or deleted.
+    lost: Vec<String>,
+    /// The records that are still leased to the worker.
+    leased: Vec<String>,
+}
+
+pub(crate) async fn ack(
+    context: &Context,
+    request: api::AckRequest,
+    call: RequestContext,
+) -> Result<api::AckResponse, Error> {
+    let count = request.receipts.len();
+    let outcome = settle(context, request.receipts, Settlement::Finish(true), "", call).await?;
+    add(&context.counters().queue_finished, (count - outcome.lost.len()) as u64);
+    Ok(api::AckResponse { lost: outcome.lost })
+}
+
+pub(crate) async fn nack(
+    context: &Context,
+    request: api::NackRequest,
+    call: RequestContext,
+) -> Result<api::NackResponse, Error> {
+    if request.retry_after_ms.is_some_and(|delay_ms| delay_ms > LEASE_MS_MAX) {
+        return Err(Error::field("retry_after_ms", format!("at most {LEASE_MS_MAX}")));
+    }
+    let returned = Return {
+        has_failed: !request.postpone,
+        delay_ms: request.retry_after_ms,
+        is_rejected: request.dead_letter,
+        ..Return::default()
+    };
+    let settlement = Settlement::Return(returned);
+    let error = first_bytes(&request.error, ERROR_BYTES_MAX);
+    let count = request.receipts.len();
+    let outcome = settle(context, request.receipts, settlement, error, call).await?;
+    let counters = context.counters();
+    let counter = match returned {
+        Return { is_rejected: true, .. } => &counters.queue_rejected,
+        Return { has_failed: true, .. } => &counters.queue_failed,
+        _ => &counters.queue_postponed,
+    };
+    add(counter, (count - outcome.lost.len()) as u64);
+    Ok(api::NackResponse { lost: outcome.lost })
+}
+
+/// Extends leases, and names the records that the worker does not have any more.
+///
+/// A repetition has the same effect. Unless the worker requests it, a lease never becomes shorter: a node that hung can
+/// execute an earlier call after a later one, and another worker would get the record.
+pub(crate) async fn extend(
+    context: &Context,
+    request: api::ExtendRequest,
+    call: RequestContext,
+) -> Result<api::ExtendResponse, Error> {
+    let lease_ms = lease_ms(request.lease_ms)?;
+    let settlement = if request.may_shorten {
+        Settlement::SetLease(lease_ms)
+    } else {
+        Settlement::Extend(lease_ms)
+    };
+    let mut lost: BTreeSet<String> = request.receipts.iter().cloned().collect();
+    let outcome = settle(context, request.receipts, settlement, "", call).await?;
+    for receipt in &outcome.leased {
+        lost.remove(receipt);
+    }
+    Ok(api::ExtendResponse { lost: lost.into_iter().collect() })
+}
+
+fn parse(receipts: &[String]) -> Result<Vec<Receipt>, Error> {
+    if receipts.len() > RECEIPTS_MAX {
+        return Err(Error::field("receipts", format!("at most {RECEIPTS_MAX}")));
+    }
+    let parsed: Option<Vec<Receipt>> = receipts.iter().map(|text| Receipt::parse(text)).collect();
+    parsed.ok_or_else(|| Error::field("receipts", "those of Receive"))
+}
+
+/// Sends the outcome of deliveries to the leaders of their partitions.
+async fn settle(
+    context: &Context,
+    receipts: Vec<String>,
+    settlement: Settlement,
+    error: &str,
+    call: RequestContext,
+) -> Result<Outcome, Error> {
+    let mut outcome = Outcome::default();
+    let by_log;
+    (by_log, outcome.lost) = locate(context, receipts).await?;
+    let parts = by_log.iter().flat_map(|((_, log), (queue, deliveries))| {
+        deliveries.chunks(SETTLED_MAX).map(move |chunk| (queue, *log, chunk))
+    });
+    let parts: Vec<_> = parts.collect();
+    let command = |(queue, log, chunk): &(&Arc<Group>, LogId, &[(String, DeliveryId)])| {
+        (*log, command(queue, chunk.iter().map(|(_, id)| *id), settlement, error))
+    };
+    let settled = execute(context, parts.iter().map(command).collect(), call).await;
+    for ((_, _, chunk), settled) in parts.into_iter().zip(settled) {
+        let Settled { lost, leased } = match settled {
+            Ok(applied) => applied.settled.unwrap_or_default(),
+            // The queue was deleted.
+            Err(error) if error.reason() == Some(ErrorReason::PartitionNotAssigned) => {
+                Settled { lost: u64::MAX, leased: 0 }
+            }
+            Err(error) if error.reason() == Some(ErrorReason::TopicMoved) => {
+                let moved = chunk.first().and_then(|(text, _)| Receipt::parse(text));
+                return Err(moved.map_or(error, |moved| context.read_only_error(&moved.topic)));
+            }
+            Err(error) => return Err(error),
+        };
+        for (n, (text, _)) in chunk.iter().enumerate() {
+            if lost >> n & 1 == 1 {
+                outcome.lost.push(text.clone());
+            } else if leased >> n & 1 == 1 {
+                outcome.leased.push(text.clone());
+            }
+        }
+    }
+    Ok(outcome)
+}
+
+/// Returns the deliveries by queue and partition, and the receipts whose queue or topic was deleted.
+async fn locate(
+    context: &Context,
+    receipts: Vec<String>,
+) -> Result<(BTreeMap<(Id, LogId), Deliveries>, Vec<String>), Error> {
+    let parsed = parse(&receipts)?;
+    let are_known = || parsed.iter().all(|receipt| find(context, receipt).is_some());
+    if !are_known() && !context.refresh().await && !are_known() {
+        // The queue may be new. If the receipts were lost, the workers would end their work.
+        return Err(Error::NoLeader);
+    }
+    let mut lost = Vec::new();
+    let mut by_log: BTreeMap<(Id, LogId), Deliveries> = BTreeMap::new();
+    for (text, receipt) in receipts.into_iter().zip(parsed) {
+        match find(context, &receipt) {
+            Some((queue, log)) => {
+                let deliveries = by_log.entry((queue.id, log));
+                let (_, deliveries) = deliveries.or_insert_with(|| (queue, Vec::new()));
+                deliveries.push((text, receipt.id));
+            }
+            // The queue follows its topic from the other cluster soon.
+            None if is_copied(context, &receipt.topic) => {
+                return Err(context.read_only_error(&receipt.topic));
+            }
+            None => lost.push(text),
+        }
+    }
+    by_log.values().try_for_each(|(queue, _)| check_cluster(context, queue))?;
+    Ok((by_log, lost))
+}
+
+/// Returns the commands that finish records, each with the log of its partition.
+///
+/// # Errors
+/// [`Rejection::LeaseLost`] if a queue or a topic was deleted, or those of [`ack`].
+pub(crate) async fn finishing(
+    context: &Context,
+    receipts: Vec<String>,
+) -> Result<Vec<(LogId, SettleRecords)>, Error> {
+    let (by_log, lost) = locate(context, receipts).await?;
+    if !lost.is_empty() {
+        return Err(RequestError::Rejected(Rejection::LeaseLost).into());
+    }
+    let mut commands = Vec::new();
+    for ((_, log), (queue, deliveries)) in by_log {
+        commands.extend(deliveries.chunks(SETTLED_MAX).map(|chunk| {
+            let ids = chunk.iter().map(|(_, id)| *id);
+            (log, settlement_of(&queue, ids, Settlement::Finish(true), ""))
+        }));
+    }
+    Ok(commands)
+}
+
+/// Returns true if this cluster has a topic but does not accept its records.
+fn is_copied(context: &Context, topic: &str) -> bool {
+    let state = context.node().state();
+    state.topic_named(topic).is_some_and(|topic| !context.accepts_records(&state, topic))
+}
+
+/// Returns the queue and the log of a delivered record. Returns `None` if one of them was deleted, or if the queue does
+/// not read the topic.
+fn find(context: &Context, receipt: &Receipt) -> Option<(Arc<Group>, LogId)> {
+    let state = context.node().state();
+    let queue = state.groups().get(receipt.group)?;
+    let topic = state.topic_named(&receipt.topic)?;
+    let is_there =
+        (receipt.partition as usize) < topic.partitions.len() && subscription::reads(queue, topic);
+    is_there.then(|| (queue.clone(), topic.log_id(receipt.partition)))
+}
+
+/// Returns the command that settles up to [`SETTLED_MAX`] deliveries.
+pub(super) fn command(
+    queue: &Group,
+    deliveries: impl Iterator<Item = DeliveryId>,
+    settlement: Settlement,
+    error: &str,
+) -> Command {
+    Command::SettleRecords(settlement_of(queue, deliveries, settlement, error))
+}
+
+fn settlement_of(
+    queue: &Group,
+    deliveries: impl Iterator<Item = DeliveryId>,
+    settlement: Settlement,
+    error: &str,
+) -> SettleRecords {
+    SettleRecords {
+        group: queue.id,
+        deliveries: deliveries.collect(),
+        settlement: Some(settlement),
+        error: error.to_owned(),
+        failures_max: queue.failures_max,
+        ..SettleRecords::default()
+    }
+}

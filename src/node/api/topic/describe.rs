@@ -1,0 +1,178 @@
+//! Describes topics from the metadata and the state of the partitions' leaders.
+
+use std::collections::HashMap;
+
+use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
+use quipu_engine::cluster::command::{Id, Partition, Topic};
+use quipu_engine::cluster::{PartitionHealth, State, Unavailable};
+use quipu_protocol::proto::v1::{self as api, ListOffsetsRequest};
+use quipu_protocol::types::{LogId, NodeId, ReplicaId};
+use tokio::time::{Duration, Instant, timeout_at};
+
+use super::{BEFORE_OFFSET, config};
+use crate::api::context::{Context, Route};
+use crate::api::convert::OffsetSpec;
+use crate::api::error::Error;
+use crate::api::log::offsets::list_offsets;
+use crate::peer::{self, ReplicaStatus, RequestContext};
+
+/// Maximum number of leaders that are queried concurrently.
+const CONCURRENT_REQUESTS: usize = 64;
+/// Time limit for the responses of all leaders. Offsets that arrive later are omitted.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Describes a topic.
+///
+/// # Errors
+/// [`Error::UnknownTopicId`] if the topic was deleted in the meantime.
+pub(super) async fn describe_topic(context: &Context, id: Id) -> Result<api::Topic, Error> {
+    let state = context.node().state();
+    let topic = state.topic(id).ok_or_else(|| Error::UnknownTopicId(id.uuid().to_string()))?;
+    let logs: Vec<LogId> = (0..topic.partitions.len() as u32).map(|n| topic.log_id(n)).collect();
+    let deadline = Instant::now() + RESPONSE_TIMEOUT;
+    let statuses = stream::iter(logs.iter().copied()).map(|log| async move {
+        let status = timeout_at(deadline, status_of(context, log)).await;
+        (log, status.ok().flatten())
+    });
+    let statuses_by_log: HashMap<LogId, Option<ReplicaStatus>> =
+        statuses.buffer_unordered(CONCURRENT_REQUESTS).collect().await;
+    let partitions = topic.partitions.iter().enumerate();
+    Ok(api::Topic {
+        name: topic.name.clone(),
+        id: topic.id.uuid().to_string(),
+        config: config::show(topic),
+        owner: owner_of(&state, topic),
+        partitions: partitions
+            .map(|(n, partition)| {
+                let status = statuses_by_log.get(&logs[n]).copied().flatten();
+                describe_partition(context, topic, (n as u32, partition), status)
+            })
+            .collect(),
+    })
+}
+
+/// Returns the owner of a topic if it is another cluster.
+pub(crate) fn owner_of(state: &State, topic: &Topic) -> Option<api::TopicOwner> {
+    let id = topic.remote_owner()?.cluster;
+    let addresses = state.cluster(id).map(|owner| owner.servers.clone()).unwrap_or_default();
+    Some(api::TopicOwner { cluster_id: id.uuid().to_string(), addresses })
+}
+
+/// Describes a partition. `status` is the state of its leader, if that is known.
+pub(crate) fn describe_partition(
+    context: &Context,
+    topic: &Topic,
+    (number, partition): (u32, &Partition),
+    status: Option<ReplicaStatus>,
+) -> api::Partition {
+    let log = topic.log_id(number);
+    let PartitionHealth { leader, unavailable, .. } = context.node().health_of(log, partition);
+    let nodes = |ids: &[u64]| ids.iter().map(|id| ReplicaId(*id).node().0).collect();
+    api::Partition {
+        index: number,
+        leader_id: leader.map_or(0, |leader| leader.node.0),
+        leader_epoch: leader.map_or(0, |leader| leader.term),
+        replicas: nodes(&partition.replicas),
+        target_replicas: nodes(&partition.target_replicas),
+        log_start_offset: status.map(|status| status.log_start),
+        high_watermark: status.map(|status| status.high_watermark),
+        log_id: log.to_string(),
+        unavailable_replicas: unavailable.into_iter().map(unavailable_replica).collect(),
+        size_bytes: None,
+        all_replicas_bytes: None,
+    }
+}
+
+fn unavailable_replica((node, reason): (NodeId, Unavailable)) -> api::UnavailableReplica {
+    let reason = match reason {
+        Unavailable::NodeDown => api::UnavailableReason::NodeDown,
+        Unavailable::Stopped => api::UnavailableReason::Stopped,
+        Unavailable::Behind => api::UnavailableReason::Behind,
+    };
+    api::UnavailableReplica { node_id: node.0, reason: reason.into() }
+}
+
+/// Returns the state of a partition's log from its leader, or `None` if the leader does not answer.
+async fn status_of(context: &Context, log: LogId) -> Option<ReplicaStatus> {
+    match context.route(log, None) {
+        Route::Local(handle) => {
+            let status = handle.status();
+            let log_start = status.log_start.max(handle.reader().log_start_offset());
+            let high_watermark = status.high_watermark;
+            let replica = context.node().registry().replica(log)?;
+            Some(ReplicaStatus {
+                replica,
+                membership_index: 0,
+                high_watermark,
+                log_start,
+                compacted_before: handle.reader().compacted().compared_before,
+                waits_for_repair: false,
+            })
+        }
+        Route::Remote(node) => {
+            let channel = context.channel(node).ok()?;
+            let response = peer::inspect_replica(channel, context.node().cluster(), log).await;
+            response.ok().flatten().filter(|status| !status.waits_for_repair)
+        }
+        Route::Unknown => None,
+    }
+}
+
+/// Deletes the records that a topic has now, partition by partition.
+///
+/// # Errors
+/// The first error of a partition. The records of other partitions can be deleted.
+pub(crate) async fn delete_all_records(
+    context: &Context,
+    request: api::DeleteAllRecordsRequest,
+    call: RequestContext,
+) -> Result<api::DeleteAllRecordsResponse, Error> {
+    let name = request.name;
+    let ends = ListOffsetsRequest {
+        topic: name.clone(),
+        spec: Some(OffsetSpec::Latest.into()),
+        ..ListOffsetsRequest::default()
+    };
+    let ends = list_offsets(context, ends, call).await?.offsets;
+    let deletions = ends.into_iter().map(|end| {
+        let name = name.clone();
+        async move {
+            let before_offset = end.offset;
+            let partition = end.partition;
+            let request = api::DeleteRecordsRequest { name, partition, before_offset };
+            delete_records(context, request, call).await?;
+            Ok::<_, Error>(end.offset.saturating_sub(end.log_start_offset))
+        }
+    });
+    let deleted: Vec<u64> =
+        stream::iter(deletions).buffer_unordered(CONCURRENT_REQUESTS).try_collect().await?;
+    Ok(api::DeleteAllRecordsResponse { records: deleted.iter().sum() })
+}
+
+/// Deletes the records of a partition below an offset.
+///
+/// # Errors
+/// The records cannot be deleted.
+pub(crate) async fn delete_records(
+    context: &Context,
+    request: api::DeleteRecordsRequest,
+    call: RequestContext,
+) -> Result<api::DeleteRecordsResponse, Error> {
+    let target = context.target(&request.name, "", request.partition).await?;
+    if !target.accepts_records {
+        return Err(context.confirmed_read_only_error(&request.name).await);
+    }
+    match context.route(target.log, None) {
+        Route::Local(handle) => {
+            let high_watermark = handle.read_index().await?;
+            if request.before_offset > high_watermark {
+                let expected = format!("at most the high watermark, {high_watermark}");
+                return Err(Error::field(BEFORE_OFFSET, expected));
+            }
+            let log_start_offset = handle.delete_records(request.before_offset).await?;
+            Ok(api::DeleteRecordsResponse { log_start_offset })
+        }
+        Route::Remote(node) if call.may_forward => context.forward(node, request, call).await,
+        Route::Remote(_) | Route::Unknown => Err(context.not_leader(target.log)),
+    }
+}

@@ -1,0 +1,388 @@
+//! Creates, describes, alters and deletes topics.
+
+pub(crate) mod config;
+pub(crate) mod describe;
+pub(crate) mod recover;
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quipu_engine::cluster::command::{
+    ADDITIONS_MAX, AddPartitions, AlterTopic, CommandKind, CreateTopic, DeleteTopic, Id,
+    PartitionAddition, Topic, log_of,
+};
+use quipu_engine::cluster::{
+    PARTITIONS_MAX, REPLICAS_MAX, Rejection, State, TOPIC_PARTITIONS_MAX, placement,
+};
+use quipu_protocol::proto::v1 as api;
+use tokio::time::{Instant, sleep, timeout_at};
+use uuid::Uuid;
+
+use self::describe::describe_topic;
+use crate::api::context::Context;
+use crate::api::convert;
+use crate::api::error::Error;
+use crate::api::group;
+use crate::api::log::offsets::look_up;
+use crate::api::measurements::{self, Size};
+use crate::api::page::page_size;
+use crate::peer::RequestContext;
+
+/// Names of fields. The errors of these have their own codes for Kafka clients.
+pub(crate) const PARTITIONS: &str = "partitions";
+pub(crate) const REPLICAS: &str = "replicas";
+pub(crate) const BEFORE_OFFSET: &str = "before_offset";
+/// Number of replicas of a partition if the request does not specify it.
+const REPLICAS_DEFAULT: u32 = 3;
+/// Time for which a call that created partitions waits for their leaders.
+const LEADERS_TIMEOUT: Duration = Duration::from_secs(10);
+const SEEDS_TIMEOUT: Duration = Duration::from_secs(5);
+const CHECK_INTERVAL: Duration = Duration::from_millis(20);
+
+pub(crate) async fn create(
+    context: &Context,
+    request: api::CreateTopicRequest,
+    call: RequestContext,
+) -> Result<api::CreateTopicResponse, Error> {
+    convert::check_name(&request.name)?;
+    let Created { id, topic } = create_named(context, request, call).await?;
+    let topic = match id {
+        Some(id) => describe_topic(context, id).await?,
+        None => topic,
+    };
+    Ok(api::CreateTopicResponse { topic: Some(topic) })
+}
+
+/// Creates a topic for the cluster itself, unless it exists.
+pub(crate) async fn create_internal(
+    context: &Context,
+    name: &str,
+    partition_count: u32,
+    call: RequestContext,
+) -> Result<(), Error> {
+    let name = name.to_owned();
+    let request = api::CreateTopicRequest { name, partition_count, ..Default::default() };
+    match create_named(context, request, call).await {
+        Err(Error::Metadata(Rejection::TopicExists(_))) => Ok(()),
+        created => created.map(drop),
+    }
+}
+
+/// The result of a request for a new topic.
+struct Created {
+    /// `None` if the request was only checked.
+    id: Option<Id>,
+    /// The topic that it would create.
+    topic: api::Topic,
+}
+
+async fn create_named(
+    context: &Context,
+    request: api::CreateTopicRequest,
+    call: RequestContext,
+) -> Result<Created, Error> {
+    let config = config::parse(&request.config, context.limits().topic_defaults)?;
+    let placing = context.lock_placement().await;
+    context.refresh().await;
+    wait_for_seeds(context, call.deadline).await;
+    let state = context.local_state()?;
+    let partitions = partitions_of(match request.partition_count {
+        0 => context.limits().topic_partitions,
+        requested => requested,
+    })?;
+    let replicas = replicas_of(request.replication_factor, &state)?;
+    if state.topic_named(&request.name).is_some() {
+        return Err(quipu_engine::cluster::Rejection::TopicExists(request.name).into());
+    }
+    let slots = context.node().all_replica_slots();
+    let placed = placement::place(&state, &slots, &[], partitions, replicas)?;
+    let kafka_config = config::stored_keys(&request.config);
+    config::check_stored(&kafka_config)?;
+    if request.validate_only {
+        let topic = Topic { config, kafka_config, ..Topic::default() };
+        let config = config::show(&topic);
+        let topic = api::Topic { name: request.name, config, ..api::Topic::default() };
+        return Ok(Created { id: None, topic });
+    }
+    let id = Id::default();
+    let create = CreateTopic { id, name: request.name, config, partitions: placed, kafka_config };
+    let id = propose(context, create, call.deadline).await?;
+    drop(placing);
+    // A slow node applies the command late. It must not answer that the topic does not exist.
+    let mut states = context.node().watch_state();
+    let is_applied = |state: &Arc<State>| state.topic(id).is_some() || state.is_deleted(id);
+    if timeout_at(call.deadline, states.wait_for(is_applied)).await.is_err() {
+        return Err(Error::OutcomeUnknown);
+    }
+    wait_for_leaders(context, id, 0, call.deadline).await;
+    Ok(Created { id: Some(id), topic: api::Topic::default() })
+}
+
+/// Waits until the metadata has all nodes with which a new cluster has begun, for a limited time.
+///
+/// DURABILITY: the first nodes are ready a moment before the last one. A topic would get only one replica then.
+async fn wait_for_seeds(context: &Context, deadline: Instant) {
+    let node = context.node();
+    let Some(metadata) = node.inspect_metadata().await else { return };
+    let voters = metadata.membership.voters.len();
+    let mut states = node.watch_state();
+    let has_all = states.wait_for(|state| state.nodes().len() >= voters);
+    // Then the topic gets the nodes that are there.
+    let _ = timeout_at(deadline.min(Instant::now() + SEEDS_TIMEOUT), has_all).await;
+}
+
+/// Creates a topic with a new id, and returns the id.
+async fn propose(context: &Context, create: CreateTopic, deadline: Instant) -> Result<Id, Error> {
+    loop {
+        let id = context.local_state()?.next_topic_id(Uuid::new_v4());
+        let create = CreateTopic { id, ..create.clone() };
+        match context.propose(CommandKind::CreateTopic(create)).await {
+            // Another topic was created and deleted in the meantime.
+            Err(Error::Metadata(Rejection::Stale)) if Instant::now() < deadline => {
+                context.refresh().await;
+            }
+            Err(error) if context.is_applied(&error, |state| state.topic(id).is_some()).await => {
+                return Ok(id);
+            }
+            done => return done.map(|_| id),
+        }
+    }
+}
+
+/// Waits until the partitions from `first` on have leaders, for a limited time.
+async fn wait_for_leaders(context: &Context, id: Id, first: u32, deadline: Instant) {
+    let node = context.node();
+    let end = deadline.min(Instant::now() + LEADERS_TIMEOUT);
+    let count = node.state().topic(id).map_or(0, |topic| topic.partitions.len() as u32);
+    for partition in first..count {
+        while node.leader_of(log_of(id, partition)).is_none() && Instant::now() < end {
+            sleep(CHECK_INTERVAL).await;
+        }
+    }
+}
+
+pub(crate) async fn list(
+    context: &Context,
+    request: api::ListTopicsRequest,
+    _: RequestContext,
+) -> Result<api::ListTopicsResponse, Error> {
+    context.refresh().await;
+    let state = context.latest_state().await?;
+    let measured = measurements::collect(context).await?;
+    let size = page_size(request.page_size);
+    let from = if request.page_token > request.prefix {
+        request.page_token.as_str()
+    } else {
+        request.prefix.as_str()
+    };
+    let mut found =
+        state.topics_from(from).take_while(|topic| topic.name.starts_with(&request.prefix));
+    let mut found = found.by_ref().filter(|topic| !convert::is_internal(&topic.name));
+    let stored =
+        |topic: &Topic| topic.logs().filter_map(|(log, _)| measured.size(log)).reduce(Size::plus);
+    let topics = found.by_ref().take(size).map(|topic| api::TopicSummary {
+        size_bytes: stored(topic).map(|size| size.one_replica),
+        all_replicas_bytes: stored(topic).map(|size| size.all_replicas),
+        name: topic.name.clone(),
+        id: topic.id.uuid().to_string(),
+        partition_count: topic.partitions.len() as u32,
+        replication_factor: topic
+            .partitions
+            .iter()
+            .map(|p| p.desired_replicas().len() as u32)
+            .max()
+            .unwrap_or(0),
+        owner: describe::owner_of(&state, topic),
+    });
+    let topics = topics.collect();
+    let next_page_token = found.next().map(|topic| topic.name.clone()).unwrap_or_default();
+    Ok(api::ListTopicsResponse { topics, next_page_token })
+}
+
+pub(crate) async fn alter(
+    context: &Context,
+    request: api::AlterTopicRequest,
+    call: RequestContext,
+) -> Result<api::AlterTopicResponse, Error> {
+    loop {
+        let alter = altered(context, &request).await?;
+        let id = alter.id;
+        match context.propose(CommandKind::AlterTopic(alter)).await {
+            // Another request has changed the topic in the meantime.
+            Err(Error::Metadata(Rejection::Stale)) if Instant::now() < call.deadline => {
+                context.refresh().await;
+            }
+            altered => {
+                altered?;
+                let topic = Some(describe_topic(context, id).await?);
+                return Ok(api::AlterTopicResponse { topic });
+            }
+        }
+    }
+}
+
+/// Returns the command for a new configuration.
+async fn altered(context: &Context, request: &api::AlterTopicRequest) -> Result<AlterTopic, Error> {
+    let found = context.lookup(&request.name, "").await?;
+    let Topic { id, config: previous, kafka_config: previous_kafka_config, .. } = found.topic();
+    let defaults = &context.limits().topic_defaults;
+    let config = config::reset(*previous, &request.reset, defaults)?;
+    let config = config::parse(&request.set, config)?;
+    if config.is_memory != previous.is_memory {
+        let expected = "unchanged: durability is fixed when a topic is created".to_owned();
+        return Err(Error::InvalidConfig { key: "durability".to_owned(), expected });
+    }
+    let mut kafka_config = previous_kafka_config.clone();
+    kafka_config.retain(|key, _| !request.reset.contains(key));
+    kafka_config.extend(config::stored_keys(&request.set));
+    config::check_stored(&kafka_config)?;
+    Ok(AlterTopic {
+        id: *id,
+        config,
+        previous: *previous,
+        kafka_config,
+        previous_kafka_config: previous_kafka_config.clone(),
+    })
+}
+
+/// Checks a new configuration, and changes nothing.
+///
+/// # Errors
+/// Those of [`alter`].
+pub(crate) async fn check_alter(
+    context: &Context,
+    request: &api::AlterTopicRequest,
+) -> Result<(), Error> {
+    altered(context, request).await.map(drop)
+}
+
+pub(crate) async fn add_partitions(
+    context: &Context,
+    request: api::AddPartitionsRequest,
+    call: RequestContext,
+) -> Result<api::AddPartitionsResponse, Error> {
+    let mut add = place_partitions(context, &request).await?;
+    let id = add.id;
+    let from = add.from;
+    add.additions = additions(context, &request.name, id, from, call).await?;
+    context.propose(CommandKind::AddPartitions(add)).await?;
+    wait_for_leaders(context, id, from, call.deadline).await;
+    Ok(api::AddPartitionsResponse { topic: Some(describe_topic(context, id).await?) })
+}
+
+/// Returns the [`Topic::additions`] after a new one, with the current log ends. Leaves out those whose earlier records
+/// were all deleted.
+async fn additions(
+    context: &Context,
+    name: &str,
+    id: Id,
+    count: u32,
+    call: RequestContext,
+) -> Result<Vec<PartitionAddition>, Error> {
+    let found = context.lookup(name, &id.uuid().to_string()).await?;
+    let targets = (0..count).map(|partition| {
+        (convert::OffsetSpec::Latest, group::partitions::target(found.topic(), partition))
+    });
+    let offsets = look_up(context, name, targets.collect(), call).await?;
+    let mut additions = found.topic().additions.clone();
+    let log_ends = offsets.iter().map(|found| found.offset).collect();
+    additions.push(PartitionAddition { log_ends });
+    additions.retain(|addition| {
+        let mut logs = offsets.iter().zip(&addition.log_ends);
+        logs.any(|(found, end)| found.log_start_offset < *end)
+    });
+    let first = additions.len().saturating_sub(ADDITIONS_MAX);
+    Ok(additions.split_off(first))
+}
+
+/// Returns the command that adds partitions to a topic, without [`AddPartitions::additions`]. Changes nothing.
+///
+/// # Errors
+/// Those of [`add_partitions`].
+pub(crate) async fn place_partitions(
+    context: &Context,
+    request: &api::AddPartitionsRequest,
+) -> Result<AddPartitions, Error> {
+    context.refresh().await;
+    let found = context.lookup(&request.name, "").await?;
+    let id = found.topic().id;
+    let topic = found.topic().clone();
+    if !topic.accepts_records() {
+        return Err(context.read_only_error(&request.name));
+    }
+    let from = topic.partitions.len() as u32;
+    let requested = partitions_of(request.partition_count)? as u32;
+    if requested <= from {
+        return Err(Error::field(
+            "partitions",
+            format!("more than the {from} existing ones: partitions cannot be removed"),
+        ));
+    }
+    let state = context.local_state()?;
+    let replicas = topic.partitions.iter().map(|p| p.desired_replicas().len()).max().unwrap_or(1);
+    let slots = context.node().all_replica_slots();
+    let count = (requested - from) as usize;
+    let partitions = placement::place(&state, &slots, &topic.partitions, count, replicas)?;
+    Ok(AddPartitions { id, from, partitions, additions: Vec::new() })
+}
+
+pub(crate) async fn delete(
+    context: &Context,
+    request: api::DeleteTopicRequest,
+    _: RequestContext,
+) -> Result<api::DeleteTopicResponse, Error> {
+    context.refresh().await;
+    let found = context.lookup(&request.name, &request.id).await?;
+    let id = found.topic().id;
+    context.propose(CommandKind::DeleteTopic(DeleteTopic { id })).await?;
+    Ok(api::DeleteTopicResponse { id: id.uuid().to_string() })
+}
+
+pub(crate) async fn describe(
+    context: &Context,
+    request: api::DescribeTopicRequest,
+    _: RequestContext,
+) -> Result<api::DescribeTopicResponse, Error> {
+    let id = if request.name.is_empty() {
+        let requested = convert::topic_id(&request.id)?
+            .ok_or_else(|| Error::field("name", "given, or the id"))?;
+        let id = Id::from(requested);
+        let find = || {
+            let state = context.node().state();
+            let found = state.topic(id).map(|topic| topic.id);
+            found.ok_or_else(|| Error::UnknownTopicId(request.id.clone()))
+        };
+        context.find_newest(find).await?
+    } else {
+        context.lookup(&request.name, &request.id).await?.topic().id
+    };
+    let mut topic = describe_topic(context, id).await?;
+    let measured = measurements::collect(context).await?;
+    for partition in &mut topic.partitions {
+        let size = measured.size(log_of(id, partition.index));
+        partition.size_bytes = size.map(|size| size.one_replica);
+        partition.all_replicas_bytes = size.map(|size| size.all_replicas);
+    }
+    Ok(api::DescribeTopicResponse { topic: Some(topic) })
+}
+
+fn partitions_of(requested: u32) -> Result<usize, Error> {
+    let max = TOPIC_PARTITIONS_MAX.min(PARTITIONS_MAX);
+    match requested.max(1) as usize {
+        count if count <= max => Ok(count),
+        _ => Err(Error::field(PARTITIONS, format!("1 to {max}"))),
+    }
+}
+
+pub(crate) fn replicas_of(requested: u32, state: &State) -> Result<usize, Error> {
+    match requested {
+        0 if state.nodes().len() >= REPLICAS_DEFAULT as usize => Ok(REPLICAS_DEFAULT as usize),
+        0 => Ok(1),
+        count if count as usize <= REPLICAS_MAX => Ok(count as usize),
+        _ => Err(Error::field(REPLICAS, format!("1 to {REPLICAS_MAX}"))),
+    }
+}
+
+/// The configuration of a topic in requests and responses.
+type Config = HashMap<String, String>;

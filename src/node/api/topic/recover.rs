@@ -1,0 +1,285 @@
+//! Recovers a partition that lost the majority of its replicas.
+
+use futures_util::stream::{self, StreamExt as _};
+use quipu_engine::cluster::command::{CommandKind, RecoverPartition};
+use quipu_engine::cluster::placement;
+use quipu_engine::raft::{BOOTSTRAP_INDEX, ReplicaView, Role, lost_tail_index};
+use quipu_engine::storage;
+use quipu_protocol::proto::v1::{self as api, ErrorReason};
+use quipu_protocol::types::{LogId, NodeId, ReplicaId};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::CHECK_INTERVAL;
+use crate::api::cluster::check_tls_settings;
+use crate::api::context::Context;
+use crate::api::error::Error;
+use crate::peer::RequestContext;
+
+/// Maximum number of nodes that are queried concurrently.
+const CONCURRENT_REQUESTS: usize = 16;
+
+/// Describes the copy of a partition on this node. The search for missing records ends after half
+/// of the call's time.
+///
+/// # Errors
+/// [`Error::UnknownTopic`], [`Error::UnknownPartition`], [`Error::Storage`].
+pub(crate) async fn describe_copy(
+    context: &Context,
+    request: api::DescribeCopyRequest,
+    call: RequestContext,
+) -> Result<api::DescribeCopyResponse, Error> {
+    let log = context.target(&request.topic, "", request.partition).await?.log;
+    let dir = context.node().dir().clone();
+    let until = Instant::now() + call.time_left() / 2;
+    let read = move || -> storage::Result<_> {
+        let Some(copy) = dir.find_copy(log, BOOTSTRAP_INDEX)? else { return Ok(None) };
+        let mut report = dir.inspect_copy(&copy, &mut || Instant::now() < until)?;
+        let lost_tail = lost_tail_index(&dir, log).filter(|_| !copy.is_quarantined).unwrap_or(0);
+        report.lost_entries = report.lost_entries.max(lost_tail.saturating_sub(report.last_index));
+        Ok(Some((copy, report)))
+    };
+    let Some((copy, report)) = context.check_copy(read).await?? else {
+        return Ok(api::DescribeCopyResponse::default());
+    };
+    let view = context.node().inspect_replica(log).await.unwrap_or(ReplicaView::Nothing);
+    let state = match &view {
+        _ if copy.is_quarantined => api::CopyState::Quarantined,
+        ReplicaView::Runs(_) => api::CopyState::Running,
+        ReplicaView::WaitsForRepair(_) | ReplicaView::Nothing => api::CopyState::Stopped,
+    };
+    let replica = match &view {
+        ReplicaView::Runs(replica) => Some(replica),
+        ReplicaView::WaitsForRepair(_) | ReplicaView::Nothing => None,
+    };
+    // The leader that a stopped replica knows is outdated.
+    let is_stopped = context.node().report().get(&log).is_some_and(|report| report.is_stopped);
+    let leader = replica.and_then(|replica| replica.leader).filter(|_| !is_stopped);
+    let range =
+        |range: std::ops::Range<u64>| api::OffsetRange { start: range.start, end: range.end };
+    let copy = api::PartitionCopy {
+        node: context.node().id().0,
+        state: state.into(),
+        is_leader: replica.is_some_and(|replica| replica.role == Role::Leader),
+        leader_epoch: replica.map_or(0, |replica| replica.term),
+        log_start_offset: report.log_start_offset,
+        log_end_offset: report.log_end_offset,
+        end_time_ms: report.end_time_ms,
+        missing: report.missing.into_iter().map(range).collect(),
+        checked_offset: report.checked_offset,
+        lost_entries: report.lost_entries,
+        end_leader_epoch: report.last_term,
+        end_index: report.last_index,
+        leader_node: leader.map_or(0, |leader| leader.node().0),
+    };
+    Ok(api::DescribeCopyResponse { copy: Some(copy) })
+}
+
+/// Makes the copy on one node the only replica of a partition that has no leader.
+///
+/// # Errors
+/// [`Error::Precondition`] if the partition has a leader, or if the node does not answer or has no
+/// copy. Also the errors of [`Context::propose`].
+pub(crate) async fn recover(
+    context: &Context,
+    mut request: api::RecoverPartitionRequest,
+    call: RequestContext,
+) -> Result<api::RecoverPartitionResponse, Error> {
+    context.refresh().await;
+    let target = context.target(&request.topic, "", request.partition).await?;
+    let state = context.node().state();
+    if request.node != 0 && state.node(NodeId(request.node)).is_none() {
+        return Err(Error::UnknownNode(request.node));
+    }
+    let partition = state
+        .topic(target.topic_id.into())
+        .and_then(|topic| topic.partitions.get(target.partition as usize))
+        .ok_or_else(|| Error::UnknownTopic(request.topic.clone()))?;
+    let (copies, silent_nodes) = copies(context, &request, call).await;
+    if request.node == 0 {
+        request.node = newest(&request, &copies)?;
+    }
+    let log_end_offset = check(&request, &copies, &silent_nodes)?;
+    check_tls_settings(context, partition.all_replicas().map(ReplicaId::node))?;
+    let slots = context.node().all_replica_slots();
+    let replicas =
+        placement::after_recovery(&state, &slots, partition, request.node, &silent_nodes);
+    let mut response =
+        api::RecoverPartitionResponse { copies, silent_nodes, replicas, leader_epoch: 0 };
+    if request.validate_only {
+        return Ok(response);
+    }
+    let current = context.node().leader_of(target.log).map_or(0, |leader| leader.term);
+    let epochs = response.copies.iter().map(|copy| copy.leader_epoch);
+    let leader_epoch = epochs.chain([current]).max().unwrap_or(0);
+    let recover = RecoverPartition {
+        id: target.topic_id.into(),
+        partition: target.partition,
+        replicas: partition.all_replicas().map(|replica| replica.0).collect(),
+        nodes: response.replicas.clone(),
+        leader_epoch,
+        log_end_offset,
+    };
+    context.propose(CommandKind::RecoverPartition(recover)).await?;
+    response.leader_epoch = wait_for_leader(context, target.log, leader_epoch, call.deadline).await;
+    Ok(response)
+}
+
+/// Returns the node with the newest copy, preferably one that lacks nothing.
+///
+/// DURABILITY: an acknowledged record is in every copy whose last entry has a higher term, or the same
+/// term and a higher index. This is the rule by which Raft elects leaders.
+fn newest(
+    request: &api::RecoverPartitionRequest,
+    copies: &[api::PartitionCopy],
+) -> Result<u64, Error> {
+    let api::RecoverPartitionRequest { topic, partition, .. } = request;
+    let is_whole = |copy: &api::PartitionCopy| copy.missing.is_empty() && copy.lost_entries == 0;
+    let newest =
+        copies.iter().max_by_key(|copy| (copy.end_leader_epoch, copy.end_index, is_whole(copy)));
+    let newest = newest.ok_or_else(|| {
+        Error::Precondition(format!("no node that answers has a copy of {topic}/{partition}"))
+    })?;
+    if !is_whole(newest) {
+        return Err(Error::Precondition(format!(
+            "the newest copy of {topic}/{partition}, on node {}, lacks records; select a node",
+            newest.node
+        )));
+    }
+    Ok(newest.node)
+}
+
+/// Checks that the partition may continue from the copy on the requested node. Returns the offset
+/// at which this copy ends.
+fn check(
+    request: &api::RecoverPartitionRequest,
+    copies: &[api::PartitionCopy],
+    silent_nodes: &[u64],
+) -> Result<u64, Error> {
+    let api::RecoverPartitionRequest { topic, partition, node, .. } = request;
+    // DURABILITY: this node may be the only one that does not reach the leader.
+    if let Some(copy) = copies.iter().find(|copy| copy.leader_node != 0) {
+        return Err(Error::Precondition(format!(
+            "{topic}/{partition} has a leader on node {} and needs no recovery",
+            copy.leader_node
+        )));
+    }
+    if silent_nodes.contains(node) {
+        let text =
+            format!("node {node} does not answer; start it, or use the copy of another node");
+        return Err(Error::Precondition(text));
+    }
+    let copy = copies.iter().find(|copy| copy.node == *node);
+    let copy = copy.ok_or_else(|| {
+        let nodes: Vec<String> = copies.iter().map(|copy| copy.node.to_string()).collect();
+        let others = if nodes.is_empty() {
+            "no other node that answered has one".to_owned()
+        } else {
+            format!("use one of the nodes that have one: {}", nodes.join(", "))
+        };
+        Error::Precondition(format!("node {node} has no copy of {topic}/{partition}; {others}"))
+    })?;
+    Ok(copy.log_end_offset)
+}
+
+/// Collects the copies of all nodes. Returns the copies, and the nodes that did not answer.
+async fn copies(
+    context: &Context,
+    request: &api::RecoverPartitionRequest,
+    call: RequestContext,
+) -> (Vec<api::PartitionCopy>, Vec<u64>) {
+    let state = context.node().state();
+    let nodes: Vec<u64> = state.nodes().map(|node| node.id).collect();
+    let requests = stream::iter(nodes).map(|node| async move {
+        // The rest of the time is reserved for the recovery itself.
+        let request =
+            timeout(call.time_left() * 3 / 4, copy_on(context, NodeId(node), request, call));
+        (node, request.await)
+    });
+    let responses: Vec<_> = requests.buffered(CONCURRENT_REQUESTS).collect().await;
+    let mut copies = Vec::new();
+    let mut silent_nodes = Vec::new();
+    for (node, found) in responses {
+        match found {
+            Ok(Ok(found)) => copies.extend(found.copy),
+            Ok(Err(error)) => {
+                tracing::info!(node, %error, "cannot get a node's copy of a partition");
+                silent_nodes.push(node);
+            }
+            Err(_) => silent_nodes.push(node),
+        }
+    }
+    (copies, silent_nodes)
+}
+
+async fn copy_on(
+    context: &Context,
+    node: NodeId,
+    request: &api::RecoverPartitionRequest,
+    call: RequestContext,
+) -> Result<api::DescribeCopyResponse, Error> {
+    let topic = request.topic.clone();
+    let describe = api::DescribeCopyRequest { topic, partition: request.partition };
+    if node == context.node().id() {
+        return describe_copy(context, describe, call).await;
+    }
+    loop {
+        match context.forward(node, describe.clone(), call).await {
+            // The node runs. Without its answer, its copy would be ignored, and the partition would
+            // continue with fewer replicas.
+            Err(error) if error.reason() == Some(ErrorReason::NodeStarting) => {
+                sleep(CHECK_INTERVAL).await;
+            }
+            response => return response,
+        }
+    }
+}
+
+/// Waits until a partition has a leader in a later epoch. Returns that epoch, or 0 if the time is
+/// over.
+async fn wait_for_leader(
+    context: &Context,
+    log: LogId,
+    leader_epoch: u64,
+    deadline: Instant,
+) -> u64 {
+    while Instant::now() < deadline {
+        let leader = context.node().leader_of(log);
+        if let Some(leader) = leader.filter(|leader| leader.term > leader_epoch) {
+            return leader.term;
+        }
+        sleep(CHECK_INTERVAL).await;
+    }
+    0
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn copy(node: u64, end_leader_epoch: u64, end_index: u64) -> api::PartitionCopy {
+        api::PartitionCopy { node, end_leader_epoch, end_index, ..Default::default() }
+    }
+
+    #[test]
+    fn the_newest_copy_is_preferably_a_whole_one() {
+        let request = api::RecoverPartitionRequest::default();
+        let newest = |copies: &[api::PartitionCopy]| newest(&request, copies).ok();
+        assert_eq!(newest(&[copy(1, 2, 9), copy(2, 3, 5), copy(3, 3, 4)]), Some(2));
+        let damaged = |of: api::PartitionCopy| api::PartitionCopy {
+            missing: vec![api::OffsetRange { start: 0, end: 1 }],
+            ..of
+        };
+        assert_eq!(newest(&[copy(1, 3, 5), damaged(copy(2, 3, 5))]), Some(1));
+        assert_eq!(newest(&[copy(1, 3, 5), damaged(copy(2, 3, 6))]), None, "the operator decides");
+    }
+
+    /// Only the node that serves the call may have lost its connection to the leader.
+    #[test]
+    fn a_partition_whose_leader_a_replica_knows_is_not_recovered() {
+        let request = api::RecoverPartitionRequest { node: 3, ..Default::default() };
+        let mut copies = [copy(2, 1, 1), copy(3, 1, 1)];
+        assert!(check(&request, &copies, &[1]).is_ok());
+        copies[0].leader_node = 1;
+        assert!(matches!(check(&request, &copies, &[1]), Err(Error::Precondition(_))));
+    }
+}

@@ -1,0 +1,290 @@
+//! Write: a whole transaction in one call.
+//!
+//! The node that gets the call runs the transaction: it begins it at the coordinator, stores the records and holds the other
+//! changes in their partitions, decides, and sends the outcome to the partitions.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, PoisonError};
+
+use futures_util::future::join_all;
+use quipu_engine::partition::{
+    Command, Finish, HoldOffset, HoldRecords, OffsetCommit, ProducerEpoch, SettleRecords, Step,
+    Write,
+};
+use quipu_protocol::proto::internal::{Coordinated, TransactionRef};
+use quipu_protocol::proto::v1::{
+    ErrorReason, ProduceRequest, WriteRequest, WriteResponse, WrittenBatch,
+};
+use quipu_protocol::types::{Id, LogId, sequence_after};
+use uuid::Uuid;
+
+use super::coordinator::{coordinate, coordinator_of, deliver, deliver_soon};
+use crate::api::Error;
+use crate::api::context::Context;
+use crate::api::convert::check_name;
+use crate::api::counters::add;
+use crate::api::group::commands::execute_in_generation;
+use crate::api::group::offsets::{CheckedCommits, check_commits};
+use crate::api::limits::NAMED_PARTITIONS_MAX;
+use crate::api::log::by_key::requests_of;
+use crate::api::log::produce::{ValidatedRequest, check, store};
+use crate::api::queue::settle::finishing;
+use crate::peer::RequestContext;
+
+/// Time after which the transaction of a call is aborted if its node does not answer.
+const TIMEOUT_MS: u64 = 5_000;
+
+/// The names under which a node runs calls without a writer, each with its last number. A call takes one of them, so that
+/// their number is that of the calls at a time.
+#[derive(Debug, Default)]
+pub(crate) struct Writers(Mutex<Vec<(String, u64)>>);
+
+impl Writers {
+    fn take(&self) -> (String, u64) {
+        let free = self.0.lock().unwrap_or_else(PoisonError::into_inner).pop();
+        let (name, number) =
+            free.unwrap_or_else(|| (format!("__quipu.{}", Uuid::new_v4().simple()), 0));
+        (name, number + 1)
+    }
+
+    fn put(&self, writer: (String, u64)) {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).push(writer);
+    }
+}
+
+/// The changes of a transaction, after all checks that need no log.
+#[derive(Debug, Default)]
+struct Changes {
+    /// The batches, each with the name of its topic.
+    batches: Vec<(String, ValidatedRequest)>,
+    offsets: Vec<(LogId, OffsetCommit)>,
+    finished: Vec<(LogId, SettleRecords)>,
+}
+
+/// Serves a Write call. `user` is empty on a cluster without users.
+pub(crate) async fn write(
+    context: &Context,
+    request: WriteRequest,
+    user: String,
+    call: RequestContext,
+) -> Result<WriteResponse, Error> {
+    let own = request.writer.is_empty();
+    if own && request.number != 0 {
+        return Err(Error::field("number", "0, because `writer` is missing"));
+    }
+    if !own {
+        check_name(&request.writer)?;
+    }
+    let (name, number) =
+        if own { context.writers().take() } else { (request.writer.clone(), request.number) };
+    let user = if own { String::new() } else { user };
+    let checked = Changes::check(context, request, (&name, number), call).await;
+    // Runs to the end even if the client disconnects. Otherwise, readers would wait until the partitions have asked.
+    let context = context.clone();
+    let written = tokio::spawn(async move {
+        let written =
+            async { run(&context, checked?, user, (name.clone(), number), call).await }.await;
+        if own {
+            context.writers().put((name, number));
+        }
+        written
+    });
+    written.await.map_err(|_| Error::Unexpected("a transaction has ended early"))?
+}
+
+impl Changes {
+    async fn check(
+        context: &Context,
+        request: WriteRequest,
+        (writer, number): (&str, u64),
+        call: RequestContext,
+    ) -> Result<Self, Error> {
+        let mut changes = Self::default();
+        for (n, mut records) in request.records.into_iter().enumerate() {
+            check_records(&records)?;
+            // The records without a key go to the same partition if the call is repeated.
+            records.message_id = format!("{writer}/{number}/{n}");
+            if records.partition.is_some() {
+                records.message_id.clear();
+            }
+            for request in requests_of(context, records).await? {
+                let topic = request.topic.clone();
+                changes.batches.push((topic, check(context, request).await?));
+            }
+        }
+        for request in &request.offsets {
+            let is_member = !request.member_id.is_empty();
+            if is_member && request.offsets.iter().any(|offset| offset.generation == 0) {
+                // Otherwise, a member that has lost its partition and got it again could store results twice.
+                return Err(Error::field("offsets.generation", "that of the assignment"));
+            }
+            let CheckedCommits { group, member, commits } =
+                check_commits(context, request, call).await?;
+            for commit in commits {
+                let commit = commit?;
+                changes.offsets.push((commit.log, commit.of(group.id, member)));
+            }
+        }
+        let receipts: Vec<_> = request.acks.into_iter().flat_map(|ack| ack.receipts).collect();
+        if !receipts.is_empty() {
+            changes.finished = finishing(context, receipts).await?;
+        }
+        match changes.logs().len() {
+            0 => Err(Error::field("records", "given, or `offsets` or `acks`")),
+            1..=NAMED_PARTITIONS_MAX => Ok(changes),
+            _ => {
+                let expected = format!("for at most {NAMED_PARTITIONS_MAX} partitions");
+                Err(Error::field("records", expected))
+            }
+        }
+    }
+
+    /// Returns the logs of all partitions that take part.
+    fn logs(&self) -> Vec<Id> {
+        let batches = self.batches.iter().map(|(_, batch)| batch.target.log);
+        let offsets = self.offsets.iter().map(|(log, _)| *log);
+        let finished = self.finished.iter().map(|(log, _)| *log);
+        let mut logs: Vec<LogId> = batches.chain(offsets).chain(finished).collect();
+        logs.sort_unstable();
+        logs.dedup();
+        logs.into_iter().map(Id::from).collect()
+    }
+
+    /// Describes the stored batches for the client.
+    fn respond(&self, offsets: &[u64], is_repeated: bool) -> WriteResponse {
+        let written =
+            |((topic, batch), base_offset): (&(String, ValidatedRequest), &u64)| WrittenBatch {
+                topic: topic.clone(),
+                partition: batch.target.partition,
+                base_offset: *base_offset,
+                record_count: batch.batch.header.record_count,
+            };
+        let batches = self.batches.iter().zip(offsets).map(written).collect();
+        WriteResponse { batches, is_repeated }
+    }
+}
+
+/// Rejects fields that have no meaning in a transaction.
+fn check_records(request: &ProduceRequest) -> Result<(), Error> {
+    let unused = "missing in a transaction";
+    if request.acks != 0 {
+        return Err(Error::field("records.acks", unused));
+    }
+    if request.producer.is_some() {
+        return Err(Error::field("records.producer", unused));
+    }
+    if !request.message_id.is_empty() {
+        return Err(Error::field("records.message_id", unused));
+    }
+    Ok(())
+}
+
+async fn run(
+    context: &Context,
+    mut changes: Changes,
+    user: String,
+    (id, number): (String, u64),
+    call: RequestContext,
+) -> Result<WriteResponse, Error> {
+    let coordinator = coordinator_of(context, &id, call).await?;
+    let write = Write { id, user, number, log_ids: changes.logs(), timeout_ms: TIMEOUT_MS };
+    let begun = loop {
+        let step = Step::Write(write.clone());
+        let begun: Coordinated = coordinate(context, coordinator, step, call).await?;
+        if begun.number != 0 {
+            break begun;
+        }
+        let ended = begun.ended.unwrap_or_default();
+        if begun.is_repeated {
+            deliver_soon(context, coordinator, ended).await;
+            return Ok(changes.respond(&begun.offsets, true));
+        }
+        // A partition has not learned the outcome of the last transaction yet.
+        if !deliver(context, coordinator, ended, call).await && call.time_left().is_zero() {
+            return Err(Error::NoLeader);
+        }
+    };
+    let Coordinated { producer_id, producer_epoch, number, .. } = begun;
+    let transaction = TransactionRef {
+        producer_id,
+        producer_epoch,
+        number,
+        coordinator_id: Some(coordinator.into()),
+    };
+    let stored = changes.apply(context, transaction, call).await;
+    let producer = ProducerEpoch { producer_id, producer_epoch };
+    // DURABILITY: a commit is final, so all partitions have stored their part before it.
+    let is_committed = stored.is_ok();
+    let offsets = stored.as_ref().map(Clone::clone).unwrap_or_default();
+    let finish = Finish { producer, number, is_committed, offsets, sender: None };
+    let finished = coordinate(context, coordinator, Step::Finish(finish), call).await;
+    if !is_committed {
+        add(&context.counters().transactions_aborted, 1);
+        if let Ok(Coordinated { ended: Some(ended), .. }) = finished {
+            deliver_soon(context, coordinator, ended).await;
+        }
+        return Err(stored.err().unwrap_or(Error::NoLeader));
+    }
+    let offsets = stored?;
+    let ended = match finished {
+        // Another call of the writer has begun. An earlier attempt to commit this one can have succeeded before.
+        Err(error) if error.reason() == Some(ErrorReason::ProducerFenced) => {
+            return Err(Error::OutcomeUnknown);
+        }
+        finished => finished?.ended.unwrap_or_default(),
+    };
+    add(&context.counters().transactions_committed, 1);
+    deliver_soon(context, coordinator, ended).await;
+    Ok(changes.respond(&offsets, false))
+}
+
+impl Changes {
+    /// Stores the records, and holds the other changes. Returns the first offset of each batch.
+    async fn apply(
+        &mut self,
+        context: &Context,
+        transaction: TransactionRef,
+        call: RequestContext,
+    ) -> Result<Vec<u64>, Error> {
+        let mut by_log: BTreeMap<LogId, (u32, Vec<usize>)> = BTreeMap::new();
+        for (n, (_, batch)) in self.batches.iter_mut().enumerate() {
+            let (sequence, batches) = by_log.entry(batch.target.log).or_default();
+            batch.add_to(transaction, *sequence);
+            *sequence = sequence_after(*sequence, batch.batch.header.record_count);
+            batches.push(n);
+        }
+        let batches = &self.batches;
+        // The batches of a partition are stored one after the other.
+        let store_all = by_log.into_values().map(|(_, numbers)| async move {
+            let mut stored = Vec::with_capacity(numbers.len());
+            for n in numbers {
+                stored.push((n, store(context, &batches[n].1, call).await?.base_offset));
+            }
+            Ok::<_, Error>(stored)
+        });
+        let mut held: BTreeMap<Id, Vec<(LogId, Command)>> = BTreeMap::new();
+        for (log, commit) in &self.offsets {
+            let commit = commit.clone();
+            let group = commit.group;
+            let hold = HoldOffset { transaction, commit, creates_group: false };
+            held.entry(group).or_default().push((*log, Command::HoldOffset(hold)));
+        }
+        for (log, finish) in &self.finished {
+            let hold = HoldRecords { transaction, finish: finish.clone() };
+            held.entry(finish.group).or_default().push((*log, Command::HoldRecords(hold)));
+        }
+        let hold_all = held.into_iter().map(|(group, commands)| async move {
+            let held = execute_in_generation(context, group, commands, call).await;
+            held.into_iter().try_for_each(|held| held.map(drop))
+        });
+        let (stored, held) = tokio::join!(join_all(store_all), join_all(hold_all));
+        held.into_iter().collect::<Result<(), Error>>()?;
+        let mut offsets = vec![0; self.batches.len()];
+        for stored in stored {
+            for (n, offset) in stored? {
+                offsets[n] = offset;
+            }
+        }
+        Ok(offsets)
+    }
+}

@@ -1,0 +1,153 @@
+//! Derives values from other keys, and checks that the keys agree.
+
+use std::net::SocketAddr;
+use std::thread::available_parallelism;
+
+use quipu_protocol::tls::TlsMode;
+use quipu_protocol::types::NodeId;
+
+use super::error::ConfigError;
+use super::key::{DefaultValue, Key, Value};
+use super::load::{ConfigBuilder, find};
+use super::table::KEYS;
+
+/// Derives the values of keys that are not set, and checks the configuration as a whole. Adds the
+/// problems to those of `layers`.
+pub(super) fn complete(layers: &mut ConfigBuilder) {
+    derive_addresses(layers);
+    derive_shards(layers);
+    require(layers);
+    // Invalid values would cause misleading conflicts.
+    if layers.problems.is_empty() {
+        check_cluster(layers);
+        check_addresses(layers);
+        check_tls(layers);
+        check_heartbeats(layers);
+    }
+}
+
+fn derive_addresses(layers: &mut ConfigBuilder) {
+    let config = &mut layers.config;
+    let advertise = config.advertise.is_empty().then(|| config.listen.to_string());
+    let peer_advertise = config.peer_advertise.is_empty().then(|| config.peer_listen.to_string());
+    if let Some(address) = advertise {
+        config.advertise.clone_from(&address);
+        layers.derive("advertise", Value::Text(address));
+    }
+    if let Some(address) = peer_advertise {
+        layers.config.peer_advertise.clone_from(&address);
+        layers.derive("peer_advertise", Value::Text(address));
+    }
+}
+
+fn derive_shards(layers: &mut ConfigBuilder) {
+    if layers.config.shards == 0 {
+        let shards = available_parallelism().map_or(1, |cores| cores.get().min(256));
+        layers.config.shards = shards;
+        layers.derive("shards", Value::Number(shards as u64));
+    }
+}
+
+fn require(layers: &mut ConfigBuilder) {
+    let is_required = |key: &&Key| matches!(key.fallback, DefaultValue::Required(_));
+    for key in KEYS.iter().filter(is_required) {
+        let was_refused = |problem: &ConfigError| match problem {
+            ConfigError::InvalidValue { key: refused, .. } => *refused == key.name,
+            _ => false,
+        };
+        let is_set = layers.setting(key.name).value.is_some();
+        if !is_set && !layers.problems.iter().any(was_refused) {
+            layers.problems.push(ConfigError::Missing {
+                key: key.name,
+                flag: key.flag(),
+                variable: key.variable(),
+            });
+        }
+    }
+}
+
+fn check_cluster(layers: &mut ConfigBuilder) {
+    let own = layers.config.node_id;
+    let is_own = |(node, _): &(NodeId, String)| *node == own;
+    if layers.config.join {
+        if layers.config.seeds.iter().all(is_own) {
+            let why = format!("with join, list at least one node other than this node, {own}");
+            conflict(layers, "seeds", why);
+        }
+    } else if !layers.config.seeds.iter().any(is_own) {
+        let why = format!(
+            "node {own}, this node, is missing. List all nodes that create the cluster, or set join \
+             to add this node to an existing cluster"
+        );
+        conflict(layers, "seeds", why);
+    }
+}
+
+fn check_addresses(layers: &mut ConfigBuilder) {
+    let config = &layers.config;
+    let http_listen = config.http_listen.map(|address| ("http_listen", address));
+    let of: Vec<_> = [("listen", config.listen), ("peer_listen", config.peer_listen)]
+        .into_iter()
+        .chain(http_listen)
+        .collect();
+    for (n, (name, address)) in of.iter().enumerate() {
+        let same = of[..n].iter().find(|(_, other)| collide(*address, *other));
+        if let Some((other, other_address)) = same {
+            conflict(layers, name, format!("{other} already uses {other_address}"));
+        }
+    }
+    let advertised = [
+        ("advertise", layers.config.advertise.clone()),
+        ("peer_advertise", layers.config.peer_advertise.clone()),
+    ];
+    for (name, text) in advertised {
+        let address = text.parse::<SocketAddr>().ok();
+        if address.is_some_and(|address| address.ip().is_unspecified()) {
+            let why = "set it to an address that others can reach";
+            conflict(layers, name, why.to_owned());
+        }
+    }
+}
+
+/// Checks that a node without TLS serves only its own machine, unless the configuration says otherwise.
+fn check_tls(layers: &mut ConfigBuilder) {
+    let config = &layers.config;
+    let why = match (config.tls.dir.is_some(), config.tls.mode) {
+        (true, TlsMode::Off) => "remove tls.dir, which has no effect then",
+        (false, TlsMode::Optional) => "set tls.dir, too: see `quipu keygen --help`",
+        (false, TlsMode::Required) => {
+            let addresses = [("listen", config.listen), ("peer_listen", config.peer_listen)];
+            for (name, address) in addresses {
+                if !address.ip().to_canonical().is_loopback() {
+                    let why = "other machines could do everything. Set tls.dir, see `quipu keygen --help`; \
+                               or set tls.mode to off in a network that you trust";
+                    conflict(layers, name, why.to_owned());
+                }
+            }
+            return;
+        }
+        (true, TlsMode::Required | TlsMode::Optional) | (false, TlsMode::Off) => return,
+    };
+    conflict(layers, "tls.mode", why.to_owned());
+}
+
+fn collide(a: SocketAddr, b: SocketAddr) -> bool {
+    let is_any = a.ip().is_unspecified() || b.ip().is_unspecified();
+    a.port() == b.port() && a.port() != 0 && (is_any || a.ip() == b.ip())
+}
+
+fn check_heartbeats(layers: &mut ConfigBuilder) {
+    let raft = &layers.config.raft;
+    if raft.heartbeat_interval > raft.election_timeout / 2 {
+        let why = "the maximum is half of raft.election_timeout";
+        conflict(layers, "raft.heartbeat_interval", why.to_owned());
+    }
+}
+
+fn conflict(layers: &mut ConfigBuilder, name: &str, why: String) {
+    let key = find(name).expect("checks use keys of the table");
+    let setting = layers.setting(name);
+    let value = setting.value.as_ref().map_or("not set".to_owned(), Value::to_string);
+    let origin = setting.origin.clone();
+    layers.problems.push(ConfigError::Conflict { key: key.name, value, origin, why });
+}

@@ -1,0 +1,116 @@
+//! The typed form of the configuration.
+
+use std::net::{Ipv4Addr, SocketAddr};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use quipu_engine::partition::CompactionConfig;
+use quipu_engine::raft;
+use quipu_engine::storage;
+use quipu_engine::telemetry::tracing::Log;
+use quipu_protocol::tls::TlsConfig;
+use quipu_protocol::types::NodeId;
+
+use super::load;
+use crate::api;
+use crate::kafka;
+
+/// The configuration of a server. `table.rs` describes the keys that set the fields.
+///
+/// * Every value is within the range of its key, and no key contradicts another.
+/// * Derived values are filled in.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ServerConfig {
+    /// This node.
+    pub node_id: NodeId,
+    /// The directory of the logs.
+    pub data_dir: PathBuf,
+    /// The address for clients. Port 0 takes any free port.
+    pub listen: SocketAddr,
+    /// The address for other nodes. Port 0 takes any free port.
+    pub peer_listen: SocketAddr,
+    /// The address for metrics and health; `None` disables it.
+    pub http_listen: Option<SocketAddr>,
+    /// The address for clients to connect to: `host:port`. Port 0 means the port of `listen`.
+    pub advertise: String,
+    /// The address for other nodes to connect to. Port 0 means the port of `peer_listen`.
+    pub peer_advertise: String,
+    /// With `join`, nodes of the existing cluster; otherwise all nodes that create it.
+    pub seeds: Vec<(NodeId, String)>,
+    /// Join an existing cluster instead of creating one.
+    pub join: bool,
+    /// The rack or availability zone; empty for none.
+    pub rack: String,
+    /// The time for which a node without data and without other seeds waits for the nodes of its former cluster. No
+    /// key sets it.
+    pub discovery_time: Duration,
+    /// Threads that run partition replicas.
+    pub shards: usize,
+    /// Memory for uncommitted appends.
+    pub append_buffer_bytes: u32,
+    /// The maximum time for which a node that stops waits for other replicas, transfers leaderships and lets clients go.
+    pub drain_timeout: Duration,
+    /// The time between two runs of retention. No key sets it.
+    pub retention_interval: Duration,
+    /// Compaction by key.
+    pub compaction: CompactionConfig,
+    /// The time in which every segment is read once.
+    pub scrub_interval: Duration,
+    /// The maximum number of connections to `http_listen`.
+    pub http_connections_max: usize,
+    /// TLS with clients and other nodes.
+    pub tls: TlsConfig,
+    /// Logging.
+    pub log: Log,
+    /// Storage.
+    pub storage: storage::Config,
+    /// Replication.
+    pub raft: raft::Config,
+    /// Limits of clients.
+    pub limits: api::Limits,
+    /// Kafka clients.
+    pub kafka: kafka::Config,
+    /// HTTP on the port for clients.
+    pub is_web_enabled: bool,
+}
+
+impl ServerConfig {
+    /// Returns a placeholder whose fields the setters overwrite.
+    pub(super) fn blank() -> Self {
+        let nowhere = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
+        Self {
+            node_id: NodeId(0),
+            data_dir: PathBuf::new(),
+            listen: nowhere,
+            peer_listen: nowhere,
+            http_listen: None,
+            advertise: String::new(),
+            peer_advertise: String::new(),
+            seeds: Vec::new(),
+            join: false,
+            rack: String::new(),
+            discovery_time: Duration::from_secs(2),
+            shards: 0,
+            append_buffer_bytes: 0,
+            drain_timeout: Duration::ZERO,
+            retention_interval: Duration::from_secs(10),
+            compaction: CompactionConfig::default(),
+            scrub_interval: Duration::ZERO,
+            http_connections_max: 0,
+            tls: TlsConfig::default(),
+            log: Log::default(),
+            storage: storage::Config::default(),
+            raft: raft::Config::default(),
+            limits: api::Limits::default(),
+            kafka: kafka::Config { is_enabled: false, creates_topics: false },
+            is_web_enabled: false,
+        }
+    }
+}
+
+impl Default for ServerConfig {
+    /// Returns the configuration of node 1, alone in its cluster, with all defaults.
+    fn default() -> Self {
+        load::single_node()
+    }
+}

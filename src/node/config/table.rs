@@ -1,0 +1,332 @@
+//! The table of all configuration keys.
+
+use std::time::Duration;
+
+use quipu_engine::telemetry::tracing::LogFormat;
+use quipu_protocol::tls::TlsMode;
+use quipu_protocol::types::NodeId;
+
+use super::key::DefaultValue::{Derived, Required, Text};
+use super::key::{DefaultValue, Key, Kind, Set};
+
+const MIB: u64 = 1 << 20;
+const GIB: u64 = 1 << 30;
+const TIB: u64 = 1 << 40;
+
+const SECOND: u64 = 1000;
+const MINUTE: u64 = 60 * SECOND;
+const HOUR: u64 = 60 * MINUTE;
+/// 365.25 days.
+const YEAR: u64 = 8766 * HOUR;
+
+/// Every key, section by section.
+pub static KEYS: &[Key] = &[
+    // The node and its cluster.
+    key(
+        "node_id",
+        Required("1"),
+        count(1, NodeId::MAX, |c, v| c.node_id = NodeId(v)),
+        "Id of this node, unique in the cluster. Never give it to another node",
+    ),
+    key(
+        "data_dir",
+        Required("/var/lib/quipu"),
+        Kind::Directory(|c, v| c.data_dir = v),
+        "Data directory",
+    ),
+    key(
+        "seeds",
+        Required("1@127.0.0.1:7501"),
+        Kind::Seeds(|c, v| c.seeds = v),
+        "Nodes that create the cluster, this node included; the same list on each of them. With \
+         join: some nodes of the existing cluster",
+    ),
+    key(
+        "join",
+        Text("false"),
+        Kind::Switch(|c, v| c.join = v),
+        "Join the existing cluster of the seeds instead of creating one",
+    ),
+    key(
+        "rack",
+        Text(""),
+        Kind::Label(|c, v| c.rack = v),
+        "Rack or availability zone of this node. The replicas of a partition are spread over racks",
+    ),
+    // Addresses.
+    key(
+        "listen",
+        Text("127.0.0.1:7401"),
+        Kind::Address(|c, v| c.listen = v),
+        "Address for clients: gRPC, Kafka and HTTP",
+    ),
+    key(
+        "peer_listen",
+        Text("127.0.0.1:7501"),
+        Kind::Address(|c, v| c.peer_listen = v),
+        "Address for other nodes (gRPC)",
+    ),
+    key(
+        "http_listen",
+        Text("127.0.0.1:7601"),
+        Kind::Address(|c, v| c.http_listen = Some(v)),
+        "Address of /metrics, /healthz and /readyz (HTTP)",
+    ),
+    key(
+        "advertise",
+        Derived("listen", "log-1.example.org:7401"),
+        Kind::Endpoint(|c, v| c.advertise = v),
+        "Address at which clients reach this node",
+    ),
+    key(
+        "peer_advertise",
+        Derived("peer_listen", "log-1.example.org:7501"),
+        Kind::Endpoint(|c, v| c.peer_advertise = v),
+        "Address at which other nodes reach this node",
+    ),
+    // Resources.
+    key(
+        "shards",
+        Derived("one for each core", "4"),
+        count(1, 256, |c, v| c.shards = v as usize),
+        "Number of threads that run partition replicas",
+    ),
+    key(
+        "append_buffer_size",
+        Text("256MiB"),
+        size(8 * MIB, 3 * GIB, |c, v| c.append_buffer_bytes = v as u32),
+        "Memory for appends that are not committed yet; at most an eighth of the machine's or the \
+         container's memory. Further ones fail with OVERLOADED. Links use up to half as much in addition",
+    ),
+    key(
+        "client_memory_size",
+        Text("1GiB"),
+        size(32 * MIB, 6 * GIB, |c, v| c.limits.client_memory_bytes = v as usize),
+        "Memory for all else that the node holds for clients: requests that arrive, and responses that \
+         they have not read; at most an eighth of the machine's or the container's memory. If clients need \
+         more, the node closes the connections that have held the most for longest",
+    ),
+    key(
+        "drain_timeout",
+        Text("30s"),
+        time(0, HOUR, |c, v| c.drain_timeout = v),
+        "Maximum time for which a node that stops waits for replicas on other nodes, transfers its \
+         leaderships and lets its clients go. A second signal stops it at once",
+    ),
+    key(
+        "log.level",
+        Text("info"),
+        Kind::Filter(|c, v| c.log.level = v),
+        "Log level. The log goes to standard error",
+    ),
+    key(
+        "log.format",
+        Text("text"),
+        Kind::Word { allowed: &["text", "json"], set: |c, v| c.log.format = log_format(&v) },
+        "Log format",
+    ),
+    key(
+        "tls.dir",
+        Derived("no TLS", "/etc/quipu/tls"),
+        Kind::Directory(|c, v| c.tls.dir = Some(v)),
+        "Directory with cluster.key, which `quipu keygen tls` creates and all nodes need. The node then \
+         accepts only TLS on `listen`, and on `peer_listen` only nodes with the same key",
+    ),
+    key(
+        "tls.mode",
+        Text("required"),
+        Kind::Word {
+            allowed: &["required", "optional", "off"],
+            set: |c, v| c.tls.mode = tls_mode(&v),
+        },
+        "With required, a node without tls.dir listens only for its own machine. With optional, it also \
+         accepts and opens connections without TLS, while a running cluster changes to TLS. With off, every \
+         client that reaches a port can do everything: only for networks that you trust",
+    ),
+    key(
+        "kafka.enabled",
+        Text("true"),
+        Kind::Switch(|c, v| c.kafka.is_enabled = v),
+        "Also serve Kafka clients on `listen`. With TLS, they log in with SASL_SSL, PLAIN, and the name and \
+         the token of a user",
+    ),
+    key(
+        "kafka.auto_create_topics",
+        Text("false"),
+        Kind::Switch(|c, v| c.kafka.creates_topics = v),
+        "Create the topics that Kafka clients name, with the defaults",
+    ),
+    key(
+        "web.enabled",
+        Text("true"),
+        Kind::Switch(|c, v| c.is_web_enabled = v),
+        "Also serve HTTP on `listen`: the console, calls as JSON, and records",
+    ),
+    key(
+        "topics.partitions",
+        Text("1"),
+        count(1, 10_000, |c, v| c.limits.topic_partitions = v as u32),
+        "Number of partitions of new topics that are created without one. Set it to the same value \
+         on all nodes",
+    ),
+    key(
+        "topics.retention_time",
+        Text("0"),
+        time(0, 100 * YEAR, |c, v| {
+            c.limits.topic_defaults.retention_ms = Some(v.as_millis() as u64).filter(|ms| *ms > 0);
+        }),
+        "Retention time of new topics that are created without one; 0 for no limit. Set it to the \
+         same value on all nodes",
+    ),
+    key(
+        "topics.retention_size",
+        Text("0"),
+        size(0, TIB, |c, v| {
+            c.limits.topic_defaults.retention_bytes = Some(v).filter(|bytes| *bytes > 0);
+        }),
+        "Maximum size of a partition in new topics that are created without one; 0 for no limit. Set \
+         it to the same value on all nodes",
+    ),
+    key(
+        "storage.segment_size",
+        Text("64MiB"),
+        size(MIB, GIB, |c, v| c.storage.segment_bytes = v),
+        "Size of a segment file. Retention deletes whole segments. Partitions of a topic with \
+         retention_bytes use smaller segments: a quarter of that limit, but at least 1MiB",
+    ),
+    key(
+        "storage.open_segments_max",
+        Text("4096"),
+        count(16, 60_000, |c, v| c.storage.open_segments_max = v as usize),
+        "Maximum number of open segment files. A low limit of open files reduces it",
+    ),
+    key(
+        "storage.disk_free_limit",
+        Text("256MiB"),
+        size(0, TIB, |c, v| c.storage.disk_free_limit_bytes = v),
+        "Minimum free disk space. Appends that would leave less fail with DISK_FULL",
+    ),
+    key(
+        "storage.emergency_reserve",
+        Text("64MiB"),
+        size(0, 16 * GIB, |c, v| c.storage.emergency_reserve_bytes = v),
+        "Disk space that is reserved for votes and other small writes on a full disk",
+    ),
+    key(
+        "storage.scrub_interval",
+        Text("14days"),
+        time(SECOND, 365 * 24 * HOUR, |c, v| c.scrub_interval = v),
+        "Time in which every segment is read once to find damage while other replicas can repair it",
+    ),
+    key(
+        "storage.compaction_delay",
+        Text("5m"),
+        time(100, 24 * HOUR, |c, v| c.compaction.delay = v),
+        "Time for which topics with cleanup.policy=compact keep all records. Nodes that are away for longer get \
+         the latest records of all keys again",
+    ),
+    key(
+        "storage.compaction_memory",
+        Text("64MiB"),
+        size(4 * MIB, TIB, |c, v| c.compaction.memory_bytes = v as usize),
+        "Memory for compaction: 20 bytes for each key of a partition that has changed. With more keys, \
+         compaction takes longer",
+    ),
+    key(
+        "storage.compaction_rate",
+        Text("64MiB"),
+        size(MIB, TIB, |c, v| c.compaction.bytes_per_second = v),
+        "Maximum number of bytes that compaction reads per second",
+    ),
+    key(
+        "raft.election_timeout",
+        Text("1s"),
+        time(100, 10 * MINUTE, |c, v| c.raft.election_timeout = v),
+        "Minimum time without a heartbeat after which a follower starts an election; the maximum \
+         is twice as long. Set it to the same value on all nodes",
+    ),
+    key(
+        "raft.heartbeat_interval",
+        Text("200ms"),
+        time(20, MINUTE, |c, v| c.raft.heartbeat_interval = v),
+        "Time between two heartbeats of a leader. Set it to the same value on all nodes",
+    ),
+    key(
+        "raft.slow_disk_timeout",
+        Text("2s"),
+        time(100, 10 * MINUTE, |c, v| c.raft.slow_disk_timeout = v),
+        "Time that a leader waits for its disk before it transfers its leadership",
+    ),
+    key(
+        "limits.connections_max",
+        Text("8192"),
+        count(1, 1 << 20, |c, v| c.limits.connections_max = v as usize),
+        "Maximum number of client connections; at most three eighths of the limit of open files. One \
+         IP address gets at most half of the connections that others leave free",
+    ),
+    key(
+        "limits.http_connections_max",
+        Text("64"),
+        count(1, 4096, |c, v| c.http_connections_max = v as usize),
+        "Maximum number of connections to the HTTP port",
+    ),
+    key(
+        "limits.streams_per_connection_max",
+        Text("1000"),
+        count(1, 10_000, |c, v| c.limits.streams_per_connection_max = v as u32),
+        "Maximum number of concurrent requests and streams on one connection",
+    ),
+    key(
+        "limits.requests_in_flight_max",
+        Text("20000"),
+        count(1, 1 << 20, |c, v| c.limits.requests_in_flight_max = v as usize),
+        "Maximum number of concurrent requests and streams. Further ones fail with OVERLOADED",
+    ),
+    key(
+        "limits.handshake_timeout",
+        Text("5s"),
+        time(100, HOUR, |c, v| c.limits.handshake_timeout = v),
+        "Maximum time for the HTTP/2 handshake of a new connection",
+    ),
+    key(
+        "limits.processing_timeout",
+        Text("5m"),
+        time(SECOND, 24 * HOUR, |c, v| c.limits.processing_timeout = v),
+        "Maximum time that a group member may process records without committing offsets or \
+         reading on. After that it loses its partitions. Clients can choose another value",
+    ),
+    key(
+        "limits.connection_age_max",
+        Text("0"),
+        time(0, 24 * HOUR, |c, v| c.limits.connection_age_max = (!v.is_zero()).then_some(v)),
+        "Maximum age of a connection, so that clients spread over the nodes again; 0 for no limit",
+    ),
+];
+
+const fn key(name: &'static str, fallback: DefaultValue, kind: Kind, doc: &'static str) -> Key {
+    Key { name, fallback, doc, kind }
+}
+
+const fn count(min: u64, max: u64, set: Set<u64>) -> Kind {
+    Kind::Count { min, max, set }
+}
+
+const fn size(min: u64, max: u64, set: Set<u64>) -> Kind {
+    Kind::Size { min, max, set }
+}
+
+const fn time(min_ms: u64, max_ms: u64, set: Set<Duration>) -> Kind {
+    Kind::Time { min_ms, max_ms, set }
+}
+
+fn tls_mode(word: &str) -> TlsMode {
+    match word {
+        "optional" => TlsMode::Optional,
+        "off" => TlsMode::Off,
+        _ => TlsMode::Required,
+    }
+}
+
+fn log_format(word: &str) -> LogFormat {
+    if word == "json" { LogFormat::Json } else { LogFormat::Text }
+}

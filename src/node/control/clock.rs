@@ -1,0 +1,165 @@
+//! The time for deletions by age, of records and of idle groups.
+//!
+//! No single clock decides a deletion. The clock of a node counts while a majority of the nodes
+//! agrees with it. If the clocks of all nodes jump, the time of the jump does not count towards the
+//! age of data: see [`Timeline`].
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use quipu_engine::cluster::command::{CommandKind, RecordTime};
+use quipu_engine::cluster::{Node, RECORD_INTERVAL_MS, State, Timeline, tick};
+use quipu_protocol::types::{CLOCK_TOLERANCE_MS, EARLIEST_TIME_MS, now_ms};
+
+use crate::api::Context;
+
+/// Interval at which the leader of the metadata checks its clock for jumps.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval until the first time is recorded, which must be before the first record of a client.
+const FIRST_CHECK_INTERVAL: Duration = Duration::from_millis(50);
+const DEADLINE: Duration = Duration::from_secs(5);
+
+/// The reason why nothing is deleted by its age.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum ClockError {
+    /// The clock shows a time before the first release of this program.
+    #[error("the node's clock shows a time in the distant past; set it")]
+    TooEarly,
+    /// A majority of the nodes agrees on another time.
+    #[error("the node's clock is {ahead_ms} ms ahead of those of the other nodes; set it")]
+    Deviates {
+        /// Negative if the clock is behind.
+        ahead_ms: i64,
+    },
+    /// Too few nodes have confirmed the clock.
+    #[error("no majority of the nodes has confirmed the node's clock yet")]
+    Unconfirmed,
+    /// The clock has jumped, or the cluster has just started.
+    #[error("the leader of the metadata has not recorded the time yet")]
+    Unrecorded,
+}
+
+/// A time that is reliable enough for deletions.
+#[derive(Debug, Clone)]
+pub(crate) struct ReliableTime {
+    /// The current time in milliseconds since 1970.
+    pub(crate) now_ms: i64,
+    state: Arc<State>,
+}
+
+impl ReliableTime {
+    /// Returns the time at which data was written that now reaches this age.
+    pub(crate) fn before(&self, age_ms: u64) -> i64 {
+        self.state.timeline().time_before(self.now_ms, age_ms)
+    }
+}
+
+/// Reads the clock of a node.
+///
+/// # Errors
+/// [`ClockError`].
+pub(crate) fn read(node: &Node) -> Result<ReliableTime, ClockError> {
+    let now_ms = read_confirmed(node)?;
+    let state = node.state();
+    if state.timeline().is_continued_by(now_ms) {
+        Ok(ReliableTime { now_ms, state })
+    } else {
+        Err(ClockError::Unrecorded)
+    }
+}
+
+/// Returns the time in milliseconds since 1970 if a majority of the nodes agrees with it.
+fn read_confirmed(node: &Node) -> Result<i64, ClockError> {
+    let now_ms = now_ms();
+    if now_ms < EARLIEST_TIME_MS {
+        return Err(ClockError::TooEarly);
+    }
+    match node.clock_deviation_ms(node.id()) {
+        Some(0) => Ok(now_ms),
+        Some(ahead_ms) => Err(ClockError::Deviates { ahead_ms }),
+        None => Err(ClockError::Unconfirmed),
+    }
+}
+
+/// Records the time in the metadata while this node leads it. Runs forever.
+pub(crate) async fn record(context: Context) {
+    let mut last: Option<Reading> = None;
+    loop {
+        let node = context.node();
+        let is_agreed = node.compare_clocks();
+        let is_first = !is_agreed || node.state().timeline().last_ms.is_none();
+        tick(if is_first { FIRST_CHECK_INTERVAL } else { CHECK_INTERVAL }).await;
+        let Some(now_ms) = read_confirmed(node).ok().filter(|_| node.leads_metadata()) else {
+            continue;
+        };
+        let reading = Reading { at: Instant::now(), now_ms };
+        let state = node.state();
+        let Some(jumped_ms) = reading.to_record(state.timeline(), last) else { continue };
+        let previous_ms = state.timeline().last_ms;
+        let record = CommandKind::RecordTime(RecordTime { previous_ms, now_ms, jumped_ms });
+        let deadline = tokio::time::Instant::now() + DEADLINE;
+        match context.proposer().propose(record, deadline).await {
+            Ok(_) => {
+                // After a change of leader, a part of the last interval counts as a jump.
+                if jumped_ms > 2 * RECORD_INTERVAL_MS {
+                    let jumped = Duration::from_millis(jumped_ms.unsigned_abs());
+                    tracing::warn!(
+                        ?jumped,
+                        "old records are kept longer: the clocks have jumped, or \
+                        the cluster was off"
+                    );
+                }
+                last = Some(reading);
+            }
+            Err(error) => tracing::debug!(%error, "cannot record the time yet; trying again"),
+        }
+    }
+}
+
+/// The wall clock and the monotonic clock at the same moment.
+#[derive(Debug, Clone, Copy)]
+struct Reading {
+    at: Instant,
+    now_ms: i64,
+}
+
+impl Reading {
+    /// Returns the jump since the last recorded time, or `None` if the time need not be recorded yet.
+    /// `last` is the last time that this node has recorded.
+    ///
+    /// Without it, the time since the last record is unknown. It then counts as a jump, which deletes
+    /// records later than necessary but never too early.
+    fn to_record(self, timeline: &Timeline, last: Option<Self>) -> Option<i64> {
+        let Some(last_ms) = timeline.last_ms else { return Some(0) };
+        let own = last.filter(|last| last.now_ms == last_ms);
+        let elapsed_ms = own.map_or(0, |own| self.at.duration_since(own.at).as_millis() as i64);
+        let jumped_ms = self.now_ms.saturating_sub(last_ms).saturating_sub(elapsed_ms);
+        let has_jumped = jumped_ms.saturating_abs() > CLOCK_TOLERANCE_MS;
+        let is_due = own.is_none() || has_jumped || elapsed_ms >= RECORD_INTERVAL_MS;
+        is_due.then(|| if has_jumped { jumped_ms.max(0) } else { 0 })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NOW_MS: i64 = EARLIEST_TIME_MS + 1_000_000;
+
+    #[test]
+    fn the_time_is_recorded_regularly_and_after_a_jump() {
+        let at = Instant::now();
+        let timeline = Timeline { last_ms: Some(NOW_MS), jumps: Vec::new() };
+        let last = Some(Reading { at, now_ms: NOW_MS });
+        let after = |elapsed_ms: u64, wall_ms: i64| Reading {
+            at: at + Duration::from_millis(elapsed_ms),
+            now_ms: NOW_MS + wall_ms,
+        };
+        assert_eq!(after(0, 0).to_record(&Timeline::default(), None), Some(0));
+        assert_eq!(after(1_000, 1_000).to_record(&timeline, last), None);
+        assert_eq!(after(60_000, 60_100).to_record(&timeline, last), Some(0));
+        assert_eq!(after(1_000, 61_000).to_record(&timeline, last), Some(60_000));
+        assert_eq!(after(1_000, -61_000).to_record(&timeline, last), Some(0));
+        assert_eq!(after(1_000, 61_000).to_record(&timeline, None), Some(61_000));
+    }
+}

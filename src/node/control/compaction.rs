@@ -1,0 +1,329 @@
+//! Compaction by key: decides what the partitions that this node leads remove, and removes it from the replicas of this
+//! node. `partition/compaction` has the rules.
+
+use std::collections::{HashMap, HashSet};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::time::Duration;
+
+use quipu_engine::cluster::State;
+use quipu_engine::cluster::command::{Topic, topic_of};
+use quipu_engine::group::Mode;
+use quipu_engine::partition::{
+    self, Command, CompactError, CompactFacts, CompactReport, CompactionConfig, FetchError, Handle,
+    compacted_before, is_compaction_due,
+};
+use quipu_engine::storage::{self, LogReader};
+use quipu_protocol::types::{CollectMap as _, LogId, NodeId};
+use tokio::task::{JoinError, JoinSet};
+use tokio::time::{Instant, MissedTickBehavior, interval};
+
+use super::clock::{self, ReliableTime};
+use super::group_lag::group_offsets;
+use super::retention::offset_before;
+use crate::api::Context;
+use crate::api::counters::{Cause, Obstacle, add};
+use crate::blocking::spawn_blocking;
+use crate::peer;
+
+/// A node that has not answered for this time is not asked.
+const SILENT: Duration = Duration::from_secs(3);
+
+/// Compacts the partitions of this node. Runs forever.
+pub(crate) async fn compact(context: Context, config: CompactionConfig) {
+    let mut ticks = interval(config.interval());
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut compaction = Compaction {
+        context,
+        config,
+        due: HashMap::new(),
+        pass: JoinSet::new(),
+        obstacles: Problems::default(),
+        failures: Problems::default(),
+    };
+    loop {
+        tokio::select! {
+            _ = ticks.tick() => compaction.run_round().await,
+            Some(pass) = compaction.pass.join_next() => compaction.finish(pass),
+        }
+        compaction.start_pass().await;
+        let failures = compaction.failures.lasting(config.delay);
+        let problems = failures.chain(compaction.obstacles.lasting(config.delay)).collect_map();
+        compaction.context.counters().not_compacted.store(Arc::new(problems));
+    }
+}
+
+/// Result of a pass over a partition.
+type PassResult = (LogId, Result<CompactReport, CompactError>);
+
+struct Compaction {
+    context: Context,
+    config: CompactionConfig,
+    /// The partitions that wait for a pass, and since when.
+    due: HashMap<LogId, Instant>,
+    /// The running pass, if any. Only one at a time uses memory and the disk.
+    pass: JoinSet<PassResult>,
+    /// Why partitions wait.
+    obstacles: Problems,
+    /// Why the last pass over a partition was not complete.
+    failures: Problems,
+}
+
+/// Reasons why partitions are not compacted.
+#[derive(Debug, Default)]
+struct Problems(HashMap<LogId, Problem>);
+
+#[derive(Debug)]
+struct Problem {
+    obstacle: Obstacle,
+    /// Since when the partition has had any problem.
+    since: Instant,
+    is_logged: bool,
+}
+
+impl Problems {
+    fn note(&mut self, log: LogId, obstacle: Option<Obstacle>) {
+        let before = self.0.remove(&log);
+        let Some(obstacle) = obstacle else { return };
+        let since = before.as_ref().map_or_else(Instant::now, |before| before.since);
+        let is_logged =
+            before.is_some_and(|before| before.is_logged && before.obstacle == obstacle);
+        self.0.insert(log, Problem { obstacle, since, is_logged });
+    }
+
+    /// Returns the problems that have lasted for `age`, and logs each once. Shorter ones are part of restarts and moves.
+    fn lasting(&mut self, age: Duration) -> impl Iterator<Item = (LogId, Obstacle)> {
+        let lasting = self.0.iter_mut().filter(move |(_, problem)| problem.since.elapsed() >= age);
+        lasting.map(|(log, Problem { obstacle, is_logged, .. })| {
+            if !std::mem::replace(is_logged, true) {
+                tracing::warn!(%log, reason = obstacle.reason, "the compaction of a partition is late");
+            }
+            (*log, obstacle.clone())
+        })
+    }
+}
+
+impl Compaction {
+    /// Looks at all partitions, while a pass may be running.
+    async fn run_round(&mut self) {
+        let time = clock::read(self.context.node()).ok();
+        let state = self.context.node().state();
+        let is_compacted = |handle: &Handle| {
+            let topic = topic_of(handle.group()).and_then(|(topic, _)| state.topic(topic));
+            topic.is_some_and(|topic| topic.compaction().is_some())
+                || handle.reader().compacted_end() > 0
+        };
+        let handles = self.context.node().registry().select(is_compacted);
+        let logs: HashSet<_> = handles.iter().map(Handle::group).collect();
+        self.due.retain(|log, _| logs.contains(log));
+        self.obstacles.0.retain(|log, _| logs.contains(log));
+        self.failures.0.retain(|log, _| logs.contains(log));
+        for handle in handles {
+            let log = handle.group();
+            let state = self.context.node().state();
+            let found = topic_of(log);
+            let Some(topic) = found.and_then(|(topic, _)| state.topic(topic)) else { continue };
+            let decided = self.decide(&handle, &state, topic, time.as_ref()).await;
+            let followed = follow(&handle, topic).await;
+            if let Ok(true) = followed {
+                self.due.entry(log).or_insert_with(Instant::now);
+            } else {
+                self.due.remove(&log);
+                self.failures.note(log, None);
+            }
+            self.obstacles.note(log, followed.err().or(decided.err()));
+        }
+    }
+
+    /// Starts a pass over the partition that has waited for the longest time, unless one is running.
+    async fn start_pass(&mut self) {
+        while self.pass.is_empty() {
+            let longest = self.due.iter().min_by_key(|(_, since)| **since);
+            let Some(log) = longest.map(|(log, _)| *log) else { return };
+            self.due.remove(&log);
+            let Some(handle) = self.context.node().replica(log) else { continue };
+            let Ok(goal) = handle.compaction().await else { continue };
+            let CompactionConfig { memory_bytes, bytes_per_second, .. } = self.config;
+            let mut pace = move |bytes: usize| {
+                let time = Duration::from_secs_f64(bytes as f64 / bytes_per_second as f64);
+                std::thread::sleep(time);
+            };
+            self.pass.spawn_blocking(move || {
+                let compact = || partition::compact(&handle, &goal, memory_bytes, &mut pace);
+                // A mistake in one partition must not stop the others.
+                let done = catch_unwind(AssertUnwindSafe(compact));
+                (log, done.unwrap_or(Err(CompactError::Panicked)))
+            });
+        }
+    }
+
+    /// Notes the result of a pass.
+    fn finish(&mut self, pass: Result<PassResult, JoinError>) {
+        let (log, result) = pass.expect("a panic of a pass is caught");
+        let problem = match result {
+            Ok(report) => {
+                add(&self.context.counters().records_compacted, report.removed);
+                if report.records > 0 {
+                    tracing::info!(%log, ?report, "compacted a partition");
+                }
+                let reason = "its keys need several passes; increase `storage.compaction_memory`";
+                (!report.is_complete).then(|| Cause::Memory.with(reason))
+            }
+            Err(CompactError::Changed) => None,
+            Err(error) => Some(cause_of(&error).with(error)),
+        };
+        self.failures.note(log, problem);
+    }
+
+    /// Writes a new decision if this node leads the partition, and there is one.
+    ///
+    /// # Errors
+    /// The reason why records or tombstones stay longer than configured.
+    async fn decide(
+        &self,
+        handle: &Handle,
+        metadata: &State,
+        topic: &Topic,
+        time: Option<&ReliableTime>,
+    ) -> Result<(), Obstacle> {
+        let is_decided_here = handle.is_leader() && !topic.config.is_memory;
+        let Some(rules) = topic.compaction().filter(|_| is_decided_here) else { return Ok(()) };
+        let wrong_clock =
+            "the clock of its leader differs from those of the other nodes; correct it";
+        let time = time.ok_or_else(|| Cause::Clock.with(wrong_clock))?;
+        let copied_before = copied_before(handle, metadata, topic).await;
+        let Ok(state) = handle.compaction().await else { return Ok(()) };
+        let lag_ms = rules.lag_min_ms.max(self.config.delay.as_millis() as u64);
+        let end = |age_ms| offset_before(handle, time.before(age_ms), time.now_ms);
+        let before = end(lag_ms).await.unwrap_or(0);
+        let facts = CompactFacts {
+            before,
+            is_quiet: before >= handle.status().high_watermark,
+            overdue_before: end(rules.lag_max_ms.max(lag_ms)).await.unwrap_or(0),
+            late_before: end(CompactFacts::DIRTY_MS.max(lag_ms)).await.unwrap_or(0),
+            bytes: bytes(handle.reader()),
+            // The last record of a log stays, so that Kafka clients reach its end.
+            last_record: handle.status().high_watermark.saturating_sub(1).min(copied_before),
+            now_ms: time.now_ms,
+            deletable_ms: time.before(rules.delete_retention_ms),
+        };
+        let asked = if state.may_ask() { self.lowest_boundary(handle).await } else { Ok(0) };
+        let next = facts.next(&state, rules.dirty_ratio, asked.ok());
+        if next != state {
+            let written = handle.command(Command::Compact(next)).await;
+            written.map_err(|error| {
+                Cause::Replica.with(format!("its leader cannot write: {error}"))
+            })?;
+            tracing::debug!(log = %handle.group(), ?next, "compacting a partition");
+        }
+        let stay = "records that delete their keys stay until";
+        asked.map_err(|node| {
+            Cause::Replica
+                .with(format!("{stay} the replica on node {node} works again or is replaced"))
+        })?;
+        if next.finished_ms <= facts.deletable_ms && copied_before < next.finished_before {
+            return Err(Cause::Link.with(format!(
+                "{stay} a linked cluster has copied them; see `quipu link status` there"
+            )));
+        }
+        Ok(())
+    }
+
+    /// Returns the offset up to which all replicas have compacted the partition, including learners.
+    ///
+    /// # Errors
+    /// A node whose replica does not answer, or waits for a repair.
+    async fn lowest_boundary(&self, handle: &Handle) -> Result<u64, NodeId> {
+        let node = self.context.node();
+        let log = handle.group();
+        let group = node.inspect(log).await.ok_or(node.id())?;
+        let mut lowest = compacted_before(handle.reader());
+        let others: Vec<_> = group.membership.all().filter(|id| *id != group.replica).collect();
+        for replica in others {
+            let other = replica.node();
+            // A call to a node that is down takes long.
+            let is_alive = node.liveness().is_alive(other, SILENT);
+            let channel = self.context.channel(other).ok().filter(|_| is_alive).ok_or(other)?;
+            let status = peer::inspect_replica(channel, node.cluster(), log)
+                .await
+                .ok()
+                .flatten()
+                .filter(|status| status.replica == replica && !status.waits_for_repair);
+            lowest = lowest.min(status.ok_or(other)?.compacted_before);
+        }
+        Ok(lowest)
+    }
+}
+
+/// Deletes what retention does not keep. Returns true if the replica of this node needs a pass.
+///
+/// # Errors
+/// The reason why the replica cannot be compacted.
+async fn follow(handle: &Handle, topic: &Topic) -> Result<bool, Obstacle> {
+    let reader = handle.reader().clone();
+    let log_start = handle.status().log_start;
+    let kept_bytes = topic.retention().bytes;
+    if reader.compacted_end() > 0 {
+        let retained = spawn_blocking(move || retain(&reader, log_start, kept_bytes)).await;
+        retained
+            .map_err(|error| Cause::Other.with(error))?
+            .map_err(|error| Cause::Disk.with(error))?;
+    }
+    if topic.compaction().is_none() {
+        return Ok(false);
+    }
+    if topic.config.is_memory {
+        // A majority can lose records that have replaced others already.
+        return Err(Cause::Durability.with(
+            "its durability is `memory`, so newer records can be lost; use a topic with `fsync`",
+        ));
+    }
+    if !handle.reader().missing_records().is_empty() {
+        return Err(Cause::Damage.with(
+            "records are missing or damaged here, and were not copied from another replica yet",
+        ));
+    }
+    Ok(handle.compaction().await.is_ok_and(|goal| is_compaction_due(handle.reader(), &goal)))
+}
+
+fn cause_of(error: &CompactError) -> Cause {
+    match error {
+        CompactError::Storage(error) | CompactError::Fetch(FetchError::Storage(error)) => {
+            if matches!(error, storage::Error::Corrupt(_)) { Cause::Damage } else { Cause::Disk }
+        }
+        CompactError::Batch { .. } | CompactError::Missing { .. } => Cause::Damage,
+        CompactError::Fetch(_) | CompactError::Panicked | CompactError::Changed => Cause::Other,
+    }
+}
+
+/// Returns the offset before which all other clusters that copy a partition have its records. They need the records that
+/// delete a key, because they may have the key.
+async fn copied_before(handle: &Handle, state: &State, topic: &Topic) -> u64 {
+    let partition = topic_of(handle.group()).map_or(0, |(_, partition)| partition);
+    let Some(offsets) = group_offsets(state, topic, partition, handle).await else { return 0 };
+    let copies = offsets.iter().filter(|found| found.group.mode() == Mode::Link);
+    copies.map(|found| found.offset).min().unwrap_or(u64::MAX)
+}
+
+/// Returns the length of the compacted records, and of the later ones.
+fn bytes(reader: &LogReader) -> (u64, u64) {
+    let clean = reader.compacted_files().iter().map(|file| file.bytes()).sum();
+    (clean, reader.bytes_from(reader.compacted_end()))
+}
+
+/// Deletes compacted files that retention does not keep: before `log_start`, or because of the size limit.
+fn retain(reader: &LogReader, log_start: u64, kept_bytes: Option<u64>) -> storage::Result<()> {
+    let mut start = log_start;
+    if let Some(kept_bytes) = kept_bytes {
+        let (clean, dirty) = bytes(reader);
+        let mut left = clean + dirty;
+        for file in reader.compacted_files() {
+            left -= file.bytes();
+            if left < kept_bytes {
+                break;
+            }
+            start = start.max(file.offsets().end);
+        }
+    }
+    reader.retain_compacted(start)
+}

@@ -1,0 +1,264 @@
+//! Runs the tasks for consumer groups, on each node and on the leader of the metadata.
+//!
+//! * Every node publishes changes of groups to the streams of members. It removes its own members
+//!   after the session timeout. In partitions that it leads, it deletes the offsets of deleted
+//!   groups.
+//! * The leader of the metadata is the coordinator of all groups. It assigns the partitions,
+//!   removes the members of failed nodes, and deletes groups after their idle timeout.
+
+use std::collections::HashMap;
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
+
+use quipu_engine::cluster::command::{self, CommandKind, Id};
+use quipu_engine::cluster::{IDLE_PAUSE_MAX, Node, Rejection, Rounds, State, next_tick, tick};
+use quipu_engine::group::{DeleteGroup, Group, LeaveGroups, LeavingMember, Member, Mode};
+use quipu_engine::group::{disconnect_grace, plan};
+use quipu_protocol::types::NodeId;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep_until, timeout_at};
+
+use super::clock::{self, ReliableTime};
+use crate::api::{Context, delete_orphaned_offsets};
+use crate::peer::ProposeError;
+
+/// A node that sent nothing for this time counts as failed.
+const ALIVE_WITHIN: Duration = Duration::from_millis(2_500);
+const WATCH_EVERY: Duration = Duration::from_millis(500);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const FORGET_EVERY: Duration = Duration::from_secs(30);
+const DEADLINE: Duration = Duration::from_secs(5);
+/// Minimum time between two assignments of a group. Clients that join and leave all the time cause no
+/// more commands.
+const ASSIGN_INTERVAL: Duration = Duration::from_secs(1);
+/// Time in which several changes are collected for one assignment.
+const BREATH: Duration = Duration::from_millis(20);
+
+/// Publishes changes of groups to the streams of members. Runs forever.
+pub(crate) async fn publish_groups(context: Context) {
+    let mut states = context.node().watch_state();
+    loop {
+        let state = states.borrow_and_update().clone();
+        context.sessions().follow(&state);
+        if states.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Removes this node's members after the session timeout. Runs forever.
+pub(crate) async fn expire_members(context: Context) {
+    loop {
+        tick(WATCH_EVERY).await;
+        let node = context.node();
+        let overdue =
+            context.sessions().expired(|| node.state(), node.id(), std::time::Instant::now());
+        remove_members(&context, overdue).await;
+    }
+}
+
+async fn remove_members(context: &Context, leaving: Vec<LeavingMember>) {
+    if leaving.is_empty() {
+        return;
+    }
+    for LeavingMember { group, member, .. } in &leaving {
+        let group = group.uuid();
+        let member = member.uuid();
+        tracing::info!(%group, %member, "removing a member after the session timeout");
+    }
+    let count = leaving.len() as u64;
+    let leave = CommandKind::LeaveGroups(LeaveGroups { leaving });
+    match context.proposer().propose(leave, Instant::now() + DEADLINE).await {
+        Ok(_) => context.counters().count_expired(count),
+        Err(error) => {
+            tracing::warn!(%error, "cannot remove expired members; trying again");
+        }
+    }
+}
+
+/// Deletes the offsets of deleted groups in partitions that this node leads. Runs forever.
+pub(crate) async fn forget(context: Context) {
+    let mut rounds = Rounds::new(context.node(), FORGET_EVERY);
+    loop {
+        rounds.next(IDLE_PAUSE_MAX).await;
+        if let Err(error) = delete_orphaned_offsets(&context).await {
+            tracing::debug!(%error, "cannot delete the offsets of deleted groups; trying again");
+        }
+    }
+}
+
+/// Coordinates all groups while this node leads the metadata. Runs forever.
+pub(crate) async fn coordinate(context: Context) {
+    let mut states = context.node().watch_state();
+    let mut coordinator = Coordinator::new(context.clone());
+    let mut last_check = Instant::now();
+    loop {
+        if !context.node().leads_metadata() {
+            // Another leader may have assigned partitions in the meantime.
+            coordinator.seen.clear();
+            tick(WATCH_EVERY).await;
+            continue;
+        }
+        let state = states.borrow_and_update().clone();
+        let next_plan = coordinator.plan(&state).await;
+        if last_check.elapsed() >= CHECK_INTERVAL {
+            last_check = Instant::now();
+            coordinator.expire_groups(&state).await;
+        }
+        let earliest = Instant::now() + BREATH;
+        // The groups are checked after this time even without changes.
+        let next_check = next_plan.min(next_tick(WATCH_EVERY));
+        let _ = timeout_at(next_check, changed(&mut states)).await;
+        sleep_until(earliest).await;
+    }
+}
+
+async fn changed(states: &mut watch::Receiver<Arc<State>>) {
+    if states.changed().await.is_err() {
+        std::future::pending::<()>().await;
+    }
+}
+
+/// The state of the coordinator.
+struct Coordinator {
+    context: Context,
+    /// The state of each group for which partitions were last assigned.
+    seen: HashMap<Id, (u64, u64)>,
+    /// The time of the last assignment of each group.
+    assigned_at: HashMap<Id, Instant>,
+    /// The time since which nodes are silent or stopping.
+    gone: HashMap<u64, Instant>,
+}
+
+impl Coordinator {
+    fn new(context: Context) -> Self {
+        let seen = HashMap::new();
+        Self { context, seen, assigned_at: HashMap::new(), gone: HashMap::new() }
+    }
+
+    /// Assigns the partitions of the groups that have changed, or whose topics may have changed.
+    /// Returns the time at which the next group can be assigned that has to wait.
+    async fn plan(&mut self, state: &State) -> Instant {
+        let topics = LazyLock::new(|| digest_of_topics(state));
+        let mut next_plan = Instant::now() + ASSIGN_INTERVAL;
+        self.seen.retain(|id, _| state.groups().get(*id).is_some());
+        self.assigned_at.retain(|_, at| at.elapsed() < ASSIGN_INTERVAL);
+        // Queues and idle groups have no members.
+        for group in state.groups().iter().filter(|group| !group.members.is_empty()) {
+            let now = (group.generation, *topics);
+            if self.seen.get(&group.id) == Some(&now) {
+                continue;
+            }
+            if let Some(at) = self.assigned_at.get(&group.id) {
+                next_plan = next_plan.min(*at + ASSIGN_INTERVAL);
+                continue;
+            }
+            self.seen.insert(group.id, now);
+            let Some(planned) = plan(state, group) else { continue };
+            self.assigned_at.insert(group.id, Instant::now());
+            let deadline = Instant::now() + DEADLINE;
+            match self
+                .context
+                .proposer()
+                .propose(CommandKind::SetTargetAssignment(planned), deadline)
+                .await
+            {
+                Ok(_) => {}
+                // The group has changed in the meantime. The next metadata causes another
+                // assignment, at once.
+                Err(ProposeError::Rejected(_)) => {
+                    self.assigned_at.remove(&group.id);
+                }
+                Err(error) => {
+                    tracing::warn!(%error, group = %group.name, "cannot assign partitions yet");
+                    self.seen.remove(&group.id);
+                }
+            }
+        }
+        next_plan
+    }
+
+    /// Removes the members of failed nodes, and deletes groups after their idle timeout.
+    async fn expire_groups(&mut self, state: &State) {
+        self.update_nodes(state);
+        let orphans =
+            state.groups().iter().flat_map(|group| self.members_of_lost_nodes(state, group));
+        remove_members(&self.context, orphans.collect()).await;
+        self.delete_expired(state).await;
+    }
+
+    fn update_nodes(&mut self, state: &State) {
+        let node = self.context.node();
+        let before = std::mem::take(&mut self.gone);
+        for other in state.nodes() {
+            if let Some(since) = gone_since(node, other) {
+                self.gone.insert(other.id, before.get(&other.id).copied().unwrap_or(since));
+            }
+        }
+    }
+
+    /// Returns the members of a group whose nodes were removed from the cluster or have failed.
+    fn members_of_lost_nodes(&self, state: &State, group: &Group) -> Vec<LeavingMember> {
+        // The coordinator of Kafka clients knows their sessions.
+        let is_classic = group.mode() == Mode::Classic;
+        let is_orphan = |member: &&Member| {
+            let has_left = state.node(NodeId(member.node)).is_none();
+            let since = self.gone.get(&member.node);
+            !is_classic
+                && (has_left
+                    || since.is_some_and(|since| since.elapsed() > disconnect_grace(group, member)))
+        };
+        let leaving = |member: &Member| LeavingMember {
+            group: group.id,
+            member: member.id,
+            session: member.session,
+        };
+        group.members.iter().filter(is_orphan).map(leaving).collect()
+    }
+
+    /// Deletes groups after their idle timeout, if the clock is reliable.
+    async fn delete_expired(&self, state: &State) {
+        let Ok(time) = clock::read(self.context.node()) else { return };
+        for group in state.groups().iter().filter(|group| is_expired(group, &time)) {
+            tracing::info!(group = %group.name, "deleting an idle group");
+            let generation = Some(group.generation);
+            let delete = DeleteGroup { id: group.id, force: false, generation };
+            let delete = CommandKind::DeleteGroup(delete);
+            let deleted = self.context.proposer().propose(delete, Instant::now() + DEADLINE).await;
+            match deleted {
+                Ok(_) | Err(ProposeError::Rejected(Rejection::Stale)) => {}
+                Err(error) => tracing::warn!(%error, "cannot delete an idle group; trying again"),
+            }
+        }
+    }
+}
+
+/// Returns the time since which a node counts as failed. A node that announced its stop counts from
+/// now on.
+fn gone_since(node: &Node, other: &command::Node) -> Option<Instant> {
+    let id = other.node_id();
+    let now = Instant::now();
+    if node.liveness().is_alive(id, ALIVE_WITHIN) {
+        return None;
+    }
+    let silence = node.liveness().silence(id, other.incarnation);
+    let was_alive = silence < ALIVE_WITHIN * 2;
+    Some(if was_alive { now.checked_sub(silence).unwrap_or(now) } else { now })
+}
+
+/// Returns a number that changes when a topic is created, deleted or gets partitions.
+fn digest_of_topics(state: &State) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    for topic in state.topics() {
+        (topic.id, topic.partitions.len()).hash(&mut hasher);
+    }
+    hasher.finish()
+}
+
+fn is_expired(group: &Group, time: &ReliableTime) -> bool {
+    let idle_ms_max = group.expire_after_idle_ms;
+    let is_idle = idle_ms_max > 0 && group.idle_since_ms < time.before(idle_ms_max);
+    // A group that has moved tells its members where it is.
+    group.members.is_empty() && !group.has_moved_topics && is_idle
+}

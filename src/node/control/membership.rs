@@ -1,0 +1,206 @@
+//! The controller: manages the nodes of the cluster, on the leader of the metadata.
+//!
+//! * Every registered node gets a replica of the metadata. Up to five of them vote.
+//! * The replicas of a decommissioned node move to other nodes. A node without replicas is removed.
+//! * During a rebalance, replicas and leaderships move to nodes with fewer of them.
+//! * A node that drains, has a wrong clock, or whose disk hangs, transfers the leadership of the
+//!   metadata.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use quipu_engine::cluster::VOTERS_MAX;
+use quipu_engine::cluster::balance::balance;
+use quipu_engine::cluster::command::{
+    CommandKind, MovePartition, NodeState, RemoveNode, SetRebalance, Topic,
+};
+use quipu_engine::cluster::placement::{Counts, Departure};
+use quipu_engine::cluster::{INITIAL_INCARNATION, Node, Slots, State, tick};
+use quipu_engine::raft::{Operation, ReplicaStats, Role};
+use quipu_protocol::types::{NodeId, ReplicaId};
+use tokio::time::Instant;
+
+use super::reassignment::may_lead;
+use crate::api::Context;
+
+const STEP_EVERY: Duration = Duration::from_millis(250);
+/// Maximum number of partitions that move at a time because their node is decommissioned.
+const MOVES_AT_ONCE_MAX: usize = 16;
+/// Maximum number of partitions that move at a time during a rebalance.
+const BALANCED_AT_ONCE_MAX: usize = 4;
+/// A node that has not answered for this long counts as down.
+const ALIVE_WITHIN: Duration = Duration::from_secs(3);
+const DEADLINE: Duration = Duration::from_secs(5);
+
+/// Runs forever, and acts while this node leads the metadata.
+pub(crate) async fn control(context: Context) {
+    let node = context.node().clone();
+    let proposer = context.proposer();
+    loop {
+        tick(STEP_EVERY).await;
+        if !node.leads_metadata() {
+            continue;
+        }
+        let Some(group) = node.inspect_metadata().await else { continue };
+        if group.role != Role::Leader {
+            continue;
+        }
+        let state = node.state();
+        if let Some(operations) = next_operations(&state, &group) {
+            tracing::info!(?operations, "changing the metadata's replicas");
+            let shards = node.metadata_shards();
+            if let Ok(begun) = shards.change(node.metadata_log(), operations) {
+                // The next step checks the result.
+                let _ = shards.response(node.metadata_log(), begun).await;
+            }
+        }
+        // The first leader may not be registered yet.
+        if state.node(node.id()).is_some() && !may_lead(&node, node.id()) {
+            hand_over(&node, &group);
+        }
+        let mut slots = node.all_replica_slots();
+        // A move to a dead node would never end.
+        for dead in state.nodes().filter(|other| !is_alive(&node, other.node_id())) {
+            slots.entry(dead.id).or_default().free = 0;
+        }
+        let next = next_command(&state, &slots, &group);
+        if let Some(kind) = next.or_else(|| next_of_rebalance(&node, &state, &slots))
+            && let Err(error) = proposer.propose(kind, Instant::now() + DEADLINE).await
+        {
+            tracing::warn!(%error, "cannot move replicas or remove a node yet; trying again");
+        }
+    }
+}
+
+fn is_alive(node: &Node, id: NodeId) -> bool {
+    node.liveness().is_alive(id, ALIVE_WITHIN)
+}
+
+/// Transfers the leadership of the metadata to a voter on another node that may lead.
+pub(crate) fn hand_over(node: &Node, group: &ReplicaStats) {
+    if group.successor.is_some() {
+        return;
+    }
+    let able = group.followers.iter().filter(|follower| {
+        let is_voter = group.membership.voters.contains(&follower.replica);
+        is_voter && may_lead(node, follower.replica.node())
+    });
+    if let Some(to) = able.max_by_key(|follower| follower.matched) {
+        // Repeated while the transfer is necessary.
+        let _ = node.metadata_shards().transfer(node.metadata_log(), to.replica);
+    }
+}
+
+/// Returns the next change towards one metadata replica on each node.
+fn next_operations(state: &State, group: &ReplicaStats) -> Option<Vec<Operation>> {
+    let membership = &group.membership;
+    if membership.is_joint() {
+        return None;
+    }
+    let stays = |node: &&quipu_engine::cluster::command::Node| {
+        node.state() != NodeState::Decommissioning || has_replicas(state, node.id)
+    };
+    let target: BTreeSet<_> = state
+        .nodes()
+        .filter(stays)
+        .map(quipu_engine::cluster::command::Node::metadata_replica)
+        .collect();
+    if let Some(new) = target.iter().find(|id| !membership.contains(**id)) {
+        return Some(vec![Operation::Learner(*new)]);
+    }
+    // A first node that has not registered yet is expected.
+    let is_expected = |id: &ReplicaId| {
+        let is_initial = *id == ReplicaId::new(id.node(), INITIAL_INCARNATION);
+        target.contains(id) || (is_initial && state.node(id.node()).is_none())
+    };
+    if let Some(stray) = membership.learners.iter().find(|id| !is_expected(id)) {
+        return Some(vec![Operation::Remove(*stray)]);
+    }
+    let gone = membership.voters.iter().find(|id| !is_expected(id)).copied();
+    let stay = membership.voters.iter().filter(|id| is_expected(id)).count();
+    let ready = membership.learners.iter().find(|id| group.has_caught_up(**id));
+    // An even number of voters tolerates no more failures than the odd number below it.
+    let voters_wanted = match target.len().min(VOTERS_MAX) {
+        even if even > 0 && even % 2 == 0 => even - 1,
+        odd => odd,
+    };
+    let come = ready.filter(|_| stay < voters_wanted).map(|id| Operation::Voter(*id));
+    let is_safe = stay > 0 || come.is_some();
+    let go = gone.filter(|_| is_safe).map(Operation::Remove);
+    let operations: Vec<_> = come.into_iter().chain(go).collect();
+    (!operations.is_empty()).then_some(operations)
+}
+
+fn has_replicas(state: &State, node: u64) -> bool {
+    let mut partitions = state.topics().flat_map(|topic| &topic.partitions);
+    partitions.any(|partition| partition.all_replicas().any(|id| id.node().0 == node))
+}
+
+/// Returns the next command for a node that is decommissioned.
+fn next_command(state: &State, slots: &Slots, group: &ReplicaStats) -> Option<CommandKind> {
+    let is_leaving =
+        |node: &&quipu_engine::cluster::command::Node| node.state() == NodeState::Decommissioning;
+    for node in state.nodes().filter(is_leaving) {
+        if let Some(kind) = next_move(state, slots, node.id) {
+            return Some(kind);
+        }
+        let is_out = !group.membership.contains(node.metadata_replica());
+        if is_out && !has_replicas(state, node.id) {
+            return Some(CommandKind::RemoveNode(RemoveNode { node: node.id }));
+        }
+    }
+    None
+}
+
+/// Returns the next command of the current rebalance. It ends when all moves are done.
+///
+/// While a node is down, no move begins: its partitions have one copy fewer, and it may return.
+fn next_of_rebalance(node: &Node, state: &State, slots: &Slots) -> Option<CommandKind> {
+    let rebalance = state.rebalance()?;
+    let moving = state.moving_partitions();
+    if moving >= BALANCED_AT_ONCE_MAX || !state.nodes().all(|other| is_alive(node, other.node_id()))
+    {
+        return None;
+    }
+    match balance(state, slots, 1).pop() {
+        Some(next) => {
+            let topic = state.topic(next.topic).expect("the plan has topics of this state");
+            Some(move_of(topic, next.partition, next.nodes))
+        }
+        None if moving > 0 => None,
+        None => {
+            let index = Some(rebalance.index);
+            Some(CommandKind::SetRebalance(SetRebalance { rate_bytes: None, index }))
+        }
+    }
+}
+
+/// Returns the next partition that moves away from a node. It may be on its way to this node, which is dead now.
+fn next_move(state: &State, slots: &Slots, node: u64) -> Option<CommandKind> {
+    let may_begin = state.moving_partitions() < MOVES_AT_ONCE_MAX;
+    let departure = Departure::new(state, slots, node);
+    for topic in state.topics() {
+        let mut counts = None;
+        for (partition, n) in topic.partitions.iter().zip(0..) {
+            let is_moving = !partition.target_replicas.is_empty();
+            if !partition.stays_on(NodeId(node)) || !(is_moving || may_begin) {
+                continue;
+            }
+            let counts = counts.get_or_insert_with(|| Counts::of(&topic.partitions));
+            let Ok(nodes) = departure.nodes(counts, partition) else { continue };
+            return Some(move_of(topic, n, nodes));
+        }
+    }
+    None
+}
+
+fn move_of(topic: &Topic, partition: u32, nodes: Vec<u64>) -> CommandKind {
+    let found = &topic.partitions[partition as usize];
+    CommandKind::MovePartition(MovePartition {
+        id: topic.id,
+        partition,
+        replicas: found.replicas.clone(),
+        nodes,
+        target_replicas: found.target_replicas.clone(),
+    })
+}

@@ -1,0 +1,324 @@
+//! Moves the partitions that this node leads to the replicas that the metadata specifies.
+//!
+//! Only the leader of a partition changes its replicas, one step at a time. New replicas start as
+//! learners and vote once they have the committed entries. The same joint change removes the old
+//! replicas. The metadata is updated when a majority has the new membership on disk. Before that,
+//! the removed replicas may be the only ones that know about their removal.
+//!
+//! It also transfers leaderships: to the preferred leader, and away from a node that drains, has a
+//! wrong clock, or whose disk hangs.
+
+use std::collections::{BTreeSet, HashMap};
+use std::mem;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quipu_engine::cluster::command::{
+    CommandKind, CompleteReassignment, Id, NodeState, Partition, topic_of,
+};
+use quipu_engine::cluster::{Node, Resource, State, tick};
+use quipu_engine::partition::Handle;
+use quipu_engine::raft::{Operation, ReplicaStats, Role};
+use quipu_protocol::types::{LogId, NodeId, ReplicaId};
+use tokio::time::Instant;
+
+use super::transfers::Transfers;
+use super::verification::Verifications;
+use crate::api::Context;
+use crate::peer::{self, ReplicaStatus};
+
+const STEP_EVERY: Duration = Duration::from_millis(250);
+/// Time for which a leader leads before it transfers the partition to the preferred leader.
+const BALANCE_DELAY: Duration = Duration::from_secs(5);
+/// A node that has not answered for this time gets no leaderships.
+const SILENT: Duration = Duration::from_secs(3);
+/// Maximum number of leaderships that one step transfers to preferred leaders.
+const BALANCED_AT_ONCE_MAX: usize = 32;
+const FINISH_DEADLINE: Duration = Duration::from_secs(5);
+
+/// The partitions that this node leads, each with the leader epoch and its start.
+type LeadingSince = HashMap<LogId, (u64, Instant)>;
+
+/// Unfinished work of a node that leads partitions.
+#[derive(Debug, Default)]
+struct Ongoing {
+    transfers: Transfers,
+    verifications: Verifications,
+}
+
+/// Reassigns replicas and leaders.
+#[derive(Debug, Clone)]
+pub(crate) struct ReassignmentTask {
+    node: Arc<Node>,
+    context: Context,
+}
+
+impl ReassignmentTask {
+    pub(crate) fn new(context: Context) -> Self {
+        Self { node: context.node().clone(), context }
+    }
+
+    /// Runs forever.
+    pub(crate) async fn run(self) {
+        let mut leading_since = LeadingSince::new();
+        let mut ongoing = Ongoing::default();
+        let mut has_work = true;
+        let mut seen = None;
+        loop {
+            tick(STEP_EVERY).await;
+            let changes = self.node.partition_shards().counters().changes();
+            let now = Some((changes, may_lead(&self.node, self.node.id())));
+            if !has_work && now == seen {
+                continue;
+            }
+            seen = now;
+            let state = self.node.state();
+            let rate_bytes = state.rebalance().map_or(0, |rebalance| rebalance.rate_bytes);
+            self.node.partition_shards().counters().copy_rate.set(rate_bytes);
+            has_work = self.step_all(&state, &mut leading_since, &mut ongoing).await;
+        }
+    }
+
+    /// Moves the partitions that this node leads a step further. Returns true if some did not match the
+    /// metadata.
+    async fn step_all(
+        &self,
+        state: &State,
+        leading_since: &mut LeadingSince,
+        ongoing: &mut Ongoing,
+    ) -> bool {
+        let may_keep = may_lead(&self.node, self.node.id());
+        let mut has_work = false;
+        let mut balanced = 0;
+        let earlier = mem::take(leading_since);
+        for handle in self.node.registry().handles() {
+            let status = handle.status();
+            if status.role != Role::Leader || !status.is_writable {
+                continue;
+            }
+            let log = status.group;
+            let since = earlier
+                .get(&log)
+                .filter(|(term, _)| *term == status.term)
+                .copied()
+                .unwrap_or((status.term, Instant::now()));
+            leading_since.insert(log, since);
+            if self.is_reconciled(state, log, may_keep, true) {
+                continue;
+            }
+            has_work = true;
+            let may_balance = since.1.elapsed() >= BALANCE_DELAY && balanced < BALANCED_AT_ONCE_MAX;
+            balanced += usize::from(self.step(log, may_balance, ongoing).await);
+        }
+        ongoing.transfers.follow_up(|log| self.node.leader_of(log), Instant::now());
+        ongoing.transfers.retain(|log| self.node.replica(log).is_some());
+        ongoing.verifications.retain(|log| leading_since.contains_key(&log));
+        has_work
+    }
+
+    /// Returns true if a partition that this node leads matches the metadata. `may_keep` is false
+    /// if this node must not lead.
+    fn is_reconciled(&self, state: &State, log: LogId, may_keep: bool, may_balance: bool) -> bool {
+        let Some((partition, ..)) = partition_of(state, log) else { return true };
+        let is_preferred = preferred(partition).is_some_and(|id| id.node() == self.node.id());
+        partition.target_replicas.is_empty() && may_keep && (is_preferred || !may_balance)
+    }
+
+    /// Moves one partition a step further. Returns true if its leadership was transferred.
+    async fn step(&self, log: LogId, may_balance: bool, ongoing: &mut Ongoing) -> bool {
+        // Earlier steps may have taken long, so the state is read again.
+        let state = self.node.state();
+        let may_keep = may_lead(&self.node, self.node.id());
+        if self.is_reconciled(&state, log, may_keep, may_balance) {
+            return false;
+        }
+        let Some((partition, id, n)) = partition_of(&state, log) else { return false };
+        let Some(group) = self.node.inspect(log).await else { return false };
+        if group.role != Role::Leader || group.membership.is_joint() {
+            return false;
+        }
+        if !partition.target_replicas.is_empty() {
+            let target: BTreeSet<_> =
+                partition.target_replicas.iter().copied().map(ReplicaId).collect();
+            match next_operations(&group, &target) {
+                Some(operations) if loses_copies(&group, &operations) => {
+                    // Only the leader knows whether a log is complete.
+                    if !target.contains(&group.replica) {
+                        let to = target.iter().find(|to| self.is_able(&group, **to));
+                        let transfers = &mut ongoing.transfers;
+                        return to.is_some_and(|to| self.transfer(log, &group, *to, transfers));
+                    }
+                    let handle = self.node.replica(log);
+                    let verifications = &mut ongoing.verifications;
+                    if handle.is_some_and(|handle| verifications.is_verified(&handle, group.term)) {
+                        self.change(log, operations).await;
+                    }
+                }
+                Some(operations) => self.change(log, operations).await,
+                None if is_reached(&group, &target) && self.is_on_disks(log, &group).await => {
+                    let target = partition.target_replicas.clone();
+                    self.finish(CompleteReassignment { id, partition: n, target_replicas: target })
+                        .await;
+                }
+                None => {}
+            }
+            return false;
+        }
+        let to = if may_keep {
+            preferred(partition).filter(|to| self.is_able(&group, *to))
+        } else {
+            self.best_follower(&group)
+        };
+        to.is_some_and(|to| self.transfer(log, &group, to, &mut ongoing.transfers))
+    }
+
+    fn transfer(
+        &self,
+        log: LogId,
+        group: &ReplicaStats,
+        to: ReplicaId,
+        transfers: &mut Transfers,
+    ) -> bool {
+        let now = Instant::now();
+        if group.successor.is_some() || !transfers.may_begin(log, group.term, to.node(), now) {
+            return false;
+        }
+        tracing::info!(%log, %to, "transferring the leadership");
+        transfers.begin(log, group.term, to.node(), now);
+        self.node.partition_shards().transfer(log, to).is_ok()
+    }
+
+    async fn change(&self, log: LogId, operations: Vec<Operation>) {
+        tracing::info!(%log, ?operations, "changing the replicas");
+        let Ok(begun) = self.node.partition_shards().change(log, operations) else { return };
+        if let Some(Err(error)) = self.node.partition_shards().response(log, begun).await {
+            tracing::debug!(%log, %error, "cannot change the replicas yet; trying again");
+        }
+    }
+
+    /// Returns true if a majority of the voters has the membership on disk.
+    async fn is_on_disks(&self, log: LogId, group: &ReplicaStats) -> bool {
+        let index = group.membership.index;
+        let mut have = BTreeSet::new();
+        for voter in &group.membership.voters {
+            let Ok(channel) = self.context.channel(voter.node()) else { continue };
+            let status = peer::inspect_replica(channel, self.node.cluster(), log).await;
+            let has_it = |status: &ReplicaStatus| {
+                let is_known = status.membership_index >= index;
+                status.replica == *voter && is_known && !status.waits_for_repair
+            };
+            if status.is_ok_and(|status| status.as_ref().is_some_and(has_it)) {
+                have.insert(*voter);
+            }
+        }
+        group.membership.is_quorum(|voter| have.contains(&voter))
+    }
+
+    async fn finish(&self, finish: CompleteReassignment) {
+        let deadline = Instant::now() + FINISH_DEADLINE;
+        if let Err(error) = self
+            .context
+            .proposer()
+            .propose(CommandKind::CompleteReassignment(finish), deadline)
+            .await
+        {
+            tracing::debug!(%error, "cannot record the end of a reassignment yet; trying again");
+        }
+    }
+
+    /// Returns the voter with the most entries on a node that may lead.
+    pub(crate) fn best_follower(&self, group: &ReplicaStats) -> Option<ReplicaId> {
+        let able = group.followers.iter().filter(|follower| self.is_able(group, follower.replica));
+        able.max_by_key(|follower| follower.matched).map(|follower| follower.replica)
+    }
+
+    fn is_able(&self, group: &ReplicaStats, replica: ReplicaId) -> bool {
+        let is_voter = group.membership.voters.contains(&replica);
+        is_voter && group.has_caught_up(replica) && may_lead(&self.node, replica.node())
+    }
+
+    /// Transfers all leaderships of this node, and waits until that is done or `deadline` is over.
+    pub(crate) async fn hand_over_all(&self, deadline: Instant) {
+        loop {
+            let handles = self.node.registry().handles().into_iter();
+            let leaders: Vec<_> = handles.filter(Handle::is_leader).collect();
+            let mut waiting = 0;
+            for handle in &leaders {
+                let Some(group) = self.node.inspect(handle.group()).await else { continue };
+                if group.successor.is_some() {
+                    waiting += 1;
+                } else if let Some(to) = self.best_follower(&group) {
+                    waiting += 1;
+                    // Repeated shortly if it fails.
+                    let _ = self.node.partition_shards().transfer(handle.group(), to);
+                }
+            }
+            if waiting == 0 || Instant::now() >= deadline {
+                return;
+            }
+            tokio::time::sleep(STEP_EVERY).await;
+        }
+    }
+}
+
+/// Returns a partition by its log, with the id of its topic and its number.
+fn partition_of(state: &State, log: LogId) -> Option<(&Partition, Id, u32)> {
+    let (id, n) = topic_of(log)?;
+    let topic = state.topic(id)?;
+    Some((topic.partitions.get(n as usize)?, id, n))
+}
+
+fn preferred(partition: &Partition) -> Option<ReplicaId> {
+    partition.replicas.first().copied().map(ReplicaId)
+}
+
+fn is_reached(group: &ReplicaStats, target: &BTreeSet<ReplicaId>) -> bool {
+    let voters: BTreeSet<_> = group.membership.voters.iter().copied().collect();
+    voters == *target && group.membership.learners.is_empty()
+}
+
+/// Returns the next change towards `target`. `None` if an earlier change has to finish first.
+fn next_operations(group: &ReplicaStats, target: &BTreeSet<ReplicaId>) -> Option<Vec<Operation>> {
+    let membership = &group.membership;
+    let voters: BTreeSet<_> = membership.voters.iter().copied().collect();
+    if let Some(new) = target.iter().find(|id| !membership.contains(**id)) {
+        return Some(vec![Operation::Learner(*new)]);
+    }
+    let coming: Vec<_> = target.difference(&voters).collect();
+    let ready = coming.iter().copied().filter(|id| group.has_caught_up(**id)).count();
+    if ready < coming.len() {
+        return None;
+    }
+    let come = coming.into_iter().map(|id| Operation::Voter(*id));
+    let go = voters.difference(target).map(|id| Operation::Remove(*id));
+    let operations: Vec<_> = come.chain(go).collect();
+    if !operations.is_empty() {
+        return Some(operations);
+    }
+    let stray = membership.learners.iter().find(|id| !target.contains(id));
+    stray.map(|id| vec![Operation::Remove(*id)])
+}
+
+/// Returns true if a change removes voters and adds none.
+fn loses_copies(group: &ReplicaStats, operations: &[Operation]) -> bool {
+    let removes = |operation: &Operation| matches!(operation, Operation::Remove(id) if group.membership.voters.contains(id));
+    let adds = |operation: &Operation| matches!(operation, Operation::Voter(_));
+    operations.iter().any(removes) && !operations.iter().any(adds)
+}
+
+/// Returns true if a node may lead groups: it is active and answers, its disk neither hangs nor is
+/// full, and no majority of the nodes disagrees with its clock. Otherwise it leads only partitions
+/// that no other node can lead.
+pub(crate) fn may_lead(node: &Node, id: NodeId) -> bool {
+    let state = node.state();
+    let is_active = state.node(id).is_some_and(|node| node.state() == NodeState::Active);
+    let is_alive = node.liveness().is_alive(id, SILENT);
+    let has_wrong_clock = node.clock_deviation_ms(id).is_some_and(|ms| ms != 0);
+    let slots = if id == node.id() {
+        Some(node.replica_slots())
+    } else {
+        node.liveness().replica_slots(id)
+    };
+    let is_full = slots.is_some_and(|slots| slots.limited_by == Resource::DiskSpace);
+    is_active && is_alive && !has_wrong_clock && !is_full && !node.is_disk_hanging(id)
+}

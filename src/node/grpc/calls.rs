@@ -1,0 +1,515 @@
+//! The calls of the API. [`ApiService`] is the only way to the functions of [`crate::api`]: it admits
+//! each call, counts it, checks its client and creates its context. Limits for all calls belong here.
+//!
+//! A new call needs its entry in `proto/`, with the permissions for it, and its function in [`dispatch`].
+
+use std::net::{IpAddr, Ipv4Addr};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context as TaskContext, Poll, ready};
+
+use futures_util::future::{self, BoxFuture, FutureExt as _};
+use futures_util::stream::{StreamExt as _, TryStreamExt as _};
+use quipu_engine::telemetry::tracing::request_span;
+use quipu_protocol::proto::access::Guarded;
+use quipu_protocol::proto::limits::{MESSAGE_BYTES_MAX, PEER_MESSAGE_BYTES_MAX};
+use quipu_protocol::proto::stream::{self, BytesList, Client, DecodeMessage, EncodeMessage};
+use quipu_protocol::proto::v1::PullRequest;
+use quipu_protocol::proto::{Method, UnaryRequest};
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::timeout;
+use tokio_stream::Stream;
+use tonic::body::Body;
+use tonic::codegen::http::header::AUTHORIZATION;
+use tonic::codegen::http::{HeaderMap, Request, Response};
+use tonic::{Code, Status, Streaming};
+use tracing::{Instrument as _, Span};
+
+use super::accept::Connection;
+use super::server::Listener;
+use crate::api::access::{Access, Caller};
+use crate::api::lifetime::{Messages, StreamContext};
+use crate::api::limits::PRODUCE_MESSAGE_BYTES_MAX;
+use crate::api::log::{fetch, init_producer, offsets, produce, produce_stream};
+use crate::api::read_buffer::Disconnect;
+use crate::api::{
+    Context, Counters, Error, cluster, consume, group, measurements, queue, topic, transaction,
+    user,
+};
+use crate::kafka;
+use crate::link;
+use crate::peer::RequestContext;
+
+/// The response to a call.
+pub(super) type Answering = BoxFuture<'static, Response<Body>>;
+
+/// The API of a running node.
+#[derive(Debug, Clone)]
+pub(super) struct ApiService {
+    state: Context,
+    /// Checks the clients. `None` on a node without TLS, where every client may do everything.
+    access: Option<Access>,
+    /// Serves the requests of Kafka clients that other nodes forward. `None` if the protocol is off.
+    kafka: Option<kafka::Server>,
+}
+
+/// Decodes a request, checks the permissions of its client, and serves it. Returns the encoded response.
+type Serve = Box<
+    dyn FnOnce(
+            Context,
+            BytesList,
+            Option<Arc<Caller>>,
+            RequestContext,
+        ) -> BoxFuture<'static, Result<BytesList, Error>>
+        + Send,
+>;
+
+/// An admitted call.
+struct Call {
+    method: Method,
+    state: Context,
+    access: Option<Access>,
+    kafka: Option<kafka::Server>,
+    context: RequestContext,
+    request: Request<Body>,
+    permit: OwnedSemaphorePermit,
+}
+
+impl ApiService {
+    pub(super) fn new(
+        state: Context,
+        access: Option<Access>,
+        kafka: Option<kafka::Server>,
+    ) -> Self {
+        Self { state, access, kafka }
+    }
+
+    pub(super) fn state(&self) -> &Context {
+        &self.state
+    }
+
+    /// Checks the token of a request that needs several calls, before its body is received.
+    pub(super) async fn admit(&self, request: &mut Request<Body>) -> Result<(), Error> {
+        admit(self.access.clone(), Method::Receive, request).await.map(drop)
+    }
+
+    /// Serves a call.
+    pub(super) fn call(&self, port: Listener, method: Method, request: Request<Body>) -> Answering {
+        let permit = match self.state.admit() {
+            Ok(permit) => permit,
+            Err(error) => {
+                self.state.counters().count(method, Some(&error));
+                return Box::pin(future::ready(Status::from(error).into_http()));
+            }
+        };
+        let context = RequestContext::of(request.headers());
+        // Another node has checked the calls that it forwards.
+        let access = self.access.clone().filter(|_| port == Listener::Clients);
+        let state = self.state.clone();
+        let kafka = self.kafka.clone();
+        let call = Call { method, state, access, kafka, context, request, permit };
+        let Some(trace) = context.trace else { return dispatch(call) };
+        let span = request_span(method.path().trim_start_matches('/'), &trace);
+        let answering = span.in_scope(|| dispatch(call));
+        let answering = async move {
+            let response = answering.await;
+            tracing::debug!(status = status_of(response.headers()), "answered");
+            response
+        };
+        Box::pin(answering.instrument(span))
+    }
+}
+
+/// Calls a function of [`crate::api`] with the state of the node, the request and the context.
+macro_rules! unary {
+    ($call:ident, $function:path) => {
+        $call.unary(async |state, request, context| $function(&state, request, context).await)
+    };
+}
+
+/// Calls the function that serves a call.
+#[allow(clippy::too_many_lines, reason = "it is a table")]
+fn dispatch(call: Call) -> Answering {
+    match call.method {
+        Method::DescribeCluster => unary!(call, cluster::describe),
+        Method::DescribeNode => unary!(call, cluster::node::describe),
+        Method::FindProblems => call.unary(async |state, request, context| {
+            let links = link::describe::describe_links(&state, context);
+            cluster::problems::find(&state, request, links, context).await
+        }),
+        Method::GetMetrics => unary!(call, cluster::metrics::get),
+        Method::GetTopology => unary!(call, cluster::topology),
+        Method::DrainNode => unary!(call, cluster::drain),
+        Method::UndrainNode => unary!(call, cluster::undrain),
+        Method::MovePartition => unary!(call, cluster::move_partition),
+        Method::TransferLeadership => unary!(call, cluster::transfer),
+        Method::DecommissionNode => unary!(call, cluster::decommission),
+        Method::RecoverMetadata => unary!(call, cluster::recover::recover_metadata),
+        Method::Rebalance => unary!(call, cluster::rebalance::rebalance),
+        Method::FinalizeUpgrade => unary!(call, cluster::upgrade::finalize),
+        Method::CreateTopic => unary!(call, topic::create),
+        Method::DescribeTopic => unary!(call, topic::describe),
+        Method::ListTopics => unary!(call, topic::list),
+        Method::AlterTopic => unary!(call, topic::alter),
+        Method::AddPartitions => unary!(call, topic::add_partitions),
+        Method::DeleteTopic => unary!(call, topic::delete),
+        Method::DeleteRecords => unary!(call, topic::describe::delete_records),
+        Method::DeleteAllRecords => unary!(call, topic::describe::delete_all_records),
+        Method::DescribeCopy => unary!(call, topic::recover::describe_copy),
+        Method::RecoverPartition => unary!(call, topic::recover::recover),
+        Method::Produce => unary!(call, produce::produce),
+        Method::ProduceStream => call.stream(async |state, request, stream| {
+            // A client that sends to several topics may be refused for one of them.
+            let reject = |request: produce_stream::StreamRequest, error| Ok(request.reject(error));
+            let requests = checked_messages(request, PRODUCE_MESSAGE_BYTES_MAX, reject)?;
+            produce_stream::produce_stream(state, requests, stream).await
+        }),
+        Method::Fetch => {
+            let client = disconnect(&call.request);
+            call.unary(async move |state, request, context| {
+                let context = context.waiting(fetch::wait_of(&request));
+                fetch::fetch(&state, request, context, &client).await
+            })
+        }
+        Method::Consume => call.stream(async |state, request, stream| {
+            consume::consume(state, messages(request)?, stream).await
+        }),
+        Method::ListOffsets => unary!(call, offsets::list_offsets),
+        Method::InitProducer => unary!(call, init_producer::init_producer),
+        Method::CreateGroup => unary!(call, group::admin::create),
+        Method::DescribeGroup => unary!(call, group::admin::describe),
+        Method::ListGroups => unary!(call, group::admin::list),
+        Method::AlterGroup => unary!(call, group::admin::alter),
+        Method::DeleteGroup => unary!(call, group::admin::delete),
+        Method::CommitOffsets => unary!(call, group::offsets::commit_call),
+        Method::FetchOffsets => unary!(call, group::offsets::fetch),
+        Method::ResetOffsets => unary!(call, group::offsets::reset),
+        Method::Receive => unary!(call, queue::receive::receive),
+        Method::Ack => unary!(call, queue::settle::ack),
+        Method::Nack => unary!(call, queue::settle::nack),
+        Method::Extend => unary!(call, queue::settle::extend),
+        Method::ListFailedRecords => unary!(call, queue::failed::list),
+        Method::RedriveRecords => unary!(call, queue::failed::redrive),
+        Method::DropRecords => unary!(call, queue::failed::drop),
+        Method::Write => call.unary_of_user(async |state, request, user, context| {
+            transaction::write::write(&state, request, user, context).await
+        }),
+        Method::ListTransactions => unary!(call, transaction::list::list),
+        Method::AbortTransaction => unary!(call, transaction::list::abort),
+        Method::GetTransactionalIds => unary!(call, transaction::list::serve),
+        Method::ListOpen => unary!(call, queue::open::serve),
+        Method::FindRecords => unary!(call, queue::search::serve),
+        Method::ApplyCommands => unary!(call, group::commands::serve),
+        Method::GetGroupOffsets => unary!(call, group::lag::serve),
+        Method::GetMeasurements => unary!(call, measurements::serve),
+        Method::ServeKafka => {
+            let kafka = call.kafka.clone();
+            call.unary(async move |_, request, _| match kafka {
+                Some(kafka) => kafka.serve_forwarded(request).await,
+                None => Err(Error::Precondition("kafka.enabled is false on this node".to_owned())),
+            })
+        }
+        Method::CreateUser => unary!(call, user::create),
+        Method::ListUsers => unary!(call, user::list),
+        Method::AlterUser => unary!(call, user::alter),
+        Method::DeleteUser => unary!(call, user::delete),
+        Method::CreateLink => unary!(call, link::create),
+        Method::ListLinks => unary!(call, link::list),
+        Method::DescribeLink => unary!(call, link::describe::describe),
+        Method::AlterLink => unary!(call, link::alter),
+        Method::PromoteLink => unary!(call, link::promote::promote),
+        Method::DeleteLink => unary!(call, link::delete),
+        Method::DescribeOrigin => unary!(call, link::origin::describe),
+        Method::HandOver => unary!(call, link::hand_over::respond),
+        Method::KeepRecords => unary!(call, link::progress::keep_records),
+        Method::ReportCopies => unary!(call, link::progress::report),
+        Method::Pull => call.stream(async |state, request, stream| {
+            connection(&request).inspect(|connection| connection.set_long_distance());
+            let caller = caller(&request);
+            let (message, _) = receive(request, MESSAGE_BYTES_MAX, &state).await?;
+            let request: PullRequest = message.decode()?;
+            if let Some(caller) = caller {
+                caller.check(&request).await?;
+            }
+            link::origin::pull(state, request, stream).await
+        }),
+    }
+}
+
+impl Call {
+    /// Serves a call with one request and one response.
+    fn unary<Q, F>(
+        self,
+        serve: impl FnOnce(Context, Q, RequestContext) -> F + Send + 'static,
+    ) -> Answering
+    where
+        Q: UnaryRequest,
+        F: Future<Output = Result<Q::Response, Error>> + Send + 'static,
+    {
+        self.unary_of_user(|state, request, _, context| serve(state, request, context))
+    }
+
+    /// Like [`Self::unary`]. The function also gets the name of the user, which is empty on a cluster without users.
+    fn unary_of_user<Q, F>(
+        self,
+        serve: impl FnOnce(Context, Q, String, RequestContext) -> F + Send + 'static,
+    ) -> Answering
+    where
+        Q: UnaryRequest,
+        F: Future<Output = Result<Q::Response, Error>> + Send + 'static,
+    {
+        assert_eq!(self.method, Q::METHOD, "a call has the function of another one");
+        let client = account(&self.request);
+        self.answer(Box::new(move |state, message, caller, context| {
+            Box::pin(async move {
+                let request: Q = message.decode()?;
+                let mut user = String::new();
+                if let Some(caller) = caller {
+                    caller.check(&request).await?;
+                    user = caller.user().map(|user| user.name().to_owned()).unwrap_or_default();
+                }
+                let response = serve(state, request, user, context).await?;
+                Ok(BytesList::encode(response, Some(client)))
+            })
+        }))
+    }
+
+    /// Receives a request, and answers it with the result of `serve`.
+    fn answer(self, serve: Serve) -> Answering {
+        let Self { method, state, access, context, mut request, permit, .. } = self;
+        let bytes_max = match method {
+            Method::Produce | Method::Write => PRODUCE_MESSAGE_BYTES_MAX,
+            _ if method.is_public() => MESSAGE_BYTES_MAX,
+            _ => PEER_MESSAGE_BYTES_MAX,
+        };
+        let client = account(&request);
+        Box::pin(async move {
+            let measured = state.counters().begin(method);
+            let answering = async {
+                let caller = admit(access, method, &mut request).await?;
+                let (message, _received) = receive(request, bytes_max, &state).await?;
+                let serving = serve(state.clone(), message, caller.clone(), context);
+                match caller {
+                    Some(caller) if waits(method) => {
+                        tokio::select! {
+                            biased;
+                            response = serving => response,
+                            error = caller.refused() => Err(error),
+                        }
+                    }
+                    _ => serving.await,
+                }
+            };
+            let outcome: Result<BytesList, Error> = answering.await;
+            measured.end(outcome.as_ref().err());
+            drop(permit);
+            match outcome {
+                Ok(response) => stream::response(tokio_stream::once(Ok(response)), Some(client)),
+                Err(error) => Status::from(error).into_http(),
+            }
+        })
+    }
+
+    /// Serves a call with a response stream.
+    fn stream<A, F>(
+        self,
+        open: impl FnOnce(Context, Request<Body>, StreamContext) -> F + Send + 'static,
+    ) -> Answering
+    where
+        A: EncodeMessage + Send + 'static,
+        F: Future<Output = Result<Messages<A>, Error>> + Send + 'static,
+    {
+        let Self { method, state, access, context, mut request, permit, .. } = self;
+        let client = account(&request);
+        let stream = StreamContext {
+            source: context.source(),
+            expires_at: connection(&request).and_then(|connection| connection.expires_at),
+            address: connection(&request).map(|connection| connection.address),
+            client: disconnect(&request),
+            share: client.share(),
+            _counted: Counters::open_stream(state.counters(), method, permit),
+        };
+        Box::pin(async move {
+            let counters = state.counters().clone();
+            let opening = async {
+                let caller = admit(access, method, &mut request).await?;
+                Ok((caller, open(state, request, stream).await?))
+            };
+            match opening.await {
+                Ok((caller, messages)) => {
+                    // Each request of a produce stream is checked and answered. If the stream ended before,
+                    // the client would not know which of its batches are stored.
+                    let is_checked = method == Method::ProduceStream;
+                    let refused =
+                        caller.filter(|_| !is_checked).map(|caller| caller.refused().boxed());
+                    let span = Span::current();
+                    let responses = Responses { messages, refused, span, method, counters };
+                    stream::response(responses, Some(client))
+                }
+                Err(error) => {
+                    counters.count(method, Some(&error));
+                    Status::from(error).into_http()
+                }
+            }
+        })
+    }
+}
+
+/// The responses of a stream. Counts the call at their end.
+struct Responses<A> {
+    messages: Messages<A>,
+    /// Resolves when the client may no longer make the call.
+    refused: Option<BoxFuture<'static, Error>>,
+    /// The span of the call.
+    span: Span,
+    method: Method,
+    counters: Arc<Counters>,
+}
+
+impl<A> Stream for Responses<A> {
+    type Item = Result<A, Status>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut TaskContext<'_>) -> Poll<Option<Self::Item>> {
+        let Self { messages, refused, span, method, counters } = &mut *self;
+        let _entered = span.enter();
+        if let Some(Poll::Ready(error)) = refused.as_mut().map(|refused| refused.poll_unpin(cx)) {
+            *refused = None;
+            counters.count(*method, Some(&error));
+            return Poll::Ready(Some(Err(error.into())));
+        }
+        let message = ready!(messages.as_mut().poll_next(cx));
+        match &message {
+            Some(Ok(_)) => {}
+            Some(Err(error)) => counters.count(*method, Some(error)),
+            None => counters.count(*method, None),
+        }
+        Poll::Ready(message.map(|message| message.map_err(Status::from)))
+    }
+}
+
+/// Returns true for calls that wait for records. They end when the client may no longer make them. All others run to
+/// their end, so that the client learns the outcome.
+fn waits(method: Method) -> bool {
+    matches!(method, Method::Fetch | Method::Receive)
+}
+
+/// Checks the token of a client. [`Call::unary`] and [`messages`] check the permissions for its requests.
+async fn admit(
+    access: Option<Access>,
+    method: Method,
+    request: &mut Request<Body>,
+) -> Result<Option<Arc<Caller>>, Error> {
+    let Some(access) = access else {
+        // Otherwise, they would be the administrators of the cluster when it begins to use TLS.
+        let text = "without tls.dir, the cluster has no users: see `quipu keygen --help`";
+        return if method.is_about_users() {
+            Err(Error::Precondition(text.to_owned()))
+        } else {
+            Ok(None)
+        };
+    };
+    let connection = connection(request);
+    let address = connection.map_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED), |from| from.address);
+    let token = if connection.is_none_or(|from| from.is_encrypted) {
+        Ok(token(request.headers()))
+    } else {
+        Err(Error::TlsRequired)
+    };
+    let client = connection.map(|from| from.client.clone());
+    let caller = Caller::admit(access, method, address, token).await?;
+    if let Some(client) = client {
+        client.set_known();
+    }
+    request.extensions_mut().insert(caller.clone());
+    Ok(Some(caller))
+}
+
+/// Returns the token in a header. An empty one stands for anything that is no single token.
+fn token(header: &HeaderMap) -> Option<&str> {
+    let mut values = header.get_all(AUTHORIZATION).iter();
+    let (scheme, token) = values.next()?.to_str().ok()?.split_once(' ').unwrap_or_default();
+    let is_token = scheme.eq_ignore_ascii_case("bearer") && values.next().is_none();
+    Some(if is_token { token } else { "" })
+}
+
+/// Returns the client that makes a call, if it is checked.
+fn caller(request: &Request<Body>) -> Option<Arc<Caller>> {
+    request.extensions().get().cloned()
+}
+
+/// Returns the connection that a request came from. Requests in tests have none.
+fn connection(request: &Request<Body>) -> Option<&Connection> {
+    request.extensions().get()
+}
+
+/// Returns the account for the memory of a request and its response.
+fn account(request: &Request<Body>) -> Client {
+    connection(request).map(|connection| connection.client.clone()).unwrap_or_default()
+}
+
+/// Returns the handle that closes the connection of a request.
+fn disconnect(request: &Request<Body>) -> Disconnect {
+    account(request).disconnect().clone()
+}
+
+/// Returns the messages of a request stream. It ends with the first one that the client may not send.
+fn messages<Q>(request: Request<Body>) -> Result<Messages<Q>, Error>
+where
+    Q: DecodeMessage + Guarded + Send + 'static,
+{
+    checked_messages(request, MESSAGE_BYTES_MAX, |_, error| Err(error))
+}
+
+/// Like [`messages`]. `refuse` replaces the messages that the client may not send.
+fn checked_messages<Q>(
+    request: Request<Body>,
+    bytes_max: usize,
+    refuse: fn(Q, Error) -> Result<Q, Error>,
+) -> Result<Messages<Q>, Error>
+where
+    Q: DecodeMessage + Guarded + Send + 'static,
+{
+    let caller = caller(&request);
+    let share = Some(account(&request).share());
+    let requests = stream::requests(request, bytes_max, share)?.into_inner().map_err(Error::from);
+    let Some(caller) = caller else { return Ok(requests.boxed()) };
+    let check = move |request: Q| {
+        let caller = caller.clone();
+        async move {
+            match caller.check(&request).await {
+                Ok(()) => Ok(request),
+                Err(error) => refuse(request, error),
+            }
+        }
+    };
+    Ok(requests.and_then(check).boxed())
+}
+
+/// Waits for the only message of a request, for a limited time: a client that never completes its
+/// request must not keep its memory. Also returns the rest of the request, which counts the memory of the message
+/// until it is dropped.
+async fn receive(
+    request: Request<Body>,
+    bytes_max: usize,
+    state: &Context,
+) -> Result<(BytesList, Streaming<BytesList>), Error> {
+    let share = Some(account(&request).share());
+    let mut messages = stream::requests(request, bytes_max, share)?.into_inner();
+    let received = timeout(state.limits().body_timeout, messages.message()).await;
+    let late = |_| Status::deadline_exceeded("the request did not arrive in time");
+    match received.map_err(late)? {
+        Ok(message) => {
+            let message = message.ok_or_else(|| Status::invalid_argument("there is no request"))?;
+            Ok((message, messages))
+        }
+        Err(status) if status.code() == Code::OutOfRange => {
+            Err(Error::RequestTooLarge { max: bytes_max as u64 })
+        }
+        Err(status) => Err(status.into()),
+    }
+}
+
+/// Returns the status code if the call failed before its first response message.
+fn status_of(header: &HeaderMap) -> Option<&str> {
+    header.get(Status::GRPC_STATUS)?.to_str().ok()
+}

@@ -1,0 +1,428 @@
+//! Ports: the services of each port, before and after the node runs.
+//!
+//! Both ports are open from the start to the end of a node, so that connections survive the
+//! start-up. Until the node runs, calls that need it fail with "starting". If the node has only been restarted, clients
+//! wait a moment instead.
+//!
+//! The port for clients passes requests without a gRPC message to [`crate::web`].
+
+use std::convert::Infallible;
+use std::future::ready;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context as TaskContext, Poll};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::{Either, FutureExt as _, NeverError};
+use http_body::Frame;
+use quipu_protocol::proto::Method;
+use quipu_protocol::tls::NodeTls;
+use quipu_protocol::types::NodeId;
+use tokio::net::TcpListener;
+use tokio::sync::{OwnedSemaphorePermit, SetOnce, mpsc, watch};
+use tokio::time::{sleep, timeout};
+use tonic::Status;
+use tonic::body::Body;
+use tonic::codegen::http::header::CONTENT_TYPE;
+use tonic::codegen::http::{Request, Response, Version};
+use tonic::service::Routes;
+use tonic_health::ServingStatus;
+use tonic_health::server::HealthReporter;
+use tower::Service;
+use tower::util::BoxCloneService;
+
+use super::accept::{self, Connection, KafkaConnection, KafkaReceiver, OtherProtocols};
+use super::calls::{Answering, ApiService};
+use super::open_calls::{self, Descriptors};
+use super::server::{Listener, server_builder};
+use super::unread;
+use crate::api::access::Access;
+use crate::api::limits::Refusal;
+use crate::api::{Context, Counters, Error, Limits};
+use crate::kafka;
+use crate::peer::{PeerServer, Unencrypted, addressee};
+use crate::sqs::{self, Admitted, Signature, Sqs};
+use crate::web::{Source, Web};
+
+/// The services of a node's ports.
+#[derive(Debug)]
+pub struct Ports {
+    clients: PortService,
+    peers: PortService,
+    health: HealthReporter,
+    limits: Limits,
+    counters: Arc<Counters>,
+    tls: Option<Arc<NodeTls>>,
+    kafka: KafkaReceiver,
+}
+
+/// Time for which calls wait for a node that was restarted. The libraries of other languages send it calls as soon as
+/// its port is open, although other nodes could serve them.
+const RESTART_TIME: Duration = Duration::from_secs(5);
+/// Time in which the last connections can send their first bytes after a port has closed.
+const FIRST_BYTES_TIME: Duration = Duration::from_millis(500);
+/// Maximum number of connections of Kafka clients that wait for their server.
+const KAFKA_READY_MAX: usize = 64;
+
+impl Ports {
+    /// Creates the ports of a node that does not run yet. Clients get the error that it is
+    /// starting, with the reason in `is_ready`, and other nodes get its identity. If the node is a member of a cluster
+    /// already, `is_restarted` is true. Without `web`, the port for clients accepts no HTTP but gRPC.
+    pub async fn starting(
+        peers: PeerServer,
+        is_ready: watch::Receiver<Result<(), String>>,
+        is_restarted: bool,
+        limits: Limits,
+        counters: Arc<Counters>,
+        tls: Option<Arc<NodeTls>>,
+        web: Option<Web>,
+    ) -> Self {
+        let node = peers.node_id();
+        let (reporter, health) = tonic_health::server::health_reporter();
+        set_health(&reporter, ServingStatus::NotServing).await;
+        let descriptors = Arc::new(Descriptors::new());
+        let time_max = limits.body_timeout;
+        let api = Arc::new(SetOnce::new());
+        let service = |port, routes: Routes| {
+            let api = api.clone();
+            let is_ready = is_ready.clone();
+            let descriptors = descriptors.clone();
+            let waits = is_restarted && port == Listener::Clients;
+            let start_time = if waits { RESTART_TIME } else { Duration::ZERO };
+            let routes = routes.prepare();
+            let web = web.clone().filter(|_| port == Listener::Clients);
+            PortService {
+                port,
+                node,
+                is_ready,
+                start_time,
+                api,
+                routes,
+                descriptors,
+                time_max,
+                web,
+                sqs: Sqs::default(),
+            }
+        };
+        Self {
+            clients: service(Listener::Clients, Routes::new(health)),
+            peers: service(Listener::Peers, Routes::new(peers.into_service())),
+            health: reporter,
+            limits,
+            counters,
+            tls,
+            kafka: KafkaReceiver::default(),
+        }
+    }
+
+    /// Starts to serve the API of the running node on both ports. `access` checks the clients, unless the node
+    /// has no TLS. `kafka` serves the requests of Kafka clients that other nodes forward.
+    ///
+    /// # Panics
+    /// Panics if it was started before.
+    pub fn open(&self, state: &Context, access: Option<Access>, kafka: Option<kafka::Server>) {
+        let opened = self.clients.api.set(ApiService::new(state.clone(), access, kafka));
+        assert!(opened.is_ok(), "the API of a node is opened once");
+    }
+
+    /// Returns the connections of Kafka clients to the port for clients. Until this call, they are closed.
+    ///
+    /// # Panics
+    /// Panics if it was called before.
+    pub fn accept_kafka(&self) -> mpsc::Receiver<KafkaConnection> {
+        let (sender, connections) = mpsc::channel(KAFKA_READY_MAX);
+        let opened = self.kafka.set(sender);
+        assert!(opened.is_ok(), "the Kafka connections have one receiver");
+        connections
+    }
+
+    /// Reports the state of the node through the health service.
+    pub fn report_health(
+        &self,
+        context: Context,
+        mut is_ready: watch::Receiver<Result<(), String>>,
+    ) -> impl Future<Output = ()> + Send + 'static {
+        let mut health = self.health.clone();
+        async move {
+            // If the sender is gone, the node has failed and its ports are about to close.
+            if is_ready.wait_for(Result::is_ok).await.is_ok() {
+                set_health(&health, ServingStatus::Serving).await;
+            }
+            context.draining().await;
+            set_health(&health, ServingStatus::NotServing).await;
+            // This ends the calls that watch the health. Otherwise, their connections would stay open.
+            for service in services() {
+                health.clear_service_status(service).await;
+            }
+        }
+    }
+
+    /// Serves the port for clients: the API, health, reflection and HTTP.
+    pub fn serve_clients(
+        &self,
+        listener: TcpListener,
+        stops: watch::Receiver<bool>,
+    ) -> impl Future<Output = ()> + Send + 'static {
+        self.serve(Listener::Clients, listener, self.clients.clone(), stops)
+    }
+
+    /// Serves the port for peers: the protocol between nodes, and forwarded calls.
+    pub fn serve_peers(
+        &self,
+        listener: TcpListener,
+        stops: watch::Receiver<bool>,
+    ) -> impl Future<Output = ()> + Send + 'static {
+        self.serve(Listener::Peers, listener, self.peers.clone(), stops)
+    }
+
+    fn serve(
+        &self,
+        port: Listener,
+        listener: TcpListener,
+        service: PortService,
+        stops: watch::Receiver<bool>,
+    ) -> impl Future<Output = ()> + Send + 'static {
+        let limits = self.limits.clone();
+        let counters = match port {
+            Listener::Clients => self.counters.clone(),
+            // Connections of other nodes are not counted with those of clients.
+            Listener::Peers => Arc::default(),
+        };
+        let tls = self.tls.clone();
+        let http1 = service.web.is_some();
+        let others = match port {
+            Listener::Clients => OtherProtocols { http1, kafka: self.kafka.clone() },
+            Listener::Peers => OtherProtocols::default(),
+        };
+        async move {
+            let stopping = stopped(stops.clone());
+            let connections =
+                accept::incoming(listener, port, tls, &limits, counters, others, stopping);
+            let server = server_builder(port, http1, &limits);
+            // Usually, the stream of connections ends earlier.
+            let stopped = stopped(stops).then(|()| sleep(FIRST_BYTES_TIME));
+            let served = server.serve_with_incoming_shutdown(service, connections, stopped);
+            if let Err(error) = served.await {
+                tracing::error!(%error, ?port, "the server of a port failed");
+            }
+        }
+    }
+}
+
+/// Sets the state of the node, which has no name, and of each service of the API.
+async fn set_health(reporter: &HealthReporter, status: ServingStatus) {
+    for service in services() {
+        reporter.set_service_status(service, status).await;
+    }
+}
+
+/// Returns the names of all services of the API, and the empty one of the node.
+fn services() -> impl Iterator<Item = &'static str> {
+    Method::public_services().into_iter().chain([""])
+}
+
+async fn stopped(mut stops: watch::Receiver<bool>) {
+    // A dropped sender stops the port as well.
+    let _ = stops.wait_for(|stop| *stop).await;
+}
+
+/// The services of one port: the API once the node runs, and the others from the start.
+#[derive(Debug, Clone)]
+struct PortService {
+    port: Listener,
+    node: NodeId,
+    is_ready: watch::Receiver<Result<(), String>>,
+    /// Time for which calls wait until the node runs.
+    start_time: Duration,
+    api: Arc<SetOnce<ApiService>>,
+    routes: Routes,
+    descriptors: Arc<Descriptors>,
+    /// Time limit for the arrival of a request without a token.
+    time_max: Duration,
+    /// Answers requests that are no gRPC calls.
+    web: Option<Web>,
+    sqs: Sqs,
+}
+
+impl PortService {
+    /// Returns the response to a call of the API, or the request if it is for another service.
+    fn call_api(&self, mut request: Request<Body>) -> Either<Answering, Request<Body>> {
+        let fail = |error: Error| -> Answering { Box::pin(ready(Status::from(error).into_http())) };
+        if let Some(Connection { admission: Err(error), .. }) = request.extensions().get() {
+            return Either::Left(fail((*error).into()));
+        }
+        if request.extensions().get::<Connection>().is_some_and(|from| !from.is_encrypted) {
+            request.extensions_mut().insert(Unencrypted);
+        }
+        let expected = addressee(request.uri()).filter(|node| *node != self.node);
+        if let Some(NodeId(expected)) = expected {
+            return Either::Left(fail(Error::OtherNode { expected, found: self.node.0 }));
+        }
+        let method = Method::of(request.uri().path())
+            .filter(|method| method.is_public() || self.port == Listener::Peers);
+        match (method, self.api.get()) {
+            (Some(method), Some(api)) => Either::Left(api.call(self.port, method, request)),
+            (Some(method), None) => Either::Left(self.call_later(method, request)),
+            (None, _) => Either::Right(request),
+        }
+    }
+}
+
+/// Takes permits for a call whose client is not known yet. A connection without a valid token has only few of them at
+/// a time. Otherwise, any client could use up the memory of the node.
+fn admit_open(
+    request: &Request<Body>,
+    permits: u32,
+) -> Result<Option<OwnedSemaphorePermit>, Answering> {
+    let connection: Option<&Connection> = request.extensions().get();
+    let limited = connection.filter(|from| !from.client.is_known());
+    let acquire = |from: &Connection| from.open_calls.clone().try_acquire_many_owned(permits);
+    let permit = limited.map(acquire).transpose();
+    let overloaded =
+        |_| -> Answering { Box::pin(ready(Status::from(Error::Overloaded).into_http())) };
+    permit.map_err(overloaded)
+}
+
+impl PortService {
+    /// Serves a call that has arrived before the node runs, if it runs soon.
+    fn call_later(&self, method: Method, request: Request<Body>) -> Answering {
+        let permit = match admit_open(&request, 1) {
+            Ok(permit) => permit,
+            Err(refused) => return refused,
+        };
+        let Self { port, is_ready, start_time, api, .. } = self.clone();
+        Box::pin(async move {
+            let started = timeout(start_time, api.wait()).await;
+            drop(permit);
+            if let Ok(api) = started {
+                return api.call(port, method, request).await;
+            }
+            let reason = is_ready.borrow().clone().err();
+            Status::from(reason.map_or(Error::Starting, Error::NotStarted)).into_http()
+        })
+    }
+
+    /// Serves a request of a client of SQS.
+    async fn call_sqs(self, signature: Signature, mut request: Request<Body>) -> Response<Body> {
+        let connection: Option<&Connection> = request.extensions().get();
+        let client = connection.map(|from| from.client.clone()).unwrap_or_default();
+        let is_encrypted = connection.is_some_and(|from| from.is_encrypted);
+        let refusal = connection.and_then(|from| from.admission.err());
+        let is_json = is_json(&request);
+        let api = self.api.get().cloned();
+        let admitted = match (refusal, api) {
+            (Some(refusal), _) => Err(refusal.into()),
+            (None, None) => Err(Error::Starting),
+            (None, Some(api)) => api.admit(&mut request).await.map(|()| api.state().clone()),
+        };
+        match admitted {
+            Ok(context) => {
+                let sqs = self.sqs.clone();
+                let port = BoxCloneService::new(self);
+                let admitted = Admitted { signature, request, port, context, client, is_encrypted };
+                sqs.answer(admitted).await
+            }
+            Err(error) => sqs::reject(error.into(), !is_json),
+        }
+    }
+
+    /// Serves a call of health or reflection, which needs no token.
+    fn call_open(&mut self, request: Request<Body>) -> Answering {
+        let permit = match admit_open(&request, open_calls::permits_of(&request)) {
+            Ok(permit) => permit,
+            Err(refused) => return refused,
+        };
+        let routes = self.routes.clone();
+        let answering =
+            open_calls::answer(routes, self.descriptors.clone(), request, self.time_max);
+        Box::pin(async move {
+            let response = answering.await;
+            response.map(|body| Body::new(HeldBody { body, _permit: permit }))
+        })
+    }
+}
+
+impl PortService {
+    fn source_of(&self, request: &Request<Body>) -> Source {
+        let connection: Option<&Connection> = request.extensions().get();
+        let refusal = connection.and_then(|from| from.admission.err());
+        Source {
+            client: connection.map(|from| from.client.clone()).unwrap_or_default(),
+            lacks_tls: refusal == Some(Refusal::NoTls),
+            node: self.api.get().map(|api| api.state().clone()),
+        }
+    }
+}
+
+impl Service<Request<Body>> for PortService {
+    type Response = Response<Body>;
+    type Error = Infallible;
+    type Future = Either<NeverError<Answering>, <Routes as Service<Request<Body>>>::Future>;
+
+    fn poll_ready(&mut self, _: &mut TaskContext<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: Request<Body>) -> Self::Future {
+        let request = unread::count(request);
+        if let Some(web) = self.web.clone().filter(|_| !is_grpc(&request)) {
+            let mut request = request;
+            let source = self.source_of(&request);
+            if let Some(signature) = Signature::take(request.headers_mut()) {
+                if let Some(reason) = web.refusal(&source, &request) {
+                    let refused =
+                        sqs::reject(Status::permission_denied(reason), !is_json(&request));
+                    return Either::Left(ready(refused).boxed().never_error());
+                }
+                return Either::Left(
+                    self.clone().call_sqs(signature, request).boxed().never_error(),
+                );
+            }
+            let port = BoxCloneService::new(self.clone());
+            let answering = web.answer(port, source, request);
+            return Either::Left(answering.boxed().never_error());
+        }
+        match self.call_api(request) {
+            Either::Left(answering) => Either::Left(answering.never_error()),
+            Either::Right(request) if self.port == Listener::Clients => {
+                Either::Left(self.call_open(request).never_error())
+            }
+            Either::Right(request) => Either::Right(self.routes.call(request)),
+        }
+    }
+}
+
+/// Returns true if a client of SQS wants JSON.
+fn is_json(request: &Request<Body>) -> bool {
+    request.headers().contains_key(sqs::TARGET)
+}
+
+/// Returns true for a gRPC call. With HTTP/1.1, another website could make a browser send one.
+fn is_grpc(request: &Request<Body>) -> bool {
+    let media_type = request.headers().get(CONTENT_TYPE);
+    request.version() == Version::HTTP_2
+        && media_type.is_some_and(|found| found.as_bytes().starts_with(b"application/grpc"))
+}
+
+/// A response that keeps a permit until its end.
+struct HeldBody {
+    body: Body,
+    _permit: Option<OwnedSemaphorePermit>,
+}
+
+impl http_body::Body for HeldBody {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut TaskContext<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        Pin::new(&mut self.body).poll_frame(cx)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+}

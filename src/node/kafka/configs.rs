@@ -1,0 +1,309 @@
+//! DescribeConfigs, AlterConfigs and IncrementalAlterConfigs: the configuration of topics under Kafka's names.
+//!
+//! Keys that have no effect in Quipu are stored as they are: see [`crate::api::topic::config`]. So tools find what
+//! they have set.
+
+use std::collections::HashMap;
+
+use quipu_engine::cluster::command::{Topic, TopicConfig};
+use quipu_protocol::proto::v1::AlterTopicRequest;
+
+use super::client::Client;
+use super::error;
+use super::messages::admin::{
+    AlterConfigsRequest, AlterConfigsResource, AlterConfigsResourceResponse, AlterConfigsResponse,
+    AlterableConfig, DescribeConfigsRequest, DescribeConfigsResource,
+    DescribeConfigsResourceResult, DescribeConfigsResponse, DescribeConfigsResult,
+    IncrementalAlterConfigsRequest, ReplacedConfigs,
+};
+use super::{call, remove_repeated};
+use crate::api::limits::{BATCH_BYTES, BATCH_BYTES_MAX};
+use crate::api::topic::config::COMPACTION_KEYS;
+use crate::api::{Context, Error, topic};
+
+const TIMEOUT_MS: i32 = 10_000;
+
+/// Types of things that have a configuration.
+const TOPIC: i8 = 2;
+const BROKER: i8 = 4;
+
+/// Sources of a value.
+const SET_FOR_TOPIC: i8 = 1;
+const SET_FOR_BROKER: i8 = 4;
+const DEFAULT: i8 = 5;
+
+/// Operations on a value.
+const SET: i8 = 0;
+const DELETE: i8 = 1;
+const APPEND: i8 = 2;
+const SUBTRACT: i8 = 3;
+
+const UNLIMITED: &str = "unlimited";
+
+/// Kafka's names of keys that Quipu follows.
+const TRANSLATED: [(&str, &str); 3] = [
+    ("retention.ms", "retention_ms"),
+    ("retention.bytes", "retention_bytes"),
+    ("max.message.bytes", "batch_bytes_max"),
+];
+
+/// Returns Quipu's name of a key.
+fn own_name(name: &str) -> &str {
+    TRANSLATED.iter().find(|(known, _)| *known == name).map_or(name, |(_, own)| own)
+}
+
+/// Translates the configuration of a topic. Keys without a value keep their defaults.
+///
+/// # Errors
+/// [`Error::InvalidConfig`].
+pub(super) fn translate(
+    configs: impl IntoIterator<Item = (String, Option<String>)>,
+) -> Result<HashMap<String, String>, Error> {
+    let mut translated = HashMap::new();
+    for (name, value) in configs {
+        let Some(value) = value else { continue };
+        let value = match name.as_str() {
+            "retention.ms" | "retention.bytes" if value == "-1" => UNLIMITED.to_owned(),
+            "max.message.bytes" => {
+                let given: u32 = value.parse().unwrap_or(0);
+                given.min(BATCH_BYTES_MAX).to_string()
+            }
+            "message.timestamp.type" if value != "CreateTime" => {
+                let expected = "CreateTime: records keep the time of their producer".to_owned();
+                return Err(Error::InvalidConfig { key: name, expected });
+            }
+            // Quipu's own names are no names of Kafka.
+            _ if !name.contains('.') && name != "preallocate" => {
+                let expected = "a topic configuration of Kafka, like retention.ms".to_owned();
+                return Err(Error::InvalidConfig { key: name, expected });
+            }
+            _ => value,
+        };
+        translated.insert(own_name(&name).to_owned(), value);
+    }
+    Ok(translated)
+}
+
+/// Serves a DescribeConfigs request.
+pub(super) async fn describe(
+    client: Client,
+    request: DescribeConfigsRequest,
+) -> DescribeConfigsResponse {
+    let context = &client.server.context;
+    let mut resources = request.resources;
+    remove_repeated(&mut resources, |wanted| (wanted.resource_type, wanted.resource_name.clone()));
+    let mut results = Vec::with_capacity(resources.len());
+    for resource in resources {
+        let DescribeConfigsResource { resource_type, resource_name, configuration_keys } = resource;
+        let configs = match resource_type {
+            TOPIC => {
+                let defaults = &context.limits().topic_defaults;
+                let found = context.lookup(&resource_name, "").await;
+                found.map(|found| of_topic(found.topic(), defaults))
+            }
+            BROKER if is_broker(context, &resource_name) => Ok(of_broker(&client)),
+            BROKER => Err(Error::field("resource_name", "the id of a node, or empty")),
+            _ => Err(Error::field("resource_type", "a topic or a broker")),
+        };
+        let mut result =
+            DescribeConfigsResult { resource_type, resource_name, ..Default::default() };
+        match configs {
+            Ok(mut configs) => {
+                let is_wanted = |name: &String| {
+                    configuration_keys.as_ref().is_none_or(|wanted| wanted.contains(name))
+                };
+                configs.retain(|config| is_wanted(&config.name));
+                result.configs = configs;
+            }
+            Err(error) => (result.error_code, result.error_message) = refusal(context, &error),
+        }
+        results.push(result);
+    }
+    DescribeConfigsResponse { results, ..DescribeConfigsResponse::default() }
+}
+
+/// Returns true if a name stands for a node, or for all of them.
+fn is_broker(context: &Context, name: &str) -> bool {
+    name.is_empty() || context.node().state().nodes().any(|node| node.id.to_string() == name)
+}
+
+fn refusal(context: &Context, error: &Error) -> (i16, Option<String>) {
+    (error::code(context, error), Some(error.to_string()))
+}
+
+fn entry(name: &str, value: String, config_source: i8) -> DescribeConfigsResourceResult {
+    DescribeConfigsResourceResult {
+        name: name.to_owned(),
+        value: Some(value),
+        config_source,
+        ..DescribeConfigsResourceResult::default()
+    }
+}
+
+/// Returns the configuration of a topic: what Quipu follows, and what tools have set.
+fn of_topic(topic: &Topic, defaults: &TopicConfig) -> Vec<DescribeConfigsResourceResult> {
+    let limit = |name, limit: Option<u64>, default| {
+        let value = limit.map_or_else(|| "-1".to_owned(), |limit| limit.to_string());
+        entry(name, value, if limit == default { DEFAULT } else { SET_FOR_TOPIC })
+    };
+    let bytes_max = topic.config.batch_bytes_max.unwrap_or(BATCH_BYTES);
+    let source = if bytes_max == BATCH_BYTES { DEFAULT } else { SET_FOR_TOPIC };
+    let replicas =
+        topic.partitions.iter().map(|partition| partition.desired_replicas().len()).max();
+    let majority = replicas.unwrap_or(1) / 2 + 1;
+    let mut configs = vec![
+        limit("retention.ms", topic.config.retention_ms, defaults.retention_ms),
+        limit("retention.bytes", topic.config.retention_bytes, defaults.retention_bytes),
+        entry("max.message.bytes", bytes_max.to_string(), source),
+        entry("min.insync.replicas", majority.to_string(), DEFAULT),
+        entry("message.timestamp.type", "CreateTime".to_owned(), DEFAULT),
+    ];
+    configs.extend(COMPACTION_KEYS.map(|key| entry(key.name, key.default.to_owned(), DEFAULT)));
+    configs.retain(|config| !topic.kafka_config.contains_key(&config.name));
+    let set = topic.kafka_config.iter();
+    configs.extend(set.map(|(name, value)| entry(name, value.clone(), SET_FOR_TOPIC)));
+    configs.sort_by(|a, b| a.name.cmp(&b.name));
+    configs
+}
+
+/// Returns what tools want to know about a node. It is read-only, because the nodes have configuration files.
+fn of_broker(client: &Client) -> Vec<DescribeConfigsResourceResult> {
+    let creates_topics = client.server.config.creates_topics.to_string();
+    let partitions = client.server.context.limits().topic_partitions.to_string();
+    let values = [
+        ("auto.create.topics.enable", creates_topics),
+        ("delete.topic.enable", "true".to_owned()),
+        ("message.max.bytes", BATCH_BYTES.to_string()),
+        ("num.partitions", partitions),
+    ];
+    let values = values.into_iter().map(|(name, value)| DescribeConfigsResourceResult {
+        read_only: true,
+        ..entry(name, value, SET_FOR_BROKER)
+    });
+    values.collect()
+}
+
+/// Serves an AlterConfigs request. Keys that it does not name get their defaults.
+pub(super) async fn replace(client: Client, request: AlterConfigsRequest) -> AlterConfigsResponse {
+    let mut responses = Vec::with_capacity(request.resources.len());
+    for ReplacedConfigs { resource_type, resource_name, configs } in request.resources {
+        let changes = |topic: &Topic| {
+            let own = TRANSLATED.iter().map(|(_, own)| (*own).to_owned());
+            let reset = own.chain(topic.kafka_config.keys().cloned()).collect();
+            let set = configs.into_iter().map(|config| (config.name, config.value));
+            Ok(AlterTopicRequest { name: topic.name.clone(), set: translate(set)?, reset })
+        };
+        let resource = (resource_type, resource_name);
+        responses.push(alter_resource(&client, resource, changes, request.validate_only).await);
+    }
+    AlterConfigsResponse { responses, ..AlterConfigsResponse::default() }
+}
+
+/// Serves an IncrementalAlterConfigs request.
+pub(super) async fn alter(
+    client: Client,
+    request: IncrementalAlterConfigsRequest,
+) -> AlterConfigsResponse {
+    let mut responses = Vec::with_capacity(request.resources.len());
+    for AlterConfigsResource { resource_type, resource_name, configs } in request.resources {
+        let changes = |topic: &Topic| changes(topic, configs);
+        let resource = (resource_type, resource_name);
+        responses.push(alter_resource(&client, resource, changes, request.validate_only).await);
+    }
+    AlterConfigsResponse { responses, ..AlterConfigsResponse::default() }
+}
+
+/// Alters the configuration of a topic, which is a resource with a type and a name.
+async fn alter_resource(
+    client: &Client,
+    (resource_type, resource_name): (i8, String),
+    changes: impl FnOnce(&Topic) -> Result<AlterTopicRequest, Error>,
+    validate_only: bool,
+) -> AlterConfigsResourceResponse {
+    let context = &client.server.context;
+    let alter = async {
+        if resource_type != TOPIC {
+            let expected = "a topic: the configuration of a node is in its file";
+            return Err(Error::field("resource_type", expected));
+        }
+        // The changes depend on the configuration that another node may have changed just now.
+        let found = context.find_newest(|| context.find(&resource_name, "")).await?;
+        let request = changes(found.topic())?;
+        client.check(&request).await?;
+        if validate_only {
+            topic::check_alter(context, &request).await
+        } else {
+            topic::alter(context, request, call(TIMEOUT_MS)).await.map(drop)
+        }
+    };
+    let (error_code, error_message) = match alter.await {
+        Ok(()) => (error::NONE, None),
+        Err(error) => refusal(context, &error),
+    };
+    AlterConfigsResourceResponse { error_code, error_message, resource_type, resource_name }
+}
+
+/// Translates the changes of a topic's keys.
+fn changes(topic: &Topic, configs: Vec<AlterableConfig>) -> Result<AlterTopicRequest, Error> {
+    let mut set = Vec::new();
+    let mut reset = Vec::new();
+    for AlterableConfig { name, config_operation, value } in configs {
+        match config_operation {
+            SET => set.push((name, value)),
+            // MirrorMaker deletes all keys that have their defaults in its source.
+            DELETE if TRANSLATED.iter().any(|(known, _)| *known == name) => {
+                reset.push(own_name(&name).to_owned());
+            }
+            DELETE if topic.kafka_config.contains_key(&name) => reset.push(name),
+            DELETE => {}
+            APPEND | SUBTRACT => {
+                let known = topic.kafka_config.get(&name).map_or("delete", String::as_str);
+                let changed = changed_list(known, &value.unwrap_or_default(), config_operation);
+                set.push((name, Some(changed)));
+            }
+            _ => return Err(Error::field("config_operation", "0 to 3")),
+        }
+    }
+    Ok(AlterTopicRequest { name: topic.name.clone(), set: translate(set)?, reset })
+}
+
+/// Adds elements to a list with commas, or removes them.
+fn changed_list(known: &str, elements: &str, operation: i8) -> String {
+    let elements = || elements.split(',').filter(|element| !element.is_empty());
+    let kept = known.split(',').filter(|known| elements().all(|element| element != *known));
+    let added = elements().filter(|_| operation == APPEND);
+    kept.chain(added).collect::<Vec<_>>().join(",")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn translated(name: &str, value: &str) -> Result<HashMap<String, String>, Error> {
+        translate([(name.to_owned(), Some(value.to_owned()))])
+    }
+
+    #[test]
+    fn the_configuration_of_a_topic_is_translated() {
+        let expected = |key: &str, value: &str| HashMap::from([(key.to_owned(), value.to_owned())]);
+        let cases = [
+            ("retention.ms", "60000", "retention_ms", "60000"),
+            ("retention.bytes", "-1", "retention_bytes", UNLIMITED),
+            ("max.message.bytes", "99000000", "batch_bytes_max", "16777216"),
+            ("cleanup.policy", "compact", "cleanup.policy", "compact"),
+        ];
+        for (name, value, key, translation) in cases {
+            assert_eq!(translated(name, value).unwrap(), expected(key, translation));
+        }
+        for (name, value) in [("retention_ms", "1"), ("message.timestamp.type", "LogAppendTime")] {
+            assert!(matches!(translated(name, value), Err(Error::InvalidConfig { .. })));
+        }
+    }
+
+    #[test]
+    fn elements_of_a_list_are_added_and_removed() {
+        assert_eq!(changed_list("delete", "compact", APPEND), "delete,compact");
+        assert_eq!(changed_list("delete,compact", "delete", SUBTRACT), "compact");
+        assert_eq!(changed_list("delete", "delete", APPEND), "delete");
+    }
+}

@@ -1,0 +1,527 @@
+//! Reads record batches of several partitions for Fetch, and waits for records if there are too few.
+//!
+//! The response has whole batches. The first partition with records returns at least one record, whatever
+//! the limits of the client, so that it can always continue.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use bytes::BytesMut;
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use quipu_engine::partition::{Fetched, Handle};
+use quipu_engine::storage::Entry;
+use quipu_protocol::batch::kafka::{HEADER_BYTES, Place, put_gap, to_kafka};
+use quipu_protocol::batch::{self, Scratch, plain_bytes, verify_stored};
+use quipu_protocol::proto::access::{Need, Object, Permission};
+use tokio::time::{Instant, sleep, timeout_at};
+
+use super::client::Client;
+use super::codec::Bytes;
+use super::error::{
+    self, NONE, NOT_ENOUGH_REPLICAS, NOT_LEADER_OR_FOLLOWER, OFFSET_NOT_AVAILABLE,
+    REQUEST_TIMED_OUT,
+};
+use super::messages::records::{
+    FetchPartition, FetchRequest, FetchResponse, FetchTopic, FetchableTopicResponse, NodeEndpoint,
+    PartitionData,
+};
+use super::metadata::{current_leader, name_of};
+use super::{partition_of, remove_repeated_partitions};
+use crate::api::counters::add;
+use crate::api::log::fetch::{count_read, read};
+use crate::api::read_buffer::Disconnect;
+use crate::api::{Context, Error, PartitionRef, Route};
+
+pub(super) const WAIT_MAX: Duration = Duration::from_secs(30);
+pub(super) const RESPONSE_BYTES_MAX: usize = 16 << 20;
+/// Most bytes of a batch in a response. Larger stored batches are split.
+const BATCH_BYTES_MAX: usize = 1 << 20;
+/// Pause while committed records are not readable yet.
+const PAUSE: Duration = Duration::from_millis(20);
+
+/// The limits of a request.
+#[derive(Clone, Copy)]
+struct Limits {
+    wait_until: Instant,
+    bytes_min: usize,
+    bytes_max: usize,
+}
+
+/// The partitions that a client reads, and the permissions for them.
+struct Wanted {
+    partitions: Vec<WantedPartition>,
+    needs: Vec<Need<'static>>,
+}
+
+/// A partition that a client reads.
+struct WantedPartition {
+    /// Its topic's position in the response.
+    topic: usize,
+    partition: i32,
+    offset: i64,
+    bytes_max: usize,
+    /// The partition, or an error code.
+    target: Result<PartitionRef, i16>,
+}
+
+/// Removes partitions that a request names again.
+pub(super) fn remove_repeated(request: &mut FetchRequest) {
+    let key = |topic: &FetchTopic| (topic.topic_id, topic.topic.clone());
+    let number = |partition: &FetchPartition| partition.partition;
+    remove_repeated_partitions(&mut request.topics, key, |topic| &mut topic.partitions, number);
+}
+
+/// Reads partitions that this node leads. The others get an error. With `waits_for_memory`, the records wait for memory
+/// in the read buffer if there is none.
+pub(super) async fn fetch(
+    client: Client,
+    request: FetchRequest,
+    waits_for_memory: bool,
+) -> FetchResponse {
+    let context = &client.server.context;
+    let wait = Duration::from_millis(u64::try_from(request.max_wait_ms).unwrap_or(0));
+    let wait_until = Instant::now() + wait.min(WAIT_MAX);
+    // At least one record, whatever the client accepts.
+    let bytes_max = usize::try_from(request.max_bytes).unwrap_or(0).clamp(1, RESPONSE_BYTES_MAX);
+    let bytes_min = usize::try_from(request.min_bytes).unwrap_or(0).min(bytes_max);
+    let limits = Limits { wait_until, bytes_min, bytes_max };
+    let (wanted, found) = loop {
+        let Wanted { partitions, needs } = Wanted::find(&client, &request.topics).await;
+        tokio::select! {
+            found = read_enough(context, &partitions, limits) => break (partitions, found),
+            // The client has lost a permission, and gets an error for the topic.
+            () = client.loses(&needs) => {}
+        }
+    };
+    let response = |topic: &FetchTopic| FetchableTopicResponse {
+        topic: topic.topic.clone(),
+        topic_id: topic.topic_id,
+        partitions: Vec::with_capacity(topic.partitions.len()),
+    };
+    let mut responses: Vec<_> = request.topics.iter().map(response).collect();
+    let mut node_endpoints = Vec::new();
+    let disconnect = &client.disconnect;
+    let mut conversion =
+        Conversion { context, disconnect, waits_for_memory, bytes_left: bytes_max, is_empty: true };
+    for (wanted, found) in wanted.iter().zip(found) {
+        let data = match found {
+            Ok(fetched) => conversion.respond(wanted, fetched).await,
+            Err(code) => Err(code),
+        };
+        let data = data.unwrap_or_else(|code| failed(context, wanted, code, &mut node_endpoints));
+        responses[wanted.topic].partitions.push(data);
+    }
+    FetchResponse { responses, node_endpoints, ..FetchResponse::default() }
+}
+
+impl Wanted {
+    /// Finds the partitions of a request, and checks that the client may read them.
+    async fn find(client: &Client, topics: &[FetchTopic]) -> Self {
+        let context = &client.server.context;
+        let mut found = Self { partitions: Vec::new(), needs: Vec::new() };
+        for (position, topic) in topics.iter().enumerate() {
+            let name = match name_of(context, topic.topic.clone(), topic.topic_id).await {
+                Ok(name) => {
+                    let allowed = client.may(Permission::Read, &name).await;
+                    allowed.map(|()| name).map_err(|error| error::code(context, &error))
+                }
+                Err(code) => Err(code),
+            };
+            for partition in &topic.partitions {
+                let target = match &name {
+                    Ok(name) => {
+                        let number = partition_of(partition.partition);
+                        let target = context.target(name, "", number).await;
+                        target.map_err(|error| error::code(context, &error))
+                    }
+                    Err(code) => Err(*code),
+                };
+                found.partitions.push(WantedPartition {
+                    topic: position,
+                    partition: partition.partition,
+                    offset: partition.fetch_offset,
+                    bytes_max: usize::try_from(partition.partition_max_bytes).unwrap_or(0),
+                    target,
+                });
+            }
+            found.needs.extend(name.ok().map(|name| Need {
+                permission: Permission::Read,
+                object: Object::Name,
+                name: name.into(),
+            }));
+        }
+        found
+    }
+}
+
+/// Reads all partitions, and waits until they have enough records.
+async fn read_enough(
+    context: &Context,
+    wanted: &[WantedPartition],
+    limits: Limits,
+) -> Vec<Result<Fetched, i16>> {
+    loop {
+        let found = read_all(context, wanted, limits.bytes_max).await;
+        let bytes: usize = found.iter().flatten().map(stored_bytes).sum();
+        // A read also ends at the limit of its partition, or at the end of a segment.
+        let has_more =
+            |found: &Fetched| !found.batches.is_empty() && found.next_offset < found.high_watermark;
+        let is_over = Instant::now() >= limits.wait_until || context.is_draining();
+        // The client continues after records that are not shown.
+        let skips = |(wanted, found): (&WantedPartition, &Result<Fetched, i16>)| {
+            let found = found.as_ref().ok().filter(|found| found.batches.is_empty());
+            found.is_some_and(|found| found.next_offset > wanted.offset.unsigned_abs())
+        };
+        let is_enough = bytes >= limits.bytes_min
+            || found.iter().flatten().any(has_more)
+            || wanted.iter().zip(&found).any(skips);
+        if is_enough || found.iter().any(Result::is_err) || is_over {
+            return found;
+        }
+        wait_for_records(context, wanted, &found, limits.wait_until).await;
+    }
+}
+
+fn stored_bytes(fetched: &Fetched) -> usize {
+    fetched.batches.iter().map(|batch| batch.payload.len()).sum()
+}
+
+/// Reads all partitions. Once `bytes_max` bytes are read, only the positions of the others.
+async fn read_all(
+    context: &Context,
+    wanted: &[WantedPartition],
+    bytes_max: usize,
+) -> Vec<Result<Fetched, i16>> {
+    let mut bytes_left = bytes_max;
+    let mut all = Vec::with_capacity(wanted.len());
+    for wanted in wanted {
+        let found = match wanted.target {
+            Ok(target) => {
+                let found = read_one(context, target, wanted, bytes_left).await;
+                found.map_err(|error| fetch_code(context, &error))
+            }
+            Err(code) => Err(code),
+        };
+        bytes_left = bytes_left.saturating_sub(found.as_ref().map_or(0, stored_bytes));
+        all.push(found);
+    }
+    all
+}
+
+/// Returns the code of a failed read. Java stops at the codes of an overloaded or hanging node.
+fn fetch_code(context: &Context, error: &Error) -> i16 {
+    match error::code(context, error) {
+        NOT_ENOUGH_REPLICAS | REQUEST_TIMED_OUT => OFFSET_NOT_AVAILABLE,
+        code => code,
+    }
+}
+
+async fn read_one(
+    context: &Context,
+    target: PartitionRef,
+    wanted: &WantedPartition,
+    bytes_left: usize,
+) -> Result<Fetched, Error> {
+    let handle = leader(context, target)?;
+    // An offset below 0 is below every log start.
+    let offset = u64::try_from(wanted.offset).unwrap_or(u64::MAX);
+    let status = handle.status();
+    if bytes_left == 0 && (status.log_start..=status.high_watermark).contains(&offset) {
+        return Ok(Fetched {
+            batches: Vec::new(),
+            next_offset: offset,
+            high_watermark: status.high_watermark,
+            log_start: status.log_start,
+        });
+    }
+    if wanted.offset >= 0 && offset > status.high_watermark {
+        // Another leader may have more records. The client would begin again elsewhere.
+        handle.read_index().await?;
+    }
+    let found = read(context, &handle, offset..u64::MAX, wanted.bytes_max.min(bytes_left)).await;
+    if let Some(log_start) = found.as_ref().err().and_then(Error::log_start) {
+        add(&context.counters().records_missed, log_start - offset);
+    }
+    found
+}
+
+/// Returns the replica of a partition if this node leads it.
+fn leader(context: &Context, target: PartitionRef) -> Result<Handle, Error> {
+    match context.route(target.log, None) {
+        Route::Local(handle) => Ok(handle),
+        Route::Remote(_) | Route::Unknown => Err(context.not_leader(target.log)),
+    }
+}
+
+/// Waits until one of the partitions has more records than `found`.
+async fn wait_for_records(
+    context: &Context,
+    wanted: &[WantedPartition],
+    found: &[Result<Fetched, i16>],
+    wait_until: Instant,
+) {
+    let mut waits = FuturesUnordered::new();
+    let mut is_unreadable = false;
+    for (wanted, found) in wanted.iter().zip(found) {
+        let (Ok(target), Ok(found)) = (wanted.target, found) else { continue };
+        let Ok(handle) = leader(context, target) else { return };
+        is_unreadable |= found.next_offset < found.high_watermark && found.batches.is_empty();
+        let high_watermark = found.high_watermark;
+        waits.push(async move { handle.wait_for_offset(high_watermark).await });
+    }
+    let pause =
+        async { if is_unreadable { sleep(PAUSE).await } else { std::future::pending().await } };
+    let more = async {
+        tokio::select! {
+            Some(_) = waits.next() => {}
+            () = pause => {}
+            () = context.draining() => {}
+        }
+    };
+    // At the end of the time, the client gets the records that there are.
+    let _ = timeout_at(wait_until, more).await;
+}
+
+fn failed(
+    context: &Context,
+    wanted: &WantedPartition,
+    error_code: i16,
+    endpoints: &mut Vec<NodeEndpoint>,
+) -> PartitionData {
+    let mut current = None;
+    if error_code == NOT_LEADER_OR_FOLLOWER
+        && let Ok(target) = wanted.target
+        && let Some((leader, endpoint)) = current_leader(context, target.log)
+    {
+        current = Some(leader);
+        if !endpoints.contains(&endpoint) {
+            endpoints.push(endpoint);
+        }
+    }
+    PartitionData {
+        partition_index: wanted.partition,
+        error_code,
+        high_watermark: -1,
+        current_leader: current,
+        records: Some(Bytes::new()),
+        ..PartitionData::default()
+    }
+}
+
+/// Converts the records of a response.
+struct Conversion<'a> {
+    context: &'a Context,
+    disconnect: &'a Disconnect,
+    waits_for_memory: bool,
+    bytes_left: usize,
+    /// True until a partition has returned records.
+    is_empty: bool,
+}
+
+impl Conversion<'_> {
+    /// Creates the response for a partition.
+    ///
+    /// # Errors
+    /// An error code.
+    async fn respond(
+        &mut self,
+        wanted: &WantedPartition,
+        fetched: Fetched,
+    ) -> Result<PartitionData, i16> {
+        let Fetched { batches, next_offset, high_watermark, log_start } = fetched;
+        let high_watermark = high_watermark as i64;
+        let has_none = next_offset <= wanted.offset.unsigned_abs();
+        let records = if has_none || (self.bytes_left == 0 && !self.is_empty) {
+            Bytes::new()
+        } else {
+            let converted = self.convert(wanted, batches, next_offset).await;
+            converted.map_err(|error| fetch_code(self.context, &error))?
+        };
+        Ok(PartitionData {
+            partition_index: wanted.partition,
+            error_code: NONE,
+            high_watermark,
+            last_stable_offset: high_watermark,
+            log_start_offset: log_start as i64,
+            records: Some(records),
+            ..PartitionData::default()
+        })
+    }
+
+    async fn convert(
+        &mut self,
+        wanted: &WantedPartition,
+        batches: Vec<Entry>,
+        end_offset: u64,
+    ) -> Result<Bytes, Error> {
+        let needs_one = self.is_empty;
+        let needed = if needs_one { first_batch_bytes(&batches) } else { 0 };
+        let bytes_max = wanted.bytes_max.max(needed).min(self.bytes_left);
+        let offsets = wanted.offset.unsigned_abs()..end_offset;
+        // The memory is reserved before it is used. What the records do not need is free again at once. A response
+        // that has records does not wait for more memory: others may wait for the memory that it has.
+        let buffer = self.context.read_buffer();
+        let space = if self.is_empty && self.waits_for_memory {
+            Some(buffer.reserve(bytes_max).await)
+        } else {
+            buffer.try_reserve(bytes_max)
+        };
+        let Some(mut space) = space else {
+            self.bytes_left = 0;
+            return Ok(Bytes::new());
+        };
+        let bytes = batches.iter().map(|batch| plain_bytes(&batch.payload)).sum();
+        let convert =
+            move |scratch: &mut Scratch| convert(&batches, offsets, bytes_max, needs_one, scratch);
+        let converted = self.context.compute(bytes, convert).await?;
+        let Converted { mut records, batch_count, record_count } = converted;
+        self.bytes_left = self.bytes_left.saturating_sub(records.len());
+        self.is_empty &= records.is_empty();
+        if let Ok(target) = wanted.target {
+            let bytes = records.len() as u64;
+            count_read(self.context, target.topic_id, batch_count, bytes, record_count);
+        }
+        space.split(records.len()).hold([&mut records], self.disconnect);
+        Ok(records)
+    }
+}
+
+/// Returns the size of the first batch if it is compressed, and 0 otherwise. Clients accept the whole batch, whatever
+/// their limit for a partition. Otherwise, each request would decompress it again.
+fn first_batch_bytes(batches: &[Entry]) -> usize {
+    let compressed = batches.first().filter(|batch| batch.header.format != 0);
+    let summary =
+        compressed.and_then(|batch| batch::skim(&batch.payload, &batch::Limits::STORED).ok());
+    // In Kafka's format, a record can be a little larger, and large records have a header each.
+    summary.map_or(0, |found| {
+        let bytes = found.uncompressed_bytes as usize;
+        let headers = 2 * bytes / BATCH_BYTES_MAX + 1;
+        bytes + 8 * found.record_count as usize + HEADER_BYTES * headers
+    })
+}
+
+struct Converted {
+    records: Bytes,
+    batch_count: u64,
+    record_count: u64,
+}
+
+/// Converts the records from `offset` on, up to `bytes_max` bytes. With `needs_one`, returns at least one
+/// record.
+fn convert(
+    batches: &[Entry],
+    offsets: Range<u64>,
+    bytes_max: usize,
+    needs_one: bool,
+    scratch: &mut Scratch,
+) -> Result<Converted, Error> {
+    let bytes: usize = batches.iter().map(|batch| batch.payload.len()).sum();
+    let mut records = BytesMut::with_capacity(bytes.min(bytes_max));
+    let mut next = offsets.start;
+    let mut is_complete = true;
+    let mut batch_count = 0;
+    let mut record_count = 0;
+    'all: for batch in batches {
+        let header = batch.header;
+        let place = Place {
+            base_offset: header.base_offset,
+            leader_epoch: header.term,
+            append_time_ms: header.append_time_ms,
+        };
+        let verified = verify_stored(&batch.payload, None, header.record_count, scratch)
+            .map_err(|_| Error::Unexpected("a stored batch is invalid"))?;
+        while next < header.end_offset() {
+            let end = records.len();
+            let left = bytes_max.saturating_sub(end).min(BATCH_BYTES_MAX);
+            let after = to_kafka(&verified, place, next, left, &mut records);
+            if records.len() > bytes_max && (end > 0 || !needs_one) {
+                records.truncate(end);
+                is_complete = false;
+                break 'all;
+            }
+            batch_count += 1;
+            record_count += after - next.max(header.base_offset);
+            next = after;
+        }
+    }
+    if is_complete && next < offsets.end {
+        put_gap(next..offsets.end, &mut records);
+    }
+    // The memory of the buffer counts as free but for the records.
+    if records.len() < records.capacity() / 2 {
+        records = BytesMut::from(&records[..]);
+    }
+    Ok(Converted { records: records.freeze(), batch_count, record_count })
+}
+
+#[cfg(test)]
+mod tests {
+    use quipu_engine::storage::Kind;
+    use quipu_protocol::batch::{BatchBuilder, Codec, Record};
+
+    use super::*;
+
+    /// Returns a stored batch with records of 1,000 bytes.
+    fn stored(base_offset: u64, count: u32, codec: Codec) -> Entry {
+        let mut builder = BatchBuilder::new(batch::Limits::default());
+        let record = Record { value: Some(&[7; 1000]), ..Record::default() };
+        (0..count).for_each(|_| builder.append(&record).unwrap());
+        let payload = builder.build(codec).unwrap();
+        Entry::new(Kind::Records, 1, 1, payload, 0).with_records(base_offset, count)
+    }
+
+    /// Returns the base offset and the record count of each batch.
+    fn batches(mut records: &[u8]) -> Vec<(u64, u32)> {
+        let mut found = Vec::new();
+        while !records.is_empty() {
+            let number = |at: usize| u32::from_be_bytes(records[at..at + 4].try_into().unwrap());
+            found.push((number(4).into(), number(57)));
+            records = &records[12 + number(8) as usize..];
+        }
+        found
+    }
+
+    #[test]
+    fn records_before_the_offset_are_left_out() {
+        let stored = [stored(0, 10, Codec::Lz4), stored(10, 5, Codec::None)];
+        let converted = convert(&stored, 7..15, 1 << 20, true, &mut Scratch::default()).unwrap();
+        assert_eq!(batches(&converted.records), [(7, 3), (10, 5)]);
+        assert_eq!((converted.batch_count, converted.record_count), (2, 8));
+    }
+
+    /// Otherwise, each request would decompress it again.
+    #[test]
+    fn the_first_compressed_batch_is_returned_whole() {
+        let large = vec![7; 700_000];
+        for (record, count) in
+            [(&[7; 1000][..], 2_000), (b"", 2_000), (b"seven", 2_000), (&large, 4)]
+        {
+            let mut builder = BatchBuilder::new(batch::Limits::default());
+            let record = Record { value: Some(record), ..Record::default() };
+            (0..count).for_each(|_| builder.append(&record).unwrap());
+            let payload = builder.build(Codec::Lz4).unwrap();
+            let mut stored = Entry::new(Kind::Records, 1, 1, payload, 0).with_records(0, count);
+            stored.header.format = Codec::Lz4.number() as u8;
+            let bytes_max = first_batch_bytes(std::slice::from_ref(&stored));
+            let converted =
+                convert(&[stored], 0..0, bytes_max, true, &mut Scratch::default()).unwrap();
+            assert_eq!(converted.record_count, u64::from(count));
+        }
+        assert_eq!(first_batch_bytes(&[stored(0, 10, Codec::None)]), 0);
+    }
+
+    #[test]
+    fn a_response_can_end_within_a_batch_but_has_one_record_at_least() {
+        let stored = [stored(0, 10, Codec::None)];
+        let converted = |bytes_max, needs_one| {
+            batches(
+                &convert(&stored, 0..0, bytes_max, needs_one, &mut Scratch::default())
+                    .unwrap()
+                    .records,
+            )
+        };
+        assert_eq!(converted(3_500, true), [(0, 3)]);
+        assert_eq!(converted(1, true), [(0, 1)]);
+        assert_eq!(converted(1, false), []);
+    }
+}

@@ -1,0 +1,153 @@
+//! Requests that another node serves, because their clients cannot choose one.
+//!
+//! That node checks the user again, so it needs no other rules than for its own clients. Batches take another way: see
+//! [`crate::api::log::submit`].
+
+use std::time::Duration;
+
+use bytes::{Buf as _, BufMut as _, BytesMut};
+use quipu_protocol::proto::internal::{ServeKafkaRequest, ServeKafkaResponse};
+use quipu_protocol::types::NodeId;
+use tokio::time::Instant;
+
+use super::Server;
+use super::client::Client;
+use super::codec::{Bytes, Malformed, Reader, Value, Writer};
+use super::connection::{Answering, Head, dispatch, numbers};
+use super::messages::apis::Api;
+use crate::api::Error;
+use crate::api::access::{AccessError, Caller, User};
+use crate::api::read_buffer::Disconnect;
+use crate::peer::{CallSource, RequestContext};
+
+/// Time limit for an answer of the coordinator. Members wait for the others of their group, usually up to five minutes.
+const COORDINATOR_TIMEOUT: Duration = Duration::from_secs(15 * 60);
+
+/// Lets the coordinator of all groups answer a request. If it is this node, or does not answer, `here` has the answer: in
+/// the second case, the client has to look for the coordinator again.
+pub(super) fn to_coordinator(client: Client, request: Bytes, here: Answering) -> Answering {
+    Box::pin(async move {
+        let node = client.server.context.node();
+        let Some(coordinator) = node.metadata_leader().filter(|leader| *leader != node.id()) else {
+            return here.await;
+        };
+        match client.forward(coordinator, request, COORDINATOR_TIMEOUT).await {
+            Ok(response) => Ok(Some(vec![response])),
+            Err(error) => {
+                tracing::debug!(%error, "the coordinator does not answer the request of a Kafka client");
+                here.await
+            }
+        }
+    })
+}
+
+impl Client {
+    /// Sends a request to another node, and returns its response.
+    async fn forward(
+        &self,
+        node: NodeId,
+        request: Bytes,
+        timeout: Duration,
+    ) -> Result<Bytes, Error> {
+        let user = self.caller.as_ref().and_then(|caller| caller.user());
+        let request = ServeKafkaRequest {
+            request,
+            address: self.address.to_string(),
+            user: user.map(|user| user.name().to_owned()).unwrap_or_default(),
+            token_sha256: user.map(|user| user.token_sha256().to_vec().into()).unwrap_or_default(),
+            connection: Some(self.connection),
+        };
+        let deadline = Instant::now() + timeout;
+        let call =
+            RequestContext { deadline, ..RequestContext::for_stream_item(CallSource::INTERNAL) };
+        let response = self.server.context.forward(node, request, call).await?;
+        Ok(response.response)
+    }
+
+    /// Sends a part of a request to another node. `head` is the header of the whole request.
+    pub(super) async fn ask<R: Value>(
+        &self,
+        node: NodeId,
+        head: Head,
+        part: &impl Value,
+        timeout: Duration,
+    ) -> Result<R, Error> {
+        let response = self.forward(node, head.request(part), timeout).await?;
+        let read = head.read_response(response);
+        read.map_err(|_| Error::Unexpected("another node has sent a malformed response"))
+    }
+}
+
+impl Head {
+    /// Encodes a request with its header.
+    fn request(self, request: &impl Value) -> Bytes {
+        let Self { api, version, number } = self;
+        let is_flexible = api.is_flexible(version);
+        let mut content = Writer::new(version, is_flexible);
+        request.write(&mut content);
+        let mut header = BytesMut::new();
+        header.put_i16(api as i16);
+        header.put_i16(version);
+        header.put_i32(number);
+        // No client id.
+        header.put_i16(-1);
+        header.put_bytes(0, is_flexible.into());
+        let parts = content.finish();
+        [&[header.freeze()], parts.as_slice()].concat().concat().into()
+    }
+
+    fn read_response<R: Value>(self, mut response: Bytes) -> Result<R, Malformed> {
+        let _length = response.try_get_i32().map_err(|_| Malformed)?;
+        let _number = response.try_get_i32().map_err(|_| Malformed)?;
+        let mut content = Reader::new(response, self.version, self.api.is_flexible(self.version));
+        content.skip_tags()?;
+        R::read(&mut content)
+    }
+}
+
+impl Server {
+    /// Serves the request of a client of another node.
+    ///
+    /// # Errors
+    /// The request is malformed, or the token of the client is no longer valid.
+    pub(crate) async fn serve_forwarded(
+        self,
+        request: ServeKafkaRequest,
+    ) -> Result<ServeKafkaResponse, Error> {
+        let ServeKafkaRequest { mut request, address, user, token_sha256, connection } = request;
+        let malformed = || Error::field("request", "a request that Kafka clients send");
+        let address = address.parse().map_err(|_| Error::field("address", "an IP address"))?;
+        let (key, version, number) = numbers(&mut request).map_err(|_| malformed())?;
+        let api = Api::of(key).filter(|api| api.is_served(version) && api.needs_login());
+        let head = Head { api: api.ok_or_else(malformed)?, version, number };
+        let (client_id, content) = head.split(request).map_err(|_| malformed())?;
+        let caller = match self.access.clone() {
+            Some(access) => {
+                let user = User::forwarded(user, &token_sha256);
+                Some(Caller::admit_kafka(access, head.api.name(), address, Ok(user)).await?)
+            }
+            None => None,
+        };
+        let disconnect = Disconnect::new();
+        let client = Client {
+            server: self,
+            disconnect: disconnect.clone(),
+            failed_batches: Default::default(),
+            leaders: Default::default(),
+            address,
+            connection: connection.ok_or_else(malformed)?,
+            is_forwarded: true,
+            caller,
+        };
+        let answering =
+            dispatch(head, client, client_id, content).await.map_err(|_| malformed())?;
+        let response = tokio::select! {
+            response = answering => response.map_err(|_| malformed())?,
+            () = disconnect.cancelled() => {
+                let text = "the token is no longer valid, or the node needs the memory of the response";
+                return Err(AccessError::InvalidToken(text.to_owned()).into());
+            }
+        };
+        Ok(ServeKafkaResponse { response: response.unwrap_or_default().concat().into() })
+    }
+}

@@ -1,0 +1,229 @@
+//! FindCoordinator, ListGroups, DescribeGroups and DeleteGroups, also for the groups of gRPC clients.
+
+use std::time::Duration;
+
+use quipu_engine::cluster::State;
+use quipu_engine::group::{Group, Member, Mode};
+use quipu_protocol::proto::access::Permission;
+use quipu_protocol::proto::v1::DeleteGroupRequest;
+use quipu_protocol::types::NodeId;
+use tokio::time::{Instant, sleep};
+
+use super::classic::CONSUMER;
+use super::consumer::shown_id;
+use crate::api::Context;
+use crate::api::group::admin;
+use crate::kafka::client::Client;
+use crate::kafka::codec::{Bytes, Value, Writer};
+use crate::kafka::error::{self, COORDINATOR_NOT_AVAILABLE, NONE, NOT_COORDINATOR};
+use crate::kafka::messages::groups::{
+    AssignedTopic, ConsumerAssignment, Coordinator, DeletableGroupResult, DeleteGroupsRequest,
+    DeleteGroupsResponse, DescribeGroupsRequest, DescribeGroupsResponse, DescribedGroup,
+    DescribedGroupMember, FindCoordinatorRequest, FindCoordinatorResponse, ListGroupsRequest,
+    ListGroupsResponse, ListedGroup,
+};
+use crate::kafka::metadata::{BrokerIds, host_and_port, is_live};
+use crate::kafka::{call, remove_repeated};
+
+const TIMEOUT_MS: i32 = 10_000;
+const ELECTION_WAIT_MAX: Duration = Duration::from_secs(2);
+const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(10);
+
+/// Serves a FindCoordinator request. The leader of the metadata coordinates all groups and transactions.
+pub(in crate::kafka) async fn find(
+    client: Client,
+    mut request: FindCoordinatorRequest,
+) -> FindCoordinatorResponse {
+    remove_repeated(&mut request.coordinator_keys, String::clone);
+    let node = client.server.context.node();
+    let leader = coordinator_node(&client.server.context).await;
+    let ids = BrokerIds::of(&node.state());
+    let address = leader.and_then(|leader| Some((ids.get(leader), node.client_address(leader)?)));
+    let coordinator = |key: String| match &address {
+        Some((node_id, address)) => {
+            let (host, port) = host_and_port(address);
+            Coordinator { key, node_id: *node_id, host, port, ..Coordinator::default() }
+        }
+        None => Coordinator {
+            key,
+            node_id: -1,
+            port: -1,
+            error_code: COORDINATOR_NOT_AVAILABLE,
+            ..Coordinator::default()
+        },
+    };
+    let single = coordinator(request.key.clone());
+    FindCoordinatorResponse {
+        error_code: single.error_code,
+        error_message: single.error_message,
+        node_id: single.node_id,
+        host: single.host,
+        port: single.port,
+        coordinators: request.coordinator_keys.into_iter().map(coordinator).collect(),
+        ..FindCoordinatorResponse::default()
+    }
+}
+
+/// Returns the leader of the metadata. Waits for an election, because franz-go fails the records of a transaction if it
+/// finds no coordinator.
+async fn coordinator_node(context: &Context) -> Option<NodeId> {
+    let started = Instant::now();
+    loop {
+        let leader = context.node().metadata_leader().filter(|leader| is_live(context, *leader));
+        if leader.is_some() || started.elapsed() >= ELECTION_WAIT_MAX {
+            return leader;
+        }
+        sleep(LEADER_CHECK_INTERVAL).await;
+    }
+}
+
+/// Returns the type and the state of a group.
+fn kind_of(group: &Group) -> (String, &'static str) {
+    let protocol_type = match &group.classic {
+        Some(classic) if !classic.protocol_type.is_empty() => classic.protocol_type.clone(),
+        _ => CONSUMER.to_owned(),
+    };
+    (protocol_type, if group.members.is_empty() { "Empty" } else { "Stable" })
+}
+
+/// Serves a ListGroups request. Clients ask all nodes, so only the coordinator has groups.
+pub(in crate::kafka) async fn list(
+    client: Client,
+    request: ListGroupsRequest,
+) -> ListGroupsResponse {
+    let context = &client.server.context;
+    if !(context.node().leads_metadata() || client.is_anywhere()) {
+        return ListGroupsResponse::default();
+    }
+    context.refresh().await;
+    let state = context.node().state();
+    let listed = state.groups().named_from("").filter(|group| group.mode() != Mode::Link);
+    let listed = listed.map(|group| {
+        let (protocol_type, group_state) = kind_of(group);
+        ListedGroup {
+            group_id: group.name.clone(),
+            protocol_type,
+            group_state: group_state.to_owned(),
+            group_type: "classic".to_owned(),
+        }
+    });
+    let is_selected = |filter: &[String], value: &str| {
+        filter.is_empty() || filter.iter().any(|wanted| wanted.eq_ignore_ascii_case(value))
+    };
+    let listed = listed.filter(|group| {
+        is_selected(&request.states_filter, &group.group_state)
+            && is_selected(&request.types_filter, &group.group_type)
+    });
+    ListGroupsResponse { groups: listed.collect(), ..ListGroupsResponse::default() }
+}
+
+/// Serves a DescribeGroups request.
+pub(in crate::kafka) async fn describe(
+    client: Client,
+    request: DescribeGroupsRequest,
+) -> DescribeGroupsResponse {
+    let context = &client.server.context;
+    let mut requested = request.groups;
+    remove_repeated(&mut requested, String::clone);
+    let mut groups = Vec::with_capacity(requested.len());
+    for group_id in requested {
+        let described = match admin::find(context, &group_id).await {
+            _ if !(context.node().leads_metadata() || client.is_anywhere()) => {
+                DescribedGroup { error_code: NOT_COORDINATOR, ..DescribedGroup::default() }
+            }
+            Ok((state, group)) => {
+                let mut described = described(&state, &group);
+                if !client.has(Permission::Group, &group_id) {
+                    hide_details(&mut described);
+                }
+                described
+            }
+            Err(_) => {
+                DescribedGroup { group_state: "Dead".to_owned(), ..DescribedGroup::default() }
+            }
+        };
+        groups.push(DescribedGroup { group_id, ..described });
+    }
+    DescribeGroupsResponse { groups, ..DescribeGroupsResponse::default() }
+}
+
+/// Removes what only clients with a permission for the group may see: the addresses of its members, and what these have
+/// sent to each other.
+fn hide_details(group: &mut DescribedGroup) {
+    for member in &mut group.members {
+        member.client_host.clear();
+        member.member_metadata.clear();
+        if group.protocol_type != CONSUMER {
+            member.member_assignment.clear();
+        }
+    }
+}
+
+fn described(state: &State, group: &Group) -> DescribedGroup {
+    let (protocol_type, group_state) = kind_of(group);
+    let members = group.members.iter().map(|member| described_member(state, group, member));
+    DescribedGroup {
+        error_code: NONE,
+        group_state: group_state.to_owned(),
+        protocol_type,
+        protocol_data: group.classic.clone().unwrap_or_default().protocol,
+        members: members.collect(),
+        ..DescribedGroup::default()
+    }
+}
+
+/// Describes a member. That of a gRPC client looks like a Kafka consumer.
+fn described_member(state: &State, group: &Group, member: &Member) -> DescribedGroupMember {
+    let described = DescribedGroupMember {
+        group_instance_id: Some(member.instance.clone()).filter(|instance| !instance.is_empty()),
+        client_id: member.client_id.clone(),
+        client_host: format!("/{}", member.address),
+        ..DescribedGroupMember::default()
+    };
+    if let Some(client) = &member.classic {
+        return DescribedGroupMember {
+            member_id: client.id.clone(),
+            member_metadata: client.subscription.clone(),
+            member_assignment: client.assignment.clone(),
+            ..described
+        };
+    }
+    let mut topics: Vec<AssignedTopic> = Vec::new();
+    for assigned in group.assignments_of(member.id) {
+        let Some(topic) = state.topic(assigned.topic) else { continue };
+        let partition = assigned.partition as i32;
+        match topics.iter_mut().find(|known| known.name == topic.name) {
+            Some(known) => known.partitions.push(partition),
+            None => {
+                topics
+                    .push(AssignedTopic { name: topic.name.clone(), partitions: vec![partition] });
+            }
+        }
+    }
+    let mut assignment = Writer::new(0, false);
+    ConsumerAssignment { version: 0, topics, user_data: None }.write(&mut assignment);
+    DescribedGroupMember {
+        member_id: shown_id(member),
+        member_assignment: Bytes::from(assignment.finish().concat()),
+        ..described
+    }
+}
+
+/// Serves a DeleteGroups request.
+pub(in crate::kafka) async fn delete(
+    client: Client,
+    request: DeleteGroupsRequest,
+) -> DeleteGroupsResponse {
+    let context = &client.server.context;
+    let mut results = Vec::with_capacity(request.groups_names.len());
+    for group_id in request.groups_names {
+        let delete = DeleteGroupRequest { group: group_id.clone(), force: false };
+        let deleted = match client.check(&delete).await {
+            Ok(()) => admin::delete(context, delete, call(TIMEOUT_MS)).await,
+            Err(error) => Err(error),
+        };
+        let error_code = deleted.map_or_else(|error| error::code(context, &error), |_| NONE);
+        results.push(DeletableGroupResult { group_id, error_code });
+    }
+    DeleteGroupsResponse { results, ..DeleteGroupsResponse::default() }
+}

@@ -1,0 +1,369 @@
+//! Metadata: the nodes, the topics, and the leaders of partitions.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::time::Duration;
+
+use quipu_engine::cluster::command::{Id, Node, Partition, Topic};
+use quipu_engine::cluster::{State, Unavailable};
+use quipu_protocol::proto::error::Effect;
+use quipu_protocol::proto::v1::CreateTopicRequest;
+use quipu_protocol::types::{CollectMap as _, LogId, NodeId, ReplicaId};
+
+use super::client::Client;
+use super::codec::Uuid;
+use super::error::UNKNOWN_TOPIC_OR_PARTITION;
+use super::error::{
+    self, INVALID_TOPIC, LEADER_NOT_AVAILABLE, NONE, TOPIC_AUTHORIZATION_FAILED, UNKNOWN_TOPIC_ID,
+    UNSUPPORTED_ENDPOINT_TYPE,
+};
+use super::messages::records::{
+    DescribeClusterRequest, DescribeClusterResponse, LeaderIdAndEpoch, MetadataRequest,
+    MetadataRequestTopic, MetadataResponse, MetadataResponseBroker, MetadataResponsePartition,
+    MetadataResponseTopic, NodeEndpoint,
+};
+use super::{call, remove_repeated};
+use crate::api::convert::{self, check_name};
+use crate::api::{Context, topic};
+
+/// A node that did not answer for this time counts as down.
+const ALIVE_WITHIN: Duration = Duration::from_millis(2_500);
+/// Time after the end of a node for which clients still see it.
+const KNOWN_FOR: Duration = Duration::from_secs(10);
+/// The type of endpoints that a client asks for.
+const BROKERS: i8 = 1;
+/// Time limit for creating a topic that a client has named.
+const CREATE_TIMEOUT_MS: i32 = 10_000;
+
+/// Serves a Metadata request.
+pub(super) async fn describe(
+    client: Client,
+    request: MetadataRequest,
+    version: i16,
+) -> MetadataResponse {
+    let context = &client.server.context;
+    let Ok(mut state) = context.latest_state().await else { return MetadataResponse::default() };
+    // In the first version, an empty list stands for all topics.
+    let mut named = request.topics.filter(|topics| version > 0 || !topics.is_empty());
+    if let Some(named) = &mut named {
+        // Topics without a name have an id. Java sends an empty name with it.
+        for topic in named.iter_mut().filter(|topic| !topic.topic_id.is_nil()) {
+            topic.name.take_if(|name| name.is_empty());
+        }
+        remove_repeated(named, |topic| topic.name.clone().ok_or(topic.topic_id));
+    }
+    let mut refused = HashMap::new();
+    let mut unknown = UNKNOWN_TOPIC_OR_PARTITION;
+    if let Some(named) = &named
+        && named.iter().any(|name| find(&state, name).is_none())
+    {
+        // Clients give up the records of topics that do not exist. So the node has to be sure.
+        if !context.refresh().await {
+            unknown = LEADER_NOT_AVAILABLE;
+        }
+        if request.allow_auto_topic_creation && client.server.config.creates_topics {
+            refused = create_missing(&client, named).await;
+        }
+    }
+    if let Some(named) = &named {
+        let topics: Vec<_> =
+            named.iter().filter_map(|name| find(&state, name)).map(|topic| topic.id).collect();
+        context.wait_for_next_leaders(&topics).await;
+        state = context.node().state();
+    }
+    let ids = BrokerIds::of(&state);
+    let (brokers, live) = brokers(context, &state, &ids);
+    let shown = |topic: &Topic| shown(context, topic, &ids, &live);
+    let topics = match named {
+        None => {
+            let topics = state.topics().filter(|topic| !convert::is_internal(&topic.name));
+            topics.map(shown).collect()
+        }
+        Some(named) => {
+            let topic = |name: MetadataRequestTopic| match find(&state, &name) {
+                Some(topic) => shown(topic),
+                None => missing(name, &refused, unknown),
+            };
+            named.into_iter().map(topic).collect()
+        }
+    };
+    // kafkajs fails without a controller among the brokers. Every node accepts the requests for one.
+    let leader = context.node().metadata_leader().map(|leader| ids.get(leader));
+    let leader = leader.filter(|id| brokers.iter().any(|broker| broker.node_id == *id));
+    MetadataResponse {
+        brokers,
+        cluster_id: Some(context.node().cluster().0.to_string()),
+        controller_id: leader.unwrap_or_else(|| ids.get(context.node().id())),
+        topics,
+        ..MetadataResponse::default()
+    }
+}
+
+/// Returns the response for a client without a valid token: it may use none of its topics. `None` if it names none,
+/// because an empty list would look like an empty cluster.
+pub(super) fn refuse(
+    context: &Context,
+    request: MetadataRequest,
+    version: i16,
+) -> Option<MetadataResponse> {
+    let mut named = request.topics.filter(|topics| version > 0 || !topics.is_empty())?;
+    remove_repeated(&mut named, |topic| topic.name.clone().ok_or(topic.topic_id));
+    let refused = |MetadataRequestTopic { topic_id, name }| MetadataResponseTopic {
+        error_code: TOPIC_AUTHORIZATION_FAILED,
+        name,
+        topic_id,
+        ..MetadataResponseTopic::default()
+    };
+    // Some clients ignore a response without brokers. They are connected to this one.
+    let state = context.node().state();
+    let own = state.node(context.node().id())?;
+    let (host, port) = host_and_port(&own.address);
+    let node_id = BrokerIds::of(&state).get(own.node_id());
+    Some(MetadataResponse {
+        brokers: vec![MetadataResponseBroker { node_id, host, port, rack: None }],
+        topics: named.into_iter().map(refused).collect(),
+        ..MetadataResponse::default()
+    })
+}
+
+/// Serves a DescribeCluster request. Tools also ask for the controllers, which are no nodes of their own here.
+pub(super) async fn describe_cluster(
+    client: Client,
+    request: DescribeClusterRequest,
+) -> DescribeClusterResponse {
+    let context = &client.server.context;
+    let state = context.node().state();
+    let ids = BrokerIds::of(&state);
+    let endpoint_type = request.endpoint_type;
+    let described = DescribeClusterResponse {
+        endpoint_type,
+        cluster_id: context.node().cluster().0.to_string(),
+        controller_id: context.node().metadata_leader().map_or(-1, |leader| ids.get(leader)),
+        ..DescribeClusterResponse::default()
+    };
+    match endpoint_type {
+        BROKERS => {
+            let (brokers, _) = brokers(context, &state, &ids);
+            let endpoint = |MetadataResponseBroker { node_id, host, port, rack }| NodeEndpoint {
+                node_id,
+                host,
+                port,
+                rack,
+            };
+            DescribeClusterResponse {
+                brokers: brokers.into_iter().map(endpoint).collect(),
+                ..described
+            }
+        }
+        _ => DescribeClusterResponse {
+            error_code: UNSUPPORTED_ENDPOINT_TYPE,
+            error_message: Some("ask for the brokers: every node can lead the metadata".to_owned()),
+            ..described
+        },
+    }
+}
+
+/// Creates the topics that do not exist. Returns the error codes of those that the client may not create, or that
+/// cannot be created now.
+async fn create_missing(client: &Client, named: &[MetadataRequestTopic]) -> HashMap<String, i16> {
+    let context = &client.server.context;
+    let mut refused = HashMap::new();
+    for name in named.iter().filter_map(|topic| topic.name.clone()) {
+        if context.node().state().topic_named(&name).is_none() && check_name(&name).is_ok() {
+            let create = CreateTopicRequest { name: name.clone(), ..CreateTopicRequest::default() };
+            if let Err(error) = client.check(&create).await {
+                refused.insert(name, error::code(context, &error));
+                continue;
+            }
+            if let Err(error) = topic::create(context, create, call(CREATE_TIMEOUT_MS)).await {
+                tracing::debug!(%error, "cannot create the topic that a Kafka client has named");
+                if error.effect() != Effect::Final {
+                    refused.insert(name, LEADER_NOT_AVAILABLE);
+                }
+            }
+        }
+    }
+    refused
+}
+
+fn find<'a>(state: &'a State, wanted: &MetadataRequestTopic) -> Option<&'a Topic> {
+    match &wanted.name {
+        Some(name) => state.topic_named(name),
+        None => state.topic(Id::from(wanted.topic_id)),
+    }
+}
+
+fn missing(
+    wanted: MetadataRequestTopic,
+    refused: &HashMap<String, i16>,
+    unknown: i16,
+) -> MetadataResponseTopic {
+    let error_code = match &wanted.name {
+        Some(name) if refused.contains_key(name) => refused[name],
+        Some(name) if check_name(name).is_err() => INVALID_TOPIC,
+        Some(_) => unknown,
+        None => UNKNOWN_TOPIC_ID,
+    };
+    let MetadataRequestTopic { topic_id, name } = wanted;
+    MetadataResponseTopic { error_code, name, topic_id, ..MetadataResponseTopic::default() }
+}
+
+fn shown(
+    context: &Context,
+    topic: &Topic,
+    ids: &BrokerIds,
+    live: &HashSet<NodeId>,
+) -> MetadataResponseTopic {
+    let partitions = topic.logs().zip(0..);
+    let partitions = partitions.map(|((log, partition), partition_index)| {
+        shown_partition(context, (log, partition), partition_index, ids, live)
+    });
+    MetadataResponseTopic {
+        name: Some(topic.name.clone()),
+        topic_id: topic.id.uuid(),
+        partitions: partitions.collect(),
+        ..MetadataResponseTopic::default()
+    }
+}
+
+fn shown_partition(
+    context: &Context,
+    (log, partition): (LogId, &Partition),
+    partition_index: i32,
+    ids: &BrokerIds,
+    live: &HashSet<NodeId>,
+) -> MetadataResponsePartition {
+    let leader = context.node().leader_of(log).filter(|leader| live.contains(&leader.node));
+    let health = context.node().health_of(log, partition);
+    let replicas = || partition.replicas.iter().map(|id| ReplicaId(*id).node());
+    let in_sync = replicas().filter(|node| health.unavailable(*node).is_none());
+    let id = |node| ids.get(node);
+    let is_offline = |node: &NodeId| {
+        health.unavailable(*node).is_some_and(|reason| reason != Unavailable::Behind)
+    };
+    MetadataResponsePartition {
+        error_code: if leader.is_some() { NONE } else { LEADER_NOT_AVAILABLE },
+        partition_index,
+        leader_id: leader.map_or(-1, |leader| id(leader.node)),
+        leader_epoch: leader.map_or(-1, |leader| epoch(leader.term)),
+        replica_nodes: replicas().map(id).collect(),
+        isr_nodes: in_sync.map(id).collect(),
+        offline_replicas: replicas().filter(is_offline).map(id).collect(),
+    }
+}
+
+/// Returns true if a node seems to run. A client asks for the new leader as soon as the connection to the old one
+/// has ended. If it got the old one again, it would ask much later.
+pub(super) fn is_live(context: &Context, id: NodeId) -> bool {
+    let liveness = context.node().liveness();
+    liveness.has_streams(id) && liveness.is_alive(id, ALIVE_WITHIN)
+}
+
+/// The ids of the nodes for Kafka clients. Nodes with the same address are one broker: some clients lose the records for
+/// brokers that share an address. It has the lowest of their ids, whichever node answers.
+pub(super) struct BrokerIds(HashMap<NodeId, i32>);
+
+impl BrokerIds {
+    pub(super) fn of(state: &State) -> Self {
+        let mut by_address = HashMap::new();
+        let id = |node: &Node| {
+            let id = node.node_id();
+            (id, *by_address.entry(node.address.clone()).or_insert(broker_id(id)))
+        };
+        Self(state.nodes().map(id).collect())
+    }
+
+    pub(super) fn get(&self, node: NodeId) -> i32 {
+        self.0.get(&node).copied().unwrap_or_else(|| broker_id(node))
+    }
+}
+
+/// Returns the brokers, and the nodes that are live.
+///
+/// A node that has just ended is still there. When librdkafka misses a node, it forgets the new leaders of its
+/// partitions for a second.
+///
+/// If most nodes seem to have ended, and the leader of the metadata too, this one is probably cut off from them. Clients
+/// forget all nodes that are missing in the response. They would not reach the others any more.
+fn brokers(
+    context: &Context,
+    state: &State,
+    ids: &BrokerIds,
+) -> (Vec<MetadataResponseBroker>, HashSet<NodeId>) {
+    let liveness = context.node().liveness();
+    let was_seen = |id| liveness.unseen_for(id).is_some_and(|time| time < KNOWN_FOR);
+    let is_heard = |leader| liveness.is_heard(leader);
+    let live_count = state.nodes().filter(|node| is_live(context, node.node_id())).count();
+    let is_cut_off = 2 * live_count <= state.nodes().count()
+        && !context.node().metadata_leader().is_some_and(is_heard);
+    let live: HashSet<_> =
+        state.nodes().map(Node::node_id).filter(|id| is_cut_off || is_live(context, *id)).collect();
+    let is_known = |node: &&Node| live.contains(&node.node_id()) || was_seen(node.node_id());
+    let known: BTreeMap<_, _> =
+        state.nodes().filter(is_known).map(|node| (ids.get(node.node_id()), node)).collect_map();
+    let brokers = known.into_iter().map(|(node_id, node)| {
+        let (host, port) = host_and_port(&node.address);
+        let rack = Some(node.rack.clone()).filter(|rack| !rack.is_empty());
+        MetadataResponseBroker { node_id, host, port, rack }
+    });
+    (brokers.collect(), live)
+}
+
+/// Returns the leader of a partition for a client that has asked another node.
+pub(super) fn current_leader(
+    context: &Context,
+    log: LogId,
+) -> Option<(LeaderIdAndEpoch, NodeEndpoint)> {
+    let leader = context.node().leader_of(log)?;
+    let is_here = leader.node == context.node().id();
+    let address = context.node().client_address(leader.node).filter(|_| !is_here)?;
+    let (host, port) = host_and_port(&address);
+    let leader_id = BrokerIds::of(&context.node().state()).get(leader.node);
+    let leader_epoch = epoch(leader.term);
+    let endpoint = NodeEndpoint { node_id: leader_id, host, port, rack: None };
+    Some((LeaderIdAndEpoch { leader_id, leader_epoch }, endpoint))
+}
+
+/// Splits an advertised address. An IPv6 address is in brackets.
+pub(super) fn host_and_port(address: &str) -> (String, i32) {
+    let (host, port) = address.rsplit_once(':').unwrap_or((address, "0"));
+    let host = host.trim_start_matches('[').trim_end_matches(']');
+    (host.to_owned(), port.parse().unwrap_or(0))
+}
+
+fn broker_id(node: NodeId) -> i32 {
+    const { assert!(NodeId::MAX <= i32::MAX as u64, "Kafka's node ids have 31 bits") };
+    node.0 as i32
+}
+
+pub(super) fn epoch(term: u64) -> i32 {
+    i32::try_from(term).unwrap_or(i32::MAX)
+}
+
+/// Returns the name of the topic in a request, which has either a name or an id.
+///
+/// # Errors
+/// The error code for an unknown id.
+pub(super) async fn name_of(context: &Context, name: String, id: Uuid) -> Result<String, i16> {
+    if id.is_nil() {
+        return Ok(name);
+    }
+    let find = || {
+        let found = context.node().state().topic(id.into()).map(|topic| topic.name.clone());
+        found.ok_or(crate::api::Error::UnknownTopicId(id.to_string()))
+    };
+    match find() {
+        Ok(name) => Ok(name),
+        Err(_) => context.find_newest(find).await.map_err(|error| error::code(context, &error)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn addresses_are_split_at_the_port() {
+        assert_eq!(host_and_port("log-1.example.org:7401"), ("log-1.example.org".to_owned(), 7401));
+        assert_eq!(host_and_port("[::1]:7401"), ("::1".to_owned(), 7401));
+    }
+}

@@ -1,0 +1,165 @@
+//! Serves Kafka clients: the same topics, offsets and consumer groups, in Kafka's protocol.
+//!
+//! | file | purpose |
+//! |---|---|
+//! | `connection` | reads the requests of a connection and sends the responses, in order |
+//! | `receive` | receives requests, whose memory grows as they arrive |
+//! | `client` | the login of a client, and its permissions |
+//! | `codec` | encoding of messages |
+//! | `messages` | the requests and responses that the server knows |
+//! | `metadata` | nodes, topics and leaders |
+//! | `produce`, `fetch`, `offsets` | records |
+//! | `gather` | records of several leaders, for clients that cannot choose a node |
+//! | `forward` | requests that another node serves |
+//! | `failed` | batches that their producers will repeat |
+//! | `transactions` | records and offsets that become visible together |
+//! | `group` | consumer groups and their offsets |
+//! | `topics`, `configs` | creates, changes and deletes topics |
+//! | `acls` | shows the permissions of users |
+//! | `logs` | deletes records, and shows the size of partitions |
+//! | `error` | Kafka's codes for the errors of [`crate::api`] |
+//!
+//! [`quipu_protocol::batch`] converts the records. They are stored in Quipu's format, so every client can read them.
+//!
+//! # Invariants
+//! * **The batches of a connection keep their order.** A request is read after the batches of the one before
+//!   it were submitted.
+//! * **Memory follows received bytes.** No length in a request reserves memory, and repeated names count once.
+//! * **Each function checks the permissions of its client**, see `client::Client`.
+//! * **Clients can have one address for several nodes.** Then each of these serves all requests. Otherwise clients
+//!   send them to the right node, and no request takes a second way.
+//! * **A request that the server does not know closes the connection**, because the client expects a
+//!   response in a certain format.
+
+mod acls;
+mod client;
+pub mod codec;
+mod configs;
+mod connection;
+mod error;
+mod failed;
+mod fetch;
+mod forward;
+mod gather;
+mod group;
+mod logs;
+pub mod messages;
+mod metadata;
+mod offsets;
+mod produce;
+mod receive;
+mod topics;
+mod transactions;
+
+use std::collections::{HashMap, HashSet};
+use std::hash::Hash;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quipu_engine::telemetry::LogLimit;
+use quipu_protocol::proto::stream::Client;
+use quipu_protocol::tls::Stream;
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use self::group::{Consumers, Coordinator};
+use self::transactions::Transactions;
+use crate::api::Context;
+use crate::api::access::Access;
+use crate::peer::{CallSource, RequestContext};
+
+/// Longest time that a client can wait for the result of a request.
+const TIMEOUT_MAX: Duration = Duration::from_secs(30);
+
+/// The configuration for Kafka clients.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Config {
+    /// Serve Kafka clients.
+    pub is_enabled: bool,
+    /// Create topics that clients name.
+    pub creates_topics: bool,
+}
+
+impl Default for Config {
+    fn default() -> Self {
+        Self { is_enabled: true, creates_topics: false }
+    }
+}
+
+/// Serves the connections of Kafka clients. A cheap clone.
+#[derive(Debug, Clone)]
+pub struct Server {
+    context: Context,
+    config: Config,
+    /// Checks the clients. `None` on a node without TLS, where every client may do everything.
+    access: Option<Access>,
+    groups: Arc<Coordinator>,
+    consumers: Arc<Consumers>,
+    transactions: Arc<Transactions>,
+    log: Arc<LogLimit>,
+}
+
+impl Server {
+    /// Creates the server of a running node.
+    pub fn new(context: Context, config: Config, access: Option<Access>) -> Self {
+        let groups = Arc::new(Coordinator::new(context.clone()));
+        let consumers = Arc::new(Consumers::new(context.clone()));
+        let transactions = Arc::default();
+        Self { context, config, access, groups, consumers, transactions, log: Arc::default() }
+    }
+
+    /// Coordinates the consumer groups of Kafka clients while this node leads the metadata. Runs forever.
+    pub(crate) async fn coordinate(&self) {
+        tokio::join!(self.groups.run(), self.consumers.run());
+    }
+
+    /// Answers all clients that wait for other members of their groups. For a node that stops.
+    pub(crate) fn stop_coordinating(&self) {
+        self.groups.stop();
+    }
+
+    /// Serves a connection of `client` until it ends. `received` are its first bytes, which were read already. When
+    /// `stops` becomes true, requests that have arrived are answered, and no more are read.
+    pub(crate) async fn serve(
+        &self,
+        stream: Stream,
+        received: Vec<u8>,
+        client: Client,
+        stops: watch::Receiver<bool>,
+    ) {
+        connection::serve(self, stream, received, client, stops).await;
+    }
+}
+
+/// Returns the number of a partition. A negative one becomes a number that no partition has.
+fn partition_of(number: i32) -> u32 {
+    u32::try_from(number).unwrap_or(u32::MAX)
+}
+
+/// Removes repeated elements of a request. Otherwise, a small request could have a response of any size.
+fn remove_repeated<T, K: Eq + Hash>(elements: &mut Vec<T>, key: impl Fn(&T) -> K) {
+    let mut seen = HashSet::new();
+    elements.retain(|element| seen.insert(key(element)));
+}
+
+/// Like [`remove_repeated`], for the partitions of topics. A topic can be there several times with other partitions.
+fn remove_repeated_partitions<T, K: Eq + Hash, P>(
+    topics: &mut [T],
+    key: impl Fn(&T) -> K,
+    partitions: impl Fn(&mut T) -> &mut Vec<P>,
+    number: impl Fn(&P) -> i32,
+) {
+    let mut seen: HashMap<K, HashSet<i32>> = HashMap::new();
+    for topic in topics {
+        let seen = seen.entry(key(topic)).or_default();
+        partitions(topic).retain(|partition| seen.insert(number(partition)));
+    }
+}
+
+/// Returns the context of a request with this time limit, which is not forwarded. See [`client::Client::call`].
+fn call(timeout_ms: i32) -> RequestContext {
+    let timeout = Duration::from_millis(u64::try_from(timeout_ms).unwrap_or(0)).min(TIMEOUT_MAX);
+    let deadline = Instant::now() + timeout;
+    let source = CallSource::LOCAL_ONLY;
+    RequestContext { deadline, timeout: Some(timeout), ..RequestContext::for_stream_item(source) }
+}

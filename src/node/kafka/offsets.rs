@@ -1,0 +1,209 @@
+//! ListOffsets: the start and the end of partitions, and offsets by time.
+
+use futures_util::stream::{self, StreamExt as _};
+use quipu_protocol::batch::{Scratch, plain_bytes, verify_stored};
+use quipu_protocol::proto::v1::{FetchRequest, FetchResponse};
+
+use super::client::Client;
+use super::error::{self, INVALID_REQUEST, NONE};
+use super::messages::records::{
+    EpochEndOffset, ListOffsetsPartition, ListOffsetsPartitionResponse, ListOffsetsRequest,
+    ListOffsetsResponse, ListOffsetsTopic, ListOffsetsTopicResponse, OffsetForLeaderEpochRequest,
+    OffsetForLeaderEpochResponse, OffsetForLeaderPartition, OffsetForLeaderTopic,
+    OffsetForLeaderTopicResult,
+};
+use super::metadata::epoch;
+use super::{partition_of, remove_repeated_partitions};
+use crate::api::convert::OffsetSpec;
+use crate::api::log::fetch::fetch;
+use crate::api::log::offsets::look_up;
+use crate::api::{Error, Route};
+use crate::peer::RequestContext;
+
+/// Special times in requests.
+pub(super) const LATEST: i64 = -1;
+pub(super) const EARLIEST: i64 = -2;
+const LAST_RECORD: i64 = -3;
+const EARLIEST_LOCAL: i64 = -4;
+/// The isolation level `read_uncommitted`.
+const READ_UNCOMMITTED: i8 = 0;
+const TIMEOUT_MS: i32 = 10_000;
+/// Size of the records among which one with a certain time is searched.
+const SEARCHED_BYTES: u32 = 1 << 20;
+/// Maximum number of topics, and of partitions of each, that are looked up concurrently.
+const AT_ONCE_MAX: usize = 16;
+
+/// Serves a ListOffsets request.
+pub(super) async fn list(client: Client, mut request: ListOffsetsRequest) -> ListOffsetsResponse {
+    let key = |topic: &ListOffsetsTopic| topic.name.clone();
+    let number = |partition: &ListOffsetsPartition| partition.partition_index;
+    remove_repeated_partitions(&mut request.topics, key, |topic| &mut topic.partitions, number);
+    let isolation = request.isolation_level;
+    let of_topic = async |topic: ListOffsetsTopic| {
+        let name = topic.name;
+        let one = |partition| find(&client, &name, partition, isolation);
+        let partitions = stream::iter(topic.partitions.into_iter().map(one))
+            .buffered(AT_ONCE_MAX)
+            .collect()
+            .await;
+        ListOffsetsTopicResponse { name, partitions }
+    };
+    let topics = stream::iter(request.topics).map(of_topic).buffered(AT_ONCE_MAX).collect().await;
+    ListOffsetsResponse { topics, ..ListOffsetsResponse::default() }
+}
+
+/// Serves an OffsetForLeaderEpoch request: where the records of an epoch end. After a change of leader, consumers go
+/// back to this offset if they have read further.
+///
+/// The new leader has all committed records, so what a consumer has read is valid up to the end of the log.
+pub(super) async fn validate(
+    client: Client,
+    mut request: OffsetForLeaderEpochRequest,
+) -> OffsetForLeaderEpochResponse {
+    let key = |topic: &OffsetForLeaderTopic| topic.topic.clone();
+    let number = |partition: &OffsetForLeaderPartition| partition.partition;
+    remove_repeated_partitions(&mut request.topics, key, |topic| &mut topic.partitions, number);
+    let context = &client.server.context;
+    let of_topic = async |OffsetForLeaderTopic { topic, partitions }| {
+        let one = async |OffsetForLeaderPartition { partition, leader_epoch, .. }| {
+            let number = partition_of(partition);
+            match find_offset(&client, &topic, number, OffsetSpec::Latest, LATEST).await {
+                Ok(Found { acknowledged_end: end_offset, .. }) => {
+                    EpochEndOffset { error_code: NONE, partition, leader_epoch, end_offset }
+                }
+                Err(error) => {
+                    let error_code = error::code(context, &error);
+                    EpochEndOffset { error_code, partition, ..EpochEndOffset::default() }
+                }
+            }
+        };
+        let partitions = stream::iter(partitions).map(one).buffered(AT_ONCE_MAX).collect().await;
+        OffsetForLeaderTopicResult { topic, partitions }
+    };
+    let topics = stream::iter(request.topics).map(of_topic).buffered(AT_ONCE_MAX).collect().await;
+    OffsetForLeaderEpochResponse { topics, ..OffsetForLeaderEpochResponse::default() }
+}
+
+async fn find(
+    client: &Client,
+    topic: &str,
+    partition: ListOffsetsPartition,
+    isolation: i8,
+) -> ListOffsetsPartitionResponse {
+    let ListOffsetsPartition { partition_index, timestamp, .. } = partition;
+    let response = ListOffsetsPartitionResponse { partition_index, ..Default::default() };
+    let spec = match timestamp {
+        LATEST | LAST_RECORD => OffsetSpec::Latest,
+        EARLIEST | EARLIEST_LOCAL => OffsetSpec::Earliest,
+        0.. => OffsetSpec::Time(timestamp),
+        _ => return ListOffsetsPartitionResponse { error_code: INVALID_REQUEST, ..response },
+    };
+    match find_offset(client, topic, partition_of(partition_index), spec, timestamp).await {
+        Ok(Found { offset, time_ms, leader_epoch, acknowledged_end }) => {
+            // Streams and Connect read up to this end to restore their state. They would otherwise miss transactions that
+            // are committed, but still wait for their outcome here or follow an open one.
+            let has_open = timestamp == LATEST && isolation == READ_UNCOMMITTED;
+            let offset = if has_open { acknowledged_end } else { offset };
+            let timestamp = time_ms;
+            ListOffsetsPartitionResponse {
+                error_code: NONE,
+                timestamp,
+                offset,
+                leader_epoch,
+                ..response
+            }
+        }
+        Err(error) => {
+            let error_code = error::code(&client.server.context, &error);
+            ListOffsetsPartitionResponse { error_code, ..response }
+        }
+    }
+}
+
+/// A found offset. -1 stands for none, and for no time.
+struct Found {
+    offset: i64,
+    time_ms: i64,
+    leader_epoch: i32,
+    /// The end of the partition, including open transactions.
+    acknowledged_end: i64,
+}
+
+async fn find_offset(
+    client: &Client,
+    topic: &str,
+    partition: u32,
+    spec: OffsetSpec,
+    requested: i64,
+) -> Result<Found, Error> {
+    let context = &client.server.context;
+    let call = client.call(TIMEOUT_MS);
+    let target = context.target(topic, "", partition).await?;
+    if spec == OffsetSpec::Earliest
+        && let Route::Local(handle) = context.route(target.log, None)
+    {
+        // No majority is asked: if the records there are deleted by now, the client asks again.
+        let status = handle.status();
+        let offset = status.log_start.max(handle.reader().log_start_offset()) as i64;
+        let acknowledged_end = status.committed_end as i64;
+        return Ok(Found {
+            offset,
+            time_ms: -1,
+            leader_epoch: epoch(status.term),
+            acknowledged_end,
+        });
+    }
+    let found = look_up(context, topic, vec![(spec, target)], call).await?;
+    let found = found.first().ok_or(Error::Unexpected("a look-up found nothing"))?;
+    let leader_epoch = epoch(found.leader_epoch);
+    let acknowledged_end = found.acknowledged_end.max(found.high_watermark) as i64;
+    let result = |offset, time_ms| Found { offset, time_ms, leader_epoch, acknowledged_end };
+    let (from, time_ms) = match requested {
+        LAST_RECORD => (found.high_watermark.saturating_sub(1), i64::MIN),
+        0.. => (found.offset, requested),
+        _ => return Ok(result(found.offset as i64, -1)),
+    };
+    let request = FetchRequest {
+        topic: topic.to_owned(),
+        topic_id: target.topic_id.to_string(),
+        partition,
+        offset: from.max(found.log_start_offset),
+        max_bytes: SEARCHED_BYTES,
+        leader_only: true,
+        ..FetchRequest::default()
+    };
+    let record = find_record(client, request, time_ms, call).await?;
+    Ok(record.map_or(result(-1, -1), |(offset, time_ms)| result(offset as i64, time_ms)))
+}
+
+/// Returns the first record from the offset of `request` on whose time is at least `time_ms`, with its time.
+///
+/// Looks only at the next records. If all of them are older, returns the offset after them.
+async fn find_record(
+    client: &Client,
+    request: FetchRequest,
+    time_ms: i64,
+    call: RequestContext,
+) -> Result<Option<(u64, i64)>, Error> {
+    let context = &client.server.context;
+    let offset = request.offset;
+    let FetchResponse { batches, next_offset, high_watermark, .. } =
+        fetch(context, request, call, &client.disconnect).await?;
+    let bytes = batches.iter().map(|stored| plain_bytes(stored.payload())).sum();
+    let find = move |scratch: &mut Scratch| {
+        for stored in &batches {
+            let verified = verify_stored(stored.payload(), None, stored.record_count, scratch)
+                .map_err(|_| Error::Unexpected("a stored batch is invalid"))?;
+            let records = verified.records().skip_to(offset.saturating_sub(stored.base_offset));
+            let mut times = records.map(|record| {
+                let time = record.event_time_ms.unwrap_or(stored.append_time_ms);
+                (stored.base_offset + u64::from(record.offset_delta), time)
+            });
+            if let Some(found) = times.find(|(_, time)| *time >= time_ms) {
+                return Ok(Some(found));
+            }
+        }
+        Ok((next_offset < high_watermark).then_some((next_offset, time_ms)))
+    };
+    context.compute(bytes, find).await
+}

@@ -1,0 +1,239 @@
+//! Produce and InitProducerId: stores records.
+
+use std::io;
+
+use quipu_protocol::batch::kafka;
+use quipu_protocol::batch::{Limits, Scratch, verify};
+use quipu_protocol::proto::access::Permission;
+use quipu_protocol::proto::v1::Acks;
+
+use super::client::Client;
+use super::codec::Bytes;
+use super::error::{self, INVALID_RECORD, INVALID_REQUIRED_ACKS, NONE, NOT_LEADER_OR_FOLLOWER};
+use super::failed::Numbered;
+use super::messages::records::{
+    BatchIndexAndErrorMessage, InitProducerIdRequest, InitProducerIdResponse, NodeEndpoint,
+    PartitionProduceResponse, ProduceRequest, ProduceResponse, TopicProduceResponse,
+};
+use super::metadata::current_leader;
+use super::{partition_of, transactions};
+use crate::api::log::submit::{Submitted, convert, submit as submit_to_leader};
+use crate::api::{Context, Error};
+use crate::peer::RequestContext;
+
+/// The batches of a request, in the order in which they were submitted.
+pub(super) struct Submissions {
+    /// False if the client wants no response.
+    is_answered: bool,
+    topics: Vec<(String, Vec<Submission>)>,
+}
+
+struct Submission {
+    partition: i32,
+    /// The batch, if its producer numbers its records.
+    batch: Option<Numbered>,
+    result: Result<Box<Submitted>, Failure>,
+}
+
+impl Submission {
+    /// Waits for the offset of the first record. The earlier batches of the connection have their outcome.
+    async fn outcome(self, client: &Client) -> Result<i64, Failure> {
+        let Self { batch, result, .. } = self;
+        let context = &client.server.context;
+        let failed = &client.failed_batches;
+        let stored = match result {
+            Ok(submitted) => {
+                let is_repeated = batch.is_some_and(|batch| failed.is_repeated(batch));
+                let stored = submitted.outcome(context, &client.leaders, is_repeated).await;
+                stored.map_err(|error| Failure::of(context, &error))
+            }
+            Err(failure) => Err(failure),
+        };
+        if let Some(batch) = batch {
+            failed.note(batch, stored.is_ok());
+        }
+        Ok(stored?.base_offset as i64)
+    }
+}
+
+/// The reason why a batch is not stored.
+#[derive(Clone, Default)]
+struct Failure {
+    code: i16,
+    text: Option<String>,
+    /// The positions of the records that are the reason, if it is not the whole batch. Clients store the others
+    /// again.
+    records: Vec<i32>,
+}
+
+impl From<i16> for Failure {
+    fn from(code: i16) -> Self {
+        Self { code, ..Self::default() }
+    }
+}
+
+impl Failure {
+    fn of(context: &Context, error: &Error) -> Self {
+        let text = Some(error.to_string());
+        Self { code: error::code(context, error), text, ..Self::default() }
+    }
+
+    /// Refuses the records of a batch that have no key.
+    fn without_keys(batch: &Bytes) -> Self {
+        let text = "records of a topic with cleanup.policy=compact need a key".to_owned();
+        let mut scratch = Scratch::default();
+        let records = verify(batch, None, &Limits::STORED, &mut scratch).map(|batch| {
+            let records = batch.records().zip(0..);
+            records
+                .filter(|(record, _)| record.key.is_none())
+                .map(|(_, position)| position)
+                .collect()
+        });
+        Self { code: INVALID_RECORD, text: Some(text), records: records.unwrap_or_default() }
+    }
+}
+
+/// Submits all batches of a Produce request.
+pub(super) async fn submit(client: &Client, request: ProduceRequest) -> Submissions {
+    let context = &client.server.context;
+    let acks = match request.acks {
+        -1 => Ok(Acks::Quorum),
+        0 => Ok(Acks::None),
+        1 => Ok(Acks::Leader),
+        _ => Err(INVALID_REQUIRED_ACKS),
+    };
+    let acks = match request.transactional_id {
+        Some(_) if request.acks != -1 => Err(INVALID_REQUIRED_ACKS),
+        _ => acks,
+    };
+    let call = client.call(request.timeout_ms);
+    let mut topics = Vec::with_capacity(request.topic_data.len());
+    for topic in request.topic_data {
+        let mut submissions = Vec::with_capacity(topic.partition_data.len());
+        let allowed = match acks {
+            Ok(acks) => {
+                let allowed = client.may(Permission::Write, &topic.name).await;
+                allowed.map(|()| acks).map_err(|error| Failure::of(context, &error))
+            }
+            Err(code) => Err(code.into()),
+        };
+        for data in topic.partition_data {
+            let partition = data.index;
+            let records = data.records.unwrap_or_default();
+            let producer = kafka::producer_of(&records);
+            let batch = producer.map(|producer| Numbered::new(&topic.name, partition, &producer));
+            let result = match &allowed {
+                Ok(acks) => {
+                    submit_batch(client, &topic.name, partition, records, *acks, call).await
+                }
+                Err(failure) => Err(failure.clone()),
+            };
+            submissions.push(Submission { partition, batch, result });
+        }
+        topics.push((topic.name, submissions));
+    }
+    Submissions { is_answered: request.acks != 0, topics }
+}
+
+async fn submit_batch(
+    client: &Client,
+    topic: &str,
+    partition: i32,
+    records: Bytes,
+    acks: Acks,
+    call: RequestContext,
+) -> Result<Box<Submitted>, Failure> {
+    let context = &client.server.context;
+    let failed = |error: Error| Failure::of(context, &error);
+    let converted =
+        convert(context, topic, partition_of(partition), records).await.map_err(failed)?;
+    if converted.lacks_keys() {
+        return Err(Failure::without_keys(&converted.records.batch));
+    }
+    let submitted = submit_to_leader(context, &client.leaders, topic, converted, acks, call).await;
+    submitted.map(Box::new).map_err(failed)
+}
+
+impl Submissions {
+    /// Waits until all batches are stored or rejected. Returns no response if the client wants none.
+    ///
+    /// # Errors
+    /// A batch was rejected, and the client wants no response. So it can only learn of the failure by the
+    /// end of the connection.
+    pub(super) async fn outcome(self, client: &Client) -> io::Result<Option<ProduceResponse>> {
+        let mut node_endpoints = Vec::new();
+        let mut responses = Vec::with_capacity(self.topics.len());
+        let mut is_stored = true;
+        for (name, submissions) in self.topics {
+            let mut partition_responses = Vec::with_capacity(submissions.len());
+            for submission in submissions {
+                let partition = submission.partition;
+                let stored = submission.outcome(client).await;
+                is_stored &= stored.is_ok();
+                let context = &client.server.context;
+                let response = respond(context, &name, partition, stored, &mut node_endpoints);
+                partition_responses.push(response);
+            }
+            responses.push(TopicProduceResponse { name, partition_responses });
+        }
+        match (self.is_answered, is_stored) {
+            (true, _) => {
+                Ok(Some(ProduceResponse { responses, throttle_time_ms: 0, node_endpoints }))
+            }
+            (false, true) => Ok(None),
+            (false, false) => Err(io::Error::other("a batch without acknowledgement was rejected")),
+        }
+    }
+}
+
+/// Returns the response for a batch. Adds the address of the leader to `endpoints` if the client has asked
+/// another node.
+fn respond(
+    context: &Context,
+    topic: &str,
+    index: i32,
+    stored: Result<i64, Failure>,
+    endpoints: &mut Vec<NodeEndpoint>,
+) -> PartitionProduceResponse {
+    let response = PartitionProduceResponse { index, ..Default::default() };
+    let Failure { code, text, records } = match stored {
+        Ok(base_offset) => return PartitionProduceResponse { base_offset, ..response },
+        Err(failure) => failure,
+    };
+    let mut current = None;
+    if code == NOT_LEADER_OR_FOLLOWER
+        && let Ok(target) = context.find_target(topic, "", partition_of(index))
+        && let Some((leader, endpoint)) = current_leader(context, target.log)
+    {
+        current = Some(leader);
+        if !endpoints.contains(&endpoint) {
+            endpoints.push(endpoint);
+        }
+    }
+    let record_error =
+        |batch_index| BatchIndexAndErrorMessage { batch_index, batch_index_error_message: None };
+    PartitionProduceResponse {
+        error_code: code,
+        base_offset: -1,
+        record_errors: records.into_iter().map(record_error).collect(),
+        error_message: text,
+        current_leader: current,
+        ..response
+    }
+}
+
+/// Serves an InitProducerId request. Without a transactional id, it needs no permission: a producer that gets no id stops, even if its user may
+/// write a moment later.
+pub(super) async fn init_producer(
+    client: Client,
+    request: InitProducerIdRequest,
+) -> InitProducerIdResponse {
+    let context = &client.server.context;
+    if let Some(id) = request.transactional_id.clone() {
+        return transactions::init(&client, id, request).await;
+    }
+    let created = context.producer_id().await.map_err(|error| error::group_code(context, &error));
+    let error_code = created.err().unwrap_or(NONE);
+    let producer_id = created.map_or(-1, |id| id as i64);
+    InitProducerIdResponse { error_code, producer_id, ..InitProducerIdResponse::default() }
+}

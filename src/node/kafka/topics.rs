@@ -1,0 +1,172 @@
+//! CreateTopics, CreatePartitions and DeleteTopics.
+
+use std::collections::HashMap;
+
+use futures_util::stream::{self, StreamExt as _};
+use quipu_protocol::proto::v1::{
+    AddPartitionsRequest, CreateTopicRequest, DeleteTopicRequest, Topic,
+};
+
+use super::client::Client;
+use super::codec::Uuid;
+use super::configs::translate;
+use super::error;
+use super::messages::admin::{
+    CreatableTopic, CreatableTopicResult, CreatePartitionsRequest, CreatePartitionsResponse,
+    CreatePartitionsTopic, CreatePartitionsTopicResult, CreateTopicsRequest, CreateTopicsResponse,
+    DeletableTopicResult, DeleteTopicState, DeleteTopicsRequest, DeleteTopicsResponse,
+};
+use super::metadata::name_of;
+use super::{call, remove_repeated};
+use crate::api::{Error, topic};
+use crate::peer::RequestContext;
+
+/// Maximum number of topics that are created concurrently: most of the time, they wait for their leaders.
+const AT_ONCE_MAX: usize = 100;
+/// The error for clients that choose the nodes of replicas.
+const PLACED: &str = "empty: the cluster places the replicas itself";
+
+/// Serves a CreateTopics request.
+pub(super) async fn create(client: Client, request: CreateTopicsRequest) -> CreateTopicsResponse {
+    let context = &client.server.context;
+    let call = call(request.timeout_ms);
+    let validate_only = request.validate_only;
+    let mut topics = request.topics;
+    let mut counts = HashMap::new();
+    topics.iter().for_each(|topic| *counts.entry(topic.name.clone()).or_insert(0) += 1);
+    remove_repeated(&mut topics, |topic| topic.name.clone());
+    let create = async |topic: CreatableTopic| {
+        let name = topic.name.clone();
+        let created = match counts[&name] {
+            1 => create_one(&client, topic, validate_only, call).await,
+            _ => Err(Error::field("name", "only one topic with this name")),
+        };
+        match created {
+            Ok(created) => CreatableTopicResult {
+                name,
+                topic_id: Uuid::try_parse(&created.id).unwrap_or_default(),
+                num_partitions: created.partitions.len() as i32,
+                replication_factor: created.partitions.first().map_or(-1, |partition| {
+                    i16::try_from(partition.replicas.len()).unwrap_or(i16::MAX)
+                }),
+                configs: Some(Vec::new()),
+                ..CreatableTopicResult::default()
+            },
+            Err(error) => CreatableTopicResult {
+                name,
+                error_code: error::code(context, &error),
+                error_message: Some(error.to_string()),
+                ..CreatableTopicResult::default()
+            },
+        }
+    };
+    let created = stream::iter(topics).map(create).buffered(AT_ONCE_MAX);
+    let mut topics: Vec<_> = created.collect().await;
+    error::ask_again(topics.iter_mut().map(|topic| &mut topic.error_code));
+    CreateTopicsResponse { topics, ..CreateTopicsResponse::default() }
+}
+
+async fn create_one(
+    client: &Client,
+    topic: CreatableTopic,
+    validate_only: bool,
+    call: RequestContext,
+) -> Result<Topic, Error> {
+    if !topic.assignments.is_empty() {
+        return Err(Error::field("assignments", PLACED));
+    }
+    // -1 stands for the default, which is 0 here.
+    let count = |field, given: i32| match given {
+        -1 => Ok(0),
+        1.. => Ok(given.unsigned_abs()),
+        _ => Err(Error::field(field, "at least 1, or -1 for the default")),
+    };
+    let create = CreateTopicRequest {
+        name: topic.name,
+        partition_count: count(topic::PARTITIONS, topic.num_partitions)?,
+        replication_factor: count(topic::REPLICAS, topic.replication_factor.into())?,
+        config: translate(topic.configs.into_iter().map(|config| (config.name, config.value)))?,
+        validate_only,
+    };
+    client.check(&create).await?;
+    let created = topic::create(&client.server.context, create, call).await?;
+    Ok(created.topic.unwrap_or_default())
+}
+
+/// Serves a CreatePartitions request.
+pub(super) async fn add_partitions(
+    client: Client,
+    request: CreatePartitionsRequest,
+) -> CreatePartitionsResponse {
+    let context = &client.server.context;
+    let call = call(request.timeout_ms);
+    let mut results = Vec::with_capacity(request.topics.len());
+    for topic in request.topics {
+        let mut result =
+            CreatePartitionsTopicResult { name: topic.name.clone(), ..Default::default() };
+        if let Err(error) = add_to_topic(&client, topic, request.validate_only, call).await {
+            result.error_code = match error {
+                // With the code of other requests, clients would repeat this one.
+                Error::TopicMoved { .. } => error::INVALID_REQUEST,
+                _ => error::code(context, &error),
+            };
+            result.error_message = Some(error.to_string());
+        }
+        results.push(result);
+    }
+    error::ask_again(results.iter_mut().map(|result| &mut result.error_code));
+    CreatePartitionsResponse { results, ..CreatePartitionsResponse::default() }
+}
+
+async fn add_to_topic(
+    client: &Client,
+    topic: CreatePartitionsTopic,
+    validate_only: bool,
+    call: RequestContext,
+) -> Result<(), Error> {
+    if topic.assignments.is_some_and(|assignments| !assignments.is_empty()) {
+        return Err(Error::field("assignments", PLACED));
+    }
+    let partition_count =
+        u32::try_from(topic.count).map_err(|_| Error::field(topic::PARTITIONS, "at least 1"))?;
+    let add = AddPartitionsRequest { name: topic.name, partition_count };
+    client.check(&add).await?;
+    let context = &client.server.context;
+    if validate_only {
+        topic::place_partitions(context, &add).await.map(drop)
+    } else {
+        topic::add_partitions(context, add, call).await.map(drop)
+    }
+}
+
+/// Serves a DeleteTopics request.
+pub(super) async fn delete(client: Client, request: DeleteTopicsRequest) -> DeleteTopicsResponse {
+    let context = &client.server.context;
+    let call = call(request.timeout_ms);
+    let named = request
+        .topic_names
+        .into_iter()
+        .map(|name| DeleteTopicState { name: Some(name), topic_id: Uuid::nil() });
+    let mut responses = Vec::new();
+    for DeleteTopicState { name, topic_id } in named.chain(request.topics) {
+        let deleted = match name_of(context, name.clone().unwrap_or_default(), topic_id).await {
+            Ok(name) => {
+                let id = if topic_id.is_nil() { String::new() } else { topic_id.to_string() };
+                let delete = DeleteTopicRequest { name, id };
+                match client.check(&delete).await {
+                    Ok(()) => topic::delete(context, delete, call).await,
+                    Err(error) => Err(error),
+                }
+            }
+            Err(_) => Err(Error::UnknownTopicId(topic_id.to_string())),
+        };
+        let mut response = DeletableTopicResult { name, topic_id, ..Default::default() };
+        if let Err(error) = deleted {
+            response.error_code = error::code(context, &error);
+            response.error_message = Some(error.to_string());
+        }
+        responses.push(response);
+    }
+    error::ask_again(responses.iter_mut().map(|response| &mut response.error_code));
+    DeleteTopicsResponse { responses, ..DeleteTopicsResponse::default() }
+}

@@ -1,0 +1,596 @@
+//! Transactions of Kafka clients, whose requests follow each other:
+//!
+//! | request | effect |
+//! |---|---|
+//! | InitProducerId | begins a new epoch of the transactional id, and ends the transaction of the former client |
+//! | AddPartitionsToTxn | begins the transaction, also in these partitions |
+//! | AddOffsetsToTxn | begins the transaction if it has offsets only |
+//! | TxnOffsetCommit | holds offsets until the end |
+//! | EndTxn | commits or aborts |
+//!
+//! Like those for groups, all of them go to the leader of the metadata. It executes the steps of
+//! [`crate::api::transaction`].
+//!
+//! # Late requests
+//! EndTxn does not say to which transaction it belongs. A client that gets no answer sends it again on a new connection, and
+//! the first one could then end half of the next transaction. So a request has no effect after a newer connection has used
+//! the transactional id.
+//!
+//! # Error codes
+//! Clients stop at most codes for ever. At a few, they abort the transaction and continue, and these differ between requests.
+
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
+
+use quipu_engine::partition::{
+    Command, Finish, HoldOffset, Join, ProducerEpoch, Sender, Start, Step,
+};
+use quipu_protocol::proto::access::Permission;
+use quipu_protocol::proto::internal::{
+    ClientConnection, Coordinated, TransactionRef, TransactionalId,
+};
+use quipu_protocol::proto::v1::{ErrorReason, TopicPartitions};
+use quipu_protocol::types::{Id, LogId, now_ms};
+use uuid::Uuid;
+
+use super::client::Client;
+use super::error::{
+    self, CONCURRENT_TRANSACTIONS, COORDINATOR_LOAD_IN_PROGRESS, COORDINATOR_NOT_AVAILABLE,
+    ILLEGAL_GENERATION, INVALID_REQUEST, INVALID_TRANSACTION_TIMEOUT, INVALID_TXN_STATE, NONE,
+    NOT_COORDINATOR, OPERATION_NOT_ATTEMPTED, PRODUCER_FENCED, REBALANCE_IN_PROGRESS,
+    STALE_MEMBER_EPOCH, TRANSACTIONAL_ID_AUTHORIZATION_FAILED, TRANSACTIONAL_ID_NOT_FOUND,
+    UNKNOWN_PRODUCER_ID,
+};
+use super::group::offsets_to_hold;
+use super::messages::records::{InitProducerIdRequest, InitProducerIdResponse};
+use super::messages::transactions::{
+    AddOffsetsToTxnRequest, AddOffsetsToTxnResponse, AddPartitionsToTxnPartitionResult,
+    AddPartitionsToTxnRequest, AddPartitionsToTxnResponse, AddPartitionsToTxnTopicResult,
+    DescribeTransactionsRequest, DescribeTransactionsResponse, DescribedTransaction,
+    DescribedTransactionTopic, EndTxnRequest, EndTxnResponse, ListTransactionsRequest,
+    ListTransactionsResponse, ListedTransaction, TxnOffsetCommitRequest, TxnOffsetCommitResponse,
+    TxnOffsetCommitResponsePartition, TxnOffsetCommitResponseTopic,
+};
+use super::partition_of;
+use crate::api::Error;
+use crate::api::counters::add;
+use crate::api::group::commands::{execute, execute_in_generation};
+use crate::api::transaction::coordinator::{
+    coordinate, coordinator_of, deliver, deliver_soon, own_call,
+};
+use crate::api::transaction::list::{partitions_of, unfinished};
+
+/// Longest timeout of a transaction: one hour, the default of Flink.
+const TIMEOUT_MS_MAX: u64 = 60 * 60 * 1000;
+/// Maximum length of a transactional id, in bytes.
+const ID_BYTES_MAX: usize = 1_000;
+/// Maximum number of transactional ids whose connections are remembered.
+const REMEMBERED_MAX: usize = 100_000;
+/// Attempts to end the last transaction before the client has to ask again.
+const ATTEMPTS: usize = 5;
+
+/// Maximum number of nodes, and of their restarts, whose last connection is remembered for a transactional id.
+const PROCESSES_MAX: usize = 8;
+
+/// Returns the identification of a new connection.
+pub(super) fn next_connection() -> ClientConnection {
+    static PROCESS: LazyLock<u64> = LazyLock::new(|| Uuid::new_v4().as_u64_pair().0);
+    static LAST: AtomicU64 = AtomicU64::new(0);
+    let number = LAST.fetch_add(1, Ordering::Relaxed) + 1;
+    ClientConnection { process: *PROCESS, number }
+}
+
+/// The purpose of a connection. Clients have one for the coordinator of transactions, and another one for that of groups.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Purpose {
+    Transactions = 0,
+    Offsets = 1,
+}
+
+/// The last use of a transactional id.
+#[derive(Debug, Clone, Default)]
+struct LastUse {
+    /// For each [`Purpose`], the last connection through each process of a node. The newest is at the end.
+    connections: [Vec<ClientConnection>; 2],
+    /// The term of the metadata in which this node has served the last request.
+    term: u64,
+    /// The number of the transaction that has begun in this term. 0 if this node does not know it.
+    number: u64,
+}
+
+/// The last use of each transactional id, as this node knows it.
+#[derive(Debug, Default)]
+pub(super) struct Transactions(Mutex<HashMap<String, LastUse>>);
+
+impl Transactions {
+    /// Notes a request that is served in this term. Returns the number of the last transaction of the id, or `None` if a
+    /// newer connection has used the id.
+    fn note(
+        &self,
+        id: &str,
+        purpose: Purpose,
+        connection: ClientConnection,
+        term: u64,
+    ) -> Option<u64> {
+        let mut known = self.lock();
+        if known.len() >= REMEMBERED_MAX && !known.contains_key(id) {
+            known.clear();
+        }
+        let last = known.entry(id.to_owned()).or_default();
+        if last.term != term {
+            // Other nodes may have begun later transactions.
+            last.term = term;
+            last.number = 0;
+        }
+        note_connection(&mut last.connections[purpose as usize], connection).then_some(last.number)
+    }
+
+    /// Notes a transaction that a request has joined. A late request can have joined an earlier one.
+    fn joined(&self, id: &str, number: u64) {
+        if let Some(last) = self.lock().get_mut(id) {
+            last.number = last.number.max(number);
+        }
+    }
+
+    /// Forgets the transactions of a former client. The coordinator can have begun to count again.
+    fn restarted(&self, id: &str) {
+        if let Some(last) = self.lock().get_mut(id) {
+            last.number = 0;
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, HashMap<String, LastUse>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Makes a connection the newest one. Returns false if it was replaced by a newer one.
+fn note_connection(known: &mut Vec<ClientConnection>, connection: ClientConnection) -> bool {
+    if known.last() == Some(&connection) {
+        return true;
+    }
+    let former = known.iter().position(|former| former.process == connection.process);
+    if let Some(former) = former {
+        if connection.number <= known[former].number {
+            return false;
+        }
+        known.remove(former);
+    }
+    if known.len() == PROCESSES_MAX {
+        known.remove(0);
+    }
+    known.push(connection);
+    true
+}
+
+impl Client {
+    /// Admits a request for a transactional id. A late one gets no response, and its connection ends. Returns the number of
+    /// the transaction to which the request belongs, or 0 if this node does not know it.
+    ///
+    /// # Errors
+    /// An error code.
+    async fn admit_transaction(&self, id: &str, purpose: Purpose) -> Result<u64, i16> {
+        let context = &self.server.context;
+        if id.is_empty() || id.len() > ID_BYTES_MAX || id.starts_with("__quipu") {
+            return Err(INVALID_REQUEST);
+        }
+        let allowed = self.may(Permission::Write, "").await;
+        allowed.map_err(|error| self.transaction_code(&error))?;
+        let term = context.node().metadata_term().ok_or(NOT_COORDINATOR)?;
+        match self.server.transactions.note(id, purpose, self.connection, term) {
+            Some(number) => Ok(number),
+            None => {
+                self.disconnect.cancel();
+                std::future::pending().await
+            }
+        }
+    }
+
+    fn user_name(&self) -> String {
+        let user = self.caller.as_ref().and_then(|caller| caller.user());
+        user.map(|user| user.name().to_owned()).unwrap_or_default()
+    }
+
+    fn sender(&self, id: &str) -> Option<Sender> {
+        Some(Sender { id: id.to_owned(), user: self.user_name() })
+    }
+
+    /// Returns the code for an error of a coordinator.
+    fn transaction_code(&self, error: &Error) -> i16 {
+        let code = error::group_code(&self.server.context, error);
+        match error.reason() {
+            Some(ErrorReason::ProducerFenced) => PRODUCER_FENCED,
+            // The transaction took too long. The client aborts it, and continues.
+            Some(ErrorReason::TransactionAborted) => UNKNOWN_PRODUCER_ID,
+            // The second one means that the id belongs to another user.
+            Some(ErrorReason::PermissionDenied | ErrorReason::FailedPrecondition) => {
+                TRANSACTIONAL_ID_AUTHORIZATION_FAILED
+            }
+            _ => code,
+        }
+    }
+
+    /// Adds partitions to the transaction of a client, and returns it. Begins one if none is open.
+    ///
+    /// # Errors
+    /// An error code.
+    async fn join(
+        &self,
+        id: &str,
+        producer: ProducerEpoch,
+        log_ids: Vec<Id>,
+        must_be_open: bool,
+    ) -> Result<TransactionRef, i16> {
+        let context = &self.server.context;
+        let coordinator = coordinator_of(context, id, own_call())
+            .await
+            .map_err(|error| self.transaction_code(&error))?;
+        let join = Join { producer, log_ids, must_be_open, sender: self.sender(id) };
+        for _ in 0..ATTEMPTS {
+            let joined = coordinate(context, coordinator, Step::Join(join.clone()), own_call())
+                .await
+                .map_err(|error| self.transaction_code(&error))?;
+            if joined.number != 0 {
+                self.server.transactions.joined(id, joined.number);
+                let ProducerEpoch { producer_id, producer_epoch } = producer;
+                let coordinator_id = Some(coordinator.into());
+                let number = joined.number;
+                return Ok(TransactionRef { producer_id, producer_epoch, number, coordinator_id });
+            }
+            let ended = joined.ended.unwrap_or_default();
+            deliver(context, coordinator, ended, own_call()).await;
+        }
+        Err(CONCURRENT_TRANSACTIONS)
+    }
+}
+
+fn producer_of(id: i64, epoch: i16) -> Result<ProducerEpoch, i16> {
+    let producer_id = u64::try_from(id).map_err(|_| INVALID_REQUEST)?;
+    let producer_epoch = u32::try_from(epoch).map_err(|_| INVALID_REQUEST)?;
+    Ok(ProducerEpoch { producer_id, producer_epoch })
+}
+
+/// Serves an InitProducerId request with a transactional id.
+pub(super) async fn init(
+    client: &Client,
+    id: String,
+    request: InitProducerIdRequest,
+) -> InitProducerIdResponse {
+    match start(client, id, &request).await {
+        Ok(started) => InitProducerIdResponse {
+            producer_id: started.producer_id as i64,
+            producer_epoch: started.producer_epoch as i16,
+            ..InitProducerIdResponse::default()
+        },
+        Err(error_code) => InitProducerIdResponse {
+            error_code,
+            producer_epoch: -1,
+            ..InitProducerIdResponse::default()
+        },
+    }
+}
+
+async fn start(
+    client: &Client,
+    id: String,
+    request: &InitProducerIdRequest,
+) -> Result<Coordinated, i16> {
+    client.admit_transaction(&id, Purpose::Transactions).await?;
+    let timeout_ms = u64::try_from(request.transaction_timeout_ms).unwrap_or(0);
+    if !(1..=TIMEOUT_MS_MAX).contains(&timeout_ms) {
+        return Err(INVALID_TRANSACTION_TIMEOUT);
+    }
+    let known = match request.producer_id {
+        -1 => None,
+        producer => Some(producer_of(producer, request.producer_epoch)?),
+    };
+    let context = &client.server.context;
+    let coordinator = coordinator_of(context, &id, own_call())
+        .await
+        .map_err(|error| client.transaction_code(&error))?;
+    let user = client.user_name();
+    let start = Start { id: id.clone(), user, known, timeout_ms, is_abort: false };
+    let started = coordinate(context, coordinator, Step::Start(start), own_call())
+        .await
+        .map_err(|error| client.transaction_code(&error))?;
+    client.server.transactions.restarted(&id);
+    deliver_soon(context, coordinator, started.ended.clone().unwrap_or_default()).await;
+    Ok(started)
+}
+
+/// Serves an AddPartitionsToTxn request.
+pub(super) async fn add_partitions(
+    client: Client,
+    request: AddPartitionsToTxnRequest,
+) -> AddPartitionsToTxnResponse {
+    let mut logs = Vec::new();
+    let mut codes = Vec::new();
+    for topic in &request.topics {
+        let allowed = client.may(Permission::Write, &topic.name).await;
+        let context = &client.server.context;
+        let allowed = allowed.map_err(|error| error::code(context, &error));
+        for partition in &topic.partitions {
+            let number = partition_of(*partition);
+            let target = match allowed {
+                Ok(()) => context.target(&topic.name, "", number).await,
+                Err(code) => {
+                    codes.push(code);
+                    continue;
+                }
+            };
+            let target = target.map_err(|error| error::group_code(context, &error));
+            codes.push(target.as_ref().err().copied().unwrap_or(NONE));
+            logs.extend(target.map(|target| target.log));
+        }
+    }
+    if codes.iter().all(|code| *code == NONE) {
+        logs.sort_unstable();
+        logs.dedup();
+        let begun = begin(&client, &request, logs).await;
+        codes.fill(begun.err().unwrap_or(NONE));
+    } else {
+        // Nothing was added.
+        let others = codes.iter_mut().filter(|code| **code == NONE);
+        others.for_each(|code| *code = OPERATION_NOT_ATTEMPTED);
+    }
+    let mut codes = codes.into_iter();
+    let results = request.topics.into_iter().map(|topic| {
+        let partitions = topic.partitions.into_iter().zip(&mut codes);
+        let results = partitions.map(|(partition_index, partition_error_code)| {
+            AddPartitionsToTxnPartitionResult { partition_index, partition_error_code }
+        });
+        let results_by_partition = results.collect();
+        AddPartitionsToTxnTopicResult { name: topic.name, results_by_partition }
+    });
+    AddPartitionsToTxnResponse { throttle_time_ms: 0, results_by_topic: results.collect() }
+}
+
+/// Begins the transaction of a client in partitions, after its coordinator has noted them.
+async fn begin(
+    client: &Client,
+    request: &AddPartitionsToTxnRequest,
+    logs: Vec<LogId>,
+) -> Result<(), i16> {
+    client.admit_transaction(&request.transactional_id, Purpose::Transactions).await?;
+    let producer = producer_of(request.producer_id, request.producer_epoch)?;
+    let log_ids = logs.iter().map(|log| (*log).into()).collect();
+    let transaction = client.join(&request.transactional_id, producer, log_ids, false).await?;
+    let begin = logs.into_iter().map(|log| (log, Command::BeginTransaction(transaction)));
+    let begun = execute(&client.server.context, begin.collect(), own_call()).await;
+    for begun in begun {
+        begun.map_err(|error| match client.transaction_code(&error) {
+            COORDINATOR_LOAD_IN_PROGRESS => CONCURRENT_TRANSACTIONS,
+            code => code,
+        })?;
+    }
+    Ok(())
+}
+
+/// Serves an AddOffsetsToTxn request. The partitions of the offsets follow with TxnOffsetCommit.
+pub(super) async fn add_offsets(
+    client: Client,
+    request: AddOffsetsToTxnRequest,
+) -> AddOffsetsToTxnResponse {
+    let added = async {
+        let allowed = client.may(Permission::Group, &request.group_id).await;
+        allowed.map_err(|error| error::code(&client.server.context, &error))?;
+        client.admit_transaction(&request.transactional_id, Purpose::Transactions).await?;
+        let producer = producer_of(request.producer_id, request.producer_epoch)?;
+        client.join(&request.transactional_id, producer, Vec::new(), false).await
+    };
+    let error_code = added.await.err().unwrap_or(NONE);
+    AddOffsetsToTxnResponse { error_code, throttle_time_ms: 0 }
+}
+
+/// Serves a TxnOffsetCommit request.
+pub(super) async fn commit_offsets(
+    client: Client,
+    request: TxnOffsetCommitRequest,
+) -> TxnOffsetCommitResponse {
+    let codes = match hold(&client, &request).await {
+        Ok(codes) => codes,
+        Err(code) => vec![code; request.topics.iter().map(|topic| topic.partitions.len()).sum()],
+    };
+    let mut codes = codes.into_iter().map(offset_code);
+    let topics = request.topics.into_iter().map(|topic| {
+        let partitions = topic.partitions.iter().zip(&mut codes);
+        let partitions = partitions.map(|(partition, error_code)| {
+            let partition_index = partition.partition_index;
+            TxnOffsetCommitResponsePartition { partition_index, error_code }
+        });
+        let partitions = partitions.collect();
+        TxnOffsetCommitResponseTopic { name: topic.name, partitions }
+    });
+    TxnOffsetCommitResponse { throttle_time_ms: 0, topics: topics.collect() }
+}
+
+/// Returns the code for an offset that is not held: one at which clients abort the transaction, or one at which they try
+/// again.
+fn offset_code(code: i16) -> i16 {
+    match code {
+        UNKNOWN_PRODUCER_ID | INVALID_TXN_STATE | REBALANCE_IN_PROGRESS | STALE_MEMBER_EPOCH => {
+            ILLEGAL_GENERATION
+        }
+        COORDINATOR_LOAD_IN_PROGRESS | CONCURRENT_TRANSACTIONS => COORDINATOR_NOT_AVAILABLE,
+        code => code,
+    }
+}
+
+/// Holds the offsets of a request in their partitions. Returns an error code for each of them.
+async fn hold(client: &Client, request: &TxnOffsetCommitRequest) -> Result<Vec<i16>, i16> {
+    client.admit_transaction(&request.transactional_id, Purpose::Offsets).await?;
+    let producer = producer_of(request.producer_id, request.producer_epoch)?;
+    let (group, commits) = offsets_to_hold(client, request).await?;
+    let valid = commits.iter().flatten();
+    let log_ids = valid.clone().map(|(log, _)| (*log).into()).collect();
+    let transaction = client.join(&request.transactional_id, producer, log_ids, true).await?;
+    let hold = |(log, commit): &(LogId, _)| {
+        let commit = Clone::clone(commit);
+        (*log, Command::HoldOffset(HoldOffset { transaction, commit, creates_group: true }))
+    };
+    let context = &client.server.context;
+    let held = execute_in_generation(context, group, valid.map(hold).collect(), own_call()).await;
+    let mut held = held.into_iter().map(|held| match held {
+        Ok(_) => NONE,
+        Err(error) => error::group_code(context, &error),
+    });
+    let code = |commit: Result<_, i16>| match commit {
+        Ok(_) => held.next().unwrap_or(COORDINATOR_LOAD_IN_PROGRESS),
+        Err(code) => code,
+    };
+    Ok(commits.into_iter().map(code).collect())
+}
+
+/// Serves an EndTxn request.
+pub(super) async fn end(client: Client, request: EndTxnRequest) -> EndTxnResponse {
+    let error_code = finish(&client, &request).await.err().unwrap_or(NONE);
+    EndTxnResponse { error_code, throttle_time_ms: 0 }
+}
+
+async fn finish(client: &Client, request: &EndTxnRequest) -> Result<(), i16> {
+    let EndTxnRequest { transactional_id: id, committed: is_committed, .. } = request;
+    let is_committed = *is_committed;
+    let mut number = client.admit_transaction(id, Purpose::Transactions).await?;
+    let producer = producer_of(request.producer_id, request.producer_epoch)?;
+    let context = &client.server.context;
+    let coordinator = coordinator_of(context, id, own_call())
+        .await
+        .map_err(|error| client.transaction_code(&error))?;
+    let finish = async |number| {
+        let sender = client.sender(id);
+        let finish = Finish { producer, number, is_committed, offsets: Vec::new(), sender };
+        let finished = coordinate(context, coordinator, Step::Finish(finish), own_call()).await;
+        finished.map_err(|error| match client.transaction_code(&error) {
+            // The transaction is committed. At the other code, the client would try to abort it again and again.
+            UNKNOWN_PRODUCER_ID if !is_committed => INVALID_TXN_STATE,
+            code => code,
+        })
+    };
+    if number == 0 {
+        number = finish(0).await?.number;
+        // The number belongs to this request only if the client still waits for it.
+        client.admit_transaction(id, Purpose::Transactions).await?;
+    }
+    let finished = finish(number).await?;
+    let counters = context.counters();
+    let counter = if is_committed {
+        &counters.transactions_committed
+    } else {
+        &counters.transactions_aborted
+    };
+    add(counter, 1);
+    deliver_soon(context, coordinator, finished.ended.unwrap_or_default()).await;
+    Ok(())
+}
+
+/// Returns Kafka's name for the state of an unfinished transaction.
+fn state_of(id: &TransactionalId) -> String {
+    let state = match id {
+        TransactionalId { is_open: true, .. } => "Ongoing",
+        TransactionalId { is_committed: true, .. } => "PrepareCommit",
+        _ => "PrepareAbort",
+    };
+    state.to_owned()
+}
+
+/// Serves a ListTransactions request.
+pub(super) async fn list(
+    client: Client,
+    request: ListTransactionsRequest,
+) -> ListTransactionsResponse {
+    let context = &client.server.context;
+    let found = match unfinished(context, own_call()).await {
+        Ok(found) => found,
+        Err(error) => {
+            let error_code = error::group_code(context, &error);
+            return ListTransactionsResponse { error_code, ..Default::default() };
+        }
+    };
+    let now_ms = now_ms();
+    let is_selected = |id: &TransactionalId| {
+        let states = &request.state_filters;
+        let producers = &request.producer_id_filters;
+        (states.is_empty() || states.contains(&state_of(id)))
+            && (producers.is_empty() || producers.contains(&(id.producer_id as i64)))
+            && now_ms.saturating_sub(id.begin_time_ms) >= request.duration_filter
+    };
+    let shown = found.into_iter().filter(is_selected).map(|id| ListedTransaction {
+        transaction_state: state_of(&id),
+        producer_id: id.producer_id as i64,
+        transactional_id: id.name,
+    });
+    ListTransactionsResponse { transaction_states: shown.collect(), ..Default::default() }
+}
+
+/// Serves a DescribeTransactions request.
+pub(super) async fn describe(
+    client: Client,
+    request: DescribeTransactionsRequest,
+) -> DescribeTransactionsResponse {
+    let context = &client.server.context;
+    let found =
+        unfinished(context, own_call()).await.map_err(|error| error::group_code(context, &error));
+    let describe = |transactional_id: String| {
+        let id = match &found {
+            Ok(found) => found.iter().find(|id| id.name == transactional_id),
+            Err(error_code) => {
+                let error_code = *error_code;
+                return DescribedTransaction { error_code, transactional_id, ..Default::default() };
+            }
+        };
+        let Some(id) = id else {
+            let error_code = TRANSACTIONAL_ID_NOT_FOUND;
+            return DescribedTransaction { error_code, transactional_id, ..Default::default() };
+        };
+        let topics =
+            partitions_of(context, id).into_iter().map(|TopicPartitions { topic, partitions }| {
+                let partitions = partitions.into_iter().map(|partition| partition as i32).collect();
+                DescribedTransactionTopic { topic, partitions }
+            });
+        DescribedTransaction {
+            error_code: NONE,
+            transactional_id,
+            transaction_state: state_of(id),
+            transaction_timeout_ms: id.timeout_ms as i32,
+            transaction_start_time_ms: id.begin_time_ms,
+            producer_id: id.producer_id as i64,
+            producer_epoch: id.producer_epoch as i16,
+            topics: topics.collect(),
+        }
+    };
+    let transaction_states = request.transactional_ids.into_iter().map(describe).collect();
+    DescribeTransactionsResponse { throttle_time_ms: 0, transaction_states }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_connection_is_late_after_a_newer_one_through_any_node() {
+        let transactions = Transactions::default();
+        let note = |process, number| {
+            let connection = ClientConnection { process, number };
+            transactions.note("id", Purpose::Transactions, connection, 1).is_some()
+        };
+        assert!(note(1, 5) && note(1, 5) && note(1, 6) && !note(1, 5));
+        assert!(note(2, 3) && !note(1, 6) && note(2, 3) && note(1, 7) && !note(2, 3));
+        let other = ClientConnection { process: 1, number: 1 };
+        assert!(transactions.note("id", Purpose::Offsets, other, 1).is_some());
+        (3..20).for_each(|process| assert!(note(process, 1)));
+        assert_eq!(transactions.lock()["id"].connections[0].len(), PROCESSES_MAX);
+    }
+
+    /// Otherwise, a commit would be rejected after the leadership was elsewhere for some transactions.
+    #[test]
+    fn the_number_of_a_transaction_is_known_in_one_term_only() {
+        let transactions = Transactions::default();
+        let connection = ClientConnection { process: 1, number: 1 };
+        for (term, expected) in [(1, 0), (1, 7), (3, 0)] {
+            let number = transactions.note("id", Purpose::Transactions, connection, term);
+            assert_eq!(number, Some(expected), "term {term}");
+            transactions.joined("id", 7);
+        }
+    }
+}

@@ -1,0 +1,478 @@
+//! Copies the partitions of other clusters' topics that this node leads.
+//!
+//! Each copy reads the log of the origin from its leader there, and appends the entries to its own log.
+
+use std::collections::HashMap;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::BytesMut;
+use futures_util::stream::{BoxStream, FuturesOrdered, StreamExt as _};
+use quipu_client::{self as client, Client};
+use quipu_engine::cluster::command::{CommandKind, Gap, Link, Topic, log_of, topic_of};
+use quipu_engine::partition::{
+    CopyError, CopyStart, Handle, LogEnd, OriginPosition, RequestError, decode_entry,
+};
+use quipu_engine::storage;
+use quipu_protocol::proto::v1::{
+    self as api, ErrorDetail, ErrorReason, MirrorState, PullRequest, PullResponse, PullStart,
+};
+use quipu_protocol::types::LogId;
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::{Instant, sleep, timeout};
+use uuid::Uuid;
+
+use super::partner::Partner;
+use super::rate_limit::RateLimit;
+use super::wait_for_change;
+use crate::api::{Context, Error};
+use crate::blocking::spawn_blocking;
+use crate::peer::Backoff;
+
+/// Pauses after failed attempts. Each is twice as long as the one before.
+const PAUSE_MIN: Duration = Duration::from_millis(100);
+const PAUSE_MAX: Duration = Duration::from_secs(5);
+/// Pause after a difference between the logs was found, which takes many requests.
+const DIVERGED_PAUSE: Duration = Duration::from_secs(15);
+/// Maximum number of messages that are not committed yet.
+const IN_FLIGHT_MAX: usize = 64;
+/// Time limit for committing copied entries. Then the stream is closed, so that its unread data does
+/// not delay other partitions.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum number of streams of a connection. Servers limit it to 1,000.
+const COPIES_PER_CLIENT: usize = 500;
+
+/// Copies the mirrored partitions that this node leads. Runs forever.
+pub(crate) async fn copy_partitions(context: Context) {
+    let mut states = context.node().watch_state();
+    let mut tasks =
+        CopyTasks { context, limits: HashMap::new(), running: HashMap::new(), set: JoinSet::new() };
+    loop {
+        tasks.adjust();
+        wait_for_change(&mut states).await;
+    }
+}
+
+type Responses = BoxStream<'static, Result<PullResponse, client::Error>>;
+
+/// A partition to copy.
+struct Job {
+    link: Link,
+    handle: Handle,
+    /// Name and id of the topic in the origin.
+    topic: String,
+    topic_id: Uuid,
+    partition: u32,
+    role_version: u64,
+}
+
+/// The running copies.
+struct CopyTasks {
+    context: Context,
+    /// The limits by link.
+    limits: HashMap<String, Arc<RateLimit>>,
+    running: HashMap<LogId, RunningCopy>,
+    set: JoinSet<()>,
+}
+
+struct RunningCopy {
+    link: Link,
+    topic_id: Uuid,
+    role_version: u64,
+    client: Client,
+    task: AbortHandle,
+}
+
+impl RunningCopy {
+    fn is_for(&self, link: &Link) -> bool {
+        Partner::of(&self.link) == Partner::of(link)
+    }
+}
+
+impl CopyTasks {
+    /// Starts the missing copies, and ends those of partitions that this node no longer leads.
+    fn adjust(&mut self) {
+        let jobs = self.jobs();
+        let copies = self.context.copies();
+        self.running.retain(|log, running| {
+            // The other cluster can have replaced the topic.
+            let is_same = |job: &Job| {
+                (job.topic_id, job.role_version) == (running.topic_id, running.role_version)
+            };
+            let is_wanted =
+                jobs.get(log).is_some_and(|job| running.is_for(&job.link) && is_same(job));
+            if !is_wanted {
+                running.task.abort();
+                copies.end(*log);
+            }
+            is_wanted
+        });
+        while self.set.try_join_next().is_some() {}
+        self.set_limits(&jobs);
+        for (log, job) in jobs {
+            if self.running.contains_key(&log) {
+                continue;
+            }
+            let Ok(client) = self.client(&job.link) else { continue };
+            self.context.copies().start(log, &job.link.name);
+            let link = job.link.clone();
+            let limit = self.limits[&link.name].clone();
+            let topic_id = job.topic_id;
+            let role_version = job.role_version;
+            let copy = Copy { context: self.context.clone(), client: client.clone(), job, limit };
+            let task = self.set.spawn(copy.run());
+            self.running.insert(log, RunningCopy { link, topic_id, role_version, client, task });
+        }
+    }
+
+    /// Gives this node its share of each link's limit: the share of the partitions that it copies.
+    fn set_limits(&mut self, jobs: &HashMap<LogId, Job>) {
+        let state = self.context.node().state();
+        self.limits.retain(|link, _| state.link(link).is_some());
+        for link in state.links() {
+            let is_copied = |topic: &&Topic| state.link_of(topic) == Some(link);
+            let all: usize = state.topics().filter(is_copied).map(|t| t.partitions.len()).sum();
+            let own = jobs.values().filter(|job| job.link.name == link.name).count();
+            let share = link.rate_bytes.saturating_mul(own as u64) / all.max(1) as u64;
+            let share = share.max(u64::from(link.rate_bytes > 0));
+            self.limits.entry(link.name.clone()).or_default().set(share);
+        }
+    }
+
+    fn jobs(&self) -> HashMap<LogId, Job> {
+        let state = self.context.node().state();
+        if state.links().len() == 0 {
+            return HashMap::new();
+        }
+        let handles = self.context.node().registry().select(Handle::is_leader).into_iter();
+        let job = |handle: Handle| {
+            let (id, partition) = topic_of(handle.group())?;
+            let topic = state.topic(id)?;
+            let link = state.link_of(topic).filter(|link| !link.is_paused)?.clone();
+            let job = Job {
+                topic: link.original_name(&topic.name).to_owned(),
+                link,
+                topic_id: topic.origin()?.remote.topic.uuid(),
+                partition,
+                role_version: topic.role.version,
+                handle,
+            };
+            Some((job.handle.group(), job))
+        };
+        handles.filter_map(job).collect()
+    }
+
+    /// Returns a client with a free stream.
+    fn client(&self, link: &Link) -> Result<Client, client::Error> {
+        let mut used: HashMap<usize, (usize, &Client)> = HashMap::new();
+        for running in self.running.values().filter(|running| running.is_for(link)) {
+            used.entry(running.client.id()).or_insert((0, &running.client)).0 += 1;
+        }
+        let free = used.into_values().find(|(copies, _)| *copies < COPIES_PER_CLIENT);
+        free.map_or_else(|| Partner::of(link).connect(), |(_, client)| Ok(client.clone()))
+    }
+}
+
+/// Reason for which a copy was interrupted.
+#[derive(Debug, thiserror::Error)]
+enum Failure {
+    #[error(transparent)]
+    Origin(#[from] client::Error),
+    #[error(transparent)]
+    Partition(#[from] RequestError),
+    #[error(transparent)]
+    Data(#[from] CopyError),
+    #[error("copied records were not committed in time: a majority of the replicas is down")]
+    NotCommitted,
+    #[error("cannot read the local log: {0}")]
+    Log(#[from] storage::Error),
+    #[error("the origin closed the stream")]
+    Closed,
+    #[error("cannot note that records are missing: {0}")]
+    Metadata(#[from] Error),
+    #[error(
+        "the other cluster has taken over without the records of partition {partition} from offset {from} \
+         on, which are only here; save them with `quipu consume {topic} --partition {partition} --from \
+         {from} --until-end -o json > saved.json`, store them there with `quipu produce {topic} --input \
+         json < saved.json`, then run here `quipu topic delete {topic}` and `quipu link alter {link} \
+         --copy-again {topic}`"
+    )]
+    Diverged { from: u64, topic: String, partition: u32, link: String },
+}
+
+impl Failure {
+    /// Returns the state of the partition.
+    fn state(&self) -> MirrorState {
+        match self {
+            Self::Origin(error) => match error.reason() {
+                ErrorReason::Diverged => MirrorState::Diverged,
+                ErrorReason::UnknownTopic | ErrorReason::UnknownTopicId => {
+                    MirrorState::OriginDeleted
+                }
+                ErrorReason::DataLoss => MirrorState::Damaged,
+                _ => MirrorState::Connecting,
+            },
+            Self::Partition(RequestError::DiskFull) => MirrorState::TargetFull,
+            Self::Data(CopyError::Damaged(_)) | Self::Log(_) => MirrorState::Damaged,
+            Self::Data(CopyError::Incompatible(_) | CopyError::TooLarge(_)) => {
+                MirrorState::Incompatible
+            }
+            Self::Diverged { .. } => MirrorState::Diverged,
+            Self::Partition(_) | Self::NotCommitted | Self::Closed | Self::Metadata(_) => {
+                MirrorState::Connecting
+            }
+        }
+    }
+
+    fn detail(&self) -> ErrorDetail {
+        let reason = match self {
+            Self::Origin(error) => error.reason(),
+            Self::Partition(error) => Error::from(error.clone()).detail().reason(),
+            Self::Metadata(error) => error.detail().reason(),
+            Self::Diverged { .. } => ErrorReason::Diverged,
+            Self::Data(_) | Self::Log(_) | Self::NotCommitted | Self::Closed => {
+                ErrorReason::Unspecified
+            }
+        };
+        ErrorDetail {
+            code: reason.handling().code.into(),
+            reason: reason.into(),
+            message: self.to_string(),
+            ..ErrorDetail::default()
+        }
+    }
+}
+
+/// The copy of one partition.
+struct Copy {
+    context: Context,
+    client: Client,
+    job: Job,
+    limit: Arc<RateLimit>,
+}
+
+impl Copy {
+    /// Copies the partition. After a failure, continues at the end of the local log.
+    async fn run(self) {
+        let log = self.job.handle.group();
+        let mut backoff = Backoff::new(PAUSE_MIN, PAUSE_MAX);
+        loop {
+            let started = Instant::now();
+            let Err(failure) = self.copy().await;
+            if started.elapsed() > PAUSE_MAX {
+                backoff.reset();
+            }
+            tracing::debug!(%log, link = self.job.link.name, %failure, "a copy was interrupted");
+            let failed = (failure.state(), failure.detail());
+            let is_lasting = matches!(failure, Failure::Diverged { .. });
+            self.context.copies().update(log, |status| {
+                status.is_open = false;
+                status.failure = Some(failed);
+            });
+            sleep(if is_lasting { DIVERGED_PAUSE } else { backoff.next_pause() }).await;
+        }
+    }
+
+    /// Requests the entries after those of the partition. Also returns the position that they follow, unless the copy
+    /// starts with a state. `log_end` is the end of the records in the partition.
+    async fn open(&self, log_end: u64) -> Result<(Responses, Option<OriginPosition>), Failure> {
+        let origin = log_of(self.job.topic_id.into(), self.job.partition);
+        let position = self.job.handle.origin_position().await?;
+        // The partition can have copied another log before.
+        let position = position.filter(|position| position.log == origin);
+        let end = match position {
+            // A partition without records has no history.
+            None if log_end > 0 => Some(self.end_at(log_end).await?),
+            _ => None,
+        };
+        let deleted_before = match position {
+            Some(_) => self.job.handle.copied_deletions().await?,
+            None => 0,
+        };
+        let request = PullRequest { deleted_before, ..self.request(position, end) };
+        let opened = self.client.pull(request).await;
+        if opened.as_ref().is_err_and(|error| error.reason() == ErrorReason::Diverged)
+            && position.is_none()
+        {
+            return Err(Failure::Diverged {
+                from: self.first_difference(log_end).await?,
+                topic: self.job.topic.clone(),
+                partition: self.job.partition,
+                link: self.job.link.name.clone(),
+            });
+        }
+        let responses = opened?;
+        self.note_contact(position, None);
+        Ok((responses, position))
+    }
+
+    /// Copies entries until an error.
+    async fn copy(&self) -> Result<Infallible, Failure> {
+        let log_end = self.job.handle.reader().log_end_offset();
+        let (mut responses, mut position) = self.open(log_end).await?;
+        let mut state = BytesMut::new();
+        let mut in_flight = FuturesOrdered::new();
+        loop {
+            let limit = if in_flight.is_empty() { Duration::MAX } else { COMMIT_TIMEOUT };
+            let response = tokio::select! {
+                biased;
+                Some(copied) = in_flight.next() => {
+                    self.note_copied(copied?);
+                    continue;
+                }
+                response = responses.next(), if in_flight.len() < IN_FLIGHT_MAX => {
+                    response.ok_or(Failure::Closed)??
+                }
+                () = sleep(limit) => return Err(Failure::NotCommitted),
+            };
+            let received_bytes = self.note_contact(None, Some(&response));
+            self.limit.wait(received_bytes).await;
+            if let Some(start) = response.start {
+                // The start must follow all entries before it.
+                while let Some(copied) = in_flight.next().await {
+                    self.note_copied(copied?);
+                }
+                position = self.start(start, &mut state, position, log_end).await?.or(position);
+            }
+            if response.entries.is_empty() {
+                continue;
+            }
+            let entries: Vec<_> = response
+                .entries
+                .into_iter()
+                .map(|entry| decode_entry(&entry.header, entry.payload))
+                .collect::<Result<_, _>>()?;
+            let after = position.ok_or_else(|| {
+                CopyError::Damaged("entries arrived before the state that they follow".to_owned())
+            })?;
+            let next = entries.last().map_or(after, |last| after.at(&last.header));
+            let submitted = timeout(COMMIT_TIMEOUT, self.job.handle.copy(after, entries)).await;
+            let copied = submitted.map_err(|_| Failure::NotCommitted)??;
+            in_flight.push_back(async move { copied.await.map(|()| next) });
+            position = Some(next);
+        }
+    }
+
+    /// Collects the pieces of a state. Starts the copy after the last one, and returns its position.
+    /// `common_end` is the end of the records that the log had before.
+    async fn start(
+        &self,
+        piece: PullStart,
+        state: &mut BytesMut,
+        before: Option<OriginPosition>,
+        common_end: u64,
+    ) -> Result<Option<OriginPosition>, Failure> {
+        state.extend_from_slice(&piece.state);
+        if !piece.is_complete {
+            return Ok(None);
+        }
+        let position = OriginPosition::from_bytes(&piece.position);
+        let position = position.ok_or(CopyError::Damaged("a position is invalid".to_owned()))?;
+        let start = CopyStart {
+            position,
+            state: state.split().freeze(),
+            role_version: self.job.role_version,
+            common_end,
+        };
+        let start = start.check()?;
+        let end_offset = position.tip.end_offset;
+        let first_offset = before.map_or(end_offset, |before| before.tip.end_offset);
+        let end_offset = end_offset.min(piece.log_start_offset);
+        let missed = end_offset.saturating_sub(first_offset);
+        if missed > 0 {
+            let (topic, partition) = topic_of(self.job.handle.group()).expect("a copy has a topic");
+            let gap =
+                Gap { topic, partition, first_offset, end_offset, records: missed, time_ms: 0 };
+            self.context.propose(CommandKind::NoteGap(gap)).await?;
+        }
+        self.job.handle.start_copy(start).await?;
+        if missed > 0 {
+            tracing::error!(
+                link = self.job.link.name,
+                topic = self.job.topic,
+                partition = self.job.partition,
+                missed,
+                "the origin has deleted records before they were copied"
+            );
+            self.context.copies().count(&self.job.link.name, 0, missed);
+        }
+        self.note_copied(position);
+        Ok(Some(position))
+    }
+
+    fn request(&self, position: Option<OriginPosition>, end: Option<LogEnd>) -> PullRequest {
+        PullRequest {
+            topic: self.job.topic.clone(),
+            topic_id: self.job.topic_id.to_string(),
+            partition: self.job.partition,
+            after: position.as_ref().map(OriginPosition::to_bytes).unwrap_or_default(),
+            end: end.map(|end| api::LogEnd {
+                offset: end.offset,
+                last_batch: end.last_batch,
+                log_id: self.job.handle.group().0.to_string(),
+            }),
+            deleted_before: 0,
+        }
+    }
+
+    /// Returns the end of the record batch with the last record before `offset`.
+    async fn end_at(&self, offset: u64) -> Result<LogEnd, Failure> {
+        let reader = self.job.handle.reader().clone();
+        let read = spawn_blocking(move || LogEnd::at(&reader, offset));
+        Ok(read.await.expect("reading a header does not panic")?)
+    }
+
+    /// Returns the first offset at which the local log, which ends at `log_end`, and that of the origin have
+    /// different records.
+    async fn first_difference(&self, log_end: u64) -> Result<u64, Failure> {
+        let mut same = self.job.handle.reader().log_start_offset();
+        let mut different = log_end;
+        while same < different {
+            let middle = same + (different - same) / 2;
+            let end = self.end_at(middle + 1).await?;
+            let next = end.offset;
+            match self.client.pull(self.request(None, Some(end))).await {
+                Ok(_) => same = next,
+                Err(error) if error.reason() == ErrorReason::Diverged => different = middle,
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Ok(same)
+    }
+
+    fn note_copied(&self, position: OriginPosition) {
+        self.context.copies().update(self.job.handle.group(), |status| {
+            status.end_offset = position.tip.end_offset;
+            status.append_time_ms = position.tip.append_time_ms;
+        });
+    }
+
+    /// Returns the size of the response.
+    fn note_contact(
+        &self,
+        position: Option<OriginPosition>,
+        response: Option<&PullResponse>,
+    ) -> u64 {
+        let size = |response: &PullResponse| {
+            response.entries.iter().map(|entry| entry.payload.len() as u64).sum()
+        };
+        let received_bytes = response.map_or(0, size);
+        self.context.copies().count(&self.job.link.name, received_bytes, 0);
+        self.context.copies().update(self.job.handle.group(), |status| {
+            status.failure = None;
+            status.is_open = true;
+            status.contact = std::time::Instant::now();
+            status.received_bytes += received_bytes;
+            if let Some(position) = position {
+                status.end_offset = position.tip.end_offset;
+                status.append_time_ms = position.tip.append_time_ms;
+            }
+            if let Some(response) = response {
+                // The response can have waited on the way, behind a limit or a slow line.
+                status.high_watermark = status.high_watermark.max(response.high_watermark);
+            }
+        });
+        received_bytes
+    }
+}

@@ -1,0 +1,409 @@
+//! Follows the other clusters: gives up topics that they have taken over, and creates and changes the copies
+//! of their topics.
+
+use std::collections::{BTreeSet, HashMap};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use prost::Message as _;
+use quipu_client::Client;
+use quipu_engine::cluster::command::{
+    ADDITIONS_MAX, AddPartitions, AlterMirror, ChangeRoles, CommandKind, CreateMirror, CreateTopic,
+    Id, Link, PartitionAddition, RemoteCluster, RoleChange, SetOriginGroups, Topic, TopicConfig,
+};
+use quipu_engine::cluster::{State, placement, tick};
+use quipu_engine::group::subscription::{is_linked, reads_name};
+use quipu_engine::group::{Group, Mode, link_group_name};
+use quipu_protocol::proto::v1 as api;
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::{Instant, sleep, timeout};
+use uuid::Uuid;
+
+use super::partner::{Origin, Partner, own_cluster, partners, unreachable};
+use super::rules::{Counterpart, counterpart, origin_of, selected, yields};
+use super::{CHECK_INTERVAL, change};
+use crate::api::topic::{self, config};
+use crate::api::{Context, Error, convert};
+
+/// Interval at which the topics of an origin are compared with the local ones.
+const FOLLOW_INTERVAL: Duration = Duration::from_secs(2);
+/// Time limits of a node that has started for the newest metadata, and for the answer of another cluster.
+const METADATA_TIMEOUT: Duration = Duration::from_secs(10);
+const OWNER_TIMEOUT: Duration = Duration::from_secs(3);
+/// Pause after the newest metadata could not be read.
+const REFRESH_PAUSE: Duration = Duration::from_millis(100);
+/// Maximum number of topics with the same name in a response.
+const EXISTING_TOPICS_MAX: usize = 1_000;
+
+/// Compares this cluster with the others that share topics with it, while this node leads the metadata.
+/// Runs forever.
+pub(crate) async fn follow_clusters(context: Context) {
+    let mut running: HashMap<Partner, AbortHandle> = HashMap::new();
+    let mut tasks = JoinSet::new();
+    loop {
+        let is_leader = context.node().leads_metadata();
+        if !is_leader {
+            context.copies().forget_not_copied();
+        }
+        let mut current = partners(&context);
+        current.retain(|_| is_leader);
+        running.retain(|partner, task| {
+            let is_current = current.contains(partner);
+            if !is_current {
+                task.abort();
+            }
+            is_current
+        });
+        while tasks.try_join_next().is_some() {}
+        for partner in current {
+            // A cluster that does not answer must not delay the others.
+            running.entry(partner).or_insert_with_key(|partner| {
+                tasks.spawn(follow_cluster(context.clone(), partner.clone()))
+            });
+        }
+        tick(CHECK_INTERVAL).await;
+    }
+}
+
+async fn follow_cluster(context: Context, partner: Partner) {
+    let Ok(client) = partner.connect() else { return };
+    let mut is_failing = false;
+    loop {
+        let compared = compare(&context, &client, partner.link.as_deref()).await;
+        if let Err(error) = &compared
+            && !is_failing
+        {
+            let servers = partner.servers.join(",");
+            tracing::warn!(servers, link = partner.link, error, "cannot follow another cluster");
+        }
+        is_failing = compared.is_err();
+        sleep(FOLLOW_INTERVAL).await;
+    }
+}
+
+/// Gives up topics that another cluster has taken over, and creates and changes the copies of a link like
+/// its topics.
+async fn compare(context: &Context, client: &Client, link: Option<&str>) -> Result<(), String> {
+    let origin = Origin::of_partner(client, &own_cluster(context))
+        .await
+        .map_err(|error| error.to_string())?;
+    yield_topics(context, &origin).await.map_err(|error| error.to_string())?;
+    let state = context.node().state();
+    let followed = match link.and_then(|link| state.link(link)) {
+        Some(link) => follow(context, client, link, &origin).await,
+        None => Ok(()),
+    };
+    let noted = follow_partners(context, &origin).await;
+    followed.and(noted).map_err(|error| error.to_string())
+}
+
+/// Asks the other clusters after the start of this node whether they have taken over topics. Until then,
+/// the node accepts no records for topics that they can share.
+pub(crate) async fn check_owners(context: Context) {
+    let started = Instant::now();
+    // Without a quorum of the metadata, this node uses the clusters that it knows.
+    while !context.refresh().await && started.elapsed() < METADATA_TIMEOUT {
+        sleep(REFRESH_PAUSE).await;
+    }
+    let partners = partners(&context);
+    let checked = partners.iter().map(async |Partner { cluster, servers, access, .. }| {
+        let described = Origin::describe(servers, access.as_ref());
+        let Ok(Ok(origin)) = timeout(OWNER_TIMEOUT, described).await else {
+            // `follow_clusters` continues to ask it.
+            let servers = servers.join(",");
+            let hint = format!(
+                "if it is gone for good, run `quipu link delete {} --forget`",
+                cluster.uuid()
+            );
+            tracing::warn!(
+                servers,
+                hint,
+                "cannot ask another cluster whether it has taken over topics"
+            );
+            return;
+        };
+        while let Err(error) = yield_topics(&context, &origin).await {
+            tracing::debug!(%error, "cannot give up topics yet");
+            sleep(CHECK_INTERVAL).await;
+        }
+    });
+    join_all(checked).await;
+    context.confirm_ownership();
+}
+
+/// Returns up to 1,000 selected topics that cannot be copied, because a local topic has the same name.
+pub(super) fn existing_topics(state: &State, link: &Link, origin: &Origin) -> Vec<String> {
+    let is_taken =
+        |topic: &&api::OriginTopic| matches!(counterpart(state, link, topic), Counterpart::Other);
+    let is_there = |topic: &&api::OriginTopic| topic.role() != api::TopicRole::Moved;
+    selected(link, &origin.topics)
+        .filter(is_there)
+        .filter(is_taken)
+        .take(EXISTING_TOPICS_MAX)
+        .map(|topic| topic.name.clone())
+        .collect()
+}
+
+/// Returns the topics of the origin that match neither the copied nor the excluded topics.
+pub(super) fn other_topics(link: &Link, origin: &Origin) -> Vec<String> {
+    let everything = ["*".to_owned()];
+    let named = [&link.topics[..], &link.excluded_topics[..], &link.deleted_topics[..]].concat();
+    let is_other = |topic: &&api::OriginTopic| {
+        let is_here = matches!(topic.role(), api::TopicRole::Owner | api::TopicRole::Sealed);
+        is_here && is_linked(&everything, &named, &topic.name)
+    };
+    origin.topics.iter().filter(is_other).map(|topic| topic.name.clone()).collect()
+}
+
+/// Gives up topics that another cluster has taken over. Afterwards, this node knows it.
+///
+/// # Errors
+/// The first error. The other topics are given up nevertheless.
+pub(super) async fn yield_topics(context: &Context, origin: &Origin) -> Result<(), Error> {
+    let state = context.local_state()?;
+    let own = context.node().cluster().0.into();
+    let mut result = Ok(());
+    for change in yields(&state, own, origin.cluster.into(), &origin.topics) {
+        let topic = state.topic(change.topic).map(|topic| &topic.name);
+        tracing::warn!(topic, from = %origin.cluster, "another cluster has taken over a topic");
+        result = result.and(change_role(context, change, origin).await);
+        context.refresh().await;
+    }
+    result
+}
+
+/// Remembers the current addresses of another cluster, and the clusters that share topics with it: both may
+/// take over the same topic.
+///
+/// # Errors
+/// The first error.
+pub(super) async fn follow_partners(context: &Context, origin: &Origin) -> Result<(), Error> {
+    let state = context.local_state()?;
+    let own = context.node().cluster().0;
+    let current = RemoteCluster { id: origin.cluster.into(), servers: origin.servers.clone() };
+    let is_changed = state.cluster(current.id).is_some_and(|known| *known != current);
+    let is_new =
+        |partner: &&RemoteCluster| partner.id.uuid() != own && state.cluster(partner.id).is_none();
+    let new = origin.partners.iter().filter(is_new);
+    for cluster in new.chain(is_changed.then_some(&current)) {
+        context.propose(CommandKind::SetCluster(cluster.clone())).await?;
+    }
+    Ok(())
+}
+
+async fn change_role(context: &Context, change: RoleChange, origin: &Origin) -> Result<(), Error> {
+    let id = Id::from(origin.cluster);
+    let cluster = Some(RemoteCluster { id, servers: origin.servers.clone() });
+    let change = ChangeRoles { changes: vec![change], cluster };
+    context.propose(CommandKind::ChangeRoles(change)).await.map(drop)
+}
+
+/// Makes the local topics of a link equal to those of its origin: creates missing ones, adds
+/// partitions, and adopts changed configurations. Deletes nothing. Does not change the topics of a
+/// paused link.
+///
+/// # Errors
+/// The first error. The other topics are changed nevertheless.
+pub(super) async fn follow(
+    context: &Context,
+    client: &Client,
+    link: &Link,
+    origin: &Origin,
+) -> Result<(), Error> {
+    origin.check(link)?;
+    follow_groups(context, link, origin).await?;
+    forget_deleted(context, link, origin).await?;
+    let state = context.local_state()?;
+    let not_copied = existing_topics(&state, link, origin).len();
+    context.copies().note_not_copied(&link.name, not_copied as u64);
+    keep_records(context, client, link, origin).await?;
+    if link.is_paused {
+        return Ok(());
+    }
+    let mut result = Ok(());
+    for topic in selected(link, &origin.topics) {
+        result = result.and(follow_topic(context, link, topic, origin).await);
+    }
+    result
+}
+
+/// Forgets deleted copies of topics that the origin has deleted, too.
+async fn forget_deleted(context: &Context, link: &Link, origin: &Origin) -> Result<(), Error> {
+    let present: BTreeSet<_> = origin.topics.iter().map(|topic| &topic.name).collect();
+    let forgotten: BTreeSet<_> =
+        link.deleted_topics.iter().filter(|name| !present.contains(name)).collect();
+    if forgotten.is_empty() || !origin.is_complete {
+        return Ok(());
+    }
+    let changed = change(context, &link.name, |link| {
+        link.deleted_topics.retain(|name| !forgotten.contains(name));
+        Ok(())
+    });
+    changed.await.map(drop)
+}
+
+async fn follow_topic(
+    context: &Context,
+    link: &Link,
+    topic: &api::OriginTopic,
+    origin: &Origin,
+) -> Result<(), Error> {
+    let state = context.local_state()?;
+    let config = config::parse(&topic.config, TopicConfig::default())?;
+    match counterpart(&state, link, topic) {
+        Counterpart::None => create(context, &state, link, topic, config).await,
+        Counterpart::Copy(known) => adapt(context, &state, known, topic, config).await,
+        Counterpart::Follower(change) => {
+            tracing::info!(link = link.name, topic = topic.name, "following the owner of a topic");
+            change_role(context, change, origin).await
+        }
+        Counterpart::Other => Ok(()),
+    }
+}
+
+/// Lets the origin keep the records that this cluster needs.
+///
+/// # Errors
+/// The origin does not answer.
+pub(super) async fn keep_records(
+    context: &Context,
+    client: &Client,
+    link: &Link,
+    origin: &Origin,
+) -> Result<(), Error> {
+    let cluster = context.node().cluster().0;
+    let state = context.local_state()?;
+    // The link can have been deleted since the description of the origin.
+    if state.link(&link.name).is_none() {
+        return Ok(());
+    }
+    let is_other =
+        |topic: &&api::OriginTopic| matches!(counterpart(&state, link, topic), Counterpart::Other);
+    let is_matched = |topic: &&api::OriginTopic| is_linked(&link.topics, &[], &topic.name);
+    let not_copied: Vec<_> = origin
+        .topics
+        .iter()
+        .filter(is_matched)
+        .filter(is_other)
+        .map(|topic| topic.name.clone())
+        .collect();
+    let lists = [&link.excluded_topics, &link.deleted_topics, &not_copied];
+    let mut excluded_topics: Vec<_> = lists.into_iter().flatten().cloned().collect();
+    excluded_topics.sort();
+    excluded_topics.dedup();
+    let renamed = !link.rename.is_empty();
+    let known = origin
+        .groups
+        .iter()
+        .find(|group| group.name == link_group_name(cluster, renamed))
+        .and_then(|group| Group::decode(&group.definition[..]).ok());
+    let is_known = |known: Group| {
+        (known.topics, known.excluded_topics) == (link.topics.clone(), excluded_topics.clone())
+    };
+    if known.is_some_and(is_known) {
+        return Ok(());
+    }
+    let cluster_id = cluster.to_string();
+    let topics = link.topics.clone();
+    let request = api::KeepRecordsRequest { cluster_id, topics, excluded_topics, renamed };
+    client.keep_records(request).await.map_err(|error| unreachable(&link.servers, &error))
+}
+
+/// Stores the groups of the origin that read copied topics. They continue here after a hand-over.
+pub(super) async fn follow_groups(
+    context: &Context,
+    link: &Link,
+    origin: &Origin,
+) -> Result<(), Error> {
+    if !link.rename.is_empty() {
+        // These copies never accept records, so the groups stay in the origin.
+        return Ok(());
+    }
+    let state = context.node().state();
+    // Copies that the link does not select any more can also move.
+    let is_copy = |topic: &&Topic| state.link_of(topic).is_some_and(|its| its.name == link.name);
+    let copies = state.topics().filter(is_copy).map(|topic| &topic.name);
+    let selected = selected(link, &origin.topics).map(|topic| &topic.name);
+    let topics: BTreeSet<_> = selected.chain(copies).collect();
+    let is_reader = |group: &Group| topics.iter().any(|topic| reads_name(group, topic));
+    let groups = origin.groups.iter().filter_map(|group| Group::decode(&group.definition[..]).ok());
+    // Other clusters that copy the topics from the origin still do so after a hand-over.
+    let is_moving = |group: &Group| group.mode() != Mode::Link && is_reader(group);
+    let groups: Vec<_> = groups.filter(is_moving).collect();
+    if groups == link.groups && state.groups().newly_moved(&groups).next().is_none() {
+        return Ok(());
+    }
+    let set = SetOriginGroups { link: link.name.clone(), groups };
+    context.propose(CommandKind::SetOriginGroups(set)).await.map(drop)
+}
+
+async fn create(
+    context: &Context,
+    state: &State,
+    link: &Link,
+    topic: &api::OriginTopic,
+    config: TopicConfig,
+) -> Result<(), Error> {
+    let origin = origin_of(link, topic, config);
+    let replicas = topic::replicas_of(0, state)?;
+    let slots = context.node().all_replica_slots();
+    let count = topic.partition_count as usize;
+    let partitions = placement::place(state, &slots, &[], count, replicas)?;
+    let id = state.next_topic_id(Uuid::new_v4());
+    let name = link.copy_name(&topic.name);
+    convert::check_name(&name)?;
+    tracing::info!(link = link.name, topic = topic.name, "copying a topic of another cluster");
+    let root = Uuid::try_parse(&topic.root_id).map(Id::from);
+    let create = CreateMirror {
+        topic: CreateTopic {
+            id,
+            name,
+            config,
+            partitions,
+            kafka_config: config::stored_keys(&topic.config),
+        },
+        origin,
+        owner_epoch: topic.owner_epoch,
+        root: root.map_err(|_| Error::Unexpected("the origin sent an invalid topic id"))?,
+        additions: additions_of(topic),
+    };
+    context.propose(CommandKind::CreateMirror(create)).await?;
+    Ok(())
+}
+
+/// The copied partitions have the same offsets.
+fn additions_of(topic: &api::OriginTopic) -> Vec<PartitionAddition> {
+    let additions = topic
+        .additions
+        .iter()
+        .cloned()
+        .map(|api::PartitionAddition { log_ends }| PartitionAddition { log_ends });
+    additions.take(ADDITIONS_MAX).collect()
+}
+
+async fn adapt(
+    context: &Context,
+    state: &State,
+    known: &Topic,
+    topic: &api::OriginTopic,
+    config: TopicConfig,
+) -> Result<(), Error> {
+    let from = known.partitions.len();
+    let missing = (topic.partition_count as usize).saturating_sub(from);
+    if missing > 0 {
+        let replicas =
+            known.partitions.iter().map(|p| p.desired_replicas().len()).max().unwrap_or(1);
+        let slots = context.node().all_replica_slots();
+        let partitions = placement::place(state, &slots, &known.partitions, missing, replicas)?;
+        let additions = additions_of(topic);
+        let add = AddPartitions { id: known.id, from: from as u32, partitions, additions };
+        context.propose(CommandKind::AddPartitions(add)).await?;
+    }
+    let kafka_config = config::stored_keys(&topic.config);
+    let is_adapted = known.origin_kafka_config == kafka_config;
+    if known.origin().is_some_and(|origin| origin.config != config || !is_adapted) {
+        let alter = AlterMirror { id: known.id, config, kafka_config };
+        context.propose(CommandKind::AlterMirror(alter)).await?;
+    }
+    Ok(())
+}

@@ -1,0 +1,271 @@
+//! Hand-overs: topics move to the cluster that has copied them.
+//!
+//! 1. The origin seals the topics: their producers wait. If nothing else happens within
+//!    [`SEAL_TIMEOUT`], it accepts records again by itself.
+//! 2. A seal is an entry of the partition's log and is copied like any other. A copy with the seal has
+//!    every acknowledged record.
+//! 3. When all partitions have their seals, this cluster asks the origin to confirm the new owner. From
+//!    then on, the origin does not accept records again by itself.
+//! 4. After its answer, one metadata command opens all topics here.
+//!
+//! So if the connection breaks, one of the two clusters continues, except if it breaks after the origin
+//! has confirmed and before its answer is here. No protocol can avoid such a moment: one of the two
+//! always sends the last message without knowing whether it arrives.
+//!
+//! The leader of the metadata takes the steps, so a hand-over continues if a node fails.
+
+use std::collections::{HashMap, HashSet};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use quipu_client::{Client, ClientConfig, OffsetSpec};
+use quipu_engine::cluster::command::{HandOver, HandOverPhase, Id, Link, MovingTopic};
+use quipu_engine::cluster::{Rejection, State};
+use quipu_protocol::proto::v1::{self as api, ErrorReason, MirroredPartition};
+use tokio::time::{Instant, sleep};
+use uuid::Uuid;
+
+use super::follow::follow_groups;
+use super::partner::{Origin, client_config, connect, unreachable};
+use super::rules::{
+    self, command_for, has_all_partitions, lost_by_move, next_command, release, request_of,
+    sealed_topics, step_of,
+};
+use super::{describe, wait_for_change};
+use crate::api::{Context, Error};
+use crate::peer::RequestContext;
+
+/// Time after which the origin accepts records again if the other cluster has not taken over.
+const SEAL_TIMEOUT: Duration = Duration::from_secs(8);
+/// Time after which the other cluster gives up.
+const TIMEOUT: Duration = Duration::from_secs(6);
+/// Time limit for the answer of a cluster that an operator considers lost.
+const OWNER_TIMEOUT: Duration = Duration::from_secs(3);
+/// Interval of the steps of a hand-over, and time limit of its requests to the origin.
+const STEP_INTERVAL: Duration = Duration::from_millis(50);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Continues hand-overs while this node leads the metadata. Runs forever.
+pub(crate) async fn continue_hand_overs(context: Context) {
+    let mut states = context.node().watch_state();
+    let mut started: HashMap<HandOver, Instant> = HashMap::new();
+    let mut sealed: HashMap<(Id, Id), Instant> = HashMap::new();
+    loop {
+        let state = states.borrow_and_update().clone();
+        let is_leader = context.node().leads_metadata();
+        release_seals(&context, &state, &mut sealed, is_leader).await;
+        let pending: Vec<_> = state
+            .links()
+            .filter(|_| is_leader)
+            .flat_map(|link| link.hand_overs.iter().map(move |hand_over| (link, hand_over.clone())))
+            .collect();
+        started.retain(|hand_over, _| pending.iter().any(|(_, other)| other == hand_over));
+        if pending.is_empty() {
+            wait_for_change(&mut states).await;
+            continue;
+        }
+        let steps = pending.into_iter().map(|(link, hand_over)| {
+            let since = *started.entry(hand_over.clone()).or_insert_with(Instant::now);
+            let context = &context;
+            async move {
+                let config = client_config(&link.servers, link.access.as_ref());
+                let config = ClientConfig { timeout: REQUEST_TIMEOUT, ..config };
+                let Ok(client) = Client::new(config) else { return };
+                if let Err(error) = advance(context, &client, link, &hand_over, since).await {
+                    tracing::debug!(link = link.name, %error, "a hand-over has to wait");
+                }
+            }
+        });
+        join_all(steps).await;
+        sleep(STEP_INTERVAL).await;
+    }
+}
+
+/// Accepts records again for topics that another cluster has not taken over in time. `sealed` has the time
+/// since which this node knows each seal.
+async fn release_seals(
+    context: &Context,
+    state: &State,
+    sealed: &mut HashMap<(Id, Id), Instant>,
+    is_leader: bool,
+) {
+    let current: HashSet<_> = sealed_topics(state).filter(|_| is_leader).collect();
+    sealed.retain(|seal, _| current.contains(seal));
+    for (topic, token) in current {
+        if sealed.entry((topic, token)).or_insert_with(Instant::now).elapsed() > SEAL_TIMEOUT {
+            tracing::warn!(topic = %topic.uuid(), "the other cluster has not taken over a topic");
+            // If this fails, the next round repeats it.
+            let _ = context.propose(release(topic, token)).await;
+        }
+    }
+}
+
+/// Takes the next step of a hand-over that began at `started`. Must be called until it has ended.
+///
+/// # Errors
+/// The reason why the step has to be repeated.
+async fn advance(
+    context: &Context,
+    client: &Client,
+    link: &Link,
+    hand_over: &HandOver,
+    started: Instant,
+) -> Result<(), Error> {
+    let state = context.local_state()?;
+    let cluster = context.node().cluster().0;
+    let request = request_of(hand_over, step_of(hand_over), cluster, &state);
+    let response = client.hand_over(request).await;
+    let accepted = response.as_ref().ok().copied();
+    let is_sealed = hand_over.phase() == HandOverPhase::Sealing && accepted == Some(true);
+    let is_late = started.elapsed() > TIMEOUT;
+    let copies = if is_sealed {
+        state_of_copies(context, client, link, hand_over, &state).await
+    } else {
+        Ok(Copies::Incomplete)
+    };
+    let copies = if is_late { copies.unwrap_or(Copies::Incomplete) } else { copies? };
+    // Waiting does not bring back deleted records.
+    let is_over = is_late || copies == Copies::LackNeeded;
+    match next_command(link, hand_over, accepted, copies == Copies::Complete, is_over) {
+        Some(command) => context.propose(command).await.map(drop),
+        None => response.map(drop).map_err(|error| unreachable(&link.servers, &error)),
+    }
+}
+
+/// The state of copies whose origin is sealed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Copies {
+    Incomplete,
+    /// A group of the origin needs records that this cluster has deleted.
+    LackNeeded,
+    /// This cluster has all partitions of the topics with the seals of their origin, and the groups that read them.
+    Complete,
+}
+
+async fn state_of_copies(
+    context: &Context,
+    client: &Client,
+    link: &Link,
+    hand_over: &HandOver,
+    state: &State,
+) -> Result<Copies, Error> {
+    let copies = describe::copies_of_all_nodes(context, &link.name).await?;
+    if !has_all_seals(&copies, hand_over, state) {
+        return Ok(Copies::Incomplete);
+    }
+    // Partitions and groups can have been created since the last comparison.
+    let origin = Origin::of(client).await.map_err(|error| unreachable(&link.servers, &error))?;
+    follow_groups(context, link, &origin).await?;
+    if !hand_over.may_skip_records
+        && find_lost(state, link, &copies, &hand_over.topics).await?.is_some()
+    {
+        return Ok(Copies::LackNeeded);
+    }
+    Ok(if has_all_partitions(state, hand_over, &origin.topics) {
+        Copies::Complete
+    } else {
+        Copies::Incomplete
+    })
+}
+
+/// Describes the first records that a group needs in one of these topics, that the origin has, and that this cluster
+/// has deleted. Returns `None` if there are none.
+pub(super) async fn find_lost(
+    state: &State,
+    link: &Link,
+    copies: &[MirroredPartition],
+    topics: &[MovingTopic],
+) -> Result<Option<String>, Error> {
+    let refused = |error| unreachable(&link.servers, &error);
+    let is_moving = |copy: &&MirroredPartition| {
+        let topic = state.topic_named(&copy.topic);
+        topic.is_some_and(|topic| topics.iter().any(|moving| moving.id == topic.id))
+    };
+    for copy in copies.iter().filter(is_moving) {
+        let Some(skipped) = &copy.skipped else { continue };
+        let client = connect(link)?;
+        let topic = link.original_name(&copy.topic);
+        let partitions = vec![copy.partition];
+        let starts = client.list_offsets(topic, partitions, OffsetSpec::Earliest).await;
+        let start = starts.map_err(refused)?.first().map_or(0, |start| start.offset);
+        let lost = lost_by_move(skipped, start);
+        if lost > 0 {
+            return Ok(Some(format!(
+                "in {}/{}, group {:?} has not read {lost} records that only the other cluster still has; wait \
+                 until it has read them there, or add `--force` to skip them",
+                copy.topic, copy.partition, skipped.group
+            )));
+        }
+    }
+    Ok(None)
+}
+
+/// Returns true if every partition of the topics has applied the seal of its origin.
+///
+/// DURABILITY: the leaders return their applied state, so a majority has the seals on disk, and with
+/// them all records before.
+fn has_all_seals(copies: &[MirroredPartition], hand_over: &HandOver, state: &State) -> bool {
+    let seal = |copy: &MirroredPartition| {
+        let topic = state.topic_named(&copy.topic)?;
+        Some((topic.log_id(copy.partition), Uuid::try_parse(&copy.seal).ok()?))
+    };
+    let seals: HashMap<_, _> = copies.iter().filter_map(seal).collect();
+    rules::has_all_seals(state, hand_over, |log| seals.get(&log).copied())
+}
+
+/// Serves the request of another cluster that takes over topics, or of an operator who opens them.
+pub(crate) async fn respond(
+    context: &Context,
+    request: api::HandOverRequest,
+    _: RequestContext,
+) -> Result<api::HandOverResponse, Error> {
+    let state = context.latest_state().await?;
+    if request.step() == api::HandOverStep::Reopen {
+        check_owners_are_lost(&state, &request).await?;
+    }
+    let accepted = match command_for(&state, &request)? {
+        None => true,
+        Some(command) => match context.propose(command).await {
+            Err(Error::Metadata(Rejection::Stale)) => false,
+            done => done.map(|_| true)?,
+        },
+    };
+    Ok(api::HandOverResponse { accepted })
+}
+
+/// Checks that the owners of the topics in a request are lost.
+///
+/// DURABILITY: otherwise, a topic would have two owners for a moment, and the records that the other one
+/// accepts would be missing here.
+async fn check_owners_are_lost(state: &State, request: &api::HandOverRequest) -> Result<(), Error> {
+    for moving in &request.topics {
+        let id = Uuid::try_parse(&moving.topic_id).unwrap_or_default();
+        let Some(topic) = state.topic(id.into()) else { continue };
+        let Some(owner) = topic.remote_owner() else { continue };
+        let Some(cluster) = state.cluster(owner.cluster) else { continue };
+        let link = state.links().find(|link| link.cluster == cluster.id);
+        let access = link.and_then(|link| link.access.as_ref());
+        let config = client_config(&cluster.servers, access);
+        let config = ClientConfig { timeout: OWNER_TIMEOUT, ..config };
+        let Ok(client) = Client::new(config) else { continue };
+        let is_owner = match Origin::of(&client).await {
+            Ok(other) => rules::owns(&other.topics, owner.topic),
+            // It answers, and can be the owner.
+            Err(error) => matches!(
+                error.reason(),
+                ErrorReason::TlsRequired
+                    | ErrorReason::InvalidToken
+                    | ErrorReason::PermissionDenied
+            ),
+        };
+        if is_owner {
+            let servers = cluster.servers.join(", ");
+            return Err(Error::Precondition(format!(
+                "{} belongs to the cluster at {servers}, which answers; to move it here, create a link to \
+                 that cluster and run `quipu link promote`",
+                topic.name
+            )));
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,195 @@
+//! Reports the copies of this node to their origins, and measures what they lack.
+//!
+//! The streams that copy records do not show how far a copy is behind: they can be limited, paused or
+//! hung. So each node asks the leaders of the origin every second, over a connection of its own.
+//!
+//! A report also names the first record that this cluster still needs, because it is not copied or a
+//! group here has not read it. The origin keeps the records of topics with `retention=consumed` from
+//! there on.
+
+use std::collections::{HashMap, HashSet};
+use std::time::Duration;
+
+use quipu_client::{Client, ClientConfig};
+use quipu_engine::cluster::State;
+use quipu_engine::cluster::command::{Link, Topic, topic_of};
+use quipu_engine::partition::Handle;
+use quipu_protocol::proto::v1::{CopyLag, CopyProgress, ErrorReason, ReportCopiesRequest};
+use quipu_protocol::types::LogId;
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::{Instant, sleep};
+
+use super::partner::Partner;
+use super::wait_for_change;
+use crate::api::Context;
+use crate::control::group_lag::group_offsets;
+
+/// Time limit for the answer of the origin.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Minimum time between two reports.
+const PAUSE: Duration = Duration::from_millis(200);
+/// Maximum number of partitions in a report.
+const COPIES_MAX: usize = 1_000;
+/// Interval at which the first needed records are reported. Each change is an entry in the log of the
+/// origin. Lower offsets are reported at once.
+const NEEDED_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Reports the copies of each link. Runs forever.
+pub(crate) async fn report_copies(context: Context) {
+    let mut states = context.node().watch_state();
+    let mut running: HashMap<String, (Partner, AbortHandle)> = HashMap::new();
+    let mut tasks = JoinSet::new();
+    loop {
+        let state = states.borrow_and_update().clone();
+        context.copies().retain_links(|name| state.link(name).is_some());
+        running.retain(|name, (partner, task)| {
+            let is_current = state.link(name).is_some_and(|link| Partner::of(link) == *partner);
+            if !is_current {
+                task.abort();
+            }
+            is_current
+        });
+        while tasks.try_join_next().is_some() {}
+        for link in state.links() {
+            let partner = Partner::of(link);
+            let config = ClientConfig { timeout: RESPONSE_TIMEOUT, ..partner.client_config() };
+            let Ok(client) = Client::new(config) else { continue };
+            if !running.contains_key(&link.name) {
+                let context = context.clone();
+                let name = link.name.clone();
+                let reporter = Reporter { context, link: name, client, reported: HashMap::new() };
+                let task = tasks.spawn(reporter.run());
+                running.insert(link.name.clone(), (partner, task));
+            }
+        }
+        wait_for_change(&mut states).await;
+    }
+}
+
+/// Reports the copies of a link.
+struct Reporter {
+    context: Context,
+    link: String,
+    client: Client,
+    /// The needed offsets that the origin has stored, with the time of the report.
+    reported: HashMap<LogId, (u64, Instant)>,
+}
+
+/// A copied partition that this node leads.
+struct Copy<'a> {
+    topic: &'a Topic,
+    partition: u32,
+    handle: Handle,
+}
+
+impl Reporter {
+    async fn run(mut self) {
+        let mut states = self.context.node().watch_state();
+        loop {
+            let state = states.borrow_and_update().clone();
+            if let Some(link) = state.link(&self.link) {
+                self.report(&state, link).await;
+            }
+            sleep(PAUSE).await;
+            wait_for_change(&mut states).await;
+        }
+    }
+
+    async fn report(&mut self, state: &State, link: &Link) {
+        let copies = self.copies(state, link);
+        let logs: HashSet<_> = copies.iter().map(|copy| copy.handle.group()).collect();
+        self.context.copies().set_all(&link.name, link.is_paused, &logs);
+        self.reported.retain(|log, _| logs.contains(log));
+        // A group that this node does not know yet may need records that all others have read.
+        let is_any_kept = copies.iter().any(|copy| copy.topic.config.is_kept_until_consumed);
+        let knows_all_groups = is_any_kept && self.context.refresh().await;
+        let groups = knows_all_groups.then(|| self.context.node().state());
+        for copies in copies.chunks(COPIES_MAX) {
+            let mut progress = Vec::with_capacity(copies.len());
+            for copy in copies {
+                progress.push(self.progress(copy, groups.as_deref()).await);
+            }
+            let cluster_id = self.context.node().cluster().0.to_string();
+            let renamed = !link.rename.is_empty();
+            let request = ReportCopiesRequest { cluster_id, copies: progress.clone(), renamed };
+            match self.client.report_copies(request).await {
+                Ok(lags) => {
+                    let answers = copies.iter().zip(&progress).zip(&lags);
+                    answers.for_each(|((copy, sent), lag)| self.note(copy, sent, lag));
+                }
+                Err(error) => {
+                    tracing::debug!(link = link.name, %error, "cannot measure what copies lack");
+                }
+            }
+        }
+    }
+
+    fn copies<'a>(&self, state: &'a State, link: &Link) -> Vec<Copy<'a>> {
+        let handles = self.context.node().registry().select(Handle::is_leader).into_iter();
+        let copy = |handle: Handle| {
+            let (topic, partition) = topic_of(handle.group())?;
+            let topic = state.topic(topic).filter(|topic| state.link_of(topic) == Some(link))?;
+            Some(Copy { topic, partition, handle })
+        };
+        handles.filter_map(copy).collect()
+    }
+
+    /// Returns the progress of a copy. `groups` is the newest metadata, if it is known.
+    async fn progress(&self, copy: &Copy<'_>, groups: Option<&State>) -> CopyProgress {
+        let log = copy.handle.group();
+        let has_contact = self.context.copies().get(log).is_some_and(|status| status.has_contact);
+        if !has_contact && let Ok(Some(position)) = copy.handle.origin_position().await {
+            let tip = position.tip;
+            self.context.copies().note_stored(log, tip.end_offset, tip.append_time_ms);
+        }
+        let end_offset = copy.handle.status().high_watermark;
+        let needed = match groups {
+            Some(state) if copy.topic.config.is_kept_until_consumed => {
+                needed_offset(state, copy, end_offset).await
+            }
+            // Compaction has to keep the records that delete their keys until they are copied.
+            _ if copy.topic.is_compacted() && !copy.topic.config.is_kept_until_consumed => {
+                Some(end_offset)
+            }
+            _ => None,
+        };
+        let is_due = |needed: &u64| match self.reported.get(&log) {
+            Some((known, at)) => needed < known || at.elapsed() >= NEEDED_INTERVAL,
+            None => true,
+        };
+        CopyProgress {
+            topic_id: copy
+                .topic
+                .origin()
+                .map_or_else(String::new, |origin| origin.remote.topic.uuid().to_string()),
+            partition: copy.partition,
+            end_offset,
+            needed_offset: needed.filter(is_due),
+        }
+    }
+
+    fn note(&mut self, copy: &Copy<'_>, sent: &CopyProgress, lag: &CopyLag) {
+        let log = copy.handle.group();
+        if let Some(error) = &lag.error {
+            // The origin answers, but has deleted the topic. There will be no further records.
+            if error.reason() == ErrorReason::UnknownTopicId {
+                self.context.copies().update(log, |status| status.note_lag(0, 0));
+            }
+            return;
+        }
+        if let Some(needed) = sent.needed_offset {
+            self.reported.insert(log, (needed, Instant::now()));
+        }
+        self.context.copies().update(log, |status| status.note_lag(lag.high_watermark, lag.lag_ms));
+    }
+}
+
+/// Returns the first offset that is not copied or that a group of this cluster has not read.
+///
+/// DURABILITY: returns `None` if the offsets of the groups are unknown. The origin then keeps what it
+/// keeps now.
+async fn needed_offset(state: &State, copy: &Copy<'_>, end_offset: u64) -> Option<u64> {
+    let offsets = group_offsets(state, copy.topic, copy.partition, &copy.handle).await?;
+    let read = offsets.into_iter().map(|found| found.offset).min();
+    Some(read.map_or(end_offset, |read| read.min(end_offset)))
+}

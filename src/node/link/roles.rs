@@ -1,0 +1,72 @@
+//! Writes the roles of topics to the logs of their partitions.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use futures_util::future::{join_all, ready};
+use futures_util::stream::{StreamExt as _, iter};
+use quipu_engine::cluster::command::topic_of;
+use quipu_engine::partition::{Command, Handle, Rejection, RequestError, SetRole};
+use quipu_protocol::types::LogId;
+
+use super::rules::role_of;
+use super::wait_for_change;
+use crate::api::Context;
+use crate::api::transaction::coordinator::ask_outcome;
+
+/// Maximum number of partitions that are changed at the same time.
+const CHANGES_MAX: usize = 64;
+/// Maximum number of attempts at a time to change a partition in which clients begin transactions.
+const TRIES_MAX: usize = 10;
+
+/// Changes the roles of partitions that this node leads, as the metadata specifies. Runs forever.
+pub(crate) async fn follow_roles(context: Context) {
+    let mut states = context.node().watch_state();
+    // The term and the role version of partitions that need no change.
+    let mut done: HashMap<LogId, (u64, u64)> = HashMap::new();
+    loop {
+        let state = states.borrow_and_update().clone();
+        done.retain(|log, _| context.node().replica(*log).is_some());
+        let mut due = Vec::new();
+        if state.topics().any(|topic| topic.role.version > 0) {
+            for handle in context.node().registry().handles() {
+                let topic = topic_of(handle.group()).and_then(|(id, _)| state.topic(id));
+                let Some(topic) = topic.filter(|topic| topic.role.version > 0) else { continue };
+                let key = (handle.status().term, topic.role.version);
+                let set = role_of(topic);
+                if handle.is_leader() && done.get(&handle.group()) != Some(&key) {
+                    due.push((handle, key, set));
+                }
+            }
+        }
+        let context = &context;
+        let changes = due.into_iter().map(|(handle, key, set)| async move {
+            let current = handle.role().await.ok()?;
+            if current.role.version < set.version {
+                set_role(context, &handle, set).await.ok()?;
+            }
+            Some((handle.group(), key))
+        });
+        let changes = iter(changes).buffer_unordered(CHANGES_MAX);
+        done.extend(changes.filter_map(ready).collect::<Vec<_>>().await);
+        wait_for_change(&mut states).await;
+    }
+}
+
+/// Changes the role of a partition. Aborts its open transactions first, because the other cluster cannot learn their outcome.
+async fn set_role(context: &Context, handle: &Handle, set: SetRole) -> Result<(), RequestError> {
+    for _ in 0..TRIES_MAX {
+        match handle.command(Command::SetRole(set)).await {
+            Err(RequestError::Rejected(Rejection::TransactionOpen)) => {}
+            done => return done.map(drop),
+        }
+        let log = handle.group();
+        let aborts = handle.open_transactions().await?.into_iter().map(async |open| {
+            if let Err(error) = ask_outcome(context, log, &open.id, Duration::ZERO, true).await {
+                tracing::debug!(%log, %error, "a transaction delays the move of a topic");
+            }
+        });
+        join_all(aborts).await;
+    }
+    Err(RequestError::Rejected(Rejection::TransactionOpen))
+}

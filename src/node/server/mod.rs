@@ -1,0 +1,483 @@
+//! The server: runs a node with its ports and tasks, from start to stop.
+//!
+//! | file | purpose |
+//! |---|---|
+//! | `ports` | the ports, open from the start to the end |
+//! | `bootstrap` | finds or creates the cluster |
+//! | `capacity` | divides open files, mappings and inodes |
+//! | `metrics` | collects the metrics of the node |
+//! | `runtime` | starts all threads of the async runtime |
+//! | `service_manager` | tells systemd when the node is ready |
+//!
+//! `control` has the background tasks.
+
+mod bootstrap;
+mod capacity;
+mod metrics;
+mod ports;
+mod runtime;
+mod service_manager;
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use quipu_engine::cluster::{self, Identity, IdentityError, Node, StartError};
+use quipu_engine::partition::AppendBudget;
+use quipu_engine::raft::{AgreedClock, OnFatal, ShardPoolConfig};
+use quipu_engine::storage::fs::os::OsFs;
+use quipu_engine::storage::{self, DataDir};
+use quipu_protocol::tls::{NodeTls, TlsError};
+use quipu_protocol::types::Level;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout};
+
+pub use self::bootstrap::{BootstrapError, Seed};
+use self::capacity::Capacity;
+pub use self::metrics::catalog as metrics_catalog;
+use self::ports::{Listeners, Ports};
+pub use self::runtime::start_runtime;
+use crate::api::Context;
+use crate::blocking::spawn_blocking;
+use crate::config::ServerConfig;
+use crate::control::reassignment::ReassignmentTask;
+use crate::control::{
+    IsReady, Readiness, clock, compaction, coordinator, disk, heartbeat, measurements, membership,
+    readiness, reconciler, records, rejoin, retention, scrub, transactions, upgrade,
+};
+use crate::link;
+use crate::peer::{Bootstrap, Channels, PoolKind, Transport};
+
+/// Time for which running calls may continue when a node stops.
+const SHUTDOWN_GRACE: Duration = Duration::from_secs(2);
+/// Time for which a node that stops waits for a disk that hangs.
+const DISK_WAIT_MAX: Duration = Duration::from_secs(10);
+const DISK_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// Number of threads that read from disk for followers that catch up.
+const CATCH_UP_THREADS: usize = 2;
+
+/// The reason why a server cannot start.
+#[derive(Debug, thiserror::Error)]
+pub enum ServeError {
+    /// A port cannot be opened.
+    #[error("cannot listen on {address}: {source}; check whether another server uses the port")]
+    Listen {
+        /// The address.
+        address: SocketAddr,
+        /// The error of the operating system.
+        source: std::io::Error,
+    },
+    /// The TLS files cannot be used.
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+    /// The data directory cannot be used.
+    #[error(transparent)]
+    Storage(#[from] storage::Error),
+    /// The data directory belongs to another node.
+    #[error(transparent)]
+    Identity(#[from] IdentityError),
+    /// The node cannot join a cluster.
+    #[error(transparent)]
+    Bootstrap(#[from] BootstrapError),
+    /// The node's replica of the metadata cannot be used.
+    #[error(transparent)]
+    Start(#[from] StartError),
+}
+
+/// The addresses on which a server listens.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Addresses {
+    /// The address for clients.
+    pub clients: SocketAddr,
+    /// The address for other nodes.
+    pub peers: SocketAddr,
+    /// The address for metrics and health.
+    pub http: Option<SocketAddr>,
+}
+
+/// A running server.
+///
+/// If it is dropped without [`Server::stop`], it ends like a killed process: its threads finish
+/// their current work, and no log is closed.
+#[derive(Debug)]
+pub struct Server {
+    node: Arc<Node>,
+    context: Context,
+    reassignment: ReassignmentTask,
+    addresses: Addresses,
+    drain_timeout: Duration,
+    ready: IsReady,
+    fatal: watch::Receiver<Option<String>>,
+    ports: Ports,
+    tasks: JoinSet<()>,
+}
+
+impl ServeError {
+    /// Returns true if the node cannot start until its configuration changes.
+    pub fn is_of_configuration(&self) -> bool {
+        match self {
+            Self::Tls(_) | Self::Identity(IdentityError::OtherNode { .. }) => true,
+            Self::Bootstrap(error) => match error {
+                BootstrapError::TwoClusters(..) | BootstrapError::OtherSeed { .. } => true,
+                BootstrapError::Storage(_)
+                | BootstrapError::RunsAlready(_)
+                | BootstrapError::Rejected(_) => false,
+            },
+            Self::Listen { .. } | Self::Storage(_) | Self::Identity(_) | Self::Start(_) => false,
+        }
+    }
+}
+
+impl Server {
+    /// Starts a server and waits until its node belongs to a cluster. The node accepts calls a
+    /// little later; see [`Self::wait_until_ready`].
+    ///
+    /// Not cancel safe: a dropped future leaves the data directory as after a kill.
+    ///
+    /// # Errors
+    /// [`ServeError`].
+    pub fn start(config: ServerConfig) -> BoxFuture<'static, Result<Self, ServeError>> {
+        // Without the box, the crate of the caller would compile much of the server again.
+        Box::pin(Self::start_parts(config))
+    }
+
+    async fn start_parts(mut config: ServerConfig) -> Result<Self, ServeError> {
+        let capacity = Capacity::of_process();
+        capacity.fit_storage(&mut config.storage);
+        capacity.fit_connections(&mut config.limits);
+        capacity.fit_memory(&mut config.append_buffer_bytes, &mut config.limits);
+        let listeners = Listeners::bind(&config)?;
+        let addresses = listeners.addresses();
+        let (fatal_sender, fatal) = watch::channel(None);
+        let opened = Prepared::open(&config).await?;
+        let registration = registration(&config, addresses, &opened.bootstrap.identity());
+        let (readiness, ready) = Readiness::starting();
+        let mut ports = Ports::serve(&config, listeners, &opened, ready.clone()).await?;
+        join_or_bootstrap(&opened, &config, &registration, &readiness).await?;
+        let identity = bootstrap::recover_metadata(&opened.bootstrap, &opened.dir).await?;
+        readiness.wait_for("the node does not know the cluster's state yet");
+        let peer_address = registration.peer_address.clone();
+        let node = start_node(&config, &opened, identity, peer_address, &fatal_sender).await?;
+        opened.bootstrap.open(node.clone());
+        let limits = config.limits.clone();
+        let counters = ports.counters.clone();
+        let metrics = ports.metrics.clone();
+        let channels = opened.bootstrap.channels().clone();
+        let context = Context::new(node.clone(), channels, limits, counters, metrics);
+        let fatal_sender = Arc::new(fatal_sender);
+        let mut tasks = start_tasks(&config, &context, registration, readiness, &fatal_sender);
+        tasks.spawn(capacity.report(node.clone()));
+        metrics::connect(&ports.samples, context.clone(), ready.clone());
+        ports.open(&context, config.kafka, ready.clone());
+        let reassignment = ReassignmentTask::new(context.clone());
+        let drain_timeout = config.drain_timeout;
+        let server = Self {
+            node,
+            context,
+            reassignment,
+            addresses,
+            drain_timeout,
+            ready,
+            fatal,
+            ports,
+            tasks,
+        };
+        Ok(server)
+    }
+
+    /// Returns the node.
+    pub fn node(&self) -> &Arc<Node> {
+        &self.node
+    }
+
+    /// Returns the addresses on which the server listens.
+    pub fn addresses(&self) -> Addresses {
+        self.addresses
+    }
+
+    /// Waits until the node accepts requests, and its replicas have the entries of their leaders.
+    ///
+    /// Cancel safe: it has no effect but the wait.
+    pub async fn wait_until_ready(&self) {
+        let mut ready = self.ready.clone();
+        // The sender is dropped only if the node has failed, which `failed` reports.
+        let _ = ready.wait_for(Result::is_ok).await;
+    }
+
+    /// Waits until the node has to be stopped and started again with the same configuration, because
+    /// other nodes have rejected its data, or because an operator recovers the metadata.
+    ///
+    /// Cancel safe: it has no effect but the wait.
+    pub async fn restarting(&self) {
+        self.node.restarting().await;
+    }
+
+    /// Waits for an error that ends the node, and returns its text.
+    ///
+    /// Cancel safe: it has no effect but the wait.
+    pub async fn failed(&self) -> String {
+        let mut fatal = self.fatal.clone();
+        match fatal.wait_for(Option::is_some).await {
+            Ok(reason) => reason.clone().expect("the wait ended with a reason"),
+            Err(_) => "the node's tasks ended".to_owned(),
+        }
+    }
+
+    /// Stops the node: waits for replicas on other nodes that have to catch up, transfers leaderships, lets
+    /// the clients go to other nodes, and closes all logs. No call fails, unless it takes too long.
+    pub fn stop(self) -> BoxFuture<'static, ()> {
+        Box::pin(self.stop_parts())
+    }
+
+    async fn stop_parts(mut self) {
+        let deadline = Instant::now() + self.drain_timeout;
+        self.ports.drain();
+        readiness::wait_for_others(&self.node, deadline).await;
+        self.hand_over(deadline).await;
+        // The calls of the clients are forwarded to the new leaders.
+        self.context.drain();
+        let deadline = deadline.max(Instant::now() + SHUTDOWN_GRACE);
+        self.ports.release_clients(&self.context, SHUTDOWN_GRACE, deadline).await;
+        // Other nodes have returned leaderships if the clients took long.
+        self.hand_over(deadline).await;
+        self.context.close();
+        self.node.start_closing();
+        self.ports.stop(SHUTDOWN_GRACE).await;
+        self.tasks.shutdown().await;
+        close_logs(self.node).await;
+    }
+
+    /// Transfers all leaderships to other nodes.
+    async fn hand_over(&self, deadline: Instant) {
+        heartbeat::announce_shutdown(&self.context).await;
+        self.reassignment.hand_over_all(deadline).await;
+        if let Some(group) = self.node.inspect_metadata().await {
+            membership::hand_over(&self.node, &group);
+        }
+    }
+}
+
+/// Closes all logs. Gives up if the disk hangs: the next start then recovers them.
+async fn close_logs(node: Arc<Node>) {
+    let dir = node.dir().clone();
+    let mut stopped = spawn_blocking(move || node.stop());
+    loop {
+        match timeout(DISK_CHECK_INTERVAL, &mut stopped).await {
+            Ok(Ok(())) => return,
+            Ok(Err(error)) => return tracing::error!(%error, "the node did not stop cleanly"),
+            Err(_) if dir.disk_wait() >= DISK_WAIT_MAX => {
+                return tracing::error!("the disk hangs; the logs are not closed");
+            }
+            Err(_) => {}
+        }
+    }
+}
+
+/// The state of a node before it belongs to a cluster.
+struct Prepared {
+    dir: Arc<DataDir>,
+    bootstrap: Arc<Bootstrap>,
+    tls: Option<Arc<NodeTls>>,
+}
+
+impl Prepared {
+    async fn open(config: &ServerConfig) -> Result<Self, ServeError> {
+        let tls = NodeTls::open(&config.tls, &config.advertise)?.map(Arc::new);
+        let root = config.data_dir.clone();
+        let storage = config.storage.clone();
+        let node = config.node_id;
+        let opened = spawn_blocking(move || -> Result<_, ServeError> {
+            let dir = Arc::new(DataDir::open(Arc::new(OsFs::new()), &root, storage)?);
+            let identity = Identity::start(&dir, node)?;
+            Ok((dir, identity))
+        });
+        let (dir, identity) = opened.await.expect("opening a directory does not panic")?;
+        let channels = Arc::new(Channels::new(tls.clone()));
+        let bootstrap = Arc::new(Bootstrap::new(dir.clone(), identity, channels));
+        Ok(Self { dir, bootstrap, tls })
+    }
+}
+
+/// Returns the description of this node for the metadata.
+fn registration(
+    config: &ServerConfig,
+    addresses: Addresses,
+    identity: &Identity,
+) -> cluster::command::Node {
+    let advertised = |advertise: &str, address: SocketAddr| match advertise.strip_suffix(":0") {
+        Some(host) => format!("{host}:{}", address.port()),
+        None => advertise.to_owned(),
+    };
+    cluster::command::Node {
+        id: config.node_id.0,
+        incarnation: 0,
+        directory: identity.directory,
+        address: advertised(&config.advertise, addresses.clients),
+        peer_address: advertised(&config.peer_advertise, addresses.peers),
+        rack: config.rack.clone(),
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        state: cluster::command::NodeState::Active as i32,
+        http_address: addresses.http.map(|http| http.to_string()).unwrap_or_default(),
+        has_tls: config.tls.dir.is_some(),
+        level: Level::NEWEST.0,
+    }
+}
+
+async fn join_or_bootstrap(
+    opened: &Prepared,
+    config: &ServerConfig,
+    registration: &cluster::command::Node,
+    readiness: &Readiness,
+) -> Result<Identity, BootstrapError> {
+    let own = (config.node_id, registration.peer_address.clone());
+    let is_own = |seed: &&Seed| seed.0 == config.node_id;
+    let others = config.seeds.iter().filter(|seed| !is_own(seed)).cloned();
+    let is_seed = config.seeds.is_empty() || config.seeds.iter().any(|seed| is_own(&seed));
+    // The node's own entry in the seed list may have port 0, so its real address is used.
+    let seeds: Vec<_> = is_seed.then_some(own).into_iter().chain(others).collect();
+    let bootstrap = &opened.bootstrap;
+    let cluster = bootstrap::discover_cluster(bootstrap, &seeds, config, readiness).await?;
+    // A node with a new directory waits for the end of its predecessor when it registers.
+    if bootstrap.identity().incarnation != 0 {
+        bootstrap::expect_alone(bootstrap, &seeds, readiness).await?;
+    }
+    let joining = bootstrap::Joining { bootstrap, cluster: &cluster, registration, seeds: &seeds };
+    bootstrap::register_node(&opened.dir, &joining, readiness).await
+}
+
+async fn start_node(
+    config: &ServerConfig,
+    opened: &Prepared,
+    identity: Identity,
+    peer_address: String,
+    fatal: &watch::Sender<Option<String>>,
+) -> Result<Arc<Node>, ServeError> {
+    let cluster = identity.cluster.as_ref().expect("the node has just joined a cluster");
+    let cluster = cluster.cluster_id();
+    let node = config.node_id;
+    let runtime = tokio::runtime::Handle::current();
+    let transport = Transport::new(cluster, peer_address, &opened.bootstrap, runtime);
+    let fatal = fatal.clone();
+    let on_fatal: OnFatal = Arc::new(move |error: &storage::Error| {
+        fatal.send_replace(Some(error.to_string()));
+    });
+    let has_several_workers = tokio::runtime::Handle::current().metrics().num_workers() > 1;
+    let clock = AgreedClock::default();
+    clock.set_ahead_ms(None);
+    let pool = |kind: PoolKind, shards: usize| ShardPoolConfig {
+        cluster,
+        node,
+        raft: config.raft.clone(),
+        shards,
+        // The metadata gets few requests. Running them on calling threads would delay those of the
+        // partitions.
+        inline_execution: has_several_workers && kind == PoolKind::Partitions,
+        readers: CATCH_UP_THREADS,
+        clock: clock.clone(),
+        seed: node.0 ^ uuid::Uuid::new_v4().as_u64_pair().0,
+        send: transport.sender(kind),
+        on_fatal: on_fatal.clone(),
+    };
+    let metadata = pool(PoolKind::Metadata, 1);
+    let partitions = pool(PoolKind::Partitions, config.shards);
+    let append_budget = AppendBudget::new(config.append_buffer_bytes);
+    let dir = opened.dir.clone();
+    let started =
+        spawn_blocking(move || Node::start(identity, &dir, metadata, partitions, append_budget));
+    let node = started.await.expect("starting a node does not panic")?;
+    node.addresses().set_seeds(config.seeds.iter().cloned());
+    Ok(Arc::new(node))
+}
+
+fn start_tasks(
+    config: &ServerConfig,
+    context: &Context,
+    registration: cluster::command::Node,
+    readiness: Arc<Readiness>,
+    fatal: &Arc<watch::Sender<Option<String>>>,
+) -> JoinSet<()> {
+    let (found, present) = watch::channel(None);
+    let node = context.node();
+    let proposer = context.proposer().clone();
+    let mut tasks = Tasks { set: JoinSet::new(), fatal: fatal.clone() };
+    let at = node.clone();
+    tasks.spawn(async move { at.follow().await });
+    let channels = context.channels().clone();
+    let ready = readiness.clone();
+    tasks.spawn(reconciler::wait_for_metadata(proposer.clone(), channels, found, ready));
+    let failing = fatal.clone();
+    let fail = move |reason: &str| drop(failing.send_replace(Some(reason.to_owned())));
+    let current = present.clone();
+    let published = readiness.clone();
+    tasks.spawn(reconciler::reconcile(node.clone(), proposer.clone(), current, published, fail));
+    let at = node.clone();
+    tasks.spawn(async move { readiness.follow(&at).await });
+    tasks.spawn(rejoin::rejoin(context.clone(), registration.clone()));
+    let at = node.clone();
+    let failing = fatal.clone();
+    tasks.spawn(async move {
+        if let Err(rejection) = reconciler::register(at, proposer, registration, present).await {
+            failing.send_replace(Some(rejection.to_string()));
+        }
+    });
+    tasks.spawn(clock::record(context.clone()));
+    tasks.spawn(retention::retain(context.clone(), config.retention_interval));
+    tasks.spawn(compaction::compact(context.clone(), config.compaction));
+    tasks.spawn(records::copy_missing(context.clone()));
+    tasks.spawn(transactions::resolve_open(context.clone()));
+    tasks.spawn(transactions::finish_unfinished(context.clone()));
+    let at = node.clone();
+    let scrub_interval = config.scrub_interval;
+    tasks.spawn(async move { scrub::scrub(&at, scrub_interval).await });
+    tasks.spawn(disk::watch(node.clone(), config.raft.slow_disk_timeout));
+    tasks.spawn(measurements::measure(context.clone()));
+    tasks.spawn(coordinator::publish_groups(context.clone()));
+    tasks.spawn(coordinator::expire_members(context.clone()));
+    tasks.spawn(coordinator::forget(context.clone()));
+    tasks.spawn(coordinator::coordinate(context.clone()));
+    tasks.spawn(heartbeat::announce(context.clone()));
+    tasks.spawn(ReassignmentTask::new(context.clone()).run());
+    tasks.spawn(membership::control(context.clone()));
+    tasks.spawn(upgrade::finalize(context.clone()));
+    tasks.spawn(link::follow::check_owners(context.clone()));
+    tasks.spawn(link::follow::follow_clusters(context.clone()));
+    tasks.spawn(link::copy::copy_partitions(context.clone()));
+    tasks.spawn(link::reports::report_copies(context.clone()));
+    tasks.spawn(link::hand_over::continue_hand_overs(context.clone()));
+    tasks.spawn(link::roles::follow_roles(context.clone()));
+    tasks.set
+}
+
+/// The tasks that a node needs.
+struct Tasks {
+    set: JoinSet<()>,
+    fatal: Arc<watch::Sender<Option<String>>>,
+}
+
+impl Tasks {
+    fn spawn(&mut self, task: impl Future<Output = ()> + Send + 'static) {
+        // With one type for all tasks, the code of the runtime is compiled once.
+        self.spawn_boxed(Box::pin(task));
+    }
+
+    fn spawn_boxed(&mut self, task: BoxFuture<'static, ()>) {
+        let alarm = StopOnPanic(self.fatal.clone());
+        self.set.spawn(async move {
+            task.await;
+            drop(alarm);
+        });
+    }
+}
+
+/// Stops the node if one of its tasks panics.
+struct StopOnPanic(Arc<watch::Sender<Option<String>>>);
+
+impl Drop for StopOnPanic {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            self.0.send_replace(Some("a task of the node panicked".to_owned()));
+        }
+    }
+}

@@ -1,0 +1,279 @@
+//! The ports of a server, open from its start to its end.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::{Duration, UNIX_EPOCH};
+
+use quipu_engine::shutdown::Shutdown;
+use quipu_engine::telemetry::{self, Metrics, SampleSource};
+use quipu_protocol::tls::NodeTls;
+use quipu_protocol::types::now_ms;
+use tokio::net::TcpListener;
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, sleep_until};
+
+use super::metrics::Snapshot;
+use super::{Addresses, Prepared, ServeError, service_manager};
+use crate::api::access::Access;
+use crate::api::{Context, Counters};
+use crate::blocking::spawn_blocking;
+use crate::config::ServerConfig;
+use crate::control::IsReady;
+use crate::grpc;
+use crate::kafka;
+use crate::peer::PeerServer;
+use crate::web::Web;
+
+/// Interval at which a node that stops checks whether calls are in progress.
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_millis(50);
+/// Time between two checks of the TLS files. Changes are used after two of them.
+const TLS_RELOAD_INTERVAL: Duration = Duration::from_secs(5);
+
+pub(super) struct Listeners {
+    clients: std::net::TcpListener,
+    peers: std::net::TcpListener,
+    http: Option<std::net::TcpListener>,
+}
+
+impl Listeners {
+    pub(super) fn bind(config: &ServerConfig) -> Result<Self, ServeError> {
+        Ok(Self {
+            clients: bind(config.listen)?,
+            peers: bind(config.peer_listen)?,
+            http: config.http_listen.map(bind).transpose()?,
+        })
+    }
+
+    pub(super) fn addresses(&self) -> Addresses {
+        let address = |listener: &std::net::TcpListener| {
+            listener.local_addr().expect("a listener has an address")
+        };
+        Addresses {
+            clients: address(&self.clients),
+            peers: address(&self.peers),
+            http: self.http.as_ref().map(address),
+        }
+    }
+}
+
+fn bind(address: SocketAddr) -> Result<std::net::TcpListener, ServeError> {
+    let listen = || {
+        let listener = std::net::TcpListener::bind(address)?;
+        listener.set_nonblocking(true)?;
+        Ok(listener)
+    };
+    listen().map_err(|source| ServeError::Listen { address, source })
+}
+
+fn tokio_listener(
+    listener: std::net::TcpListener,
+    address: SocketAddr,
+) -> Result<TcpListener, ServeError> {
+    TcpListener::from_std(listener).map_err(|source| ServeError::Listen { address, source })
+}
+
+/// The open ports. Dropping them closes them.
+#[derive(Debug)]
+pub(super) struct Ports {
+    api: grpc::Ports,
+    pub(super) metrics: Arc<Metrics>,
+    pub(super) samples: SampleSource<Snapshot>,
+    pub(super) counters: Arc<Counters>,
+    tls: Option<Arc<NodeTls>>,
+    stop: watch::Sender<bool>,
+    shutdown: Shutdown,
+    tasks: JoinSet<()>,
+    /// The port for clients, which closes before the others.
+    clients: JoinSet<()>,
+    release: watch::Sender<bool>,
+}
+
+impl Ports {
+    /// Opens the ports of a node that does not run yet.
+    pub(super) async fn serve(
+        config: &ServerConfig,
+        listeners: Listeners,
+        opened: &Prepared,
+        is_ready: IsReady,
+    ) -> Result<Self, ServeError> {
+        let addresses = listeners.addresses();
+        let clients = tokio_listener(listeners.clients, addresses.clients)?;
+        let peers = tokio_listener(listeners.peers, addresses.peers)?;
+        let (metrics, samples) = super::metrics::new();
+        let counters = Arc::new(Counters::default());
+        let peer_server = PeerServer::new(opened.bootstrap.clone());
+        let is_restarted = opened.bootstrap.identity().cluster.is_some();
+        let shutdown = Shutdown::new();
+        let state = is_ready.clone();
+        let state = move || state.borrow().clone();
+        let probes = telemetry::http::routes(metrics.clone(), state, shutdown.clone());
+        let api = grpc::Ports::starting(
+            peer_server,
+            is_ready.clone(),
+            is_restarted,
+            config.limits.clone(),
+            counters.clone(),
+            opened.tls.clone(),
+            config.is_web_enabled.then(|| Web::new(probes, opened.tls.is_some())),
+        );
+        let api = api.await;
+        let (stop, stops) = watch::channel(false);
+        let mut tasks = JoinSet::new();
+        if let Some(tls) = opened.tls.clone() {
+            tasks.spawn(reload_tls(tls, stops.clone()));
+        }
+        tasks.spawn(api.serve_peers(peers, stops));
+        let (release, released) = watch::channel(false);
+        let mut open = JoinSet::new();
+        open.spawn(api.serve_clients(clients, released));
+        let bootstrap = opened.bootstrap.clone();
+        let state = is_ready.clone();
+        let drain_timeout = config.drain_timeout;
+        tasks.spawn(service_manager::report(bootstrap, state, shutdown.clone(), drain_timeout));
+        if let (Some(listener), Some(address)) = (listeners.http, addresses.http) {
+            let listener = tokio_listener(listener, address)?;
+            let connections_max = config.http_connections_max;
+            let limits = telemetry::http::Limits { connections_max, ..Default::default() };
+            let shutdown = shutdown.clone();
+            tasks.spawn(serve_http(listener, limits, metrics.clone(), is_ready, shutdown));
+        }
+        let tls = opened.tls.clone();
+        Ok(Self {
+            api,
+            metrics,
+            samples,
+            counters,
+            tls,
+            stop,
+            shutdown,
+            tasks,
+            clients: open,
+            release,
+        })
+    }
+
+    /// Starts to serve all calls through the running node.
+    pub(super) fn open(&mut self, context: &Context, kafka: kafka::Config, is_ready: IsReady) {
+        let access = self.tls.clone().map(|tls| Access::new(context.clone(), tls));
+        let server = kafka::Server::new(context.clone(), kafka, access.clone());
+        let server = kafka.is_enabled.then_some(server);
+        self.api.open(context, access, server.clone());
+        if let Some(server) = server {
+            let connections = self.api.accept_kafka();
+            self.tasks.spawn(serve_kafka(server, connections, self.stop.subscribe()));
+        }
+        self.tasks.spawn(self.api.report_health(context.clone(), is_ready));
+    }
+
+    /// Reports on the HTTP port that the node is about to stop.
+    pub(super) fn drain(&self) {
+        self.shutdown.drain();
+    }
+
+    /// Closes the port for clients, and tells the clients to use other nodes. Serves the calls that still arrive until
+    /// the connections have ended, but not longer than `deadline`. Clients that do not respond have `grace`.
+    pub(super) async fn release_clients(
+        &mut self,
+        context: &Context,
+        grace: Duration,
+        deadline: Instant,
+    ) {
+        self.release.send_replace(true);
+        let ended = async { while self.clients.join_next().await.is_some() {} };
+        let are_silent = async {
+            sleep(grace).await;
+            while !context.is_idle() {
+                sleep(IDLE_CHECK_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            () = ended => {}
+            () = are_silent => {}
+            () = sleep_until(deadline) => {}
+        }
+    }
+
+    /// Waits for running calls, but not longer than `limit`.
+    pub(super) async fn stop(mut self, limit: Duration) {
+        self.shutdown.stop();
+        self.stop.send_replace(true);
+        let ended = async { while self.tasks.join_next().await.is_some() {} };
+        // Streams that do not end in time are aborted.
+        let _ = tokio::time::timeout(limit, ended).await;
+        self.tasks.shutdown().await;
+    }
+}
+
+/// Uses changed TLS files for new connections, until the node stops.
+async fn reload_tls(tls: Arc<NodeTls>, mut stops: watch::Receiver<bool>) {
+    let mut reported = None;
+    if let Some(expires_ms) = tls.certificate_expires_ms().filter(|ms| *ms <= now_ms()) {
+        let since = UNIX_EPOCH + Duration::from_millis(expires_ms.unsigned_abs());
+        let since = humantime::format_rfc3339_seconds(since);
+        tracing::error!(%since, "tls.crt has expired: clients cannot connect until it is replaced");
+    }
+    while tokio::time::timeout(TLS_RELOAD_INTERVAL, stops.wait_for(|stop| *stop)).await.is_err() {
+        let files = tls.clone();
+        // The disk can hang.
+        let reloaded = spawn_blocking(move || files.reload()).await;
+        let Ok(reloaded) = reloaded else { return };
+        match reloaded {
+            Ok(true) => tracing::info!("new connections use the changed TLS files"),
+            Ok(false) => {}
+            Err(error) => {
+                let error = error.to_string();
+                if reported.as_ref() != Some(&error) {
+                    tracing::error!(%error, "the former TLS files stay in use");
+                    reported = Some(error);
+                }
+                continue;
+            }
+        }
+        reported = None;
+    }
+}
+
+/// Serves the connections of Kafka clients until the node stops.
+async fn serve_kafka(
+    server: kafka::Server,
+    mut connections: mpsc::Receiver<grpc::KafkaConnection>,
+    stops: watch::Receiver<bool>,
+) {
+    let mut open = JoinSet::new();
+    let mut stopping = stops.clone();
+    let mut coordinating = std::pin::pin!(server.coordinate());
+    loop {
+        tokio::select! {
+            Some(connection) = connections.recv() => {
+                let grpc::KafkaConnection { stream, received, permit } = connection;
+                let server = server.clone();
+                let stops = stops.clone();
+                open.spawn(async move {
+                    server.serve(stream, received, permit.client.clone(), stops).await;
+                    drop(permit);
+                });
+            }
+            Some(_) = open.join_next(), if !open.is_empty() => {}
+            () = &mut coordinating => {}
+            _ = stopping.wait_for(|stop| *stop) => break,
+        }
+    }
+    // The connections end after their last responses.
+    server.stop_coordinating();
+    while open.join_next().await.is_some() {}
+}
+
+async fn serve_http(
+    listener: TcpListener,
+    limits: telemetry::http::Limits,
+    metrics: Arc<Metrics>,
+    is_ready: IsReady,
+    shutdown: Shutdown,
+) {
+    let is_ready = move || is_ready.borrow().clone();
+    let served = telemetry::http::serve(listener, limits, metrics, is_ready, shutdown);
+    if let Err(error) = served.await {
+        tracing::error!(%error, "the server of the metrics port failed");
+    }
+}

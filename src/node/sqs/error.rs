@@ -1,0 +1,167 @@
+//! Errors in the form of SQS.
+
+use http::StatusCode;
+use quipu_protocol::proto::error::{Effect, reason_of};
+use serde::Serialize;
+use tonic::{Code, Status};
+
+use super::query;
+
+/// The beginning of most codes.
+const PREFIX: &str = "AWS.SimpleQueueService.";
+
+/// The reason why a request failed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Fault {
+    pub(super) kind: FaultKind,
+    pub(super) message: String,
+}
+
+/// The kinds of errors that clients tell apart.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum FaultKind {
+    AccessDenied,
+    BatchEntryIdsNotDistinct,
+    BatchRequestTooLong,
+    EmptyBatchRequest,
+    InvalidAttributeName,
+    InvalidAttributeValue,
+    InvalidBatchEntryId,
+    InvalidParameterValue,
+    MessageNotInflight,
+    MissingParameter,
+    QueueDoesNotExist,
+    QueueNameExists,
+    ReceiptHandleIsInvalid,
+    /// The only kind after which clients repeat a request.
+    ServiceUnavailable,
+    TooManyEntriesInBatchRequest,
+    UnrecognizedClient,
+    UnsupportedOperation,
+}
+
+impl FaultKind {
+    /// Returns the name of the error, and its code in the older protocol, which boto3 shows.
+    fn names(self) -> (&'static str, String) {
+        let own = |name: &'static str| (name, format!("{PREFIX}{name}"));
+        let plain = |name: &'static str, code: &str| (name, code.to_owned());
+        match self {
+            Self::AccessDenied => plain("AccessDeniedException", "AccessDenied"),
+            Self::BatchEntryIdsNotDistinct => own("BatchEntryIdsNotDistinct"),
+            Self::BatchRequestTooLong => own("BatchRequestTooLong"),
+            Self::EmptyBatchRequest => own("EmptyBatchRequest"),
+            Self::InvalidAttributeName => plain("InvalidAttributeName", "InvalidAttributeName"),
+            Self::InvalidAttributeValue => plain("InvalidAttributeValue", "InvalidAttributeValue"),
+            Self::InvalidBatchEntryId => own("InvalidBatchEntryId"),
+            Self::InvalidParameterValue => {
+                plain("InvalidParameterValueException", "InvalidParameterValue")
+            }
+            Self::MessageNotInflight => own("MessageNotInflight"),
+            Self::MissingParameter => {
+                plain("MissingRequiredParameterException", "MissingParameter")
+            }
+            Self::QueueDoesNotExist => ("QueueDoesNotExist", format!("{PREFIX}NonExistentQueue")),
+            Self::QueueNameExists => plain("QueueNameExists", "QueueAlreadyExists"),
+            Self::ReceiptHandleIsInvalid => {
+                plain("ReceiptHandleIsInvalid", "ReceiptHandleIsInvalid")
+            }
+            Self::ServiceUnavailable => plain("ServiceUnavailable", "ServiceUnavailable"),
+            Self::TooManyEntriesInBatchRequest => own("TooManyEntriesInBatchRequest"),
+            Self::UnrecognizedClient => {
+                plain("UnrecognizedClientException", "InvalidClientTokenId")
+            }
+            Self::UnsupportedOperation => own("UnsupportedOperation"),
+        }
+    }
+
+    fn status(self) -> StatusCode {
+        match self {
+            Self::ServiceUnavailable => StatusCode::SERVICE_UNAVAILABLE,
+            Self::AccessDenied | Self::UnrecognizedClient => StatusCode::FORBIDDEN,
+            _ => StatusCode::BAD_REQUEST,
+        }
+    }
+}
+
+/// The entry of a batch that failed.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct FailedEntry {
+    id: String,
+    sender_fault: bool,
+    code: String,
+    message: String,
+}
+
+/// The body of a response to a request that failed, in JSON.
+#[derive(Debug, Serialize)]
+struct ErrorBody {
+    #[serde(rename = "__type")]
+    name: String,
+    message: String,
+}
+
+impl Fault {
+    pub(super) fn new(kind: FaultKind, message: impl Into<String>) -> Self {
+        Self { kind, message: message.into() }
+    }
+
+    /// A parameter has a value that is not allowed.
+    pub(super) fn value(name: &str, value: &str, expected: &str) -> Self {
+        let message = format!("value {value:?} for parameter {name} is invalid: use {expected}");
+        Self::new(FaultKind::InvalidParameterValue, message)
+    }
+
+    /// An attribute of a queue has a value that is not allowed.
+    pub(super) fn attribute(name: &str, value: &str, expected: &str) -> Self {
+        Self { kind: FaultKind::InvalidAttributeValue, ..Self::value(name, value, expected) }
+    }
+
+    pub(super) fn missing_queue(name: &str) -> Self {
+        let message = format!("the queue {name:?} does not exist");
+        Self::new(FaultKind::QueueDoesNotExist, message)
+    }
+
+    pub(super) fn into_entry(self, id: String) -> FailedEntry {
+        let (_, code) = self.kind.names();
+        let sender_fault = self.kind.status() != StatusCode::SERVICE_UNAVAILABLE;
+        FailedEntry { id, sender_fault, code, message: self.message }
+    }
+
+    /// Returns the status, the header `x-amzn-query-error` and the body of the response.
+    pub(super) fn into_response(
+        self,
+        is_xml: bool,
+        request_id: &str,
+    ) -> (StatusCode, String, Vec<u8>) {
+        let (name, code) = self.kind.names();
+        let status = self.kind.status();
+        let culprit = if status.is_server_error() { "Receiver" } else { "Sender" };
+        let body = if is_xml {
+            query::fail(culprit, &code, &self.message, request_id).into_bytes()
+        } else {
+            let name = format!("com.amazonaws.sqs#{name}");
+            let body = ErrorBody { name, message: self.message };
+            serde_json::to_vec(&body).expect("it has only text")
+        };
+        (status, format!("{code};{culprit}"), body)
+    }
+}
+
+impl From<Status> for Fault {
+    /// Clients repeat a call that had no effect or an unknown one. Then a message can be stored twice, as in SQS.
+    fn from(status: Status) -> Self {
+        let is_final = reason_of(&status).is_some_and(|reason| reason.effect() == Effect::Final);
+        let kind = match status.code() {
+            Code::NotFound => FaultKind::QueueDoesNotExist,
+            Code::PermissionDenied => FaultKind::AccessDenied,
+            Code::Unauthenticated => FaultKind::UnrecognizedClient,
+            Code::InvalidArgument | Code::OutOfRange => FaultKind::InvalidParameterValue,
+            Code::AlreadyExists => FaultKind::QueueNameExists,
+            Code::FailedPrecondition | Code::Unimplemented => FaultKind::UnsupportedOperation,
+            Code::ResourceExhausted if is_final => FaultKind::UnsupportedOperation,
+            _ => FaultKind::ServiceUnavailable,
+        };
+        Self::new(kind, status.message())
+    }
+}

@@ -1,0 +1,459 @@
+//! Requests about queues: create, find, change, empty and delete them.
+
+use std::collections::{BTreeMap, HashMap};
+
+use quipu_engine::group::subscription::reads_name;
+use quipu_protocol::proto::error::reason_of;
+use quipu_protocol::proto::v1 as api;
+use quipu_protocol::proto::v1::{ErrorReason, GroupMode, LogBoundary};
+use quipu_protocol::types::{CollectMap as _, now_ms};
+use serde::{Deserialize, Serialize};
+
+use super::error::{Fault, FaultKind};
+use super::settings::{self, CREATED, Changes, Settings, tag_key};
+use super::{Caller, Nothing, name_in, number};
+
+/// The end of the names of FIFO queues.
+pub(super) const FIFO: &str = ".fifo";
+const NAME_BYTES_MAX: usize = 80;
+/// Number of queues that a response lists.
+const LISTED_MAX: u32 = 1_000;
+/// Attributes that count messages.
+const COUNTS: [&str; 3] = [
+    "ApproximateNumberOfMessages",
+    "ApproximateNumberOfMessagesDelayed",
+    "ApproximateNumberOfMessagesNotVisible",
+];
+
+/// Names that clients can only read.
+const OTHERS: [&str; 7] = [
+    "All",
+    COUNTS[0],
+    COUNTS[1],
+    COUNTS[2],
+    "CreatedTimestamp",
+    "LastModifiedTimestamp",
+    "QueueArn",
+];
+
+/// A request that only names its queue.
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct OfQueue {
+    pub(super) queue_url: String,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct CreateQueue {
+    queue_name: String,
+    #[serde(default)]
+    attributes: BTreeMap<String, String>,
+    #[serde(default, rename = "tags", alias = "Tags")]
+    tags: BTreeMap<String, String>,
+}
+
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct QueueUrl {
+    queue_url: String,
+}
+
+/// Creates a queue and a topic of the same name. A topic that another client has created stays as it is, and its queue
+/// begins at its end: a new queue is empty.
+pub(super) async fn create(caller: &Caller, request: CreateQueue) -> Result<QueueUrl, Fault> {
+    let name = request.queue_name;
+    let is_fifo = check_name(&name)?;
+    if is_fifo != request.attributes.get("FifoQueue").is_some_and(|value| value == "true") {
+        let message = format!(
+            "the queue {name:?} needs a name that ends in {FIFO}, and FifoQueue=true, or neither"
+        );
+        return Err(Fault::new(FaultKind::InvalidParameterValue, message));
+    }
+    let changes = Changes::of(request.attributes, is_fifo)?;
+    check_dead_letter_queue(caller, &changes, is_fifo).await?;
+    let url = QueueUrl { queue_url: caller.url(&name) };
+    let max_attempts = changes.max_attempts_or_default();
+    let queue = match describe(caller, &name).await {
+        // A topic of its name would get messages that the queue does not deliver.
+        Ok(queue) if !queue.topics.contains(&name) => return Ok(url),
+        Ok(queue) => Some(queue),
+        Err(Fault { kind: FaultKind::QueueDoesNotExist, .. }) => None,
+        Err(fault) => return Err(fault),
+    };
+    let mut config = changes.set.clone();
+    config.extend(settings::tags(request.tags, &BTreeMap::new())?);
+    config.insert("retention".to_owned(), "consumed".to_owned());
+    config.insert(CREATED.to_owned(), (now_ms() / 1_000).to_string());
+    let topic = api::CreateTopicRequest {
+        name: name.clone(),
+        partition_count: 1,
+        config,
+        ..api::CreateTopicRequest::default()
+    };
+    let mut start = LogBoundary::Earliest;
+    match caller.call(topic).await {
+        Ok(_) => {}
+        Err(status) if reason_of(&status) == Some(ErrorReason::TopicExists) => {
+            let state = caller.metadata();
+            let known = Settings(state.topic_named(&name));
+            if !known.is_created_here() {
+                start = LogBoundary::Latest;
+            }
+            if !known.include(&changes.set) {
+                if known.is_created_here() || queue.is_some() {
+                    let message = format!("the queue {name:?} exists with other attributes");
+                    return Err(Fault::new(FaultKind::QueueNameExists, message));
+                }
+                alter(caller, &name, changes.set, Vec::new()).await?;
+            }
+        }
+        Err(status) => return Err(status.into()),
+    }
+    let mode = if is_fifo { GroupMode::KeyedQueue } else { GroupMode::Queue };
+    let spec = api::offset_spec::Spec::Boundary(start.into());
+    let group = api::CreateGroupRequest {
+        topics: vec![name.clone()],
+        name,
+        mode: mode.into(),
+        start: Some(api::OffsetSpec { spec: Some(spec), ..api::OffsetSpec::default() }),
+        max_attempts,
+        ..api::CreateGroupRequest::default()
+    };
+    match caller.call(group).await {
+        Err(status) if reason_of(&status) != Some(ErrorReason::GroupExists) => Err(status.into()),
+        _ => Ok(url),
+    }
+}
+
+/// Checks that the queue for dead letters exists. The error of a wrong name would otherwise be found with the first failure.
+async fn check_dead_letter_queue(
+    caller: &Caller,
+    changes: &Changes,
+    is_fifo: bool,
+) -> Result<(), Fault> {
+    let Some(target) = &changes.dead_letter_queue else { return Ok(()) };
+    let reason = match describe(caller, target).await {
+        Err(Fault { kind: FaultKind::QueueDoesNotExist, .. }) => "does not exist: create it first",
+        _ if is_fifo != target.ends_with(FIFO) => {
+            "is of the other kind: use two FIFO queues or none"
+        }
+        _ => return Ok(()),
+    };
+    let message = format!("the dead-letter queue {target:?} {reason}");
+    Err(Fault::new(FaultKind::InvalidParameterValue, message))
+}
+
+/// Returns true for a FIFO queue.
+fn check_name(name: &str) -> Result<bool, Fault> {
+    let stem = name.strip_suffix(FIFO).unwrap_or(name);
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '-');
+    if stem.is_empty() || name.len() > NAME_BYTES_MAX || !stem.chars().all(is_plain) {
+        let expected = format!("1 to {NAME_BYTES_MAX} of A-Z a-z 0-9 _ -");
+        return Err(Fault::value("QueueName", name, &expected));
+    }
+    Ok(stem.len() < name.len())
+}
+
+/// Returns a queue.
+pub(super) async fn describe(caller: &Caller, name: &str) -> Result<api::Group, Fault> {
+    let request = api::DescribeGroupRequest {
+        group: name.to_owned(),
+        ..api::DescribeGroupRequest::default()
+    };
+    let group = caller.call(request).await?.group.unwrap_or_default();
+    match group.mode() {
+        GroupMode::Queue | GroupMode::KeyedQueue => Ok(group),
+        _ => {
+            let message =
+                format!("{name:?} is a consumer group that is no queue: use another name");
+            Err(Fault::new(FaultKind::UnsupportedOperation, message))
+        }
+    }
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct GetQueueUrl {
+    queue_name: String,
+}
+
+/// A client that only sends messages needs no queue of the name of its topic.
+pub(super) async fn url(caller: &Caller, request: GetQueueUrl) -> Result<QueueUrl, Fault> {
+    let name = request.queue_name;
+    match describe(caller, &name).await {
+        Err(Fault {
+            kind: FaultKind::QueueDoesNotExist | FaultKind::UnsupportedOperation, ..
+        }) => {
+            let topic = api::DescribeTopicRequest { name: name.clone(), id: String::new() };
+            caller.call(topic).await.map_err(|status| missing(status, &name))?;
+        }
+        found => drop(found?),
+    }
+    Ok(QueueUrl { queue_url: caller.url(&name) })
+}
+
+/// Returns the error of a call about a queue. The clients know no topics and groups.
+pub(super) fn missing(status: tonic::Status, name: &str) -> Fault {
+    match Fault::from(status) {
+        Fault { kind: FaultKind::QueueDoesNotExist, .. } => Fault::missing_queue(name),
+        fault => fault,
+    }
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct ListQueues {
+    #[serde(default)]
+    queue_name_prefix: String,
+    #[serde(default, deserialize_with = "number")]
+    max_results: Option<u32>,
+    #[serde(default)]
+    next_token: String,
+}
+
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct QueueUrls {
+    queue_urls: Vec<String>,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    next_token: String,
+}
+
+pub(super) async fn list(caller: &Caller, request: ListQueues) -> Result<QueueUrls, Fault> {
+    let request = api::ListGroupsRequest {
+        prefix: request.queue_name_prefix,
+        page_size: request.max_results.unwrap_or(LISTED_MAX).min(LISTED_MAX),
+        page_token: request.next_token,
+    };
+    let listed = caller.call(request).await?;
+    let is_queue = |group: &&api::GroupSummary| {
+        matches!(group.mode(), GroupMode::Queue | GroupMode::KeyedQueue)
+    };
+    let queues = listed.groups.iter().filter(is_queue);
+    let queue_urls = queues.map(|group| caller.url(&group.name)).collect();
+    Ok(QueueUrls { queue_urls, next_token: listed.next_page_token })
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct GetAttributes {
+    queue_url: String,
+    #[serde(default)]
+    attribute_names: Vec<String>,
+}
+
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct QueueAttributes {
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    attributes: BTreeMap<String, String>,
+}
+
+pub(super) async fn attributes(
+    caller: &Caller,
+    request: GetAttributes,
+) -> Result<QueueAttributes, Fault> {
+    let name = name_in(&request.queue_url)?;
+    settings::check_names(&request.attribute_names, &OTHERS)?;
+    let is_selected = |name: &str| {
+        request.attribute_names.iter().any(|selected| selected == "All" || selected == name)
+    };
+    let mut attributes = if COUNTS.into_iter().any(is_selected) {
+        count(caller, name).await?
+    } else {
+        describe(caller, name).await?;
+        BTreeMap::new()
+    };
+    attributes.extend(Settings(caller.metadata().topic_named(name)).shown());
+    attributes.insert("QueueArn".to_owned(), caller.arn(name));
+    // The time of changes is not known.
+    if let Some(created) = attributes.get("CreatedTimestamp").cloned() {
+        attributes.insert("LastModifiedTimestamp".to_owned(), created);
+    }
+    attributes.retain(|name, _| is_selected(name));
+    Ok(QueueAttributes { attributes })
+}
+
+/// Counts the messages of a queue, and the dead letters that it shows.
+async fn count(caller: &Caller, name: &str) -> Result<BTreeMap<String, String>, Fault> {
+    let mut counts = [0; 3];
+    for offset in offsets(caller, name).await? {
+        let leased = offset.leased.unwrap_or(0);
+        counts[0] += offset.lag.saturating_sub(leased);
+        counts[1] += offset.delayed.unwrap_or(0);
+        counts[2] += leased;
+    }
+    for source in caller.sources_of(name) {
+        let letters = offsets(caller, &source).await?.into_iter();
+        counts[0] += letters.map(|offset| offset.dead_letters.unwrap_or(0)).sum::<u64>();
+    }
+    let named = COUNTS.into_iter().zip(counts);
+    Ok(named.map(|(name, count)| (name.to_owned(), count.to_string())).collect_map())
+}
+
+/// Returns the progress of a queue in each partition.
+async fn offsets(caller: &Caller, name: &str) -> Result<Vec<api::GroupOffset>, Fault> {
+    let mut request =
+        api::FetchOffsetsRequest { group: name.to_owned(), ..api::FetchOffsetsRequest::default() };
+    let mut offsets = Vec::new();
+    loop {
+        let found = caller.call(request.clone()).await.map_err(|status| missing(status, name))?;
+        offsets.extend(found.offsets);
+        if found.next_page_token.is_empty() {
+            return Ok(offsets);
+        }
+        request.page_token = found.next_page_token;
+    }
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct SetAttributes {
+    queue_url: String,
+    attributes: BTreeMap<String, String>,
+}
+
+pub(super) async fn set_attributes(
+    caller: &Caller,
+    request: SetAttributes,
+) -> Result<Nothing, Fault> {
+    let name = name_in(&request.queue_url)?;
+    let is_fifo = name.ends_with(FIFO);
+    let changes = Changes::of(request.attributes, is_fifo)?;
+    check_dead_letter_queue(caller, &changes, is_fifo).await?;
+    let Changes { set, reset, max_attempts, .. } = changes;
+    alter(caller, name, set, reset).await?;
+    if max_attempts.is_some() {
+        let request = api::AlterGroupRequest {
+            group: name.to_owned(),
+            max_attempts,
+            ..api::AlterGroupRequest::default()
+        };
+        caller.call(request).await.map_err(|status| missing(status, name))?;
+    }
+    Ok(Nothing {})
+}
+
+/// Changes the configuration of the topic of a queue.
+async fn alter(
+    caller: &Caller,
+    name: &str,
+    set: HashMap<String, String>,
+    reset: Vec<String>,
+) -> Result<Nothing, Fault> {
+    let request = api::AlterTopicRequest { name: name.to_owned(), set, reset };
+    match caller.call(request).await {
+        Err(status) if reason_of(&status) == Some(ErrorReason::UnknownTopic) => {
+            describe(caller, name).await?;
+            let message = format!(
+                "the queue {name:?} has no topic of its name, which would have its attributes: \
+                 see `quipu group describe {name}`"
+            );
+            Err(Fault::new(FaultKind::UnsupportedOperation, message))
+        }
+        altered => Ok(altered.map(|_| Nothing {})?),
+    }
+}
+
+/// Deletes a queue. Also deletes its topic if a client of SQS has created it, and no other group reads it.
+pub(super) async fn delete(caller: &Caller, request: OfQueue) -> Result<Nothing, Fault> {
+    let name = name_in(&request.queue_url)?;
+    // A group that is no queue must stay. If the queue is missing, an earlier attempt can have left its topic.
+    match describe(caller, name).await {
+        Ok(_) | Err(Fault { kind: FaultKind::QueueDoesNotExist, .. }) => {}
+        Err(fault) => return Err(fault),
+    }
+    let group = api::DeleteGroupRequest { group: name.to_owned(), force: true };
+    let deleted = caller.call(group).await;
+    let state = caller.metadata();
+    let is_read = state.groups().iter().any(|group| group.name != name && reads_name(group, name));
+    let topic = state
+        .topic_named(name)
+        .filter(|_| !is_read)
+        .filter(|topic| Settings(Some(topic)).is_created_here());
+    match (deleted, topic) {
+        (Err(status), topic)
+            if reason_of(&status) != Some(ErrorReason::UnknownGroup) || topic.is_none() =>
+        {
+            Err(missing(status, name))
+        }
+        (_, Some(topic)) => {
+            let id = topic.id.uuid().to_string();
+            caller.call(api::DeleteTopicRequest { name: name.to_owned(), id }).await?;
+            Ok(Nothing {})
+        }
+        (_, None) => Ok(Nothing {}),
+    }
+}
+
+/// Finishes all messages of a queue, and the dead letters that it shows.
+pub(super) async fn purge(caller: &Caller, request: OfQueue) -> Result<Nothing, Fault> {
+    let name = name_in(&request.queue_url)?;
+    describe(caller, name).await?;
+    for source in caller.sources_of(name) {
+        let filter = api::FailedRecordFilter { group: source, ..Default::default() };
+        caller.call(api::DropRecordsRequest { filter: Some(filter), ..Default::default() }).await?;
+    }
+    let spec = api::offset_spec::Spec::Boundary(LogBoundary::Latest.into());
+    let mut request = api::ResetOffsetsRequest {
+        group: name.to_owned(),
+        target: Some(api::OffsetSpec { spec: Some(spec), ..api::OffsetSpec::default() }),
+        ..api::ResetOffsetsRequest::default()
+    };
+    loop {
+        let reset = caller.call(request.clone()).await.map_err(|status| missing(status, name))?;
+        if let Some(error) = reset.resets.into_iter().find_map(|reset| reset.error) {
+            return Err(Fault::new(FaultKind::ServiceUnavailable, error.message));
+        }
+        if reset.next_page_token.is_empty() {
+            return Ok(Nothing {});
+        }
+        request.page_token = reset.next_page_token;
+    }
+}
+
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct Tags {
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    tags: BTreeMap<String, String>,
+}
+
+pub(super) async fn list_tags(caller: &Caller, request: OfQueue) -> Result<Tags, Fault> {
+    let name = name_in(&request.queue_url)?;
+    describe(caller, name).await?;
+    Ok(Tags { tags: Settings(caller.metadata().topic_named(name)).tags() })
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct TagQueue {
+    queue_url: String,
+    tags: BTreeMap<String, String>,
+}
+
+pub(super) async fn tag(caller: &Caller, request: TagQueue) -> Result<Nothing, Fault> {
+    let name = name_in(&request.queue_url)?;
+    if request.tags.is_empty() {
+        return Err(Fault::new(FaultKind::MissingParameter, "the request has no Tags"));
+    }
+    let before = Settings(caller.metadata().topic_named(name)).tags();
+    alter(caller, name, settings::tags(request.tags, &before)?, Vec::new()).await
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct UntagQueue {
+    queue_url: String,
+    tag_keys: Vec<String>,
+}
+
+pub(super) async fn untag(caller: &Caller, request: UntagQueue) -> Result<Nothing, Fault> {
+    let name = name_in(&request.queue_url)?;
+    if request.tag_keys.is_empty() {
+        return Err(Fault::new(FaultKind::MissingParameter, "the request has no TagKeys"));
+    }
+    let reset = request.tag_keys.iter().map(|key| tag_key(key)).collect();
+    alter(caller, name, HashMap::new(), reset).await
+}

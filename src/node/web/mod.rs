@@ -1,0 +1,203 @@
+//! HTTP on the port for clients: calls as JSON, records, and the console.
+//!
+//! | file | purpose |
+//! |---|---|
+//! | `connect` | the Connect protocol: calls with one request and one response |
+//! | `call` | makes such a call in the same process |
+//! | `json` | messages as JSON |
+//! | `records` | stores and reads records |
+//! | `reader` | writes records as lines, or as events for browsers |
+//! | `query` | the parameters in an address |
+//! | `files` | the files of the console |
+//! | `origin` | refuses requests of other websites |
+//!
+//! # Invariants
+//! * **Every access to data is a gRPC call** that `call` makes for the client. So the permissions, limits, counters and
+//!   forwarding of [`crate::grpc`] apply, and this module checks none of them.
+
+mod call;
+mod connect;
+mod files;
+mod json;
+mod origin;
+mod query;
+mod reader;
+mod records;
+
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::sync::Arc;
+
+use axum::Router;
+use bytes::{Bytes, BytesMut};
+use http::header::{CONTENT_TYPE, HOST, HeaderName, HeaderValue, LOCATION, X_CONTENT_TYPE_OPTIONS};
+use http::{Method, Request, Response, StatusCode};
+use http_body::Body as _;
+use quipu_engine::telemetry::MEDIA_TYPE;
+use quipu_protocol::proto::stream::{Client, Share};
+use quipu_protocol::proto::v1::GetMetricsRequest;
+use tokio::sync::Semaphore;
+use tonic::Status;
+use tonic::body::Body;
+use tower::Service as _;
+
+pub(crate) use self::call::{Port, unary};
+use crate::api::{Context, Error};
+
+/// The header that names the websites that may use a response.
+const CROSS_ORIGIN_RESOURCE_POLICY: HeaderName =
+    HeaderName::from_static("cross-origin-resource-policy");
+/// The beginning of the paths of calls.
+const CALLS: &str = "/quipu.v1.";
+/// The beginning of the paths of records.
+const TOPICS: &str = "/topics/";
+/// Number of readers that search for a text at a time. Others wait, so that searches leave the processor to other calls.
+const SEARCHES_MAX: usize = 2;
+
+/// Answers HTTP requests. A cheap clone.
+#[derive(Debug, Clone)]
+pub struct Web {
+    /// `/healthz` and `/readyz`, as on the port for metrics.
+    probes: Router,
+    needs_token: bool,
+    /// Permits for readers that search.
+    searches: Arc<Semaphore>,
+}
+
+/// The connection that a request came from.
+#[derive(Debug)]
+pub(crate) struct Source {
+    /// The account of the client.
+    pub client: Client,
+    /// True if the node accepts no calls from it, because it does not use TLS.
+    pub lacks_tls: bool,
+    /// The node, once it runs.
+    pub node: Option<Context>,
+}
+
+impl Source {
+    /// Returns true for the host in the address of a node.
+    fn is_node(&self, name: &str) -> bool {
+        let Some(state) = &self.node else { return false };
+        let has_name =
+            |address: &str| address.rsplit_once(':').is_some_and(|(host, _)| host == name);
+        state.node().state().nodes().any(|node| has_name(&node.address))
+    }
+}
+
+impl Web {
+    /// `probes` serves `/healthz` and `/readyz`. `needs_token` is true if the cluster has users.
+    pub fn new(probes: Router, needs_token: bool) -> Self {
+        Self { probes, needs_token, searches: Arc::new(Semaphore::new(SEARCHES_MAX)) }
+    }
+
+    /// Returns the reason why a request is refused that another website may have made a browser send.
+    pub(crate) fn refusal(&self, from: &Source, request: &Request<Body>) -> Option<String> {
+        let is_node = (!self.needs_token).then_some(|name: &str| from.is_node(name));
+        origin::refusal(request, is_node)
+    }
+
+    /// Answers a request. `port` serves the gRPC calls that this needs.
+    pub(crate) async fn answer(
+        self,
+        port: Port,
+        from: Source,
+        mut request: Request<Body>,
+    ) -> Response<Body> {
+        let is_head = request.method() == Method::HEAD;
+        if is_head {
+            *request.method_mut() = Method::GET;
+        }
+        let mut response = self.serve(port, from, request).await;
+        // Other websites cannot embed a response, or run it as a script.
+        let policies = [
+            (CROSS_ORIGIN_RESOURCE_POLICY, HeaderValue::from_static("same-origin")),
+            (X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff")),
+        ];
+        response.headers_mut().extend(policies);
+        if is_head { response.map(|_| Body::empty()) } else { response }
+    }
+
+    async fn serve(mut self, port: Port, from: Source, request: Request<Body>) -> Response<Body> {
+        let is_read = request.method() == Method::GET;
+        if from.lacks_tls && is_read {
+            return redirect_to_tls(&request);
+        }
+        if let Some(reason) = self.refusal(&from, &request) {
+            return connect::fail(&Status::permission_denied(reason));
+        }
+        let path = request.uri().path();
+        if path.starts_with(CALLS) {
+            return connect::answer(port, from.client, request).await;
+        }
+        if let Some(topic) = path.strip_prefix(TOPICS) {
+            let topic = query::decode(topic);
+            return records::answer(port, from.client, topic, self.searches, request).await;
+        }
+        if !is_read {
+            let text = "only GET is possible at this address\n";
+            return respond(StatusCode::METHOD_NOT_ALLOWED, "text/plain", text);
+        }
+        match path {
+            "/healthz" | "/readyz" => self.probe(request).await,
+            "/metrics" => {
+                let (head, _) = request.into_parts();
+                match call::unary(port, &head, GetMetricsRequest::default()).await {
+                    Ok(metrics) => respond(StatusCode::OK, MEDIA_TYPE, metrics.text),
+                    Err(status) => connect::fail(&status),
+                }
+            }
+            path => files::answer(path),
+        }
+    }
+
+    async fn probe(&mut self, request: Request<Body>) -> Response<Body> {
+        let Ok(response) = self.probes.call(request).await;
+        response.map(Body::new)
+    }
+}
+
+fn redirect_to_tls(request: &Request<Body>) -> Response<Body> {
+    let host = request
+        .headers()
+        .get(HOST)
+        .and_then(|host| host.to_str().ok())
+        .or_else(|| Some(request.uri().authority()?.as_str()))
+        .unwrap_or_default();
+    let path = request.uri().path_and_query().map_or("/", |path| path.as_str());
+    let mut response = respond(StatusCode::PERMANENT_REDIRECT, "text/plain", "use https\n");
+    if let Ok(address) = HeaderValue::try_from(format!("https://{host}{path}")) {
+        response.headers_mut().insert(LOCATION, address);
+    }
+    response
+}
+
+/// Receives a body of at most `bytes_max` bytes. The share counts them for the client.
+pub(crate) async fn receive(
+    mut body: Body,
+    client: &Client,
+    bytes_max: usize,
+) -> Result<(Bytes, Share), Error> {
+    let mut share = client.share();
+    let mut received = BytesMut::new();
+    while let Some(frame) = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await {
+        let Ok(bytes) = frame?.into_data() else { continue };
+        if received.len() + bytes.len() > bytes_max {
+            return Err(Error::RequestTooLarge { max: bytes_max as u64 });
+        }
+        received.extend_from_slice(&bytes);
+        share.set_roughly(received.len());
+    }
+    Ok((received.freeze(), share))
+}
+
+pub(crate) fn respond(
+    status: StatusCode,
+    media_type: &'static str,
+    content: impl Into<Bytes>,
+) -> Response<Body> {
+    let mut response = Response::new(Body::new(axum::body::Body::from(content.into())));
+    *response.status_mut() = status;
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(media_type));
+    response
+}

@@ -1,0 +1,442 @@
+//! The certificates of a node, and its side of connections.
+
+use std::collections::HashMap;
+use std::fmt;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, RwLock};
+use std::time::{Duration, UNIX_EPOCH};
+
+use rcgen::{
+    CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, Issuer, KeyPair,
+    PKCS_ECDSA_P256_SHA256, date_time_ymd,
+};
+use rustls::client::verify_server_name;
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName};
+use rustls::server::{ClientHello, ParsedCertificate, ResolvesServerCert, WebPkiClientVerifier};
+use rustls::sign::CertifiedKey;
+use rustls::{ClientConfig, RootCertStore, ServerConfig};
+use tokio::net::TcpStream;
+use tokio_rustls::TlsAcceptor;
+use tokio_util::either::Either;
+
+use super::connect::Tls;
+use super::expiry::expiry_ms;
+use super::files::{Files, authority, exposed, invalid};
+use super::{HTTP1, HTTP2, Stream, TlsError, Token, TokenHash, provider};
+use crate::types::now_ms;
+
+/// The name in the certificates that nodes show to each other. The cluster key is what counts.
+const PEER_NAME: &str = "quipu-node";
+/// Number of certificates that a node keeps. Clients choose the names, so there could be any number.
+const CERTIFICATES_MAX: usize = 1_000;
+
+/// The TLS part of a node's configuration.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct TlsConfig {
+    /// The directory with the files; `None` for a node without TLS.
+    pub dir: Option<PathBuf>,
+    /// The connections that the node accepts.
+    pub mode: TlsMode,
+}
+
+/// The connections that a node accepts.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum TlsMode {
+    /// With files: TLS only. Without files: connections of the same machine.
+    #[default]
+    Required,
+    /// Also connections without TLS, while a running cluster changes to TLS.
+    Optional,
+    /// Connections without TLS from everywhere. There are no files.
+    Off,
+}
+
+/// The TLS files of a node, and what it made of them.
+pub struct NodeTls {
+    dir: PathBuf,
+    is_optional: bool,
+    /// The address in `advertise`, if it is no name.
+    advertised: Option<IpAddr>,
+    current: RwLock<Arc<Certificates>>,
+    to_peers: Tls,
+    /// Changed files that are not used yet. Locked while the disk is read.
+    found: Mutex<Option<Files>>,
+    /// The reason why changed files are not used.
+    reload_error: Mutex<Option<TlsError>>,
+}
+
+impl fmt::Debug for NodeTls {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("NodeTls").field("dir", &self.dir).finish_non_exhaustive()
+    }
+}
+
+impl NodeTls {
+    /// Reads the files of a node that clients reach at `advertise`. Returns `None` for a node without
+    /// TLS.
+    ///
+    /// # Errors
+    /// [`TlsError`] if a file is missing or not valid.
+    pub fn open(config: &TlsConfig, advertise: &str) -> Result<Option<Self>, TlsError> {
+        let Some(dir) = config.dir.clone() else { return Ok(None) };
+        let (current, to_peers) = Certificates::new(Files::read(&dir)?)?;
+        // Containers often mount files with such permissions, so the node starts all the same.
+        for path in exposed(&dir) {
+            tracing::warn!(path = %path.display(), "all users of this machine can read a secret");
+        }
+        let is_optional = config.mode == TlsMode::Optional;
+        let host = advertise.rsplit_once(':').map_or(advertise, |(host, _)| host);
+        let to_peers = Tls {
+            name: Some(ServerName::try_from(PEER_NAME).expect("it is a valid name")),
+            is_optional,
+            ..Tls::new(to_peers)
+        };
+        Ok(Some(Self {
+            dir,
+            is_optional,
+            advertised: host.trim_matches(['[', ']']).parse().ok(),
+            current: RwLock::new(Arc::new(current)),
+            to_peers,
+            found: Mutex::default(),
+            reload_error: Mutex::default(),
+        }))
+    }
+
+    /// Returns true if the node also accepts connections without TLS.
+    pub fn is_optional(&self) -> bool {
+        self.is_optional
+    }
+
+    /// Returns true for the hash of the token that may do everything.
+    pub fn is_admin(&self, token: &TokenHash) -> bool {
+        self.current().admin.is_some_and(|admin| token.is(admin.bytes()))
+    }
+
+    /// Returns the side that connects to other nodes.
+    pub fn to_peers(&self) -> &Tls {
+        &self.to_peers
+    }
+
+    /// Returns the time at which the certificate in `tls.crt` expires, in milliseconds since 1970. `None`
+    /// without this file.
+    pub fn certificate_expires_ms(&self) -> Option<i64> {
+        self.current().expires_ms
+    }
+
+    /// Returns the reason why the node does not use the files in its directory, but the former ones.
+    pub fn reload_error(&self) -> Option<TlsError> {
+        self.reload_error.lock().expect("no thread panics with the lock").clone()
+    }
+
+    /// Reads the files again. Uses changed ones for new connections, and returns true then.
+    ///
+    /// Other programs can be writing the files. So changes count when two calls in a row have found the same.
+    ///
+    /// # Errors
+    /// [`TlsError`] if a file is missing or not valid. The node continues with the former ones.
+    pub fn reload(&self) -> Result<bool, TlsError> {
+        let mut found = self.found.lock().expect("no thread panics with the lock");
+        let reloaded = self.use_changes(&mut found);
+        let error = reloaded.as_ref().err().cloned();
+        *self.reload_error.lock().expect("no thread panics with the lock") = error;
+        reloaded
+    }
+
+    fn use_changes(&self, found: &mut Option<Files>) -> Result<bool, TlsError> {
+        let files = Files::read(&self.dir)?;
+        let former = self.current();
+        if files == former.files {
+            *found = None;
+            return Ok(false);
+        }
+        if found.as_ref() != Some(&files) {
+            *found = Some(files);
+            return Ok(false);
+        }
+        let is_other_certificate = files.certificate != former.files.certificate;
+        let (current, to_peers) = Certificates::new(files)?;
+        if let Some(expired) =
+            current.expires_ms.filter(|ms| is_other_certificate && *ms <= now_ms())
+        {
+            let since = UNIX_EPOCH + Duration::from_millis(expired.unsigned_abs());
+            let since = humantime::format_rfc3339_seconds(since);
+            return Err(TlsError(format!("tls.crt has expired at {since}")));
+        }
+        *found = None;
+        *self.current.write().expect("no thread panics with the lock") = Arc::new(current);
+        let mut config = self.to_peers.config.write().expect("no thread panics with the lock");
+        *config = Tls::new(to_peers).config.read().expect("it is new").clone();
+        Ok(true)
+    }
+
+    fn current(&self) -> Arc<Certificates> {
+        self.current.read().expect("no thread panics with the lock").clone()
+    }
+
+    /// Makes the handshake with a client.
+    pub async fn accept_client(&self, stream: TcpStream) -> io::Result<Stream> {
+        let certificates = self.current();
+        let mut config = certificates.for_clients.clone();
+        let address = stream.local_addr()?.ip().to_canonical();
+        let loopback = [IpAddr::from(Ipv4Addr::LOCALHOST), Ipv6Addr::LOCALHOST.into()];
+        let addresses = [address].into_iter().chain(self.advertised).chain(loopback).collect();
+        config.cert_resolver = Arc::new(Resolver { certificates, addresses });
+        accept(config.into(), stream).await
+    }
+
+    /// Makes the handshake with another node, which must have the cluster key.
+    pub async fn accept_peer(&self, stream: TcpStream) -> io::Result<Stream> {
+        let config = self.current().for_peers.clone();
+        accept(config, stream).await
+    }
+}
+
+async fn accept(config: Arc<ServerConfig>, stream: TcpStream) -> io::Result<Stream> {
+    Ok(Either::Right(Box::new(TlsAcceptor::from(config).accept(stream).await?.into())))
+}
+
+/// The certificates of a node, made of one state of its files.
+struct Certificates {
+    files: Files,
+    /// The hash of the token for administrators.
+    admin: Option<TokenHash>,
+    issuer: Issuer<'static, KeyPair>,
+    /// The key of all certificates that the node issues to itself.
+    key: KeyPair,
+    /// The certificate in `tls.crt`, if there is one.
+    given: Option<Arc<CertifiedKey>>,
+    /// The time at which it or one of its authorities expires, in milliseconds since 1970.
+    expires_ms: Option<i64>,
+    /// The issued certificates by name. Addresses are separated by commas.
+    issued: Mutex<HashMap<String, Arc<CertifiedKey>>>,
+    /// Without a resolver for certificates.
+    for_clients: ServerConfig,
+    for_peers: Arc<ServerConfig>,
+}
+
+impl Certificates {
+    /// Also returns the configuration for connections to other nodes.
+    fn new(files: Files) -> Result<(Self, ClientConfig), TlsError> {
+        let issuers = files.issuers()?;
+        let mut roots = RootCertStore::empty();
+        for issuer in &issuers {
+            let certificate = authority(issuer.key())
+                .self_signed(issuer.key())
+                .map_err(invalid("cluster.key"))?;
+            roots.add(certificate.der().clone()).map_err(invalid("cluster.key"))?;
+        }
+        let roots = Arc::new(roots);
+        let given = files
+            .certificate
+            .as_ref()
+            .map(|(chain, key)| certified(chain, key))
+            .transpose()?
+            .map(Arc::new);
+        let issuer = issuers.into_iter().next().expect("there is at least one key");
+        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(invalid("a new key"))?;
+        let own = issue(&issuer, &key, &[PEER_NAME.to_owned()])?;
+
+        let verifier = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider());
+        let verifier = verifier.build().map_err(invalid("cluster.key"))?;
+        let for_peers = server_config().with_client_cert_verifier(verifier);
+        let for_peers = for_peers.with_single_cert(vec![own.clone()], der(&key));
+        let for_peers = with_protocols(for_peers.map_err(invalid("cluster.key"))?, &[HTTP2]);
+        let no_certificate = Arc::new(rustls::server::ResolvesServerCertUsingSni::new());
+        let for_clients = server_config().with_no_client_auth().with_cert_resolver(no_certificate);
+
+        let to_peers = ClientConfig::builder_with_provider(provider())
+            .with_protocol_versions(&[&rustls::version::TLS13])
+            .expect("the provider supports TLS 1.3")
+            .with_root_certificates(roots)
+            .with_client_auth_cert(vec![own], der(&key))
+            .map_err(invalid("cluster.key"))?;
+        let certificates = Self {
+            admin: files.admin.as_ref().map(Token::hash),
+            files,
+            issuer,
+            key,
+            expires_ms: given
+                .as_ref()
+                .and_then(|given| given.cert.iter().filter_map(expiry_ms).min()),
+            given,
+            issued: Mutex::default(),
+            for_clients: with_protocols(for_clients, &[HTTP2, HTTP1]),
+            for_peers: Arc::new(for_peers),
+        };
+        Ok((certificates, to_peers))
+    }
+
+    /// Returns the certificate in the files if it is valid for a name.
+    fn given_for(&self, name: &str) -> Option<Arc<CertifiedKey>> {
+        let given = self.given.as_ref()?;
+        let certificate = ParsedCertificate::try_from(given.end_entity_cert().ok()?).ok()?;
+        verify_server_name(&certificate, &ServerName::try_from(name).ok()?).ok()?;
+        Some(given.clone())
+    }
+
+    /// Returns a certificate that the node issues to itself for a name or for addresses.
+    fn issued_for(&self, names: &[String]) -> Option<Arc<CertifiedKey>> {
+        let mut issued = self.issued.lock().expect("no thread panics with the lock");
+        let id = names.join(",");
+        if let Some(certificate) = issued.get(&id) {
+            return Some(certificate.clone());
+        }
+        let certificate = issue(&self.issuer, &self.key, names).ok()?;
+        let key = provider().key_provider.load_private_key(der(&self.key)).ok()?;
+        let certificate = Arc::new(CertifiedKey::new(vec![certificate], key));
+        if issued.len() >= CERTIFICATES_MAX {
+            issued.clear();
+        }
+        issued.insert(id, certificate.clone());
+        Some(certificate)
+    }
+}
+
+fn server_config() -> rustls::ConfigBuilder<ServerConfig, rustls::WantsVerifier> {
+    ServerConfig::builder_with_provider(provider())
+        .with_protocol_versions(&[&rustls::version::TLS13])
+        .expect("the provider supports TLS 1.3")
+}
+
+/// Sets the protocols that the node accepts, the preferred one first.
+fn with_protocols(mut config: ServerConfig, protocols: &[&[u8]]) -> ServerConfig {
+    config.alpn_protocols = protocols.iter().map(|name| name.to_vec()).collect();
+    config
+}
+
+fn der(key: &KeyPair) -> PrivateKeyDer<'static> {
+    PrivatePkcs8KeyDer::from(key.serialize_der()).into()
+}
+
+/// Reads a certificate of another authority.
+fn certified(chain: &[u8], key: &[u8]) -> Result<CertifiedKey, TlsError> {
+    let chain = CertificateDer::pem_slice_iter(chain)
+        .collect::<Result<Vec<_>, _>>()
+        .map_err(invalid("tls.crt"))?;
+    if chain.is_empty() {
+        return Err(TlsError("tls.crt contains no certificate".to_owned()));
+    }
+    let key = PrivateKeyDer::from_pem_slice(key).map_err(invalid("tls.key"))?;
+    CertifiedKey::from_der(chain, key, &provider())
+        .map_err(|error| TlsError(format!("tls.crt and tls.key do not fit: {error}")))
+}
+
+/// Issues a certificate for names and addresses. It never expires, because its issuer can always make
+/// another one.
+fn issue(
+    issuer: &Issuer<'static, KeyPair>,
+    key: &KeyPair,
+    names: &[String],
+) -> Result<CertificateDer<'static>, TlsError> {
+    let mut params = CertificateParams::new(names).map_err(invalid("the name of a node"))?;
+    params.distinguished_name = DistinguishedName::new();
+    params.distinguished_name.push(DnType::CommonName, PEER_NAME);
+    params.extended_key_usages =
+        vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+    params.use_authority_key_identifier_extension = true;
+    params.not_before = date_time_ymd(1970, 1, 1);
+    let certificate = params.signed_by(key, issuer).map_err(invalid("cluster.key"))?;
+    Ok(certificate.der().clone())
+}
+
+/// Selects the certificate for a client: for the name that it connects to, or for the addresses of
+/// the node.
+///
+/// The certificate in the files is used for its names only. So commands on the same machine and in containers
+/// can connect with the `ca.crt` of the cluster.
+struct Resolver {
+    certificates: Arc<Certificates>,
+    addresses: Vec<IpAddr>,
+}
+
+impl fmt::Debug for Resolver {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Resolver").field("addresses", &self.addresses).finish_non_exhaustive()
+    }
+}
+
+impl ResolvesServerCert for Resolver {
+    fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        let names: Vec<_> = match hello.server_name() {
+            Some(name) => vec![name.to_owned()],
+            None => self.addresses.iter().map(IpAddr::to_string).collect(),
+        };
+        // The first address is that of the connection. Clients on other machines may know another one.
+        let is_local = self.addresses.first().is_some_and(IpAddr::is_loopback);
+        let mut given = names.iter().take(if is_local { 1 } else { 2 });
+        let given = given.find_map(|name| self.certificates.given_for(name));
+        given.or_else(|| self.certificates.issued_for(&names))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs::Permissions;
+    use std::os::unix::fs::PermissionsExt as _;
+    use std::path::Path;
+
+    use rcgen::SanType;
+
+    use super::*;
+    use crate::tls::create;
+
+    /// Writes a certificate of another authority.
+    fn write_certificate(dir: &Path, expiry_year: i32) {
+        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap();
+        let mut params = CertificateParams::default();
+        params.subject_alt_names = vec![SanType::DnsName("log-1".try_into().unwrap())];
+        params.not_after = date_time_ymd(expiry_year, 6, 1);
+        write(dir, "tls.crt", &params.self_signed(&key).unwrap().pem());
+        write(dir, "tls.key", &key.serialize_pem());
+    }
+
+    fn write(dir: &Path, name: &str, text: &str) {
+        let staged = dir.join("staged");
+        std::fs::write(&staged, text).unwrap();
+        std::fs::rename(staged, dir.join(name)).unwrap();
+    }
+
+    #[test]
+    fn changed_files_are_used_when_they_are_complete_and_valid() {
+        let root = tempfile::tempdir().unwrap();
+        let dir = root.path().join("tls");
+        create(&dir).unwrap();
+        assert!(exposed(&dir).is_empty());
+        let key = dir.join("cluster.key");
+        std::fs::set_permissions(&key, Permissions::from_mode(0o644)).unwrap();
+        assert_eq!(exposed(&dir), [key]);
+        let config = TlsConfig { dir: Some(dir.clone()), ..TlsConfig::default() };
+        let tls = NodeTls::open(&config, "log-1:7401").unwrap().unwrap();
+        assert_eq!(tls.certificate_expires_ms(), None);
+
+        write_certificate(&dir, 2999);
+        assert!(!tls.reload().unwrap(), "another program can be writing the files");
+        assert!(tls.reload().unwrap() && !tls.reload().unwrap());
+        let used = tls.certificate_expires_ms();
+        assert_eq!(used, Some(32_485_190_400_000), "date --date '2999-06-01 UTC' +%s");
+
+        let read = |name| std::fs::read_to_string(dir.join(name)).unwrap();
+        let (certificate, key, token) = (read("tls.crt"), read("tls.key"), read("admin.token"));
+        let refused = |expected: &str| {
+            let _ = tls.reload();
+            let error = tls.reload().unwrap_err().to_string();
+            assert!(error.contains(expected), "{error}");
+            assert_eq!(tls.reload_error().unwrap().to_string(), error);
+            assert_eq!(tls.certificate_expires_ms(), used);
+        };
+        write_certificate(&dir, 2001);
+        refused("tls.crt has expired at 2001-06-01T00:00:00Z");
+        write(&dir, "tls.crt", &certificate);
+        refused("tls.crt and tls.key do not fit");
+        write(&dir, "tls.key", &key[..key.len() / 2]);
+        refused("tls.key is not valid");
+        write(&dir, "tls.key", &key);
+        write(&dir, "admin.token", &token[..20]);
+        refused("admin.token is not valid");
+        write(&dir, "admin.token", &token);
+        assert!(!tls.reload().unwrap() && tls.reload_error().is_none());
+    }
+}

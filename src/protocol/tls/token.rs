@@ -1,0 +1,129 @@
+//! Tokens: the secrets with which users identify themselves.
+
+use std::fmt;
+use std::sync::Arc;
+
+use aws_lc_rs::constant_time::verify_slices_are_equal;
+use aws_lc_rs::digest::{SHA256, digest};
+use uuid::Uuid;
+
+use super::TlsError;
+
+const PREFIX: &str = "quipu_";
+/// The random part of a token.
+const SECRET_DIGITS: usize = 32;
+
+/// A token of a user: `quipu_`, the name of the user, `_` and 32 hexadecimal digits.
+///
+/// It has no `Display`, and its `Debug` hides the secret. So it does not get into a log by accident.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Token(Arc<str>);
+
+impl fmt::Debug for Token {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Token of {}", self.user())
+    }
+}
+
+impl Token {
+    /// Creates a token with a new secret.
+    pub fn random(user: &str) -> Self {
+        Self(format!("{PREFIX}{user}_{}", Uuid::new_v4().simple()).into())
+    }
+
+    /// Reads a token from a file or a variable. Ignores space around it.
+    ///
+    /// # Errors
+    /// [`TlsError`] if the text is no token.
+    pub fn parse(text: &str) -> Result<Self, TlsError> {
+        let text = text.trim();
+        match user_of(text) {
+            Some(_) => Ok(Self(text.into())),
+            None => Err(TlsError("a token has the form quipu_USER_ and 32 digits".to_owned())),
+        }
+    }
+
+    /// Returns the name of the user.
+    pub fn user(&self) -> &str {
+        user_of(&self.0).expect("it was checked")
+    }
+
+    /// Returns the text. It must not get into logs and errors.
+    pub fn reveal(&self) -> &str {
+        &self.0
+    }
+
+    /// Returns the hash that the cluster stores instead of the token.
+    pub fn hash(&self) -> TokenHash {
+        TokenHash::of(&self.0)
+    }
+}
+
+/// Returns the name of the user in the text of a token. `None` for another text.
+pub fn user_of(text: &str) -> Option<&str> {
+    let (user, secret) = text.strip_prefix(PREFIX)?.rsplit_once('_')?;
+    let is_secret = secret.len() == SECRET_DIGITS && secret.bytes().all(|b| b.is_ascii_hexdigit());
+    (is_secret && !user.is_empty() && text.bytes().all(|byte| byte.is_ascii_graphic()))
+        .then_some(user)
+}
+
+/// The SHA-256 of a token. Servers know only this.
+#[derive(Debug, Clone, Copy)]
+pub struct TokenHash([u8; 32]);
+
+impl TokenHash {
+    /// Returns the hash of a text, which may be no token.
+    pub fn of(text: &str) -> Self {
+        let hash = digest(&SHA256, text.as_bytes());
+        Self(hash.as_ref().try_into().expect("a SHA-256 has 32 bytes"))
+    }
+
+    /// Returns the hash with these bytes. `None` if their number is wrong.
+    pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
+        bytes.try_into().ok().map(Self)
+    }
+
+    /// Returns the bytes of the hash.
+    pub fn bytes(&self) -> &[u8] {
+        &self.0
+    }
+
+    /// Returns true if this is the other hash. The time does not depend on the bytes.
+    pub fn is(&self, other: &[u8]) -> bool {
+        verify_slices_are_equal(&self.0, other).is_ok()
+    }
+}
+
+/// Returns the id by which commands name a token: the beginning of its hash.
+pub fn token_id(hash: &[u8]) -> String {
+    hash.iter().take(4).map(|byte| format!("{byte:02x}")).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_token_names_its_user_and_hides_its_secret() {
+        let token = Token::random("shop_eu-1");
+        assert_eq!(token.user(), "shop_eu-1");
+        assert_eq!(Token::parse(&format!(" {}\n", token.reveal())).unwrap(), token);
+        let secret = token.reveal().rsplit('_').next().unwrap();
+        assert!(!format!("{token:?}").contains(secret));
+        for other in
+            ["", "quipu_a", "quipu__", &token.reveal()[1..], &format!("{}0", token.reveal())]
+        {
+            assert!(Token::parse(other).is_err(), "{other}");
+        }
+    }
+
+    #[test]
+    fn only_the_same_token_has_the_same_hash() {
+        let token = Token::random("a");
+        let hash = token.hash();
+        assert!(hash.is(TokenHash::of(token.reveal()).bytes()));
+        assert!(!hash.is(Token::random("a").hash().bytes()) && !hash.is(&hash.bytes()[1..]));
+        let known = TokenHash::of("abc");
+        assert_eq!(token_id(known.bytes()), "ba7816bf", "sha256sum prints the same");
+    }
+}
