@@ -19,7 +19,7 @@ use quipu_protocol::types::NodeId;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-use super::clock::{self, ReliableTime};
+use super::clock;
 use crate::api::{Context, delete_orphaned_offsets};
 use crate::peer::ProposeError;
 
@@ -220,7 +220,8 @@ impl Coordinator {
     /// Deletes groups after their idle timeout, if the clock is reliable.
     async fn delete_expired(&self, state: &State) {
         let Ok(time) = clock::read(self.context.node()) else { return };
-        for group in state.groups().iter().filter(|group| is_expired(group, &time)) {
+        for group in state.groups().iter().filter(|group| is_expired(group, |age| time.before(age)))
+        {
             tracing::info!(group = %group.name, "deleting an idle group");
             let generation = Some(group.generation);
             let delete = DeleteGroup { id: group.id, force: false, generation };
@@ -256,9 +257,32 @@ fn digest_of_topics(state: &State) -> u64 {
     hasher.finish()
 }
 
-fn is_expired(group: &Group, time: &ReliableTime) -> bool {
+/// Returns true if a group was idle for too long. `before` returns the time that lies so many milliseconds back.
+fn is_expired(group: &Group, before: impl FnOnce(u64) -> i64) -> bool {
     let idle_ms_max = group.expire_after_idle_ms;
-    let is_idle = idle_ms_max > 0 && group.idle_since_ms < time.before(idle_ms_max);
+    let is_idle = idle_ms_max > 0 && group.idle_since_ms < before(idle_ms_max);
     // A group that has moved tells its members where it is.
     group.members.is_empty() && !group.has_moved_topics && is_idle
+}
+
+#[cfg(test)]
+mod tests {
+    use quipu_engine::group::Member;
+
+    use super::*;
+
+    #[test]
+    fn only_a_group_that_was_idle_for_its_expiry_time_expires() {
+        let idle = Group { expire_after_idle_ms: 100, idle_since_ms: 899, ..Group::default() };
+        let cases = [
+            ("idle", idle.clone(), true),
+            ("idle for the expiry time", Group { idle_since_ms: 900, ..idle.clone() }, false),
+            ("no expiry time", Group { expire_after_idle_ms: 0, ..idle.clone() }, false),
+            ("a member", Group { members: vec![Member::default()], ..idle.clone() }, false),
+            ("moved", Group { has_moved_topics: true, ..idle }, false),
+        ];
+        for (case, group, expires) in cases {
+            assert_eq!(is_expired(&group, |age_ms| 1_000 - age_ms as i64), expires, "{case}");
+        }
+    }
 }

@@ -89,12 +89,7 @@ pub(super) fn code(context: &Context, error: &Error) -> i16 {
         };
     }
     if let Error::InvalidField { field, .. } = error {
-        return match *field {
-            topic::PARTITIONS => INVALID_PARTITIONS,
-            topic::REPLICAS => INVALID_REPLICATION_FACTOR,
-            topic::BEFORE_OFFSET => OFFSET_OUT_OF_RANGE,
-            _ => INVALID_REQUEST,
-        };
+        return code_of_field(field);
     }
     code_of(error.reason().unwrap_or(Reason::Unspecified))
 }
@@ -119,6 +114,16 @@ pub(super) fn ask_again<'a>(codes: impl Iterator<Item = &'a mut i16>) {
     if codes.iter().all(|code| ![NONE, REQUEST_TIMED_OUT].contains(code)) {
         let without_leader = codes.iter_mut().filter(|code| ***code == NOT_LEADER_OR_FOLLOWER);
         without_leader.for_each(|code| **code = NOT_CONTROLLER);
+    }
+}
+
+/// Returns the code for an invalid field of a request.
+fn code_of_field(field: &str) -> i16 {
+    match field {
+        topic::PARTITIONS => INVALID_PARTITIONS,
+        topic::REPLICAS => INVALID_REPLICATION_FACTOR,
+        topic::BEFORE_OFFSET => OFFSET_OUT_OF_RANGE,
+        _ => INVALID_REQUEST,
     }
 }
 
@@ -180,5 +185,23 @@ fn code_of(reason: Reason) -> i16 {
         | Reason::QueueFull
         | Reason::WriteNumberPassed
         | Reason::ReceiptLost => UNKNOWN,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn some_invalid_fields_have_their_own_codes() {
+        let cases = [
+            (topic::PARTITIONS, 37),
+            (topic::REPLICAS, 38),
+            (topic::BEFORE_OFFSET, 1),
+            ("name", 42),
+        ];
+        for (field, code) in cases {
+            assert_eq!(code_of_field(field), code, "{field}");
+        }
     }
 }

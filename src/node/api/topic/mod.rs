@@ -315,7 +315,7 @@ pub(crate) async fn place_partitions(
     let requested = partitions_of(request.partition_count)? as u32;
     if requested <= from {
         return Err(Error::field(
-            "partitions",
+            PARTITIONS,
             format!("more than the {from} existing ones: partitions cannot be removed"),
         ));
     }
