@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use quipu::raft::{Durability, ReplicaStatus, Role};
+use quipu::raft::{Durability, Group, ReplicaStatus, Role};
 use quipu::storage::{Access, Entry, EntryHeader, Kind};
 use quipu::types::{LogId, ReplicaId};
 
@@ -47,6 +47,10 @@ impl Oracle {
             "node {}: {group} decreased from {shown:?} to {published:?}",
             node.id
         );
+        if published.committed_index > shown.0 && durability != Durability::Memory {
+            check_readable(published, running.shard.group(group).unwrap());
+        }
+        check_candidate(running.shard.group(group).unwrap());
         let from = shown.2;
         let committed = running.shard.group(group).unwrap().committed();
         *shown = (published.committed_index, published.high_watermark, committed);
@@ -223,4 +227,31 @@ pub fn batches<'a>(
 ) -> impl Iterator<Item = (&'a EntryHeader, Option<&'a bytes::Bytes>)> {
     let batches = committed.filter(|committed| committed.header.kind == Kind::Records);
     batches.map(|committed| (&committed.header, committed.payload.as_ref()))
+}
+
+/// Checks that a follower publishes only entries that are on its disk. Readers could get replaced entries otherwise.
+fn check_readable(published: &ReplicaStatus, replica: &Group) {
+    let index = published.committed_index;
+    assert!(
+        published.role == Role::Leader || index <= replica.persisted() || replica.fault().is_some(),
+        "{}: follower {} published {index} with {} stored",
+        replica.id(),
+        replica.replica(),
+        replica.persisted()
+    );
+}
+
+/// Checks that a candidate is at most one change behind the voters in its log. Two majorities could be disjoint otherwise.
+fn check_candidate(replica: &Group) {
+    if replica.role() != Role::Candidate {
+        return;
+    }
+    let uncommitted = (replica.committed() + 1..=replica.last_index()).map(|at| replica.entry(at));
+    let changes = uncommitted.flatten().filter(|entry| entry.header.kind == Kind::Membership);
+    assert!(
+        changes.count() < 2,
+        "{}: {} campaigns with old voters",
+        replica.id(),
+        replica.replica()
+    );
 }
