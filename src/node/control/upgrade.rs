@@ -7,10 +7,12 @@ use std::time::Duration;
 
 use quipu_engine::cluster::command::{CommandKind, Node as Registered, SetLevel};
 use quipu_engine::cluster::{Node, State, tick};
+use quipu_protocol::types::Level;
 use tokio::time::Instant;
 
 use super::clock;
 use crate::api::Context;
+use crate::api::cluster::upgrade::confirm_level;
 
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 /// Minimum time by which the end of the day is delayed. Each delay is an entry of the metadata.
@@ -27,6 +29,9 @@ pub(crate) async fn finalize(context: Context) {
         let is_healthy = || is_healthy(node);
         let next = next_command(&node.state(), is_healthy, time.now_ms, time.before(DAY_MS));
         let Some(set) = next else { continue };
+        if set.at_ms.is_none() && confirm_level(&context, Level(set.level)).await.is_err() {
+            continue;
+        }
         let proposed =
             context.proposer().propose(CommandKind::SetLevel(set), Instant::now() + DEADLINE).await;
         match proposed {
@@ -73,7 +78,6 @@ fn next_command(
 #[cfg(test)]
 mod tests {
     use quipu_engine::cluster::command::RegisterNode;
-    use quipu_protocol::types::Level;
 
     use super::*;
 

@@ -16,7 +16,7 @@ use quipu_protocol::proto::internal::{
 };
 use quipu_protocol::proto::limits::PEER_MESSAGE_BYTES_MAX;
 use quipu_protocol::proto::v1::Silence;
-use quipu_protocol::types::{ClusterId, LogId, NodeId, ReplicaId, now_ms};
+use quipu_protocol::types::{ClusterId, Level, LogId, NodeId, ReplicaId, now_ms};
 use tonic::Request;
 use tonic::transport::Channel;
 
@@ -139,6 +139,16 @@ pub async fn identify(address: &str, bootstrap: &Bootstrap) -> Result<NodeIdenti
         peers: identity.peers.into_iter().map(|peer| peer.address).collect(),
         runs_already: identity.is_running,
     })
+}
+
+/// Returns the highest level that the node at `address` supports.
+///
+/// # Errors
+/// [`PeerError`].
+pub async fn supported_level(channels: &Channels, address: &str) -> Result<Level, PeerError> {
+    let mut client = connect(channels, address).await?;
+    let identity = client.get_identity(within(GetIdentityRequest::default(), CALL_TIMEOUT)).await?;
+    Ok(Level(identity.into_inner().level))
 }
 
 /// Sends a bootstrap record to the node at `address`.

@@ -25,7 +25,7 @@ pub use self::channels::{
 };
 pub use self::client::{
     Heartbeat, NodeIdentity, PeerError, ReplicaStatus, announce, copy_records, identify,
-    inspect_replica, propose_at, send_bootstrap, transfer_replica,
+    inspect_replica, propose_at, send_bootstrap, supported_level, transfer_replica,
 };
 pub use self::error::CallError;
 pub use self::produce_stream::{ForwardStream, ResponseReceiver};

@@ -23,7 +23,7 @@ use quipu_protocol::proto::limits::{PEER_MESSAGE_BYTES_MAX, RAFT_MESSAGE_BYTES_M
 use quipu_protocol::proto::replicated;
 use quipu_protocol::proto::stream::{self, BytesList};
 use quipu_protocol::proto::v1::{ErrorDetail, ErrorReason};
-use quipu_protocol::types::{LogId, NodeId, ReplicaId};
+use quipu_protocol::types::{Level, LogId, NodeId, ReplicaId};
 use tokio::time::{Duration, Instant};
 use tokio_stream::empty;
 use tonic::body::Body;
@@ -280,6 +280,7 @@ impl PeerService for PeerServer {
             peers: peers.map(peer).collect(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             is_running: runs_already,
+            level: Level::NEWEST.0,
         }))
     }
 

@@ -54,6 +54,15 @@ async fn an_upgrade_can_be_taken_back_until_it_is_finalized() {
             replace(&mut cluster, &mut load, id, program).await;
         }
     }
+    // The other nodes have not noticed yet that the node is down.
+    wait_for_outdated(&cluster, &[]).await;
+    cluster.node(2).kill();
+    let refused = cluster.try_run(&["cluster", "finalize"]);
+    let reason = String::from_utf8_lossy(&refused.stderr);
+    assert!(reason.contains("node 2 does not answer"), "{reason}");
+    cluster.node(2).start();
+    cluster.wait_until_healthy().await;
+
     replace(&mut cluster, &mut load, 2, THIS).await;
     wait_for_outdated(&cluster, &[2]).await;
     let refused = cluster.try_run(&["cluster", "finalize"]);

@@ -3,11 +3,11 @@
 use quipu_engine::cluster::State;
 use quipu_engine::cluster::command::{CommandKind, Node, SetLevel};
 use quipu_protocol::proto::v1 as api;
+use quipu_protocol::types::Level;
 
-use super::is_alive;
 use crate::api::context::Context;
 use crate::api::error::Error;
-use crate::peer::RequestContext;
+use crate::peer::{RequestContext, supported_level};
 
 /// Describes the current upgrade, unless it is finalized.
 pub(super) fn describe(state: &State) -> Option<api::Upgrade> {
@@ -31,18 +31,39 @@ pub(crate) async fn finalize(
     let state = context.node().state();
     let Some(upgrade) = describe(&state) else { return Ok(api::FinalizeUpgradeResponse {}) };
     if let Some(outdated) = upgrade.outdated_node_ids.first() {
-        return Err(Error::Precondition(format!(
-            "node {outdated} has the earlier version; upgrade it first"
-        )));
+        return Err(outdated_error(*outdated));
     }
-    // A node that is down may return with the earlier version.
-    if let Some(silent) = state.nodes().find(|node| !is_alive(context, node.node_id())) {
-        return Err(Error::Precondition(format!(
-            "node {} does not answer; start it with the new version, or remove it",
-            silent.id
-        )));
-    }
-    let level = state.supported_level().0;
-    context.propose(CommandKind::SetLevel(SetLevel { level, at_ms: None })).await?;
+    let level = state.supported_level();
+    confirm_level(context, level).await?;
+    context.propose(CommandKind::SetLevel(SetLevel { level: level.0, at_ms: None })).await?;
     Ok(api::FinalizeUpgradeResponse {})
+}
+
+/// Checks that all nodes run a version with this level. The metadata may be outdated: a node registers its version after
+/// its start, and a node that is down may return with the earlier one.
+///
+/// # Errors
+/// [`Error::Precondition`].
+pub(crate) async fn confirm_level(context: &Context, level: Level) -> Result<(), Error> {
+    let state = context.node().state();
+    for node in state.nodes() {
+        let supported = match node.node_id() == context.node().id() {
+            true => Ok(Level::NEWEST),
+            false => supported_level(context.channels(), &node.peer_address).await,
+        };
+        let Ok(supported) = supported else {
+            return Err(Error::Precondition(format!(
+                "node {} does not answer; start it with the new version, or remove it",
+                node.id
+            )));
+        };
+        if supported < level {
+            return Err(outdated_error(node.id));
+        }
+    }
+    Ok(())
+}
+
+fn outdated_error(node: u64) -> Error {
+    Error::Precondition(format!("node {node} has the earlier version; upgrade it first"))
 }
