@@ -161,6 +161,30 @@ fn a_missing_segment_can_be_restored() {
     assert!(log.reader().faulty().is_empty());
 }
 
+/// No reader or scrubber visits a replica that waits for its repair, so only the repair can find this corruption.
+#[test]
+fn a_repair_records_further_corruption_of_its_segment() {
+    let (fs, _dir, mut log, entries) = reopened_after(|_| {});
+    let reader = log.reader();
+    let base = reader.segments()[1].base_index();
+    let path = segment_paths(&fs)[1].clone();
+    let damage =
+        |index| fs.damage(&path, |bytes| bytes[position_of(&entries, base, index) + 85] ^= 1);
+    let wanted = |log: &Log| -> Vec<Entry> {
+        let missing = log.missing_entries().unwrap().missing.into_iter();
+        missing
+            .flat_map(|(first, last)| &entries[first as usize - 1..last as usize])
+            .cloned()
+            .collect()
+    };
+    damage(base + 3);
+    assert!(reader.verify_segment(base).unwrap());
+    damage(base + 1);
+    assert!(matches!(log.repair(&wanted(&log)), Err(Error::RepairRejected(_))));
+    log.repair(&wanted(&log)).unwrap();
+    assert_eq!(summaries(&read_all(&log)), summaries(&entries));
+}
+
 #[test]
 fn repairs_with_entries_of_another_history_are_rejected() {
     let (_fs, _dir, mut log, entries) = reopened_after(|fs| {

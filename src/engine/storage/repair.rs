@@ -30,7 +30,7 @@ impl Log {
     ///
     /// # Errors
     /// [`Error::RepairRejected`] if the entries do not match, or the system's error. The log is
-    /// unchanged.
+    /// unchanged, but [`Self::missing_entries`] may return more entries.
     pub fn repair(&mut self, entries: &[Entry]) -> Result<()> {
         self.context.failure.check()?;
         let first = entries.first().ok_or_else(|| rejected("no entries were given"))?.header.index;
@@ -41,7 +41,14 @@ impl Log {
         })?;
         let next = segments.get(n + 1).map(|next| next.header().previous);
         let last_index = next.map_or(self.acknowledged_index(), |tip| tip.index);
-        let copy = RepairWriter::of(self, &segments[n], entries, last_index)?;
+        let copy = RepairWriter::of(self, &segments[n], entries, last_index);
+        // The segment may have corruption that is not known yet. No reader finds it while the replica waits for the repair.
+        if let Err(Error::RepairRejected(_)) = copy
+            && let Err(error) = self.reader().verify_segment(segments[n].base_index())
+        {
+            tracing::warn!(log = %self.id(), %error, "cannot verify a corrupt segment");
+        }
+        let copy = copy?;
         if let Err(error) = self.check_end(&copy.tip, next) {
             copy.segment.remove_now()?;
             return Err(error);
