@@ -80,7 +80,6 @@ async fn run_seeds(count: u64, seconds: u64, recovery_max: Duration) {
     let names = std::env::var("QUIPU_CHAOS_FAULTS").unwrap_or_default();
     let faults = Fault::parse_all(&names).expect("QUIPU_CHAOS_FAULTS is valid");
     let keep = std::env::var_os("QUIPU_CHAOS_KEEP").map(PathBuf::from);
-    let mut failed = Vec::new();
     let mut total = Report::default();
     for seed in first..first + count {
         println!("QUIPU_CHAOS_SEED={seed} for {seconds} s");
@@ -94,13 +93,11 @@ async fn run_seeds(count: u64, seconds: u64, recovery_max: Duration) {
         };
         let report = run.run().await;
         println!("QUIPU_CHAOS_SEED={seed}: {report}\n");
-        if !report.violations.is_empty() {
-            failed.push(seed);
-        }
+        // The clients of a run that has failed may still write, and would disturb the next one.
+        assert!(report.violations.is_empty(), "seed {seed} failed");
         total.add(report);
     }
     println!("{count} runs of {seconds} s: {total}");
-    assert!(failed.is_empty(), "seeds {failed:?} failed");
 }
 
 #[tokio::test(flavor = "multi_thread")]
