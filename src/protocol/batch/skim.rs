@@ -69,6 +69,7 @@ pub struct Summary {
 
 impl Summary {
     /// Creates the summary of an uncompressed batch.
+    #[cfg(feature = "server")]
     pub(super) fn plain(record_count: u32, bytes: u32) -> Self {
         Self { codec: Codec::None, record_count, payload_bytes: bytes, uncompressed_bytes: bytes }
     }
