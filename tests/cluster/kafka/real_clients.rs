@@ -60,7 +60,7 @@ const LIBRDKAFKA: Program = Program {
 const KAFKA_PYTHON: Program = Program {
     name: "kafka-python",
     protocol: "classic",
-    build: "python 'kafka-python>=3,<4' zstandard lz4 python-snappy",
+    build: "python kafka-python==3.0.13 zstandard lz4 python-snappy",
     run: r#"bin/python "$SOURCES/kafka_python.py""#,
     resets: &["earliest", "latest", "none"],
 };
@@ -119,7 +119,9 @@ impl Program {
     async fn run(&self, servers: &str, arguments: &[&str]) -> Vec<String> {
         let output = self.shell(servers, &format!(r#"{} "$@""#, self.run), arguments).await;
         let errors = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.success(), "{} {arguments:?}: {errors}", self.name);
+        // The summary of CI has only the first lines of a message.
+        let last = errors.lines().last().unwrap_or_default();
+        assert!(output.status.success(), "{} {arguments:?}: {last}\n{errors}", self.name);
         String::from_utf8(output.stdout).unwrap().lines().map(str::to_owned).collect()
     }
 }

@@ -18,6 +18,18 @@ logging.basicConfig(level=logging.INFO, format="%(asctime)s %(name)s %(message).
 faulthandler.dump_traceback_later(280, exit=True)
 
 
+async def refresh_metadata(cluster, node_id=None, refresh=kafka.cluster.ClusterMetadata.refresh_metadata):
+    """A dying node can reset a new connection. The loop that refreshes the metadata in kafka-python 3.0.13 catches only
+    `KafkaError`, so it ends, and the client never finds the new leaders."""
+    try:
+        await refresh(cluster, node_id)
+    except OSError as error:
+        raise kafka.errors.KafkaConnectionError(error) from error
+
+
+kafka.cluster.ClusterMetadata.refresh_metadata = refresh_metadata
+
+
 def produce(topic):
     pauses = []
     # A new producer can fail if a node refuses the connection. The tests kill one after the first record.
