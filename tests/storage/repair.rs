@@ -185,6 +185,22 @@ fn a_repair_records_further_corruption_of_its_segment() {
     assert_eq!(summaries(&read_all(&log)), summaries(&entries));
 }
 
+/// A replica skips entries that no other one has. If their segment gets more corruption, it must request both.
+#[test]
+fn the_missing_entries_of_a_segment_include_skipped_ones() {
+    let (fs, _dir, log, entries) = reopened_after(|_| {});
+    let reader = log.reader();
+    let base = reader.segments()[1].base_index();
+    for index in [base + 1, base + 3] {
+        let position = position_of(&entries, base, index) + 85;
+        fs.damage(&segment_paths(&fs)[1], |bytes| bytes[position] ^= 1);
+    }
+    assert!(reader.verify_segment(base).unwrap());
+    let missing = log.missing_after(base + 2).unwrap().missing;
+    assert_eq!(missing, [(base + 1, base + 1), (base + 3, base + 3)]);
+    assert_eq!(log.missing_after(base + 3), None);
+}
+
 #[test]
 fn repairs_with_entries_of_another_history_are_rejected() {
     let (_fs, _dir, mut log, entries) = reopened_after(|fs| {

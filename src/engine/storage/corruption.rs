@@ -168,7 +168,7 @@ impl Log {
         self.missing_after(0)
     }
 
-    /// As [`Self::missing_entries`], but only for segments that end after `index`.
+    /// As [`Self::missing_entries`], but only for segments with missing entries after `index`.
     pub fn missing_after(&self, index: u64) -> Option<MissingEntries> {
         let reader = self.reader();
         if reader.is_whole() {
@@ -177,14 +177,16 @@ impl Log {
         let segments = reader.segments();
         let mut faulty = reader.faulty();
         let start = segments[0].base_index();
-        faulty.retain(|range| range.first_index.max(start).max(index + 1) <= range.last_index);
+        faulty.retain(|range| range.first_index.max(start) <= range.last_index);
         faulty.sort_unstable_by_key(|range| range.first_index);
-        let first_index = faulty.first()?.first_index;
+        let first_index = faulty.iter().find(|range| range.last_index > index)?.first_index;
         let n = segments.partition_point(|segment| segment.base_index() <= first_index);
         let n = n.checked_sub(1)?;
         let end = segments.get(n + 1).map_or(self.tip, |next| next.header().previous);
+        // A repair needs all missing entries of the segment, also those up to `index`.
+        let indices = segments[n].base_index()..=end.index;
         let mut missing: Vec<(u64, u64)> = Vec::new();
-        for range in faulty.iter().take_while(|range| range.first_index <= end.index) {
+        for range in faulty.iter().filter(|range| indices.contains(&range.first_index)) {
             let after = missing.last().map_or(0, |(_, last)| *last);
             let first = range.first_index.max(after + 1);
             let last = range.last_index;
