@@ -29,7 +29,10 @@ pub(crate) async fn finalize(context: Context) {
         let is_healthy = || is_healthy(node);
         let next = next_command(&node.state(), is_healthy, time.now_ms, time.before(DAY_MS));
         let Some(set) = next else { continue };
-        if set.at_ms.is_none() && confirm_level(&context, Level(set.level)).await.is_err() {
+        if set.at_ms.is_none()
+            && let Err(error) = confirm_level(&context, Level(set.level)).await
+        {
+            tracing::warn!(%error, "cannot finalize the upgrade yet; trying again");
             continue;
         }
         let proposed =

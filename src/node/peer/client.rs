@@ -141,14 +141,21 @@ pub async fn identify(address: &str, bootstrap: &Bootstrap) -> Result<NodeIdenti
     })
 }
 
-/// Returns the highest level that the node at `address` supports.
+/// Asks a node for the highest level that it supports.
 ///
 /// # Errors
-/// [`PeerError`].
-pub async fn supported_level(channels: &Channels, address: &str) -> Result<Level, PeerError> {
-    let mut client = connect(channels, address).await?;
+/// [`PeerError`], also if another node has its address now.
+pub async fn supported_level(
+    channels: &Channels,
+    node: &cluster::command::Node,
+) -> Result<Level, PeerError> {
+    let mut client = connect(channels, &node.peer_address).await?;
     let identity = client.get_identity(within(GetIdentityRequest::default(), CALL_TIMEOUT)).await?;
-    Ok(Level(identity.into_inner().level))
+    let identity = identity.into_inner();
+    if identity.directory_id != Some(node.directory) {
+        return Err(PeerError("another node has its address".to_owned()));
+    }
+    Ok(Level(identity.level))
 }
 
 /// Sends a bootstrap record to the node at `address`.

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use super::load::Load;
 use super::nodes::Cluster;
-use crate::processes::{TEST_SETTINGS, command};
+use crate::processes::{Addresses, Node, TEST_SETTINGS, command};
 use crate::support::wait_for;
 
 const THIS: &str = env!("CARGO_BIN_EXE_quipu");
@@ -27,6 +27,22 @@ async fn wait_for_outdated(cluster: &Cluster, ids: &[u64]) {
         (cluster.seen_by(1).await?.upgrade?.outdated_node_ids == ids).then_some(())
     })
     .await;
+}
+
+fn expect_refusal(cluster: &Cluster, expected: &str) {
+    let refused = cluster.try_run(&["cluster", "finalize"]);
+    let reason = String::from_utf8_lossy(&refused.stderr);
+    assert!(reason.contains(expected), "{reason}");
+}
+
+/// Starts the only node of another cluster, with the next version, at the peer address of a stopped node.
+fn start_at_peer_address(stopped: &Node) -> Node {
+    let addresses = Addresses { peers: stopped.addresses.peers, ..Addresses::free() };
+    let mut other = Node::new(9, &stopped.data_dir.with_file_name("other"), addresses);
+    other.program = NEXT.into();
+    other.start();
+    other.wait_until_ready();
+    other
 }
 
 /// Returns the content of all files below a directory.
@@ -57,17 +73,16 @@ async fn an_upgrade_can_be_taken_back_until_it_is_finalized() {
     // The other nodes have not noticed yet that the node is down.
     wait_for_outdated(&cluster, &[]).await;
     cluster.node(2).kill();
-    let refused = cluster.try_run(&["cluster", "finalize"]);
-    let reason = String::from_utf8_lossy(&refused.stderr);
-    assert!(reason.contains("node 2 does not answer"), "{reason}");
+    expect_refusal(&cluster, "node 2 does not answer");
+    let other = start_at_peer_address(cluster.node(2));
+    expect_refusal(&cluster, "node 2 does not answer");
+    drop(other);
     cluster.node(2).start();
     cluster.wait_until_healthy().await;
 
     replace(&mut cluster, &mut load, 2, THIS).await;
     wait_for_outdated(&cluster, &[2]).await;
-    let refused = cluster.try_run(&["cluster", "finalize"]);
-    let reason = String::from_utf8_lossy(&refused.stderr);
-    assert!(reason.contains("node 2 has the earlier version"), "{reason}");
+    expect_refusal(&cluster, "node 2 has the earlier version");
     replace(&mut cluster, &mut load, 2, NEXT).await;
     wait_for_outdated(&cluster, &[]).await;
 

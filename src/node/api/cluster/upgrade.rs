@@ -9,12 +9,14 @@ use crate::api::context::Context;
 use crate::api::error::Error;
 use crate::peer::{RequestContext, supported_level};
 
+/// Returns the level of the newest node, unless the cluster uses it already.
+fn next_level(state: &State) -> Option<Level> {
+    state.nodes().map(Node::supported_level).max().filter(|newest| *newest > state.level())
+}
+
 /// Describes the current upgrade, unless it is finalized.
 pub(super) fn describe(state: &State) -> Option<api::Upgrade> {
-    let newest = state.nodes().map(Node::supported_level).max()?;
-    if newest <= state.level() {
-        return None;
-    }
+    let newest = next_level(state)?;
     let outdated = state.nodes().filter(|node| node.supported_level() < newest);
     let outdated_node_ids: Vec<_> = outdated.map(|node| node.id).collect();
     let planned = state.upgrade().filter(|_| outdated_node_ids.is_empty());
@@ -29,11 +31,7 @@ pub(crate) async fn finalize(
 ) -> Result<api::FinalizeUpgradeResponse, Error> {
     context.refresh().await;
     let state = context.node().state();
-    let Some(upgrade) = describe(&state) else { return Ok(api::FinalizeUpgradeResponse {}) };
-    if let Some(outdated) = upgrade.outdated_node_ids.first() {
-        return Err(outdated_error(*outdated));
-    }
-    let level = state.supported_level();
+    let Some(level) = next_level(&state) else { return Ok(api::FinalizeUpgradeResponse {}) };
     confirm_level(context, level).await?;
     context.propose(CommandKind::SetLevel(SetLevel { level: level.0, at_ms: None })).await?;
     Ok(api::FinalizeUpgradeResponse {})
@@ -49,7 +47,7 @@ pub(crate) async fn confirm_level(context: &Context, level: Level) -> Result<(),
     for node in state.nodes() {
         let supported = match node.node_id() == context.node().id() {
             true => Ok(Level::NEWEST),
-            false => supported_level(context.channels(), &node.peer_address).await,
+            false => supported_level(context.channels(), node).await,
         };
         let Ok(supported) = supported else {
             return Err(Error::Precondition(format!(
@@ -58,12 +56,9 @@ pub(crate) async fn confirm_level(context: &Context, level: Level) -> Result<(),
             )));
         };
         if supported < level {
-            return Err(outdated_error(node.id));
+            let reason = format!("node {} has the earlier version; upgrade it first", node.id);
+            return Err(Error::Precondition(reason));
         }
     }
     Ok(())
-}
-
-fn outdated_error(node: u64) -> Error {
-    Error::Precondition(format!("node {node} has the earlier version; upgrade it first"))
 }
