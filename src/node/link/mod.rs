@@ -353,10 +353,19 @@ fn shown(link: &Link) -> api::Link {
     }
 }
 
-/// Waits for a change of the metadata, at most for [`CHECK_INTERVAL`].
+/// Waits for a change of the metadata. If the cluster shares topics with others, waits at most for [`CHECK_INTERVAL`],
+/// because changes of leaders and timeouts cause work, too.
 async fn wait_for_change(states: &mut watch::Receiver<Arc<State>>) {
-    if let Ok(Err(_)) = timeout_at(next_tick(CHECK_INTERVAL), states.changed()).await {
+    let mut changed = timeout_at(next_tick(CHECK_INTERVAL), states.changed()).await.ok();
+    if changed.is_none() && !shares_topics(&states.borrow().clone()) {
+        changed = Some(states.changed().await);
+    }
+    if let Some(Err(_)) = changed {
         // The node is stopping.
         std::future::pending::<()>().await;
     }
+}
+
+fn shares_topics(state: &State) -> bool {
+    state.links().next().is_some() || state.topics().any(|topic| topic.role.version > 0)
 }
