@@ -299,7 +299,7 @@ async fn reconcile(node: Arc<Node>) {
     while states.changed().await.is_ok() {
         let state = states.borrow_and_update().clone();
         let node = node.clone();
-        let reconcile = move || node.registry().reconcile(&state, true).map(drop);
+        let reconcile = move || node.registry().reconcile(&state, true, None).map(drop);
         tokio::task::spawn_blocking(reconcile).await.unwrap().unwrap();
     }
 }

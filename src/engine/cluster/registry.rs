@@ -20,7 +20,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::mem;
 use std::sync::{Arc, RwLock};
 
-use quipu_protocol::types::{LogId, NodeId, ReplicaId};
+use quipu_protocol::types::{CollectMap as _, LogId, NodeId, ReplicaId};
 
 use super::command::{Id, Partition, Recovery, Topic, topic_of};
 use super::identity::{forget_replica, note_replica, quarantine_replica, replica_here};
@@ -37,6 +37,11 @@ const CREATED_TOGETHER_MAX: usize = 256;
 /// Maximum number of copies of a log in quarantine for which a diverged replica is still replaced. An unknown fault could
 /// otherwise fill the disk with them.
 const COPIES_MAX: usize = 3;
+/// Maximum number of changed logs that are reconciled alone. For more, one listing of all logs is faster.
+const CHANGED_LOGS_MAX: usize = 256;
+
+/// The logs that are reconciled, or `None` for all.
+type Scope<'a> = Option<&'a BTreeSet<LogId>>;
 
 /// A replica that the metadata assigns to this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -223,27 +228,33 @@ impl Registry {
     /// Unless `is_current`, the state may be outdated: existing replicas are opened, but nothing is
     /// created or deleted. Blocks on the disk.
     ///
+    /// `matched` is an earlier current state with which the last call has started all replicas. Then only the topics that have
+    /// changed since are visited.
+    ///
     /// # Errors
     /// [`ReconcileError`]. Changes made until then are kept.
     pub fn reconcile(
         &self,
         state: &State,
         is_current: bool,
+        matched: Option<&State>,
     ) -> Result<Vec<StoppedReplica>, ReconcileError> {
         if let Err(error) = self.dir.raise_level(state.level()) {
             // The deletions below can free space.
             tracing::warn!(%error, "cannot finalize the upgrade on this node yet; trying again");
         }
-        self.finish_deletions()?;
-        let desired = self.desired(state);
+        let changed = matched.and_then(|matched| state.changed_logs(matched, CHANGED_LOGS_MAX));
+        let scope = changed.as_ref();
+        self.finish_deletions(scope)?;
+        let desired = self.desired(state, scope);
         let mut stopped = Vec::new();
         if is_current {
             stopped = self.recover_all(&desired)?;
-            self.remove_outdated(state, &desired)?;
+            self.remove_outdated(state, &desired, scope)?;
         }
         let diverged = self.replaceable()?;
         let mut missing = Vec::new();
-        let logs = self.logs()?;
+        let logs = self.logs(scope)?;
         let incarnation = state.node(self.node).map_or(0, |node| node.incarnation);
         for (log, desired) in &desired {
             if self.replica(*log).is_some() || self.is_to_recover(*log, desired) {
@@ -297,8 +308,13 @@ impl Registry {
     }
 
     /// Returns the logs of partitions on this node.
-    fn logs(&self) -> storage::Result<BTreeSet<LogId>> {
-        Ok(self.dir.logs()?.into_iter().filter(|log| *log != self.metadata_log).collect())
+    fn logs(&self, scope: Scope<'_>) -> storage::Result<BTreeSet<LogId>> {
+        let Some(logs) = scope else {
+            let all = self.dir.logs()?.into_iter();
+            return Ok(all.filter(|log| *log != self.metadata_log).collect());
+        };
+        let find = |log: &LogId| self.dir.has_log(*log).map(|has| has.then_some(*log)).transpose();
+        logs.iter().filter_map(find).collect()
     }
 
     /// Returns the diverged replicas that may be replaced.
@@ -316,9 +332,9 @@ impl Registry {
     ///
     /// DURABILITY: only the id of such a replica is left in the journal. Without its vote, the replica
     /// must not run again. When a replica is created, its vote is recorded before its id.
-    fn finish_deletions(&self) -> Result<(), ReconcileError> {
+    fn finish_deletions(&self, scope: Scope<'_>) -> Result<(), ReconcileError> {
         let journal = self.dir.journal();
-        for log in self.logs()? {
+        for log in self.logs(scope)? {
             let has_id = topic_of(log).is_some() && replica_here(&self.dir, log).is_some();
             if has_id && journal.get(log, RecordKind::HardState).is_none() {
                 self.dir.delete_log(log)?;
@@ -351,7 +367,7 @@ impl Registry {
         Ok(())
     }
 
-    fn desired(&self, state: &State) -> BTreeMap<LogId, DesiredReplica> {
+    fn desired(&self, state: &State, scope: Scope<'_>) -> BTreeMap<LogId, DesiredReplica> {
         let here = |topic: &Topic, partition: &Partition| {
             let replica = partition.replica_on(self.node)?;
             let is_initial = partition.initial_replicas.contains(&replica.0);
@@ -371,15 +387,14 @@ impl Registry {
                 recovery,
             })
         };
-        let mut desired = BTreeMap::new();
-        for topic in state.topics() {
-            for (n, partition) in topic.partitions.iter().enumerate() {
-                if let Some(replica) = here(topic, partition) {
-                    desired.insert(topic.log_id(n as u32), replica);
-                }
-            }
-        }
-        desired
+        let replica_of = |log: LogId| {
+            let (id, n) = topic_of(log)?;
+            let topic = state.topic(id)?;
+            Some((log, here(topic, topic.partitions.get(n as usize)?)?))
+        };
+        let all = || state.topics().flat_map(Topic::logs).map(|(log, _)| log).collect();
+        let logs: Vec<_> = scope.map_or_else(all, |logs| logs.iter().copied().collect());
+        logs.into_iter().filter_map(replica_of).collect_map()
     }
 
     /// Removes replicas of deleted topics, and replicas that are no longer in their groups.
@@ -387,9 +402,10 @@ impl Registry {
         &self,
         state: &State,
         desired: &BTreeMap<LogId, DesiredReplica>,
+        scope: Scope<'_>,
     ) -> Result<(), ReconcileError> {
         let diverged: BTreeSet<_> = self.diverged().iter().map(|replica| replica.log).collect();
-        for log in self.logs()? {
+        for log in self.logs(scope)? {
             let Some((topic, partition)) = topic_of(log) else { continue };
             let Some(known) = state.topic(topic) else {
                 self.remove_without_topic(state, log, topic)?;
@@ -510,8 +526,8 @@ impl Registry {
     ) -> Result<(), ReconcileError> {
         let mut changed = Vec::new();
         let mut running = self.running.write().expect("no thread panics while it holds the lock");
-        for (log, running) in running.iter_mut() {
-            let Some(desired) = desired.get(log) else { continue };
+        for (log, desired) in desired {
+            let Some(running) = running.get_mut(log) else { continue };
             if running.kept_bytes != desired.kept_bytes {
                 running.kept_bytes = desired.kept_bytes;
                 changed.push((*log, desired.kept_bytes));

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use prost::Message as _;
 use quipu_protocol::proto::replicated;
-use quipu_protocol::types::{CollectMap as _, Level, NodeId, ReplicaId};
+use quipu_protocol::types::{CollectMap as _, Level, LogId, NodeId, ReplicaId};
 use uuid::Uuid;
 
 use super::command::{
@@ -100,8 +100,25 @@ impl State {
     /// Returns true if the nodes, the topics and all else that decides about replicas are the same as in an `earlier`
     /// state. May return false although they are.
     pub fn has_same_replicas(&self, earlier: &Self) -> bool {
-        self.topics.is_clone_of(&earlier.topics)
-            && self.nodes == earlier.nodes
+        self.topics.is_clone_of(&earlier.topics) && self.has_same_nodes(earlier)
+    }
+
+    /// Returns the logs of the topics that were created, changed or deleted since an `earlier` state. Returns `None` if there
+    /// are more than `count_max`, or if something has changed that concerns all logs.
+    pub fn changed_logs(&self, earlier: &Self, count_max: usize) -> Option<BTreeSet<LogId>> {
+        let topics = self.topics.not_in(&earlier.topics).chain(earlier.topics.not_in(&self.topics));
+        let mut logs = BTreeSet::new();
+        for (log, _) in topics.flat_map(Topic::logs) {
+            logs.insert(log);
+            if logs.len() > count_max {
+                return None;
+            }
+        }
+        self.has_same_nodes(earlier).then_some(logs)
+    }
+
+    fn has_same_nodes(&self, earlier: &Self) -> bool {
+        self.nodes == earlier.nodes
             && (self.level, self.rebalance) == (earlier.level, earlier.rebalance)
     }
 

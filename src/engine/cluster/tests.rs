@@ -543,3 +543,26 @@ fn recovered_metadata_uses_no_id_again() {
     let replicas = &log.topic(topic_id(1)).partitions[0].replicas;
     assert!(replicas.iter().all(|id| id >> 20 > 1002), "{replicas:?}");
 }
+
+#[test]
+fn only_the_logs_of_changed_topics_are_reconciled() {
+    let mut log = Log::of_nodes(&["", ""]);
+    for n in 1..=3 {
+        log.create(topic_id(n), &format!("t{n}"), &[&[1], &[2]]).unwrap();
+    }
+    let logs_of = |topics: &[u64]| {
+        let logs = topics.iter().flat_map(|n| [0, 1].map(|p| log_of(topic_id(*n), p)));
+        Some(logs.collect::<BTreeSet<_>>())
+    };
+    let earlier = log.0.clone();
+    assert_eq!(log.0.changed_logs(&earlier, 0), logs_of(&[]));
+    log.create(topic_id(4), "t4", &[&[1], &[2]]).unwrap();
+    assert_eq!(log.0.changed_logs(&earlier, 6), logs_of(&[4]));
+    log.follow(CommandKind::DeleteTopic(DeleteTopic { id: topic_id(1) })).unwrap();
+    assert_eq!(log.0.changed_logs(&earlier, 6), logs_of(&[1, 4]));
+    log.0.topics.get_mut(&topic_id(3)).unwrap().config.is_memory = true;
+    assert_eq!(log.0.changed_logs(&earlier, 6), logs_of(&[1, 3, 4]));
+    assert_eq!(log.0.changed_logs(&earlier, 5), None, "too many logs");
+    log.follow(register(node(3, 102), true)).unwrap();
+    assert_eq!(log.0.changed_logs(&earlier, 6), None, "another node");
+}

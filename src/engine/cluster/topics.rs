@@ -35,6 +35,16 @@ impl Topics {
         Arc::ptr_eq(&self.by_id, &other.by_id)
     }
 
+    /// Returns the topics that `other` lacks, or that may have changed since one of the two was cloned from the other.
+    pub(super) fn not_in<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = &'a Topic> {
+        let mut others = other.by_id.iter().peekable();
+        let differing = self.by_id.iter().filter(move |(id, topic)| {
+            while others.next_if(|(other, _)| other < id).is_some() {}
+            !others.peek().is_some_and(|(_, other)| Arc::ptr_eq(topic, other))
+        });
+        differing.map(|(_, topic)| &**topic)
+    }
+
     /// Returns the topics, by id.
     pub(super) fn iter(&self) -> impl ExactSizeIterator<Item = &Topic> {
         self.by_id.values().map(|topic| &**topic)

@@ -213,6 +213,18 @@ impl DataDir {
         Ok(names.iter().filter_map(|entry| LogId::parse(&entry.name)).collect())
     }
 
+    /// Returns true if [`Self::logs`] has a log.
+    ///
+    /// # Errors
+    /// The system's error.
+    pub fn has_log(&self, id: LogId) -> Result<bool> {
+        let dir = self.context.log_dir(id);
+        match self.context.fs.list(&dir) {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(false),
+            listed => listed.map(|_| true).at("list", &dir),
+        }
+    }
+
     /// Returns the names of all entries in the directory `quarantine`, sorted.
     ///
     /// # Errors

@@ -57,6 +57,9 @@ pub(crate) async fn reconcile(
     on_fatal: impl Fn(&str),
 ) {
     let mut states = node.watch_state();
+    // The state to which all replicas correspond, if any.
+    let mut matched: Option<Arc<State>> = None;
+    let mut visit_all_at = Instant::now();
     loop {
         let state = states.borrow_and_update().clone();
         let current_index = *present.borrow_and_update();
@@ -64,7 +67,14 @@ pub(crate) async fn reconcile(
         let diverged = node.registry().diverged();
         let at = node.clone();
         let target = state.clone();
-        let done = spawn_blocking(move || at.registry().reconcile(&target, is_current));
+        let earlier =
+            matched.take().filter(|_| diverged.is_empty() && Instant::now() < visit_all_at);
+        if earlier.is_none() {
+            visit_all_at = Instant::now() + IDLE_PAUSE_MAX;
+        }
+        let done = spawn_blocking(move || {
+            at.registry().reconcile(&target, is_current, earlier.as_deref())
+        });
         let mut is_whole = false;
         let mut is_blocked = true;
         match done.await.expect("reconciling does not panic") {
@@ -96,16 +106,18 @@ pub(crate) async fn reconcile(
         if is_current && !is_blocked && state.node(node.id()).is_some() {
             readiness.finish_start();
         }
-        // Most commands are about groups, and reconciling reads the directories of all replicas.
+        // Most commands are about groups.
         let is_news = |now: &Arc<State>| match is_current && is_whole {
             true => !now.has_same_replicas(&state),
             false => now.applied_index() != state.applied_index(),
         };
         let update = async {
             tokio::select! {
-                changed = states.wait_for(is_news) => changed.is_ok(),
-                changed = present.changed(), if !is_current => changed.is_ok(),
-                () = wait_for_diverged(&node, &diverged) => true,
+                _ = states.wait_for(is_news) => {
+                    matched = (is_current && is_whole).then(|| state.clone());
+                }
+                _ = present.changed(), if !is_current => {}
+                () = wait_for_diverged(&node, &diverged) => {}
             }
         };
         let limit = if is_whole && diverged.is_empty() { IDLE_PAUSE_MAX } else { RETRY };

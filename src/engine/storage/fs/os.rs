@@ -70,7 +70,11 @@ impl Fs for OsFs {
         for entry in fs::read_dir(dir)? {
             let entry = entry?;
             let name = entry.file_name().to_string_lossy().into_owned();
-            names.push(DirEntry { name, is_dir: entry.file_type()?.is_dir() });
+            match entry.file_type() {
+                // Some file systems need another call for the type, and the file can be deleted before it.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                kind => names.push(DirEntry { name, is_dir: kind?.is_dir() }),
+            }
         }
         names.sort_unstable();
         Ok(names)
