@@ -26,7 +26,6 @@ use super::messages::apis::{
     Api, SaslAuthenticateRequest, SaslAuthenticateResponse, SaslHandshakeRequest,
     SaslHandshakeResponse,
 };
-use super::transactions::next_connection;
 use super::{Server, call};
 use crate::api::Error;
 use crate::api::access::{Access, AccessError, Caller, User};
@@ -139,6 +138,7 @@ impl Admission {
     pub(super) fn new(
         access: Option<Access>,
         address: IpAddr,
+        connection: ClientConnection,
         is_encrypted: bool,
     ) -> (Self, impl Future<Output = Error>) {
         let (logged_in, login) = oneshot::channel::<Arc<Caller>>();
@@ -152,7 +152,7 @@ impl Admission {
         let admission = Self {
             access,
             address,
-            connection: next_connection(),
+            connection,
             is_encrypted,
             login: Login::Missing,
             user_name: String::new(),

@@ -107,7 +107,9 @@ pub(super) async fn serve(
         .peer_addr()
         .map_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED), |address| address.ip().to_canonical());
     let is_encrypted = matches!(stream, Either::Right(_));
-    let (admission, token_ended) = Admission::new(server.access.clone(), address, is_encrypted);
+    let connection = server.transactions.next_connection();
+    let (admission, token_ended) =
+        Admission::new(server.access.clone(), address, connection, is_encrypted);
     let connection =
         Connection { server: server.clone(), address, admission, software: None, account };
     let (input, output) = tokio::io::split(stream);

@@ -14,14 +14,15 @@
 //! # Late requests
 //! EndTxn does not say to which transaction it belongs. A client that gets no answer sends it again on a new connection, and
 //! the first one could then end half of the next transaction. So a request has no effect after a newer connection has used
-//! the transactional id.
+//! the transactional id. Connections through different nodes have no known order. So the first EndTxn or TxnOffsetCommit after
+//! a change of the node is refused: only a client that still uses the connection repeats it there.
 //!
 //! # Error codes
 //! Clients stop at most codes for ever. At a few, they abort the transaction and continue, and these differ between requests.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use quipu_engine::partition::{
     Command, Finish, HoldOffset, Join, ProducerEpoch, Sender, Start, Step,
@@ -73,14 +74,6 @@ const ATTEMPTS: usize = 5;
 /// Maximum number of nodes, and of their restarts, whose last connection is remembered for a transactional id.
 const PROCESSES_MAX: usize = 8;
 
-/// Returns the identification of a new connection.
-pub(super) fn next_connection() -> ClientConnection {
-    static PROCESS: LazyLock<u64> = LazyLock::new(|| Uuid::new_v4().as_u64_pair().0);
-    static LAST: AtomicU64 = AtomicU64::new(0);
-    let number = LAST.fetch_add(1, Ordering::Relaxed) + 1;
-    ClientConnection { process: *PROCESS, number }
-}
-
 /// The purpose of a connection. Clients have one for the coordinator of transactions, and another one for that of groups.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Purpose {
@@ -99,20 +92,46 @@ struct LastUse {
     number: u64,
 }
 
+/// What is known about a request that no newer one has replaced.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Admitted {
+    /// The number of its transaction. 0 if this node does not know it.
+    number: u64,
+    /// True if its connection may be older than one through another node.
+    may_be_late: bool,
+}
+
 /// The last use of each transactional id, as this node knows it.
-#[derive(Debug, Default)]
-pub(super) struct Transactions(Mutex<HashMap<String, LastUse>>);
+#[derive(Debug)]
+pub(super) struct Transactions {
+    last_uses: Mutex<HashMap<String, LastUse>>,
+    /// A random number for this run of the node.
+    process: u64,
+    connections: AtomicU64,
+}
+
+impl Default for Transactions {
+    fn default() -> Self {
+        let process = Uuid::new_v4().as_u64_pair().0;
+        Self { last_uses: Mutex::default(), process, connections: AtomicU64::new(0) }
+    }
+}
 
 impl Transactions {
-    /// Notes a request that is served in this term. Returns the number of the last transaction of the id, or `None` if a
-    /// newer connection has used the id.
+    /// Returns the identification of a new connection.
+    pub(super) fn next_connection(&self) -> ClientConnection {
+        let number = self.connections.fetch_add(1, Ordering::Relaxed) + 1;
+        ClientConnection { process: self.process, number }
+    }
+
+    /// Notes a request that is served in this term. Returns `None` if a newer connection has used the id.
     fn note(
         &self,
         id: &str,
         purpose: Purpose,
         connection: ClientConnection,
         term: u64,
-    ) -> Option<u64> {
+    ) -> Option<Admitted> {
         let mut known = self.lock();
         if known.len() >= REMEMBERED_MAX && !known.contains_key(id) {
             known.clear();
@@ -123,7 +142,14 @@ impl Transactions {
             last.term = term;
             last.number = 0;
         }
-        note_connection(&mut last.connections[purpose as usize], connection).then_some(last.number)
+        let connections = &mut last.connections[purpose as usize];
+        let may_be_late = match connections.last() {
+            Some(newest) => newest.process != connection.process,
+            // The client's own offsets come later, and replace those of a late request.
+            None => purpose == Purpose::Transactions,
+        };
+        note_connection(connections, connection)
+            .then_some(Admitted { number: last.number, may_be_late })
     }
 
     /// Notes a transaction that a request has joined. A late request can have joined an earlier one.
@@ -141,7 +167,7 @@ impl Transactions {
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<String, LastUse>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.last_uses.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -165,12 +191,11 @@ fn note_connection(known: &mut Vec<ClientConnection>, connection: ClientConnecti
 }
 
 impl Client {
-    /// Admits a request for a transactional id. A late one gets no response, and its connection ends. Returns the number of
-    /// the transaction to which the request belongs, or 0 if this node does not know it.
+    /// Admits a request for a transactional id. A late one gets no response, and its connection ends.
     ///
     /// # Errors
     /// An error code.
-    async fn admit_transaction(&self, id: &str, purpose: Purpose) -> Result<u64, i16> {
+    async fn admit_transaction(&self, id: &str, purpose: Purpose) -> Result<Admitted, i16> {
         let context = &self.server.context;
         if id.is_empty() || id.len() > ID_BYTES_MAX || id.starts_with("__quipu") {
             return Err(INVALID_REQUEST);
@@ -179,12 +204,19 @@ impl Client {
         allowed.map_err(|error| self.transaction_code(&error))?;
         let term = context.node().metadata_term().ok_or(NOT_COORDINATOR)?;
         match self.server.transactions.note(id, purpose, self.connection, term) {
-            Some(number) => Ok(number),
+            Some(admitted) => Ok(admitted),
             None => {
                 self.disconnect.cancel();
                 std::future::pending().await
             }
         }
+    }
+
+    /// Like [`Self::admit_transaction`], but lets the client repeat a request that may be late. Returns the number of the
+    /// transaction, or 0 if this node does not know it.
+    async fn admit_in_order(&self, id: &str, purpose: Purpose) -> Result<u64, i16> {
+        let Admitted { number, may_be_late } = self.admit_transaction(id, purpose).await?;
+        if may_be_late { Err(COORDINATOR_LOAD_IN_PROGRESS) } else { Ok(number) }
     }
 
     fn user_name(&self) -> String {
@@ -419,7 +451,7 @@ fn offset_code(code: i16) -> i16 {
 
 /// Holds the offsets of a request in their partitions. Returns an error code for each of them.
 async fn hold(client: &Client, request: &TxnOffsetCommitRequest) -> Result<Vec<i16>, i16> {
-    client.admit_transaction(&request.transactional_id, Purpose::Offsets).await?;
+    client.admit_in_order(&request.transactional_id, Purpose::Offsets).await?;
     let producer = producer_of(request.producer_id, request.producer_epoch)?;
     let (group, commits) = offsets_to_hold(client, request).await?;
     let valid = commits.iter().flatten();
@@ -451,7 +483,7 @@ pub(super) async fn end(client: Client, request: EndTxnRequest) -> EndTxnRespons
 async fn finish(client: &Client, request: &EndTxnRequest) -> Result<(), i16> {
     let EndTxnRequest { transactional_id: id, committed: is_committed, .. } = request;
     let is_committed = *is_committed;
-    let mut number = client.admit_transaction(id, Purpose::Transactions).await?;
+    let mut number = client.admit_in_order(id, Purpose::Transactions).await?;
     let producer = producer_of(request.producer_id, request.producer_epoch)?;
     let context = &client.server.context;
     let coordinator = coordinator_of(context, id, own_call())
@@ -589,7 +621,7 @@ mod tests {
         let connection = ClientConnection { process: 1, number: 1 };
         for (term, expected) in [(1, 0), (1, 7), (3, 0)] {
             let number = transactions.note("id", Purpose::Transactions, connection, term);
-            assert_eq!(number, Some(expected), "term {term}");
+            assert_eq!(number.unwrap().number, expected, "term {term}");
             transactions.joined("id", 7);
         }
     }

@@ -324,6 +324,27 @@ async fn transactions_work_through_a_load_balancer() {
     assert_eq!(read(&nodes, 5).await, ["committed"; 4]);
 }
 
+/// The client has left a connection before its first request arrived through another node.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_late_request_of_an_unknown_connection_ends_no_transaction() {
+    let (cluster, _) = load_balancer::start().await;
+    let admin = crate::tls::client(&cluster, None);
+    admin.create_topic(NewTopic::new(TOPIC).partitions(1)).await.unwrap();
+    let nodes = cluster.addresses();
+    let mut producer = Producer::start(&nodes, TIMEOUT_MS).await;
+    let mut late = Client::connect(nodes[0]).await.unwrap();
+    producer.client = Client::connect(nodes[1]).await.unwrap();
+    producer.write("committed").await;
+    assert_eq!(producer.end(true).await, 0);
+    producer.client = Client::connect(nodes[2]).await.unwrap();
+    producer.write("aborted").await;
+    let ended = late.call(Api::EndTxn, 3, &producer.end_request(true)).await;
+    assert!(!ended.is_ok_and(|ended: EndTxnResponse| ended.error_code == 0));
+    producer.client = Client::connect(nodes[2]).await.unwrap();
+    assert_eq!(producer.end(false).await, 0);
+    assert_eq!(read(&nodes, 2).await, ["committed"]);
+}
+
 /// The other cluster cannot learn the outcome of an open transaction.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_topic_moves_although_a_client_keeps_a_transaction_open() {
