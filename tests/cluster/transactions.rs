@@ -15,7 +15,8 @@ use quipu::proto::v1::{
 };
 use tokio::time::timeout;
 
-use crate::processes::tls::{Channel, channel, client_config};
+use crate::links::{self, LINK};
+use crate::processes::tls::{Channel, channel, client_config, origin_access};
 use crate::support::{Cluster, TIMEOUT, wait_for};
 
 const TOPICS: [&str; 2] = ["orders", "payments"];
@@ -29,6 +30,12 @@ fn records(topic: &str, partition: Option<u32>, values: &[String]) -> ProduceReq
     let batch = RecordBatch { records: values.iter().map(record).collect(), ..Default::default() };
     let batch = batch.encode_to_vec().into();
     ProduceRequest { topic: topic.to_owned(), partition, batch, ..ProduceRequest::default() }
+}
+
+/// Returns the call of an outbox that stores one record.
+pub(crate) fn numbered_write(topic: &str, writer: &str, number: u64) -> WriteRequest {
+    let records = vec![records(topic, Some(0), &[format!("{writer} {number}")])];
+    WriteRequest { records, writer: writer.to_owned(), number, ..WriteRequest::default() }
 }
 
 /// Returns a request that stores a value in both topics.
@@ -220,4 +227,36 @@ async fn a_group_stores_each_result_once_with_its_offsets() {
         tokio::join!(work(25), work(15));
     }
     assert_eq!(setting.values("payments", RECORDS).await, inputs);
+}
+
+/// After a refusal, the client would store the records again in the other cluster.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_write_is_known_as_repeated_after_its_topic_has_moved() {
+    let setting = Setting::start(1).await;
+    let first = setting.write(&numbered_write(TOPICS[0], "outbox", 1)).await;
+    let other = Cluster::start(1).await;
+    let client = crate::tls::client(&other, None);
+    let link = api::CreateLinkRequest {
+        name: LINK.into(),
+        servers: setting.cluster.addresses().iter().map(ToString::to_string).collect(),
+        topics: vec![TOPICS[0].into()],
+        access: origin_access(),
+        ..api::CreateLinkRequest::default()
+    };
+    client.create_link(link).await.unwrap();
+    wait_for("the topic", async || client.describe_topic(TOPICS[0]).await.ok()).await;
+    let promotion = api::PromoteLinkRequest { name: LINK.into(), ..Default::default() };
+    links::promote(&client, promotion).await;
+
+    let write = async |number| {
+        setting.writer.clone().write(numbered_write(TOPICS[0], "outbox", number)).await
+    };
+    let repeated = write(1).await.unwrap().into_inner();
+    assert_eq!(repeated, WriteResponse { is_repeated: true, ..first });
+    wait_for("the refusal of the next call", async || {
+        let reason = detail_of(&write(2).await.unwrap_err()).reason();
+        (reason == ErrorReason::TopicMoved).then_some(())
+    })
+    .await;
+    assert_eq!(setting.count(TOPICS[0]).await, 1);
 }

@@ -115,7 +115,7 @@ async fn forward(
 }
 
 /// Checks a request. Follows the newest metadata if necessary.
-pub(in crate::api) async fn check(
+pub(super) async fn check(
     context: &Context,
     request: ProduceRequest,
 ) -> Result<ValidatedRequest, Error> {
@@ -124,12 +124,12 @@ pub(in crate::api) async fn check(
     check_for(context, request, target).await
 }
 
-pub(super) fn no_partition() -> Error {
+pub(in crate::api) fn no_partition() -> Error {
     Error::field("partition", "given in each request of a stream")
 }
 
 /// Checks a request for a partition: at once, or on another thread if it has to decompress much.
-pub(super) fn check_for(
+pub(in crate::api) fn check_for(
     context: &Context,
     request: ProduceRequest,
     target: PartitionRef,

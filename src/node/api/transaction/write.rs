@@ -20,14 +20,14 @@ use uuid::Uuid;
 
 use super::coordinator::{coordinate, coordinator_of, deliver, deliver_soon};
 use crate::api::Error;
-use crate::api::context::Context;
+use crate::api::context::{Context, PartitionRef};
 use crate::api::convert::check_name;
 use crate::api::counters::add;
 use crate::api::group::commands::execute_in_generation;
 use crate::api::group::offsets::{CheckedCommits, check_commits};
 use crate::api::limits::NAMED_PARTITIONS_MAX;
 use crate::api::log::by_key::requests_of;
-use crate::api::log::produce::{ValidatedRequest, check, store};
+use crate::api::log::produce::{ValidatedRequest, check_for, no_partition, store};
 use crate::api::queue::settle::finishing;
 use crate::peer::RequestContext;
 
@@ -59,6 +59,11 @@ struct Changes {
     batches: Vec<(String, ValidatedRequest)>,
     offsets: Vec<(LogId, OffsetCommit)>,
     finished: Vec<(LogId, SettleRecords)>,
+    /// The reason why this cluster does not accept the changes now.
+    ///
+    /// DURABILITY: an earlier attempt can have committed them before a topic moved. So the coordinator is asked before the
+    /// refusal, with which the client would repeat them in the other cluster.
+    refusal: Option<Error>,
 }
 
 /// Serves a Write call. `user` is empty on a cluster without users.
@@ -78,7 +83,11 @@ pub(crate) async fn write(
     let (name, number) =
         if own { context.writers().take() } else { (request.writer.clone(), request.number) };
     let user = if own { String::new() } else { user };
-    let checked = Changes::check(context, request, (&name, number), call).await;
+    let checked = match Changes::check(context, request, (&name, number), call).await {
+        // A call without a writer is never a repetition.
+        Ok(Changes { refusal: Some(refusal), .. }) if own => Err(refusal),
+        checked => checked,
+    };
     // Runs to the end even if the client disconnects. Otherwise, readers would wait until the partitions have asked.
     let context = context.clone();
     let written = tokio::spawn(async move {
@@ -95,12 +104,12 @@ pub(crate) async fn write(
 impl Changes {
     async fn check(
         context: &Context,
-        request: WriteRequest,
+        mut request: WriteRequest,
         (writer, number): (&str, u64),
         call: RequestContext,
     ) -> Result<Self, Error> {
         let mut changes = Self::default();
-        for (n, mut records) in request.records.into_iter().enumerate() {
+        for (n, mut records) in std::mem::take(&mut request.records).into_iter().enumerate() {
             check_records(&records)?;
             // The records without a key go to the same partition if the call is repeated.
             records.message_id = format!("{writer}/{number}/{n}");
@@ -109,9 +118,41 @@ impl Changes {
             }
             for request in requests_of(context, records).await? {
                 let topic = request.topic.clone();
-                changes.batches.push((topic, check(context, request).await?));
+                let partition = request.partition.ok_or_else(no_partition)?;
+                let target = context.target(&topic, &request.topic_id, partition).await?;
+                if !target.accepts_records && changes.refusal.is_none() {
+                    changes.refusal = Some(context.confirmed_read_only_error(&topic).await);
+                }
+                let target = PartitionRef { accepts_records: true, ..target };
+                changes.batches.push((topic, check_for(context, request, target).await?));
             }
         }
+        match changes.add_consumed(context, &request, call).await {
+            Err(error) if error.reason() == Some(ErrorReason::TopicMoved) => {
+                changes.refusal = Some(error);
+            }
+            added => added?,
+        }
+        if changes.refusal.is_some() {
+            return Ok(changes);
+        }
+        match changes.logs().len() {
+            0 => Err(Error::field("records", "given, or `offsets` or `acks`")),
+            1..=NAMED_PARTITIONS_MAX => Ok(changes),
+            _ => {
+                let expected = format!("for at most {NAMED_PARTITIONS_MAX} partitions");
+                Err(Error::field("records", expected))
+            }
+        }
+    }
+
+    /// Adds the offsets and the acknowledgements of a request.
+    async fn add_consumed(
+        &mut self,
+        context: &Context,
+        request: &WriteRequest,
+        call: RequestContext,
+    ) -> Result<(), Error> {
         for request in &request.offsets {
             let is_member = !request.member_id.is_empty();
             if is_member && request.offsets.iter().any(|offset| offset.generation == 0) {
@@ -122,21 +163,14 @@ impl Changes {
                 check_commits(context, request, call).await?;
             for commit in commits {
                 let commit = commit?;
-                changes.offsets.push((commit.log, commit.of(group.id, member)));
+                self.offsets.push((commit.log, commit.of(group.id, member)));
             }
         }
-        let receipts: Vec<_> = request.acks.into_iter().flat_map(|ack| ack.receipts).collect();
+        let receipts: Vec<_> = request.acks.iter().flat_map(|ack| ack.receipts.clone()).collect();
         if !receipts.is_empty() {
-            changes.finished = finishing(context, receipts).await?;
+            self.finished = finishing(context, receipts).await?;
         }
-        match changes.logs().len() {
-            0 => Err(Error::field("records", "given, or `offsets` or `acks`")),
-            1..=NAMED_PARTITIONS_MAX => Ok(changes),
-            _ => {
-                let expected = format!("for at most {NAMED_PARTITIONS_MAX} partitions");
-                Err(Error::field("records", expected))
-            }
-        }
+        Ok(())
     }
 
     /// Returns the logs of all partitions that take part.
@@ -187,7 +221,8 @@ async fn run(
     call: RequestContext,
 ) -> Result<WriteResponse, Error> {
     let coordinator = coordinator_of(context, &id, call).await?;
-    let write = Write { id, user, number, log_ids: changes.logs(), timeout_ms: TIMEOUT_MS };
+    let log_ids = if changes.refusal.is_some() { Vec::new() } else { changes.logs() };
+    let write = Write { id, user, number, log_ids, timeout_ms: TIMEOUT_MS };
     let begun = loop {
         let step = Step::Write(write.clone());
         let begun: Coordinated = coordinate(context, coordinator, step, call).await?;
@@ -246,6 +281,9 @@ impl Changes {
         transaction: TransactionRef,
         call: RequestContext,
     ) -> Result<Vec<u64>, Error> {
+        if let Some(refusal) = self.refusal.take() {
+            return Err(refusal);
+        }
         let mut by_log: BTreeMap<LogId, (u32, Vec<usize>)> = BTreeMap::new();
         for (n, (_, batch)) in self.batches.iter_mut().enumerate() {
             let (sequence, batches) = by_log.entry(batch.target.log).or_default();
