@@ -54,7 +54,7 @@ Examples:
 
 JSON: {name, partition, node, recovered, and the fields of RecoverPartitionResponse, a message of the
 API: see proto/quipu/v1/topic.proto}. With --all: a list of {name, partition, node, log_end_offset,
-recovered, error}.";
+silent_nodes, recovered, error}.";
 
 pub(super) async fn run(args: &Args, client: &Client, output: &mut Output) -> anyhow::Result<()> {
     let (Some(topic), Some(partition)) = (args.name.clone(), args.partition) else {
@@ -107,12 +107,7 @@ fn print_plan(
         ]);
     }
     table.print(output, 0)?;
-    if !plan.silent_nodes.is_empty() {
-        output.line(&format!(
-            "nodes that do not answer: {}; their copies are left out, also if they come back",
-            node_list(&plan.silent_nodes)
-        ))?;
-    }
+    print_silent_nodes(&plan.silent_nodes, output)?;
     let RecoverPartitionRequest { topic: name, partition, node, .. } = request;
     let chosen = plan.copies.iter().find(|copy| copy.node == *node);
     let end = chosen.map_or(0, |copy| copy.log_end_offset);
@@ -120,6 +115,16 @@ fn print_plan(
         "{name}/{partition} continues from the copy on node {node}, at offset {end}; then it gets \
          replicas on nodes {}",
         node_list(&plan.replicas)
+    ))
+}
+
+fn print_silent_nodes(nodes: &[u64], output: &mut Output) -> anyhow::Result<()> {
+    if nodes.is_empty() {
+        return Ok(());
+    }
+    output.line(&format!(
+        "nodes that do not answer: {}; their copies are left out, also if they come back",
+        node_list(nodes)
     ))
 }
 

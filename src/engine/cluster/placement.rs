@@ -264,6 +264,22 @@ pub fn after_recovery(
     chosen
 }
 
+/// Returns the nodes of a partition after it has grown to `replicas` replicas. `topic` has the partitions of the topic.
+///
+/// # Errors
+/// [`PlacementError`].
+pub fn with_more_replicas(
+    state: &State,
+    slots: &Slots,
+    topic: &Counts,
+    partition: &Partition,
+    replicas: usize,
+) -> Result<Vec<u64>, PlacementError> {
+    let mut nodes = desired_nodes(partition);
+    Loads::of(state, slots).choose(topic, &mut nodes, replicas)?;
+    Ok(nodes)
+}
+
 /// Checks that a partition can move to `nodes`. Nodes without a replica of it need a free slot.
 ///
 /// # Errors

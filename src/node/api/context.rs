@@ -492,10 +492,29 @@ impl Context {
     /// [`Error::InvalidName`], [`Error::UnknownTopic`], [`Error::UnknownTopicId`], or those of
     /// [`Self::find_newest`].
     pub async fn lookup(&self, topic: &str, topic_id: &str) -> Result<TopicRef, Error> {
-        match self.find(topic, topic_id) {
-            Err(error) if is_missing(&error) => {
-                self.find_newest(|| self.find(topic, topic_id)).await
-            }
+        self.find_or_follow(|| self.find(topic, topic_id)).await
+    }
+
+    /// Like [`Self::lookup`], but also finds internal topics. For calls that neither read nor change records.
+    ///
+    /// # Errors
+    /// As [`Self::lookup`].
+    pub async fn lookup_any(&self, topic: &str, topic_id: &str) -> Result<TopicRef, Error> {
+        self.find_or_follow(|| self.find_any(topic, topic_id)).await
+    }
+
+    /// Like [`Self::target`], but also finds the partitions of internal topics. For calls that manage replicas.
+    ///
+    /// # Errors
+    /// As [`Self::target`].
+    pub async fn any_target(&self, topic: &str, partition: u32) -> Result<PartitionRef, Error> {
+        self.find_or_follow(|| self.partition_of(&self.find_any(topic, "")?, partition)).await
+    }
+
+    /// Runs `find`. If something is missing, runs it again on the newest metadata.
+    async fn find_or_follow<T>(&self, find: impl Fn() -> Result<T, Error>) -> Result<T, Error> {
+        match find() {
+            Err(error) if is_missing(&error) => self.find_newest(find).await,
             found => found,
         }
     }
@@ -510,12 +529,7 @@ impl Context {
         topic_id: &str,
         partition: u32,
     ) -> Result<PartitionRef, Error> {
-        match self.find_target(topic, topic_id, partition) {
-            Err(error) if is_missing(&error) => {
-                self.find_newest(|| self.find_target(topic, topic_id, partition)).await
-            }
-            found => found,
-        }
+        self.find_or_follow(|| self.find_target(topic, topic_id, partition)).await
     }
 
     /// Finds a topic in the metadata of this node.
@@ -523,10 +537,14 @@ impl Context {
     /// # Errors
     /// As [`Self::lookup`].
     pub fn find(&self, topic: &str, topic_id: &str) -> Result<TopicRef, Error> {
-        let requested = convert::topic_id(topic_id)?;
         if convert::is_internal(topic) {
             return Err(Error::InvalidName(topic.to_owned()));
         }
+        self.find_any(topic, topic_id)
+    }
+
+    fn find_any(&self, topic: &str, topic_id: &str) -> Result<TopicRef, Error> {
+        let requested = convert::topic_id(topic_id)?;
         let state = self.node().state();
         let Some(named) = state.topic_named(topic) else {
             convert::check_name(topic)?;
@@ -549,11 +567,14 @@ impl Context {
         topic_id: &str,
         partition: u32,
     ) -> Result<PartitionRef, Error> {
-        let found = self.find(topic, topic_id)?;
+        self.partition_of(&self.find(topic, topic_id)?, partition)
+    }
+
+    fn partition_of(&self, found: &TopicRef, partition: u32) -> Result<PartitionRef, Error> {
         let found_topic = found.topic();
         let partitions = found_topic.partitions.len();
         if partition as usize >= partitions {
-            let topic = topic.to_owned();
+            let topic = found_topic.name.clone();
             return Err(Error::UnknownPartition { topic, partition, partitions });
         }
         let log = found_topic.log_id(partition);

@@ -2,6 +2,7 @@
 //!
 //! * Every registered node gets a replica of the metadata. Up to five of them vote.
 //! * The replicas of a decommissioned node move to other nodes. A node without replicas is removed.
+//! * The coordinators of transactions get three replicas once the cluster has three active nodes.
 //! * During a rebalance, replicas and leaderships move to nodes with fewer of them.
 //! * A node that drains, has a wrong clock, or whose disk hangs, transfers the leadership of the
 //!   metadata.
@@ -14,14 +15,16 @@ use quipu_engine::cluster::balance::balance;
 use quipu_engine::cluster::command::{
     CommandKind, MovePartition, NodeState, RemoveNode, SetRebalance, Topic,
 };
-use quipu_engine::cluster::placement::{Counts, Departure};
+use quipu_engine::cluster::placement::{Counts, Departure, with_more_replicas};
 use quipu_engine::cluster::{INITIAL_INCARNATION, Node, Slots, State, tick};
+use quipu_engine::partition::TRANSACTIONS_TOPIC;
 use quipu_engine::raft::{Operation, ReplicaStats, Role};
 use quipu_protocol::types::{NodeId, ReplicaId};
 use tokio::time::Instant;
 
 use super::reassignment::may_lead;
 use crate::api::Context;
+use crate::api::topic::REPLICAS_DEFAULT;
 
 const STEP_EVERY: Duration = Duration::from_millis(250);
 /// Maximum number of partitions that move at a time because their node is decommissioned.
@@ -63,7 +66,8 @@ pub(crate) async fn control(context: Context) {
         for dead in state.nodes().filter(|other| !is_alive(&node, other.node_id())) {
             slots.entry(dead.id).or_default().free = 0;
         }
-        let next = next_command(&state, &slots, &group);
+        let next =
+            next_command(&state, &slots, &group).or_else(|| next_of_coordinators(&state, &slots));
         if let Some(kind) = next.or_else(|| next_of_rebalance(&node, &state, &slots))
             && let Err(error) = proposer.propose(kind, Instant::now() + DEADLINE).await
         {
@@ -150,6 +154,22 @@ fn next_command(state: &State, slots: &Slots, group: &ReplicaStats) -> Option<Co
         }
     }
     None
+}
+
+/// Returns the next move that gives more replicas to a coordinator of transactions. The first transaction of a small cluster
+/// creates them with one replica.
+///
+/// DURABILITY: the outcome of a transaction must be as safe as its records.
+fn next_of_coordinators(state: &State, slots: &Slots) -> Option<CommandKind> {
+    let replicas = REPLICAS_DEFAULT as usize;
+    // An operator who shrinks the cluster drains a node, and then removes its replicas.
+    let active = state.nodes().filter(|node| node.state() == NodeState::Active);
+    let topic = state.topic_named(TRANSACTIONS_TOPIC).filter(|_| active.count() >= replicas)?;
+    let mut partitions = topic.partitions.iter().zip(0..);
+    let (partition, n) = partitions.find(|(found, _)| found.desired_replicas().len() < replicas)?;
+    let counts = Counts::of(&topic.partitions);
+    let nodes = with_more_replicas(state, slots, &counts, partition, replicas).ok()?;
+    Some(move_of(topic, n, nodes))
 }
 
 /// Returns the next command of the current rebalance. It ends when all moves are done.

@@ -3,6 +3,7 @@
 use std::fs;
 use std::path::PathBuf;
 
+use quipu::partition::TRANSACTIONS_TOPIC;
 use quipu::proto::v1::Topic;
 use serde_json::Value;
 
@@ -11,6 +12,7 @@ use super::load::{Load, Sent};
 use super::nodes::{Cluster, TOPIC};
 use crate::processes::leader;
 use crate::support::wait_for;
+use crate::transactions::numbered_write;
 
 /// Runs `quipu topic recover` for partition 0 with the copy on `node`.
 fn recover(cluster: &Cluster, node: u64, more: &[&str]) -> (Option<i32>, Value, String) {
@@ -173,4 +175,53 @@ async fn a_log_in_quarantine_is_restored() {
     cluster.wait_until_healthy().await;
     sent.expect_all(&cluster.client()).await;
     assert_eq!(fs::read_dir(quarantine).unwrap().count(), 0);
+}
+
+/// Without its coordinator, a transaction would stay open and stop the readers of healthy partitions.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_coordinators_of_transactions_are_recovered_with_all_partitions() {
+    let mut cluster = Cluster::start(5).await;
+    cluster.create_topic(1, 5).await;
+    let client = cluster.client();
+    let write_all = async |number| {
+        for writer in 0..64 {
+            let request = numbered_write(TOPIC, &format!("writer-{writer}"), number);
+            wait_for("a transaction", async || client.call(request.clone()).await.ok()).await;
+        }
+    };
+    write_all(1).await;
+    cluster.wait_until_healthy().await;
+    wait_for("five voters", async || {
+        (cluster.seen_by(1).await?.metadata_voter_ids.len() == 5).then_some(())
+    })
+    .await;
+    // Each node has a replica of more than half of the coordinators, so some of them lose two.
+    cluster.node(4).kill();
+    cluster.node(5).kill();
+    let warning = "nodes that do not answer: 4,5";
+    cluster.wait_for_output(&["topic", "recover", "--all"], warning).await;
+    wait_for("leaders of all coordinators", async || {
+        cluster.try_run(&["topic", "recover", "--all", "--yes"]);
+        let topic = client.describe_topic(TRANSACTIONS_TOPIC).await.ok()?;
+        let has_majority = |replicas: &[u64]| replicas.iter().filter(|id| **id > 3).count() < 2;
+        topic.partitions.iter().all(|found| has_majority(&found.replicas)).then_some(())
+    })
+    .await;
+    write_all(2).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_coordinators_of_transactions_get_replicas_on_new_nodes() {
+    let mut cluster = Cluster::start(1).await;
+    cluster.create_topic(1, 1).await;
+    let client = cluster.client();
+    client.call(numbered_write(TOPIC, "outbox", 1)).await.unwrap();
+    cluster.join().await;
+    cluster.join().await;
+    wait_for("three replicas of each coordinator", async || {
+        let topic = client.describe_topic(TRANSACTIONS_TOPIC).await.ok()?;
+        topic.partitions.iter().all(|partition| partition.replicas.len() == 3).then_some(())
+    })
+    .await;
+    assert!(client.call(numbered_write(TOPIC, "outbox", 1)).await.unwrap().is_repeated);
 }

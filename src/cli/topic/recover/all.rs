@@ -1,10 +1,13 @@
 //! Recovers all partitions without a leader.
 
+use std::collections::BTreeSet;
+
 use quipu_client::Client;
+use quipu_engine::partition::TRANSACTIONS_TOPIC;
 use quipu_protocol::proto::v1::RecoverPartitionRequest;
 use serde::Serialize;
 
-use super::Args;
+use super::{Args, print_silent_nodes};
 use crate::output::{Format, Output, Table, optional, or_dash};
 
 /// A partition without a leader.
@@ -15,6 +18,8 @@ struct Partition {
     /// Node with the copy from which the partition continues. `None` if there is none.
     node: Option<u64>,
     log_end_offset: Option<u64>,
+    /// Nodes that did not answer. They can have a newer copy.
+    silent_nodes: Vec<u64>,
     recovered: bool,
     /// Reason why the partition cannot be recovered.
     error: Option<String>,
@@ -22,7 +27,8 @@ struct Partition {
 
 pub(super) async fn run(args: &Args, client: &Client, output: &mut Output) -> anyhow::Result<()> {
     let mut partitions = Vec::new();
-    for topic in client.list_topics("").await? {
+    let internal = client.list_topics(TRANSACTIONS_TOPIC).await?;
+    for topic in client.list_topics("").await?.into_iter().chain(internal) {
         for partition in client.describe_topic(&topic.name).await?.partitions {
             if partition.leader_id == 0 {
                 partitions.push(plan(args, client, &topic.name, partition.index).await);
@@ -64,6 +70,7 @@ async fn plan(args: &Args, client: &Client, topic: &str, partition: u32) -> Part
         partition,
         node: None,
         log_end_offset: None,
+        silent_nodes: Vec::new(),
         recovered: false,
         error: None,
     };
@@ -72,6 +79,7 @@ async fn plan(args: &Args, client: &Client, topic: &str, partition: u32) -> Part
             found.node = plan.replicas.first().copied();
             let copy = plan.copies.iter().find(|copy| Some(copy.node) == found.node);
             found.log_end_offset = copy.map(|copy| copy.log_end_offset);
+            found.silent_nodes = plan.silent_nodes;
         }
         Err(error) => found.error = Some(error.to_string()),
     }
@@ -107,5 +115,8 @@ fn print_plan(partitions: &[Partition], output: &mut Output) -> anyhow::Result<(
             or_dash(found.error.as_deref().unwrap_or_default()),
         ]);
     }
-    table.print(output, 0)
+    table.print(output, 0)?;
+    let silent: BTreeSet<_> =
+        partitions.iter().flat_map(|found| &found.silent_nodes).copied().collect();
+    print_silent_nodes(&Vec::from_iter(silent), output)
 }

@@ -263,7 +263,7 @@ pub(crate) async fn move_partition(
     _: RequestContext,
 ) -> Result<api::MovePartitionResponse, Error> {
     context.refresh().await;
-    let target = context.target(&request.topic, "", request.partition).await?;
+    let target = context.any_target(&request.topic, request.partition).await?;
     let state = context.node().state();
     let unknown = request.replicas.iter().find(|id| state.node(NodeId(**id)).is_none());
     if let Some(unknown) = unknown {
@@ -291,7 +291,7 @@ pub(crate) async fn transfer(
     request: api::TransferLeadershipRequest,
     call: RequestContext,
 ) -> Result<api::TransferLeadershipResponse, Error> {
-    let target = context.target(&request.topic, "", request.partition).await?;
+    let target = context.any_target(&request.topic, request.partition).await?;
     let state = context.node().state();
     let topic = state
         .topic_named(&request.topic)

@@ -34,7 +34,7 @@ pub(crate) const PARTITIONS: &str = "partitions";
 pub(crate) const REPLICAS: &str = "replicas";
 pub(crate) const BEFORE_OFFSET: &str = "before_offset";
 /// Number of replicas of a partition if the request does not specify it.
-const REPLICAS_DEFAULT: u32 = 3;
+pub(crate) const REPLICAS_DEFAULT: u32 = 3;
 /// Time for which a call that created partitions waits for their leaders.
 const LEADERS_TIMEOUT: Duration = Duration::from_secs(10);
 const SEEDS_TIMEOUT: Duration = Duration::from_secs(5);
@@ -178,7 +178,9 @@ pub(crate) async fn list(
     };
     let mut found =
         state.topics_from(from).take_while(|topic| topic.name.starts_with(&request.prefix));
-    let mut found = found.by_ref().filter(|topic| !convert::is_internal(&topic.name));
+    let has_internal = convert::is_internal(&request.prefix);
+    let mut found =
+        found.by_ref().filter(|topic| has_internal || !convert::is_internal(&topic.name));
     let stored =
         |topic: &Topic| topic.logs().filter_map(|(log, _)| measured.size(log)).reduce(Size::plus);
     let topics = found.by_ref().take(size).map(|topic| api::TopicSummary {
@@ -355,7 +357,7 @@ pub(crate) async fn describe(
         };
         context.find_newest(find).await?
     } else {
-        context.lookup(&request.name, &request.id).await?.topic().id
+        context.lookup_any(&request.name, &request.id).await?.topic().id
     };
     let mut topic = describe_topic(context, id).await?;
     let measured = measurements::collect(context).await?;

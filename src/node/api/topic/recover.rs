@@ -28,7 +28,7 @@ pub(crate) async fn describe_copy(
     request: api::DescribeCopyRequest,
     call: RequestContext,
 ) -> Result<api::DescribeCopyResponse, Error> {
-    let log = context.target(&request.topic, "", request.partition).await?.log;
+    let log = context.any_target(&request.topic, request.partition).await?.log;
     let dir = context.node().dir().clone();
     let until = Instant::now() + call.time_left() / 2;
     let read = move || -> storage::Result<_> {
@@ -85,7 +85,7 @@ pub(crate) async fn recover(
     call: RequestContext,
 ) -> Result<api::RecoverPartitionResponse, Error> {
     context.refresh().await;
-    let target = context.target(&request.topic, "", request.partition).await?;
+    let target = context.any_target(&request.topic, request.partition).await?;
     let state = context.node().state();
     if request.node != 0 && state.node(NodeId(request.node)).is_none() {
         return Err(Error::UnknownNode(request.node));

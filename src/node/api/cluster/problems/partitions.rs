@@ -42,7 +42,7 @@ fn of_offline(about: &str, partition: &Partition, silences: &Silences) -> Findin
         _ if !running.is_empty() => {
             format!("let {} take part again: see its own findings", node_names(&running))
         }
-        // The command shows all copies, and asks before it changes anything.
+        // The command shows its plan, and asks before it changes anything.
         true => format!("start {names}; if they are lost for good: quipu topic recover --all"),
         false => format!("start {names}"),
     };
