@@ -281,9 +281,17 @@ fn segments(log: &Path) -> impl Iterator<Item = PathBuf> {
 
 /// Overwrites the first occurrence of `bytes` in the segments of a log.
 pub fn damage(log: &Path, bytes: &[u8]) {
+    overwrite(log, bytes, |content| content.windows(bytes.len()).position(|found| found == bytes));
+}
+
+/// Overwrites the last occurrence. An earlier value, such as `0:20`, and the byte after it can look like `0:203`.
+pub fn damage_last(log: &Path, bytes: &[u8]) {
+    overwrite(log, bytes, |content| content.windows(bytes.len()).rposition(|found| found == bytes));
+}
+
+fn overwrite(log: &Path, bytes: &[u8], find: impl Fn(&[u8]) -> Option<usize>) {
     for file in fs::read_dir(log).unwrap().map(|file| file.unwrap().path()) {
-        let content = fs::read(&file).unwrap();
-        let at = content.windows(bytes.len()).position(|found| found == bytes);
+        let at = find(&fs::read(&file).unwrap());
         if let Some(at) = at.filter(|_| file.extension().is_some_and(|end| end == "seg")) {
             let file = fs::File::options().write(true).open(&file).unwrap();
             file.write_all_at(&vec![0xEE; bytes.len()], at as u64).unwrap();

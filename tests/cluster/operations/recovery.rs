@@ -7,7 +7,7 @@ use quipu::partition::TRANSACTIONS_TOPIC;
 use quipu::proto::v1::Topic;
 use serde_json::Value;
 
-use super::directories::damage;
+use super::directories::damage_last;
 use super::load::{Load, Sent};
 use super::nodes::{Cluster, TOPIC};
 use crate::processes::leader;
@@ -147,7 +147,7 @@ async fn a_single_replica_can_continue_without_its_lost_records() {
     .await;
     cluster.node(node).kill();
     let count = sent.0[0].len();
-    damage(&log, format!("0:{}", count - 1).as_bytes());
+    damage_last(&log, format!("0:{}", count - 1).as_bytes());
     cluster.node(node).start();
     let done = recover_leaderless(&cluster, node).await;
     let copy = &done["copies"][0];
