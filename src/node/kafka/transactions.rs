@@ -92,7 +92,7 @@ struct LastUse {
     number: u64,
 }
 
-/// What is known about a request that no newer one has replaced.
+/// A request that no newer one has replaced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Admitted {
     /// The number of its transaction. 0 if this node does not know it.
