@@ -38,5 +38,8 @@ pub(crate) async fn shell(
 ) -> Output {
     let mut shell = script(name, text);
     prepare(&mut shell);
-    timeout(limit, shell.output()).await.unwrap_or_else(|_| panic!("{name} does not end")).unwrap()
+    let output = timeout(limit, shell.output()).await;
+    output
+        .unwrap_or_else(|_| panic!("{name} does not end: {:?}", shell.as_std().get_args()))
+        .unwrap()
 }

@@ -354,7 +354,7 @@ impl Context {
     /// Like [`Self::refresh`], for a call that would be refused. Calls that wait at the same time share one request.
     /// After a failure, further calls do not wait for a while, so that they cannot hold up others while the metadata
     /// has no leader.
-    pub(super) async fn refresh_before_refusal(&self) -> bool {
+    pub(crate) async fn refresh_before_refusal(&self) -> bool {
         let arrived = Instant::now();
         let mut refreshed = self.0.refreshed.lock().await;
         if let Some((began, is_newest)) = *refreshed

@@ -222,6 +222,34 @@ async fn clients_ask_again_while_a_partition_has_no_leader() {
     assert_eq!(member.fetch_offset().await.error_code, 88);
 }
 
+/// After `NOT_COORDINATOR` alone, librdkafka neither asks again nor reads.
+#[tokio::test(flavor = "multi_thread")]
+async fn each_node_returns_committed_offsets_or_lets_the_client_ask_again() {
+    let root = tempfile::tempdir().unwrap();
+    let (mut nodes, addresses) = start(&root).await;
+    store(&addresses, &nine_records()).await;
+    let mut member = Member::new(&addresses).await;
+    member.join().await;
+    assert_eq!(member.commit(7).await, 0);
+    for address in &addresses {
+        member.client = Client::connect(*address).await.unwrap();
+        let offset = async || (member.fetch_offset().await.committed_offset == 7).then_some(());
+        wait_for("the offset on each node", offset).await;
+    }
+    nodes.node(1).kill();
+    nodes.node(2).kill();
+    let topic = OffsetFetchRequestTopic { name: TOPIC.to_owned(), partition_indexes: vec![0] };
+    let (group_id, topics) = (GROUP.to_owned(), Some(vec![topic]));
+    let request =
+        OffsetFetchRequest { group_id, topics, require_stable: true, ..Default::default() };
+    let refused = wait_for("the refusal", async || {
+        let found: OffsetFetchResponse =
+            member.client.call(Api::OffsetFetch, 7, &request).await.unwrap();
+        (found.error_code == 16).then_some(found)
+    });
+    assert_eq!(refused.await.topics[0].partitions[0].error_code, 88);
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_group_continues_with_another_coordinator_and_follows_a_reset() {
     let root = tempfile::tempdir().unwrap();

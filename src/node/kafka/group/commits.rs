@@ -449,28 +449,15 @@ async fn fetch_group(
     request: OffsetFetchRequestGroup,
     must_be_stable: bool,
 ) -> OffsetFetchResponseGroup {
-    let group_id = request.group_id;
-    if !context.node().leads_metadata() {
-        // This node may not know the group or a topic yet. A missing offset would make the client skip records.
-        let refused = |partition_index| OffsetFetchResponsePartitions {
-            error_code: NOT_COORDINATOR,
-            ..without_offset(partition_index)
-        };
-        let topics = request.topics.into_iter().flatten().map(|topic| OffsetFetchResponseTopics {
-            name: topic.name,
-            partitions: topic.partition_indexes.into_iter().map(refused).collect(),
-        });
-        let topics = topics.collect();
-        return OffsetFetchResponseGroup { group_id, topics, error_code: NOT_COORDINATOR };
+    // Each node answers, but only with the newest metadata. A missing offset would make the client skip records.
+    if !context.node().leads_metadata() && !context.refresh_before_refusal().await {
+        return refuse(request, NOT_COORDINATOR, must_be_stable);
     }
-    let (state, group) = match admin::find(context, &group_id).await {
+    let (state, group) = match admin::find(context, &request.group_id).await {
         Ok((state, group)) => (state, Some(group)),
         // A group that does not exist has no offsets.
         Err(Error::Metadata(_) | Error::InvalidName(_)) => (context.node().state(), None),
-        Err(error) => {
-            let error_code = error::group_code(context, &error);
-            return OffsetFetchResponseGroup { group_id, error_code, ..Default::default() };
-        }
+        Err(error) => return refuse(request, error::group_code(context, &error), must_be_stable),
     };
     let are_named = request.topics.is_some();
     let topics = request.topics.unwrap_or_else(|| all_topics(&state, group.as_deref()));
@@ -489,7 +476,27 @@ async fn fetch_group(
         topics.iter_mut().for_each(|topic| topic.partitions.retain(has_answer));
         topics.retain(|topic| !topic.partitions.is_empty());
     }
-    OffsetFetchResponseGroup { group_id, topics, error_code: NONE }
+    OffsetFetchResponseGroup { group_id: request.group_id, topics, error_code: NONE }
+}
+
+/// Returns an error for a group, and for each partition that the request names.
+fn refuse(
+    request: OffsetFetchRequestGroup,
+    error_code: i16,
+    must_be_stable: bool,
+) -> OffsetFetchResponseGroup {
+    // After NOT_COORDINATOR, librdkafka asks again only if an offset is unstable (its issue 5586). Otherwise it never
+    // reads the partitions.
+    let is_unstable = must_be_stable && error_code == NOT_COORDINATOR;
+    let refused = |partition_index| OffsetFetchResponsePartitions {
+        error_code: if is_unstable { UNSTABLE_OFFSET_COMMIT } else { error_code },
+        ..without_offset(partition_index)
+    };
+    let topics = request.topics.into_iter().flatten().map(|topic| OffsetFetchResponseTopics {
+        name: topic.name,
+        partitions: topic.partition_indexes.into_iter().map(refused).collect(),
+    });
+    OffsetFetchResponseGroup { group_id: request.group_id, topics: topics.collect(), error_code }
 }
 
 fn all_topics(state: &State, group: Option<&Group>) -> Vec<OffsetFetchRequestTopics> {

@@ -8,7 +8,9 @@ import confluent_kafka
 
 CONFIG = {"bootstrap.servers": os.environ["SERVERS"], "security.protocol": "SASL_SSL",
           "ssl.ca.location": os.environ["CA"], "sasl.mechanism": "PLAIN",
-          "sasl.username": os.environ["USER_NAME"], "sasl.password": os.environ["TOKEN"]}
+          "sasl.username": os.environ["USER_NAME"], "sasl.password": os.environ["TOKEN"],
+          # Otherwise, a client can forget all nodes or a request for metadata after a node was killed, and wait forever.
+          "metadata.recovery.strategy": "none"}
 
 
 def check(error, _):
@@ -62,8 +64,6 @@ def share(assignor, topic):
 
 def transform(source, target):
     """Copies the records of a topic in transactions, each to the same partition of another topic."""
-    # Otherwise, a consumer can forget all nodes after one was killed, and never connect again.
-    CONFIG["metadata.recovery.strategy"] = "none"
     consumer = confluent_kafka.Consumer(CONFIG | {
         "group.id": "transform", "group.instance.id": "transform", "auto.offset.reset": "earliest",
         "enable.auto.commit": False, "group.protocol": os.environ["PROTOCOL"]})
