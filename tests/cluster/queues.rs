@@ -340,6 +340,18 @@ async fn a_repeated_call_gets_its_records_although_other_partitions_have_some() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_repeated_call_without_a_wait_gets_its_records_from_a_new_leader() {
+    let root = tempfile::tempdir().unwrap();
+    let (mut nodes, client) = start(&root, 3, 1).await;
+    send(&client, 0..1).await;
+    let call = ReceiveRequest { group: QUEUE.to_owned(), call_id: 7, ..Default::default() };
+    let lost = client.call(call.clone()).await.unwrap().deliveries;
+    nodes.node(wait_for_leader(&client, TOPIC).await).kill();
+    let again = client.call(ReceiveRequest { repetition: 1, wait_ms: Some(0), ..call }).await;
+    assert_eq!((lost.len(), again.unwrap().deliveries), (1, lost));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn dead_letters_are_delivered_again_or_dropped() {
     let root = tempfile::tempdir().unwrap();
     let (nodes, client) = start(&root, 3, 3).await;

@@ -82,8 +82,7 @@ pub(crate) async fn receive(
     let wait_ms = request.wait_ms.unwrap_or(WAIT_MS);
     let wait = Duration::from_millis(wait_ms.into()).min(WAIT_MAX);
     let call = call.waiting(wait);
-    let latest = call.deadline.checked_sub(LEASE_TIME).unwrap_or(call.deadline);
-    let until = latest.min(Instant::now() + wait);
+    let until = last_start_of_lease(call).min(Instant::now() + wait);
     loop {
         let group = queue_named(context, &request.group).await?;
         let group_id = group.id.uuid().to_string();
@@ -146,6 +145,10 @@ pub(crate) async fn receive(
             return Ok(api::ReceiveResponse { queue_full, ..response(Vec::new()) });
         }
     }
+}
+
+fn last_start_of_lease(call: RequestContext) -> Instant {
+    call.deadline.checked_sub(LEASE_TIME).unwrap_or(call.deadline)
 }
 
 /// Returns the partitions whose records workers of this cluster process. Each call begins with another partition, so that
@@ -242,7 +245,8 @@ async fn find_record(
     let searched: Vec<_> = searched.collect();
     let mut search =
         Search { context, queue: group.id, call_id, is_repeated, partitions: &searched, call };
-    let repeated_until = until.min(Instant::now() + ELECTION_TIME);
+    // A call that does not wait for new records must find its own ones, too.
+    let repeated_until = last_start_of_lease(call).min(Instant::now() + ELECTION_TIME);
     while search.is_repeated {
         let (found, is_complete) = search.first().await;
         if found.is_some() {
