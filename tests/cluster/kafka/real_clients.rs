@@ -322,13 +322,16 @@ async fn members_share_the_partitions_with_each_assignor() {
 }
 
 /// Kills one node after the other, each after the former one has returned.
+///
+/// The pauses double after each round, up to 32 seconds. A new coordinator gives each member its whole session again. So
+/// with short pauses only, a group could wait forever for a dead member.
 pub(super) async fn kill_in_turn(nodes: &mut Nodes) {
-    for id in [1, 2, 3].into_iter().cycle() {
+    for (kills, id) in [1, 2, 3].into_iter().cycle().enumerate() {
         nodes.node(id).kill();
         tokio::time::sleep(Duration::from_secs(1)).await;
         nodes.node(id).start();
         nodes.wait_until_healthy().await;
-        tokio::time::sleep(Duration::from_secs(1)).await;
+        tokio::time::sleep(Duration::from_secs(1 << (kills / 3).min(5))).await;
     }
 }
 
