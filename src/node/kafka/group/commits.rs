@@ -449,7 +449,7 @@ async fn fetch_group(
     request: OffsetFetchRequestGroup,
     must_be_stable: bool,
 ) -> OffsetFetchResponseGroup {
-    // Each node answers, but only with the newest metadata. A missing offset would make the client skip records.
+    // Another node than the coordinator first gets the newest metadata. A missing offset would make the client skip records.
     if !context.node().leads_metadata() && !context.refresh_before_refusal().await {
         return refuse(request, NOT_COORDINATOR, must_be_stable);
     }

@@ -130,7 +130,7 @@ impl Api {
         !matches!(self, Self::ApiVersions | Self::SaslHandshake | Self::SaslAuthenticate)
     }
 
-    /// Returns true for requests about groups and transactions. Only the coordinator knows their newest state.
+    /// Returns true for requests about groups and transactions. Clients send them to the coordinator.
     pub fn is_for_coordinator(self) -> bool {
         matches!(
             self,
