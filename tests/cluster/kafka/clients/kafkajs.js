@@ -11,6 +11,8 @@ const kafka = new Kafka({
   ssl: { ca: [readFileSync(CA)] },
   sasl: { mechanism: 'plain', username: USER_NAME, password: TOKEN },
   logLevel: logLevel.NOTHING,
+  // By default, the client gives up after five retries, which is too early while one node after the other is killed.
+  retry: { retries: 60, maxRetryTime: 1000 },
 })
 
 const codec = (compress, decompress) => () => ({
