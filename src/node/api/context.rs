@@ -36,7 +36,7 @@ use super::shared::Shared;
 use super::topic::describe::owner_of;
 use super::transaction::Writers;
 use crate::blocking::spawn_blocking;
-use crate::peer::{self, Channel, Channels, ProposeError, Proposer, RequestContext};
+use crate::peer::{self, Backoff, Channel, Channels, ProposeError, Proposer, RequestContext};
 
 /// Number of producer ids that a node reserves at once.
 const PRODUCER_IDS: u64 = 1_000;
@@ -433,30 +433,41 @@ impl Context {
     /// rejected.
     pub async fn propose(&self, kind: CommandKind) -> Result<CommandResult, Error> {
         let proposed = self.0.proposer.propose(kind, Instant::now() + PROPOSE_TIMEOUT).await;
-        match proposed {
-            Ok(proposed) => Ok(proposed.result),
-            Err(ProposeError::Rejected(rejection)) => Err(rejection.into()),
-            Err(ProposeError::NoLeader) => Err(Error::NoLeader),
-            Err(ProposeError::Unknown) => Err(Error::OutcomeUnknown),
-        }
+        Ok(proposed?.result)
     }
 
-    /// Returns true if a command that creates a topic or a group was applied although it returned an error: it was
-    /// sent twice, or its response was lost. `is_there` looks for the new id.
-    pub(super) async fn is_applied(
+    /// Like [`Self::propose`], but repeats a command whose outcome is unknown until `deadline`. So a client does not
+    /// notice that the leader of the metadata fails or is slow.
+    ///
+    /// The metadata must reject the command if it has applied it before. `is_done` recognizes its effect.
+    ///
+    /// # Errors
+    /// As [`Self::propose`].
+    pub(super) async fn propose_until(
         &self,
-        error: &Error,
-        is_there: impl Fn(&State) -> bool,
-    ) -> bool {
-        let is_open = matches!(
-            error,
-            Error::OutcomeUnknown
-                | Error::Metadata(Rejection::TopicExists(_) | Rejection::GroupExists(_))
-        );
-        if is_open {
-            self.refresh().await;
+        deadline: Instant,
+        kind: CommandKind,
+        is_done: impl Fn(&State) -> bool,
+    ) -> Result<(), Error> {
+        let mut pauses = Backoff::default();
+        let mut may_be_done = false;
+        loop {
+            let end = deadline.min(Instant::now() + PROPOSE_TIMEOUT);
+            let error = match self.0.proposer.propose(kind.clone(), end).await {
+                Ok(_) => return Ok(()),
+                Err(error) => error,
+            };
+            may_be_done |= error == ProposeError::Unknown;
+            if matches!(error, ProposeError::Rejected(_)) {
+                self.refresh().await;
+            } else if may_be_done && pauses.wait(deadline).await {
+                continue;
+            }
+            if is_done(&self.node().state()) {
+                return Ok(());
+            }
+            return Err(if may_be_done { Error::OutcomeUnknown } else { error.into() });
         }
-        is_open && is_there(&self.node().state())
     }
 
     /// Returns an unused producer id.

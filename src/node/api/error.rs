@@ -16,7 +16,7 @@ use super::error_detail::{
     REQUESTED,
 };
 use super::limits::{Refusal, TooManyConnections};
-use crate::peer::CallError;
+use crate::peer::{CallError, ProposeError};
 
 /// The reason why a call failed.
 #[derive(Debug, thiserror::Error)]
@@ -222,6 +222,16 @@ pub enum Error {
 impl From<CallError> for Error {
     fn from(error: CallError) -> Self {
         Self::Upstream(Box::new(error))
+    }
+}
+
+impl From<ProposeError> for Error {
+    fn from(error: ProposeError) -> Self {
+        match error {
+            ProposeError::Rejected(rejection) => rejection.into(),
+            ProposeError::NoLeader => Self::NoLeader,
+            ProposeError::Unknown => Self::OutcomeUnknown,
+        }
     }
 }
 

@@ -1,14 +1,20 @@
-//! The files of deleted topics, and retention by size.
+//! The creation and deletion of topics, and retention by size.
 
 use std::fs;
+use std::net::SocketAddr;
 use std::path::Path;
+use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
+use futures_util::future::{join, join_all};
 use quipu::batch;
-use quipu::client::{OffsetSpec, ProducerConfig};
-use quipu::proto::v1::CreateTopicRequest;
+use quipu::client::{Client, NewTopic, OffsetSpec, ProducerConfig};
+use quipu::proto::v1::{
+    AddPartitionsRequest, CreateGroupRequest, CreateTopicRequest, DeleteGroupRequest,
+};
 
 use super::load::{Load, read_all};
 use super::nodes::{Cluster, TOPIC};
+use crate::processes::tls::client_config;
 use crate::support::wait_for;
 
 const MIB: usize = 1 << 20;
@@ -38,6 +44,50 @@ async fn deleting_a_topic_removes_its_files_and_a_new_topic_is_empty() {
     let offsets = client.list_offsets(TOPIC, Vec::new(), OffsetSpec::Latest).await.unwrap();
     assert!(offsets.iter().all(|at| at.offset == 0), "{offsets:?}");
     assert!(read_all(&client).await.is_empty());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn topics_and_groups_are_created_and_deleted_while_the_metadata_leader_fails() {
+    const CLIENTS: u32 = 12;
+    let mut cluster = Cluster::start(3).await;
+    for _ in 0..2 {
+        let leader = cluster.wait_until_seen_by(1).await.metadata_leader_id;
+        let follower = cluster.node(leader % 3 + 1).addresses.clients;
+        let created = AtomicU32::new(0);
+        let changes = (0..CLIENTS).map(|n| create_and_delete(follower, format!("t{n}"), &created));
+        let kill = async {
+            wait_for("half of the topics", async || {
+                (created.load(Relaxed) >= CLIENTS / 2).then_some(())
+            })
+            .await;
+            cluster.node(leader).kill();
+        };
+        join(join_all(changes), kill).await;
+        cluster.node(leader).start();
+        cluster.wait_until_healthy().await;
+    }
+}
+
+/// Requests each change once from a node. None may fail.
+async fn create_and_delete(node: SocketAddr, name: String, created: &AtomicU32) {
+    // A client would also use the other nodes after its first call.
+    let client = || Client::new(client_config([node.to_string()])).unwrap();
+    let topic = CreateTopicRequest { replication_factor: 3, ..NewTopic::new(&name).into() };
+    let partition_count = client().create_topic(topic).await.unwrap().partitions.len() as u32 + 1;
+    created.fetch_add(1, Relaxed);
+    for _ in 0..5 {
+        let group = CreateGroupRequest {
+            name: name.clone(),
+            topics: vec![name.clone()],
+            start: Some(OffsetSpec::Offset(0).into()),
+            ..CreateGroupRequest::default()
+        };
+        client().create_group(group).await.unwrap();
+        let delete = DeleteGroupRequest { group: name.clone(), ..Default::default() };
+        client().call(delete).await.unwrap();
+    }
+    client().call(AddPartitionsRequest { name: name.clone(), partition_count }).await.unwrap();
+    client().delete_topic(&name).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -52,12 +52,9 @@ pub(crate) async fn create(
     let starts = starts(context, &state, &group, &start, call).await?;
     let group = Group { starts, ..group };
     if !request.validate_only {
-        let create = CreateGroup { group: group.clone() };
-        let is_there = |state: &State| state.groups().get(group.id).is_some();
-        match context.propose(CommandKind::CreateGroup(create)).await {
-            Err(error) if context.is_applied(&error, is_there).await => {}
-            done => drop(done?),
-        }
+        let create = CommandKind::CreateGroup(CreateGroup { group: group.clone() });
+        let exists = |state: &State| state.groups().get(group.id).is_some();
+        context.propose_until(call.deadline, create, exists).await?;
         hold_records(context, &group, |_| true, call).await?;
     }
     let (group, _) = shown(&context.node().state(), &group, "")?;
@@ -330,7 +327,8 @@ pub(crate) async fn delete(
         }
     }
     let delete = DeleteGroup { id: group.id, force: request.force, generation: None };
-    context.propose(CommandKind::DeleteGroup(delete)).await?;
+    let is_deleted = |state: &State| state.groups().get(group.id).is_none();
+    context.propose_until(call.deadline, CommandKind::DeleteGroup(delete), is_deleted).await?;
     Ok(api::DeleteGroupResponse { group_id: group.id.uuid().to_string() })
 }
 

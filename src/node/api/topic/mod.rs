@@ -136,16 +136,11 @@ async fn wait_for_seeds(context: &Context, deadline: Instant) {
 async fn propose(context: &Context, create: CreateTopic, deadline: Instant) -> Result<Id, Error> {
     loop {
         let id = context.local_state()?.next_topic_id(Uuid::new_v4());
-        let create = CreateTopic { id, ..create.clone() };
-        match context.propose(CommandKind::CreateTopic(create)).await {
+        let create = CommandKind::CreateTopic(CreateTopic { id, ..create.clone() });
+        match context.propose_until(deadline, create, |state| state.topic(id).is_some()).await {
             // Another topic was created and deleted in the meantime.
-            Err(Error::Metadata(Rejection::Stale)) if Instant::now() < deadline => {
-                context.refresh().await;
-            }
-            Err(error) if context.is_applied(&error, |state| state.topic(id).is_some()).await => {
-                return Ok(id);
-            }
-            done => return done.map(|_| id),
+            Err(Error::Metadata(Rejection::Stale)) if Instant::now() < deadline => {}
+            done => return done.map(|()| id),
         }
     }
 }
@@ -268,7 +263,9 @@ pub(crate) async fn add_partitions(
     let id = add.id;
     let from = add.from;
     add.additions = additions(context, &request.name, id, from, call).await?;
-    context.propose(CommandKind::AddPartitions(add)).await?;
+    let count = from as usize + add.partitions.len();
+    let is_done = |state: &State| state.topic(id).is_some_and(|it| it.partitions.len() == count);
+    context.propose_until(call.deadline, CommandKind::AddPartitions(add), is_done).await?;
     wait_for_leaders(context, id, from, call.deadline).await;
     Ok(api::AddPartitionsResponse { topic: Some(describe_topic(context, id).await?) })
 }
@@ -332,12 +329,13 @@ pub(crate) async fn place_partitions(
 pub(crate) async fn delete(
     context: &Context,
     request: api::DeleteTopicRequest,
-    _: RequestContext,
+    call: RequestContext,
 ) -> Result<api::DeleteTopicResponse, Error> {
     context.refresh().await;
     let found = context.lookup(&request.name, &request.id).await?;
     let id = found.topic().id;
-    context.propose(CommandKind::DeleteTopic(DeleteTopic { id })).await?;
+    let delete = CommandKind::DeleteTopic(DeleteTopic { id });
+    context.propose_until(call.deadline, delete, |state| state.is_deleted(id)).await?;
     Ok(api::DeleteTopicResponse { id: id.uuid().to_string() })
 }
 
