@@ -284,7 +284,7 @@ fn followers_learn_that_the_last_entry_is_committed_without_a_heartbeat() {
 }
 
 #[test]
-fn a_shard_wakes_twice_per_heartbeat_however_many_idle_groups_it_has() {
+fn a_shard_wakes_once_per_heartbeat_however_many_idle_groups_it_has() {
     let fs = SimFs::new();
     let clock = |monotonic_ms| Clock { monotonic_ms, wall_ms: 0, is_agreed: true };
     let groups: Vec<_> = (1..=8).map(|id| LogId(Uuid::from_u128(id))).collect();
@@ -306,5 +306,5 @@ fn a_shard_wakes_twice_per_heartbeat_however_many_idle_groups_it_has() {
     assert!(wakes_until(ELECTION_TIMEOUTS_MS).1, "the groups must be quiescent");
     let heartbeats = 10;
     let passed_ms = heartbeats * config().heartbeat_interval.as_millis() as u64;
-    assert_eq!(wakes_until(ELECTION_TIMEOUTS_MS + passed_ms), (2 * heartbeats, true));
+    assert_eq!(wakes_until(ELECTION_TIMEOUTS_MS + passed_ms), (heartbeats, true));
 }

@@ -1,19 +1,19 @@
 //! The times of periodic work. An idle node spends most of its processor time on waking up, and on visiting its replicas.
 
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until};
 
 use super::node::Node;
+use crate::raft::monotonic_start;
 
 /// The longest pause between two [`Rounds`] of an idle node, for work that has no deadline.
 pub const IDLE_PAUSE_MAX: Duration = Duration::from_secs(300);
 
 /// Returns the next time that is a multiple of `period`. So all periodic tasks of a process wake up together.
 pub fn next_tick(period: Duration) -> Instant {
-    static START: LazyLock<Instant> = LazyLock::new(Instant::now);
-    let start = *START;
+    let start = Instant::from_std(monotonic_start());
     let now = Instant::now();
     let passed_ns = (now - start).as_nanos() % period.as_nanos().max(1);
     now + (period - Duration::from_nanos(passed_ns as u64).min(period))

@@ -51,6 +51,7 @@ pub use self::group::{
     Role, proposal,
 };
 pub use self::hard_state::{Checkpoint, HardState, LostTailVote};
+pub(crate) use self::host::monotonic_start;
 pub use self::host::{
     AgreedClock, Counters, Impairments, OnFatal, ReplicaHandle, Reply, SendFrame, ShardPool,
     ShardPoolConfig, ShardState, SubmitError,

@@ -138,12 +138,13 @@ impl Peers {
         })
     }
 
-    /// Returns the nodes to send a heartbeat to.
+    /// Returns the nodes to send a heartbeat to. They are due at the multiples of `every_ms`, so the shards of a node
+    /// send them together.
     pub(super) fn heartbeats_due(&mut self, now_ms: u64, every_ms: u64) -> Vec<NodeId> {
         if now_ms < self.next_heartbeat_ms {
             return Vec::new();
         }
-        self.next_heartbeat_ms = now_ms + every_ms;
+        self.next_heartbeat_ms = (now_ms + 1).next_multiple_of(every_ms);
         self.known.keys().copied().collect()
     }
 
@@ -258,6 +259,7 @@ mod tests {
         peers.sent_to(NodeId(3));
         assert_eq!(peers.heartbeats_due(0, 300), [NodeId(2), NodeId(3)]);
         assert_eq!(peers.heartbeats_due(299, 300), []);
-        assert_eq!(peers.heartbeats_due(300, 300), [NodeId(2), NodeId(3)]);
+        assert_eq!(peers.heartbeats_due(310, 300), [NodeId(2), NodeId(3)]);
+        assert_eq!(peers.heartbeats_due(600, 300), [NodeId(2), NodeId(3)]);
     }
 }

@@ -130,7 +130,16 @@ impl<M: StateMachine> Shard<M> {
 
     /// Returns the time of the next step if there are no inputs before.
     pub fn next_tick_ms(&self) -> u64 {
-        self.next_slice_ms
+        if self.is_idle() {
+            (self.stepped_ms + 1).next_multiple_of(self.config.heartbeat_interval_ms())
+        } else {
+            self.next_slice_ms
+        }
+    }
+
+    /// Returns true if the shard has no work but its heartbeats.
+    pub(super) fn is_idle(&self) -> bool {
+        self.awake.is_empty() && self.repairs.is_empty()
     }
 
     /// Returns the time of the last step: [`Clock::monotonic_ms`].
@@ -192,7 +201,8 @@ impl<M: StateMachine> Shard<M> {
     /// Processes all inputs up to `now` and adds the results to `out`.
     pub fn step(&mut self, now: Clock, inputs: &mut Vec<Input<M>>, out: &mut Outputs<M>) {
         let passed_ms = now.monotonic_ms.saturating_sub(self.stepped_ms);
-        self.awake_ms += passed_ms.min(self.config.tick_ms());
+        let planned_ms = self.next_tick_ms().saturating_sub(self.stepped_ms);
+        self.awake_ms += passed_ms.min(planned_ms.max(self.config.tick_ms()));
         self.stepped_ms = now.monotonic_ms;
         for input in inputs.drain(..) {
             self.take(now, input, out);
@@ -355,7 +365,7 @@ impl<M: StateMachine> Shard<M> {
     /// Advances the groups by the slices that are due. Ticks missed while the process was suspended
     /// are skipped: otherwise the groups would treat them as a long silence of other replicas.
     fn tick(&mut self, now: Clock, out: &mut Outputs<M>) {
-        self.watch_peers(out);
+        self.watch_peers(now, out);
         let mut budget = self.slices;
         while self.next_slice_ms <= now.monotonic_ms && budget > 0 {
             budget -= 1;
@@ -385,12 +395,11 @@ impl<M: StateMachine> Shard<M> {
     }
 
     /// Sends heartbeats to other nodes, and reports lost nodes to the groups.
-    fn watch_peers(&mut self, out: &mut Outputs<M>) {
+    fn watch_peers(&mut self, now: Clock, out: &mut Outputs<M>) {
         let Some(node) = self.node else { return };
-        // A tick can come slightly early, and the next one would be late.
-        let heartbeat_ms = self.config.heartbeat_interval_ms() - self.config.tick_ms() / 2;
+        let heartbeat_ms = self.config.heartbeat_interval_ms();
         let timeout_ms = self.config.election_timeout_ms();
-        for to in self.peers.heartbeats_due(self.awake_ms, heartbeat_ms) {
+        for to in self.peers.heartbeats_due(now.monotonic_ms, heartbeat_ms) {
             out.effects
                 .messages
                 .push((Priority::Control, PeerMessage::alive(node, to, self.heartbeat)));

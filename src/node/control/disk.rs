@@ -9,7 +9,7 @@ use std::time::Duration;
 use quipu_engine::cluster::{Node, tick};
 use tokio::time::Instant;
 
-const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// Time without long waits after which the disk is no longer regarded as hanging. Leaderships would
 /// otherwise move with each pause of a slow disk.
 const RECOVERY_TIME: Duration = Duration::from_secs(10);

@@ -4,10 +4,10 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use quipu_engine::cluster::{Outdated, ReplicaReport, tick};
+use quipu_engine::cluster::{Outdated, ReplicaReport, next_tick, tick};
 use quipu_protocol::types::{LogId, NodeId};
 use tokio::sync::watch;
-use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
+use tokio::time::{Instant, MissedTickBehavior, interval, timeout, timeout_at};
 
 use crate::api::Context;
 use crate::peer::{self, Heartbeat};
@@ -88,9 +88,12 @@ async fn send_heartbeat(context: &Context, to: NodeId, mut now: watch::Receiver<
     let mut ticks = interval(CHECK_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut sent = Reports::default();
-    let mut sent_at: Option<Instant> = None;
+    let mut due = Instant::now();
     let mut all_at: Option<Instant> = None;
     while node.state().node(to).is_some() {
+        if all_at.is_some() && Arc::ptr_eq(&now.borrow_and_update(), &sent) {
+            let _ = timeout_at(due, now.changed()).await;
+        }
         ticks.tick().await;
         let reports = now.borrow_and_update().clone();
         let is_full = all_at.is_none_or(|at| at.elapsed() >= FULL_HEARTBEAT_INTERVAL);
@@ -99,10 +102,8 @@ async fn send_heartbeat(context: &Context, to: NodeId, mut now: watch::Receiver<
             false if Arc::ptr_eq(&reports, &sent) => Vec::new(),
             false => changes(&reports, &sent),
         };
-        let rest = HEARTBEAT_INTERVAL
-            .saturating_sub(sent_at.map_or(HEARTBEAT_INTERVAL, |at| at.elapsed()));
-        if changed.is_empty() && !rest.is_zero() && !is_full {
-            let _ = timeout(rest, now.changed()).await;
+        if changed.is_empty() && Instant::now() < due && !is_full {
+            sent = reports;
             continue;
         }
         if node.outdated() == Some(Outdated::Directory) {
@@ -121,12 +122,13 @@ async fn send_heartbeat(context: &Context, to: NodeId, mut now: watch::Receiver<
         };
         let Ok(channel) = context.channel(to) else { continue };
         let called_at = Instant::now();
-        sent_at = Some(called_at);
+        due = next_tick(HEARTBEAT_INTERVAL);
         match peer::announce(channel, node, message).await {
             Ok(needs_full) => {
                 node.liveness().on_response(to);
                 sent = reports;
-                all_at = if needs_full { None } else { all_at.filter(|_| !is_full).or(sent_at) };
+                let last_full = if is_full { Some(called_at) } else { all_at };
+                all_at = last_full.filter(|_| !needs_full);
             }
             Err(silence) => {
                 node.liveness().note_silence(to, silence, called_at.into_std());

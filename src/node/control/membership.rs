@@ -26,7 +26,7 @@ use super::reassignment::may_lead;
 use crate::api::Context;
 use crate::api::topic::REPLICAS_DEFAULT;
 
-const STEP_EVERY: Duration = Duration::from_millis(250);
+const STEP_EVERY: Duration = Duration::from_millis(200);
 /// Maximum number of partitions that move at a time because their node is decommissioned.
 const MOVES_AT_ONCE_MAX: usize = 16;
 /// Maximum number of partitions that move at a time during a rebalance.

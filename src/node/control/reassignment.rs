@@ -27,7 +27,7 @@ use super::verification::Verifications;
 use crate::api::Context;
 use crate::peer::{self, ReplicaStatus};
 
-const STEP_EVERY: Duration = Duration::from_millis(250);
+const STEP_EVERY: Duration = Duration::from_millis(200);
 /// Time for which a leader leads before it transfers the partition to the preferred leader.
 const BALANCE_DELAY: Duration = Duration::from_secs(5);
 /// A node that has not answered for this time gets no leaderships.

@@ -1,7 +1,7 @@
-//! The time of new entries.
+//! The time of new entries, and the start of the monotonic time.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
+use std::sync::{Arc, LazyLock};
 use std::time::Instant;
 
 use quipu_protocol::types::now_ms;
@@ -10,6 +10,12 @@ use crate::raft::state_machine::Clock;
 
 /// Stands for an unknown time.
 const UNKNOWN: i64 = i64::MIN;
+
+/// Returns the time from which all shards and periodic tasks of this process count. So they wake up together.
+pub(crate) fn monotonic_start() -> Instant {
+    static START: LazyLock<Instant> = LazyLock::new(Instant::now);
+    *START
+}
 
 /// The time on which a majority of the nodes agrees. Clones share it.
 ///
@@ -55,11 +61,11 @@ impl AgreedClock {
         self.started.elapsed().as_millis() as i64
     }
 
-    /// Returns the time. The monotonic one begins at `started`.
-    pub(super) fn now(&self, started: Instant) -> Clock {
+    /// Returns the time. The monotonic one begins at [`monotonic_start`].
+    pub(super) fn now(&self) -> Clock {
         let agreed_ms = self.agreed_ms();
         Clock {
-            monotonic_ms: started.elapsed().as_millis() as u64,
+            monotonic_ms: monotonic_start().elapsed().as_millis() as u64,
             wall_ms: agreed_ms.unwrap_or_else(now_ms),
             is_agreed: agreed_ms.is_some(),
         }

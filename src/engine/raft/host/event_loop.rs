@@ -36,7 +36,7 @@ pub(super) use self::maintenance::ColdJob;
 use super::stats::{Counters, count};
 use super::{
     Command, Decision, Reply, ShardPool, ShardPoolConfig, SharedSyncer, StateRead, SubmitError,
-    TOKEN_BITS,
+    TOKEN_BITS, monotonic_start,
 };
 use crate::raft::input::Input;
 use crate::raft::message::Priority;
@@ -53,8 +53,10 @@ const STEPS_MAX: usize = 4;
 const SLOW_RUN: Duration = Duration::from_millis(5);
 /// Time without inline execution after a slow run.
 const AFTER_SLOW_RUN: Duration = Duration::from_secs(1);
-/// Time for which due maintenance waits for a tick of the groups, so that an idle shard wakes up once for both.
+/// Time for which due maintenance waits for a tick of the groups, so that the shard wakes up once for both.
 const MAINTENANCE_WAIT_MS: u64 = 20;
+/// The same for an idle shard, which wakes up for its heartbeats only.
+const IDLE_MAINTENANCE_WAIT_MS: u64 = 200;
 /// Interval at which a caller that waits for a response checks whether the shard is blocked.
 const RESPONSE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -71,7 +73,6 @@ pub(super) enum Caller {
 pub(super) struct EventLoop<M: StateMachine> {
     config: ShardPoolConfig,
     number: usize,
-    started: Instant,
     shard: Shard<M>,
     disk: Disk,
     syncer: SharedSyncer,
@@ -106,17 +107,15 @@ impl<M: StateMachine> EventLoop<M> {
         counters: &Arc<Counters>,
         cold: SyncSender<ColdJob>,
     ) -> Self {
-        let started = Instant::now();
         let first_token = (number as u64) << TOKEN_BITS | 1;
         let seed = config.seed ^ (number as u64) << 32;
         let raft = config.raft.clone();
-        let now = config.clock.now(started);
+        let now = config.clock.now();
         let position = (number, config.shards, process);
         let shard = Shard::one_of_many(raft, seed, now, position, first_token);
         Self {
             config: config.clone(),
             number,
-            started,
             shard,
             disk: Disk::new(dir.clone()),
             syncer: syncer.clone(),
@@ -160,8 +159,10 @@ impl<M: StateMachine> EventLoop<M> {
     /// Returns the time of the next run if no command arrives before.
     pub(super) fn due(&self) -> Instant {
         let has_more = !self.inputs.is_empty() || self.has_deferred_work;
-        let due_ms = self.shard.next_tick_ms().min(self.next_maintenance_ms + MAINTENANCE_WAIT_MS);
-        self.started + Duration::from_millis(if has_more { 0 } else { due_ms })
+        let wait_ms =
+            if self.shard.is_idle() { IDLE_MAINTENANCE_WAIT_MS } else { MAINTENANCE_WAIT_MS };
+        let due_ms = self.shard.next_tick_ms().min(self.next_maintenance_ms + wait_ms);
+        monotonic_start() + Duration::from_millis(if has_more { 0 } else { due_ms })
     }
 
     /// Closes all logs, unless the disk has failed.
@@ -188,7 +189,7 @@ impl<M: StateMachine> EventLoop<M> {
             return if caller == Caller::Thread { self.finish() } else { Ok(()) };
         }
         self.take_commands(queue)?;
-        self.shard.step(self.config.clock.now(self.started), &mut self.inputs, &mut self.out);
+        self.shard.step(self.config.clock.now(), &mut self.inputs, &mut self.out);
         let write_batches = mem::take(&mut self.out.effects.write_batches);
         self.disk.perform(&self.shard, write_batches, &self.syncer, &mut self.inputs)?;
         self.send();

@@ -28,6 +28,7 @@ use quipu_protocol::types::{ClusterId, LogId, NodeId, ReplicaId};
 use tokio::sync::{OwnedSemaphorePermit, oneshot, watch};
 
 pub use self::clock::AgreedClock;
+pub(crate) use self::clock::monotonic_start;
 use self::event_loop::{ColdJob, EventLoop, InlineExecution, Mailbox};
 use self::stats::count;
 pub use self::stats::{Counters, Impairments, ShardState};

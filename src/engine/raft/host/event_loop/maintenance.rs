@@ -8,6 +8,7 @@ use quipu_protocol::types::LogId;
 
 use super::EventLoop;
 use crate::raft::group::{Durability, Group};
+use crate::raft::host::monotonic_start;
 use crate::raft::host::stats::{ShardState, count};
 use crate::raft::input::Input;
 use crate::raft::log_view::LogConflict;
@@ -91,7 +92,7 @@ impl<M: StateMachine> EventLoop<M> {
         self.repair()?;
         self.close_groups()?;
         self.follow_faults()?;
-        let now_ms = self.started.elapsed().as_millis() as u64;
+        let now_ms = monotonic_start().elapsed().as_millis() as u64;
         if now_ms >= self.next_maintenance_ms {
             self.next_maintenance_ms = now_ms + MAINTENANCE_MS;
             self.run_maintenance()?;
@@ -229,7 +230,7 @@ impl<M: StateMachine> EventLoop<M> {
         let corrupt_logs = self.shard.corrupt_logs();
         let state = ShardState { stalled, corrupt_logs };
         self.counters.note_state(self.number, state, self.disk.is_full());
-        let now_ms = self.started.elapsed().as_millis() as u64;
+        let now_ms = monotonic_start().elapsed().as_millis() as u64;
         if now_ms >= self.next_health_check_ms {
             self.next_health_check_ms = now_ms + HEALTH_CHECK_MS;
             self.counters.note_impairments(self.number, self.shard.impairments());
@@ -263,7 +264,7 @@ impl<M: StateMachine> EventLoop<M> {
     pub(super) fn close_all(&mut self) -> storage::Result<()> {
         let groups: Vec<_> = self.shard.groups().collect();
         self.inputs.extend(groups.iter().copied().map(Input::Close));
-        self.shard.step(self.config.clock.now(self.started), &mut self.inputs, &mut self.out);
+        self.shard.step(self.config.clock.now(), &mut self.inputs, &mut self.out);
         self.respond();
         self.published.clear();
         groups.into_iter().try_for_each(|group| self.disk.close(group))
