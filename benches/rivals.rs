@@ -3,10 +3,10 @@
 //! nodes with themselves with many more partitions. At last, it kills one of three servers and
 //! measures the longest pause.
 //!
-//! `cargo bench --bench rivals` starts all servers that it needs. `-- servers`, `-- kafka-client`,
-//! `-- transactions`, `-- compaction` and `-- pauses` run one part. It ends with a table of ratios to NATS JetStream with three replicas
-//! that sync like Quipu's, and to Kafka where both have the same client. Other servers are included
-//! if `benches/peers/setup.sh` has installed them.
+//! `cargo bench --bench rivals` starts all servers that it needs. `-- servers`, `-- partitions`,
+//! `-- kafka-client`, `-- transactions`, `-- compaction` and `-- pauses` run one part. It ends with a
+//! table of ratios to NATS JetStream with three replicas that sync like Quipu's, and to Kafka where
+//! both have the same client. Other servers are included if `benches/peers/setup.sh` has installed them.
 
 #![allow(clippy::unwrap_used, reason = "a bench that cannot continue fails")]
 
@@ -62,8 +62,9 @@ const IN_MEMORY: &str = "files-in-memory-r3";
 /// Measures a part of the bench.
 type Part = fn(&mut Scoreboard, &BenchDirectory, &Runtime);
 
-const PARTS: [(&str, Part); 5] = [
+const PARTS: [(&str, Part); 6] = [
     ("servers", throughput),
+    ("partitions", partition_counts),
     ("kafka-client", with_kafka_client),
     ("transactions", transactions),
     ("compaction", compaction),
@@ -87,11 +88,27 @@ fn main() {
 
 fn throughput(board: &mut Scoreboard, directory: &BenchDirectory, runtime: &Runtime) {
     let nodes = Nodes::start(runtime, directory.path(), 3);
-    let few = producers(runtime, &nodes, "few", LOAD.streams as u32, FEW_KEPT_BYTES);
+    let few = producers(runtime, &nodes, "few", LOAD.streams as u32, Some(FEW_KEPT_BYTES));
     compare_with_others(board, directory, runtime, &few);
-    let many = producers(runtime, &nodes, "many", MANY, MANY_KEPT_BYTES);
-    fill(runtime, &many);
-    compare_partition_counts(board, runtime, [&few, &many]);
+}
+
+/// Compares few partitions with many: with the default retention, and with small partitions that delete records.
+fn partition_counts(board: &mut Scoreboard, directory: &BenchDirectory, runtime: &Runtime) {
+    let nodes = Nodes::start(runtime, &directory.path().join("partitions"), 3);
+    let limits = [("default", None, None), ("size", Some(FEW_KEPT_BYTES), Some(MANY_KEPT_BYTES))];
+    for (retention, few_bytes, many_bytes) in limits {
+        let few = producers(runtime, &nodes, &format!("few-{retention}"), 16, few_bytes);
+        let many = producers(runtime, &nodes, &format!("many-{retention}"), MANY, many_bytes);
+        if many_bytes.is_some() {
+            fill(runtime, &many);
+        }
+        let few_lap = &mut || Some(runtime.block_on(send(&few, LOAD, LAP)));
+        let many_lap = &mut || Some(runtime.block_on(send(&many, LOAD, LAP)));
+        let sides: &mut [(&str, TimedLap<'_>)] =
+            &mut [("quipu-16", few_lap), ("quipu-1000", many_lap)];
+        let parameters = format!("partitions=16,{MANY}/retention={retention}/size=1KiB");
+        board.race(&comparison("partitions", parameters, 0.9), sides, ROUNDS);
+    }
 }
 
 /// Creates clients with a connection each that send to a topic.
@@ -100,14 +117,15 @@ fn producers(
     nodes: &Nodes,
     topic: &str,
     partitions: u32,
-    kept_bytes: usize,
+    kept_bytes: Option<usize>,
 ) -> Vec<Producer> {
+    let limit = kept_bytes.map(|bytes| ("retention_bytes".to_owned(), bytes.to_string()));
     let client = nodes.client(runtime);
     let request = CreateTopicRequest {
         name: topic.to_owned(),
         partition_count: partitions,
         replication_factor: 3,
-        config: [("retention_bytes".to_owned(), kept_bytes.to_string())].into(),
+        config: limit.into_iter().collect(),
         ..CreateTopicRequest::default()
     };
     runtime.block_on(client.create_topic(request)).unwrap();
@@ -167,7 +185,8 @@ fn compare_with_others(
     let lap_of = |driver: &mut Driver| driver.publish(LAP);
     let mut laps: Vec<_> = others.map(|(name, driver)| (name, || lap_of(driver))).collect();
     let (nodes, _files) = start_in_memory(runtime);
-    let in_memory = self::producers(runtime, &nodes, "few", LOAD.streams as u32, FEW_KEPT_BYTES);
+    let in_memory =
+        self::producers(runtime, &nodes, "few", LOAD.streams as u32, Some(FEW_KEPT_BYTES));
     let memory_lap = &mut || Some(runtime.block_on(send(&in_memory, LOAD, LAP)));
     let quipu_lap = &mut || Some(runtime.block_on(send(producers, LOAD, LAP)));
     let mut sides: Vec<(&str, TimedLap<'_>)> = Vec::new();
@@ -268,18 +287,6 @@ fn warm_up(driver: Option<Driver>) -> Option<Driver> {
     Some(driver)
 }
 
-fn compare_partition_counts(
-    board: &mut Scoreboard,
-    runtime: &Runtime,
-    [few, many]: [&[Producer]; 2],
-) {
-    let few_lap = &mut || Some(runtime.block_on(send(few, LOAD, LAP)));
-    let many_lap = &mut || Some(runtime.block_on(send(many, LOAD, LAP)));
-    let parameters = format!("partitions=16,{MANY}/connections={}/size=1KiB", LOAD.connections);
-    let sides: &mut [(&str, TimedLap<'_>)] = &mut [("quipu-16", few_lap), ("quipu-1000", many_lap)];
-    board.race(&comparison("partitions", parameters, 0.9), sides, ROUNDS);
-}
-
 /// Measures the longest pause after `kill -9` of one of three servers. Each lap starts new servers.
 fn pauses(board: &mut Scoreboard, directory: &BenchDirectory, runtime: &Runtime) {
     let laps = Cell::new(0);
@@ -307,7 +314,7 @@ fn pause_of_quipu(root: &Path, runtime: &Runtime) -> Work {
     std::fs::create_dir_all(root).unwrap();
     let mut nodes = Nodes::start(runtime, root, 3);
     let partitions = PAUSED_LOAD.streams as u32;
-    let producers = producers(runtime, &nodes, "paused", partitions, FEW_KEPT_BYTES);
+    let producers = producers(runtime, &nodes, "paused", partitions, Some(FEW_KEPT_BYTES));
     let end = Instant::now() + PAUSE_LAP;
     let _inside = runtime.enter();
     let send = |(partition, producer)| longest_pause(producer, partition, end);
