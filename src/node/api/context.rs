@@ -439,7 +439,8 @@ impl Context {
     /// Like [`Self::propose`], but repeats a command whose outcome is unknown until `deadline`. So a client does not
     /// notice that the leader of the metadata fails or is slow.
     ///
-    /// The metadata must reject the command if it has applied it before. `is_done` recognizes its effect.
+    /// The first attempt ignores the deadline, because Kafka clients can request a change with a timeout of 0. The metadata
+    /// must reject the command while its effect lasts. `is_done` recognizes this effect.
     ///
     /// # Errors
     /// As [`Self::propose`].
@@ -451,8 +452,8 @@ impl Context {
     ) -> Result<(), Error> {
         let mut pauses = Backoff::default();
         let mut may_be_done = false;
+        let mut end = Instant::now() + PROPOSE_TIMEOUT;
         loop {
-            let end = deadline.min(Instant::now() + PROPOSE_TIMEOUT);
             let error = match self.0.proposer.propose(kind.clone(), end).await {
                 Ok(_) => return Ok(()),
                 Err(error) => error,
@@ -461,6 +462,7 @@ impl Context {
             if matches!(error, ProposeError::Rejected(_)) {
                 self.refresh().await;
             } else if may_be_done && pauses.wait(deadline).await {
+                end = deadline.min(Instant::now() + PROPOSE_TIMEOUT);
                 continue;
             }
             if is_done(&self.node().state()) {

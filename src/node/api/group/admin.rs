@@ -316,6 +316,7 @@ pub(crate) async fn delete(
     call: RequestContext,
 ) -> Result<api::DeleteGroupResponse, Error> {
     let (state, group) = find(context, &request.group).await?;
+    let mut deadline = call.deadline;
     if group.mode().is_queue() && !request.force {
         let starts = partitions::starts(&group, &partitions::all(&state, &group));
         let mut records = 0;
@@ -325,10 +326,12 @@ pub(crate) async fn delete(
         if records > 0 {
             return Err(Error::QueueNotEmpty { group: request.group, records });
         }
+        // DURABILITY: the command is not repeated, because the queue can get records in the meantime.
+        deadline = Instant::now();
     }
     let delete = DeleteGroup { id: group.id, force: request.force, generation: None };
     let is_deleted = |state: &State| state.groups().get(group.id).is_none();
-    context.propose_until(call.deadline, CommandKind::DeleteGroup(delete), is_deleted).await?;
+    context.propose_until(deadline, CommandKind::DeleteGroup(delete), is_deleted).await?;
     Ok(api::DeleteGroupResponse { group_id: group.id.uuid().to_string() })
 }
 
