@@ -305,7 +305,7 @@ impl Disk {
     }
 
     /// Records the watermarks of idle logs and all lazy records, and syncs the journal if needed.
-    /// Should be called about every 100 ms.
+    /// Should be called every 100 to 300 ms.
     ///
     /// # Errors
     /// As [`Self::perform`].

@@ -130,11 +130,9 @@ impl<M: StateMachine> Shard<M> {
 
     /// Returns the time of the next step if there are no inputs before.
     pub fn next_tick_ms(&self) -> u64 {
-        if self.is_idle() {
-            (self.stepped_ms + 1).next_multiple_of(self.config.heartbeat_interval_ms())
-        } else {
-            self.next_slice_ms
-        }
+        let heartbeat_ms =
+            (self.stepped_ms + 1).next_multiple_of(self.config.heartbeat_interval_ms());
+        if self.is_idle() { heartbeat_ms } else { heartbeat_ms.min(self.next_slice_ms) }
     }
 
     /// Returns true if the shard has no work but its heartbeats.
