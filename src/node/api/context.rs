@@ -454,9 +454,8 @@ impl Context {
         let mut may_be_done = false;
         let mut end = Instant::now() + PROPOSE_TIMEOUT;
         loop {
-            let error = match self.0.proposer.propose(kind.clone(), end).await {
-                Ok(_) => return Ok(()),
-                Err(error) => error,
+            let Err(error) = self.0.proposer.propose(kind.clone(), end).await else {
+                return Ok(());
             };
             may_be_done |= error == ProposeError::Unknown;
             if matches!(error, ProposeError::Rejected(_)) {

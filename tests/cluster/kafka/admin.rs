@@ -209,3 +209,24 @@ async fn partitions_are_added_and_records_deleted() {
     })
     .await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_node_creates_topics_with_a_timeout_of_zero() {
+    let (cluster, addresses) = start_servers().await;
+    let grpc = client(&cluster, None);
+    for (n, address) in addresses.into_iter().enumerate() {
+        let name = format!("t{n}");
+        let topic = CreatableTopic {
+            name: name.clone(),
+            num_partitions: 1,
+            replication_factor: 1,
+            ..CreatableTopic::default()
+        };
+        let request =
+            CreateTopicsRequest { topics: vec![topic], timeout_ms: 0, validate_only: false };
+        let mut kafka = Client::connect(address).await.unwrap();
+        // Clients ignore the error of such a request.
+        let _: CreateTopicsResponse = call(&mut kafka, Api::CreateTopics, 7, &request).await;
+        wait_for("the topic", async || grpc.describe_topic(&name).await.ok()).await;
+    }
+}
