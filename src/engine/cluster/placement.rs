@@ -255,12 +255,10 @@ pub fn after_recovery(
     let (absent, present): (Vec<u64>, Vec<u64>) = others.partition(|node| dead.contains(node));
     loads.nodes.retain(|node, _| !dead.contains(node));
     let mut chosen: Vec<u64> = std::iter::once(first).chain(present).collect();
-    // With too few nodes, the partition gets fewer replicas. The operator can move it once there
-    // are more.
     let _ = loads.choose(&Counts::default(), &mut chosen, desired.len());
-    if chosen.len() == 1 {
-        chosen.extend(absent.into_iter().take(desired.len().saturating_sub(1)));
-    }
+    // DURABILITY: a node may only restart. Without it, the partition would keep fewer replicas and count as healthy.
+    let missing = desired.len().saturating_sub(chosen.len());
+    chosen.extend(absent.into_iter().take(missing));
     chosen
 }
 

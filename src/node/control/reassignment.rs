@@ -140,7 +140,8 @@ impl ReassignmentTask {
         if !partition.target_replicas.is_empty() {
             let target: BTreeSet<_> =
                 partition.target_replicas.iter().copied().map(ReplicaId).collect();
-            match next_operations(&group, &target) {
+            let is_alive = |id: ReplicaId| self.node.liveness().is_alive(id.node(), SILENT);
+            match next_operations(&group, &target, is_alive) {
                 Some(operations) if loses_copies(&group, &operations) => {
                     // Only the leader knows whether a log is complete.
                     if !target.contains(&group.replica) {
@@ -278,18 +279,24 @@ fn is_reached(group: &ReplicaStats, target: &BTreeSet<ReplicaId>) -> bool {
 }
 
 /// Returns the next change towards `target`. `None` if an earlier change has to finish first.
-fn next_operations(group: &ReplicaStats, target: &BTreeSet<ReplicaId>) -> Option<Vec<Operation>> {
+fn next_operations(
+    group: &ReplicaStats,
+    target: &BTreeSet<ReplicaId>,
+    is_alive: impl Fn(ReplicaId) -> bool,
+) -> Option<Vec<Operation>> {
     let membership = &group.membership;
     let voters: BTreeSet<_> = membership.voters.iter().copied().collect();
     if let Some(new) = target.iter().find(|id| !membership.contains(**id)) {
         return Some(vec![Operation::Learner(*new)]);
     }
-    let coming: Vec<_> = target.difference(&voters).collect();
-    let ready = coming.iter().copied().filter(|id| group.has_caught_up(**id)).count();
-    if ready < coming.len() {
-        return None;
+    let (ready, behind): (Vec<ReplicaId>, Vec<_>) =
+        target.difference(&voters).partition(|id| group.has_caught_up(**id));
+    let come = ready.iter().map(|id| Operation::Voter(*id));
+    if !behind.is_empty() {
+        // DURABILITY: a recovered partition gets further copies without waiting for dead nodes.
+        let grows = !ready.is_empty() && voters.is_subset(target);
+        return (grows && !behind.into_iter().any(is_alive)).then(|| come.collect());
     }
-    let come = coming.into_iter().map(|id| Operation::Voter(*id));
     let go = voters.difference(target).map(|id| Operation::Remove(*id));
     let operations: Vec<_> = come.chain(go).collect();
     if !operations.is_empty() {

@@ -117,12 +117,16 @@ async fn a_running_replica_that_was_not_selected_is_replaced() {
     let node = leader(&client, TOPIC, 0).await;
     let mut others = partition.replicas.iter().copied().filter(|id| *id != node);
     let excluded = others.next().unwrap();
-    for id in others {
-        cluster.node(id).kill();
-    }
+    let lost: Vec<u64> = others.collect();
+    lost.iter().for_each(|id| cluster.node(*id).kill());
     let done = recover_leaderless(&cluster, node).await;
     assert_eq!(done["copies"].as_array().map(Vec::len), Some(2));
+    // Three nodes run. They get their copies at once, and a fourth one when it returns.
+    let has_voters = async || cluster.node(node).log().contains("operations=[Voter").then_some(());
+    wait_for("further voters", has_voters).await;
+    lost.iter().for_each(|id| cluster.node(*id).start());
     cluster.wait_until_healthy().await;
+    assert_eq!(client.describe_topic(TOPIC).await.unwrap().partitions[0].replicas.len(), 4);
     sent.expect_all(&client).await;
     client.transfer_leadership(TOPIC, 0, excluded).await.unwrap();
     sent.expect_all(&cluster.node(excluded).client()).await;
