@@ -1,5 +1,6 @@
 //! Records over HTTP.
 
+use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -210,29 +211,49 @@ async fn a_record_can_be_as_large_as_its_topic_allows() {
     assert!(values(address, "").await == [value]);
 }
 
+/// Sends 900 kB of a request with 1 MB.
+async fn begin_request(address: SocketAddr) -> TcpStream {
+    let incomplete = &request("POST", "/topics/t", "", &vec![b'x'; 1_000_000])[..900_000];
+    let mut stream = TcpStream::connect(address).await.unwrap();
+    // The server may close the connection.
+    let _ = stream.write_all(incomplete).await;
+    stream
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn incomplete_requests_end_and_their_memory_is_limited() {
-    let limits = Limits {
-        client_memory_bytes: 16 << 20,
-        body_timeout: Duration::from_secs(1),
-        ..Limits::default()
-    };
+async fn incomplete_requests_time_out() {
+    let limits = Limits { body_timeout: Duration::from_secs(1), ..Limits::default() };
+    let cluster = Cluster::start(1, limits).await;
+    cluster.topic("t", 1).await;
+    let late = read(&mut begin_request(cluster.nodes[0].address).await).await;
+    assert_eq!((late.status, &late.json()["code"]), (504, &json!("deadline_exceeded")));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_memory_of_incomplete_requests_is_limited() {
+    let body_timeout = Duration::from_secs(3_600);
+    let limits = Limits { client_memory_bytes: 16 << 20, body_timeout, ..Limits::default() };
     let cluster = Cluster::start(1, limits).await;
     cluster.topic("t", 1).await;
     let address = cluster.nodes[0].address;
     let memory = cluster.nodes[0].context.counters().client_memory.get().unwrap();
-    let mut incomplete = request("POST", "/topics/t", "", &vec![b'x'; 1_000_000]);
-    incomplete.truncate(900_000);
     let mut streams = Vec::new();
     for _ in 0..20 {
-        let mut stream = TcpStream::connect(address).await.unwrap();
-        let _ = stream.write_all(&incomplete).await;
-        streams.push(stream);
-        let (used, max) = memory.used_bytes();
-        assert!(used <= max + (4 << 20), "{used} of {max} bytes");
+        streams.push(begin_request(address).await);
     }
-    let late = read(streams.last_mut().unwrap()).await;
-    assert_eq!((late.status, &late.json()["code"]), (504, &json!("deadline_exceeded")));
+    let is_open = |stream: &TcpStream| {
+        stream.try_read(&mut [0]).is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
+    };
+    // The server can exceed the limit for a moment. It closes further connections when more bytes arrive.
+    wait_for("the end of the connections that exceed the limit", async || {
+        streams.retain(is_open);
+        let (used, max) = memory.used_bytes();
+        let is_limited =
+            streams.len() as u64 * 900_000 <= max + (1 << 20) && used <= max + (1 << 20);
+        streams.push(begin_request(address).await);
+        is_limited.then_some(())
+    })
+    .await;
     drop(streams);
     wait_for("free memory", async || (memory.used_bytes().0 < 1 << 20).then_some(())).await;
     assert_eq!(post(address, "/topics/t", "x").await.status, 200);
