@@ -77,11 +77,12 @@ impl PoolKind {
 }
 
 /// Sends frames from this node to all others.
-#[derive(Clone)]
+#[derive(Debug, Clone)]
 pub struct Transport {
     inner: Arc<Inner>,
 }
 
+#[derive(Debug)]
 struct Inner {
     cluster: ClusterId,
     identity: Identity,
@@ -132,6 +133,11 @@ impl Transport {
     pub fn sender(&self, pool: PoolKind) -> SendFrame {
         let transport = self.clone();
         Arc::new(move |to, priority, frame| transport.send(to, pool, priority, frame))
+    }
+
+    /// Ends all streams. While they are open, other nodes refuse the next start of this node.
+    pub fn close(&self) {
+        self.inner.senders.write().expect("no thread panics with the lock").clear();
     }
 
     fn send(&self, to: NodeId, pool: PoolKind, priority: Priority, frame: Frame) -> bool {

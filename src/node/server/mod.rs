@@ -111,6 +111,7 @@ pub struct Server {
     ready: IsReady,
     fatal: watch::Receiver<Option<String>>,
     ports: Ports,
+    transport: Transport,
     tasks: JoinSet<()>,
 }
 
@@ -159,7 +160,8 @@ impl Server {
         let identity = bootstrap::recover_metadata(&opened.bootstrap, &opened.dir).await?;
         readiness.wait_for("the node does not know the cluster's state yet");
         let peer_address = registration.peer_address.clone();
-        let node = start_node(&config, &opened, identity, peer_address, &fatal_sender).await?;
+        let (node, transport) =
+            start_node(&config, &opened, identity, peer_address, &fatal_sender).await?;
         opened.bootstrap.open(node.clone());
         let limits = config.limits.clone();
         let counters = ports.counters.clone();
@@ -182,6 +184,7 @@ impl Server {
             ready,
             fatal,
             ports,
+            transport,
             tasks,
         };
         Ok(server)
@@ -247,6 +250,7 @@ impl Server {
         self.ports.stop(SHUTDOWN_GRACE).await;
         self.tasks.shutdown().await;
         close_logs(self.node).await;
+        self.transport.close();
     }
 
     /// Transfers all leaderships to other nodes.
@@ -353,7 +357,7 @@ async fn start_node(
     identity: Identity,
     peer_address: String,
     fatal: &watch::Sender<Option<String>>,
-) -> Result<Arc<Node>, ServeError> {
+) -> Result<(Arc<Node>, Transport), ServeError> {
     let cluster = identity.cluster.as_ref().expect("the node has just joined a cluster");
     let cluster = cluster.cluster_id();
     let node = config.node_id;
@@ -388,7 +392,7 @@ async fn start_node(
         spawn_blocking(move || Node::start(identity, &dir, metadata, partitions, append_budget));
     let node = started.await.expect("starting a node does not panic")?;
     node.addresses().set_seeds(config.seeds.iter().cloned());
-    Ok(Arc::new(node))
+    Ok((Arc::new(node), transport))
 }
 
 fn start_tasks(

@@ -202,6 +202,8 @@ impl Ports {
         // Streams that do not end in time are aborted.
         let _ = tokio::time::timeout(limit, ended).await;
         self.tasks.shutdown().await;
+        // The metrics and the node hold each other. Both would stay in memory when the node starts again.
+        self.samples.clear();
     }
 }
 

@@ -101,6 +101,11 @@ impl<S: 'static> SampleSource<S> {
         *self.0.lock().expect("no thread panics with the lock") = Some(Arc::new(read));
     }
 
+    /// Drops this function, and all that it holds.
+    pub fn clear(&self) {
+        *self.0.lock().expect("no thread panics with the lock") = None;
+    }
+
     fn sample(&self) -> Option<S> {
         // Reading can take long, so the lock is released first.
         let read = self.0.lock().expect("no thread panics with the lock").clone()?;
