@@ -105,8 +105,14 @@ async fn back_up_and_restore(
 /// Runs the commands that the documentation names, until all partitions have a leader.
 async fn recover(cluster: &Cluster, last: u64) -> Result<()> {
     let started = Instant::now();
+    let mut node = last;
     loop {
-        let metadata = quipu(cluster, &["cluster", "recover", "--node", &last.to_string()]).await?;
+        let metadata = quipu(cluster, &["cluster", "recover", "--node", &node.to_string()]).await?;
+        let is_named = |id: &u64| {
+            let advice = format!("node {id} has newer metadata");
+            metadata.as_ref().is_some_and(|error| error.contains(&advice))
+        };
+        node = (1..=cluster.hosts().len() as u64).find(is_named).unwrap_or(node);
         let has_leader = metadata.is_none_or(|error| error.contains("the metadata has a leader"));
         if has_leader && quipu(cluster, &["topic", "recover", "--all"]).await?.is_none() {
             return Ok(());

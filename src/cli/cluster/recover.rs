@@ -75,7 +75,10 @@ fn print_plan(
     let mut table = Table::new(&["NODE", "STATE", "LAST CHANGE"]);
     for copy in &plan.copies {
         let state = if copy.alive { "alive" } else { "DOWN" };
-        let index = if copy.alive { copy.applied_index.to_string() } else { "-".to_owned() };
+        let index = match copy.applied_index {
+            0 => "-".to_owned(),
+            index => index.to_string(),
+        };
         table.push(vec![copy.node_id.to_string(), state.to_owned(), index]);
     }
     table.print(output, 0)?;

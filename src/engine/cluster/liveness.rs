@@ -88,8 +88,18 @@ struct Report {
     received_at: Instant,
     clock_ms: i64,
     replica_slots: ReplicaSlots,
-    metadata_index: u64,
+    metadata: MetadataReport,
     is_disk_hanging: bool,
+}
+
+/// The report of a node about its replica of the metadata.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct MetadataReport {
+    pub incarnation: u64,
+    /// Index of the last applied entry.
+    pub applied_index: u64,
+    /// True if the replica has stopped, because its log contradicts that of the others.
+    pub has_diverged: bool,
 }
 
 impl Sender {
@@ -248,21 +258,21 @@ impl Liveness {
         Some(Connection { liveness: self, node, process })
     }
 
-    /// Stores the announced clock, free capacity, metadata index and disk of a node.
+    /// Stores the announced clock, free capacity, metadata and disk of a node.
     /// `clock_ms` is the time in milliseconds since 1970 according to that node.
     pub fn note_report(
         &self,
         node: NodeId,
         clock_ms: i64,
         replica_slots: ReplicaSlots,
-        metadata_index: u64,
+        metadata: MetadataReport,
         is_disk_hanging: bool,
     ) {
         let report = Report {
             received_at: Instant::now(),
             clock_ms,
             replica_slots,
-            metadata_index,
+            metadata,
             is_disk_hanging,
         };
         self.write().entry(node).or_default().report = Some(report);
@@ -283,9 +293,9 @@ impl Liveness {
         self.contact(node).report.map(|report| report.replica_slots)
     }
 
-    /// Returns the index of the last metadata entry that a node has applied, as last announced.
-    pub fn metadata_index(&self, node: NodeId) -> Option<u64> {
-        self.contact(node).report.map(|report| report.metadata_index)
+    /// Returns the metadata replica of another node, as last announced.
+    pub fn metadata(&self, node: NodeId) -> Option<MetadataReport> {
+        self.contact(node).report.map(|report| report.metadata)
     }
 
     /// Returns true if a node last announced that its disk hangs.
@@ -430,7 +440,8 @@ mod tests {
         let liveness = liveness();
         assert_eq!(liveness.clock_difference_ms(NODE), None);
         let slots = ReplicaSlots { free: 7, ..ReplicaSlots::default() };
-        liveness.note_report(NODE, now_ms() - 40_000, slots, 7, true);
+        let metadata = MetadataReport { incarnation: 1, applied_index: 7, has_diverged: false };
+        liveness.note_report(NODE, now_ms() - 40_000, slots, metadata, true);
         let difference_ms = liveness.clock_difference_ms(NODE).unwrap();
         assert!((-41_000..=-39_000).contains(&difference_ms), "{difference_ms}");
         let mut by_node = liveness.write();

@@ -62,7 +62,7 @@ pub use self::health::{HealthInputs, HealthTotals, PartitionHealth, Unavailable}
 pub use self::identity::{
     ClusterBootstrap, Identity, IdentityError, InitialNode, NextStart, quarantine_replica,
 };
-pub use self::liveness::{Connection, Liveness};
+pub use self::liveness::{Connection, Liveness, MetadataReport};
 pub use self::metadata::{COMMAND_BYTES_MAX, Metadata, Request, Response};
 pub use self::node::{Node, Outdated, StartError};
 pub use self::placement::{PlacementError, ReplicaSlots, Slots};

@@ -16,7 +16,7 @@ use quipu_engine::cluster::command::{
     CommandKind, MovePartition, NodeState, RemoveNode, SetRebalance, Topic,
 };
 use quipu_engine::cluster::placement::{Counts, Departure, with_more_replicas};
-use quipu_engine::cluster::{INITIAL_INCARNATION, Node, Slots, State, tick};
+use quipu_engine::cluster::{INITIAL_INCARNATION, Node, Outdated, Slots, State, tick};
 use quipu_engine::partition::TRANSACTIONS_TOPIC;
 use quipu_engine::raft::{Operation, ReplicaStats, Role};
 use quipu_protocol::types::{NodeId, ReplicaId};
@@ -58,7 +58,8 @@ pub(crate) async fn control(context: Context) {
             }
         }
         // The first leader may not be registered yet.
-        if state.node(node.id()).is_some() && !may_lead(&node, node.id()) {
+        let is_unable = state.node(node.id()).is_some() && !may_lead(&node, node.id());
+        if is_unable || is_outdated(&node) {
             hand_over(&node, &group);
         }
         let mut slots = node.all_replica_slots();
@@ -80,6 +81,11 @@ fn is_alive(node: &Node, id: NodeId) -> bool {
     node.liveness().is_alive(id, ALIVE_WITHIN)
 }
 
+/// Returns true if the node must register again with a new data directory. Only another leader can accept that.
+fn is_outdated(node: &Node) -> bool {
+    node.outdated() == Some(Outdated::Directory)
+}
+
 /// Transfers the leadership of the metadata to a voter on another node that may lead.
 pub(crate) fn hand_over(node: &Node, group: &ReplicaStats) {
     if group.successor.is_some() {
@@ -87,9 +93,10 @@ pub(crate) fn hand_over(node: &Node, group: &ReplicaStats) {
     }
     let able = group.followers.iter().filter(|follower| {
         let is_voter = group.membership.voters.contains(&follower.replica);
-        is_voter && may_lead(node, follower.replica.node())
+        // An outdated node exchanges no heartbeats, so all others seem dead to it.
+        is_voter && (is_outdated(node) || may_lead(node, follower.replica.node()))
     });
-    if let Some(to) = able.max_by_key(|follower| follower.matched) {
+    if let Some(to) = able.max_by_key(|follower| (follower.matched, follower.is_active)) {
         // Repeated while the transfer is necessary.
         let _ = node.metadata_shards().transfer(node.metadata_log(), to.replica);
     }

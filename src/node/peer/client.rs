@@ -226,6 +226,7 @@ pub async fn announce(
         replica_slots: heartbeat.replica_slots.free,
         replica_limit: heartbeat.replica_slots.limited_by.into(),
         is_disk_hanging: heartbeat.is_disk_hanging,
+        has_diverged_metadata: node.has_diverged_metadata(),
     };
     let response = PeerServiceClient::new(channel).heartbeat(within(request, CALL_TIMEOUT)).await;
     match response {

@@ -7,7 +7,9 @@ use std::task::{Context, Poll};
 use futures_util::future::BoxFuture;
 use prost::Message as _;
 use quipu_engine::cluster::command::{Command, CommandKind, Id, RegisterNode};
-use quipu_engine::cluster::{self, Identity, Node, Outdated, ReplicaReport, ReplicaSlots};
+use quipu_engine::cluster::{
+    self, Identity, MetadataReport, Node, Outdated, ReplicaReport, ReplicaSlots,
+};
 use quipu_engine::partition::{CopiedRecords, Handle, compacted_before};
 use quipu_engine::raft::{Frame, ReplicaView, Role, recorded_membership};
 use quipu_protocol::proto::error::to_status;
@@ -362,11 +364,16 @@ impl PeerService for PeerServer {
             node.liveness().on_heartbeat(from, heartbeat.incarnation, heartbeat.is_complete);
         let replica_slots =
             ReplicaSlots { free: heartbeat.replica_slots, limited_by: heartbeat.replica_limit() };
+        let metadata = MetadataReport {
+            incarnation: heartbeat.incarnation,
+            applied_index: heartbeat.metadata_index,
+            has_diverged: heartbeat.has_diverged_metadata,
+        };
         node.liveness().note_report(
             from,
             heartbeat.clock_ms,
             replica_slots,
-            heartbeat.metadata_index,
+            metadata,
             heartbeat.is_disk_hanging,
         );
         if heartbeat.is_stopping {

@@ -260,6 +260,83 @@ async fn replicas_that_diverged_after_a_restore_are_replaced() {
     }
 }
 
+/// Node 1 follows the outdated node, because only node 2 knows that it is outdated.
+#[tokio::test(flavor = "multi_thread")]
+async fn an_outdated_node_gives_up_the_leadership_of_the_metadata() {
+    let mut cluster = Cluster::start(3).await;
+    back_up(&mut cluster, 1);
+    // The longer log wins the election.
+    cluster.create_topic(1, 3).await;
+    fill(&cluster, 1, RESTORED).await;
+    back_up(&mut cluster, RESTORED);
+    cluster.node(RESTORED).kill();
+    cluster.node(RESTORED).start();
+    cluster.wait_until_healthy().await;
+    for leader in [RESTORED, 2] {
+        fill(&cluster, 1, leader).await;
+    }
+    cluster.iter_mut().for_each(Node::kill);
+    for id in [1, RESTORED] {
+        restore(&mut cluster, id);
+        cluster.node(id).start();
+    }
+    cluster.wait_until_seen_by(1).await;
+    cluster.node(2).start();
+    wait_for("another leader", async || {
+        let leader = cluster.seen_by(1).await?.metadata_leader_id;
+        (![0, RESTORED].contains(&leader)).then_some(())
+    })
+    .await;
+}
+
+/// The node with the diverged metadata runs, but cannot give node 1 a majority.
+#[tokio::test(flavor = "multi_thread")]
+async fn diverged_metadata_does_not_prevent_a_recovery() {
+    let mut cluster = Cluster::start(3).await;
+    let client = cluster.client();
+    let create = async |name: &str| {
+        client.create_topic(NewTopic::new(name).partitions(1).replicas(1)).await.unwrap();
+    };
+    back_up(&mut cluster, 1);
+    back_up(&mut cluster, 2);
+    // The node records its commit index once a second. Without a restart, it does not learn that the backups are older.
+    let third = cluster.node(RESTORED).client();
+    for n in 0..10 {
+        let name = format!("lost-{n}");
+        create(&name).await;
+        wait_for("the topic", async || third.describe_topic(&name).await.ok()).await;
+        tokio::time::sleep(Duration::from_millis(300)).await;
+    }
+    cluster.iter_mut().for_each(Node::kill);
+    for id in [1, 2] {
+        restore(&mut cluster, id);
+        cluster.node(id).start();
+    }
+    // The later term of these two wins against the longer log, also if the lost history had elections.
+    for _ in 0..3 {
+        let leader = cluster.wait_until_seen_by(1).await.metadata_leader_id;
+        cluster.node(leader).kill();
+        cluster.node(leader).start();
+    }
+    cluster.wait_until_seen_by(1).await;
+    create("kept").await;
+    cluster.node(2).kill();
+    cluster.node(RESTORED).start();
+    wait_for("the contradiction", async || {
+        cluster.iter().nth(2)?.log().contains("contradicts that of the others").then_some(())
+    })
+    .await;
+    wait_for("the advice to use node 1", async || {
+        let refused = cluster.try_run(&["cluster", "recover", "--node", "3"]);
+        String::from_utf8_lossy(&refused.stderr).contains("node 1 has newer metadata").then_some(())
+    })
+    .await;
+    run_until_done(&cluster, &["cluster", "recover", "--node", "1", "--yes"]).await;
+    wait_for("the topic on the other node", async || third.describe_topic("kept").await.ok()).await;
+    // Nodes that start themselves again have closed their former streams.
+    assert!(cluster.iter().all(|node| !node.log().contains("runs twice")));
+}
+
 /// An operator has taken the isolated node for the last one.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_majority_continues_although_the_metadata_was_recovered_on_another_node() {

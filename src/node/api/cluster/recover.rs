@@ -1,8 +1,9 @@
 //! Recovers the cluster's metadata after the loss of its majority.
 
+use std::fmt::Display;
 use std::time::Duration;
 
-use quipu_engine::cluster::{Identity, NextStart};
+use quipu_engine::cluster::{Identity, MetadataReport, NextStart, Node};
 use quipu_protocol::proto::v1 as api;
 use quipu_protocol::types::{NodeId, ReplicaId, now_ms};
 use tokio::time::Instant;
@@ -59,16 +60,34 @@ pub(crate) async fn recover_metadata(
     })
 }
 
+/// Returns what is known about the metadata replica of this or another node.
+fn report_of(node: &Node, id: NodeId) -> Option<MetadataReport> {
+    if id != node.id() {
+        return node.liveness().metadata(id);
+    }
+    Some(MetadataReport {
+        incarnation: node.identity().incarnation,
+        applied_index: node.state().applied_index(),
+        has_diverged: node.has_diverged_metadata(),
+    })
+}
+
+/// Returns false if the node of a voter reports that this replica will never vote again.
+fn may_vote(voter: ReplicaId, report: Option<MetadataReport>) -> bool {
+    report.is_none_or(|report| {
+        report.incarnation < voter.incarnation()
+            || (report.incarnation == voter.incarnation() && !report.has_diverged)
+    })
+}
+
 fn metadata_copies(context: &Context) -> Vec<api::MetadataCopy> {
     let node = context.node();
     let copy = |id: NodeId| {
         let alive = is_alive(context, id);
-        let applied_index = if id == node.id() {
-            Some(node.state().applied_index())
-        } else {
-            node.liveness().metadata_index(id).filter(|_| alive)
-        };
-        api::MetadataCopy { node_id: id.0, alive, applied_index: applied_index.unwrap_or(0) }
+        // DURABILITY: the others have acknowledged changes that diverged metadata lacks, however long its log is.
+        let report = report_of(node, id).filter(|report| alive && !report.has_diverged);
+        let applied_index = report.map_or(0, |report| report.applied_index);
+        api::MetadataCopy { node_id: id.0, alive, applied_index }
     };
     node.state().nodes().map(|known| copy(known.node_id())).collect()
 }
@@ -81,7 +100,8 @@ async fn check_majority_is_lost(context: &Context) -> Result<(), Error> {
     })?;
     let node = context.node();
     let voters = &group.membership.voters;
-    let alive = voters.iter().map(|id| ReplicaId::node(*id)).filter(|id| is_alive(context, *id));
+    let able = voters.iter().filter(|id| may_vote(**id, report_of(node, id.node())));
+    let alive = able.map(|id| id.node()).filter(|id| is_alive(context, *id));
     // A node whose own data is outdated does not count.
     let alive: Vec<String> = alive
         .filter(|id| *id != node.id() || node.outdated().is_none())
@@ -93,6 +113,9 @@ async fn check_majority_is_lost(context: &Context) -> Result<(), Error> {
             node.id(),
             alive[0]
         )));
+    }
+    if let Some(other) = alive.first().filter(|_| node.has_diverged_metadata()) {
+        return Err(has_newer_metadata(other, node.id().0));
     }
     if alive.len() <= voters.len() / 2 {
         let silent = voters.iter().map(|id| ReplicaId::node(*id));
@@ -111,10 +134,37 @@ fn check_is_newest(node: u64, copies: &[api::MetadataCopy]) -> Result<(), Error>
     let own = copies.iter().find(|copy| copy.node_id == node).map_or(0, |copy| copy.applied_index);
     let newest = copies.iter().max_by_key(|copy| copy.applied_index);
     match newest.filter(|newest| newest.applied_index > own) {
-        Some(newest) => Err(Error::Precondition(format!(
-            "node {} has newer metadata: use it, or stop it to use node {node}",
-            newest.node_id
-        ))),
+        Some(newest) => Err(has_newer_metadata(newest.node_id, node)),
         None => Ok(()),
+    }
+}
+
+fn has_newer_metadata(other: impl Display, node: u64) -> Error {
+    Error::Precondition(format!(
+        "node {other} has newer metadata: use it, or stop it to use node {node}"
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_voter_counts_unless_it_was_replaced_or_has_diverged() {
+        let voter = ReplicaId::new(NodeId(2), 5);
+        let report = |incarnation, has_diverged| {
+            Some(MetadataReport { incarnation, applied_index: 9, has_diverged })
+        };
+        for (report, expected) in [
+            (None, true),
+            (report(5, false), true),
+            (report(5, true), false),
+            (report(6, false), false),
+            // The report is older than the voter.
+            (report(4, false), true),
+            (report(4, true), true),
+        ] {
+            assert_eq!(may_vote(voter, report), expected, "{report:?}");
+        }
     }
 }
