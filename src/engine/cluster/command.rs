@@ -333,7 +333,7 @@ pub struct AllocateProducerIds {
     /// Number of ids.
     #[prost(uint64, tag = "1")]
     pub count: u64,
-    /// First id of the cluster. Each cluster has its own range, because producers continue in
+    /// Lowest possible id. Each cluster has its own range, because producers continue in
     /// another cluster after a hand-over.
     #[prost(uint64, tag = "2")]
     pub first: u64,

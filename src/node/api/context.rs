@@ -19,7 +19,7 @@ use quipu_engine::telemetry::Metrics;
 use quipu_protocol::batch::Scratch;
 use quipu_protocol::proto::UnaryRequest;
 use quipu_protocol::proto::internal::GetMeasurementsResponse;
-use quipu_protocol::types::{LogId, NodeId};
+use quipu_protocol::types::{LogId, NodeId, now_ms};
 use tokio::sync::{Mutex, MutexGuard, OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep};
 use uuid::Uuid;
@@ -38,8 +38,8 @@ use super::transaction::Writers;
 use crate::blocking::spawn_blocking;
 use crate::peer::{self, Backoff, Channel, Channels, ProposeError, Proposer, RequestContext};
 
-/// Number of producer ids that a node reserves at once.
-const PRODUCER_IDS: u64 = 1_000;
+/// Number of producer ids that a node reserves at once. Few, so that reserved ids are not far ahead of the clock.
+const PRODUCER_IDS: u64 = 100;
 /// Maximum number of concurrent searches through the files of logs.
 const COPY_CHECKS_MAX: usize = 2;
 /// Time limit for following the newest metadata before a look-up.
@@ -491,7 +491,7 @@ impl Context {
 
     /// Reserves producer ids for this node, which has none left.
     async fn refill_producer_ids(&self) -> Result<(), Error> {
-        let first = self.node().cluster().first_producer_id();
+        let first = self.node().cluster().lowest_producer_id(now_ms());
         let allocate = AllocateProducerIds { count: PRODUCER_IDS, first };
         let first = self.propose(CommandKind::AllocateProducerIds(allocate)).await?;
         self.node().put_producer_ids(first..first.saturating_add(PRODUCER_IDS));

@@ -142,6 +142,18 @@ impl ClusterId {
         hash << Self::PRODUCER_BITS | 1
     }
 
+    /// Returns the lowest producer id that the cluster may issue at `time_ms`, in milliseconds since 1970. It rises by 250
+    /// per second from 2026 on. A wrong clock can use up half of the ids at most.
+    ///
+    /// DURABILITY: metadata from a backup does not know the ids that were issued later, but a partition can. It would take
+    /// a batch of a new producer with such an id for a retry, and acknowledge it without storing it.
+    pub fn lowest_producer_id(self, time_ms: i64) -> u64 {
+        const START_MS: i64 = 1_767_225_600_000;
+        const MS_PER_ID: u64 = 4;
+        let elapsed_ms = u64::try_from(time_ms.saturating_sub(START_MS)).unwrap_or(0);
+        self.first_producer_id() + (elapsed_ms / MS_PER_ID).min(1 << (Self::PRODUCER_BITS - 1))
+    }
+
     /// Returns true if the cluster has created this producer id.
     pub fn has_created(self, producer_id: u64) -> bool {
         producer_id >> Self::PRODUCER_BITS == self.first_producer_id() >> Self::PRODUCER_BITS

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use quipu::client::NewTopic;
+use quipu::proto::v1::InitProducerRequest;
 use serde_json::Value;
 
 use super::load::{self, Load, Sent};
@@ -149,6 +150,25 @@ async fn backups_of_different_times_continue_as_one_history() {
     let topic = client.describe_topic(TOPIC).await.unwrap();
     assert_eq!(topic.partitions[0].replicas.len(), 3, "{topic:?}");
     fill(&cluster, 1, 2).await;
+}
+
+/// A partition from a later backup can have batches with the id.
+#[tokio::test(flavor = "multi_thread")]
+async fn restored_metadata_issues_no_producer_id_again() {
+    let mut cluster = Cluster::start(1).await;
+    cluster.create_topic(1, 1).await;
+    let client = cluster.client();
+    let new_id = async || {
+        let request = InitProducerRequest { topic: TOPIC.to_owned(), ..Default::default() };
+        client.call(request).await.ok().map(|response| response.producer_id)
+    };
+    back_up(&mut cluster, 1);
+    let lost = wait_for("a producer id", &new_id).await;
+    cluster.node(1).kill();
+    restore(&mut cluster, 1);
+    cluster.node(1).start();
+    let next = wait_for("another producer id", &new_id).await;
+    assert!(next > lost, "{next} after {lost}");
 }
 
 /// The commands are those of the manual.
