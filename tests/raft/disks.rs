@@ -160,6 +160,8 @@ fn a_diverged_replica_does_not_lead_after_a_restart() {
     node.disk.note_diverged(GROUP, committed).unwrap();
     let fs = node.fs.clone();
     cluster.restart(diverged, &fs).unwrap();
+    let impairment = cluster.node(diverged).group().impairment().unwrap();
+    assert!(impairment.diverged.is_some(), "{impairment:?}");
     cluster.isolated.insert(leader);
     for _ in 0..300 {
         cluster.run(10);

@@ -134,6 +134,7 @@ fn state_of(copy: &PartitionCopy) -> &'static str {
         CopyState::Running => "running",
         CopyState::Stopped => "stopped",
         CopyState::Quarantined => "quarantined",
+        CopyState::Diverged => "diverged",
     }
 }
 

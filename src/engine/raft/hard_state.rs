@@ -25,6 +25,18 @@ pub struct LostTailVote {
     pub index: u64,
 }
 
+impl LostTailVote {
+    /// Returns the mark of a log that has diverged in `term`. No entry of this term can restore it.
+    pub(super) fn diverged(term: u64) -> Self {
+        Self { term, index: u64::MAX }
+    }
+
+    /// Returns true if the log has lost no entry, but contradicts that of a leader.
+    pub fn is_diverged(self) -> bool {
+        self.index == u64::MAX
+    }
+}
+
 /// Term, vote and commit index of a replica.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct HardState {

@@ -63,8 +63,8 @@ pub use self::message::{MessageKind, PeerMessage, Priority};
 pub use self::outputs::{ColdRead, Effects, Fault, Outputs, ReplicaStatus, WriteBatch, WriteOp};
 pub use self::persist::{Disk, read_base, read_checkpoint, read_cold};
 pub use self::recovery::{
-    BOOTSTRAP_INDEX, OpenError, Opened, Start, create_replica, is_unused, lost_tail_index,
-    open_replica, recorded_membership, recover_replica,
+    BOOTSTRAP_INDEX, OpenError, Opened, Start, create_replica, is_unused, open_replica,
+    recorded_lost_tail, recorded_membership, recover_replica,
 };
 pub use self::repair::{CorruptReplica, Repair, RepairAction, RepairRead, read_for_repair};
 pub use self::shard::Shard;

@@ -188,13 +188,8 @@ impl Disk {
     pub fn note_diverged(&mut self, group: LogId, commit: u64) -> Result<(), OpenError> {
         self.late_records.remove(&group);
         let before = hard_state_of(&self.dir, group)?;
-        let end = self.logs.get(&group).map_or(0, |log| log.tip().index);
-        let lost_tail = Some(LostTailVote { term: before.term, index: end + 1 });
-        let hard_state = HardState {
-            commit: before.commit.max(commit),
-            lost_tail: before.lost_tail.max(lost_tail),
-            ..before
-        };
+        let lost_tail = Some(LostTailVote::diverged(before.term));
+        let hard_state = HardState { commit: before.commit.max(commit), lost_tail, ..before };
         let value = Some(hard_state.encode());
         let change = Change { log: group, kind: RecordKind::HardState, value };
         self.dir.journal().record(&[change])?;

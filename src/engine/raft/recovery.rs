@@ -583,10 +583,10 @@ pub fn recover_replica<M: StateMachine>(
     Ok(tip)
 }
 
-/// Returns the last index of the local replica's log before its end was lost, until the log is
+/// Returns the last entry of the local replica's log before its end was lost, until the log is
 /// restored.
-pub fn lost_tail_index(dir: &DataDir, group: LogId) -> Option<u64> {
-    hard_state_of(dir, group).ok()?.lost_tail.map(|vote| vote.index)
+pub fn recorded_lost_tail(dir: &DataDir, group: LogId) -> Option<LostTailVote> {
+    hard_state_of(dir, group).ok()?.lost_tail
 }
 
 /// Returns the state after the last entry of a log. Skips corrupt entries.

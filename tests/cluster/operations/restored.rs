@@ -3,10 +3,15 @@
 use std::fs;
 use std::net::TcpStream;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use quipu::client::NewTopic;
-use quipu::proto::v1::InitProducerRequest;
+use quipu::proto::v1::{CopyState, InitProducerRequest, RecoverPartitionRequest};
+use quipu::raft::Disk;
+use quipu::storage::fs::os::OsFs;
+use quipu::storage::{self, DataDir};
+use quipu::types::LogId;
 use serde_json::Value;
 
 use super::load::{self, Load, Sent};
@@ -278,6 +283,36 @@ async fn replicas_that_diverged_after_a_restore_are_replaced() {
         let sent = sent.0[*partition as usize].iter().copied();
         assert_eq!(offsets, kept.chain(sent).collect::<Vec<_>>(), "partition {partition}");
     }
+}
+
+/// The leader has failed before the diverged replica was replaced.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_recovery_tells_a_diverged_copy_from_a_damaged_one() {
+    let mut cluster = Cluster::start(3).await;
+    let topic = cluster.create_topic(1, 3).await;
+    let (leader, log) = (topic.partitions[0].replicas[0], &topic.partitions[0].log_id);
+    let diverged = leader % 3 + 1;
+    let sent = fill(&cluster, 1, leader).await;
+    let root = cluster.node(diverged).data_dir.clone();
+    cluster.wait_for_records(&root.join("logs").join(log), sent.0[0].len() as u64).await;
+    cluster.iter_mut().for_each(Node::kill);
+    let dir = DataDir::open(Arc::new(OsFs::new()), &root, storage::Config::default()).unwrap();
+    Disk::new(Arc::new(dir)).note_diverged(LogId(log.parse().unwrap()), 0).unwrap();
+    cluster.node(leader).start();
+    cluster.node(diverged).start();
+
+    let client = cluster.client();
+    let topic = TOPIC.to_owned();
+    let plan = RecoverPartitionRequest { topic, partition: 0, node: leader, validate_only: true };
+    let copy = wait_for("the copy", async || {
+        client.call(plan.clone()).await.ok()?.copies.into_iter().find(|copy| copy.node == diverged)
+    })
+    .await;
+    assert_eq!((copy.state(), copy.lost_entries), (CopyState::Diverged, 0));
+    run_until_done(&cluster, &["topic", "recover", "--all", "--yes"]).await;
+    cluster.node(diverged % 3 + 1).start();
+    cluster.wait_until_healthy().await;
+    sent.expect_all(&client).await;
 }
 
 /// Node 1 follows the outdated node, because only node 2 knows that it is outdated.

@@ -7,6 +7,7 @@ use ::raft::Progress;
 use quipu_protocol::types::{CollectMap as _, ReplicaId};
 
 use super::{Group, Role};
+use crate::raft::hard_state::LostTailVote;
 use crate::raft::outputs::Fault;
 
 /// Number of checks without a commit after which a leader with new entries counts as blocked.
@@ -87,6 +88,10 @@ impl Group {
     pub fn impairment(&self) -> Option<Impairment> {
         let stopped = match (&self.fault, self.lost_tail) {
             (Some(fault), _) => Some(fault.to_string()),
+            (None, Some(lost)) if lost.is_diverged() => Some(
+                "its log has diverged; a new replica replaces it while the others have a leader"
+                    .to_owned(),
+            ),
             (None, Some(_)) => {
                 Some("it lost the end of its log, and waits for a leader".to_owned())
             }
@@ -98,7 +103,8 @@ impl Group {
             && self.watch.term == self.term()
             && stopped.is_none();
         if !is_checked {
-            let has_diverged = matches!(self.fault, Some(Fault::Diverged(_)));
+            let has_diverged = matches!(self.fault, Some(Fault::Diverged(_)))
+                || self.lost_tail.is_some_and(LostTailVote::is_diverged);
             let diverged = has_diverged.then_some(self.replica);
             return stopped.map(|reason| Impairment {
                 stopped: Some(reason),

@@ -3,7 +3,7 @@
 use futures_util::stream::{self, StreamExt as _};
 use quipu_engine::cluster::command::{CommandKind, RecoverPartition};
 use quipu_engine::cluster::placement;
-use quipu_engine::raft::{BOOTSTRAP_INDEX, ReplicaView, Role, lost_tail_index};
+use quipu_engine::raft::{BOOTSTRAP_INDEX, LostTailVote, ReplicaView, Role, recorded_lost_tail};
 use quipu_engine::storage;
 use quipu_protocol::proto::v1::{self as api, ErrorReason};
 use quipu_protocol::types::{LogId, NodeId, ReplicaId};
@@ -33,17 +33,19 @@ pub(crate) async fn describe_copy(
     let until = Instant::now() + call.time_left() / 2;
     let read = move || -> storage::Result<_> {
         let Some(copy) = dir.find_copy(log, BOOTSTRAP_INDEX)? else { return Ok(None) };
-        let mut report = dir.inspect_copy(&copy, &mut || Instant::now() < until)?;
-        let lost_tail = lost_tail_index(&dir, log).filter(|_| !copy.is_quarantined).unwrap_or(0);
-        report.lost_entries = report.lost_entries.max(lost_tail.saturating_sub(report.last_index));
-        Ok(Some((copy, report)))
+        let report = dir.inspect_copy(&copy, &mut || Instant::now() < until)?;
+        let lost_tail = recorded_lost_tail(&dir, log).filter(|_| !copy.is_quarantined);
+        Ok(Some((copy, report, lost_tail)))
     };
-    let Some((copy, report)) = context.check_copy(read).await?? else {
+    let Some((copy, report, lost_tail)) = context.check_copy(read).await?? else {
         return Ok(api::DescribeCopyResponse::default());
     };
+    let has_diverged = lost_tail.is_some_and(LostTailVote::is_diverged);
+    let lost_index = lost_tail.filter(|_| !has_diverged).map_or(0, |lost| lost.index);
     let view = context.node().inspect_replica(log).await.unwrap_or(ReplicaView::Nothing);
     let state = match &view {
         _ if copy.is_quarantined => api::CopyState::Quarantined,
+        _ if has_diverged => api::CopyState::Diverged,
         ReplicaView::Runs(_) => api::CopyState::Running,
         ReplicaView::WaitsForRepair(_) | ReplicaView::Nothing => api::CopyState::Stopped,
     };
@@ -66,7 +68,7 @@ pub(crate) async fn describe_copy(
         end_time_ms: report.end_time_ms,
         missing: report.missing.into_iter().map(range).collect(),
         checked_offset: report.checked_offset,
-        lost_entries: report.lost_entries,
+        lost_entries: report.lost_entries.max(lost_index.saturating_sub(report.last_index)),
         end_leader_epoch: report.last_term,
         end_index: report.last_index,
         leader_node: leader.map_or(0, |leader| leader.node().0),
@@ -127,21 +129,25 @@ pub(crate) async fn recover(
 /// Returns the node with the newest copy, preferably one that lacks nothing.
 ///
 /// DURABILITY: an acknowledged record is in every copy whose last entry has a higher term, or the same
-/// term and a higher index. This is the rule by which Raft elects leaders.
+/// term and a higher index. This is the rule by which Raft elects leaders. After a restore, two histories can have the
+/// same term. Then the one that the leader continued wins, because clients rely on its latest records.
 fn newest(
     request: &api::RecoverPartitionRequest,
     copies: &[api::PartitionCopy],
 ) -> Result<u64, Error> {
     let api::RecoverPartitionRequest { topic, partition, .. } = request;
     let is_whole = |copy: &api::PartitionCopy| copy.missing.is_empty() && copy.lost_entries == 0;
-    let newest =
-        copies.iter().max_by_key(|copy| (copy.end_leader_epoch, copy.end_index, is_whole(copy)));
+    let has_diverged = |copy: &api::PartitionCopy| copy.state() == api::CopyState::Diverged;
+    let newest = copies.iter().max_by_key(|copy| {
+        (copy.end_leader_epoch, !has_diverged(copy), copy.end_index, is_whole(copy))
+    });
     let newest = newest.ok_or_else(|| {
         Error::Precondition(format!("no node that answers has a copy of {topic}/{partition}"))
     })?;
-    if !is_whole(newest) {
+    if has_diverged(newest) || !is_whole(newest) {
+        let defect = if has_diverged(newest) { "has diverged" } else { "lacks records" };
         return Err(Error::Precondition(format!(
-            "the newest copy of {topic}/{partition}, on node {}, lacks records; select a node",
+            "the newest copy of {topic}/{partition}, on node {}, {defect}; select a node",
             newest.node
         )));
     }
@@ -271,6 +277,16 @@ mod tests {
         };
         assert_eq!(newest(&[copy(1, 3, 5), damaged(copy(2, 3, 5))]), Some(1));
         assert_eq!(newest(&[copy(1, 3, 5), damaged(copy(2, 3, 6))]), None, "the operator decides");
+    }
+
+    #[test]
+    fn a_diverged_copy_is_never_chosen() {
+        let request = api::RecoverPartitionRequest::default();
+        let newest = |copies: &[api::PartitionCopy]| newest(&request, copies).ok();
+        let diverged =
+            api::PartitionCopy { state: api::CopyState::Diverged.into(), ..copy(1, 3, 9) };
+        assert_eq!(newest(&[diverged.clone(), copy(2, 3, 5)]), Some(2));
+        assert_eq!(newest(&[diverged, copy(2, 2, 5)]), None, "the copy of the leader is missing");
     }
 
     /// Only the node that serves the call may have lost its connection to the leader.
