@@ -2,7 +2,6 @@
 
 #[doc(hidden)]
 pub mod api;
-mod blocking;
 pub mod config;
 mod control;
 #[doc(hidden)]
@@ -15,5 +14,6 @@ pub mod link;
 pub mod peer;
 pub mod server;
 mod sqs;
+mod tasks;
 #[doc(hidden)]
 pub mod web;

@@ -16,7 +16,7 @@ const LAYERS: [&[&str]; 9] = [
     &["partition"],
     &["raft"],
     &["storage"],
-    &["blocking", "telemetry", "shutdown"],
+    &["tasks", "telemetry", "shutdown"],
 ];
 
 /// Crates, and the parts of the tree that may use them.

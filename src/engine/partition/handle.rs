@@ -549,10 +549,7 @@ impl Handle {
         self.check_disk()?;
         let bytes = entries.iter().map(|entry| entry.payload.len()).sum();
         let permit = self.budget.copies.take(bytes).await;
-        let (sender, receiver) = oneshot::channel();
-        let request = Request::Copy { after, entries };
-        self.check_level(&request)?;
-        self.shard_pool.submit_and_run(self.group, request, Reply { sender, permit })?;
+        let receiver = self.send(Request::Copy { after, entries }, permit)?.receiver;
         Ok(CopyFuture { receiver })
     }
 

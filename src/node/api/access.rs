@@ -13,6 +13,7 @@ use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, UNIX_EPOCH};
 
+use futures_util::future::BoxFuture;
 use quipu_engine::cluster::State;
 use quipu_engine::cluster::command::UserToken;
 use quipu_engine::group::link_group_name;
@@ -281,13 +282,17 @@ impl Caller {
     ///
     /// # Errors
     /// Those of [`Access::authorize`].
-    pub(crate) async fn check(&self, request: &dyn Guarded) -> Result<(), Error> {
-        let Some(user) = &self.user else { return Ok(()) };
-        if let Err(error) = self.access.authorize(user, request).await {
-            return self.refuse(error);
-        }
-        let mut needs = Vec::new();
-        request.needs(&mut |need| {
+    pub(crate) fn check<'a>(
+        &'a self,
+        request: &'a dyn Guarded,
+    ) -> BoxFuture<'a, Result<(), Error>> {
+        Box::pin(async move {
+            let Some(user) = &self.user else { return Ok(()) };
+            if let Err(error) = self.access.authorize(user, request).await {
+                return self.refuse(error);
+            }
+            let mut needs = Vec::new();
+            request.needs(&mut |need| {
             if matches!(need.permission, Permission::Manage | Permission::Admin) {
                 let method = self.method;
                 let name = &*need.name;
@@ -297,11 +302,12 @@ impl Caller {
                 needs.push(need.into_owned());
             }
         });
-        if !needs.is_empty() {
-            // Only the first request counts.
-            let _ = self.needs.set(needs);
-        }
-        Ok(())
+            if !needs.is_empty() {
+                // Only the first request counts.
+                let _ = self.needs.set(needs);
+            }
+            Ok(())
+        })
     }
 
     /// Returns true if the client has a permission, as far as this node knows. Notes no refusal.

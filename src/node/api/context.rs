@@ -35,8 +35,8 @@ use super::read_buffer::ReadBuffer;
 use super::shared::Shared;
 use super::topic::describe::owner_of;
 use super::transaction::Writers;
-use crate::blocking::spawn_blocking;
 use crate::peer::{self, Backoff, Channel, Channels, ProposeError, Proposer, RequestContext};
+use crate::tasks::spawn_blocking;
 
 /// Number of producer ids that a node reserves at once. Few, so that reserved ids are not far ahead of the clock.
 const PRODUCER_IDS: u64 = 100;
@@ -347,25 +347,29 @@ impl Context {
     }
 
     /// Applies the metadata up to the newest committed index. Returns false if that takes too long.
-    pub async fn refresh(&self) -> bool {
-        self.0.proposer.refresh(Instant::now() + REFRESH_TIMEOUT).await == Ok(true)
+    pub fn refresh(&self) -> BoxFuture<'_, bool> {
+        Box::pin(async move {
+            self.0.proposer.refresh(Instant::now() + REFRESH_TIMEOUT).await == Ok(true)
+        })
     }
 
     /// Like [`Self::refresh`], for a call that would be refused. Calls that wait at the same time share one request.
     /// After a failure, further calls do not wait for a while, so that they cannot hold up others while the metadata
     /// has no leader.
-    pub(crate) async fn refresh_before_refusal(&self) -> bool {
-        let arrived = Instant::now();
-        let mut refreshed = self.0.refreshed.lock().await;
-        if let Some((began, is_newest)) = *refreshed
-            && (began >= arrived || (!is_newest && began.elapsed() < REFRESH_PAUSE))
-        {
-            return is_newest;
-        }
-        let began = Instant::now();
-        let is_newest = self.refresh().await;
-        *refreshed = Some((began, is_newest));
-        is_newest
+    pub(crate) fn refresh_before_refusal(&self) -> BoxFuture<'_, bool> {
+        Box::pin(async move {
+            let arrived = Instant::now();
+            let mut refreshed = self.0.refreshed.lock().await;
+            if let Some((began, is_newest)) = *refreshed
+                && (began >= arrived || (!is_newest && began.elapsed() < REFRESH_PAUSE))
+            {
+                return is_newest;
+            }
+            let began = Instant::now();
+            let is_newest = self.refresh().await;
+            *refreshed = Some((began, is_newest));
+            is_newest
+        })
     }
 
     /// Follows the newest metadata, and runs `find` on it.
@@ -431,9 +435,11 @@ impl Context {
     /// # Errors
     /// [`Error::NoLeader`], [`Error::OutcomeUnknown`], or the reason for which the command was
     /// rejected.
-    pub async fn propose(&self, kind: CommandKind) -> Result<CommandResult, Error> {
-        let proposed = self.0.proposer.propose(kind, Instant::now() + PROPOSE_TIMEOUT).await;
-        Ok(proposed?.result)
+    pub fn propose(&self, kind: CommandKind) -> BoxFuture<'_, Result<CommandResult, Error>> {
+        Box::pin(async move {
+            let proposed = self.0.proposer.propose(kind, Instant::now() + PROPOSE_TIMEOUT).await;
+            Ok(proposed?.result)
+        })
     }
 
     /// Like [`Self::propose`], but repeats a command whose outcome is unknown until `deadline`. So a client does not

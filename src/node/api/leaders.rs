@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::future::Future;
 
-use futures_util::future::join_all;
 use quipu_engine::partition::{Handle, RequestError};
 use quipu_engine::raft::SubmitError;
 use quipu_protocol::proto::error::Effect;
@@ -13,6 +12,7 @@ use tokio::time::timeout_at;
 use crate::api::Error;
 use crate::api::context::{Context, Route};
 use crate::peer::{Backoff, CallError, RequestContext};
+use crate::tasks::join_all;
 
 /// The kind of a request to a partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -110,8 +110,9 @@ pub(super) async fn send_to_leaders<Q, A, H, T>(
 ) -> Vec<Result<A, Error>>
 where
     Q: Clone,
-    H: Future<Output = Result<A, Error>>,
-    T: Future<Output = Result<Vec<Result<A, Error>>, Error>>,
+    A: Send,
+    H: Future<Output = Result<A, Error>> + Send,
+    T: Future<Output = Result<Vec<Result<A, Error>>, Error>> + Send,
 {
     let open = |(log, question)| PendingQuery {
         question,
@@ -141,8 +142,9 @@ async fn attempt<Q, A, H, T>(
     there: &impl Fn(NodeId, Vec<(LogId, Q)>) -> T,
 ) where
     Q: Clone,
-    H: Future<Output = Result<A, Error>>,
-    T: Future<Output = Result<Vec<Result<A, Error>>, Error>>,
+    A: Send,
+    H: Future<Output = Result<A, Error>> + Send,
+    T: Future<Output = Result<Vec<Result<A, Error>>, Error>> + Send,
 {
     let mut local = Vec::new();
     let mut remote: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
@@ -164,6 +166,7 @@ async fn attempt<Q, A, H, T>(
             (indices, results.unwrap_or(Err(Error::OutcomeUnknown)))
         }
     });
+    let remote: Vec<_> = remote.collect();
     let (local, remote) = tokio::join!(join_all(local), join_all(remote));
     for (n, result) in local {
         let log = all[n].log;

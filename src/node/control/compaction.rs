@@ -23,8 +23,8 @@ use super::group_lag::group_offsets;
 use super::retention::offset_before;
 use crate::api::Context;
 use crate::api::counters::{Cause, Obstacle, add};
-use crate::blocking::spawn_blocking;
 use crate::peer;
+use crate::tasks::spawn_blocking;
 
 /// A node that has not answered for this time is not asked.
 const SILENT: Duration = Duration::from_secs(3);

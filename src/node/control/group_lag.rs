@@ -14,7 +14,7 @@ use quipu_protocol::proto::internal::{GroupLag, QueueTotals, Stall};
 use quipu_protocol::types::{Id, LogId, now_ms};
 use tokio::task::yield_now;
 
-use crate::blocking::spawn_blocking;
+use crate::tasks::spawn_blocking;
 
 /// Time without a commit that is reported. Members commit at least every few seconds, unless a record takes longer.
 const STALLED_MIN: Duration = Duration::from_secs(10);

@@ -8,7 +8,7 @@ use quipu_protocol::proto::internal::{GetMeasurementsResponse, GroupLag, Replica
 
 use super::group_lag::{self, Progress};
 use crate::api::Context;
-use crate::blocking::spawn_blocking;
+use crate::tasks::spawn_blocking;
 
 const INTERVAL: Duration = Duration::from_secs(5);
 /// The longest interval of an idle node.

@@ -14,8 +14,8 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::Readiness;
-use crate::blocking::spawn_blocking;
 use crate::peer::{Channels, ProposeError, Proposer};
+use crate::tasks::spawn_blocking;
 
 const DEADLINE: Duration = Duration::from_secs(5);
 const PAUSE: Duration = Duration::from_millis(200);

@@ -14,8 +14,8 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use crate::api::Context;
-use crate::blocking::spawn_blocking;
 use crate::peer;
+use crate::tasks::spawn_blocking;
 
 const INTERVAL: Duration = Duration::from_millis(500);
 /// Pause after a failed copy.

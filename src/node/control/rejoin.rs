@@ -9,8 +9,8 @@ use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
 use crate::api::Context;
-use crate::blocking::spawn_blocking;
 use crate::peer::{self, ProposeError};
+use crate::tasks::spawn_blocking;
 
 const PAUSE: Duration = Duration::from_secs(1);
 /// Time after which the former metadata has lost its majority. With slow disks, an election takes several seconds.

@@ -20,7 +20,7 @@ use super::group_lag::{GroupOffset, offsets_at};
 use crate::api::Context;
 use crate::api::group::partitions::{GroupPartition, target};
 use crate::api::queue::content;
-use crate::blocking::spawn_blocking;
+use crate::tasks::spawn_blocking;
 
 /// Number of logs to which the shards apply retention at once. Each call wakes them, but appends must not wait for long.
 const RETAINED_TOGETHER: usize = 32;

@@ -7,7 +7,7 @@ use quipu_engine::cluster::Node;
 use quipu_engine::storage::{self, LogReader};
 use tokio::time::{Instant, sleep};
 
-use crate::blocking::spawn_blocking;
+use crate::tasks::spawn_blocking;
 
 /// Pause when there is nothing to read.
 const PAUSE: Duration = Duration::from_secs(60);

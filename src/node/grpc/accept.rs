@@ -42,6 +42,7 @@ use super::server::Listener;
 use super::unread::Unread;
 use crate::api::counters::{Counters, add};
 use crate::api::limits::{Limits, Refusal, Scope, TooManyConnections};
+use crate::tasks::spawn;
 
 /// The first bytes of every HTTP/2 connection.
 const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
@@ -129,7 +130,7 @@ pub(super) fn incoming(
         refused: Arc::new(Semaphore::new(REFUSED_MAX)),
         log: Arc::default(),
     };
-    tokio::spawn(async move {
+    spawn(async move {
         tokio::select! {
             () = acceptor.run(&listener) => {}
             () = shutdown => {}
@@ -377,7 +378,7 @@ impl Acceptor {
             }
         };
         let acceptor = self.clone();
-        tokio::spawn(async move {
+        spawn(async move {
             let opened = tokio::time::timeout(timeout, acceptor.open(stream));
             let opened = tokio::select! {
                 opened = opened => opened,

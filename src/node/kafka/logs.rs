@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
 
-use futures_util::stream::{self, StreamExt as _};
 use quipu_engine::cluster::command::{Node, topic_of};
 use quipu_engine::partition::Handle;
 use quipu_protocol::proto::v1::DeleteRecordsRequest as ApiRequest;
@@ -21,6 +20,7 @@ use crate::api::Error;
 use crate::api::convert::OffsetSpec;
 use crate::api::log::offsets::look_up;
 use crate::api::topic::{self, describe};
+use crate::tasks::join_limited;
 
 /// The offset that stands for the high watermark.
 const ALL: i64 = -1;
@@ -57,8 +57,7 @@ pub(super) async fn delete_records(
                 error_code: deleted.err().unwrap_or(NONE),
             }
         };
-        let partitions =
-            stream::iter(topic.partitions).map(one).buffered(AT_ONCE_MAX).collect().await;
+        let partitions = join_limited(AT_ONCE_MAX, topic.partitions.into_iter().map(one)).await;
         topics.push(DeleteRecordsTopicResult { name, partitions });
     }
     DeleteRecordsResponse { topics, ..DeleteRecordsResponse::default() }

@@ -1,6 +1,5 @@
 //! ListOffsets: the start and the end of partitions, and offsets by time.
 
-use futures_util::stream::{self, StreamExt as _};
 use quipu_protocol::batch::{Scratch, plain_bytes, verify_stored};
 use quipu_protocol::proto::v1::{FetchRequest, FetchResponse};
 
@@ -19,6 +18,7 @@ use crate::api::log::fetch::fetch;
 use crate::api::log::offsets::look_up;
 use crate::api::{Error, Route};
 use crate::peer::RequestContext;
+use crate::tasks::join_limited;
 
 /// Special times in requests.
 pub(super) const LATEST: i64 = -1;
@@ -42,13 +42,10 @@ pub(super) async fn list(client: Client, mut request: ListOffsetsRequest) -> Lis
     let of_topic = async |topic: ListOffsetsTopic| {
         let name = topic.name;
         let one = |partition| find(&client, &name, partition, isolation);
-        let partitions = stream::iter(topic.partitions.into_iter().map(one))
-            .buffered(AT_ONCE_MAX)
-            .collect()
-            .await;
+        let partitions = join_limited(AT_ONCE_MAX, topic.partitions.into_iter().map(one)).await;
         ListOffsetsTopicResponse { name, partitions }
     };
-    let topics = stream::iter(request.topics).map(of_topic).buffered(AT_ONCE_MAX).collect().await;
+    let topics = join_limited(AT_ONCE_MAX, request.topics.into_iter().map(of_topic)).await;
     ListOffsetsResponse { topics, ..ListOffsetsResponse::default() }
 }
 
@@ -77,10 +74,10 @@ pub(super) async fn validate(
                 }
             }
         };
-        let partitions = stream::iter(partitions).map(one).buffered(AT_ONCE_MAX).collect().await;
+        let partitions = join_limited(AT_ONCE_MAX, partitions.into_iter().map(one)).await;
         OffsetForLeaderTopicResult { topic, partitions }
     };
-    let topics = stream::iter(request.topics).map(of_topic).buffered(AT_ONCE_MAX).collect().await;
+    let topics = join_limited(AT_ONCE_MAX, request.topics.into_iter().map(of_topic)).await;
     OffsetForLeaderEpochResponse { topics, ..OffsetForLeaderEpochResponse::default() }
 }
 

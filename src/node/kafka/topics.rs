@@ -2,7 +2,6 @@
 
 use std::collections::HashMap;
 
-use futures_util::stream::{self, StreamExt as _};
 use quipu_protocol::proto::v1::{
     AddPartitionsRequest, CreateTopicRequest, DeleteTopicRequest, Topic,
 };
@@ -20,6 +19,7 @@ use super::metadata::name_of;
 use super::{call, remove_repeated};
 use crate::api::{Error, topic};
 use crate::peer::RequestContext;
+use crate::tasks::join_limited;
 
 /// Maximum number of topics that are created concurrently: most of the time, they wait for their leaders.
 const AT_ONCE_MAX: usize = 100;
@@ -60,8 +60,7 @@ pub(super) async fn create(client: Client, request: CreateTopicsRequest) -> Crea
             },
         }
     };
-    let created = stream::iter(topics).map(create).buffered(AT_ONCE_MAX);
-    let mut topics: Vec<_> = created.collect().await;
+    let mut topics = join_limited(AT_ONCE_MAX, topics.into_iter().map(create)).await;
     error::ask_again(topics.iter_mut().map(|topic| &mut topic.error_code));
     CreateTopicsResponse { topics, ..CreateTopicsResponse::default() }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::BoxFuture;
 use quipu_engine::cluster::State;
 use quipu_engine::cluster::command::{Link, Topic, topic_of};
 use quipu_engine::partition::{Handle, Position};
@@ -17,6 +17,7 @@ use super::{find, shown};
 use crate::api::page::{Page, parse_partition_token, partition_token};
 use crate::api::{Context, Error};
 use crate::peer::{CallSource, RequestContext};
+use crate::tasks::join_all;
 
 /// Time limit for the response of another node.
 const NODE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -63,40 +64,42 @@ fn page(
 }
 
 /// Describes a link with the copies of all nodes, on one page.
-pub(super) async fn describe_all(
+pub(super) fn describe_all(
     context: &Context,
     request: api::DescribeLinkRequest,
     call: RequestContext,
-) -> Result<api::DescribeLinkResponse, Error> {
-    if context.latest_state().await?.link(&request.name).is_none() {
-        // It may have been created a moment ago.
-        context.refresh().await;
-    }
-    let state = context.local_state()?;
-    let link = find(&state, &request.name)?;
-    let mut response = describe_own(context, &state, &link).await;
-    if !call.may_forward {
-        return Ok(response);
-    }
-    let (others, origin) =
-        tokio::join!(others(context, &request, call), describe_origin(&link, &response));
-    for other in others {
-        response.partitions.extend(other.partitions);
-        response.groups.extend(other.groups);
-    }
-    response.partitions.sort_by(|a, b| (&a.topic, a.partition).cmp(&(&b.topic, b.partition)));
-    match origin.and_then(|origin| origin.check(&link).map(|()| origin)) {
-        Ok(origin) => {
-            response.existing_topics = existing_topics(&state, &link, &origin);
-            response.other_topics = other_topics(&link, &origin);
-            response.groups = total(response.groups, &origin);
+) -> BoxFuture<'_, Result<api::DescribeLinkResponse, Error>> {
+    Box::pin(async move {
+        if context.latest_state().await?.link(&request.name).is_none() {
+            // It may have been created a moment ago.
+            context.refresh().await;
         }
-        Err(error) => {
-            response.groups = total(response.groups, &Origin::default());
-            response.origin_error = Some(error.detail());
+        let state = context.local_state()?;
+        let link = find(&state, &request.name)?;
+        let mut response = describe_own(context, &state, &link).await;
+        if !call.may_forward {
+            return Ok(response);
         }
-    }
-    Ok(response)
+        let (others, origin) =
+            tokio::join!(others(context, &request, call), describe_origin(&link, &response));
+        for other in others {
+            response.partitions.extend(other.partitions);
+            response.groups.extend(other.groups);
+        }
+        response.partitions.sort_by(|a, b| (&a.topic, a.partition).cmp(&(&b.topic, b.partition)));
+        match origin.and_then(|origin| origin.check(&link).map(|()| origin)) {
+            Ok(origin) => {
+                response.existing_topics = existing_topics(&state, &link, &origin);
+                response.other_topics = other_topics(&link, &origin);
+                response.groups = total(response.groups, &origin);
+            }
+            Err(error) => {
+                response.groups = total(response.groups, &Origin::default());
+                response.origin_error = Some(error.detail());
+            }
+        }
+        Ok(response)
+    })
 }
 
 /// Describes all links, each on one page.

@@ -4,7 +4,8 @@
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
 use prost::Message as _;
 use quipu_client::Client;
 use quipu_engine::cluster::command::{
@@ -24,6 +25,7 @@ use super::rules::{Counterpart, counterpart, origin_of, selected, yields};
 use super::{CHECK_INTERVAL, change};
 use crate::api::topic::{self, config};
 use crate::api::{Context, Error, convert};
+use crate::tasks::join_all;
 
 /// Interval at which the topics of an origin are compared with the local ones.
 const FOLLOW_INTERVAL: Duration = Duration::from_secs(2);
@@ -58,7 +60,7 @@ pub(crate) async fn follow_clusters(context: Context) {
         for partner in current {
             // A cluster that does not answer must not delay the others.
             running.entry(partner).or_insert_with_key(|partner| {
-                tasks.spawn(follow_cluster(context.clone(), partner.clone()))
+                tasks.spawn(follow_cluster(context.clone(), partner.clone()).boxed())
             });
         }
         tick(CHECK_INTERVAL).await;
@@ -159,17 +161,22 @@ pub(super) fn other_topics(link: &Link, origin: &Origin) -> Vec<String> {
 ///
 /// # Errors
 /// The first error. The other topics are given up nevertheless.
-pub(super) async fn yield_topics(context: &Context, origin: &Origin) -> Result<(), Error> {
-    let state = context.local_state()?;
-    let own = context.node().cluster().0.into();
-    let mut result = Ok(());
-    for change in yields(&state, own, origin.cluster.into(), &origin.topics) {
-        let topic = state.topic(change.topic).map(|topic| &topic.name);
-        tracing::warn!(topic, from = %origin.cluster, "another cluster has taken over a topic");
-        result = result.and(change_role(context, change, origin).await);
-        context.refresh().await;
-    }
-    result
+pub(super) fn yield_topics<'a>(
+    context: &'a Context,
+    origin: &'a Origin,
+) -> BoxFuture<'a, Result<(), Error>> {
+    Box::pin(async move {
+        let state = context.local_state()?;
+        let own = context.node().cluster().0.into();
+        let mut result = Ok(());
+        for change in yields(&state, own, origin.cluster.into(), &origin.topics) {
+            let topic = state.topic(change.topic).map(|topic| &topic.name);
+            tracing::warn!(topic, from = %origin.cluster, "another cluster has taken over a topic");
+            result = result.and(change_role(context, change, origin).await);
+            context.refresh().await;
+        }
+        result
+    })
 }
 
 /// Remembers the current addresses of another cluster, and the clusters that share topics with it: both may

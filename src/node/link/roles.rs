@@ -3,8 +3,6 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use futures_util::future::{join_all, ready};
-use futures_util::stream::{StreamExt as _, iter};
 use quipu_engine::cluster::command::topic_of;
 use quipu_engine::partition::{Command, Handle, Rejection, RequestError, SetRole};
 use quipu_protocol::types::LogId;
@@ -13,6 +11,7 @@ use super::rules::role_of;
 use super::wait_for_change;
 use crate::api::Context;
 use crate::api::transaction::coordinator::ask_outcome;
+use crate::tasks::{join_all, join_limited};
 
 /// Maximum number of partitions that are changed at the same time.
 const CHANGES_MAX: usize = 64;
@@ -47,8 +46,7 @@ pub(crate) async fn follow_roles(context: Context) {
             }
             Some((handle.group(), key))
         });
-        let changes = iter(changes).buffer_unordered(CHANGES_MAX);
-        done.extend(changes.filter_map(ready).collect::<Vec<_>>().await);
+        done.extend(join_limited(CHANGES_MAX, changes).await.into_iter().flatten());
         wait_for_change(&mut states).await;
     }
 }

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use quipu_protocol::proto::limits::{
     CONNECTION_WINDOW_BYTES, FRAME_BYTES_MAX, HEADER_BYTES_MAX, PEER_MESSAGE_BYTES_MAX,
     STREAM_WINDOW_BYTES,
@@ -62,20 +63,22 @@ impl Channels {
     }
 
     /// Connects to another node.
-    pub(super) async fn connect(
-        &self,
-        endpoint: &Endpoint,
-    ) -> Result<Channel, tonic::transport::Error> {
-        let connected = tls::connect(endpoint, self.to_peers()).await;
-        let error = connected
-            .as_ref()
-            .err()
-            .and_then(|error| HandshakeError::below(error))
-            .filter(|error| error.is_distrusted);
-        if connected.is_ok() || error.is_some() {
-            *self.other_key.lock().expect("no thread panics with the lock") = error;
-        }
-        connected
+    pub(super) fn connect<'a>(
+        &'a self,
+        endpoint: &'a Endpoint,
+    ) -> BoxFuture<'a, Result<Channel, tonic::transport::Error>> {
+        Box::pin(async move {
+            let connected = tls::connect(endpoint, self.to_peers()).await;
+            let error = connected
+                .as_ref()
+                .err()
+                .and_then(|error| HandshakeError::below(error))
+                .filter(|error| error.is_distrusted);
+            if connected.is_ok() || error.is_some() {
+                *self.other_key.lock().expect("no thread panics with the lock") = error;
+            }
+            connected
+        })
     }
 
     /// Returns an error if the last node that answered has another cluster key.

@@ -43,7 +43,7 @@ use super::transport::{
     ADDRESS_HEADER, CLUSTER_HEADER, EXCHANGE, IDENTITY_HEADER, OUTDATED_DIRECTORY,
     OUTDATED_METADATA, POOL_HEADER, PoolKind,
 };
-use crate::blocking::spawn_blocking;
+use crate::tasks::spawn_blocking;
 
 /// Time for which a forwarded command may wait for a leader.
 const PROPOSE_DEADLINE: Duration = Duration::from_secs(5);
@@ -184,8 +184,8 @@ impl PeerServer {
             let Some(frame) = frame else { break };
             connection.note_frame();
             let delivered = match pool {
-                PoolKind::Metadata => node.metadata_shards().deliver(from, frame),
-                PoolKind::Partitions => node.partition_shards().deliver(from, frame),
+                PoolKind::Metadata => node.deliver_to_metadata(from, frame),
+                PoolKind::Partitions => node.deliver_to_partitions(from, frame),
             };
             if let Err(error) = delivered {
                 tracing::warn!(%from, %error, "closing a stream from another node");

@@ -19,10 +19,10 @@ use quipu_protocol::types::{NodeId, ReplicaId};
 use tokio::time::{Instant, sleep, timeout};
 use uuid::Uuid;
 
-use crate::blocking::spawn_blocking;
 use crate::config::ServerConfig;
 use crate::control::Readiness;
 use crate::peer::{self, Bootstrap, NodeIdentity, ProposeError};
+use crate::tasks::spawn_blocking;
 
 const PAUSE: Duration = Duration::from_millis(200);
 /// Interval of the log lines of a waiting node.

@@ -14,7 +14,7 @@ use quipu_engine::storage::{self, DataDir};
 use quipu_engine::telemetry;
 
 use crate::api;
-use crate::blocking::spawn_blocking;
+use crate::tasks::spawn_blocking;
 
 /// Files that a new replica creates: a directory, a segment, its index, and the next segment.
 const FILES_PER_REPLICA: u64 = 4;

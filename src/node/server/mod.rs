@@ -40,7 +40,6 @@ pub use self::metrics::catalog as metrics_catalog;
 use self::ports::{Listeners, Ports};
 pub use self::runtime::start_runtime;
 use crate::api::Context;
-use crate::blocking::spawn_blocking;
 use crate::config::ServerConfig;
 use crate::control::reassignment::ReassignmentTask;
 use crate::control::{
@@ -49,6 +48,7 @@ use crate::control::{
 };
 use crate::link;
 use crate::peer::{Bootstrap, Channels, PoolKind, Transport};
+use crate::tasks::spawn_blocking;
 
 /// Time for which running calls may continue when a node stops.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(2);

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
+use futures_util::FutureExt as _;
 use quipu_engine::shutdown::Shutdown;
 use quipu_engine::telemetry::{self, Metrics, SampleSource};
 use quipu_protocol::tls::NodeTls;
@@ -17,12 +18,12 @@ use super::metrics::Snapshot;
 use super::{Addresses, Prepared, ServeError, service_manager};
 use crate::api::access::Access;
 use crate::api::{Context, Counters};
-use crate::blocking::spawn_blocking;
 use crate::config::ServerConfig;
 use crate::control::IsReady;
 use crate::grpc;
 use crate::kafka;
 use crate::peer::PeerServer;
+use crate::tasks::spawn_blocking;
 use crate::web::Web;
 
 /// Interval at which a node that stops checks whether calls are in progress.
@@ -121,22 +122,24 @@ impl Ports {
         let (stop, stops) = watch::channel(false);
         let mut tasks = JoinSet::new();
         if let Some(tls) = opened.tls.clone() {
-            tasks.spawn(reload_tls(tls, stops.clone()));
+            tasks.spawn(reload_tls(tls, stops.clone()).boxed());
         }
-        tasks.spawn(api.serve_peers(peers, stops));
+        tasks.spawn(api.serve_peers(peers, stops).boxed());
         let (release, released) = watch::channel(false);
         let mut open = JoinSet::new();
-        open.spawn(api.serve_clients(clients, released));
+        open.spawn(api.serve_clients(clients, released).boxed());
         let bootstrap = opened.bootstrap.clone();
         let state = is_ready.clone();
         let drain_timeout = config.drain_timeout;
-        tasks.spawn(service_manager::report(bootstrap, state, shutdown.clone(), drain_timeout));
+        tasks.spawn(
+            service_manager::report(bootstrap, state, shutdown.clone(), drain_timeout).boxed(),
+        );
         if let (Some(listener), Some(address)) = (listeners.http, addresses.http) {
             let listener = tokio_listener(listener, address)?;
             let connections_max = config.http_connections_max;
             let limits = telemetry::http::Limits { connections_max, ..Default::default() };
             let shutdown = shutdown.clone();
-            tasks.spawn(serve_http(listener, limits, metrics.clone(), is_ready, shutdown));
+            tasks.spawn(serve_http(listener, limits, metrics.clone(), is_ready, shutdown).boxed());
         }
         let tls = opened.tls.clone();
         Ok(Self {
@@ -161,9 +164,9 @@ impl Ports {
         self.api.open(context, access, server.clone());
         if let Some(server) = server {
             let connections = self.api.accept_kafka();
-            self.tasks.spawn(serve_kafka(server, connections, self.stop.subscribe()));
+            self.tasks.spawn(serve_kafka(server, connections, self.stop.subscribe()).boxed());
         }
-        self.tasks.spawn(self.api.report_health(context.clone(), is_ready));
+        self.tasks.spawn(self.api.report_health(context.clone(), is_ready).boxed());
     }
 
     /// Reports on the HTTP port that the node is about to stop.

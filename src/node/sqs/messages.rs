@@ -20,6 +20,7 @@ use super::queues::{FIFO, missing};
 use super::settings::Settings;
 use super::{Caller, Nothing, name_in, number};
 use crate::api::queue::is_receipt;
+use crate::tasks::join_all;
 
 /// Number of entries in a batch, and of messages in a response.
 const ENTRIES_MAX: usize = 10;
@@ -527,7 +528,7 @@ pub(super) async fn change_visibility_batch(
 ) -> Result<Outcomes<Nothing>, Fault> {
     let (ids, changes) = request.check()?;
     let changes = changes.into_iter().map(|change| change_visibility(caller, change));
-    Ok(Outcomes::new(ids, futures_util::future::join_all(changes).await))
+    Ok(Outcomes::new(ids, join_all(changes).await))
 }
 
 /// Sets the time until a message comes again.

@@ -6,8 +6,8 @@ use quipu_protocol::types::NodeId;
 use crate::api::context::Context;
 use crate::api::error::Error;
 use crate::api::limits::RESPONSE_BYTES_MAX;
-use crate::blocking::spawn_blocking;
 use crate::peer::RequestContext;
+use crate::tasks::spawn_blocking;
 
 /// Maximum number of names in a request.
 const NAMES_MAX: usize = 100;

@@ -9,8 +9,8 @@ use quipu_protocol::proto::v1::{self as api, RebalanceAction};
 use super::is_alive;
 use crate::api::context::Context;
 use crate::api::error::Error;
-use crate::blocking::spawn_blocking;
 use crate::peer::RequestContext;
+use crate::tasks::spawn_blocking;
 
 /// Maximum number of moves in a response.
 const MOVES_MAX: usize = 1_000;

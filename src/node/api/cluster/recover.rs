@@ -12,8 +12,8 @@ use uuid::Uuid;
 use super::{check_tls_settings, is_alive};
 use crate::api::context::Context;
 use crate::api::error::Error;
-use crate::blocking::spawn_blocking;
 use crate::peer::RequestContext;
+use crate::tasks::spawn_blocking;
 
 /// Time that the metadata has to elect a leader.
 const ELECTION: Duration = Duration::from_secs(3);

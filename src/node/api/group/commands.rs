@@ -1,6 +1,7 @@
 //! Applies commands about groups in the logs of partitions, through their leaders.
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use prost::Message as _;
 use quipu_engine::cluster::Rejection as MetadataRejection;
 use quipu_engine::cluster::command::{CommandKind, topic_of};
@@ -24,15 +25,17 @@ use crate::peer::{CallError, RequestContext};
 /// commands.
 ///
 /// A command with an unknown outcome is sent again. All commands to groups can be applied twice.
-pub(crate) async fn execute(
+pub(crate) fn execute(
     context: &Context,
     commands: Vec<(LogId, Command)>,
     call: RequestContext,
-) -> Vec<Result<CommandApplied, Error>> {
-    let here =
-        |handle: Handle, command| async move { apply_local(context, &handle, command).await };
-    let there = |node, commands| apply_remote(context, node, commands, call);
-    leaders::send_to_leaders(context, Kind::Command, commands, call, here, there).await
+) -> BoxFuture<'_, Vec<Result<CommandApplied, Error>>> {
+    Box::pin(async move {
+        let here =
+            |handle: Handle, command| async move { apply_local(context, &handle, command).await };
+        let there = |node, commands| apply_remote(context, node, commands, call);
+        leaders::send_to_leaders(context, Kind::Command, commands, call, here, there).await
+    })
 }
 
 /// Executes commands that belong to a generation of a group: offset commits, and the fences of its members.

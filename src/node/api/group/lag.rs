@@ -1,5 +1,6 @@
 //! Reads the offsets and the lag of groups from the leaders of partitions.
 
+use futures_util::future::BoxFuture;
 use quipu_engine::partition::{GroupId, Handle, QueueRef};
 use quipu_protocol::proto::internal::group_offset_outcome::Outcome;
 use quipu_protocol::proto::internal::{
@@ -45,18 +46,20 @@ pub(crate) async fn measure(
     inspect_with(Confirmation::Leader, context, group, logs, call).await
 }
 
-async fn inspect_with(
+fn inspect_with(
     confirmation: Confirmation,
     context: &Context,
     group: GroupId,
     logs: Vec<(LogId, u64)>,
     call: RequestContext,
-) -> Vec<Result<GroupOffset, Error>> {
-    let here = |handle: Handle, start| async move {
-        inspect_local(context, &handle, group, start, confirmation).await
-    };
-    let there = |node, logs| inspect_remote(context, node, group, logs, confirmation, call);
-    leaders::send_to_leaders(context, Kind::Query, logs, call, here, there).await
+) -> BoxFuture<'_, Vec<Result<GroupOffset, Error>>> {
+    Box::pin(async move {
+        let here = |handle: Handle, start| async move {
+            inspect_local(context, &handle, group, start, confirmation).await
+        };
+        let there = |node, logs| inspect_remote(context, node, group, logs, confirmation, call);
+        leaders::send_to_leaders(context, Kind::Query, logs, call, here, there).await
+    })
 }
 
 /// Returns the number of records before the offset of a queue that are not finished.

@@ -19,7 +19,7 @@ pub(crate) mod partitions;
 
 use std::future::Future;
 
-use futures_util::stream::{self, StreamExt as _};
+use crate::tasks::join_limited;
 
 pub use self::cleanup::delete_orphaned_offsets;
 
@@ -40,6 +40,8 @@ pub(crate) async fn run_valid<Q, A, E, F: Future<Output = Vec<Result<A, E>>>>(
 }
 
 /// Runs a limited number of futures at a time. Returns their outputs in order.
-pub(crate) async fn buffered<F: Future>(futures: impl Iterator<Item = F>) -> Vec<F::Output> {
-    stream::iter(futures).buffered(AT_ONCE_MAX).collect().await
+pub(crate) fn buffered<F: Future<Output: Send> + Send>(
+    futures: impl Iterator<Item = F> + Send,
+) -> impl Future<Output = Vec<F::Output>> + Send {
+    join_limited(AT_ONCE_MAX, futures)
 }

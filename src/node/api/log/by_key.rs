@@ -6,7 +6,6 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
-use futures_util::stream::{self, StreamExt as _};
 use quipu_protocol::batch::{self, Limits, Scratch, Splitter, Verified, key, plain_bytes};
 use quipu_protocol::proto::v1::{ProduceRequest, ProduceResponse, RecordPosition};
 use quipu_protocol::types::CollectMap as _;
@@ -16,6 +15,7 @@ use super::produce;
 use crate::api::context::Context;
 use crate::api::error::Error;
 use crate::peer::RequestContext;
+use crate::tasks::join_limited;
 
 /// Maximum number of partitions that are written concurrently.
 const PARTITIONS_AT_ONCE: usize = 32;
@@ -50,7 +50,7 @@ pub(super) async fn produce_by_key(
         let request = ProduceRequest { partition: Some(partition), ..request.clone() };
         async move { (partition, store(context, request, batches, call).await) }
     });
-    let stored = stream::iter(writes).buffer_unordered(PARTITIONS_AT_ONCE).collect().await;
+    let stored = join_limited(PARTITIONS_AT_ONCE, writes).await;
     respond(record_partitions, stored)
 }
 

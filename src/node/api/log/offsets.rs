@@ -6,6 +6,7 @@
 use std::collections::HashSet;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use quipu_engine::partition::{FetchError, Handle, RequestError};
 use quipu_engine::storage::{self, Access};
@@ -59,14 +60,16 @@ pub(crate) async fn list_offsets(
 }
 
 /// Looks up one position per partition. Returns the results in the order of the partitions.
-pub(crate) async fn look_up(
-    context: &Context,
-    topic: &str,
+pub(crate) fn look_up<'a>(
+    context: &'a Context,
+    topic: &'a str,
     targets: Vec<(OffsetSpec, PartitionRef)>,
     call: RequestContext,
-) -> Result<Vec<PartitionOffset>, Error> {
-    let one = |(spec, target)| look_up_one(context, topic, target, spec, call);
-    stream::iter(targets.into_iter().map(one)).buffered(AT_ONCE_MAX).try_collect().await
+) -> BoxFuture<'a, Result<Vec<PartitionOffset>, Error>> {
+    Box::pin(async move {
+        let one = |(spec, target)| look_up_one(context, topic, target, spec, call);
+        stream::iter(targets.into_iter().map(one)).buffered(AT_ONCE_MAX).try_collect().await
+    })
 }
 
 /// Looks up the start offsets of a reader. If the leader of a partition does not answer soon, any

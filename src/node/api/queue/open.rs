@@ -1,6 +1,7 @@
 //! Open records: those that a queue has passed and that are not finished. The leader of their partition
 //! lists them.
 
+use futures_util::future::BoxFuture;
 use quipu_engine::partition::{GroupId, Handle, QueueRef};
 use quipu_protocol::proto::internal::{ListOpenRequest, ListOpenResponse, OpenRecord};
 use quipu_protocol::types::LogId;
@@ -25,27 +26,30 @@ pub(super) async fn list(
 }
 
 /// Like [`list`], but also returns the position of the queue.
-pub(super) async fn ask(
+pub(super) fn ask(
     context: &Context,
     queue: GroupId,
     log: LogId,
     request: ListOpenRequest,
     call: RequestContext,
-) -> Result<ListOpenResponse, Error> {
-    let request = ListOpenRequest { group_id: Some(queue), log_id: Some(log.into()), ..request };
-    let attempt = |hint| {
-        let request = request.clone();
-        async move {
-            match context.route(log, hint) {
-                Route::Local(handle) => list_here(&handle, queue, request).await,
-                Route::Remote(node) if call.may_forward => {
-                    Ok(forward(context.channel(node)?, request, call).await?)
+) -> BoxFuture<'_, Result<ListOpenResponse, Error>> {
+    Box::pin(async move {
+        let request =
+            ListOpenRequest { group_id: Some(queue), log_id: Some(log.into()), ..request };
+        let attempt = |hint| {
+            let request = request.clone();
+            async move {
+                match context.route(log, hint) {
+                    Route::Local(handle) => list_here(&handle, queue, request).await,
+                    Route::Remote(node) if call.may_forward => {
+                        Ok(forward(context.channel(node)?, request, call).await?)
+                    }
+                    Route::Remote(_) | Route::Unknown => Err(context.not_leader(log)),
                 }
-                Route::Remote(_) | Route::Unknown => Err(context.not_leader(log)),
             }
-        }
-    };
-    send_to_leader(Kind::Query, call, attempt).await
+        };
+        send_to_leader(Kind::Query, call, attempt).await
+    })
 }
 
 async fn list_here(

@@ -35,6 +35,7 @@ use crate::api::group::admin::{check_cluster, find};
 use crate::api::group::commands::execute;
 use crate::api::group::partitions::{self, GroupPartition};
 use crate::peer::RequestContext;
+use crate::tasks::spawn;
 
 /// Longest lease and delay: twelve hours.
 pub(super) const LEASE_MS_MAX: u64 = 12 * 60 * 60 * 1000;
@@ -278,7 +279,7 @@ async fn deliver(
 ) -> Result<Vec<api::Delivery>, Error> {
     let (sender, receiver) = oneshot::channel();
     let context = context.clone();
-    tokio::spawn(async move {
+    spawn(async move {
         match lease(&context, &group, partition, order.as_deref(), demand, call).await {
             Ok((lease, deliveries)) => {
                 if sender.send(Ok(deliveries)).is_err() {

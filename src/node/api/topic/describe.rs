@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 
+use futures_util::future::BoxFuture;
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use quipu_engine::cluster::command::{Id, Partition, Topic};
 use quipu_engine::cluster::{PartitionHealth, State, Unavailable};
@@ -15,6 +16,7 @@ use crate::api::convert::OffsetSpec;
 use crate::api::error::Error;
 use crate::api::log::offsets::list_offsets;
 use crate::peer::{self, ReplicaStatus, RequestContext};
+use crate::tasks::join_limited;
 
 /// Maximum number of leaders that are queried concurrently.
 const CONCURRENT_REQUESTS: usize = 64;
@@ -25,29 +27,35 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 ///
 /// # Errors
 /// [`Error::UnknownTopicId`] if the topic was deleted in the meantime.
-pub(super) async fn describe_topic(context: &Context, id: Id) -> Result<api::Topic, Error> {
-    let state = context.node().state();
-    let topic = state.topic(id).ok_or_else(|| Error::UnknownTopicId(id.uuid().to_string()))?;
-    let logs: Vec<LogId> = (0..topic.partitions.len() as u32).map(|n| topic.log_id(n)).collect();
-    let deadline = Instant::now() + RESPONSE_TIMEOUT;
-    let statuses = stream::iter(logs.iter().copied()).map(|log| async move {
-        let status = timeout_at(deadline, status_of(context, log)).await;
-        (log, status.ok().flatten())
-    });
-    let statuses_by_log: HashMap<LogId, Option<ReplicaStatus>> =
-        statuses.buffer_unordered(CONCURRENT_REQUESTS).collect().await;
-    let partitions = topic.partitions.iter().enumerate();
-    Ok(api::Topic {
-        name: topic.name.clone(),
-        id: topic.id.uuid().to_string(),
-        config: config::show(topic),
-        owner: owner_of(&state, topic),
-        partitions: partitions
-            .map(|(n, partition)| {
-                let status = statuses_by_log.get(&logs[n]).copied().flatten();
-                describe_partition(context, topic, (n as u32, partition), status)
-            })
-            .collect(),
+pub(super) fn describe_topic(
+    context: &Context,
+    id: Id,
+) -> BoxFuture<'_, Result<api::Topic, Error>> {
+    Box::pin(async move {
+        let state = context.node().state();
+        let topic = state.topic(id).ok_or_else(|| Error::UnknownTopicId(id.uuid().to_string()))?;
+        let logs: Vec<LogId> =
+            (0..topic.partitions.len() as u32).map(|n| topic.log_id(n)).collect();
+        let deadline = Instant::now() + RESPONSE_TIMEOUT;
+        let statuses = logs.iter().copied().map(|log| async move {
+            let status = timeout_at(deadline, status_of(context, log)).await;
+            (log, status.ok().flatten())
+        });
+        let statuses_by_log: HashMap<LogId, Option<ReplicaStatus>> =
+            join_limited(CONCURRENT_REQUESTS, statuses).await.into_iter().collect();
+        let partitions = topic.partitions.iter().enumerate();
+        Ok(api::Topic {
+            name: topic.name.clone(),
+            id: topic.id.uuid().to_string(),
+            config: config::show(topic),
+            owner: owner_of(&state, topic),
+            partitions: partitions
+                .map(|(n, partition)| {
+                    let status = statuses_by_log.get(&logs[n]).copied().flatten();
+                    describe_partition(context, topic, (n as u32, partition), status)
+                })
+                .collect(),
+        })
     })
 }
 

@@ -8,6 +8,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use quipu_engine::cluster::command::{
     ADDITIONS_MAX, AddPartitions, AlterTopic, CommandKind, CreateTopic, DeleteTopic, Id,
     PartitionAddition, Topic, log_of,
@@ -77,46 +78,49 @@ struct Created {
     topic: api::Topic,
 }
 
-async fn create_named(
+fn create_named(
     context: &Context,
     request: api::CreateTopicRequest,
     call: RequestContext,
-) -> Result<Created, Error> {
-    let config = config::parse(&request.config, context.limits().topic_defaults)?;
-    let placing = context.lock_placement().await;
-    context.refresh().await;
-    wait_for_seeds(context, call.deadline).await;
-    let state = context.local_state()?;
-    let partitions = partitions_of(match request.partition_count {
-        0 => context.limits().topic_partitions,
-        requested => requested,
-    })?;
-    let replicas = replicas_of(request.replication_factor, &state)?;
-    if state.topic_named(&request.name).is_some() {
-        return Err(quipu_engine::cluster::Rejection::TopicExists(request.name).into());
-    }
-    let slots = context.node().all_replica_slots();
-    let placed = placement::place(&state, &slots, &[], partitions, replicas)?;
-    let kafka_config = config::stored_keys(&request.config);
-    config::check_stored(&kafka_config)?;
-    if request.validate_only {
-        let topic = Topic { config, kafka_config, ..Topic::default() };
-        let config = config::show(&topic);
-        let topic = api::Topic { name: request.name, config, ..api::Topic::default() };
-        return Ok(Created { id: None, topic });
-    }
-    let id = Id::default();
-    let create = CreateTopic { id, name: request.name, config, partitions: placed, kafka_config };
-    let id = propose(context, create, call.deadline).await?;
-    drop(placing);
-    // A slow node applies the command late. It must not answer that the topic does not exist.
-    let mut states = context.node().watch_state();
-    let is_applied = |state: &Arc<State>| state.topic(id).is_some() || state.is_deleted(id);
-    if timeout_at(call.deadline, states.wait_for(is_applied)).await.is_err() {
-        return Err(Error::OutcomeUnknown);
-    }
-    wait_for_leaders(context, id, 0, call.deadline).await;
-    Ok(Created { id: Some(id), topic: api::Topic::default() })
+) -> BoxFuture<'_, Result<Created, Error>> {
+    Box::pin(async move {
+        let config = config::parse(&request.config, context.limits().topic_defaults)?;
+        let placing = context.lock_placement().await;
+        context.refresh().await;
+        wait_for_seeds(context, call.deadline).await;
+        let state = context.local_state()?;
+        let partitions = partitions_of(match request.partition_count {
+            0 => context.limits().topic_partitions,
+            requested => requested,
+        })?;
+        let replicas = replicas_of(request.replication_factor, &state)?;
+        if state.topic_named(&request.name).is_some() {
+            return Err(quipu_engine::cluster::Rejection::TopicExists(request.name).into());
+        }
+        let slots = context.node().all_replica_slots();
+        let placed = placement::place(&state, &slots, &[], partitions, replicas)?;
+        let kafka_config = config::stored_keys(&request.config);
+        config::check_stored(&kafka_config)?;
+        if request.validate_only {
+            let topic = Topic { config, kafka_config, ..Topic::default() };
+            let config = config::show(&topic);
+            let topic = api::Topic { name: request.name, config, ..api::Topic::default() };
+            return Ok(Created { id: None, topic });
+        }
+        let id = Id::default();
+        let create =
+            CreateTopic { id, name: request.name, config, partitions: placed, kafka_config };
+        let id = propose(context, create, call.deadline).await?;
+        drop(placing);
+        // A slow node applies the command late. It must not answer that the topic does not exist.
+        let mut states = context.node().watch_state();
+        let is_applied = |state: &Arc<State>| state.topic(id).is_some() || state.is_deleted(id);
+        if timeout_at(call.deadline, states.wait_for(is_applied)).await.is_err() {
+            return Err(Error::OutcomeUnknown);
+        }
+        wait_for_leaders(context, id, 0, call.deadline).await;
+        Ok(Created { id: Some(id), topic: api::Topic::default() })
+    })
 }
 
 /// Waits until the metadata has all nodes with which a new cluster has begun, for a limited time.

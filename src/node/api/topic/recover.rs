@@ -1,6 +1,5 @@
 //! Recovers a partition that lost the majority of its replicas.
 
-use futures_util::stream::{self, StreamExt as _};
 use quipu_engine::cluster::command::{CommandKind, RecoverPartition};
 use quipu_engine::cluster::placement;
 use quipu_engine::raft::{BOOTSTRAP_INDEX, LostTailVote, ReplicaView, Role, recorded_lost_tail};
@@ -14,6 +13,7 @@ use crate::api::cluster::check_tls_settings;
 use crate::api::context::Context;
 use crate::api::error::Error;
 use crate::peer::RequestContext;
+use crate::tasks::join_limited;
 
 /// Maximum number of nodes that are queried concurrently.
 const CONCURRENT_REQUESTS: usize = 16;
@@ -195,13 +195,13 @@ async fn copies(
 ) -> (Vec<api::PartitionCopy>, Vec<u64>) {
     let state = context.node().state();
     let nodes: Vec<u64> = state.nodes().map(|node| node.id).collect();
-    let requests = stream::iter(nodes).map(|node| async move {
+    let requests = nodes.into_iter().map(|node| async move {
         // The rest of the time is reserved for the recovery itself.
         let request =
             timeout(call.time_left() * 3 / 4, copy_on(context, NodeId(node), request, call));
         (node, request.await)
     });
-    let responses: Vec<_> = requests.buffered(CONCURRENT_REQUESTS).collect().await;
+    let responses = join_limited(CONCURRENT_REQUESTS, requests).await;
     let mut copies = Vec::new();
     let mut silent_nodes = Vec::new();
     for (node, found) in responses {

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use futures_util::future::join;
 use quipu_engine::cluster::command::topic_of;
 use quipu_engine::partition::{
@@ -25,6 +26,7 @@ use crate::api::counters::add;
 use crate::api::group::commands::execute;
 use crate::api::topic;
 use crate::peer::{CallSource, RequestContext};
+use crate::tasks::spawn;
 
 /// Number of coordinators. It never changes, because it decides which one an id has.
 const COORDINATORS: u32 = 16;
@@ -76,14 +78,16 @@ pub(crate) async fn coordinate(
 }
 
 /// Sends the outcome of a transaction to the partitions that lack it. Returns true if all have it.
-pub(crate) async fn deliver(
+pub(crate) fn deliver(
     context: &Context,
     coordinator: LogId,
     end: TransactionEnd,
     call: RequestContext,
-) -> bool {
-    let (confirm, is_complete) = end_in_partitions(context, &end, call).await;
-    confirm_end(context, coordinator, confirm, call).await && is_complete
+) -> BoxFuture<'_, bool> {
+    Box::pin(async move {
+        let (confirm, is_complete) = end_in_partitions(context, &end, call).await;
+        confirm_end(context, coordinator, confirm, call).await && is_complete
+    })
 }
 
 /// Ends a transaction in the partitions that lack its outcome. Returns those that have it, and true if these are all.
@@ -139,7 +143,7 @@ pub(crate) async fn deliver_soon(context: &Context, coordinator: LogId, end: Tra
     }
     let context = context.clone();
     let (delivering, delivered) = oneshot::channel::<()>();
-    tokio::spawn(async move {
+    spawn(async move {
         let (confirm, _) = end_in_partitions(&context, &end, own_call()).await;
         // The coordinator gets this before the next request of the client, which would have to wait for it otherwise.
         let confirmed = confirm_end(&context, coordinator, confirm, own_call());

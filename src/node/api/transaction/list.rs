@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use futures_util::future::join_all;
 use quipu_engine::cluster::command::topic_of;
 use quipu_engine::partition::{Start, Step};
 use quipu_protocol::proto::internal::{
@@ -17,6 +16,7 @@ use crate::api::context::{Context, Route};
 use crate::api::leaders::{Kind, send_to_leader};
 use crate::api::page::{Page, page_size};
 use crate::peer::{RequestContext, forward};
+use crate::tasks::join_all;
 
 /// Serves a ListTransactions call.
 pub(crate) async fn list(

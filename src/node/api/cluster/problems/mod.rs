@@ -18,7 +18,6 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use quipu_engine::cluster::{HealthInputs, State, Unavailable};
 use quipu_engine::group::{Group, Mode, subscription};
 use quipu_protocol::proto::v1::{
@@ -40,6 +39,7 @@ use crate::api::measurements;
 use crate::api::topic::describe::{describe_partition, owner_of};
 use crate::api::transaction;
 use crate::peer::RequestContext;
+use crate::tasks::join_all;
 
 /// Time for which all callers share a result, unless something changes that it depends on.
 const SHARED_FOR: Duration = Duration::from_secs(5);
