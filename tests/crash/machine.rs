@@ -133,7 +133,6 @@ impl File for Disk {
         fn reserve(&self, from: u64, to: u64) -> io::Result<()>;
         fn has_name(&self) -> io::Result<bool>;
         fn drop_cache(&self) -> io::Result<()>;
-        fn read_ahead(&self) -> io::Result<()>;
         fn map(&self, reserve: u64, lease: Arc<()>) -> io::Result<Box<dyn Map>>;
     }
 

@@ -139,7 +139,6 @@ impl File for PausingFile {
         fn sync(&self) -> io::Result<()>;
         fn has_name(&self) -> io::Result<bool>;
         fn drop_cache(&self) -> io::Result<()>;
-        fn read_ahead(&self) -> io::Result<()>;
     }
 
     fn map(&self, reserve: u64, lease: Arc<()>) -> io::Result<Box<dyn quipu::storage::fs::Map>> {

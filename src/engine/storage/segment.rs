@@ -32,7 +32,9 @@ use super::usage::Usage;
 /// Maximum number of entries in one vectored write: three parts each, below the kernel's limit of
 /// 1,024.
 const WRITE_ENTRIES_MAX: usize = 32;
-const PADDING: [u8; 8] = [0; 8];
+const PAGE_BYTES: u64 = 4096;
+/// Enough for the padding of an entry, and for the rest of its page.
+static ZEROS: [u8; PAGE_BYTES as usize] = [0; PAGE_BYTES as usize];
 /// From this length on, a write gets space that was not filled with zeros.
 const LARGE_WRITE_BYTES: u64 = 16 * 1024;
 
@@ -188,13 +190,24 @@ impl Segment {
         let upto = self.header.entries_position().max(first);
         self.allocate(file, upto, checkpoint.len() as u64)?;
         let encoded = self.header.encode();
-        let mut written = COPY_POSITIONS
-            .into_iter()
-            .try_for_each(|position| file.write_at(&[IoSlice::new(&encoded)], position));
-        written =
-            written.and_then(|()| file.write_at(&[IoSlice::new(checkpoint)], CHECKPOINT_POSITION));
-        let written = written.at("write", &path);
+        let mut head = [0; CHECKPOINT_POSITION as usize];
+        for position in COPY_POSITIONS {
+            head[position as usize..][..encoded.len()].copy_from_slice(&encoded);
+        }
+        let rest = self.rest_of_page(0, CHECKPOINT_POSITION + checkpoint.len() as u64);
+        let parts = [&head, checkpoint, &ZEROS[..rest]].map(IoSlice::new);
+        let written = file.write_at(&parts, 0).at("write", &path);
         written.inspect_err(|error| self.context.failure.set_unless_full(error))
+    }
+
+    /// Returns the number of zeros that must follow a write from `start` to `end`.
+    ///
+    /// The first write to a page of a recycled file fills the page. Otherwise the kernel would read the old content of the
+    /// rest from the disk.
+    fn rest_of_page(&self, start: u64, end: u64) -> usize {
+        let is_first = self.header.is_recycled && end > start.next_multiple_of(PAGE_BYTES);
+        let page_end = end.next_multiple_of(PAGE_BYTES).min(self.allocated_bytes());
+        if is_first { (page_end - end) as usize } else { 0 }
     }
 
     /// Returns the segment's header.
@@ -310,9 +323,12 @@ impl Segment {
         for ((parts, header), entry) in parts.iter_mut().zip(&headers).zip(entries) {
             let frame = entry.header.frame_bytes();
             let padding = frame as usize - HEADER_BYTES - entry.payload.len();
-            *parts = [header, &*entry.payload, &PADDING[..padding]].map(IoSlice::new);
+            *parts = [header, &*entry.payload, &ZEROS[..padding]].map(IoSlice::new);
             written += frame;
         }
+        let [.., padding] = &mut parts[entries.len() - 1];
+        let rest = self.rest_of_page(position, position + written);
+        *padding = IoSlice::new(&ZEROS[..padding.len() + rest]);
         file.write_at(parts[..entries.len()].as_flattened(), position)?;
         Ok(written)
     }

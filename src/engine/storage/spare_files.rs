@@ -12,7 +12,7 @@ use std::thread::{self, Thread};
 
 use super::context::Context;
 use super::error::{IoContext as _, Result};
-use super::fs::{Fs, OpenMode};
+use super::fs::Fs;
 
 /// The spare segment files of a data directory.
 #[derive(Debug)]
@@ -148,9 +148,6 @@ impl SegmentPool {
         for dir in std::iter::once(&self.dir).chain(&recycled.dirs) {
             self.context.sync_dir(dir)?;
         }
-        for (path, _) in &recycled.files {
-            read_ahead(&*self.context.fs, path);
-        }
         self.lock().ready.extend(recycled.files);
         Ok(())
     }
@@ -192,14 +189,4 @@ impl SegmentPool {
 fn remove_files(fs: &dyn Fs, files: VecDeque<(PathBuf, u64)>) -> Result<()> {
     let remove = |(path, _): (PathBuf, u64)| fs.remove_file(&path).at("remove", &path);
     files.into_iter().map(remove).fold(Ok(()), Result::and)
-}
-
-/// Loads a file into memory. Otherwise each append would first read the rest of the last page from
-/// the disk, at a sixth of the speed.
-fn read_ahead(fs: &dyn Fs, path: &Path) {
-    let warmed = fs.open(path, OpenMode::Read).and_then(|file| file.read_ahead());
-    if let Err(error) = warmed {
-        // Nothing is lost: appends load the pages they need.
-        tracing::warn!(path = %path.display(), %error, "cannot read a spare file ahead");
-    }
 }

@@ -430,9 +430,6 @@ impl File for SimFile {
         })
     }
 
-    fn read_ahead(&self) -> io::Result<()> {
-        Ok(())
-    }
 
     fn map(&self, _reserve: u64, lease: Arc<()>) -> io::Result<Box<dyn Map>> {
         let file = SimFile { disk: self.disk.clone(), id: self.id };

@@ -116,8 +116,6 @@ pub trait File: Send + Sync + fmt::Debug {
     fn has_name(&self) -> io::Result<bool>;
     /// Drops the file's clean pages from the page cache, so that later reads come from the disk.
     fn drop_cache(&self) -> io::Result<()>;
-    /// Starts to load the whole file into memory, without waiting for it.
-    fn read_ahead(&self) -> io::Result<()>;
     /// Maps the first `reserve` bytes for reading. They may extend beyond the end of the file as
     /// long as they are not accessed there. The mapping holds `lease` until its last slice is
     /// dropped, so that the owner of the file knows when there are no more readers.

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use rustix::fs::{Advice, FlockOperation, OFlags};
+use rustix::fs::{Advice, AtFlags, FlockOperation, OFlags, StatxFlags};
 
 use super::map::FileMap;
 use super::running::RunningCalls;
@@ -337,16 +337,19 @@ impl File for OsFile {
     }
 
     fn has_name(&self) -> io::Result<bool> {
-        Ok(self.file.metadata()?.nlink() > 0)
+        // After a request for the times of a file, Linux gives its next write an exact time. Each sync would then have a
+        // changed inode to write.
+        match rustix::fs::statx(&self.file, c"", AtFlags::EMPTY_PATH, StatxFlags::NLINK) {
+            Ok(status) => Ok(status.stx_nlink > 0),
+            // Some sandboxes forbid the call.
+            Err(_) => Ok(self.file.metadata()?.nlink() > 0),
+        }
     }
 
     fn drop_cache(&self) -> io::Result<()> {
         Ok(rustix::fs::fadvise(&self.file, 0, None, Advice::DontNeed)?)
     }
 
-    fn read_ahead(&self) -> io::Result<()> {
-        Ok(rustix::fs::fadvise(&self.file, 0, None, Advice::WillNeed)?)
-    }
 
     fn map(&self, reserve: u64, lease: Arc<()>) -> io::Result<Box<dyn Map>> {
         Ok(Box::new(FileMap::new(&self.file, reserve, lease)?))
