@@ -56,7 +56,8 @@ impl<M> Slot<M> {
 pub struct Shard<M: StateMachine> {
     pub(super) config: Config,
     seed: u64,
-    slots: Vec<Option<Slot<M>>>,
+    /// A slot takes kilobytes. Without the box, so would each free place.
+    slots: Vec<Option<Box<Slot<M>>>>,
     by_id: FxHashMap<LogId, usize>,
     free: Vec<usize>,
     touched: Vec<usize>,
@@ -181,7 +182,7 @@ impl<M: StateMachine> Shard<M> {
     }
 
     fn slot(&self, id: LogId) -> Option<&Slot<M>> {
-        self.by_id.get(&id).and_then(|at| self.slots[*at].as_ref())
+        self.by_id.get(&id).and_then(|at| self.slots[*at].as_deref())
     }
 
     /// Returns the encoded checkpoint for a segment of `group` that starts after `index`. See
@@ -310,7 +311,7 @@ impl<M: StateMachine> Shard<M> {
         if at == self.slots.len() {
             self.slots.push(None);
         }
-        self.slots[at] = Some(slot);
+        self.slots[at] = Some(Box::new(slot));
         let other = self.by_id.insert(id, at);
         assert!(other.is_none(), "{id}: the group is already open");
         self.touch(id);
