@@ -558,9 +558,7 @@ impl Handle {
         request: Request,
         permit: Option<OwnedSemaphorePermit>,
     ) -> Result<Response, RequestError> {
-        self.check_level(&request)?;
-        let (sender, receiver) = oneshot::channel();
-        self.shard_pool.submit(self.group, request, Reply { sender, permit })?;
+        let receiver = self.send(request, permit)?.receiver;
         // A shard that stops or hangs without a response may have executed the request.
         self.shard_pool.response(self.group, receiver).await.ok_or(RequestError::Unknown)
     }
