@@ -17,7 +17,7 @@ use prost::encoding::{WireType, encode_key, encode_varint};
 use prost::{DecodeError, Message};
 use tokio_stream::Stream;
 use tonic::body::Body;
-use tonic::codec::{DecodeBuf, Decoder};
+use tonic::codec::{BufferSettings, DecodeBuf, Decoder};
 use tonic::codegen::http::{HeaderMap, Response};
 use tonic::{Status, Streaming};
 
@@ -79,7 +79,7 @@ impl BytesList {
         if !self.pieces.front().is_some_and(|next| fits(first.len(), next)) {
             return Some(first);
         }
-        let mut frame = BytesMut::with_capacity(GATHERED_BYTES);
+        let mut frame = BytesMut::with_capacity(GATHERED_BYTES.min(first.len() + self.bytes));
         frame.put(first);
         while self.pieces.front().is_some_and(|next| fits(frame.len(), next)) {
             frame.put(self.pop()?);
@@ -360,6 +360,11 @@ impl<M: DecodeMessage> Decoder for FrameDecoder<M> {
     type Item = M;
     type Error = Status;
 
+    /// The buffer of [`Streaming`] gets only empty messages.
+    fn buffer_settings(&self) -> BufferSettings {
+        BufferSettings::new(PREFIX_BYTES, PREFIX_BYTES)
+    }
+
     fn decode(&mut self, _: &mut DecodeBuf<'_>) -> Result<Option<M>, Status> {
         let Some(message) = lock(&self.queue).pop_front() else { return Ok(None) };
         match message {
@@ -559,7 +564,8 @@ impl EncodeMessage for BytesList {
     }
 
     fn put(self, out: &mut BytesListBuilder) {
-        out.inline_buffer().reserve(self.bytes.min(GATHERED_BYTES));
+        let copied = self.pieces.iter().map(Bytes::len).filter(|bytes| *bytes < PIECE_BYTES_MIN);
+        out.inline_buffer().reserve(copied.sum::<usize>().min(GATHERED_BYTES));
         self.pieces.into_iter().for_each(|piece| out.put(piece));
     }
 }
