@@ -40,6 +40,8 @@ const ACCESS_OPTION: &str = "quipu.v1.access";
 /// The field of this option with the fields that only administrators may set, and nodes.
 const ADMIN_FOR: &str = "AdminFor";
 const PUBLIC_PACKAGE: &str = "quipu.v1";
+/// The servers and the Rust client do not use the generated code for the public services.
+const WITH_STUBS: &str = "#[cfg(feature = \"stubs\")]";
 const REASONS: &str = "quipu.v1.ErrorReason";
 /// The option of a reason with its consequences.
 const HANDLING_OPTION: &str = "quipu.v1.handling";
@@ -71,7 +73,10 @@ fn main() -> Result<(), Box<dyn Error>> {
     for message in ["Coordinated", "TransactionEnd"] {
         config.type_attribute(format!("quipu.internal.v1.{message}"), "#[derive(Eq)]");
     }
-    let services = tonic_prost_build::configure().codec_path(CODEC);
+    let services = tonic_prost_build::configure()
+        .codec_path(CODEC)
+        .client_mod_attribute(PUBLIC_PACKAGE, WITH_STUBS)
+        .server_mod_attribute(PUBLIC_PACKAGE, WITH_STUBS);
     services.compile_fds_with_config(descriptors, config)?;
     Ok(())
 }

@@ -12,6 +12,7 @@ use quipu_protocol::proto::v1::{
     CreateTopicRequest, HandOverRequest, HandOverStep, MovingTopic, Partition, Topic, TopicOwner,
     TopicSummary, UnavailableReason, UnavailableReplica,
 };
+use quipu_protocol::types::OrderBy as _;
 use serde_json::json;
 
 use super::api_message::ApiMessage;
@@ -204,7 +205,7 @@ pub(super) async fn run(args: &Args, client: &Client, output: &mut Output) -> an
         Subcommand::List { prefix, sort } => {
             let mut topics = client.list_topics(prefix).await?;
             if *sort == Order::Size {
-                topics.sort_by_key(|topic| Reverse(topic.size_bytes));
+                topics.order_by_key(|topic| Reverse(topic.size_bytes));
             }
             print_list(&topics, output)
         }

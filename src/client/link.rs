@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use futures_util::stream::{BoxStream, StreamExt as _};
 use quipu_protocol::proto::Method;
 use quipu_protocol::proto::v1 as api;
@@ -125,26 +126,28 @@ impl Client {
     /// # Errors
     /// [`Error::Unavailable`].
     #[doc(hidden)]
-    pub async fn describe_origin(
+    pub fn describe_origin(
         &self,
         first: api::DescribeOriginRequest,
-    ) -> Result<api::DescribeOriginResponse, Error> {
-        let mut all = api::DescribeOriginResponse::default();
-        loop {
-            let page_token = all.next_page_token.clone();
-            let request = api::DescribeOriginRequest { page_token, ..first.clone() };
-            let page = self.call(request).await?;
-            all.complete = page.complete && (all.complete || all.next_page_token.is_empty());
-            all.cluster_id = page.cluster_id;
-            all.topics.extend(page.topics);
-            all.groups.extend(page.groups);
-            all.servers.extend(page.servers);
-            all.partners.extend(page.partners);
-            all.next_page_token = page.next_page_token;
-            if all.next_page_token.is_empty() {
-                return Ok(all);
+    ) -> BoxFuture<'_, Result<api::DescribeOriginResponse, Error>> {
+        Box::pin(async move {
+            let mut all = api::DescribeOriginResponse::default();
+            loop {
+                let page_token = all.next_page_token.clone();
+                let request = api::DescribeOriginRequest { page_token, ..first.clone() };
+                let page = self.call(request).await?;
+                all.complete = page.complete && (all.complete || all.next_page_token.is_empty());
+                all.cluster_id = page.cluster_id;
+                all.topics.extend(page.topics);
+                all.groups.extend(page.groups);
+                all.servers.extend(page.servers);
+                all.partners.extend(page.partners);
+                all.next_page_token = page.next_page_token;
+                if all.next_page_token.is_empty() {
+                    return Ok(all);
+                }
             }
-        }
+        })
     }
 
     /// Reads the log of a partition from its leader. Makes one attempt.

@@ -6,7 +6,7 @@
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use quipu_protocol::types::{CollectMap as _, ReplicaId};
+use quipu_protocol::types::{CollectMap as _, OrderBy as _, ReplicaId};
 
 use super::command::{Id, NodeState, Topic};
 use super::placement::{Counts, Slots, racks};
@@ -125,7 +125,7 @@ impl<'a> Plan<'a> {
     /// one has least and the first one has most.
     fn uneven_pairs<K: Ord>(&self, load: impl Fn(u64) -> K) -> Vec<(u64, u64)> {
         let mut nodes: Vec<u64> = self.nodes.keys().copied().collect();
-        nodes.sort_by_key(|node| (load(*node), *node));
+        nodes.order_by_key(|node| (load(*node), *node));
         let receivers = nodes.iter().filter(|node| self.nodes[node] > 0);
         let pairs = |to: &u64| {
             let to = *to;

@@ -6,7 +6,9 @@
 
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
 use prost::Message;
+use quipu_protocol::proto::replicated;
 pub use quipu_protocol::types::Id;
 use quipu_protocol::types::{Level, NodeId, ReplicaId};
 
@@ -548,6 +550,21 @@ commands! {
         44 LeavePartitions,
         45 ReplaceMetadata,
         46 SetLevel,
+    }
+}
+
+impl Command {
+    /// Encodes the command for the log, or for another node.
+    pub fn to_payload(&self) -> Bytes {
+        self.encode_to_vec().into()
+    }
+
+    /// Decodes a command.
+    ///
+    /// # Errors
+    /// It is malformed, or belongs to a newer version.
+    pub fn from_payload(payload: &[u8]) -> Result<Self, replicated::DecodeError> {
+        replicated::decode(payload)
     }
 }
 

@@ -3,8 +3,6 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use prost::Message as _;
-use quipu_protocol::proto::replicated;
 use quipu_protocol::types::ReplicaId;
 
 use super::command::Command;
@@ -86,12 +84,12 @@ impl Metadata {
         if command.level() > self.state.level() {
             return Some(Response::Rejected(Rejection::NotFinalized));
         }
-        let bytes = command.encode_to_vec();
+        let bytes = command.to_payload();
         if bytes.len() > COMMAND_BYTES_MAX {
             let text = "the command is too large; split it into several ones".to_owned();
             return Some(Response::Rejected(Rejection::Invalid(text)));
         }
-        match group.propose(proposal(Kind::Control, bytes.into()), now) {
+        match group.propose(proposal(Kind::Control, bytes), now) {
             Ok(entry) => {
                 let waiter = Waiter { request_id, term: entry.header.term, what: () };
                 self.awaiting_apply.wait(entry.header.index, waiter);
@@ -232,7 +230,7 @@ fn apply(
         }
         return Ok(None);
     }
-    let command = replicated::decode::<Command>(&entry.payload).ok();
+    let command = Command::from_payload(&entry.payload).ok();
     let result = command.and_then(|command| state.apply(index, time_ms, &command));
     result.map(Some).ok_or_else(|| {
         Fault::Machine(format!(

@@ -12,7 +12,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quipu_protocol::proto::internal::Resource;
-use quipu_protocol::types::{CollectMap as _, NodeId, ReplicaId};
+use quipu_protocol::types::{CollectMap as _, NodeId, OrderBy as _, ReplicaId};
 
 use super::command::{Node, NodeState, Partition, Placement};
 use super::state::State;
@@ -200,7 +200,7 @@ pub fn place(
     for _ in 0..partitions {
         let mut nodes = Vec::with_capacity(replicas);
         loads.choose(&topic, &mut nodes, replicas)?;
-        nodes.sort_by_key(|node| (topic.on(*node).leaders, loads.all.on(*node).leaders, *node));
+        nodes.order_by_key(|node| (topic.on(*node).leaders, loads.all.on(*node).leaders, *node));
         topic.add(&nodes);
         loads.all.add(&nodes);
         placements.push(Placement { nodes });

@@ -10,7 +10,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use quipu_protocol::types::CollectMap as _;
+use quipu_protocol::types::{CollectMap as _, OrderBy as _};
 
 /// A member of the group.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -66,13 +66,13 @@ pub fn assign<M: Copy + Ord, P: Copy + Ord>(
         let mut owned = owned.remove(&member).unwrap_or_default();
         if owned.len() > quota {
             // A stable sort: of partitions with equal distance, the first ones are kept.
-            owned.sort_by_key(|partition| !shares[partition].is_near(rack));
+            owned.order_by_key(|partition| !shares[partition].is_near(rack));
             loose.extend(owned.drain(quota..));
         }
         capacity.add(member, rack, quota - owned.len());
         assigned.extend(owned.into_iter().map(|partition| (partition, member)));
     }
-    loose.sort();
+    loose.order_by(Ord::cmp);
     // Partitions that can stay near a replica are assigned first, before others use up that
     // capacity.
     let (near, far): (Vec<P>, Vec<P>) =
@@ -90,7 +90,7 @@ fn quotas<M: Copy + Ord, P>(owned: &BTreeMap<M, Vec<P>>, shares: usize) -> Vec<(
     let left_over = shares % owned.len();
     let mut members: Vec<_> =
         owned.iter().map(|(member, owned)| (Reverse(owned.len()), *member)).collect();
-    members.sort();
+    members.order_by(Ord::cmp);
     let quota = |n: usize| each + usize::from(n < left_over);
     members.into_iter().enumerate().map(|(n, (_, member))| (member, quota(n))).collect()
 }

@@ -116,17 +116,23 @@ impl Access {
     ///
     /// # Errors
     /// [`Error::Access`]; [`Error::Starting`].
-    pub async fn authorize(&self, user: &User, request: &dyn Guarded) -> Result<(), Error> {
-        if user.name == ADMIN && self.tls.is_admin(&user.token) {
-            return Ok(());
-        }
-        let state = self.state.latest_state().await?;
-        if check(&state, user, request, false).is_ok() {
-            return Ok(());
-        }
-        // This node may not know a new user, token, permission or topic yet.
-        let is_newest = self.state.refresh_before_refusal().await;
-        Ok(check(&*self.state.local_state()?, user, request, is_newest)?)
+    pub fn authorize<'a>(
+        &'a self,
+        user: &'a User,
+        request: &'a dyn Guarded,
+    ) -> BoxFuture<'a, Result<(), Error>> {
+        Box::pin(async move {
+            if user.name == ADMIN && self.tls.is_admin(&user.token) {
+                return Ok(());
+            }
+            let state = self.state.latest_state().await?;
+            if check(&state, user, request, false).is_ok() {
+                return Ok(());
+            }
+            // This node may not know a new user, token, permission or topic yet.
+            let is_newest = self.state.refresh_before_refusal().await;
+            Ok(check(&*self.state.local_state()?, user, request, is_newest)?)
+        })
     }
 }
 

@@ -11,7 +11,7 @@ use quipu_engine::group::{Group, link_group_name};
 use quipu_engine::partition::{Handle, Position, QueueCounts};
 use quipu_engine::storage::{self, Access, LogReader};
 use quipu_protocol::proto::internal::{GroupLag, QueueTotals, Stall};
-use quipu_protocol::types::{Id, LogId, now_ms};
+use quipu_protocol::types::{Id, LogId, OrderBy as _, now_ms};
 use tokio::task::yield_now;
 
 use crate::tasks::spawn_blocking;
@@ -86,7 +86,7 @@ pub(crate) async fn measure(node: &Node, progress: &mut Progress) -> (Vec<GroupL
     }
     let mut lags: Vec<_> =
         lags.into_iter().map(|(id, lag)| GroupLag { group_id: Some(id), ..lag }).collect();
-    lags.sort_unstable_by_key(|lag| (std::cmp::Reverse(lag.records), lag.group_id));
+    lags.order_by_key(|lag| (std::cmp::Reverse(lag.records), lag.group_id));
     (lags, stalls)
 }
 

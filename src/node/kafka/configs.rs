@@ -7,6 +7,7 @@ use std::collections::HashMap;
 
 use quipu_engine::cluster::command::{Topic, TopicConfig};
 use quipu_protocol::proto::v1::AlterTopicRequest;
+use quipu_protocol::types::OrderBy as _;
 
 use super::client::Client;
 use super::error;
@@ -162,7 +163,7 @@ fn of_topic(topic: &Topic, defaults: &TopicConfig) -> Vec<DescribeConfigsResourc
     configs.retain(|config| !topic.kafka_config.contains_key(&config.name));
     let set = topic.kafka_config.iter();
     configs.extend(set.map(|(name, value)| entry(name, value.clone(), SET_FOR_TOPIC)));
-    configs.sort_by(|a, b| a.name.cmp(&b.name));
+    configs.order_by(|a, b| a.name.cmp(&b.name));
     configs
 }
 

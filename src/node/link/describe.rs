@@ -8,6 +8,7 @@ use quipu_engine::cluster::State;
 use quipu_engine::cluster::command::{Link, Topic, topic_of};
 use quipu_engine::partition::{Handle, Position};
 use quipu_protocol::proto::v1::{self as api, ErrorReason, MirrorState};
+use quipu_protocol::types::OrderBy as _;
 use tokio::time::timeout;
 
 use super::follow::{existing_topics, other_topics};
@@ -86,7 +87,7 @@ pub(super) fn describe_all(
             response.partitions.extend(other.partitions);
             response.groups.extend(other.groups);
         }
-        response.partitions.sort_by(|a, b| (&a.topic, a.partition).cmp(&(&b.topic, b.partition)));
+        response.partitions.order_by(|a, b| (&a.topic, a.partition).cmp(&(&b.topic, b.partition)));
         match origin.and_then(|origin| origin.check(&link).map(|()| origin)) {
             Ok(origin) => {
                 response.existing_topics = existing_topics(&state, &link, &origin);
@@ -171,7 +172,7 @@ fn total(parts: Vec<api::OriginGroup>, origin: &Origin) -> Vec<api::OriginGroup>
         lag_records,
     });
     let mut groups: Vec<_> = groups.collect();
-    groups.sort_by(|a, b| (&a.name, &a.id).cmp(&(&b.name, &b.id)));
+    groups.order_by(|a, b| (&a.name, &a.id).cmp(&(&b.name, &b.id)));
     groups
 }
 
@@ -192,44 +193,53 @@ fn damaged_here(link: &Link, topic: &str) -> api::ErrorDetail {
     }
 }
 
-async fn describe_own(context: &Context, state: &State, link: &Link) -> api::DescribeLinkResponse {
-    let mut response = api::DescribeLinkResponse { link: Some(shown(link)), ..Default::default() };
-    for (log, status) in context.copies().all() {
-        let found = topic_of(log).and_then(|(topic, n)| Some((state.topic(topic)?, n)));
-        let is_copied = |(topic, _): &(&Topic, u32)| state.link_of(topic) == Some(link);
-        let Some((topic, partition)) = found.filter(is_copied) else { continue };
-        let Some(handle) = context.node().replica(log).filter(Handle::is_leader) else { continue };
-        let seal = handle.role().await.ok().and_then(|role| role.copied_seal);
-        let positions = handle.origin_group_positions().await.unwrap_or_default();
-        let log_start = handle.status().log_start.max(handle.reader().log_start_offset());
-        let skipped = skipped_records(link, topic, partition, &positions, log_start);
-        let is_damaged = !handle.reader().is_whole();
-        let gap = state.gap(topic.id, partition);
-        let (state, error) = match status.failure.clone() {
-            None if is_damaged => (MirrorState::Damaged, Some(damaged_here(link, &topic.name))),
-            failure => (status.state(), failure.map(|(_, error)| error)),
-        };
-        response.partitions.push(api::MirroredPartition {
-            topic: topic.name.clone(),
-            partition,
-            state: state.into(),
-            end_offset: status.end_offset,
-            origin_high_watermark: status.high_watermark,
-            lag_ms: status.lag_ms(),
-            last_contact_ms: status
-                .has_contact
-                .then(|| status.contact.elapsed().as_millis() as u64),
-            received_bytes: status.received_bytes,
-            error,
-            seal: seal.map(|seal| seal.to_string()).unwrap_or_default(),
-            missed_records: gap.map_or(0, |gap| gap.records),
-            missed_offset: gap.map_or(0, |gap| gap.first_offset),
-            missed_time_ms: gap.map_or(0, |gap| gap.time_ms),
-            skipped,
-        });
-        response.groups.extend(groups(&handle, positions));
-    }
-    response
+fn describe_own<'a>(
+    context: &'a Context,
+    state: &'a State,
+    link: &'a Link,
+) -> BoxFuture<'a, api::DescribeLinkResponse> {
+    Box::pin(async move {
+        let mut response =
+            api::DescribeLinkResponse { link: Some(shown(link)), ..Default::default() };
+        for (log, status) in context.copies().all() {
+            let found = topic_of(log).and_then(|(topic, n)| Some((state.topic(topic)?, n)));
+            let is_copied = |(topic, _): &(&Topic, u32)| state.link_of(topic) == Some(link);
+            let Some((topic, partition)) = found.filter(is_copied) else { continue };
+            let Some(handle) = context.node().replica(log).filter(Handle::is_leader) else {
+                continue;
+            };
+            let seal = handle.role().await.ok().and_then(|role| role.copied_seal);
+            let positions = handle.origin_group_positions().await.unwrap_or_default();
+            let log_start = handle.status().log_start.max(handle.reader().log_start_offset());
+            let skipped = skipped_records(link, topic, partition, &positions, log_start);
+            let is_damaged = !handle.reader().is_whole();
+            let gap = state.gap(topic.id, partition);
+            let (state, error) = match status.failure.clone() {
+                None if is_damaged => (MirrorState::Damaged, Some(damaged_here(link, &topic.name))),
+                failure => (status.state(), failure.map(|(_, error)| error)),
+            };
+            response.partitions.push(api::MirroredPartition {
+                topic: topic.name.clone(),
+                partition,
+                state: state.into(),
+                end_offset: status.end_offset,
+                origin_high_watermark: status.high_watermark,
+                lag_ms: status.lag_ms(),
+                last_contact_ms: status
+                    .has_contact
+                    .then(|| status.contact.elapsed().as_millis() as u64),
+                received_bytes: status.received_bytes,
+                error,
+                seal: seal.map(|seal| seal.to_string()).unwrap_or_default(),
+                missed_records: gap.map_or(0, |gap| gap.records),
+                missed_offset: gap.map_or(0, |gap| gap.first_offset),
+                missed_time_ms: gap.map_or(0, |gap| gap.time_ms),
+                skipped,
+            });
+            response.groups.extend(groups(&handle, positions));
+        }
+        response
+    })
 }
 
 /// Returns the progress of the origin's groups in a partition.

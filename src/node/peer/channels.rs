@@ -9,7 +9,7 @@ use quipu_protocol::proto::limits::{
     CONNECTION_WINDOW_BYTES, FRAME_BYTES_MAX, HEADER_BYTES_MAX, PEER_MESSAGE_BYTES_MAX,
     STREAM_WINDOW_BYTES,
 };
-use quipu_protocol::proto::stream::{self, DecodeMessage, EncodeMessage};
+use quipu_protocol::proto::stream::{self, BytesList, DecodeMessage, EncodeMessage};
 use quipu_protocol::proto::{Method, UnaryRequest};
 use quipu_protocol::tls::{self, HandshakeError, NodeTls, Tls};
 use quipu_protocol::types::NodeId;
@@ -149,12 +149,24 @@ pub fn addressee(uri: &Uri) -> Option<NodeId> {
 /// # Errors
 /// The error of the other node, or of the connection to it.
 pub async fn forward<Q: UnaryRequest>(
-    mut channel: Channel,
+    channel: Channel,
     request: Q,
     call: RequestContext,
 ) -> Result<Q::Response, CallError> {
+    let request = BytesList::encode(request, None);
+    Ok(forward_encoded(channel, Q::METHOD, request, call).await?.decode()?)
+}
+
+fn forward_encoded(
+    mut channel: Channel,
+    method: Method,
+    request: BytesList,
+    call: RequestContext,
+) -> BoxFuture<'static, Result<BytesList, tonic::Status>> {
     let request = call.forwarded(request);
-    Ok(stream::call_unary(&mut channel, request, PEER_MESSAGE_BYTES_MAX).await?)
+    Box::pin(async move {
+        stream::call_encoded(&mut channel, method, request, PEER_MESSAGE_BYTES_MAX).await
+    })
 }
 
 /// Opens a stream of responses from another node on behalf of a call.

@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use prost::Message as _;
+use futures_util::future::BoxFuture;
 use quipu_engine::cluster::command::{Command, CommandKind};
 use quipu_engine::cluster::{self, Identity, Node, ReplicaReport, ReplicaSlots};
 use quipu_engine::partition::CopiedRecords;
@@ -123,21 +123,27 @@ fn within<T>(message: T, timeout: Duration) -> Request<T> {
 ///
 /// # Errors
 /// [`PeerError`].
-pub async fn identify(address: &str, bootstrap: &Bootstrap) -> Result<NodeIdentity, PeerError> {
-    let own = bootstrap.identity();
-    let directory_id = Some(own.directory);
-    let request = GetIdentityRequest { node: own.node, directory_id, process: own.process() };
-    let mut client = connect(bootstrap.channels(), address).await?;
-    let identity = client.get_identity(within(request, CALL_TIMEOUT)).await?;
-    let identity = identity.into_inner();
-    let directory = identity.directory_id;
-    let directory = directory.ok_or(PeerError("its response has no directory id".to_owned()))?;
-    Ok(NodeIdentity {
-        node: NodeId(identity.node),
-        directory,
-        cluster: identity.bootstrap.as_ref().and_then(bootstrap_from),
-        peers: identity.peers.into_iter().map(|peer| peer.address).collect(),
-        runs_already: identity.is_running,
+pub fn identify<'a>(
+    address: &'a str,
+    bootstrap: &'a Bootstrap,
+) -> BoxFuture<'a, Result<NodeIdentity, PeerError>> {
+    Box::pin(async move {
+        let own = bootstrap.identity();
+        let directory_id = Some(own.directory);
+        let request = GetIdentityRequest { node: own.node, directory_id, process: own.process() };
+        let mut client = connect(bootstrap.channels(), address).await?;
+        let identity = client.get_identity(within(request, CALL_TIMEOUT)).await?;
+        let identity = identity.into_inner();
+        let directory = identity.directory_id;
+        let directory =
+            directory.ok_or(PeerError("its response has no directory id".to_owned()))?;
+        Ok(NodeIdentity {
+            node: NodeId(identity.node),
+            directory,
+            cluster: identity.bootstrap.as_ref().and_then(bootstrap_from),
+            peers: identity.peers.into_iter().map(|peer| peer.address).collect(),
+            runs_already: identity.is_running,
+        })
     })
 }
 
@@ -188,7 +194,7 @@ pub async fn propose_at(
         return Err(ProposeError::NoLeader);
     };
     let cluster_id = Some(cluster.into());
-    let request = ProposeRequest { cluster_id, command: command.encode_to_vec().into(), hops: 0 };
+    let request = ProposeRequest { cluster_id, command: command.to_payload(), hops: 0 };
     match client.propose(within(request, PROPOSE_TIMEOUT)).await {
         Ok(response) => outcome(response.into_inner(), Some(&command)),
         Err(_) => Err(ProposeError::Unknown),

@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use prost::Message as _;
 use quipu_engine::cluster::command::{Command, CommandKind, Node as Registered};
 use quipu_engine::cluster::{CommandResult, Node, Rejection, Request, Response};
 use quipu_protocol::proto::internal::peer_service_client::PeerServiceClient;
@@ -165,7 +164,7 @@ impl Proposer {
         let mut client = PeerServiceClient::new(channel);
         let request = ProposeRequest {
             cluster_id: Some(self.node.cluster().into()),
-            command: command.map_or_else(Vec::new, Command::encode_to_vec).into(),
+            command: command.map(Command::to_payload).unwrap_or_default(),
             hops: 1,
         };
         match client.propose(request).await {

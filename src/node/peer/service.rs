@@ -22,7 +22,6 @@ use quipu_protocol::proto::internal::{
     ProposeRequest, ProposeResponse, TransferLeadershipRequest, TransferLeadershipResponse,
 };
 use quipu_protocol::proto::limits::{PEER_MESSAGE_BYTES_MAX, RAFT_MESSAGE_BYTES_MAX};
-use quipu_protocol::proto::replicated;
 use quipu_protocol::proto::stream::{self, BytesList};
 use quipu_protocol::proto::v1::{ErrorDetail, ErrorReason};
 use quipu_protocol::types::{Level, LogId, NodeId, ReplicaId};
@@ -317,7 +316,7 @@ impl PeerService for PeerServer {
         let node = self.node(request.cluster_id)?;
         let mut command = None;
         if !request.command.is_empty() {
-            let decoded: Result<Command, _> = replicated::decode(&request.command);
+            let decoded = Command::from_payload(&request.command);
             let decoded = decoded.map_err(|error| Status::invalid_argument(error.to_string()))?;
             command = Some(decoded);
         }

@@ -15,7 +15,7 @@ use quipu_engine::cluster::{
 };
 use quipu_engine::raft::{Membership, OpenError, create_replica, recover_replica};
 use quipu_engine::storage::{self, DataDir};
-use quipu_protocol::types::{NodeId, ReplicaId};
+use quipu_protocol::types::{NodeId, OrderBy as _, ReplicaId};
 use tokio::time::{Instant, sleep, timeout};
 use uuid::Uuid;
 
@@ -227,7 +227,7 @@ async fn create_cluster(
         directory_of(node).map(|directory| InitialNode { node: node.0, directory, peer_address })
     };
     let mut initial_nodes: Vec<InitialNode> = seeds.iter().filter_map(initial_node).collect();
-    initial_nodes.sort_by_key(|node| node.node);
+    initial_nodes.order_by_key(|node| node.node);
     let cluster = ClusterBootstrap { id: Uuid::new_v4().into(), initial_nodes };
     let cluster = bootstrap.join_cluster(&cluster)?;
     tracing::info!(cluster = %cluster.id.uuid(), nodes = cluster.initial_nodes.len(), "created the cluster");

@@ -171,9 +171,9 @@ impl Snapshot {
         let mut counts = BTreeMap::new();
         for (_, copy) in self.context.copies().all() {
             let state = copy.state().as_str_name().trim_start_matches("MIRROR_STATE_");
-            *counts.entry((copy.link, state.to_lowercase())).or_insert(0) += 1;
+            *counts.entry(vec![copy.link, state.to_lowercase()]).or_insert(0) += 1;
         }
-        counts.into_iter().map(|((link, state), count)| (vec![link, state], count)).collect()
+        counts.into_iter().collect()
     }
 
     fn link_totals(&self, value: fn(&LinkTotals) -> u64) -> Vec<Series> {

@@ -2,7 +2,7 @@
 //!
 //! The dead letters stay in their own queues, where `quipu dlq` shows them as well.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
@@ -24,7 +24,7 @@ pub(crate) struct Sources(Arc<ArcSwap<Known>>);
 struct Known {
     /// The index of the last metadata command.
     index: u64,
-    by_target: BTreeMap<String, Vec<String>>,
+    by_target: HashMap<String, Vec<String>>,
 }
 
 impl Sources {
@@ -32,7 +32,7 @@ impl Sources {
     pub(super) fn of(&self, state: &State, queue: &str) -> Vec<String> {
         let mut known = self.0.load_full();
         if known.index != state.applied_index() {
-            let mut by_target: BTreeMap<String, Vec<String>> = BTreeMap::new();
+            let mut by_target: HashMap<String, Vec<String>> = HashMap::new();
             for topic in state.topics() {
                 if let Some(target) = Settings(Some(topic)).dead_letter_queue() {
                     by_target.entry(target).or_default().push(topic.name.clone());

@@ -219,7 +219,8 @@ impl Message {
         is_xml: bool,
     ) -> Self {
         let LogRecord { key, value, headers, .. } = delivery.record.unwrap_or_default();
-        let mut system = BTreeMap::from([
+        let mut system = BTreeMap::new();
+        system.extend([
             ("SenderId".to_owned(), "quipu".to_owned()),
             ("SentTimestamp".to_owned(), delivery.append_time_ms.to_string()),
             ("ApproximateReceiveCount".to_owned(), delivery.attempt.to_string()),

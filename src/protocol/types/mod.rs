@@ -5,6 +5,7 @@
 
 mod collect;
 mod level;
+mod order;
 pub mod text;
 mod time;
 mod trace_context;
@@ -18,6 +19,7 @@ use uuid::Uuid;
 
 pub use self::collect::CollectMap;
 pub use self::level::Level;
+pub use self::order::OrderBy;
 pub use self::time::parse_time;
 pub use self::trace_context::{InvalidTraceparent, TRACEPARENT, TraceContext};
 pub use self::unit::Unit;

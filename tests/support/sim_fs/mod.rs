@@ -430,7 +430,6 @@ impl File for SimFile {
         })
     }
 
-
     fn map(&self, _reserve: u64, lease: Arc<()>) -> io::Result<Box<dyn Map>> {
         let file = SimFile { disk: self.disk.clone(), id: self.id };
         Ok(Box::new(SimMap { file, _lease: lease }))

@@ -4,6 +4,8 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
+use quipu_protocol::types::OrderBy as _;
+
 use crate::storage::entry::{Entry, EntryHeader, crc_from, u32_at, u64_at};
 use crate::storage::error::{IoContext as _, Result};
 use crate::storage::fs::{File, Fs, OpenMode, read_exact_at};
@@ -216,7 +218,7 @@ impl StoredFiles {
         mut found: Vec<SegmentFile>,
         start: u64,
     ) -> Result<Self> {
-        found.sort_unstable_by_key(|file| std::cmp::Reverse(file.generation));
+        found.order_by_key(|file| std::cmp::Reverse(file.generation));
         let generation = found.first().map_or(0, |file| file.generation);
         let mut files = Self { generation, ..Self::default() };
         for file in found {
@@ -236,7 +238,7 @@ impl StoredFiles {
                 files.live.push(file);
             }
         }
-        files.live.sort_unstable_by_key(|file| file.offsets().start);
+        files.live.order_by_key(|file| file.offsets().start);
         Ok(files)
     }
 }

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use arc_swap::ArcSwap;
-use quipu_protocol::types::LogId;
+use quipu_protocol::types::{LogId, OrderBy as _};
 
 use super::file::{Compacted, CompactedFile, StoredFile};
 use super::writer::CompactedWriter;
@@ -114,7 +114,7 @@ impl CompactedPart {
             self.generation
         );
         files.push(file);
-        files.sort_unstable_by_key(|file| file.offsets().start);
+        files.order_by_key(|file| file.offsets().start);
         (Self { files, offsets, generation }, replaced)
     }
 }

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use quipu_protocol::types::OrderBy as _;
 use rustix::fs::{Advice, AtFlags, FlockOperation, OFlags, StatxFlags};
 
 use super::map::FileMap;
@@ -76,7 +77,7 @@ impl Fs for OsFs {
                 kind => names.push(DirEntry { name, is_dir: kind?.is_dir() }),
             }
         }
-        names.sort_unstable();
+        names.order_by(Ord::cmp);
         Ok(names)
     }
 
@@ -349,7 +350,6 @@ impl File for OsFile {
     fn drop_cache(&self) -> io::Result<()> {
         Ok(rustix::fs::fadvise(&self.file, 0, None, Advice::DontNeed)?)
     }
-
 
     fn map(&self, reserve: u64, lease: Arc<()>) -> io::Result<Box<dyn Map>> {
         Ok(Box::new(FileMap::new(&self.file, reserve, lease)?))

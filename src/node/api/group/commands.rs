@@ -45,29 +45,34 @@ pub(crate) fn execute(
 /// again from the new offsets.
 ///
 /// An error with a later generation means that the metadata has a later one, too.
-pub(crate) async fn execute_in_generation(
+pub(crate) fn execute_in_generation(
     context: &Context,
     group: Id,
     commands: Vec<(LogId, Command)>,
     call: RequestContext,
-) -> Vec<Result<CommandApplied, Error>> {
-    let logs: Vec<LogId> = commands.iter().map(|(log, _)| *log).collect();
-    let mut outcomes = execute(context, commands, call).await;
-    let state = context.node().state();
-    let Some(group) = state.groups().get(group) else { return outcomes };
-    let missed = logs.into_iter().zip(&outcomes).filter_map(|(log, outcome)| {
-        let log_generation = outcome.as_ref().err()?.generation()?;
-        missed_reset(group, log, log_generation)
-    });
-    if let Err(error) = raise_generations(context, group.id, missed.collect()).await {
-        tracing::info!(%error, group = group.name, "cannot complete a reset of offsets now");
-        let is_rejected = |outcome: &&mut Result<_, Error>| {
-            outcome.as_ref().is_err_and(|error| error.generation().is_some())
-        };
-        // The caller tries again.
-        outcomes.iter_mut().filter(is_rejected).for_each(|outcome| *outcome = Err(Error::NoLeader));
-    }
-    outcomes
+) -> BoxFuture<'_, Vec<Result<CommandApplied, Error>>> {
+    Box::pin(async move {
+        let logs: Vec<LogId> = commands.iter().map(|(log, _)| *log).collect();
+        let mut outcomes = execute(context, commands, call).await;
+        let state = context.node().state();
+        let Some(group) = state.groups().get(group) else { return outcomes };
+        let missed = logs.into_iter().zip(&outcomes).filter_map(|(log, outcome)| {
+            let log_generation = outcome.as_ref().err()?.generation()?;
+            missed_reset(group, log, log_generation)
+        });
+        if let Err(error) = raise_generations(context, group.id, missed.collect()).await {
+            tracing::info!(%error, group = group.name, "cannot complete a reset of offsets now");
+            let is_rejected = |outcome: &&mut Result<_, Error>| {
+                outcome.as_ref().is_err_and(|error| error.generation().is_some())
+            };
+            // The caller tries again.
+            outcomes
+                .iter_mut()
+                .filter(is_rejected)
+                .for_each(|outcome| *outcome = Err(Error::NoLeader));
+        }
+        outcomes
+    })
 }
 
 /// Returns the partition of a log if its generation is later than the metadata knows.

@@ -8,7 +8,6 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 use quipu_protocol::batch::{self, Limits, Scratch, Splitter, Verified, key, plain_bytes};
 use quipu_protocol::proto::v1::{ProduceRequest, ProduceResponse, RecordPosition};
-use quipu_protocol::types::CollectMap as _;
 use uuid::Uuid;
 
 use super::produce;
@@ -26,7 +25,7 @@ type Batches = Vec<(Bytes, u32)>;
 /// The partition of each record, and the batches of each partition.
 struct SplitBatch {
     record_partitions: Vec<u32>,
-    batches: BTreeMap<u32, Batches>,
+    batches: Vec<(u32, Batches)>,
 }
 
 /// The outcome of one partition: the offsets of the records that are stored, then the first error.
@@ -122,7 +121,7 @@ fn split(
     if record_partitions.iter().all(|partition| *partition == record_partitions[0]) {
         // The batch can be stored unchanged, even if it is compressed.
         let whole = vec![(batch.clone(), record_partitions.len() as u32)];
-        return SplitBatch { batches: [(record_partitions[0], whole)].into(), record_partitions };
+        return SplitBatch { batches: vec![(record_partitions[0], whole)], record_partitions };
     }
     let mut splitters = BTreeMap::new();
     for (partition, record) in record_partitions.iter().zip(verified.records()) {
@@ -136,7 +135,7 @@ fn split(
         batches.map(|batch| (batch.payload, batch.record_count)).collect()
     };
     let batches = splitters.into_iter().map(|(partition, splitter)| (partition, finish(splitter)));
-    SplitBatch { batches: batches.collect_map(), record_partitions }
+    SplitBatch { batches: batches.collect(), record_partitions }
 }
 
 /// Stores the batches of one partition in order, until one fails.

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, HashMap};
 
 use quipu_engine::cluster::command::{CLEANUP_POLICY, Topic, TopicConfig};
-use quipu_protocol::types::{CollectMap as _, Unit};
+use quipu_protocol::types::{CollectMap as _, OrderBy as _, Unit};
 
 use super::Config;
 use crate::api::error::Error;
@@ -198,7 +198,7 @@ pub(crate) fn parse(
     mut config: TopicConfig,
 ) -> Result<TopicConfig, Error> {
     let mut values: Vec<_> = values.iter().collect();
-    values.sort();
+    values.order_by(Ord::cmp);
     for (name, value) in values {
         let expected = if let Some(key) = compaction_key(name) {
             (key.parse)(value).is_none().then_some(key.expected)

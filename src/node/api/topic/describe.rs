@@ -161,26 +161,28 @@ pub(crate) async fn delete_all_records(
 ///
 /// # Errors
 /// The records cannot be deleted.
-pub(crate) async fn delete_records(
+pub(crate) fn delete_records(
     context: &Context,
     request: api::DeleteRecordsRequest,
     call: RequestContext,
-) -> Result<api::DeleteRecordsResponse, Error> {
-    let target = context.target(&request.name, "", request.partition).await?;
-    if !target.accepts_records {
-        return Err(context.confirmed_read_only_error(&request.name).await);
-    }
-    match context.route(target.log, None) {
-        Route::Local(handle) => {
-            let high_watermark = handle.read_index().await?;
-            if request.before_offset > high_watermark {
-                let expected = format!("at most the high watermark, {high_watermark}");
-                return Err(Error::field(BEFORE_OFFSET, expected));
-            }
-            let log_start_offset = handle.delete_records(request.before_offset).await?;
-            Ok(api::DeleteRecordsResponse { log_start_offset })
+) -> BoxFuture<'_, Result<api::DeleteRecordsResponse, Error>> {
+    Box::pin(async move {
+        let target = context.target(&request.name, "", request.partition).await?;
+        if !target.accepts_records {
+            return Err(context.confirmed_read_only_error(&request.name).await);
         }
-        Route::Remote(node) if call.may_forward => context.forward(node, request, call).await,
-        Route::Remote(_) | Route::Unknown => Err(context.not_leader(target.log)),
-    }
+        match context.route(target.log, None) {
+            Route::Local(handle) => {
+                let high_watermark = handle.read_index().await?;
+                if request.before_offset > high_watermark {
+                    let expected = format!("at most the high watermark, {high_watermark}");
+                    return Err(Error::field(BEFORE_OFFSET, expected));
+                }
+                let log_start_offset = handle.delete_records(request.before_offset).await?;
+                Ok(api::DeleteRecordsResponse { log_start_offset })
+            }
+            Route::Remote(node) if call.may_forward => context.forward(node, request, call).await,
+            Route::Remote(_) | Route::Unknown => Err(context.not_leader(target.log)),
+        }
+    })
 }

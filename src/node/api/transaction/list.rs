@@ -8,7 +8,7 @@ use quipu_protocol::proto::internal::{
     GetTransactionalIdsRequest, GetTransactionalIdsResponse, TransactionalId,
 };
 use quipu_protocol::proto::v1::{self as api, TopicPartitions};
-use quipu_protocol::types::{LogId, now_ms};
+use quipu_protocol::types::{LogId, OrderBy as _, now_ms};
 
 use super::coordinator::{coordinate, coordinator_of, coordinators, deliver_soon};
 use crate::api::Error;
@@ -25,7 +25,7 @@ pub(crate) async fn list(
     call: RequestContext,
 ) -> Result<api::ListTransactionsResponse, Error> {
     let mut ids = unfinished(context, call).await?;
-    ids.sort_by(|a, b| a.name.cmp(&b.name));
+    ids.order_by(|a, b| a.name.cmp(&b.name));
     ids.retain(|id| id.name >= request.page_token);
     let now_ms = now_ms();
     let shown = ids.into_iter().map(|id| show(context, id, now_ms));

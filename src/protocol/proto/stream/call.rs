@@ -13,7 +13,7 @@ use super::codec::{
     BytesList, DecodeMessage, EncodeMessage, OutgoingStream, of_request, of_response,
 };
 use super::memory::{Client, Share};
-use crate::proto::{self, UnaryRequest};
+use crate::proto;
 
 const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
 const ENCODING_HEADER: &str = "grpc-encoding";
@@ -49,28 +49,10 @@ where
     of_response(channel.call(request).await.map_err(failed)?, message_bytes_max)
 }
 
-/// Makes a call with one request and one response.
-///
-/// # Errors
-/// The server returned an error, or could not be reached.
-pub async fn call_unary<C, Q>(
-    channel: &mut C,
-    request: Request<Q>,
-    message_bytes_max: usize,
-) -> Result<Q::Response, Status>
-where
-    C: Service<http::Request<Body>, Response = http::Response<Body>>,
-    C::Error: Into<StdError>,
-    Q: UnaryRequest,
-{
-    let request = request.map(|message| BytesList::encode(message, None));
-    call_encoded(channel, Q::METHOD, request, message_bytes_max).await?.decode()
-}
-
 /// Makes a call with one encoded request and one encoded response.
 ///
 /// # Errors
-/// As [`call_unary`].
+/// The server returned an error, or could not be reached.
 pub async fn call_encoded<C>(
     channel: &mut C,
     method: proto::Method,
@@ -88,7 +70,7 @@ where
 /// Like [`call_encoded`], with a stream that has one request.
 ///
 /// # Errors
-/// As [`call_unary`].
+/// As [`call_encoded`].
 pub async fn call_once<C, S>(
     channel: &mut C,
     method: proto::Method,

@@ -13,7 +13,7 @@ mod codec;
 mod encode;
 mod memory;
 
-pub use self::call::{call, call_encoded, call_once, call_unary, requests, response};
+pub use self::call::{call, call_encoded, call_once, requests, response};
 pub use self::codec::{
     BytesList, BytesListBuilder, DecodeMessage, EncodeMessage, OutgoingStream, SmallMessage,
 };

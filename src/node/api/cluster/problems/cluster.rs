@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use quipu_protocol::proto::v1::{DescribeClusterResponse, Finding, Node, NodeState};
+use quipu_protocol::types::OrderBy as _;
 use quipu_protocol::types::text::{count, node_names};
 
 use super::NodeReport;
@@ -56,7 +57,7 @@ fn of_leader(cluster: &DescribeClusterResponse, silences: &Silences) -> Option<F
 
 fn of_versions(nodes: &[Node]) -> Option<Finding> {
     let mut versions: Vec<&str> = nodes.iter().map(|node| node.version.as_str()).collect();
-    versions.sort_unstable();
+    versions.order_by(Ord::cmp);
     versions.dedup();
     let what = format!("different versions: {}", versions.join(", "));
     (versions.len() > 1).then(|| Finding::note("cluster", what, "finish the upgrade"))
