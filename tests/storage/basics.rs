@@ -341,6 +341,35 @@ fn the_log_start_can_be_inside_a_segment() {
     assert_eq!(log.reader().log_start_offset(), 37);
 }
 
+/// The kernel would first read the page from the disk, and the append would wait for that.
+#[test]
+fn the_first_write_to_a_page_of_a_reused_file_fills_it() {
+    const PAGE: u64 = 4096;
+    let fs = SimFs::new();
+    let dir = open_dir_with(&fs, Config { segment_bytes: 8 * PAGE, ..Config::tiny() }).unwrap();
+    let mut log = dir.create_log(LOG, Tip::EMPTY, b"").unwrap();
+    log.set_size_limit(Some(32 * PAGE));
+    let is_reused = |log: &Log| log.reader().segments().last().unwrap().header().is_recycled;
+    while !is_reused(&log) {
+        assert!(log.sync().unwrap() < 1_000, "no file is reused");
+        log.retain(u64::MAX).unwrap();
+        dir.journal().sync().unwrap();
+        log.reclaim().unwrap();
+        fs.start_trace();
+        append(&mut log, 1, 1_000).unwrap();
+    }
+    for bytes in [1, 3_000, 5, 9_001, 100] {
+        append(&mut log, 1, bytes).unwrap();
+    }
+    let mut filled = 0;
+    for write in fs.take_trace().iter().filter(|line| line.starts_with("write /data/spare")) {
+        let numbers = write.rsplit([' ', '+']).take(2).map(|number| number.parse::<u64>().unwrap());
+        filled = numbers.sum::<u64>().max(filled);
+        assert_eq!(filled % PAGE, 0, "{write}");
+    }
+    assert_eq!(filled, 5 * PAGE);
+}
+
 #[test]
 fn reused_files_never_expose_old_entries() {
     let fs = SimFs::new();

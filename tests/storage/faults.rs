@@ -236,9 +236,7 @@ fn a_new_segment_is_synced_before_it_is_renamed() {
     let expected = [
         "create /data/spare/00000001.spare".to_owned(),
         "zero /data/spare/00000001.spare 0..5120".to_owned(),
-        "write /data/spare/00000001.spare 0+128".to_owned(),
-        "write /data/spare/00000001.spare 4096+128".to_owned(),
-        "write /data/spare/00000001.spare 4608+5".to_owned(),
+        "write /data/spare/00000001.spare 0+4613".to_owned(),
         "write /data/spare/00000001.spare 4616+184".to_owned(),
         "sync /data/spare/00000001.spare".to_owned(),
         format!("rename /data/spare/00000001.spare -> {name}/{file}"),

@@ -240,6 +240,21 @@ async fn a_reader_can_wait_for_the_records_behind_an_open_transaction() {
     assert_eq!(read(&nodes, 2).await, ["open", "behind"]);
 }
 
+/// No node remembers the transaction after its start, and the client never returns.
+#[tokio::test(flavor = "multi_thread")]
+async fn an_abandoned_transaction_ends_although_all_nodes_restart() {
+    let (mut cluster, nodes) = start_servers().await;
+    Producer::start(&nodes, 10_000).await.write("abandoned").await;
+    super::store(&nodes, &batch(&["behind".to_owned()], None)).await;
+    for n in 0..nodes.len() {
+        cluster.stop(n).await;
+        cluster.restart(n).await;
+    }
+    let nodes = cluster.addresses();
+    wait_for_end(&nodes, 2).await;
+    assert_eq!(read(&nodes, 2).await, ["behind"]);
+}
+
 /// A client that gets no answer asks again on a new connection.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_late_request_does_not_end_the_next_transaction() {
