@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 
 use quipu::client::Client;
 use rustix::process::{Signal, set_parent_process_death_signal};
+use tempfile::TempDir;
 use tokio::runtime::Runtime;
 
 use self::servers::{Addresses, Node, free_address};
@@ -58,6 +59,8 @@ impl Process {
     /// Starts a program without Quipu's environment variables. Its output goes to `log`.
     pub(crate) fn start<A: AsRef<OsStr>>(program: &Path, arguments: &[A], log: &Path) -> Self {
         let mut command = servers::command(this_executable());
+        // Cargo sets it for the compiler. Redis has the same allocator.
+        command.env_remove("MALLOC_CONF");
         command.arg(BECOME).arg(program).args(arguments);
         Self(servers::Process::start(command.stdout(Stdio::null()).stderr(open_log(log))))
     }
@@ -197,6 +200,13 @@ impl Nodes {
         }
         runtime.block_on(nodes.start_all());
         Self { addresses: nodes.servers(), nodes }
+    }
+
+    /// Starts three nodes whose files are in memory. They show what the processor allows.
+    #[allow(dead_code, reason = "some benches compare with them")]
+    pub(crate) fn start_in_memory(runtime: &Runtime) -> (Self, TempDir) {
+        let files = tempfile::tempdir_in("/dev/shm").expect("Linux has this directory");
+        (Self::start(runtime, files.path(), 3), files)
     }
 
     /// Creates a client of all nodes.

@@ -83,17 +83,20 @@ fn compare_with_others(board: &mut Scoreboard, root: &Path, runtime: &Runtime) {
     let clients = workers(runtime, &nodes, LOAD, 3, "fsync");
     let nats = |is_synced| nats::start(root, Setup { replicas: 3, is_synced }, LOAD);
     let others = [
-        ("rabbitmq-r3", rabbitmq::start(root, LOAD)),
         ("nats-r3-synced", nats(true)),
+        ("rabbitmq-r3", rabbitmq::start(root, LOAD)),
         ("nats-r3-default", nats(false)),
     ];
-    race(board, "replicas=3", 1.5, others, ("quipu-r3-synced", runtime, &clients));
-    drop((clients, nodes));
+    let in_memory = Nodes::start_in_memory(runtime);
+    let memory_clients = workers(runtime, &in_memory.0, LOAD, 3, "fsync");
+    let own = [("files-in-memory-r3", memory_clients), ("quipu-r3-synced", clients)];
+    race(board, runtime, "replicas=3", 2.0, others, &own);
+    drop((own, nodes, in_memory));
 
     let nodes = Nodes::start(runtime, &root.join("quipu-1"), 1);
     let clients = workers(runtime, &nodes, LOAD, 1, "memory");
     let others = [("redis-everysec", redis::start(root, false, LOAD))];
-    race(board, "replicas=1", 0.5, others, ("quipu-r1-memory", runtime, &clients));
+    race(board, runtime, "replicas=1", 0.5, others, &[("quipu-r1-memory", clients)]);
 }
 
 /// Compares workers of SQS with those of gRPC. Both have as many messages at a time as SQS allows.
@@ -219,20 +222,25 @@ fn workers(
 
 fn race<const N: usize>(
     board: &mut Scoreboard,
+    runtime: &Runtime,
     parameters: &str,
     target: f64,
     mut others: [(&str, Option<Driver>); N],
-    (name, runtime, clients): (&str, &Runtime, &[Client]),
+    own: &[(&str, Vec<Client>)],
 ) {
     let others = others.iter_mut().filter_map(|(name, driver)| Some((*name, driver.as_mut()?)));
     let lap_of = |driver: &mut Driver| driver.work(LAP);
     let mut laps: Vec<_> = others.map(|(name, driver)| (name, || lap_of(driver))).collect();
-    let quipu_lap = &mut || Some(runtime.block_on(work(clients, BATCH)));
+    let own =
+        own.iter().map(|(name, clients)| (*name, || Some(runtime.block_on(work(clients, BATCH)))));
+    let mut own_laps: Vec<_> = own.collect();
     let mut sides: Vec<(&str, TimedLap<'_>)> = Vec::new();
     for (name, lap) in &mut laps {
         sides.push((name, lap));
     }
-    sides.push((name, quipu_lap));
+    for (name, lap) in &mut own_laps {
+        sides.push((name, lap));
+    }
     let parameters = format!("{parameters}/workers={WORKERS}/batch={BATCH}/size=1KiB");
     let bytes = LOAD.record_bytes as u64;
     let comparison = Comparison { group: "queues", parameters, operations: 1, bytes, target };

@@ -34,7 +34,6 @@ use processes::Nodes;
 use quipu::batch::Record;
 use quipu::client::{Producer, ProducerConfig};
 use quipu::proto::v1::CreateTopicRequest;
-use tempfile::TempDir;
 use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
 
@@ -184,7 +183,7 @@ fn compare_with_others(
     let others = others.iter_mut().filter_map(|(name, driver)| Some((*name, driver.as_mut()?)));
     let lap_of = |driver: &mut Driver| driver.publish(LAP);
     let mut laps: Vec<_> = others.map(|(name, driver)| (name, || lap_of(driver))).collect();
-    let (nodes, _files) = start_in_memory(runtime);
+    let (nodes, _files) = Nodes::start_in_memory(runtime);
     let in_memory =
         self::producers(runtime, &nodes, "few", LOAD.streams as u32, Some(FEW_KEPT_BYTES));
     let memory_lap = &mut || Some(runtime.block_on(send(&in_memory, LOAD, LAP)));
@@ -201,12 +200,6 @@ fn compare_with_others(
     board.race(&comparison("rivals", parameters, 8.0), &mut sides, ROUNDS);
 }
 
-/// Starts three nodes whose files are in memory. They show what the processor allows.
-fn start_in_memory(runtime: &Runtime) -> (Nodes, TempDir) {
-    let files = tempfile::tempdir_in("/dev/shm").unwrap();
-    (Nodes::start(runtime, files.path(), 3), files)
-}
-
 /// Compares Quipu, which syncs, with Kafka's default, which does not. Both get their records from librdkafka.
 fn with_kafka_client(board: &mut Scoreboard, directory: &BenchDirectory, runtime: &Runtime) {
     let root = directory.path().join("kafka-client");
@@ -214,7 +207,7 @@ fn with_kafka_client(board: &mut Scoreboard, directory: &BenchDirectory, runtime
     let nodes = Nodes::start(runtime, &root, 3);
     let quipu = warm_up(kafka::drive(&nodes.addresses, Vec::new(), &root, LOAD));
     let kafka = warm_up(kafka::start(&root, false, LOAD));
-    let (in_memory, files) = start_in_memory(runtime);
+    let (in_memory, files) = Nodes::start_in_memory(runtime);
     let memory = kafka::drive(&in_memory.addresses, Vec::new(), files.path(), LOAD);
     let (Some(mut quipu), Some(mut kafka), Some(mut memory)) = (quipu, kafka, memory) else {
         return;
