@@ -156,32 +156,34 @@ impl Client {
     /// [`Error::Unavailable`], [`Error::NotFound`], [`Error::FailedPrecondition`] if the log has
     /// diverged. The stream ends with an error if the leader changes.
     #[doc(hidden)]
-    pub async fn pull(
+    pub fn pull(
         &self,
         request: api::PullRequest,
-    ) -> Result<BoxStream<'static, Result<api::PullResponse, Error>>, Error> {
-        let topic = request.topic.clone();
-        let partition = request.partition;
-        let topology = self.nodes().topology(&topic);
-        // Another node would forward the stream, which is slower.
-        if topology.is_none_or(|topology| !topology.has_leader(partition)) {
-            self.fetch_topology(&topic, Some(partition)).await?;
-        }
-        let route = self.nodes().reachable(self.nodes().leader(&topic, partition)).await;
-        let opened = route.open(Method::Pull, tokio_stream::once(request));
-        let opened = match tokio::time::timeout(OPEN_TIMEOUT, opened).await {
-            Ok(opened) => opened.map_err(ErrorDetail::from),
-            Err(_) => Err(ErrorDetail::silent(OPEN_TIMEOUT)),
-        };
-        let client = self.clone();
-        let fail = move |failure: ErrorDetail| {
-            let failure = failure.requested_from(&route.address);
-            client.note_failure(Target::Leader { topic: &topic, partition }, &route, &failure);
-            Error::of_read(failure)
-        };
-        match opened {
-            Ok(responses) => Ok(responses.map(move |r| r.map_err(|s| fail(s.into()))).boxed()),
-            Err(failure) => Err(fail(failure)),
-        }
+    ) -> BoxFuture<'_, Result<BoxStream<'static, Result<api::PullResponse, Error>>, Error>> {
+        Box::pin(async move {
+            let topic = request.topic.clone();
+            let partition = request.partition;
+            let topology = self.nodes().topology(&topic);
+            // Another node would forward the stream, which is slower.
+            if topology.is_none_or(|topology| !topology.has_leader(partition)) {
+                self.fetch_topology(&topic, Some(partition)).await?;
+            }
+            let route = self.nodes().reachable(self.nodes().leader(&topic, partition)).await;
+            let opened = route.open(Method::Pull, tokio_stream::once(request));
+            let opened = match tokio::time::timeout(OPEN_TIMEOUT, opened).await {
+                Ok(opened) => opened.map_err(ErrorDetail::from),
+                Err(_) => Err(ErrorDetail::silent(OPEN_TIMEOUT)),
+            };
+            let client = self.clone();
+            let fail = move |failure: ErrorDetail| {
+                let failure = failure.requested_from(&route.address);
+                client.note_failure(Target::Leader { topic: &topic, partition }, &route, &failure);
+                Error::of_read(failure)
+            };
+            match opened {
+                Ok(responses) => Ok(responses.map(move |r| r.map_err(|s| fail(s.into()))).boxed()),
+                Err(failure) => Err(fail(failure)),
+            }
+        })
     }
 }

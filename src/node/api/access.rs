@@ -288,17 +288,13 @@ impl Caller {
     ///
     /// # Errors
     /// Those of [`Access::authorize`].
-    pub(crate) fn check<'a>(
-        &'a self,
-        request: &'a dyn Guarded,
-    ) -> BoxFuture<'a, Result<(), Error>> {
-        Box::pin(async move {
-            let Some(user) = &self.user else { return Ok(()) };
-            if let Err(error) = self.access.authorize(user, request).await {
-                return self.refuse(error);
-            }
-            let mut needs = Vec::new();
-            request.needs(&mut |need| {
+    pub(crate) async fn check(&self, request: &dyn Guarded) -> Result<(), Error> {
+        let Some(user) = &self.user else { return Ok(()) };
+        if let Err(error) = self.access.authorize(user, request).await {
+            return self.refuse(error);
+        }
+        let mut needs = Vec::new();
+        request.needs(&mut |need| {
             if matches!(need.permission, Permission::Manage | Permission::Admin) {
                 let method = self.method;
                 let name = &*need.name;
@@ -308,12 +304,11 @@ impl Caller {
                 needs.push(need.into_owned());
             }
         });
-            if !needs.is_empty() {
-                // Only the first request counts.
-                let _ = self.needs.set(needs);
-            }
-            Ok(())
-        })
+        if !needs.is_empty() {
+            // Only the first request counts.
+            let _ = self.needs.set(needs);
+        }
+        Ok(())
     }
 
     /// Returns true if the client has a permission, as far as this node knows. Notes no refusal.
