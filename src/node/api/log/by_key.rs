@@ -227,7 +227,12 @@ mod tests {
         );
         assert_eq!(split_batch.record_partitions[1], expected("b"));
         assert_eq!(split_batch.record_partitions[2], split_batch.record_partitions[4]);
-        let records: u32 = split_batch.batches.values().flatten().map(|(_, records)| records).sum();
+        let records: u32 = split_batch
+            .batches
+            .iter()
+            .flat_map(|(_, batches)| batches)
+            .map(|(_, records)| records)
+            .sum();
         assert_eq!(records, 6);
     }
 
@@ -236,7 +241,7 @@ mod tests {
         let keys = vec![Some("a"); 1_000];
         let batch = batch(&keys, Codec::Lz4);
         let split_batch = split(&batch);
-        assert_eq!(split_batch.batches.into_values().collect::<Vec<_>>(), [vec![(batch, 1_000)]]);
+        assert_eq!(split_batch.batches, [(key::partition_of(b"a", 64), vec![(batch, 1_000)])]);
     }
 
     #[test]
