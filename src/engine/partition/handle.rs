@@ -102,49 +102,32 @@ pub struct Appended {
     pub is_duplicate: bool,
 }
 
-/// A submitted batch. Resolves to the result of the append. Batches are appended in the order of
-/// their submission. If this future is dropped, the outcome is unknown.
+/// A submitted batch. Batches are appended in the order of their submission.
 ///
-/// If the disk hangs, the outcome is unknown, too. The future notices this when it is polled.
+/// If the disk hangs, or if the shard stops without a response, the outcome is unknown: it may have written the batch.
 #[derive(Debug)]
-pub struct AppendFuture {
+pub struct PendingAppend {
     receiver: oneshot::Receiver<Response>,
     group: LogId,
     shard_pool: Arc<ShardPool<Replica>>,
 }
 
-impl AppendFuture {
+impl PendingAppend {
     /// Returns the result if it is available. Must not be called again after that.
     pub fn try_outcome(&mut self) -> Option<Result<Appended, RequestError>> {
         match self.receiver.try_recv() {
             Ok(response) => Some(appended(response)),
-            Err(oneshot::error::TryRecvError::Empty) => self.if_blocked(),
+            Err(oneshot::error::TryRecvError::Empty) => {
+                self.shard_pool.is_blocked(self.group).then_some(Err(RequestError::Unknown))
+            }
             Err(oneshot::error::TryRecvError::Closed) => Some(Err(RequestError::Unknown)),
         }
-    }
-
-    fn if_blocked(&self) -> Option<Result<Appended, RequestError>> {
-        self.shard_pool.is_blocked(self.group).then_some(Err(RequestError::Unknown))
     }
 
     /// Waits for the result.
     pub async fn outcome(self) -> Result<Appended, RequestError> {
         let response = self.shard_pool.response(self.group, self.receiver).await;
         response.map_or(Err(RequestError::Unknown), appended)
-    }
-}
-
-impl Future for AppendFuture {
-    type Output = Result<Appended, RequestError>;
-
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        match Pin::new(&mut self.receiver).poll(cx) {
-            // A shard that stops without a response may have written the batch.
-            Poll::Ready(response) => {
-                Poll::Ready(response.map_or(Err(RequestError::Unknown), appended))
-            }
-            Poll::Pending => self.if_blocked().map_or(Poll::Pending, Poll::Ready),
-        }
     }
 }
 
@@ -253,7 +236,7 @@ impl Handle {
     ///
     /// # Errors
     /// [`RequestError::Overloaded`], [`RequestError::DiskFull`]. Nothing was changed.
-    pub async fn submit(&self, batch: Entry, acks: Acks) -> Result<AppendFuture, RequestError> {
+    pub async fn submit(&self, batch: Entry, acks: Acks) -> Result<PendingAppend, RequestError> {
         self.check_disk()?;
         let permit = self.budget.appends.take(batch.payload.len()).await;
         self.send(Request::Append { batch, acks }, permit)
@@ -264,7 +247,7 @@ impl Handle {
     /// # Errors
     /// [`RequestError::Overloaded`], also if there is no memory. [`RequestError::DiskFull`].
     /// Nothing was changed.
-    pub fn try_submit(&self, batch: Entry, acks: Acks) -> Result<AppendFuture, RequestError> {
+    pub fn try_submit(&self, batch: Entry, acks: Acks) -> Result<PendingAppend, RequestError> {
         self.check_disk()?;
         let permit =
             self.budget.appends.try_take(batch.payload.len()).ok_or(SubmitError::Overloaded)?;
@@ -291,11 +274,11 @@ impl Handle {
         &self,
         request: Request,
         permit: Option<OwnedSemaphorePermit>,
-    ) -> Result<AppendFuture, RequestError> {
+    ) -> Result<PendingAppend, RequestError> {
         self.check_level(&request)?;
         let (sender, receiver) = oneshot::channel();
         self.shard_pool.submit_and_run(self.group, request, Reply { sender, permit })?;
-        Ok(AppendFuture { receiver, group: self.group, shard_pool: self.shard_pool.clone() })
+        Ok(PendingAppend { receiver, group: self.group, shard_pool: self.shard_pool.clone() })
     }
 
     /// Executes a command.

@@ -82,7 +82,7 @@ pub use self::group_offsets::{
     CommittedOffset, GROUPS_MAX, Group, GroupOffsets, Position, QueueCall, QueueRef,
 };
 pub use self::handle::{
-    AppendBudget, AppendFuture, Appended, CopyFuture, CurrentRole, Handle, RequestError,
+    AppendBudget, Appended, CopyFuture, CurrentRole, Handle, PendingAppend, RequestError,
 };
 pub use self::message_ids::{FIRST_MESSAGE_ID, MESSAGE_ID_MS, MESSAGE_IDS_MAX, set_message_id};
 pub use self::mirror::{CopyError, CopyStart, Mirror, OriginPosition, decode_entry, encode_header};

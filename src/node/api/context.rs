@@ -1,13 +1,11 @@
 //! The state that all services of a node share.
 
-use std::cell::RefCell;
-use std::future::{Ready, ready};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use futures_util::future::{BoxFuture, Either};
+use futures_util::future::BoxFuture;
 use quipu_engine::cluster::command::{
     AllocateProducerIds, CommandKind, Id, RoleState, Topic, TopicConfig,
 };
@@ -25,6 +23,7 @@ use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
 use super::cluster::problems::Found;
+use super::compute::{Computation, ThreadBudget};
 use super::convert;
 use super::counters::Counters;
 use super::error::Error;
@@ -36,7 +35,6 @@ use super::shared::Shared;
 use super::topic::describe::owner_of;
 use super::transaction::Writers;
 use crate::peer::{self, Backoff, Channel, Channels, ProposeError, Proposer, RequestContext};
-use crate::tasks::spawn_blocking;
 
 /// Number of producer ids that a node reserves at once. Few, so that reserved ids are not far ahead of the clock.
 const PRODUCER_IDS: u64 = 100;
@@ -51,18 +49,6 @@ const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time after the end of a node for which responses wait for the new leaders of its partitions.
 const ELECTION_WAIT_MAX: Duration = Duration::from_secs(1);
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(5);
-
-/// Computations that decompress or copy more bytes run on other threads. That many take less than a millisecond.
-const COMPUTED_HERE_MAX: usize = 256 << 10;
-
-thread_local! {
-    /// Space for the decompressed records of short computations.
-    static SCRATCH: RefCell<Scratch> = RefCell::default();
-}
-
-/// The result of a computation, or its end on another thread.
-pub(crate) type Computation<T> =
-    Either<Ready<Result<T, Error>>, BoxFuture<'static, Result<T, Error>>>;
 
 /// The state that all services of a node share. A cheap clone.
 #[derive(Debug, Clone)]
@@ -84,9 +70,9 @@ struct Inner {
     shutdown: Shutdown,
     calls: Arc<Semaphore>,
     read_buffer: ReadBuffer,
-    cold_reads: Arc<Semaphore>,
-    batch_checks: Arc<Semaphore>,
-    copy_checks: Arc<Semaphore>,
+    cold_reads: ThreadBudget,
+    batch_checks: ThreadBudget,
+    copy_checks: ThreadBudget,
     refilling: Mutex<()>,
     /// The start of the last refresh that a refused call has caused, and true if it succeeded.
     refreshed: Mutex<Option<(Instant, bool)>>,
@@ -169,9 +155,9 @@ impl Context {
             shutdown: Shutdown::new(),
             calls: Arc::new(Semaphore::new(limits.requests_in_flight_max)),
             read_buffer: ReadBuffer::new(limits.client_memory_bytes / 2),
-            cold_reads: Arc::new(Semaphore::new(limits.cold_reads_max)),
-            batch_checks: Arc::new(Semaphore::new(limits.batch_checks_max)),
-            copy_checks: Arc::new(Semaphore::new(COPY_CHECKS_MAX)),
+            cold_reads: ThreadBudget::new(limits.cold_reads_max),
+            batch_checks: ThreadBudget::new(limits.batch_checks_max),
+            copy_checks: ThreadBudget::new(COPY_CHECKS_MAX),
             refilling: Mutex::default(),
             refreshed: Mutex::default(),
             placing: Mutex::default(),
@@ -316,7 +302,7 @@ impl Context {
         read: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Error> {
         super::counters::add(&self.counters().cold_reads, 1);
-        run_blocking(&self.0.cold_reads, read).await
+        self.0.cold_reads.run(read).await
     }
 
     /// Runs a search through the files of a log on another thread, as soon as a permit is free. Reads for consumers
@@ -325,25 +311,16 @@ impl Context {
         &self,
         check: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Error> {
-        run_blocking(&self.0.copy_checks, check).await
+        self.0.copy_checks.run(check).await
     }
 
-    /// Runs a computation about records: at once, or on another thread if it takes long. `bytes` is the number of
-    /// bytes that it decompresses or copies. Checksums and the search for the ends of records take a tenth of
-    /// the time, so they do not count.
-    ///
-    /// The computation gets a buffer for decompressed records.
+    /// Runs a computation about records: see [`ThreadBudget::compute`].
     pub(crate) fn compute<T: Send + 'static>(
         &self,
         bytes: usize,
         computation: impl FnOnce(&mut Scratch) -> Result<T, Error> + Send + 'static,
     ) -> Computation<T> {
-        if bytes <= COMPUTED_HERE_MAX {
-            return Either::Left(ready(SCRATCH.with_borrow_mut(computation)));
-        }
-        let permits = self.0.batch_checks.clone();
-        let computation = move || computation(&mut Scratch::default());
-        Either::Right(Box::pin(async move { run_blocking(&permits, computation).await? }))
+        self.0.batch_checks.compute(bytes, computation)
     }
 
     /// Applies the metadata up to the newest committed index. Returns false if that takes too long.
@@ -712,18 +689,4 @@ pub(super) fn is_missing(error: &Error) -> bool {
             | Error::UnknownPartition { .. }
             | Error::Metadata(Rejection::UnknownGroup(_) | Rejection::UnknownLink(_))
     )
-}
-
-async fn run_blocking<T: Send + 'static>(
-    permits: &Arc<Semaphore>,
-    work: impl FnOnce() -> T + Send + 'static,
-) -> Result<T, Error> {
-    let permit = permits.clone().acquire_owned().await.map_err(|_| Error::Draining)?;
-    // The permit is held until the work ends, even if no caller waits for it any more.
-    let with_permit = move || {
-        let _permit = permit;
-        work()
-    };
-    let done = spawn_blocking(with_permit).await;
-    done.map_err(|_| Error::Unexpected("work on another thread has ended early"))
 }

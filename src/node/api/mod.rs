@@ -20,6 +20,7 @@
 //! | `error`, `error_detail` | the errors of requests, and their messages for clients |
 //! | `limits` | limits for clients and peers |
 //! | `read_buffer` | the memory for records that clients have not read yet |
+//! | `compute` | computations about records, which may need other threads |
 //! | `page` | pages of long lists |
 //! | `shared` | results that callers share |
 //! | `lifetime` | the end of streams, and its reasons |
@@ -37,6 +38,7 @@
 
 pub mod access;
 pub(crate) mod cluster;
+mod compute;
 pub(crate) mod consume;
 mod context;
 pub mod convert;

@@ -8,8 +8,8 @@ use futures_util::future::Either;
 use prost::Message as _;
 use quipu_engine::cluster::command::TopicConfig;
 use quipu_engine::partition::{
-    Acks, AppendFuture, Appended, CONTINUES, Command, FIRST_MESSAGE_ID, Handle, MAY_REPEAT_CHANGED,
-    Rejection, RequestError, set_message_id,
+    Acks, Appended, CONTINUES, Command, FIRST_MESSAGE_ID, Handle, MAY_REPEAT_CHANGED,
+    PendingAppend, Rejection, RequestError, set_message_id,
 };
 use quipu_engine::storage::{self, Kind as EntryKind, TRANSACTIONAL};
 use quipu_protocol::batch::{self, Scratch, Summary, Verified, decompressed_bytes};
@@ -22,7 +22,8 @@ use tokio::time::timeout_at;
 
 use super::by_key::produce_by_key;
 use crate::api::Error;
-use crate::api::context::{Computation, Context, PartitionRef, Route};
+use crate::api::compute::Computation;
+use crate::api::context::{Context, PartitionRef, Route};
 use crate::api::convert;
 use crate::api::counters::{Counters, add};
 use crate::api::leaders::{Kind, send_to_leader};
@@ -97,7 +98,7 @@ pub(super) async fn submit_to(
     handle: &Handle,
     checked: &ValidatedRequest,
     call: RequestContext,
-) -> Result<AppendFuture, Error> {
+) -> Result<PendingAppend, Error> {
     if let Some(begin) = checked.transaction.filter(|transaction| transaction.number > 0) {
         // If it fails, the batch does, too.
         handle.submit_command(Command::BeginTransaction(begin))?;

@@ -15,14 +15,11 @@
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, VecDeque};
 use std::future::Future;
-use std::pin::Pin;
-use std::task::{Context as TaskContext, Poll, ready};
-use std::time::Duration;
 
 use futures_util::future::{BoxFuture, Either};
 use futures_util::stream::{FuturesUnordered, StreamExt as _, unfold};
 use prost::DecodeError;
-use quipu_engine::partition::{AppendFuture, RequestError};
+use quipu_engine::partition::{PendingAppend, RequestError};
 use quipu_engine::raft::SubmitError;
 use quipu_protocol::proto::Method;
 use quipu_protocol::proto::access::{Guarded, Need, Object, Permission};
@@ -32,7 +29,7 @@ use quipu_protocol::proto::v1::produce_stream_response::Outcome;
 use quipu_protocol::proto::v1::{ProduceResponse, ProduceStreamRequest, ProduceStreamResponse};
 use quipu_protocol::types::LogId;
 use tokio::sync::oneshot::error::TryRecvError;
-use tokio::time::{Instant, Interval, MissedTickBehavior, interval, timeout_at};
+use tokio::time::timeout_at;
 
 use super::leader_streams::LeaderStreams;
 use super::oversized;
@@ -41,9 +38,6 @@ use crate::api::Error;
 use crate::api::context::{Context, Route, is_missing};
 use crate::api::lifetime::{End, Lifetime, Messages, StreamContext};
 use crate::peer::{CallError, CallSource, RequestContext, ResponseReceiver};
-
-/// Interval at which a produce stream checks for requests that have waited too long.
-const TIMEOUT_TICK: Duration = Duration::from_millis(250);
 
 /// Serves a ProduceStream call.
 pub(crate) async fn produce_stream(
@@ -124,7 +118,7 @@ struct ProduceStream {
     /// False once the client has closed its side, or the stream ends.
     is_open: bool,
     queues: HashMap<LogId, VecDeque<InFlightRequest>>,
-    heads: FuturesUnordered<HeadOfLine>,
+    heads: FuturesUnordered<BoxFuture<'static, (LogId, RequestInfo, Produced)>>,
     responses: VecDeque<ProduceStreamResponse>,
     /// Unanswered requests, and the bytes of their batches.
     in_flight: usize,
@@ -132,7 +126,6 @@ struct ProduceStream {
     /// A request that cannot be sent at once.
     delayed: Option<BoxFuture<'static, Delayed>>,
     leaders: LeaderStreams,
-    ticks: Interval,
     lifetime: Lifetime,
     end: Option<End>,
 }
@@ -145,13 +138,6 @@ enum Delayed {
     Sent(LogId, InFlightRequest),
 }
 
-/// The oldest unanswered request of a partition.
-struct HeadOfLine {
-    context: Context,
-    log: LogId,
-    item: InFlightRequest,
-}
-
 impl ProduceStream {
     fn new(
         context: Context,
@@ -160,8 +146,6 @@ impl ProduceStream {
         share: Share,
         lifetime: Lifetime,
     ) -> Self {
-        let mut ticks = interval(TIMEOUT_TICK);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         Self {
             context,
             origin,
@@ -174,7 +158,6 @@ impl ProduceStream {
             share,
             delayed: None,
             leaders: LeaderStreams::default(),
-            ticks,
             lifetime,
             end: None,
         }
@@ -213,17 +196,8 @@ impl ProduceStream {
                     }
                     None => self.is_open = false,
                 },
-                _ = self.ticks.tick(), if !self.heads.is_empty() => self.wake_overdue(),
                 end = &mut self.lifetime, if self.is_open => self.end(end),
             }
-        }
-    }
-
-    /// Makes the heads check their deadlines if one of them has waited too long. They do that when they are polled.
-    fn wake_overdue(&mut self) {
-        let now = Instant::now();
-        if self.heads.iter().any(|head| head.item.info.call.deadline <= now) {
-            self.heads = std::mem::take(&mut self.heads).into_iter().collect();
         }
     }
 
@@ -366,7 +340,8 @@ impl ProduceStream {
     }
 
     fn await_outcome(&mut self, log: LogId, item: InFlightRequest) {
-        self.heads.push(HeadOfLine { context: self.context.clone(), log, item });
+        let context = self.context.clone();
+        self.heads.push(Box::pin(async move { (log, item.info, item.outcome(&context).await) }));
     }
 
     /// Answers the oldest request of a partition, and those behind it whose outcome is known.
@@ -403,16 +378,6 @@ impl ProduceStream {
     }
 }
 
-impl Future for HeadOfLine {
-    type Output = (LogId, RequestInfo, Produced);
-
-    fn poll(mut self: Pin<&mut Self>, cx: &mut TaskContext<'_>) -> Poll<Self::Output> {
-        let Self { context, log, item } = &mut *self;
-        let produced = ready!(item.poll(context, cx));
-        Poll::Ready((*log, item.info, produced))
-    }
-}
-
 /// The outcome of a request.
 pub(super) type Produced = Result<ProduceResponse, Error>;
 
@@ -434,7 +399,7 @@ struct InFlightRequest {
 /// The source of a request's outcome.
 enum State {
     /// The partition's replica on this node.
-    Local(AppendFuture, Box<ValidatedRequest>),
+    Local(PendingAppend, Box<ValidatedRequest>),
     /// The leader's node.
     Remote(ResponseReceiver),
     /// The request has failed. The error is taken once.
@@ -466,24 +431,18 @@ impl InFlightRequest {
         }
     }
 
-    /// Polls for the outcome. Fails once the deadline of the request is over, or if the disk of this
-    /// node hangs.
-    fn poll(&mut self, context: &Context, cx: &mut TaskContext<'_>) -> Poll<Produced> {
-        let outcome = match &mut self.state {
-            State::Local(submitted, checked) => {
-                Pin::new(submitted).poll(cx).map(|appended| checked.response(context, appended))
+    /// Waits for the outcome. It is unknown after the deadline of the request, or if the disk of this node hangs.
+    async fn outcome(self, context: &Context) -> Produced {
+        let outcome = async {
+            match self.state {
+                State::Local(submitted, checked) => {
+                    checked.response(context, submitted.outcome().await)
+                }
+                State::Remote(outcome) => of_remote(outcome.await.ok()),
+                State::Failed(error) => Err(error.unwrap_or(Error::OutcomeUnknown)),
             }
-            State::Remote(outcome) => {
-                Pin::new(outcome).poll(cx).map(|received| of_remote(received.ok()))
-            }
-            State::Failed(error) => Poll::Ready(Err(error.take().unwrap_or(Error::OutcomeUnknown))),
         };
-        match outcome {
-            Poll::Pending if self.info.call.deadline <= Instant::now() => {
-                Poll::Ready(Err(Error::OutcomeUnknown))
-            }
-            outcome => outcome,
-        }
+        timeout_at(self.info.call.deadline, outcome).await.unwrap_or(Err(Error::OutcomeUnknown))
     }
 }
 

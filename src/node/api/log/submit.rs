@@ -5,7 +5,7 @@ use std::sync::{Mutex, MutexGuard};
 
 use bytes::Bytes;
 use prost::Message as _;
-use quipu_engine::partition::{AppendFuture, Rejection, RequestError};
+use quipu_engine::partition::{PendingAppend, Rejection, RequestError};
 use quipu_protocol::batch::kafka;
 use quipu_protocol::batch::{Scratch, plain_bytes};
 use quipu_protocol::proto::internal::TransactionRef;
@@ -67,7 +67,7 @@ pub(crate) struct Submitted {
 /// The source of a batch's outcome.
 enum Appending {
     /// The partition's replica on this node.
-    Here(AppendFuture),
+    Here(PendingAppend),
     /// The leader's node.
     There(ResponseReceiver),
 }
