@@ -3,7 +3,7 @@
 use std::io;
 
 use quipu_protocol::batch::kafka;
-use quipu_protocol::batch::{Limits, Scratch, verify};
+use quipu_protocol::batch::{Limits, plain_bytes, verify};
 use quipu_protocol::proto::access::Permission;
 use quipu_protocol::proto::v1::Acks;
 
@@ -79,17 +79,14 @@ impl Failure {
     }
 
     /// Refuses the records of a batch that have no key.
-    fn without_keys(batch: &Bytes) -> Self {
+    async fn without_keys(context: &Context, batch: Bytes) -> Self {
         let text = "records of a topic with cleanup.policy=compact need a key".to_owned();
-        let mut scratch = Scratch::default();
-        let records = verify(batch, None, &Limits::STORED, &mut scratch).map(|batch| {
-            let records = batch.records().zip(0..);
-            records
-                .filter(|(record, _)| record.key.is_none())
-                .map(|(_, position)| position)
-                .collect()
+        let records = context.compute(plain_bytes(&batch), move |scratch| {
+            let batch = verify(&batch, None, &Limits::STORED, scratch)?;
+            let keyless = batch.records().zip(0..).filter(|(record, _)| record.key.is_none());
+            Ok(keyless.map(|(_, position)| position).collect())
         });
-        Self { code: INVALID_RECORD, text: Some(text), records: records.unwrap_or_default() }
+        Self { code: INVALID_RECORD, text: Some(text), records: records.await.unwrap_or_default() }
     }
 }
 
@@ -148,7 +145,7 @@ async fn submit_batch(
     let converted =
         convert(context, topic, partition_of(partition), records).await.map_err(failed)?;
     if converted.lacks_keys() {
-        return Err(Failure::without_keys(&converted.records.batch));
+        return Err(Failure::without_keys(context, converted.records.batch).await);
     }
     let submitted = submit_to_leader(context, &client.leaders, topic, converted, acks, call).await;
     submitted.map(Box::new).map_err(failed)
