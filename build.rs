@@ -22,8 +22,6 @@ use protox::prost_reflect::{DescriptorPool, Kind, MessageDescriptor, Value};
 
 /// The script runs in `src/protocol`.
 const PROTO_ROOT: &str = "../../proto";
-/// What encodes and decodes the messages of all calls.
-const CODEC: &str = "crate::proto::codec::ExactCodec";
 const OPAQUE_MESSAGE: &str = ".quipu.v1.RecordBatch";
 /// The messages of calls that `src/protocol/proto/stream/encode.rs` encodes without copies of their payloads.
 const LARGE_MESSAGES: [&str; 5] = [
@@ -33,15 +31,13 @@ const LARGE_MESSAGES: [&str; 5] = [
     "v1::ProduceStreamRequest",
     "v1::PullResponse",
 ];
-/// The service between nodes that do not run yet. It does not take part in the list of calls.
+/// The service between nodes that do not run yet. Its calls have a list of their own.
 const PEER_SERVICE: &str = "PeerService";
 /// The option of a call with the permissions that it needs. Calls between nodes need none.
 const ACCESS_OPTION: &str = "quipu.v1.access";
 /// The field of this option with the fields that only administrators may set, and nodes.
 const ADMIN_FOR: &str = "AdminFor";
 const PUBLIC_PACKAGE: &str = "quipu.v1";
-/// The servers and the Rust client do not use the generated code for the public services.
-const WITH_STUBS: &str = "#[cfg(feature = \"stubs\")]";
 const REASONS: &str = "quipu.v1.ErrorReason";
 /// The option of a reason with its consequences.
 const HANDLING_OPTION: &str = "quipu.v1.handling";
@@ -73,11 +69,14 @@ fn main() -> Result<(), Box<dyn Error>> {
     for message in ["Coordinated", "TransactionEnd"] {
         config.type_attribute(format!("quipu.internal.v1.{message}"), "#[derive(Eq)]");
     }
-    let services = tonic_prost_build::configure()
-        .codec_path(CODEC)
-        .client_mod_attribute(PUBLIC_PACKAGE, WITH_STUBS)
-        .server_mod_attribute(PUBLIC_PACKAGE, WITH_STUBS);
-    services.compile_fds_with_config(descriptors, config)?;
+    // The servers and the Rust client use no generated code for services.
+    #[cfg(feature = "stubs")]
+    config.service_generator(
+        tonic_prost_build::configure()
+            .codec_path("crate::proto::codec::ExactCodec")
+            .service_generator(),
+    );
+    config.compile_fds(descriptors)?;
     Ok(())
 }
 
@@ -102,15 +101,21 @@ fn list_methods(
     pool: &DescriptorPool,
 ) -> Result<String, Box<dyn Error>> {
     let mut list = "methods! {\n".to_owned();
+    let mut peer_list = "peer_methods! {\n".to_owned();
     let mut needs = String::new();
     let mut messages = BTreeSet::new();
     for file in &descriptors.file {
-        for service in file.service.iter().filter(|service| service.name() != PEER_SERVICE) {
+        for service in &file.service {
             for method in &service.method {
                 let name = method.name();
                 let path = format!("/{}.{}/{name}", file.package(), service.name());
                 let request = rust_type(method.input_type());
                 let response = rust_type(method.output_type());
+                messages.extend([request.clone(), response.clone()]);
+                if service.name() == PEER_SERVICE {
+                    writeln!(peer_list, "    \"{path}\" ({request}) -> {response};")?;
+                    continue;
+                }
                 write!(list, "    {name} \"{path}\" {}", effect_of_repetition(method))?;
                 if !method.client_streaming() && !method.server_streaming() {
                     write!(list, " ({request}) -> {response}")?;
@@ -127,11 +132,10 @@ fn list_methods(
                     "impl Guarded for {request} {{\n    \
                      fn needs(&self, {visit}: &mut dyn FnMut(Need<'_>)) {{ {needed} }}\n}}"
                 )?;
-                messages.extend([request, response]);
             }
         }
     }
-    writeln!(list, "}}")?;
+    writeln!(list, "}}\n{peer_list}}}")?;
     for message in messages.iter().filter(|message| !LARGE_MESSAGES.contains(&message.as_str())) {
         writeln!(list, "impl SmallMessage for {message} {{}}")?;
     }
@@ -241,9 +245,12 @@ fn camel_case(name: &str) -> String {
 }
 
 fn snake_case(name: &str) -> String {
-    let letter = |(n, c): (usize, char)| match c.is_uppercase() && n > 0 {
-        true => format!("_{}", c.to_lowercase()),
-        false => c.to_lowercase().to_string(),
+    let letter = |(n, c): (usize, char)| {
+        if c.is_uppercase() && n > 0 {
+            format!("_{}", c.to_lowercase())
+        } else {
+            c.to_lowercase().to_string()
+        }
     };
     name.chars().enumerate().map(letter).collect()
 }

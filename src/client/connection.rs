@@ -119,7 +119,7 @@ impl Route {
         let mut request = self.request(request);
         request.set_timeout(timeout);
         let mut channel = self.channel.clone();
-        stream::call_encoded(&mut channel, method, request, MESSAGE_BYTES_MAX).await
+        stream::call_encoded(&mut channel, method.path(), request, MESSAGE_BYTES_MAX).await
     }
 
     /// Makes a call with a response stream. `requests` may already have messages.

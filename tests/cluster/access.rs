@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use Permission::{Admin, Group, Manage, Read, Write};
 use bytes::{Buf as _, BufMut as _};
+use http_body_util::Full;
 use prost::Message;
 use quipu::client::{
     Client, ClientConfig, Consumer, ConsumerConfig, Error, NewTopic, OffsetSpec, ProducerConfig,
@@ -222,7 +223,7 @@ async fn call_http(channel: &Channel, method: Method, request: Vec<u8>, tokens: 
     for token in tokens {
         http = http.header("authorization", format!("Bearer {token}"));
     }
-    let request = http.body(Body::new(axum::body::Body::from(request))).unwrap();
+    let request = http.body(Body::new(Full::<bytes::Bytes>::from(request))).unwrap();
     let mut channel = channel.clone();
     poll_fn(|cx| channel.poll_ready(cx)).await.unwrap();
     channel.call(request).await.unwrap().status().as_u16()
@@ -542,7 +543,7 @@ async fn call_sqs(
     if is_session {
         http = http.header("x-amz-security-token", token);
     }
-    let request = http.body(Body::new(axum::body::Body::from(body.to_string()))).unwrap();
+    let request = http.body(Body::new(body.to_string())).unwrap();
     let mut channel = channel.clone();
     poll_fn(|cx| channel.poll_ready(cx)).await.unwrap();
     channel.call(request).await.unwrap().status().as_u16()

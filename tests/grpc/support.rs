@@ -25,8 +25,10 @@ use quipu::proto::v1::log_service_client::LogServiceClient;
 use quipu::proto::v1::offset_spec::Spec;
 use quipu::proto::v1::{ErrorReason, LogBoundary, OffsetSpec, ProduceRequest};
 use quipu::raft::{Membership, ShardPoolConfig, StateMachine};
+use quipu::shutdown::Shutdown;
 use quipu::storage::DataDir;
 use quipu::telemetry::Metrics;
+use quipu::telemetry::http::Probes;
 use quipu::types::{LogId, NodeId, ReplicaId};
 use quipu::web::Web;
 use tempfile::TempDir;
@@ -280,7 +282,8 @@ async fn start(
     let address = listener.local_addr().unwrap();
     let peers = PeerServer::new(Arc::new(peers));
     let is_ready = watch::channel(Ok(())).1;
-    let web = Web::new(axum::Router::new(), false);
+    let probes = Probes { is_ready: watch::channel(Ok(())).1, shutdown: Shutdown::new() };
+    let web = Web::new(probes, false);
     let ports =
         Ports::starting(peers, is_ready, false, limits.clone(), counters, None, Some(web)).await;
     ports.open(&context, None, None);

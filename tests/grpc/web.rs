@@ -101,7 +101,7 @@ async fn grpc(
     kind: &MethodDescriptor,
 ) -> Json {
     let request = Request::new(Bytes::from(request.encode_to_vec()).into());
-    match call_encoded(&mut channel.clone(), method, request, MESSAGE_BYTES_MAX).await {
+    match call_encoded(&mut channel.clone(), method.path(), request, MESSAGE_BYTES_MAX).await {
         Ok(mut response) => {
             let response = response.copy_to_bytes(response.remaining());
             json_of(&DynamicMessage::decode(kind.output(), response).unwrap())

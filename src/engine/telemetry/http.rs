@@ -4,28 +4,31 @@
 //! * The number of connections is limited. Further ones are closed immediately.
 //! * A request with its response has a time limit, and so has an idle connection.
 
-use std::future::Future;
+use std::convert::Infallible;
+use std::future::ready;
 use std::io;
-use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use ::tracing::warn;
-use axum::Router;
-use axum::http::{StatusCode, header};
-use axum::response::{IntoResponse, Response};
-use axum::routing::get;
-use axum::serve::Listener;
+use http::header::{ALLOW, CONTENT_TYPE, HeaderValue};
+use http::{Method, Request, Response, StatusCode};
+use hyper::body::Incoming;
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::time::{Instant, Sleep, sleep};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, Sleep, sleep, timeout};
 
 use super::metrics::{MEDIA_TYPE, Metrics};
 use crate::shutdown::{Shutdown, Stage};
 
+const TEXT: &str = "text/plain; charset=utf-8";
 /// Pause after an error that concerns all connections, such as too many open files.
 const ACCEPT_PAUSE: Duration = Duration::from_secs(1);
 /// Time for responses to complete when the server stops.
@@ -52,97 +55,100 @@ impl Default for Limits {
     }
 }
 
-/// Serves the port until `shutdown` stops. `ready` returns the reason why the server accepts no
-/// requests. It runs in a task of the runtime and must not block.
-///
-/// # Errors
-/// The error of the HTTP library. An error of a connection ends only this connection.
-pub async fn serve(
-    listener: TcpListener,
-    limits: Limits,
-    metrics: Arc<Metrics>,
-    ready: impl Fn() -> Result<(), String> + Send + Sync + 'static,
-    shutdown: Shutdown,
-) -> io::Result<()> {
-    let routes = routes(metrics.clone(), ready, shutdown.clone());
-    let permits = Arc::new(Semaphore::new(limits.connections_max));
-    let bounded = Bounded { listener, limits, permits, metrics };
-    let stopping = shutdown.clone();
-    let serving = axum::serve(bounded, routes)
-        .with_graceful_shutdown(async move { stopping.stopping().await })
-        .into_future();
-    let cut = async {
-        shutdown.stopping().await;
-        sleep(STOP_GRACE).await;
-    };
-    tokio::select! {
-        done = serving => done,
-        () = cut => Ok(()),
-    }
+/// The responses to `/healthz` and `/readyz`. A cheap clone.
+#[derive(Debug, Clone)]
+pub struct Probes {
+    /// An error has the reason why the node accepts no requests.
+    pub is_ready: watch::Receiver<Result<(), String>>,
+    /// A node that drains or stops is not ready.
+    pub shutdown: Shutdown,
 }
 
-/// Returns the service of the port. `ready` is that of [`serve`].
-pub fn routes(
-    metrics: Arc<Metrics>,
-    ready: impl Fn() -> Result<(), String> + Send + Sync + 'static,
-    shutdown: Shutdown,
-) -> Router {
-    let ready = Arc::new(ready);
-    let readyz = move || {
-        let state = match shutdown.stage() {
-            Stage::Running => ready(),
-            Stage::Draining | Stage::Stopping => Err("draining".to_owned()),
+impl Probes {
+    /// Returns the response of the probe at `path`, or `None` if no probe has that path.
+    pub fn answer(&self, path: &str) -> Option<Response<String>> {
+        let state = match (path, self.shutdown.stage()) {
+            ("/healthz", _) => Ok("ok"),
+            ("/readyz", Stage::Running) => self.is_ready.borrow().clone().map(|()| "ready"),
+            ("/readyz", Stage::Draining | Stage::Stopping) => Err("draining".to_owned()),
+            _ => return None,
         };
-        async move { readiness(state) }
-    };
-    let metrics = move || {
-        let text = metrics.text();
-        async move { ([(header::CONTENT_TYPE, MEDIA_TYPE)], text) }
-    };
-    Router::new()
-        .route("/metrics", get(metrics))
-        .route("/healthz", get(async || "ok\n"))
-        .route("/readyz", get(readyz))
-}
-
-fn readiness(state: Result<(), String>) -> Response {
-    match state {
-        Ok(()) => "ready\n".into_response(),
-        Err(why) => (StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n")).into_response(),
+        Some(match state {
+            Ok(text) => respond(StatusCode::OK, TEXT, format!("{text}\n")),
+            Err(reason) => respond(StatusCode::SERVICE_UNAVAILABLE, TEXT, format!("{reason}\n")),
+        })
     }
 }
 
-/// A listener that limits the number of connections and their duration.
-struct Bounded {
-    listener: TcpListener,
-    limits: Limits,
-    permits: Arc<Semaphore>,
-    metrics: Arc<Metrics>,
-}
-
-impl Listener for Bounded {
-    type Io = Connection;
-    type Addr = SocketAddr;
-
-    async fn accept(&mut self) -> (Connection, SocketAddr) {
-        loop {
-            match self.listener.accept().await {
-                Ok((stream, from)) => match self.permits.clone().try_acquire_owned() {
-                    Ok(permit) => return (Connection::new(stream, self.limits, permit), from),
-                    Err(_) => _ = self.metrics.http_connections_refused.inc(),
-                },
-                Err(error) if is_of_one_connection(&error) => {}
-                Err(error) => {
-                    warn!(%error, "the HTTP port cannot accept connections, retrying");
-                    sleep(ACCEPT_PAUSE).await;
+/// Serves the port until the node stops. An error of a connection ends only this connection.
+pub async fn serve(listener: TcpListener, limits: Limits, metrics: Arc<Metrics>, probes: Probes) {
+    let mut connections = JoinSet::new();
+    loop {
+        tokio::select! {
+            biased;
+            () = probes.shutdown.stopping() => break,
+            Some(_) = connections.join_next() => {}
+            stream = accept(&listener) => {
+                if connections.len() < limits.connections_max {
+                    let connection = Connection::new(stream, limits);
+                    connections.spawn(serve_connection(connection, metrics.clone(), probes.clone()));
+                } else {
+                    metrics.http_connections_refused.inc();
                 }
             }
         }
     }
+    drop(listener);
+    while connections.join_next().await.is_some() {}
+}
 
-    fn local_addr(&self) -> io::Result<SocketAddr> {
-        self.listener.local_addr()
+async fn accept(listener: &TcpListener) -> TcpStream {
+    loop {
+        match listener.accept().await {
+            Ok((stream, _)) => return stream,
+            Err(error) if is_of_one_connection(&error) => {}
+            Err(error) => {
+                warn!(%error, "the HTTP port cannot accept connections, retrying");
+                sleep(ACCEPT_PAUSE).await;
+            }
+        }
     }
+}
+
+async fn serve_connection(connection: Connection, metrics: Arc<Metrics>, probes: Probes) {
+    let shutdown = probes.shutdown.clone();
+    let service =
+        service_fn(move |request| ready(Ok::<_, Infallible>(answer(&request, &metrics, &probes))));
+    let mut serving = http1::Builder::new().serve_connection(TokioIo::new(connection), service);
+    tokio::select! {
+        _ = &mut serving => {}
+        () = shutdown.stopping() => {
+            Pin::new(&mut serving).graceful_shutdown();
+            let _ = timeout(STOP_GRACE, serving).await;
+        }
+    }
+}
+
+/// Returns the response to a request. For HEAD, the HTTP library omits its body.
+fn answer(request: &Request<Incoming>, metrics: &Metrics, probes: &Probes) -> Response<String> {
+    if !matches!(*request.method(), Method::GET | Method::HEAD) {
+        let mut response = respond(StatusCode::METHOD_NOT_ALLOWED, TEXT, "use GET\n".to_owned());
+        response.headers_mut().insert(ALLOW, HeaderValue::from_static("GET,HEAD"));
+        return response;
+    }
+    match request.uri().path() {
+        "/metrics" => respond(StatusCode::OK, MEDIA_TYPE, metrics.text()),
+        path => probes.answer(path).unwrap_or_else(|| {
+            respond(StatusCode::NOT_FOUND, TEXT, "use /metrics, /healthz or /readyz\n".to_owned())
+        }),
+    }
+}
+
+fn respond(status: StatusCode, media_type: &'static str, text: String) -> Response<String> {
+    let mut response = Response::new(text);
+    *response.status_mut() = status;
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(media_type));
+    response
 }
 
 fn is_of_one_connection(error: &io::Error) -> bool {
@@ -156,7 +162,6 @@ struct Connection {
     limits: Limits,
     deadline: Pin<Box<Sleep>>,
     phase: Phase,
-    _permit: OwnedSemaphorePermit,
 }
 
 #[derive(PartialEq, Eq)]
@@ -170,10 +175,10 @@ enum Phase {
 }
 
 impl Connection {
-    fn new(stream: TcpStream, limits: Limits, permit: OwnedSemaphorePermit) -> Self {
+    fn new(stream: TcpStream, limits: Limits) -> Self {
         // Only clients that have sent a request may keep their connection.
         let deadline = Box::pin(sleep(limits.request_timeout));
-        Self { stream, limits, deadline, phase: Phase::Idle, _permit: permit }
+        Self { stream, limits, deadline, phase: Phase::Idle }
     }
 
     fn enter(&mut self, phase: Phase, within: Duration) {
@@ -234,8 +239,9 @@ impl AsyncWrite for Connection {
 
 #[cfg(test)]
 mod tests {
+    use std::net::SocketAddr;
+
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-    use tokio::time::timeout;
 
     use super::*;
 
@@ -243,7 +249,7 @@ mod tests {
         address: SocketAddr,
         metrics: Arc<Metrics>,
         shutdown: Shutdown,
-        serving: tokio::task::JoinHandle<io::Result<()>>,
+        serving: tokio::task::JoinHandle<()>,
     }
 
     async fn port(limits: Limits, ready: Result<(), String>) -> Port {
@@ -251,8 +257,8 @@ mod tests {
         let address = listener.local_addr().unwrap();
         let (metrics, _) = Metrics::new::<()>(&[]);
         let shutdown = Shutdown::new();
-        let ready = move || ready.clone();
-        let serving = serve(listener, limits, metrics.clone(), ready, shutdown.clone());
+        let probes = Probes { is_ready: watch::channel(ready).1, shutdown: shutdown.clone() };
+        let serving = serve(listener, limits, metrics.clone(), probes);
         Port { address, metrics, shutdown, serving: tokio::spawn(serving) }
     }
 
@@ -367,6 +373,6 @@ mod tests {
         let port = port(Limits::default(), Ok(())).await;
         let _held = port.connect().await;
         port.shutdown.stop();
-        timeout(Duration::from_secs(10), port.serving).await.unwrap().unwrap().unwrap();
+        timeout(Duration::from_secs(10), port.serving).await.unwrap().unwrap();
     }
 }

@@ -13,7 +13,6 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 use http_body::Frame;
 use prost::Message as _;
 use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint};
-use prost_reflect::prost_types::{DescriptorProto, FileDescriptorProto};
 use quipu_protocol::proto::FILE_DESCRIPTORS;
 use quipu_protocol::proto::stream::{self, BytesList, OutgoingStream, Share};
 use tokio::time::timeout;
@@ -21,8 +20,9 @@ use tokio_stream::Stream as _;
 use tonic::body::Body;
 use tonic::codegen::http::header::{CONTENT_TYPE, HeaderValue};
 use tonic::codegen::http::{HeaderMap, Request, Response};
-use tonic::service::Routes;
 use tonic::{Code, Status, Streaming};
+use tonic_health::pb::health_server::HealthServer;
+use tonic_health::server::HealthService;
 use tonic_reflection::pb::v1::server_reflection_request::MessageRequest;
 use tonic_reflection::pb::v1::server_reflection_response::MessageResponse;
 use tonic_reflection::pb::v1::{
@@ -56,6 +56,39 @@ struct EncodedFiles {
     files: Vec<Bytes>,
 }
 
+/// The names in a `FileDescriptorProto`.
+#[derive(Clone, PartialEq, prost::Message)]
+struct FileNames {
+    #[prost(string, tag = "1")]
+    name: String,
+    #[prost(string, tag = "2")]
+    package: String,
+    #[prost(message, repeated, tag = "4")]
+    message_type: Vec<MessageNames>,
+    #[prost(message, repeated, tag = "5")]
+    enum_type: Vec<Named>,
+    #[prost(message, repeated, tag = "6")]
+    service: Vec<Named>,
+}
+
+/// The names in a `DescriptorProto`.
+#[derive(Clone, PartialEq, prost::Message)]
+struct MessageNames {
+    #[prost(string, tag = "1")]
+    name: String,
+    #[prost(message, repeated, tag = "3")]
+    nested_type: Vec<MessageNames>,
+    #[prost(message, repeated, tag = "4")]
+    enum_type: Vec<Named>,
+}
+
+/// The name in the descriptor of an enum or a service.
+#[derive(Clone, PartialEq, prost::Message)]
+struct Named {
+    #[prost(string, tag = "1")]
+    name: String,
+}
+
 /// Returns the number of permits that a call takes.
 pub(super) fn permits_of(request: &Request<Body>) -> u32 {
     if request.uri().path() == REFLECTION { REFLECTION_PERMITS } else { 1 }
@@ -63,7 +96,7 @@ pub(super) fn permits_of(request: &Request<Body>) -> u32 {
 
 /// Serves a call. The request must arrive within `time_max`.
 pub(super) async fn answer(
-    mut health: Routes,
+    mut health: HealthServer<HealthService>,
     descriptors: Arc<Descriptors>,
     request: Request<Body>,
     time_max: Duration,
@@ -121,24 +154,24 @@ impl Descriptors {
     }
 
     fn add(&mut self, encoded: &Bytes) {
-        let file = FileDescriptorProto::decode(encoded.clone())
-            .expect("the descriptors are those of the build");
+        let file =
+            FileNames::decode(encoded.clone()).expect("the descriptors are those of the build");
         // Several sets contain the files of Google.
-        if self.files.insert(file.name().to_owned(), encoded.clone()).is_some() {
+        if self.files.insert(file.name, encoded.clone()).is_some() {
             return;
         }
-        let package = file.package();
+        let package = &file.package;
         file.message_type.iter().for_each(|message| self.add_message(package, message, encoded));
-        let services = file.service.iter().map(|service| format!("{package}.{}", service.name()));
+        let services = file.service.iter().map(|service| format!("{package}.{}", service.name));
         self.services.extend(services.clone());
-        let enums = file.enum_type.iter().map(|found| format!("{package}.{}", found.name()));
+        let enums = file.enum_type.iter().map(|found| format!("{package}.{}", found.name));
         self.symbols.extend(services.chain(enums).map(|name| (name, encoded.clone())));
     }
 
-    fn add_message(&mut self, parent: &str, message: &DescriptorProto, file: &Bytes) {
-        let name = format!("{parent}.{}", message.name());
+    fn add_message(&mut self, parent: &str, message: &MessageNames, file: &Bytes) {
+        let name = format!("{parent}.{}", message.name);
         message.nested_type.iter().for_each(|nested| self.add_message(&name, nested, file));
-        let enums = message.enum_type.iter().map(|found| format!("{name}.{}", found.name()));
+        let enums = message.enum_type.iter().map(|found| format!("{name}.{}", found.name));
         self.symbols.extend(enums.map(|name| (name, file.clone())));
         self.symbols.insert(name, file.clone());
     }

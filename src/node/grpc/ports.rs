@@ -14,7 +14,7 @@ use std::task::{Context as TaskContext, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::{Either, FutureExt as _, NeverError};
+use futures_util::future::{FutureExt as _, NeverError};
 use http_body::Frame;
 use quipu_protocol::proto::Method;
 use quipu_protocol::tls::NodeTls;
@@ -26,9 +26,9 @@ use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::http::header::CONTENT_TYPE;
 use tonic::codegen::http::{Request, Response, Version};
-use tonic::service::Routes;
 use tonic_health::ServingStatus;
-use tonic_health::server::HealthReporter;
+use tonic_health::pb::health_server::HealthServer;
+use tonic_health::server::{HealthReporter, HealthService};
 use tower::Service;
 use tower::util::BoxCloneService;
 
@@ -79,18 +79,18 @@ impl Ports {
         web: Option<Web>,
     ) -> Self {
         let node = peers.node_id();
-        let (reporter, health) = tonic_health::server::health_reporter();
+        let reporter = HealthReporter::new();
+        let health = HealthServer::new(HealthService::from_health_reporter(reporter.clone()));
         set_health(&reporter, ServingStatus::NotServing).await;
         let descriptors = Arc::new(Descriptors::new());
         let time_max = limits.body_timeout;
         let api = Arc::new(SetOnce::new());
-        let service = |port, routes: Routes| {
+        let service = |port| {
             let api = api.clone();
             let is_ready = is_ready.clone();
             let descriptors = descriptors.clone();
             let waits = is_restarted && port == Listener::Clients;
             let start_time = if waits { RESTART_TIME } else { Duration::ZERO };
-            let routes = routes.prepare();
             let web = web.clone().filter(|_| port == Listener::Clients);
             PortService {
                 port,
@@ -98,7 +98,8 @@ impl Ports {
                 is_ready,
                 start_time,
                 api,
-                routes,
+                peers: peers.clone(),
+                health: health.clone(),
                 descriptors,
                 time_max,
                 web,
@@ -106,8 +107,8 @@ impl Ports {
             }
         };
         Self {
-            clients: service(Listener::Clients, Routes::new(health)),
-            peers: service(Listener::Peers, Routes::new(peers.into_service())),
+            clients: service(Listener::Clients),
+            peers: service(Listener::Peers),
             health: reporter,
             limits,
             counters,
@@ -236,7 +237,8 @@ struct PortService {
     /// Time for which calls wait until the node runs.
     start_time: Duration,
     api: Arc<SetOnce<ApiService>>,
-    routes: Routes,
+    peers: PeerServer,
+    health: HealthServer<HealthService>,
     descriptors: Arc<Descriptors>,
     /// Time limit for the arrival of a request without a token.
     time_max: Duration,
@@ -246,45 +248,47 @@ struct PortService {
 }
 
 impl PortService {
-    /// Returns the response to a call of the API, or the request if it is for another service.
-    fn call_api(&self, mut request: Request<Body>) -> Either<Answering, Request<Body>> {
+    fn answer(&self, mut request: Request<Body>) -> Answering {
+        let Some(web) = self.web.as_ref().filter(|_| !is_grpc(&request)) else {
+            return self.call_grpc(request);
+        };
+        let source = self.source_of(&request);
+        let Some(signature) = Signature::take(request.headers_mut()) else {
+            return web.clone().answer(BoxCloneService::new(self.clone()), source, request).boxed();
+        };
+        match web.refusal(&source, &request) {
+            Some(reason) => {
+                ready(sqs::reject(Status::permission_denied(reason), !is_json(&request))).boxed()
+            }
+            None => self.clone().call_sqs(signature, request).boxed(),
+        }
+    }
+
+    /// Passes a gRPC call to its service.
+    fn call_grpc(&self, mut request: Request<Body>) -> Answering {
         let fail = |error: Error| -> Answering { Box::pin(ready(Status::from(error).into_http())) };
         if let Some(Connection { admission: Err(error), .. }) = request.extensions().get() {
-            return Either::Left(fail((*error).into()));
+            return fail((*error).into());
         }
         if request.extensions().get::<Connection>().is_some_and(|from| !from.is_encrypted) {
             request.extensions_mut().insert(Unencrypted);
         }
         let expected = addressee(request.uri()).filter(|node| *node != self.node);
         if let Some(NodeId(expected)) = expected {
-            return Either::Left(fail(Error::OtherNode { expected, found: self.node.0 }));
+            return fail(Error::OtherNode { expected, found: self.node.0 });
         }
         let method = Method::of(request.uri().path())
             .filter(|method| method.is_public() || self.port == Listener::Peers);
         match (method, self.api.get()) {
-            (Some(method), Some(api)) => Either::Left(api.call(self.port, method, request)),
-            (Some(method), None) => Either::Left(self.call_later(method, request)),
-            (None, _) => Either::Right(request),
+            (Some(method), Some(api)) => api.call(self.port, method, request),
+            (Some(method), None) => self.call_later(method, request),
+            (None, _) => match self.port {
+                Listener::Clients => self.call_open(request),
+                Listener::Peers => self.peers.clone().answer(request),
+            },
         }
     }
-}
 
-/// Takes permits for a call whose client is not known yet. A connection without a valid token has only few of them at
-/// a time. Otherwise, any client could use up the memory of the node.
-fn admit_open(
-    request: &Request<Body>,
-    permits: u32,
-) -> Result<Option<OwnedSemaphorePermit>, Answering> {
-    let connection: Option<&Connection> = request.extensions().get();
-    let limited = connection.filter(|from| !from.client.is_known());
-    let acquire = |from: &Connection| from.open_calls.clone().try_acquire_many_owned(permits);
-    let permit = limited.map(acquire).transpose();
-    let overloaded =
-        |_| -> Answering { Box::pin(ready(Status::from(Error::Overloaded).into_http())) };
-    permit.map_err(overloaded)
-}
-
-impl PortService {
     /// Serves a call that has arrived before the node runs, if it runs soon.
     fn call_later(&self, method: Method, request: Request<Body>) -> Answering {
         let permit = match admit_open(&request, 1) {
@@ -328,22 +332,20 @@ impl PortService {
     }
 
     /// Serves a call of health or reflection, which needs no token.
-    fn call_open(&mut self, request: Request<Body>) -> Answering {
+    fn call_open(&self, request: Request<Body>) -> Answering {
         let permit = match admit_open(&request, open_calls::permits_of(&request)) {
             Ok(permit) => permit,
             Err(refused) => return refused,
         };
-        let routes = self.routes.clone();
+        let health = self.health.clone();
         let answering =
-            open_calls::answer(routes, self.descriptors.clone(), request, self.time_max);
+            open_calls::answer(health, self.descriptors.clone(), request, self.time_max);
         Box::pin(async move {
             let response = answering.await;
             response.map(|body| Body::new(HeldBody { body, _permit: permit }))
         })
     }
-}
 
-impl PortService {
     fn source_of(&self, request: &Request<Body>) -> Source {
         let connection: Option<&Connection> = request.extensions().get();
         let refusal = connection.and_then(|from| from.admission.err());
@@ -358,39 +360,30 @@ impl PortService {
 impl Service<Request<Body>> for PortService {
     type Response = Response<Body>;
     type Error = Infallible;
-    type Future = Either<NeverError<Answering>, <Routes as Service<Request<Body>>>::Future>;
+    type Future = NeverError<Answering>;
 
     fn poll_ready(&mut self, _: &mut TaskContext<'_>) -> Poll<Result<(), Infallible>> {
         Poll::Ready(Ok(()))
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let request = unread::count(request);
-        if let Some(web) = self.web.clone().filter(|_| !is_grpc(&request)) {
-            let mut request = request;
-            let source = self.source_of(&request);
-            if let Some(signature) = Signature::take(request.headers_mut()) {
-                if let Some(reason) = web.refusal(&source, &request) {
-                    let refused =
-                        sqs::reject(Status::permission_denied(reason), !is_json(&request));
-                    return Either::Left(ready(refused).boxed().never_error());
-                }
-                return Either::Left(
-                    self.clone().call_sqs(signature, request).boxed().never_error(),
-                );
-            }
-            let port = BoxCloneService::new(self.clone());
-            let answering = web.answer(port, source, request);
-            return Either::Left(answering.boxed().never_error());
-        }
-        match self.call_api(request) {
-            Either::Left(answering) => Either::Left(answering.never_error()),
-            Either::Right(request) if self.port == Listener::Clients => {
-                Either::Left(self.call_open(request).never_error())
-            }
-            Either::Right(request) => Either::Right(self.routes.call(request)),
-        }
+        self.answer(unread::count(request)).never_error()
     }
+}
+
+/// Takes permits for a call whose client is not known yet. A connection without a valid token has only few of them at
+/// a time. Otherwise, any client could use up the memory of the node.
+fn admit_open(
+    request: &Request<Body>,
+    permits: u32,
+) -> Result<Option<OwnedSemaphorePermit>, Answering> {
+    let connection: Option<&Connection> = request.extensions().get();
+    let limited = connection.filter(|from| !from.client.is_known());
+    let acquire = |from: &Connection| from.open_calls.clone().try_acquire_many_owned(permits);
+    let permit = limited.map(acquire).transpose();
+    let overloaded =
+        |_| -> Answering { Box::pin(ready(Status::from(Error::Overloaded).into_http())) };
+    permit.map_err(overloaded)
 }
 
 /// Returns true if a client of SQS wants JSON.

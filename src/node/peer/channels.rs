@@ -165,7 +165,7 @@ fn forward_encoded(
 ) -> BoxFuture<'static, Result<BytesList, tonic::Status>> {
     let request = call.forwarded(request);
     Box::pin(async move {
-        stream::call_encoded(&mut channel, method, request, PEER_MESSAGE_BYTES_MAX).await
+        stream::call_encoded(&mut channel, method.path(), request, PEER_MESSAGE_BYTES_MAX).await
     })
 }
 

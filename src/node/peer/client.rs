@@ -8,17 +8,17 @@ use quipu_engine::cluster::command::{Command, CommandKind};
 use quipu_engine::cluster::{self, Identity, Node, ReplicaReport, ReplicaSlots};
 use quipu_engine::partition::CopiedRecords;
 use quipu_engine::storage::{Compacted, Entry, EntryHeader, HEADER_BYTES};
-use quipu_protocol::proto::internal;
-use quipu_protocol::proto::internal::peer_service_client::PeerServiceClient;
 use quipu_protocol::proto::internal::{
     BootstrapClusterRequest, CopiedEntry, CopyRecordsRequest, DescribeReplicaRequest,
     GetIdentityRequest, HeartbeatRequest, ProposeRequest, TransferLeadershipRequest,
 };
 use quipu_protocol::proto::limits::PEER_MESSAGE_BYTES_MAX;
+use quipu_protocol::proto::stream::{self, BytesList};
 use quipu_protocol::proto::v1::Silence;
+use quipu_protocol::proto::{PeerRequest, internal};
 use quipu_protocol::types::{ClusterId, Level, LogId, NodeId, ReplicaId, now_ms};
-use tonic::Request;
 use tonic::transport::Channel;
+use tonic::{Request, Status};
 
 use super::bootstrap::Bootstrap;
 use super::channels::{Channels, endpoint};
@@ -38,8 +38,8 @@ const HEADER_SEED: u32 = 0;
 #[error("{0}")]
 pub struct PeerError(pub(super) String);
 
-impl From<tonic::Status> for PeerError {
-    fn from(status: tonic::Status) -> Self {
+impl From<Status> for PeerError {
+    fn from(status: Status) -> Self {
         Self(status.message().to_owned())
     }
 }
@@ -105,18 +105,31 @@ pub struct Heartbeat {
     pub is_disk_hanging: bool,
 }
 
-async fn connect(
-    channels: &Channels,
-    address: &str,
-) -> Result<PeerServiceClient<Channel>, PeerError> {
+async fn connect(channels: &Channels, address: &str) -> Result<Channel, PeerError> {
     let endpoint = endpoint(address)?.timeout(PROPOSE_TIMEOUT);
-    Ok(PeerServiceClient::new(channels.connect(&endpoint).await?))
+    Ok(channels.connect(&endpoint).await?)
 }
 
-fn within<T>(message: T, timeout: Duration) -> Request<T> {
+/// Makes a call of `PeerService`, which fails after `timeout`.
+pub(super) async fn call<Q: PeerRequest>(
+    channel: Channel,
+    request: Q,
+    timeout: Duration,
+) -> Result<Q::Response, Status> {
+    call_encoded(channel, Q::PATH, BytesList::encode(request, None), timeout).await?.decode()
+}
+
+fn call_encoded(
+    mut channel: Channel,
+    path: &'static str,
+    message: BytesList,
+    timeout: Duration,
+) -> BoxFuture<'static, Result<BytesList, Status>> {
     let mut request = Request::new(message);
     request.set_timeout(timeout);
-    request
+    Box::pin(async move {
+        stream::call_encoded(&mut channel, path, request, PEER_MESSAGE_BYTES_MAX).await
+    })
 }
 
 /// Returns the identity of the node at `address`, on behalf of the node behind `bootstrap`.
@@ -131,9 +144,8 @@ pub fn identify<'a>(
         let own = bootstrap.identity();
         let directory_id = Some(own.directory);
         let request = GetIdentityRequest { node: own.node, directory_id, process: own.process() };
-        let mut client = connect(bootstrap.channels(), address).await?;
-        let identity = client.get_identity(within(request, CALL_TIMEOUT)).await?;
-        let identity = identity.into_inner();
+        let channel = connect(bootstrap.channels(), address).await?;
+        let identity = call(channel, request, CALL_TIMEOUT).await?;
         let directory = identity.directory_id;
         let directory =
             directory.ok_or(PeerError("its response has no directory id".to_owned()))?;
@@ -155,9 +167,8 @@ pub async fn supported_level(
     channels: &Channels,
     node: &cluster::command::Node,
 ) -> Result<Level, PeerError> {
-    let mut client = connect(channels, &node.peer_address).await?;
-    let identity = client.get_identity(within(GetIdentityRequest::default(), CALL_TIMEOUT)).await?;
-    let identity = identity.into_inner();
+    let channel = connect(channels, &node.peer_address).await?;
+    let identity = call(channel, GetIdentityRequest::default(), CALL_TIMEOUT).await?;
     if identity.directory_id != Some(node.directory) {
         return Err(PeerError("another node has its address".to_owned()));
     }
@@ -174,8 +185,8 @@ pub async fn send_bootstrap(
     cluster: &cluster::ClusterBootstrap,
 ) -> Result<(), PeerError> {
     let request = BootstrapClusterRequest { bootstrap: Some(bootstrap_message(cluster)) };
-    let mut client = connect(channels, address).await?;
-    client.bootstrap_cluster(within(request, CALL_TIMEOUT)).await?;
+    let channel = connect(channels, address).await?;
+    call(channel, request, CALL_TIMEOUT).await?;
     Ok(())
 }
 
@@ -190,13 +201,13 @@ pub async fn propose_at(
     kind: CommandKind,
 ) -> Result<Proposed, ProposeError> {
     let command = Command::from(kind);
-    let Ok(mut client) = connect(channels, address).await else {
+    let Ok(channel) = connect(channels, address).await else {
         return Err(ProposeError::NoLeader);
     };
     let cluster_id = Some(cluster.into());
     let request = ProposeRequest { cluster_id, command: command.to_payload(), hops: 0 };
-    match client.propose(within(request, PROPOSE_TIMEOUT)).await {
-        Ok(response) => outcome(response.into_inner(), Some(&command)),
+    match call(channel, request, PROPOSE_TIMEOUT).await {
+        Ok(response) => outcome(response, Some(&command)),
         Err(_) => Err(ProposeError::Unknown),
     }
 }
@@ -234,9 +245,9 @@ pub async fn announce(
         is_disk_hanging: heartbeat.is_disk_hanging,
         has_diverged_metadata: node.has_diverged_metadata(),
     };
-    let response = PeerServiceClient::new(channel).heartbeat(within(request, CALL_TIMEOUT)).await;
+    let response = call(channel, request, CALL_TIMEOUT).await;
     match response {
-        Ok(response) => Ok(response.into_inner().request_complete),
+        Ok(response) => Ok(response.request_complete),
         Err(status) => {
             note_outdated(node, &status);
             Err(silence_of(&status))
@@ -255,8 +266,7 @@ pub async fn inspect_replica(
 ) -> Result<Option<ReplicaStatus>, PeerError> {
     let request =
         DescribeReplicaRequest { cluster_id: Some(cluster.into()), log_id: Some(log.into()) };
-    let request = within(request, CALL_TIMEOUT);
-    let found = PeerServiceClient::new(channel).describe_replica(request).await?.into_inner();
+    let found = call(channel, request, CALL_TIMEOUT).await?;
     Ok(found.exists.then_some(ReplicaStatus {
         replica: ReplicaId(found.replica),
         membership_index: found.membership_index,
@@ -283,9 +293,7 @@ pub async fn copy_records(
         offset: offsets.start,
         end_offset: offsets.end,
     };
-    let client = PeerServiceClient::new(channel);
-    let mut client = client.max_decoding_message_size(PEER_MESSAGE_BYTES_MAX);
-    let found = client.copy_records(within(request, COPY_TIMEOUT)).await?.into_inner();
+    let found = call(channel, request, COPY_TIMEOUT).await?;
     let entries = found.entries.into_iter().map(entry_of).collect::<Option<_>>();
     let state = Compacted {
         compared_before: found.compared_before,
@@ -325,7 +333,6 @@ pub async fn transfer_replica(
         log_id: Some(log.into()),
         to_replica: to.0,
     };
-    let request = within(request, CALL_TIMEOUT);
-    let begun = PeerServiceClient::new(channel).transfer_leadership(request).await?;
-    Ok(begun.into_inner().started)
+    let begun = call(channel, request, CALL_TIMEOUT).await?;
+    Ok(begun.started)
 }

@@ -96,7 +96,8 @@ mod tests {
         let address = listener.local_addr().unwrap();
         let (stop, stopped) = oneshot::channel::<()>();
         let (_reporter, health) = tonic_health::server::health_reporter();
-        let serving = Server::builder().add_service(health).serve_with_incoming_shutdown(
+        let serving = Server::builder().serve_with_incoming_shutdown(
+            health,
             TcpListenerStream::new(listener),
             async {
                 drop(stopped.await);

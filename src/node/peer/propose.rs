@@ -6,13 +6,13 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use quipu_engine::cluster::command::{Command, CommandKind, Node as Registered};
 use quipu_engine::cluster::{CommandResult, Node, Rejection, Request, Response};
-use quipu_protocol::proto::internal::peer_service_client::PeerServiceClient;
 use quipu_protocol::proto::internal::{ProposeRequest, ProposeResponse, propose_response::Outcome};
 use quipu_protocol::types::NodeId;
 use tokio::time::{Instant, timeout_at};
 
 use super::backoff::Backoff;
 use super::channels::Channels;
+use super::client::call;
 use super::error::CallError;
 
 const PAUSE_MIN: Duration = Duration::from_millis(20);
@@ -161,14 +161,13 @@ impl Proposer {
     ) -> Result<Proposed, ProposeError> {
         let address = self.node.peer_address(leader).ok_or(ProposeError::NoLeader)?;
         let channel = self.channels.get(leader, &address).map_err(|_| ProposeError::NoLeader)?;
-        let mut client = PeerServiceClient::new(channel);
         let request = ProposeRequest {
             cluster_id: Some(self.node.cluster().into()),
             command: command.map(Command::to_payload).unwrap_or_default(),
             hops: 1,
         };
-        match client.propose(request).await {
-            Ok(response) => outcome(response.into_inner(), command),
+        match call(channel, request, ATTEMPT).await {
+            Ok(response) => outcome(response, command),
             // The connection failed, so the command was not sent.
             Err(status) if !CallError::from(status.clone()).was_sent => Err(ProposeError::NoLeader),
             Err(_) => Err(unless_read(command)),

@@ -1,8 +1,6 @@
 //! The peer service: serves the requests of other nodes.
 
-use std::convert::Infallible;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 
 use futures_util::future::BoxFuture;
 use prost::Message as _;
@@ -13,8 +11,6 @@ use quipu_engine::cluster::{
 use quipu_engine::partition::{CopiedRecords, Handle, compacted_before};
 use quipu_engine::raft::{Frame, ReplicaView, Role, recorded_membership};
 use quipu_protocol::proto::error::to_status;
-use quipu_protocol::proto::internal;
-use quipu_protocol::proto::internal::peer_service_server::{PeerService, PeerServiceServer};
 use quipu_protocol::proto::internal::{
     BootstrapClusterRequest, BootstrapClusterResponse, ClusterBootstrap, CopyRecordsRequest,
     CopyRecordsResponse, DescribeReplicaRequest, DescribeReplicaResponse, GetIdentityRequest,
@@ -22,15 +18,14 @@ use quipu_protocol::proto::internal::{
     ProposeRequest, ProposeResponse, TransferLeadershipRequest, TransferLeadershipResponse,
 };
 use quipu_protocol::proto::limits::{PEER_MESSAGE_BYTES_MAX, RAFT_MESSAGE_BYTES_MAX};
-use quipu_protocol::proto::stream::{self, BytesList};
+use quipu_protocol::proto::stream::{self, BytesList, EncodeMessage};
 use quipu_protocol::proto::v1::{ErrorDetail, ErrorReason};
+use quipu_protocol::proto::{PeerRequest, internal};
 use quipu_protocol::types::{Level, LogId, NodeId, ReplicaId};
 use tokio::time::{Duration, Instant};
-use tokio_stream::empty;
+use tokio_stream::{empty, once};
 use tonic::body::Body;
-use tonic::codegen::{Service, http};
-use tonic::server::NamedService;
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Request, Status, Streaming};
 use uuid::Uuid;
 
 use super::Unencrypted;
@@ -71,17 +66,63 @@ impl PeerServer {
         self.bootstrap.identity().node_id()
     }
 
-    /// Returns the service for a server, with its limits.
-    pub fn into_service(self) -> PeerRoutes {
-        let generated = PeerServiceServer::new(self.clone());
-        let generated = generated.max_decoding_message_size(PEER_MESSAGE_BYTES_MAX);
-        PeerRoutes { generated, server: self }
+    /// Serves a call of `PeerService`, or a stream of Raft messages.
+    pub fn answer(self, request: http::Request<Body>) -> BoxFuture<'static, http::Response<Body>> {
+        Box::pin(async move {
+            let is_encrypted = request.extensions().get::<Unencrypted>().is_none();
+            let response = if request.uri().path() == EXCHANGE {
+                let ended = self.exchange(request, is_encrypted).await;
+                ended.map(|()| stream::response(empty::<Result<Frame, _>>(), None))
+            } else {
+                let message = self.dispatch(request, is_encrypted).await;
+                message.map(|message| stream::response(once(Ok(message)), None))
+            };
+            response.unwrap_or_else(Status::into_http)
+        })
+    }
+
+    /// Calls the function that serves a call. Returns the encoded response.
+    async fn dispatch(
+        &self,
+        request: http::Request<Body>,
+        is_encrypted: bool,
+    ) -> Result<BytesList, Status> {
+        let uri = request.uri().clone();
+        // An unknown call fails at once. It may be a stream, whose request does not end.
+        let message = receive(request);
+        Ok(match uri.path() {
+            GetIdentityRequest::PATH => encode(self.get_identity(message.await?.decode()?)),
+            BootstrapClusterRequest::PATH => {
+                encode(self.bootstrap_cluster(message.await?.decode()?).await?)
+            }
+            ProposeRequest::PATH => {
+                encode(self.propose(message.await?.decode()?, is_encrypted).await?)
+            }
+            HeartbeatRequest::PATH => {
+                encode(self.heartbeat(message.await?.decode()?, is_encrypted)?)
+            }
+            DescribeReplicaRequest::PATH => {
+                encode(self.describe_replica(message.await?.decode()?).await?)
+            }
+            CopyRecordsRequest::PATH => encode(self.copy_records(message.await?.decode()?).await?),
+            TransferLeadershipRequest::PATH => {
+                encode(self.transfer_leadership(message.await?.decode()?).await?)
+            }
+            path => {
+                return Err(Status::unimplemented(format!(
+                    "the port for peers has no call {path}"
+                )));
+            }
+        })
     }
 
     /// Returns the node if it runs and belongs to the caller's cluster.
     fn node(&self, cluster: Option<Id>) -> Result<Arc<Node>, Status> {
-        let node = self.bootstrap.node().cloned();
-        let node = node.ok_or_else(|| Status::unavailable("the node is starting"))?;
+        let node = self
+            .bootstrap
+            .node()
+            .cloned()
+            .ok_or_else(|| Status::unavailable("the node is starting"))?;
         if cluster != Some(node.cluster().into()) {
             let text = format!("this node belongs to cluster {}", node.cluster().0);
             return Err(Status::new(OTHER_CLUSTER, text));
@@ -138,24 +179,27 @@ impl PeerServer {
 
     /// Receives frames from another node until one side ends the stream. The only response is the
     /// final status.
-    async fn exchange(&self, request: http::Request<Body>) -> Result<(), Status> {
-        let is_encrypted = request.extensions().get::<Unencrypted>().is_none();
+    async fn exchange(
+        &self,
+        request: http::Request<Body>,
+        is_encrypted: bool,
+    ) -> Result<(), Status> {
         let request: Request<Streaming<BytesList>> =
             stream::requests(request, RAFT_MESSAGE_BYTES_MAX, None)?;
         let header = |name: &str| {
             let value = request.metadata().get(name).and_then(|value| value.to_str().ok());
             value.ok_or_else(|| Status::invalid_argument(format!("the header {name} is missing")))
         };
-        let cluster = Uuid::try_parse(header(CLUSTER_HEADER)?);
-        let cluster = cluster.map_err(|_| Status::invalid_argument("invalid cluster id"))?;
+        let cluster = Uuid::try_parse(header(CLUSTER_HEADER)?)
+            .map_err(|_| Status::invalid_argument("invalid cluster id"))?;
         let identity = request
             .metadata()
             .get_bin(IDENTITY_HEADER)
             .and_then(|value| Identity::decode(value.to_bytes().ok()?).ok());
         let identity = identity.ok_or_else(|| Status::invalid_argument("invalid identity"))?;
         let from = identity.node_id();
-        let pool = PoolKind::named(header(POOL_HEADER)?);
-        let pool = pool.ok_or_else(|| Status::invalid_argument("unknown shard pool"))?;
+        let pool = PoolKind::named(header(POOL_HEADER)?)
+            .ok_or_else(|| Status::invalid_argument("unknown shard pool"))?;
         if self.bootstrap.node().is_none()
             && let Ok(address) = header(ADDRESS_HEADER)
         {
@@ -216,57 +260,9 @@ impl PeerServer {
             None => proposer.retry_until_leader(deadline, None).await,
         })
     }
-}
 
-/// Returns the status of a message that is only valid with TLS.
-fn tls_required(text: &str) -> Status {
-    let reason = ErrorReason::TlsRequired;
-    let code = reason.handling().code.into();
-    let message = text.to_owned();
-    to_status(ErrorDetail { code, reason: reason.into(), message, ..Default::default() }, None)
-}
-
-/// The peer service with the stream of frames, which the generated code does not have.
-#[derive(Debug, Clone)]
-pub struct PeerRoutes {
-    generated: PeerServiceServer<PeerServer>,
-    server: PeerServer,
-}
-
-impl NamedService for PeerRoutes {
-    const NAME: &'static str = <PeerServiceServer<PeerServer> as NamedService>::NAME;
-}
-
-impl Service<http::Request<Body>> for PeerRoutes {
-    type Response = http::Response<Body>;
-    type Error = Infallible;
-    type Future = BoxFuture<'static, Result<Self::Response, Infallible>>;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
-        if request.uri().path() != EXCHANGE {
-            return self.generated.call(request);
-        }
-        let server = self.server.clone();
-        Box::pin(async move {
-            let ended = server.exchange(request).await;
-            Ok(ended.map_or_else(Status::into_http, |()| {
-                stream::response(empty::<Result<Frame, _>>(), None)
-            }))
-        })
-    }
-}
-
-#[tonic::async_trait]
-impl PeerService for PeerServer {
-    async fn get_identity(
-        &self,
-        request: Request<GetIdentityRequest>,
-    ) -> Result<Response<GetIdentityResponse>, Status> {
-        let GetIdentityRequest { node: from, process, .. } = request.into_inner();
+    fn get_identity(&self, request: GetIdentityRequest) -> GetIdentityResponse {
+        let GetIdentityRequest { node: from, process, .. } = request;
         let runs_already = self
             .bootstrap
             .node()
@@ -274,7 +270,7 @@ impl PeerService for PeerServer {
         let identity = self.bootstrap.identity();
         let peers = self.bootstrap.known_peers().into_iter();
         let peer = |(node, address): (NodeId, String)| PeerAddress { node: node.0, address };
-        Ok(Response::new(GetIdentityResponse {
+        GetIdentityResponse {
             node: identity.node,
             directory_id: Some(identity.directory),
             bootstrap: self.bootstrap.bootstrap().as_ref().map(bootstrap_message),
@@ -282,15 +278,14 @@ impl PeerService for PeerServer {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             is_running: runs_already,
             level: Level::NEWEST.0,
-        }))
+        }
     }
 
     async fn bootstrap_cluster(
         &self,
-        request: Request<BootstrapClusterRequest>,
-    ) -> Result<Response<BootstrapClusterResponse>, Status> {
+        request: BootstrapClusterRequest,
+    ) -> Result<BootstrapClusterResponse, Status> {
         let cluster = request
-            .into_inner()
             .bootstrap
             .as_ref()
             .and_then(bootstrap_from)
@@ -301,23 +296,23 @@ impl PeerService for PeerServer {
             return Err(Status::failed_precondition("the record names another directory"));
         }
         let bootstrap = self.bootstrap.clone();
-        let kept = spawn_blocking(move || bootstrap.join_cluster(&cluster)).await;
-        let kept = kept.map_err(|error| Status::internal(error.to_string()))?;
-        let kept = kept.map_err(|error| Status::unavailable(error.to_string()))?;
-        Ok(Response::new(BootstrapClusterResponse { bootstrap: Some(bootstrap_message(&kept)) }))
+        let kept = spawn_blocking(move || bootstrap.join_cluster(&cluster))
+            .await
+            .map_err(|error| Status::internal(error.to_string()))?
+            .map_err(|error| Status::unavailable(error.to_string()))?;
+        Ok(BootstrapClusterResponse { bootstrap: Some(bootstrap_message(&kept)) })
     }
 
     async fn propose(
         &self,
-        request: Request<ProposeRequest>,
-    ) -> Result<Response<ProposeResponse>, Status> {
-        let is_encrypted = request.extensions().get::<Unencrypted>().is_none();
-        let request = request.into_inner();
+        request: ProposeRequest,
+        is_encrypted: bool,
+    ) -> Result<ProposeResponse, Status> {
         let node = self.node(request.cluster_id)?;
         let mut command = None;
         if !request.command.is_empty() {
-            let decoded = Command::from_payload(&request.command);
-            let decoded = decoded.map_err(|error| Status::invalid_argument(error.to_string()))?;
+            let decoded = Command::from_payload(&request.command)
+                .map_err(|error| Status::invalid_argument(error.to_string()))?;
             command = Some(decoded);
         }
         if !is_encrypted && let Some(kind) = command.as_ref().and_then(|all| all.kind.as_ref()) {
@@ -326,18 +321,16 @@ impl PeerService for PeerServer {
         // Runs to the end even if the caller disconnects: a proposal cannot be withdrawn.
         let server = self.clone();
         let hops = request.hops + 1;
-        let followed = tokio::spawn(async move { server.follow(&node, command, hops).await })
+        tokio::spawn(async move { server.follow(&node, command, hops).await })
             .await
-            .map_err(|error| Status::internal(error.to_string()))?;
-        Ok(Response::new(followed))
+            .map_err(|error| Status::internal(error.to_string()))
     }
 
-    async fn heartbeat(
+    fn heartbeat(
         &self,
-        request: Request<HeartbeatRequest>,
-    ) -> Result<Response<HeartbeatResponse>, Status> {
-        let is_encrypted = request.extensions().get::<Unencrypted>().is_none();
-        let heartbeat = request.into_inner();
+        heartbeat: HeartbeatRequest,
+        is_encrypted: bool,
+    ) -> Result<HeartbeatResponse, Status> {
         let node = self.node(heartbeat.cluster_id)?;
         if !is_encrypted {
             self.check_unencrypted(&node, NodeId(heartbeat.node))?;
@@ -385,28 +378,27 @@ impl PeerService for PeerServer {
         };
         let reports = heartbeat.reports.into_iter().map(report);
         node.reports().update(from, reports, heartbeat.is_complete);
-        Ok(Response::new(HeartbeatResponse { request_complete: is_new && !heartbeat.is_complete }))
+        Ok(HeartbeatResponse { request_complete: is_new && !heartbeat.is_complete })
     }
 
     async fn describe_replica(
         &self,
-        request: Request<DescribeReplicaRequest>,
-    ) -> Result<Response<DescribeReplicaResponse>, Status> {
-        let request = request.into_inner();
+        request: DescribeReplicaRequest,
+    ) -> Result<DescribeReplicaResponse, Status> {
         let node = self.node(request.cluster_id)?;
         let log = LogId::of(request.log_id);
         let found = match node.inspect_replica(log).await {
             Some(ReplicaView::Runs(found)) => found,
             Some(ReplicaView::Nothing) => {
-                return Ok(Response::new(DescribeReplicaResponse::default()));
+                return Ok(DescribeReplicaResponse::default());
             }
             Some(ReplicaView::WaitsForRepair(replica)) => {
-                return Ok(Response::new(DescribeReplicaResponse {
+                return Ok(DescribeReplicaResponse {
                     exists: true,
                     replica: replica.0,
                     awaiting_repair: true,
                     ..DescribeReplicaResponse::default()
-                }));
+                });
             }
             None => return Err(Status::unavailable("the node is overloaded or stopping")),
         };
@@ -425,7 +417,7 @@ impl PeerService for PeerServer {
         let membership_index = synced.map_err(|error| Status::unavailable(error.to_string()))?;
         let handle = node.replica(log);
         let status = handle.as_ref().map(Handle::status);
-        Ok(Response::new(DescribeReplicaResponse {
+        Ok(DescribeReplicaResponse {
             exists: true,
             replica: found.replica.0,
             term: found.term,
@@ -438,14 +430,13 @@ impl PeerService for PeerServer {
             log_start_offset: status.map_or(0, |status| status.log_start),
             awaiting_repair: false,
             compacted_before: handle.map_or(0, |handle| compacted_before(handle.reader())),
-        }))
+        })
     }
 
     async fn copy_records(
         &self,
-        request: Request<CopyRecordsRequest>,
-    ) -> Result<Response<CopyRecordsResponse>, Status> {
-        let request = request.into_inner();
+        request: CopyRecordsRequest,
+    ) -> Result<CopyRecordsResponse, Status> {
         let node = self.node(request.cluster_id)?;
         let log = LogId::of(request.log_id);
         let handle = node
@@ -457,25 +448,24 @@ impl PeerService for PeerServer {
         }
         let offsets = request.offset..request.end_offset;
         let read = move || CopiedRecords::read(handle.committed(), offsets, COPY_BYTES);
-        let read = spawn_blocking(read).await;
-        let read = read.map_err(|error| Status::internal(error.to_string()))?;
+        let read =
+            spawn_blocking(read).await.map_err(|error| Status::internal(error.to_string()))?;
         let CopiedRecords { entries, next_offset, state } =
             read.map_err(|error| Status::unavailable(error.to_string()))?;
         let bytes = entries.iter().map(|entry| entry.payload.len()).sum();
         rate.count(bytes, Instant::now().into_std());
-        Ok(Response::new(CopyRecordsResponse {
+        Ok(CopyRecordsResponse {
             entries: entries.into_iter().map(copied_entry).collect(),
             next_offset,
             compared_before: state.compared_before,
             replaced_before: state.replaced_before,
-        }))
+        })
     }
 
     async fn transfer_leadership(
         &self,
-        request: Request<TransferLeadershipRequest>,
-    ) -> Result<Response<TransferLeadershipResponse>, Status> {
-        let request = request.into_inner();
+        request: TransferLeadershipRequest,
+    ) -> Result<TransferLeadershipResponse, Status> {
         let node = self.node(request.cluster_id)?;
         let log = LogId::of(request.log_id);
         let transfer = node.partition_shards().transfer(log, ReplicaId(request.to_replica));
@@ -486,8 +476,31 @@ impl PeerService for PeerServer {
             }
             Err(_) => false,
         };
-        Ok(Response::new(TransferLeadershipResponse { started: begun }))
+        Ok(TransferLeadershipResponse { started: begun })
     }
+}
+
+/// Receives the only message of a request.
+fn receive(request: http::Request<Body>) -> BoxFuture<'static, Result<BytesList, Status>> {
+    Box::pin(async {
+        let mut messages = stream::requests(request, PEER_MESSAGE_BYTES_MAX, None)?.into_inner();
+        let message = messages.message().await?;
+        // HTTP/2 would reset a stream whose request was not read to its end.
+        messages.trailers().await?;
+        message.ok_or_else(|| Status::invalid_argument("there is no request"))
+    })
+}
+
+fn encode(response: impl EncodeMessage) -> BytesList {
+    BytesList::encode(response, None)
+}
+
+/// Returns the status of a message that is only valid with TLS.
+fn tls_required(text: &str) -> Status {
+    let reason = ErrorReason::TlsRequired;
+    let code = reason.handling().code.into();
+    let message = text.to_owned();
+    to_status(ErrorDetail { code, reason: reason.into(), message, ..Default::default() }, None)
 }
 
 fn runs_twice(node: NodeId) -> Status {
@@ -519,8 +532,8 @@ async fn check_directory(node: &Arc<Node>, identity: Identity) -> Result<(), Sta
     check_incarnation(node, id, identity.incarnation, Some(identity.directory))?;
     let at = node.clone();
     let admit = move || at.directories().admit(identity.directory, &identity.starts);
-    let admitted = spawn_blocking(admit).await;
-    let admitted = admitted.map_err(|error| Status::internal(error.to_string()))?;
+    let admitted =
+        spawn_blocking(admit).await.map_err(|error| Status::internal(error.to_string()))?;
     if admitted.map_err(|error| Status::unavailable(error.to_string()))? {
         Ok(())
     } else {

@@ -6,6 +6,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use futures_util::FutureExt as _;
 use quipu_engine::shutdown::Shutdown;
+use quipu_engine::telemetry::http::Probes;
 use quipu_engine::telemetry::{self, Metrics, SampleSource};
 use quipu_protocol::tls::NodeTls;
 use quipu_protocol::types::now_ms;
@@ -106,9 +107,7 @@ impl Ports {
         let peer_server = PeerServer::new(opened.bootstrap.clone());
         let is_restarted = opened.bootstrap.identity().cluster.is_some();
         let shutdown = Shutdown::new();
-        let state = is_ready.clone();
-        let state = move || state.borrow().clone();
-        let probes = telemetry::http::routes(metrics.clone(), state, shutdown.clone());
+        let probes = Probes { is_ready: is_ready.clone(), shutdown: shutdown.clone() };
         let api = grpc::Ports::starting(
             peer_server,
             is_ready.clone(),
@@ -116,7 +115,7 @@ impl Ports {
             config.limits.clone(),
             counters.clone(),
             opened.tls.clone(),
-            config.is_web_enabled.then(|| Web::new(probes, opened.tls.is_some())),
+            config.is_web_enabled.then(|| Web::new(probes.clone(), opened.tls.is_some())),
         );
         let api = api.await;
         let (stop, stops) = watch::channel(false);
@@ -138,8 +137,7 @@ impl Ports {
             let listener = tokio_listener(listener, address)?;
             let connections_max = config.http_connections_max;
             let limits = telemetry::http::Limits { connections_max, ..Default::default() };
-            let shutdown = shutdown.clone();
-            tasks.spawn(serve_http(listener, limits, metrics.clone(), is_ready, shutdown).boxed());
+            tasks.spawn(telemetry::http::serve(listener, limits, metrics.clone(), probes).boxed());
         }
         let tls = opened.tls.clone();
         Ok(Self {
@@ -267,18 +265,4 @@ async fn serve_kafka(
     // The connections end after their last responses.
     server.stop_coordinating();
     while open.join_next().await.is_some() {}
-}
-
-async fn serve_http(
-    listener: TcpListener,
-    limits: telemetry::http::Limits,
-    metrics: Arc<Metrics>,
-    is_ready: IsReady,
-    shutdown: Shutdown,
-) {
-    let is_ready = move || is_ready.borrow().clone();
-    let served = telemetry::http::serve(listener, limits, metrics, is_ready, shutdown);
-    if let Err(error) = served.await {
-        tracing::error!(%error, "the server of the metrics port failed");
-    }
 }

@@ -39,7 +39,7 @@ pub(crate) async fn encoded(
     request: impl Future<Output = Result<BytesList, Status>> + Send + 'static,
 ) -> Result<BytesList, Status> {
     let request = with_head(head, stream::once(request).boxed());
-    call_once(&mut port, method, request, PEER_MESSAGE_BYTES_MAX).await
+    call_once(&mut port, method.path(), request, PEER_MESSAGE_BYTES_MAX).await
 }
 
 /// Returns the gRPC request of the client that sent a request with this `head`.

@@ -28,18 +28,18 @@ use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
 
-use axum::Router;
 use bytes::{Bytes, BytesMut};
 use http::header::{CONTENT_TYPE, HOST, HeaderName, HeaderValue, LOCATION, X_CONTENT_TYPE_OPTIONS};
 use http::{Method, Request, Response, StatusCode};
 use http_body::Body as _;
+use http_body_util::Full;
 use quipu_engine::telemetry::MEDIA_TYPE;
+use quipu_engine::telemetry::http::Probes;
 use quipu_protocol::proto::stream::{Client, Share};
 use quipu_protocol::proto::v1::GetMetricsRequest;
 use tokio::sync::Semaphore;
 use tonic::Status;
 use tonic::body::Body;
-use tower::Service as _;
 
 pub(crate) use self::call::{Port, unary};
 use crate::api::{Context, Error};
@@ -58,7 +58,7 @@ const SEARCHES_MAX: usize = 2;
 #[derive(Debug, Clone)]
 pub struct Web {
     /// `/healthz` and `/readyz`, as on the port for metrics.
-    probes: Router,
+    probes: Probes,
     needs_token: bool,
     /// Permits for readers that search.
     searches: Arc<Semaphore>,
@@ -87,7 +87,7 @@ impl Source {
 
 impl Web {
     /// `probes` serves `/healthz` and `/readyz`. `needs_token` is true if the cluster has users.
-    pub fn new(probes: Router, needs_token: bool) -> Self {
+    pub fn new(probes: Probes, needs_token: bool) -> Self {
         Self { probes, needs_token, searches: Arc::new(Semaphore::new(SEARCHES_MAX)) }
     }
 
@@ -118,7 +118,7 @@ impl Web {
         if is_head { response.map(|_| Body::empty()) } else { response }
     }
 
-    async fn serve(mut self, port: Port, from: Source, request: Request<Body>) -> Response<Body> {
+    async fn serve(self, port: Port, from: Source, request: Request<Body>) -> Response<Body> {
         let is_read = request.method() == Method::GET;
         if from.lacks_tls && is_read {
             return redirect_to_tls(&request);
@@ -138,8 +138,10 @@ impl Web {
             let text = "only GET is possible at this address\n";
             return respond(StatusCode::METHOD_NOT_ALLOWED, "text/plain", text);
         }
+        if let Some(response) = self.probes.answer(path) {
+            return response.map(|text| Body::new(Full::<Bytes>::from(text)));
+        }
         match path {
-            "/healthz" | "/readyz" => self.probe(request).await,
             "/metrics" => {
                 let (head, _) = request.into_parts();
                 match call::unary(port, &head, GetMetricsRequest::default()).await {
@@ -149,11 +151,6 @@ impl Web {
             }
             path => files::answer(path),
         }
-    }
-
-    async fn probe(&mut self, request: Request<Body>) -> Response<Body> {
-        let Ok(response) = self.probes.call(request).await;
-        response.map(Body::new)
     }
 }
 
@@ -196,7 +193,7 @@ pub(crate) fn respond(
     media_type: &'static str,
     content: impl Into<Bytes>,
 ) -> Response<Body> {
-    let mut response = Response::new(Body::new(axum::body::Body::from(content.into())));
+    let mut response = Response::new(Body::new(Full::new(content.into())));
     *response.status_mut() = status;
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(media_type));
     response

@@ -6,6 +6,8 @@ use futures_util::stream;
 use http::header::{ACCEPT, CACHE_CONTROL, CONTENT_TYPE, HeaderMap, HeaderValue};
 use http::request::Parts;
 use http::{Method, Request, Response, StatusCode};
+use http_body::Frame;
+use http_body_util::StreamBody;
 use memchr::memmem::Finder;
 use quipu_protocol::batch::{BatchBuilder, Codec, Limits, Record};
 use quipu_protocol::proto;
@@ -205,9 +207,9 @@ async fn consume(
     let reader = Reader::open(port, head, request, selection, client, searches).await?;
     let chunks = stream::unfold(reader, |mut reader| async {
         let chunk = reader.next().await?;
-        Some((Ok::<_, Status>(chunk), reader))
+        Some((Ok::<_, Status>(Frame::data(chunk)), reader))
     });
-    let mut response = Response::new(Body::new(axum::body::Body::from_stream(chunks)));
+    let mut response = Response::new(Body::new(StreamBody::new(chunks)));
     let media_type = HeaderValue::from_static(format.media_type());
     response.headers_mut().insert(CONTENT_TYPE, media_type);
     response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));

@@ -1,7 +1,7 @@
 //! The calls of all services, as their `.proto` files declare them.
 //!
 //! The build script lists them, so a new call needs nothing here. The service between nodes that do not
-//! run yet is not in the list: see [`crate::proto::internal`].
+//! run yet has no [`Method`]: see [`PeerRequest`].
 
 use std::collections::BTreeSet;
 
@@ -28,6 +28,23 @@ pub trait UnaryRequest: Guarded + EncodeMessage + DecodeMessage + Clone {
     type Response: EncodeMessage + DecodeMessage;
     /// The call.
     const METHOD: Method;
+}
+
+/// The request of a call of `PeerService`. A node serves these calls from its start, without the limits for clients.
+pub trait PeerRequest: EncodeMessage + DecodeMessage {
+    /// The response.
+    type Response: EncodeMessage + DecodeMessage;
+    /// The HTTP path.
+    const PATH: &'static str;
+}
+
+macro_rules! peer_methods {
+    ($($path:literal ($request:ty) -> $response:ty;)*) => {
+        $(impl PeerRequest for $request {
+            type Response = $response;
+            const PATH: &'static str = $path;
+        })*
+    };
 }
 
 macro_rules! methods {

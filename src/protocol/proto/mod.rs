@@ -7,6 +7,7 @@
 //! The feature `stubs` adds the clients and servers that tonic generates for the services.
 
 pub mod access;
+#[cfg(feature = "stubs")]
 pub mod codec;
 pub mod error;
 mod finding;
@@ -22,7 +23,7 @@ use std::sync::LazyLock;
 #[cfg(feature = "server")]
 use prost_reflect::DescriptorPool;
 
-pub use self::method::{Idempotency, Method, UnaryRequest};
+pub use self::method::{Idempotency, Method, PeerRequest, UnaryRequest};
 
 /// The public API.
 #[allow(missing_docs, clippy::all, clippy::pedantic)]

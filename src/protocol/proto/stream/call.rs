@@ -13,7 +13,6 @@ use super::codec::{
     BytesList, DecodeMessage, EncodeMessage, OutgoingStream, of_request, of_response,
 };
 use super::memory::{Client, Share};
-use crate::proto;
 
 const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
 const ENCODING_HEADER: &str = "grpc-encoding";
@@ -55,7 +54,7 @@ where
 /// The server returned an error, or could not be reached.
 pub async fn call_encoded<C>(
     channel: &mut C,
-    method: proto::Method,
+    path: &'static str,
     request: Request<BytesList>,
     message_bytes_max: usize,
 ) -> Result<BytesList, Status>
@@ -64,7 +63,7 @@ where
     C::Error: Into<StdError>,
 {
     let requests = request.map(|message| tokio_stream::once(Ok(message)));
-    call_once(channel, method, requests, message_bytes_max).await
+    call_once(channel, path, requests, message_bytes_max).await
 }
 
 /// Like [`call_encoded`], with a stream that has one request.
@@ -73,7 +72,7 @@ where
 /// As [`call_encoded`].
 pub async fn call_once<C, S>(
     channel: &mut C,
-    method: proto::Method,
+    path: &'static str,
     requests: Request<S>,
     message_bytes_max: usize,
 ) -> Result<BytesList, Status>
@@ -82,7 +81,7 @@ where
     C::Error: Into<StdError>,
     S: Stream<Item = Result<BytesList, Status>> + Send + Unpin + 'static,
 {
-    let mut responses = call(channel, method.path(), requests, message_bytes_max).await?;
+    let mut responses = call(channel, path, requests, message_bytes_max).await?;
     let response = responses.message().await?;
     // An error can follow the response.
     responses.trailers().await?;
