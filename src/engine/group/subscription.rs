@@ -85,10 +85,14 @@ pub fn topics<'a>(state: &'a State, group: &'a Group) -> impl Iterator<Item = &'
 /// Returns a topic of a group whose topics have all moved to the same other cluster. Groups that were
 /// created since then read the local copies.
 pub fn moved_topic<'a>(state: &'a State, group: &'a Group) -> Option<&'a Topic> {
+    moved_topic_among(state.topics(), group)
+}
+
+fn moved_topic_among<'a>(all: impl Iterator<Item = &'a Topic>, group: &Group) -> Option<&'a Topic> {
     if !group.has_moved_topics {
         return None;
     }
-    let mut topics = topics(state, group);
+    let mut topics = all.filter(|topic| reads(group, topic));
     let first = topics.next().filter(|first| first.successor().is_some())?;
     topics.all(|topic| topic.successor() == first.successor()).then_some(first)
 }
@@ -98,6 +102,36 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::cluster::command::{Id, RemoteTopic, RoleState};
+
+    #[test]
+    fn a_group_moves_if_all_its_topics_have_moved_to_one_cluster() {
+        let topic = |(name, successor): (&str, Option<u64>)| {
+            let owner =
+                |low| RemoteTopic { cluster: Id { high: 0, low }, ..RemoteTopic::default() };
+            let mut topic = Topic { name: name.to_owned(), ..Topic::default() };
+            topic.role.state = successor.map(owner).map(RoleState::Moved);
+            topic
+        };
+        let all =
+            [("east1", Some(1)), ("east2", Some(1)), ("here", None), ("west", Some(2))].map(topic);
+        // The topics of the group, whether it is older than their move, and the result.
+        for (topics, has_moved_topics, expected) in [
+            ("east*", true, Some("east1")),
+            ("west", true, Some("west")),
+            ("east*", false, None),
+            ("missing", true, None),
+            ("here", true, None),
+            ("east1 here", true, None),
+            ("here west", true, None),
+            ("east1 west", true, None),
+        ] {
+            let topics = topics.split(' ').map(str::to_owned).collect();
+            let group = Group { topics, has_moved_topics, ..Group::default() };
+            let moved = moved_topic_among(all.iter(), &group).map(|topic| topic.name.as_str());
+            assert_eq!(moved, expected, "{:?}", group.topics);
+        }
+    }
 
     /// Reference implementation of [`matches`].
     fn matches_reference(pattern: &[u8], name: &[u8]) -> bool {
