@@ -7,4 +7,5 @@ mod config;
 mod corpus;
 mod deploy;
 mod docs;
+mod fields;
 mod tidy;

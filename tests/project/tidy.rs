@@ -64,11 +64,11 @@ const FILE_LINES_MAX: usize = 900;
 const OPENERS: [&str; 8] = ["What", "Who", "Whoever", "Whether", "How", "Where", "Those", "Says"];
 const PERSONS: [&str; 6] = ["whoever", "nobody", "somebody", "anybody", "everybody", "the one who"];
 
-struct Source {
+pub(crate) struct Source {
     /// Path below `src`.
-    path: String,
+    pub path: String,
     /// The lines before the unit tests.
-    code: Vec<String>,
+    pub code: Vec<String>,
 }
 
 impl Source {
@@ -87,7 +87,7 @@ impl Source {
     }
 }
 
-fn sources() -> Vec<Source> {
+pub(crate) fn sources() -> Vec<Source> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
     let mut folders = vec![root.clone()];
     let mut sources = Vec::new();

@@ -6,12 +6,16 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use crc32fast::Hasher;
+use quipu::batch::Codec;
+use quipu::batch::compact::PlacedBatch;
 use quipu::cluster::Metadata;
 use quipu::raft::{Membership, create_replica};
 use quipu::storage::fs::os::OsFs;
-use quipu::storage::{Change, Config, DataDir, Entry, Kind, Origin, RecordKind};
+use quipu::storage::{Change, Compacted, Config, DataDir, Entry, Kind, Origin, RecordKind};
 use quipu::types::{LogId, NodeId, ReplicaId};
 use uuid::Uuid;
+
+use crate::support::append;
 
 const PAGE: &str = include_str!("../../src/docs/storage-format.md");
 const LOG: LogId = LogId(Uuid::from_u128(7));
@@ -121,6 +125,49 @@ fn the_page_describes_the_files_of_a_replica() {
     assert_eq!(index[40..48], 2_u64.to_le_bytes(), "the index of the entry");
     assert_eq!(index[64..], (at as u64).to_le_bytes(), "the position of the entry");
     check_journal(root.path(), id, (synced, sequence));
+}
+
+#[test]
+fn the_page_describes_a_compacted_file() {
+    let root = tempfile::tempdir().unwrap();
+    let dir = DataDir::open(Arc::new(OsFs::new()), root.path(), Config::tiny()).unwrap();
+    let members = Membership::of_voters([ReplicaId::new(NodeId(1), 1)]);
+    let mut log = create_replica::<Metadata>(&dir, LOG, Some(&members)).unwrap();
+    append(&mut log, 20, 100).unwrap();
+    log.sync().unwrap();
+    let payload = Bytes::from_static(b"payload");
+    let batch = PlacedBatch {
+        base_offset: 3,
+        offset_count: 2,
+        leader_epoch: 1,
+        append_time_ms: TIME_MS,
+        codec: Codec::None,
+        payload_crc: crc32fast::hash(&payload),
+        payload,
+    };
+    let reader = log.reader();
+    let mut writer = reader.write_compacted(0).unwrap();
+    writer.append(Entry::of_compacted(0, batch)).unwrap();
+    let state = Compacted { compared_before: 12, replaced_before: 15, first_deletion: 4 };
+    assert!(writer.finish(9, state).unwrap());
+
+    let files = fs::read_dir(root.path().join("logs").join(LOG.to_string())).unwrap();
+    let is_compacted = |name: &str| name.starts_with("compacted-") && name.ends_with(".seg");
+    let file =
+        files.map(Result::unwrap).find(|file| is_compacted(&file.file_name().to_string_lossy()));
+    let bytes = fs::read(file.unwrap().path()).unwrap();
+    for extent in [&bytes[4608..], &bytes[5120..]] {
+        let of_extent = [
+            Some(9),
+            Some(1),
+            Some(TIME_MS as u128),
+            Some(12),
+            Some(15),
+            Some(4),
+            checksum(0, &[&extent[..48]]),
+        ];
+        assert_eq!(compare("Compacted file", extent, &of_extent), 52);
+    }
 }
 
 fn check_segment(bytes: &[u8], id: Option<u128>, members: &Membership) {
