@@ -222,12 +222,12 @@ fn print_change(
 ) -> anyhow::Result<()> {
     let selected = count(records, "record");
     let gone = deleted.unwrap_or(0);
-    let mut text = match dry_run {
-        true => format!("dry run: {selected} selected"),
-        false if records == 0 && gone == 0 => {
-            format!("no record was selected: see `quipu dlq list {}`", filter.group)
-        }
-        false => format!("{verb} {selected}"),
+    let mut text = if dry_run {
+        format!("dry run: {selected} selected")
+    } else if records == 0 && gone == 0 {
+        format!("no record was selected: see `quipu dlq list {}`", filter.group)
+    } else {
+        format!("{verb} {selected}")
     };
     if gone > 0 {
         text += &format!("; {} gone, deleted by retention", count(gone, "record"));

@@ -97,10 +97,12 @@ async fn send_heartbeat(context: &Context, to: NodeId, mut now: watch::Receiver<
         ticks.tick().await;
         let reports = now.borrow_and_update().clone();
         let is_full = all_at.is_none_or(|at| at.elapsed() >= FULL_HEARTBEAT_INTERVAL);
-        let changed = match is_full {
-            true => changes(&reports, &Reports::default()),
-            false if Arc::ptr_eq(&reports, &sent) => Vec::new(),
-            false => changes(&reports, &sent),
+        let changed = if is_full {
+            changes(&reports, &Reports::default())
+        } else if Arc::ptr_eq(&reports, &sent) {
+            Vec::new()
+        } else {
+            changes(&reports, &sent)
         };
         if changed.is_empty() && Instant::now() < due && !is_full {
             sent = reports;

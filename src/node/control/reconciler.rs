@@ -107,9 +107,12 @@ pub(crate) async fn reconcile(
             readiness.finish_start();
         }
         // Most commands are about groups.
-        let is_news = |now: &Arc<State>| match is_current && is_whole {
-            true => !now.has_same_replicas(&state),
-            false => now.applied_index() != state.applied_index(),
+        let is_news = |now: &Arc<State>| {
+            if is_current && is_whole {
+                !now.has_same_replicas(&state)
+            } else {
+                now.applied_index() != state.applied_index()
+            }
         };
         let update = async {
             tokio::select! {

@@ -146,16 +146,14 @@ pub(crate) async fn alter(
     check_patterns(&request.topics, &request.excluded_topics)?;
     let name = request.name.clone();
     let access = checked_access(request.access.take())?;
-    let other = match request.servers.is_empty() && access.is_none() {
-        true => None,
-        false => {
-            context.refresh().await;
-            let known = find(&*context.local_state()?, &name)?;
-            let servers =
-                if request.servers.is_empty() { &known.servers } else { &request.servers };
-            let origin = Origin::describe(servers, access.as_ref().or(known.access.as_ref()));
-            Some(other_cluster(context, &origin.await?)?)
-        }
+    let other = if request.servers.is_empty() && access.is_none() {
+        None
+    } else {
+        context.refresh().await;
+        let known = find(&*context.local_state()?, &name)?;
+        let servers = if request.servers.is_empty() { &known.servers } else { &request.servers };
+        let origin = Origin::describe(servers, access.as_ref().or(known.access.as_ref()));
+        Some(other_cluster(context, &origin.await?)?)
     };
     let link = change(context, &name, |link| {
         apply(&request, other, link)?;
@@ -332,10 +330,10 @@ fn check_patterns(topics: &[String], excluded_topics: &[String]) -> Result<(), E
 /// Checks that different topics get different names.
 fn check_rename(rename: &str) -> Result<(), Error> {
     let is_valid = rename.matches('*').count() == 1 && rename != "*";
-    match rename.is_empty() || (is_valid && convert::check_name(&rename.replace('*', "x")).is_ok())
-    {
-        true => Ok(()),
-        false => Err(Error::field("rename", "a name with one `*` for the topic, like east.*")),
+    if rename.is_empty() || (is_valid && convert::check_name(&rename.replace('*', "x")).is_ok()) {
+        Ok(())
+    } else {
+        Err(Error::field("rename", "a name with one `*` for the topic, like east.*"))
     }
 }
 

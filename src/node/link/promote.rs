@@ -301,12 +301,12 @@ fn selected<'a>(state: &'a State, link: &Link, names: &[String]) -> Result<Vec<&
     }
     let found = names.iter().map(|name| {
         let topic = state.topic_named(name).ok_or_else(|| Error::UnknownTopic(name.clone()))?;
-        match topic.accepts_records() {
-            true => Err(Error::Precondition(format!("this cluster already owns {name}"))),
-            false if is_copied(&topic) => Ok(topic),
-            false => {
-                Err(Error::Precondition(format!("the link {} does not copy {name}", link.name)))
-            }
+        if topic.accepts_records() {
+            Err(Error::Precondition(format!("this cluster already owns {name}")))
+        } else if is_copied(&topic) {
+            Ok(topic)
+        } else {
+            Err(Error::Precondition(format!("the link {} does not copy {name}", link.name)))
         }
     });
     found.collect()

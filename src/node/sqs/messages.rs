@@ -226,10 +226,10 @@ async fn produce(
         message_id,
         ..api::ProduceRequest::default()
     };
-    let requests: Vec<_> = match records.iter().all(|(id, _)| id.is_empty()) {
-        true if records.is_empty() => Vec::new(),
-        true => vec![request(String::new(), records.into_iter().map(|(_, r)| r).collect())],
-        false => records.into_iter().map(|(id, record)| request(id, vec![record])).collect(),
+    let requests: Vec<_> = if !records.is_empty() && records.iter().all(|(id, _)| id.is_empty()) {
+        vec![request(String::new(), records.into_iter().map(|(_, r)| r).collect())]
+    } else {
+        records.into_iter().map(|(id, record)| request(id, vec![record])).collect()
     };
     let mut stored = Vec::new();
     for request in requests {

@@ -45,9 +45,10 @@ pub(crate) async fn finalize(
 pub(crate) async fn confirm_level(context: &Context, level: Level) -> Result<(), Error> {
     let state = context.node().state();
     for node in state.nodes() {
-        let supported = match node.node_id() == context.node().id() {
-            true => Ok(Level::NEWEST),
-            false => supported_level(context.channels(), node).await,
+        let supported = if node.node_id() == context.node().id() {
+            Ok(Level::NEWEST)
+        } else {
+            supported_level(context.channels(), node).await
         };
         let Ok(supported) = supported else {
             return Err(Error::Precondition(format!(

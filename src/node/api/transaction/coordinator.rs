@@ -131,8 +131,7 @@ async fn confirm_end(
 
 fn command_of(end: &TransactionEnd) -> Command {
     let TransactionEnd { producer_id, producer_epoch, number, is_committed, .. } = *end;
-    let leader_ms = 0;
-    let end = EndTransaction { producer_id, producer_epoch, number, is_committed, leader_ms };
+    let end = EndTransaction { producer_id, producer_epoch, number, is_committed, leader_ms: 0 };
     Command::EndTransaction(end)
 }
 
