@@ -3,10 +3,10 @@
 use std::path::PathBuf;
 
 use crate::sim_fs::SimFs;
-use quipu::raft::{Fault, Role};
+use quipu::raft::{Fault, Input, Operation, RequestId, Role};
 use quipu::storage::Access;
 
-use crate::support::{Cluster, GROUP, Node, others};
+use crate::support::{Cluster, GROUP, Node, others, replica};
 
 const NAMES: [&[u8]; 9] = [
     b"entry-0", b"entry-1", b"entry-2", b"entry-3", b"entry-4", b"entry-5", b"entry-6", b"entry-7",
@@ -179,6 +179,38 @@ fn replicas_with_different_corruption_repair_each_other() {
     for node in cluster.nodes.values() {
         assert!(reads_all(node), "node {} still has corrupt entries", node.id);
     }
+}
+
+/// The group has replaced all other replicas while this one was down.
+#[test]
+fn a_log_is_repaired_by_replicas_that_it_does_not_know() {
+    let mut cluster = filled();
+    let fs = cluster.nodes.remove(&1).unwrap().fs;
+    for (old, new) in [(2, 4), (3, 5)] {
+        let mut joining = Node::open(new, &SimFs::new(), cluster.now()).unwrap();
+        joining.create(None);
+        joining.step(cluster.now()).unwrap();
+        cluster.nodes.insert(new, joining);
+        let replace = vec![Operation::Voter(replica(new)), Operation::Remove(replica(old))];
+        for operations in [vec![Operation::Learner(replica(new))], replace] {
+            let leader = cluster.await_leader();
+            let change = Input::Change { group: GROUP, request_id: RequestId(1), operations };
+            cluster.node(leader).inputs.push(change);
+            cluster.run(5_000);
+        }
+        cluster.nodes.remove(&old);
+    }
+    assert_eq!(cluster.node(4).group().membership().voters, [1, 4, 5].map(replica));
+    // No client wakes the group.
+    cluster.run(30_000);
+
+    fs.process_crash();
+    corrupt_last(&fs, b"entry-4");
+    cluster.restart(1, &fs).unwrap();
+    assert!(cluster.node(1).shard.waiting_for_repair(GROUP).is_some());
+    cluster.run(10_000);
+    assert!(reads_all(cluster.node(1)), "the log is not repaired");
+    cluster.assert_converged();
 }
 
 #[test]

@@ -343,7 +343,10 @@ impl<M: StateMachine> Shard<M> {
         }
         let received = match self.touch(message.group) {
             Some(slot) => slot.group.receive(message),
-            None => Err(Dropped::UnknownGroup),
+            None => {
+                self.note_repair_source(&message);
+                Err(Dropped::UnknownGroup)
+            }
         };
         if let Err(reason) = received {
             *out.dropped.entry(reason).or_default() += 1;

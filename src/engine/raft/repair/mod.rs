@@ -31,6 +31,7 @@ use quipu_protocol::types::{LogId, ReplicaId};
 pub use self::disk::read_for_repair;
 use super::error::Dropped;
 use super::group::{Durability, Group};
+use super::membership::REPLICAS_MAX;
 use super::message::{MessageKind, MissingRange, PeerMessage, Priority};
 use super::outputs::{ColdRead, Outputs};
 use super::shard::Shard;
@@ -40,6 +41,8 @@ use crate::storage::{Entry, MissingEntries};
 /// Number of requests to each other replica without a result after which the corruption is reported
 /// as not repairable.
 const ROUNDS_MAX: u64 = 20;
+/// Maximum number of former and current replicas that a waiting replica asks.
+const PEERS_MAX: usize = 2 * REPLICAS_MAX;
 
 /// A disk read of entries for a replica that repairs its log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -171,6 +174,19 @@ impl<M: StateMachine> Shard<M> {
             "{group}: a replica that waits for its repair cannot run"
         );
         self.repairs.entry(group).or_default().damaged = Some(damaged);
+    }
+
+    /// Adds the sender of a Raft message to the replicas that a waiting replica asks for entries. The group may have
+    /// replaced all that it knows, and it cannot apply these changes before its repair.
+    pub(super) fn note_repair_source(&mut self, message: &PeerMessage) {
+        if let Some(RepairState { damaged: Some(damaged), .. }) =
+            self.repairs.get_mut(&message.group)
+            && damaged.replica == message.to
+            && !damaged.peers.contains(&message.from)
+            && damaged.peers.len() < PEERS_MAX
+        {
+            damaged.peers.push(message.from);
+        }
     }
 
     pub(super) fn note_missing(&mut self, now: Clock, group: LogId, gap: Option<MissingEntries>) {
