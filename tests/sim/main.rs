@@ -151,6 +151,12 @@ fn a_repair_does_not_always_begin_with_an_abandoned_history() {
     run_fixed_seed(plan::COMPACTION_SEEDS + 40_216);
 }
 
+/// A paused leader resumes with a membership that the group has changed since.
+#[test]
+fn a_former_leader_removes_no_replica() {
+    run_fixed_seed(7_886);
+}
+
 /// The compacted part ends within a batch of the segments.
 #[test]
 fn a_pass_reads_each_record_once() {

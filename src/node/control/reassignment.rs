@@ -197,18 +197,17 @@ impl ReassignmentTask {
         }
     }
 
-    /// Returns true if a majority of the voters has the membership on disk.
+    /// Returns true if a majority of the voters [`confirms`] the membership.
     async fn is_on_disks(&self, log: LogId, group: &ReplicaStats) -> bool {
-        let index = group.membership.index;
         let mut have = BTreeSet::new();
         for voter in &group.membership.voters {
             let Ok(channel) = self.context.channel(voter.node()) else { continue };
             let status = peer::inspect_replica(channel, self.node.cluster(), log).await;
-            let has_it = |status: &ReplicaStatus| {
-                let is_known = status.membership_index >= index;
-                status.replica == *voter && is_known && !status.waits_for_repair
-            };
-            if status.is_ok_and(|status| status.as_ref().is_some_and(has_it)) {
+            if status
+                .ok()
+                .flatten()
+                .is_some_and(|status| confirms(&status, *voter, group.term, group.membership.index))
+            {
                 have.insert(*voter);
             }
         }
@@ -278,6 +277,17 @@ fn is_reached(group: &ReplicaStats, target: &BTreeSet<ReplicaId>) -> bool {
     voters == *target && group.membership.learners.is_empty()
 }
 
+/// Returns true if a voter has the membership at `index` on disk, as the leader of `term` expects.
+///
+/// DURABILITY: a voter in a later term does not count. The next leader may have moved the partition to the replicas that
+/// the end of this reassignment would delete.
+fn confirms(status: &ReplicaStatus, voter: ReplicaId, term: u64, index: u64) -> bool {
+    status.replica == voter
+        && !status.waits_for_repair
+        && status.term <= term
+        && status.membership_index >= index
+}
+
 /// Returns the next change towards `target`. `None` if an earlier change has to finish first.
 fn next_operations(
     group: &ReplicaStats,
@@ -328,4 +338,34 @@ pub(crate) fn may_lead(node: &Node, id: NodeId) -> bool {
     };
     let is_full = slots.is_some_and(|slots| slots.limited_by == Resource::DiskSpace);
     is_active && is_alive && !has_wrong_clock && !is_full && !node.is_disk_hanging(id)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_voters_that_know_no_later_leader_confirm_a_membership() {
+        let voter = ReplicaId::new(NodeId(2), 1);
+        let current = ReplicaStatus {
+            replica: voter,
+            term: 3,
+            membership_index: 10,
+            high_watermark: 0,
+            log_start: 0,
+            compacted_before: 0,
+            waits_for_repair: false,
+        };
+        for (status, expected) in [
+            (current, true),
+            (ReplicaStatus { term: 2, ..current }, true),
+            (ReplicaStatus { term: 4, ..current }, false),
+            (ReplicaStatus { term: 4, membership_index: 14, ..current }, false),
+            (ReplicaStatus { membership_index: 9, ..current }, false),
+            (ReplicaStatus { replica: ReplicaId::new(NodeId(2), 2), ..current }, false),
+            (ReplicaStatus { waits_for_repair: true, ..current }, false),
+        ] {
+            assert_eq!(confirms(&status, voter, 3, 10), expected, "{status:?}");
+        }
+    }
 }

@@ -71,6 +71,8 @@ pub struct NodeIdentity {
 pub struct ReplicaStatus {
     /// The replica's id.
     pub replica: ReplicaId,
+    /// Its current term.
+    pub term: u64,
     /// Index of the membership that is stored on its disk.
     pub membership_index: u64,
     /// First offset that is not committed, as far as the replica knows.
@@ -269,6 +271,7 @@ pub async fn inspect_replica(
     let found = call(channel, request, CALL_TIMEOUT).await?;
     Ok(found.exists.then_some(ReplicaStatus {
         replica: ReplicaId(found.replica),
+        term: found.term,
         membership_index: found.membership_index,
         high_watermark: found.high_watermark,
         log_start: found.log_start_offset,

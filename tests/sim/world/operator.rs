@@ -39,7 +39,9 @@ impl World {
     fn operate_on(&mut self, group: LogId) {
         let Some(leader) = self.leader_of(group) else { return };
         let running = self.nodes[&leader].running.as_ref().unwrap();
-        let membership = running.shard.group(group).unwrap().membership().clone();
+        let leading = running.shard.group(group).unwrap();
+        let term = leading.term();
+        let membership = leading.membership().clone();
         let desired = self.desired[&group].clone();
         if membership.is_joint() {
             return;
@@ -47,7 +49,9 @@ impl World {
         for replica in &desired {
             self.create_replica(group, *replica);
         }
-        self.remove_unknown(group, &membership);
+        if self.is_on_disk(group, &membership, term) {
+            self.remove_unknown(group, &membership);
+        }
         let Some(operations) = self.next_operations(group, &membership) else { return };
         self.tally.add("membership-step", 1);
         let running = self.nodes.get_mut(&leader).unwrap().running.as_mut().unwrap();
@@ -125,8 +129,8 @@ impl World {
     }
 
     /// Returns whether a majority of the voters has the membership on disk. Before that, removed
-    /// replicas may still be needed to commit it.
-    fn is_on_disk(&self, group: LogId, membership: &Membership) -> bool {
+    /// replicas may still be needed to commit it. Voters of a later term do not count, as in the server.
+    fn is_on_disk(&self, group: LogId, membership: &Membership, term: u64) -> bool {
         membership.is_quorum(|voter| {
             let running = self.nodes[&voter.node()].running.as_ref();
             running.is_some_and(|running| {
@@ -134,16 +138,17 @@ impl World {
                 let value = journal.get(group, RecordKind::Membership);
                 let found = value.and_then(|value| Membership::decode(&value));
                 let has_it = found.is_some_and(|found| found.index >= membership.index);
-                (has_it || membership.index == 0) && !journal.needs_sync()
+                let follows = running
+                    .shard
+                    .group(group)
+                    .is_some_and(|found| found.replica() == voter && found.term() <= term);
+                follows && (has_it || membership.index == 0) && !journal.needs_sync()
             })
         })
     }
 
     /// Removes replicas that are not part of the committed membership.
     fn remove_unknown(&mut self, group: LogId, membership: &Membership) {
-        if !self.is_on_disk(group, membership) {
-            return;
-        }
         for id in self.nodes.keys().copied().collect::<Vec<_>>() {
             let node = self.nodes.get_mut(&id).expect("the node exists");
             let Some(replica) = node.replicas.get(&group).copied() else { continue };

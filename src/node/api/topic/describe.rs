@@ -110,6 +110,7 @@ async fn status_of(context: &Context, log: LogId) -> Option<ReplicaStatus> {
             let replica = context.node().registry().replica(log)?;
             Some(ReplicaStatus {
                 replica,
+                term: status.term,
                 membership_index: 0,
                 high_watermark,
                 log_start,
