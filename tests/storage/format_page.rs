@@ -11,7 +11,7 @@ use quipu::batch::compact::PlacedBatch;
 use quipu::cluster::Metadata;
 use quipu::raft::{Membership, create_replica};
 use quipu::storage::fs::os::OsFs;
-use quipu::storage::{Change, Compacted, Config, DataDir, Entry, Kind, Origin, RecordKind};
+use quipu::storage::{Change, Compacted, Config, DataDir, Entry, Kind, Log, Origin, RecordKind};
 use quipu::types::{LogId, NodeId, ReplicaId};
 use uuid::Uuid;
 
@@ -59,12 +59,17 @@ fn checksum(seed: u32, parts: &[&[u8]]) -> Option<u128> {
     Some(hasher.finalize().into())
 }
 
+fn new_replica(root: &Path) -> (DataDir, Log, Membership) {
+    let dir = DataDir::open(Arc::new(OsFs::new()), root, Config::tiny()).unwrap();
+    let members = Membership::of_voters([ReplicaId::new(NodeId(1), 1)]);
+    let log = create_replica::<Metadata>(&dir, LOG, Some(&members)).unwrap();
+    (dir, log, members)
+}
+
 #[test]
 fn the_page_describes_the_files_of_a_replica() {
     let root = tempfile::tempdir().unwrap();
-    let dir = DataDir::open(Arc::new(OsFs::new()), root.path(), Config::tiny()).unwrap();
-    let members = Membership::of_voters([ReplicaId::new(NodeId(1), 1)]);
-    let mut log = create_replica::<Metadata>(&dir, LOG, Some(&members)).unwrap();
+    let (dir, mut log, members) = new_replica(root.path());
     let first = log.tip();
     let payload = Bytes::from_static(b"payload");
     let mut entry = Entry::new(Kind::Records, 2, 3, payload.clone(), crc32fast::hash(&payload));
@@ -130,9 +135,7 @@ fn the_page_describes_the_files_of_a_replica() {
 #[test]
 fn the_page_describes_a_compacted_file() {
     let root = tempfile::tempdir().unwrap();
-    let dir = DataDir::open(Arc::new(OsFs::new()), root.path(), Config::tiny()).unwrap();
-    let members = Membership::of_voters([ReplicaId::new(NodeId(1), 1)]);
-    let mut log = create_replica::<Metadata>(&dir, LOG, Some(&members)).unwrap();
+    let (_dir, mut log, _) = new_replica(root.path());
     append(&mut log, 20, 100).unwrap();
     log.sync().unwrap();
     let payload = Bytes::from_static(b"payload");
