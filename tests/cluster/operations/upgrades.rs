@@ -4,13 +4,20 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use quipu::proto::v1::InitProducerRequest;
+use quipu::proto::v1::log_service_client::LogServiceClient;
+use tonic::transport::Endpoint;
+
 use super::load::Load;
-use super::nodes::Cluster;
+use super::nodes::{Cluster, TOPIC};
 use crate::processes::{Addresses, Node, TEST_SETTINGS, command};
 use crate::support::wait_for;
 
 const THIS: &str = env!("CARGO_BIN_EXE_quipu");
 const NEXT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/target/next/quipu");
+/// The additions of the next version. A node writes a line when it applies, receives or reads one.
+const ADDITIONS: [&str; 4] = ["command", "field", "journal value", "message"];
+const PARTITIONS: u32 = 3;
 
 /// Restarts a node with another version.
 async fn replace(cluster: &mut Cluster, load: &mut Load, id: u64, program: &str) {
@@ -19,6 +26,23 @@ async fn replace(cluster: &mut Cluster, load: &mut Load, id: u64, program: &str)
     cluster.node(id).start();
     cluster.wait_until_healthy().await;
     load.progress(20).await;
+    register_producer(cluster).await;
+}
+
+/// Registers a producer with each partition. That command has the new field.
+async fn register_producer(cluster: &mut Cluster) {
+    let address = format!("http://{}", cluster.node(1).addresses.clients);
+    let mut log = LogServiceClient::new(Endpoint::from_shared(address).unwrap().connect_lazy());
+    for partition in 0..PARTITIONS {
+        let request =
+            InitProducerRequest { topic: TOPIC.to_owned(), partition, ..Default::default() };
+        wait_for("a producer id", async || log.init_producer(request.clone()).await.ok()).await;
+    }
+}
+
+fn used_additions(cluster: &Cluster) -> Vec<&'static str> {
+    let logs: String = cluster.iter().map(Node::log).collect();
+    ADDITIONS.into_iter().filter(|name| logs.contains(&format!("using the next {name}"))).collect()
 }
 
 /// Waits until the metadata has the earlier version for exactly these nodes. A node registers its version after its start.
@@ -62,7 +86,7 @@ fn contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 #[ignore = "needs the next version: `bash tests/next/run`"]
 async fn an_upgrade_can_be_taken_back_until_it_is_finalized() {
     let mut cluster = Cluster::start(3).await;
-    cluster.create_topic(3, 3).await;
+    cluster.create_topic(PARTITIONS, 3).await;
     let client = cluster.client();
     let mut load = Load::start(&client).await;
     for program in [NEXT, THIS, NEXT, THIS, NEXT] {
@@ -91,12 +115,14 @@ async fn an_upgrade_can_be_taken_back_until_it_is_finalized() {
         fs::read_to_string(node.data_dir.join("format.toml")).unwrap()
     };
     assert!((1..=3).all(|id| level(&cluster, id) == "quipu_format = 1\n"));
+    assert_eq!(used_additions(&cluster), [""; 0]);
     cluster.run(&["cluster", "finalize"]);
     wait_for("all nodes to use the next level", async || {
         (1..=3).all(|id| level(&cluster, id) == "quipu_format = 2\n").then_some(())
     })
     .await;
     load.progress(100).await;
+    register_producer(&mut cluster).await;
 
     let node = cluster.node(2);
     node.terminate().unwrap();
@@ -119,6 +145,13 @@ async fn an_upgrade_can_be_taken_back_until_it_is_finalized() {
     load.stop().await.expect_all(&client).await;
     wait_for("all replicas to be healthy", async || {
         (cluster.seen_by(1).await?.under_replicated_partitions == 0).then_some(())
+    })
+    .await;
+    // A node reads the journal at its start, and the idle logs have the longer value.
+    cluster.node(3).terminate().unwrap();
+    cluster.node(3).start();
+    wait_for("the use of all additions", async || {
+        (used_additions(&cluster) == ADDITIONS).then_some(())
     })
     .await;
     let data = &cluster.node(1).data_dir;
