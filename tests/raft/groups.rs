@@ -4,8 +4,8 @@ use crate::sim_fs::SimFs;
 use bytes::Bytes;
 use quipu::partition::{Replica, Response};
 use quipu::raft::{
-    Clock, Disk, Durability, Effects, Group, Input, Membership, MessageKind, Outputs, PeerMessage,
-    Priority, RequestId, Shard, SnapshotBase, Start, TermStart, WriteBatch, WriteOp,
+    Clock, Disk, Durability, Effects, Group, Input, Membership, MessageKind, Operation, Outputs,
+    PeerMessage, Priority, RequestId, Shard, SnapshotBase, Start, TermStart, WriteBatch, WriteOp,
 };
 use quipu::storage::{Entry, Kind, Tip};
 use quipu::types::ReplicaId;
@@ -294,4 +294,22 @@ fn a_leader_completes_its_requests_before_it_transfers_the_leadership() {
     let response = cluster.node(leader).responses.get(&RequestId(1)).cloned();
     assert!(matches!(response, Some(Response::Appended { .. })), "{response:?}");
     assert_eq!(cluster.leader(), Some(successor));
+}
+
+#[test]
+fn a_leader_reports_a_change_of_the_membership_until_it_is_applied() {
+    let mut cluster = Cluster::new(3);
+    let leader = cluster.await_leader();
+    cluster.put(b"a");
+    assert!(!cluster.node(leader).group().inspect().is_changing);
+    let operations = vec![Operation::Remove(replica(others(leader)[0]))];
+    let now = cluster.now();
+    let node = cluster.node(leader);
+    node.inputs.push(Input::Change { group: GROUP, request_id: RequestId(1), operations });
+    node.step(now).unwrap();
+    let proposed = node.group().inspect();
+    assert_eq!((proposed.membership.voters.len(), proposed.is_changing), (3, true));
+    cluster.run(5_000);
+    let applied = cluster.node(leader).group().inspect();
+    assert_eq!((applied.membership.voters.len(), applied.is_changing), (2, false));
 }

@@ -267,22 +267,19 @@ pub struct DeleteTopic {
     pub id: Id,
 }
 
-/// Starts a reassignment of a partition's replicas to other nodes.
+/// Starts a reassignment of a partition's replicas to other nodes. It replaces the current reassignment.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct MovePartition {
     #[prost(message, required, tag = "1")]
     pub id: Id,
     #[prost(uint32, tag = "2")]
     pub partition: u32,
-    /// Current replicas, as known by the caller.
-    #[prost(uint64, repeated, tag = "3")]
-    pub replicas: Vec<u64>,
+    /// The [`Partition::epoch`] that the caller knows.
+    #[prost(uint64, tag = "3")]
+    pub partition_epoch: u64,
     /// The new nodes, the preferred leader first.
     #[prost(uint64, repeated, tag = "4")]
     pub nodes: Vec<u64>,
-    /// Replicas after the current reassignment, which this one replaces. As known by the caller.
-    #[prost(uint64, repeated, tag = "5")]
-    pub target_replicas: Vec<u64>,
 }
 
 /// Replaces a lost replica by a new one on the same node.
@@ -297,15 +294,15 @@ pub struct ReplaceReplica {
 }
 
 /// Completes the reassignment of a partition.
-#[derive(Clone, PartialEq, Eq, Message)]
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct CompleteReassignment {
     #[prost(message, required, tag = "1")]
     pub id: Id,
     #[prost(uint32, tag = "2")]
     pub partition: u32,
-    /// Replicas of the reassignment.
-    #[prost(uint64, repeated, tag = "3")]
-    pub target_replicas: Vec<u64>,
+    /// The [`Partition::epoch`] whose target the Raft group has reached.
+    #[prost(uint64, tag = "3")]
+    pub partition_epoch: u64,
 }
 
 /// Recovers a partition that lost its majority from the copy of its log on one node.
@@ -315,9 +312,9 @@ pub struct RecoverPartition {
     pub id: Id,
     #[prost(uint32, tag = "2")]
     pub partition: u32,
-    /// All replicas known by the caller, including those of an unfinished reassignment.
-    #[prost(uint64, repeated, tag = "3")]
-    pub replicas: Vec<u64>,
+    /// The [`Partition::epoch`] that the caller knows.
+    #[prost(uint64, tag = "3")]
+    pub partition_epoch: u64,
     /// Nodes of the new replicas. The first one has the copy.
     #[prost(uint64, repeated, tag = "4")]
     pub nodes: Vec<u64>,

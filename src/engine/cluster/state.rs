@@ -584,14 +584,24 @@ impl State {
         found.ok_or(Rejection::UnknownPartition(partition.into()))
     }
 
+    /// Returns a partition if it has not changed since the caller has seen it in `epoch`.
+    ///
+    /// DURABILITY: equal replicas do not prove that. The target may have changed and returned, and the group may still have
+    /// the voters of the other target.
+    fn unchanged_partition(
+        &mut self,
+        id: Id,
+        partition: u32,
+        epoch: u64,
+    ) -> Result<&mut Partition, Rejection> {
+        let found = self.partition_mut(id, partition)?;
+        if found.epoch == epoch { Ok(found) } else { Err(Rejection::Stale) }
+    }
+
     fn move_partition(&mut self, r#move: &MovePartition) -> Result<CommandResult, Rejection> {
         self.check_nodes(&r#move.nodes)?;
-        let partition = self.partition_mut(r#move.id, r#move.partition)?.clone();
-        let is_known = partition.replicas == r#move.replicas
-            && partition.target_replicas == r#move.target_replicas;
-        if !is_known {
-            return Err(Rejection::Stale);
-        }
+        let partition =
+            self.unchanged_partition(r#move.id, r#move.partition, r#move.partition_epoch)?.clone();
         let kept = |node: &u64| partition.replica_on(NodeId(*node)).map(|replica| replica.0);
         let target: Vec<u64> = r#move
             .nodes
@@ -602,9 +612,9 @@ impl State {
         let is_moving = !found.target_replicas.is_empty();
         // DURABILITY: replicas of the former target may vote already. Their nodes keep them until the group
         // has removed them.
-        found.replicas = partition.all_replicas().map(|replica| replica.0).collect();
-        let is_there = !is_moving && target == found.replicas;
-        found.target_replicas = if is_there { Vec::new() } else { target };
+        let replicas: Vec<u64> = partition.all_replicas().map(|replica| replica.0).collect();
+        let is_there = !is_moving && target == replicas;
+        found.assign(replicas, if is_there { Vec::new() } else { target });
         Ok(0)
     }
 
@@ -620,12 +630,9 @@ impl State {
     }
 
     fn finish_move(&mut self, finish: &CompleteReassignment) -> Result<CommandResult, Rejection> {
-        let partition = self.partition_mut(finish.id, finish.partition)?;
-        if partition.target_replicas != finish.target_replicas || finish.target_replicas.is_empty()
-        {
-            return Err(Rejection::Stale);
-        }
-        partition.replicas = std::mem::take(&mut partition.target_replicas);
+        let partition =
+            self.unchanged_partition(finish.id, finish.partition, finish.partition_epoch)?;
+        partition.assign(partition.desired_replicas().to_vec(), Vec::new());
         Ok(0)
     }
 
@@ -635,10 +642,7 @@ impl State {
         recover: &RecoverPartition,
     ) -> Result<CommandResult, Rejection> {
         self.check_nodes(&recover.nodes)?;
-        let known = self.partition_mut(recover.id, recover.partition)?.all_replicas();
-        if !known.map(|replica| replica.0).eq(recover.replicas.iter().copied()) {
-            return Err(Rejection::Stale);
-        }
+        self.unchanged_partition(recover.id, recover.partition, recover.partition_epoch)?;
         // DURABILITY: nodes that had replicas get new ids, too. Their replicas may have
         // acknowledged entries that the copy lacks, and voted in terms that it does not know.
         let target: Vec<u64> = recover.nodes.iter().map(|node| self.new_replica(*node)).collect();
@@ -646,8 +650,7 @@ impl State {
         let RecoverPartition { leader_epoch, log_end_offset, .. } = *recover;
         let partition = self.partition_mut(recover.id, recover.partition)?;
         partition.recovery = Some(Recovery { replica, leader_epoch, log_end_offset });
-        partition.replicas = vec![replica];
-        partition.target_replicas = if target.len() > 1 { target } else { Vec::new() };
+        partition.assign(vec![replica], if target.len() > 1 { target } else { Vec::new() });
         Ok(replica)
     }
 
@@ -720,10 +723,7 @@ fn retarget(partition: &mut Partition, node: NodeId, new: ReplicaId) {
         .desired_replicas()
         .iter()
         .map(|id| if ReplicaId(*id).node() == node { new.0 } else { *id });
-    partition.target_replicas = replaced.collect();
-    if partition.target_replicas == partition.replicas {
-        partition.target_replicas.clear();
-    }
+    partition.assign(partition.replicas.clone(), replaced.collect());
 }
 
 pub(super) fn unknown(id: Id) -> Rejection {

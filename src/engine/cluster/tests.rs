@@ -209,41 +209,38 @@ fn invalid_placements_are_rejected() {
     assert_eq!(log.0.topic(topic_id(1)).unwrap().additions, additions);
 }
 
+/// Returns the command that moves a partition, from a caller that has the current state.
+fn move_to(log: &Log, id: Id, partition: u32, nodes: &[u64]) -> CommandKind {
+    let partition_epoch = log.topic(id).partitions[partition as usize].epoch;
+    CommandKind::MovePartition(MovePartition {
+        id,
+        partition,
+        partition_epoch,
+        nodes: nodes.to_vec(),
+    })
+}
+
+/// Returns the command that completes the current reassignment of a partition.
+fn complete(log: &Log, id: Id, partition: u32) -> CommandKind {
+    let partition_epoch = log.topic(id).partitions[partition as usize].epoch;
+    CommandKind::CompleteReassignment(CompleteReassignment { id, partition, partition_epoch })
+}
+
 #[test]
 fn a_reassignment_reaches_its_target_and_never_reuses_replica_ids() {
     let mut log = Log::of_nodes(&["", "", "", ""]);
     let id = topic_id(1);
     log.create(id, "t", &[&[1, 2, 3]]).unwrap();
     let first = log.topic(id).partitions[0].replicas.clone();
-    let to = |nodes: &[u64], replicas: &[u64]| {
-        let nodes = nodes.to_vec();
-        let replicas = replicas.to_vec();
-        let target_replicas = Vec::new();
-        CommandKind::MovePartition(MovePartition {
-            id,
-            partition: 0,
-            replicas,
-            nodes,
-            target_replicas,
-        })
-    };
-    assert_eq!(log.follow(to(&[2, 3, 4], &[1])), Err(Rejection::Stale));
-    log.follow(to(&[2, 3, 4], &first)).unwrap();
-    assert_eq!(log.follow(to(&[1], &first)), Err(Rejection::Stale), "the partition is moving");
+    let late = move_to(&log, id, 0, &[1]);
+    log.follow(move_to(&log, id, 0, &[2, 3, 4])).unwrap();
+    assert_eq!(log.follow(late), Err(Rejection::Stale), "the partition is moving");
     let target = log.topic(id).partitions[0].target_replicas.clone();
     assert_eq!(target[..2], first[1..], "remaining replicas keep their ids");
-    let finish = |target: &[u64]| {
-        CommandKind::CompleteReassignment(CompleteReassignment {
-            id,
-            partition: 0,
-            target_replicas: target.to_vec(),
-        })
-    };
-    assert_eq!(log.follow(finish(&first)), Err(Rejection::Stale));
-    log.follow(finish(&target)).unwrap();
+    log.follow(complete(&log, id, 0)).unwrap();
     assert_eq!(log.topic(id).partitions[0].replicas, target);
 
-    log.follow(to(&[1, 2, 3], &target)).unwrap();
+    log.follow(move_to(&log, id, 0, &[1, 2, 3])).unwrap();
     let back = log.topic(id).partitions[0].target_replicas.clone();
     assert_eq!(nodes_of(&back), [1, 2, 3]);
     assert_ne!(back[0], first[0], "the log and votes of the old replica were deleted");
@@ -260,19 +257,25 @@ fn a_reassignment_can_be_replaced_by_another_one() {
         ([1, 2, 5], vec![1, 2, 3, 4]),
         ([1, 2, 4], vec![1, 2, 3, 4, 5]),
     ] {
-        let found = log.topic(id).partitions[0].clone();
-        let r#move = MovePartition {
-            id,
-            partition: 0,
-            replicas: found.replicas,
-            nodes: nodes.to_vec(),
-            target_replicas: found.target_replicas,
-        };
-        log.follow(CommandKind::MovePartition(r#move)).unwrap();
+        log.follow(move_to(&log, id, 0, &nodes)).unwrap();
         let found = &log.topic(id).partitions[0];
         assert_eq!(nodes_of(&found.replicas), present);
         assert_eq!(nodes_of(&found.target_replicas), nodes);
     }
+}
+
+/// The group may have only the replica of the second target, which the command would delete.
+#[test]
+fn a_delayed_command_does_not_complete_a_later_reassignment_to_the_same_replicas() {
+    let mut log = Log::of_nodes(&["", ""]);
+    let id = topic_id(1);
+    log.create(id, "t", &[&[1, 2]]).unwrap();
+    log.follow(move_to(&log, id, 0, &[1])).unwrap();
+    let delayed = complete(&log, id, 0);
+    log.follow(move_to(&log, id, 0, &[2])).unwrap();
+    log.follow(move_to(&log, id, 0, &[1])).unwrap();
+    assert_eq!(log.follow(delayed), Err(Rejection::Stale));
+    assert_eq!(nodes_of(&log.topic(id).partitions[0].replicas), [1, 2]);
 }
 
 /// The group has none of the new replicas yet.
@@ -282,15 +285,7 @@ fn a_repeated_reassignment_does_not_count_as_complete() {
     let id = topic_id(1);
     log.create(id, "t", &[&[1]]).unwrap();
     for _ in 0..3 {
-        let found = log.topic(id).partitions[0].clone();
-        let r#move = MovePartition {
-            id,
-            partition: 0,
-            replicas: found.replicas,
-            nodes: vec![1, 2, 3],
-            target_replicas: found.target_replicas,
-        };
-        log.follow(CommandKind::MovePartition(r#move)).unwrap();
+        log.follow(move_to(&log, id, 0, &[1, 2, 3])).unwrap();
         assert_eq!(nodes_of(&log.topic(id).partitions[0].target_replicas), [1, 2, 3]);
     }
 }
@@ -469,23 +464,23 @@ fn a_recovered_partition_starts_with_one_new_replica() {
     let id = topic_id(1);
     log.create(id, "t", &[&[1, 2, 3]]).unwrap();
     let before = log.topic(id).partitions[0].clone();
-    let recover = |replicas: &[u64], nodes: &[u64]| {
+    let recover = |partition_epoch, nodes: &[u64]| {
         CommandKind::RecoverPartition(RecoverPartition {
             id,
             partition: 0,
-            replicas: replicas.to_vec(),
+            partition_epoch,
             nodes: nodes.to_vec(),
             leader_epoch: 7,
             log_end_offset: 100,
         })
     };
     let all = &before.replicas;
-    assert_eq!(log.follow(recover(&all[1..], &[2])), Err(Rejection::Stale));
-    assert_eq!(log.follow(recover(all, &[9])), Err(Rejection::UnknownNode(9)));
-    assert!(matches!(log.follow(recover(all, &[])), Err(Rejection::Invalid(_))));
+    assert_eq!(log.follow(recover(1, &[2])), Err(Rejection::Stale));
+    assert_eq!(log.follow(recover(0, &[9])), Err(Rejection::UnknownNode(9)));
+    assert!(matches!(log.follow(recover(0, &[])), Err(Rejection::Invalid(_))));
     assert_eq!(log.topic(id).partitions[0], before, "a rejected command changes nothing");
 
-    let replica = log.follow(recover(all, &[2, 3, 4])).unwrap();
+    let replica = log.follow(recover(0, &[2, 3, 4])).unwrap();
     let after = log.topic(id).partitions[0].clone();
     assert_eq!(
         (&after.replicas[..], nodes_of(&after.target_replicas)),
@@ -501,7 +496,7 @@ fn a_recovered_partition_starts_with_one_new_replica() {
     );
     assert!(all.iter().all(|id| after.is_left_out(ReplicaId(*id))));
     assert!(after.target_replicas.iter().all(|id| !after.is_left_out(ReplicaId(*id))));
-    assert_eq!(log.follow(recover(all, &[2])), Err(Rejection::Stale), "it is only done once");
+    assert_eq!(log.follow(recover(0, &[2])), Err(Rejection::Stale), "it is only done once");
     assert_eq!(State::from_checkpoint(&log.0.checkpoint()).unwrap(), log.0);
 }
 

@@ -47,6 +47,9 @@ pub struct Partition {
     /// The last recovery after the loss of a majority, if any.
     #[prost(message, optional, tag = "4")]
     pub recovery: Option<Recovery>,
+    /// Number of changes of the replicas and their target.
+    #[prost(uint64, tag = "5")]
+    pub epoch: u64,
 }
 
 /// Recovery of a partition from the copy of its log on one node, without its former replicas.
@@ -64,6 +67,13 @@ pub struct Recovery {
 }
 
 impl Partition {
+    /// Sets the replicas and their target. A change begins a new epoch.
+    pub(super) fn assign(&mut self, replicas: Vec<u64>, target: Vec<u64>) {
+        self.epoch += u64::from(replicas != self.replicas || target != self.target_replicas);
+        self.replicas = replicas;
+        self.target_replicas = target;
+    }
+
     /// Returns all current and future replicas.
     pub fn all_replicas(&self) -> impl Iterator<Item = ReplicaId> {
         let is_new = |id: &&u64| !self.replicas.contains(id);

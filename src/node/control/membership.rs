@@ -222,12 +222,6 @@ fn next_move(state: &State, slots: &Slots, node: u64) -> Option<CommandKind> {
 }
 
 fn move_of(topic: &Topic, partition: u32, nodes: Vec<u64>) -> CommandKind {
-    let found = &topic.partitions[partition as usize];
-    CommandKind::MovePartition(MovePartition {
-        id: topic.id,
-        partition,
-        replicas: found.replicas.clone(),
-        nodes,
-        target_replicas: found.target_replicas.clone(),
-    })
+    let partition_epoch = topic.partitions[partition as usize].epoch;
+    CommandKind::MovePartition(MovePartition { id: topic.id, partition, partition_epoch, nodes })
 }

@@ -36,12 +36,27 @@ const SILENT: Duration = Duration::from_secs(3);
 const BALANCED_AT_ONCE_MAX: usize = 32;
 const FINISH_DEADLINE: Duration = Duration::from_secs(5);
 
-/// The partitions that this node leads, each with the leader epoch and its start.
-type LeadingSince = HashMap<LogId, (u64, Instant)>;
+/// A term in which this node leads a partition.
+#[derive(Debug, Clone, Copy)]
+struct Leadership {
+    term: u64,
+    since: Instant,
+    /// True if the node has applied all metadata that was committed before the term.
+    has_metadata: bool,
+}
+
+/// The next step of a reassignment.
+#[derive(Debug, PartialEq, Eq)]
+enum Step {
+    Wait,
+    Change(Vec<Operation>),
+    Complete,
+}
 
 /// Unfinished work of a node that leads partitions.
 #[derive(Debug, Default)]
 struct Ongoing {
+    leaderships: HashMap<LogId, Leadership>,
     transfers: Transfers,
     verifications: Verifications,
 }
@@ -60,7 +75,6 @@ impl ReassignmentTask {
 
     /// Runs forever.
     pub(crate) async fn run(self) {
-        let mut leading_since = LeadingSince::new();
         let mut ongoing = Ongoing::default();
         let mut has_work = true;
         let mut seen = None;
@@ -75,44 +89,46 @@ impl ReassignmentTask {
             let state = self.node.state();
             let rate_bytes = state.rebalance().map_or(0, |rebalance| rebalance.rate_bytes);
             self.node.partition_shards().counters().copy_rate.set(rate_bytes);
-            has_work = self.step_all(&state, &mut leading_since, &mut ongoing).await;
+            has_work = self.step_all(&state, &mut ongoing).await;
         }
     }
 
     /// Moves the partitions that this node leads a step further. Returns true if some did not match the
     /// metadata.
-    async fn step_all(
-        &self,
-        state: &State,
-        leading_since: &mut LeadingSince,
-        ongoing: &mut Ongoing,
-    ) -> bool {
+    async fn step_all(&self, state: &State, ongoing: &mut Ongoing) -> bool {
         let may_keep = may_lead(&self.node, self.node.id());
         let mut has_work = false;
         let mut balanced = 0;
-        let earlier = mem::take(leading_since);
+        let mut needs_metadata = false;
+        let earlier = mem::take(&mut ongoing.leaderships);
         for handle in self.node.registry().handles() {
             let status = handle.status();
             if status.role != Role::Leader || !status.is_writable {
                 continue;
             }
             let log = status.group;
-            let since = earlier
-                .get(&log)
-                .filter(|(term, _)| *term == status.term)
-                .copied()
-                .unwrap_or((status.term, Instant::now()));
-            leading_since.insert(log, since);
+            let leadership = match earlier.get(&log) {
+                Some(known) if known.term == status.term => *known,
+                _ => Leadership { term: status.term, since: Instant::now(), has_metadata: false },
+            };
+            ongoing.leaderships.insert(log, leadership);
             if self.is_reconciled(state, log, may_keep, true) {
                 continue;
             }
             has_work = true;
-            let may_balance = since.1.elapsed() >= BALANCE_DELAY && balanced < BALANCED_AT_ONCE_MAX;
+            needs_metadata |= !leadership.has_metadata
+                && partition_of(state, log)
+                    .is_some_and(|(partition, ..)| !partition.target_replicas.is_empty());
+            let may_balance =
+                leadership.since.elapsed() >= BALANCE_DELAY && balanced < BALANCED_AT_ONCE_MAX;
             balanced += usize::from(self.step(log, may_balance, ongoing).await);
         }
         ongoing.transfers.follow_up(|log| self.node.leader_of(log), Instant::now());
         ongoing.transfers.retain(|log| self.node.replica(log).is_some());
-        ongoing.verifications.retain(|log| leading_since.contains_key(&log));
+        ongoing.verifications.retain(|log| ongoing.leaderships.contains_key(&log));
+        if needs_metadata && self.context.refresh().await {
+            ongoing.leaderships.values_mut().for_each(|leadership| leadership.has_metadata = true);
+        }
         has_work
     }
 
@@ -141,8 +157,8 @@ impl ReassignmentTask {
             let target: BTreeSet<_> =
                 partition.target_replicas.iter().copied().map(ReplicaId).collect();
             let is_alive = |id: ReplicaId| self.node.liveness().is_alive(id.node(), SILENT);
-            match next_operations(&group, &target, is_alive) {
-                Some(operations) if loses_copies(&group, &operations) => {
+            match next_step(&group, ongoing.leaderships[&log], &target, is_alive) {
+                Step::Change(operations) if loses_copies(&group, &operations) => {
                     // Only the leader knows whether a log is complete.
                     if !target.contains(&group.replica) {
                         let to = target.iter().find(|to| self.is_able(&group, **to));
@@ -155,13 +171,12 @@ impl ReassignmentTask {
                         self.change(log, operations).await;
                     }
                 }
-                Some(operations) => self.change(log, operations).await,
-                None if is_reached(&group, &target) && self.is_on_disks(log, &group).await => {
-                    let target = partition.target_replicas.clone();
-                    self.finish(CompleteReassignment { id, partition: n, target_replicas: target })
-                        .await;
+                Step::Change(operations) => self.change(log, operations).await,
+                Step::Complete if self.is_on_disks(log, &group).await => {
+                    let partition_epoch = partition.epoch;
+                    self.finish(CompleteReassignment { id, partition: n, partition_epoch }).await;
                 }
-                None => {}
+                Step::Complete | Step::Wait => {}
             }
             return false;
         }
@@ -272,11 +287,6 @@ fn preferred(partition: &Partition) -> Option<ReplicaId> {
     partition.replicas.first().copied().map(ReplicaId)
 }
 
-fn is_reached(group: &ReplicaStats, target: &BTreeSet<ReplicaId>) -> bool {
-    let voters: BTreeSet<_> = group.membership.voters.iter().copied().collect();
-    voters == *target && group.membership.learners.is_empty()
-}
-
 /// Returns true if a voter has the membership at `index` on disk, as the leader of `term` expects.
 ///
 /// DURABILITY: a voter in a later term does not count. The next leader may have moved the partition to the replicas that
@@ -288,16 +298,25 @@ fn confirms(status: &ReplicaStatus, voter: ReplicaId, term: u64, index: u64) -> 
         && status.membership_index >= index
 }
 
-/// Returns the next change towards `target`. `None` if an earlier change has to finish first.
-fn next_operations(
+/// Returns the next step of a leader towards `target`.
+fn next_step(
     group: &ReplicaStats,
+    leadership: Leadership,
     target: &BTreeSet<ReplicaId>,
     is_alive: impl Fn(ReplicaId) -> bool,
-) -> Option<Vec<Operation>> {
+) -> Step {
+    // DURABILITY: the former leader may have reached a later target than this node knows.
+    if leadership.term != group.term || !leadership.has_metadata {
+        return Step::Wait;
+    }
+    // DURABILITY: a change towards a former target may still remove replicas of this one.
+    if group.is_changing {
+        return Step::Wait;
+    }
     let membership = &group.membership;
     let voters: BTreeSet<_> = membership.voters.iter().copied().collect();
     if let Some(new) = target.iter().find(|id| !membership.contains(**id)) {
-        return Some(vec![Operation::Learner(*new)]);
+        return Step::Change(vec![Operation::Learner(*new)]);
     }
     let (ready, behind): (Vec<ReplicaId>, Vec<_>) =
         target.difference(&voters).partition(|id| group.has_caught_up(**id));
@@ -305,15 +324,16 @@ fn next_operations(
     if !behind.is_empty() {
         // DURABILITY: a recovered partition gets further copies without waiting for dead nodes.
         let grows = !ready.is_empty() && voters.is_subset(target);
-        return (grows && !behind.into_iter().any(is_alive)).then(|| come.collect());
+        let waits = !grows || behind.into_iter().any(is_alive);
+        return if waits { Step::Wait } else { Step::Change(come.collect()) };
     }
     let go = voters.difference(target).map(|id| Operation::Remove(*id));
     let operations: Vec<_> = come.chain(go).collect();
     if !operations.is_empty() {
-        return Some(operations);
+        return Step::Change(operations);
     }
     let stray = membership.learners.iter().find(|id| !target.contains(id));
-    stray.map(|id| vec![Operation::Remove(*id)])
+    stray.map_or(Step::Complete, |id| Step::Change(vec![Operation::Remove(*id)]))
 }
 
 /// Returns true if a change removes voters and adds none.
@@ -342,7 +362,73 @@ pub(crate) fn may_lead(node: &Node, id: NodeId) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use quipu_engine::raft::{Follower, Membership};
+
     use super::*;
+
+    fn on(node: u64) -> ReplicaId {
+        ReplicaId::new(NodeId(node), 1)
+    }
+
+    /// Returns the leader on node 1 in term 3. The replicas on nodes above 4 are behind.
+    fn leader(voters: &[u64], learners: &[u64]) -> ReplicaStats {
+        let follower = |node| Follower { replica: on(node), matched: 10, is_active: true };
+        ReplicaStats {
+            replica: on(1),
+            role: Role::Leader,
+            term: 3,
+            leader: Some(on(1)),
+            membership: Membership {
+                voters: voters.iter().copied().map(on).collect(),
+                learners: learners.iter().copied().map(on).collect(),
+                ..Membership::default()
+            },
+            is_changing: false,
+            persisted: 10,
+            committed: 10,
+            is_quiescent: false,
+            fault: None,
+            followers: (2..=4).map(follower).collect(),
+            successor: None,
+        }
+    }
+
+    /// Node 6 is dead.
+    fn step(group: &ReplicaStats, term: u64, has_metadata: bool, target: &[u64]) -> Step {
+        let leadership = Leadership { term, since: Instant::now(), has_metadata };
+        next_step(group, leadership, &target.iter().copied().map(on).collect(), |id| id != on(6))
+    }
+
+    #[test]
+    fn new_replicas_catch_up_before_old_ones_are_removed() {
+        use Operation::{Learner, Remove, Voter};
+        for (group, target, expected) in [
+            (leader(&[1, 2, 3], &[]), [1, 2, 4], Step::Change(vec![Learner(on(4))])),
+            (leader(&[1, 2, 3], &[4]), [1, 2, 4], Step::Change(vec![Voter(on(4)), Remove(on(3))])),
+            (leader(&[1, 2, 3], &[5]), [1, 2, 5], Step::Wait),
+            (leader(&[1, 2, 3], &[4, 6]), [1, 4, 6], Step::Wait),
+            (leader(&[1], &[4, 5]), [1, 4, 5], Step::Wait),
+            (leader(&[1], &[4, 6]), [1, 4, 6], Step::Change(vec![Voter(on(4))])),
+            (leader(&[1, 2, 3], &[4]), [1, 2, 3], Step::Change(vec![Remove(on(4))])),
+            (leader(&[1, 2, 3], &[]), [1, 2, 3], Step::Complete),
+        ] {
+            assert_eq!(step(&group, 3, true, &target), expected, "{:?}", group.membership);
+        }
+    }
+
+    #[test]
+    fn a_reassignment_is_not_complete_while_a_change_is_pending() {
+        let group = ReplicaStats { is_changing: true, ..leader(&[1, 2, 3], &[]) };
+        assert_eq!(step(&group, 3, true, &[1, 2, 3]), Step::Wait);
+    }
+
+    #[test]
+    fn a_new_leader_removes_no_replica_before_it_has_the_newest_metadata() {
+        let group = leader(&[1, 2], &[]);
+        assert_eq!(step(&group, 3, false, &[1]), Step::Wait);
+        assert_eq!(step(&group, 1, true, &[1]), Step::Wait, "another node has led in between");
+        assert_eq!(step(&group, 3, true, &[1]), Step::Change(vec![Operation::Remove(on(2))]));
+    }
 
     #[test]
     fn only_voters_that_know_no_later_leader_confirm_a_membership() {

@@ -10,15 +10,8 @@ use crate::cluster::balance::{ReplicaMove, balance};
 fn rebalance(log: &mut Log, slots: &Slots) -> (usize, usize) {
     let moves = balance(&log.0, slots, 1_000);
     for next in &moves {
-        let id = next.topic;
-        let partition = next.partition;
-        let replicas = log.topic(id).partitions[partition as usize].replicas.clone();
-        let nodes = next.nodes.clone();
-        let r#move = MovePartition { id, partition, replicas, nodes, ..Default::default() };
-        log.follow(CommandKind::MovePartition(r#move)).unwrap();
-        let target_replicas = log.topic(id).partitions[partition as usize].target_replicas.clone();
-        let end = CompleteReassignment { id, partition, target_replicas };
-        log.follow(CommandKind::CompleteReassignment(end)).unwrap();
+        log.follow(move_to(log, next.topic, next.partition, &next.nodes)).unwrap();
+        log.follow(complete(log, next.topic, next.partition)).unwrap();
     }
     let leaders = moves.iter().filter(|next| next.nodes.contains(&next.from)).count();
     (moves.len() - leaders, leaders)

@@ -107,6 +107,8 @@ pub struct ReplicaStats {
     pub leader: Option<ReplicaId>,
     /// The applied membership of the group.
     pub membership: Membership,
+    /// True if the membership is about to change: it is joint, or the log has a change that is not applied yet.
+    pub is_changing: bool,
     /// Highest index on its disk.
     pub persisted: u64,
     /// Highest index known to be committed.
@@ -545,11 +547,7 @@ impl Group {
             return Err(NotProposed::NotLeader);
         }
         let is_leave = *change == Change::Leave;
-        let is_applied = self.view().changes().is_empty();
-        if self.node.raft.has_pending_conf()
-            || !is_applied
-            || self.membership.is_joint() != is_leave
-        {
+        if self.has_pending_change() || self.membership.is_joint() != is_leave {
             return Err(NotProposed::ChangePending);
         }
         if !self.is_possible(change) {
@@ -561,6 +559,10 @@ impl Group {
         proposed.map_err(|_| NotProposed::Transferring)?;
         self.note_proposed(entry.clone());
         Ok(entry)
+    }
+
+    fn has_pending_change(&self) -> bool {
+        self.node.raft.has_pending_conf() || !self.view().changes().is_empty()
     }
 
     /// Returns true if the change is valid: it has replicas, leaves a voter, and keeps the group
@@ -641,6 +643,7 @@ impl Group {
             term: self.term(),
             leader: self.leader(),
             membership: self.membership.clone(),
+            is_changing: self.has_pending_change() || self.membership.is_joint(),
             persisted: self.persisted(),
             committed: self.committed(),
             is_quiescent: self.is_quiescent,

@@ -278,9 +278,8 @@ pub(crate) async fn move_partition(
     let r#move = MovePartition {
         id: topic.id,
         partition: target.partition,
-        replicas: partition.replicas.clone(),
+        partition_epoch: partition.epoch,
         nodes: request.replicas,
-        target_replicas: partition.target_replicas.clone(),
     };
     context.propose(CommandKind::MovePartition(r#move)).await?;
     Ok(api::MovePartitionResponse {})

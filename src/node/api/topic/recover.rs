@@ -116,7 +116,7 @@ pub(crate) async fn recover(
     let recover = RecoverPartition {
         id: target.topic_id.into(),
         partition: target.partition,
-        replicas: partition.all_replicas().map(|replica| replica.0).collect(),
+        partition_epoch: partition.epoch,
         nodes: response.replicas.clone(),
         leader_epoch,
         log_end_offset,
