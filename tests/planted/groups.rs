@@ -16,7 +16,8 @@ const CHURN: &str = "groups::churn::a_group_stays_consistent_during_churn";
 /// The bugs, and the rules that they violate. One of the rules is enough.
 const BUGS: [(Mutation, &[&str]); 5] = [
     (Mutation::AssignedBeforeRelease, &["NotRevoked"]),
-    (Mutation::LateCommitApplied, &["Regress"]),
+    // After a reset of the offset, a late commit skips records.
+    (Mutation::LateCommitApplied, &["Regress", "GroupSkip"]),
     (Mutation::ClaimedWithoutFence, &["Zombie", "Regress"]),
     (Mutation::PositionBeforeFence, &["Regress"]),
     (Mutation::ResumedUnasked, &["WrongResume", "GroupSkip"]),
