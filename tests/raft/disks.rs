@@ -306,11 +306,7 @@ fn an_unrecorded_membership_is_not_reported() {
     let full = others(leader)[0];
     let learner = replica(4);
     let operations = vec![Operation::Learner(learner)];
-    cluster.node(leader).inputs.push(Input::Change {
-        group: GROUP,
-        request_id: RequestId(1),
-        operations,
-    });
+    cluster.node(leader).change(operations);
     cluster.run(20);
     let node = cluster.node(full);
     let is_known = |node: &Node| node.group().membership().contains(learner);

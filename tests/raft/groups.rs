@@ -305,11 +305,24 @@ fn a_leader_reports_a_change_of_the_membership_until_it_is_applied() {
     let operations = vec![Operation::Remove(replica(others(leader)[0]))];
     let now = cluster.now();
     let node = cluster.node(leader);
-    node.inputs.push(Input::Change { group: GROUP, request_id: RequestId(1), operations });
+    node.change(operations);
     node.step(now).unwrap();
     let proposed = node.group().inspect();
     assert_eq!((proposed.membership.voters.len(), proposed.is_changing), (3, true));
     cluster.run(5_000);
     let applied = cluster.node(leader).group().inspect();
     assert_eq!((applied.membership.voters.len(), applied.is_changing), (2, false));
+}
+
+#[test]
+fn a_leader_rejects_a_change_that_was_decided_in_an_earlier_term() {
+    let mut cluster = Cluster::new(3);
+    let leader = cluster.await_leader();
+    cluster.put(b"a");
+    let operations = vec![Operation::Remove(replica(others(leader)[0]))];
+    let node = cluster.node(leader);
+    let term = node.group().term() - 1;
+    node.inputs.push(Input::Change { group: GROUP, request_id: RequestId(1), term, operations });
+    cluster.run(5_000);
+    assert_eq!(cluster.node(leader).group().membership().voters.len(), 3);
 }

@@ -305,15 +305,13 @@ fn invalid_membership_changes_are_rejected() {
     ];
     for operations in impossible {
         let text = format!("{operations:?}");
-        let change = Input::Change { group: GROUP, request_id: RequestId(1), operations };
-        cluster.node(leader).inputs.push(change);
+        cluster.node(leader).change(operations);
         let out = step(&mut cluster, leader, Vec::new());
         assert!(matches!(out.decisions[..], [(RequestId(1), Err(_))]), "{text}");
     }
     for node in 10..90 {
         let operations = vec![Operation::Learner(replica(node))];
-        let change = Input::Change { group: GROUP, request_id: RequestId(1), operations };
-        cluster.node(leader).inputs.push(change);
+        cluster.node(leader).change(operations);
         cluster.run(200);
     }
     cluster.put(b"two");

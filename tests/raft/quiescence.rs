@@ -1,13 +1,13 @@
 //! Tests that idle groups become quiescent without missing anything.
 
 use quipu::partition::Replica;
-use quipu::raft::{Clock, Input, MessageKind, Operation, PeerMessage, RequestId, Role};
+use quipu::raft::{Clock, MessageKind, Operation, PeerMessage, Role};
 use quipu::types::LogId;
 use uuid::Uuid;
 
 use crate::groups::{Follower, append, entries, message};
 use crate::sim_fs::SimFs;
-use crate::support::{Cluster, GROUP, Node, config, others, replica, voters};
+use crate::support::{Cluster, Node, config, others, replica, voters};
 
 /// A leader without work becomes quiescent within this time, which is too short for an election.
 const IDLE_MS: u64 = 80;
@@ -199,10 +199,7 @@ fn a_learner_requests_a_missing_quiesce_message() {
     let (mut cluster, leader) = quiescent_cluster();
     let [learner, _] = others(leader);
     for operation in [Operation::Remove(replica(learner)), Operation::Learner(replica(learner))] {
-        let request_id = RequestId(7);
-        let operations = vec![operation];
-        let change = Input::Change { group: GROUP, request_id, operations };
-        cluster.node(leader).inputs.push(change);
+        cluster.node(leader).change(vec![operation]);
         cluster.run(IDLE_MS);
     }
     assert!(cluster.node(leader).group().membership().learners.contains(&replica(learner)));

@@ -3,7 +3,7 @@
 
 use crate::sim_fs::SimFs;
 use quipu::partition::Replica;
-use quipu::raft::{Input, Operation, RequestId, Role, recover_replica};
+use quipu::raft::{Operation, Role, recover_replica};
 use quipu::storage::{Access, Error};
 use quipu::types::{NodeId, ReplicaId};
 
@@ -62,8 +62,7 @@ fn a_replica_with_a_lost_tail_can_start_a_new_group() {
     joining.create(None);
     cluster.nodes.insert(2, joining);
     let operations = vec![Operation::Learner(new_replica(2))];
-    let change = Input::Change { group: GROUP, request_id: RequestId(1), operations };
-    cluster.node(1).inputs.push(change);
+    cluster.node(1).change(operations);
     cluster.run(2_000);
     cluster.assert_converged();
     assert_eq!(cluster.node(2).group().membership().learners, [new_replica(2)]);

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use crate::sim_fs::SimFs;
-use quipu::raft::{Fault, Input, Operation, RequestId, Role};
+use quipu::raft::{Fault, Operation, Role};
 use quipu::storage::Access;
 
 use crate::support::{Cluster, GROUP, Node, others, replica};
@@ -194,8 +194,7 @@ fn a_log_is_repaired_by_replicas_that_it_does_not_know() {
         let replace = vec![Operation::Voter(replica(new)), Operation::Remove(replica(old))];
         for operations in [vec![Operation::Learner(replica(new))], replace] {
             let leader = cluster.await_leader();
-            let change = Input::Change { group: GROUP, request_id: RequestId(1), operations };
-            cluster.node(leader).inputs.push(change);
+            cluster.node(leader).change(operations);
             cluster.run(5_000);
         }
         cluster.nodes.remove(&old);

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use quipu::partition::{Acks, Replica, Request, Response};
 use quipu::raft::{
     Clock, Config, Disk, Durability, Frame, FrameHeader, Input, Membership, MessageKind, OpenError,
-    Outputs, RequestId, Role, Shard, read_base, read_cold, read_for_repair,
+    Operation, Outputs, RequestId, Role, Shard, read_base, read_cold, read_for_repair,
 };
 use quipu::storage::{self, Access, DataDir, Entry, Kind, Syncer};
 use quipu::types::{ClusterId, LogId, NodeId, ReplicaId};
@@ -142,6 +142,16 @@ impl Node {
             group: GROUP,
             request_id: RequestId(request_id),
             request,
+        });
+    }
+
+    pub fn change(&mut self, operations: Vec<Operation>) {
+        let term = self.group().term();
+        self.inputs.push(Input::Change {
+            group: GROUP,
+            request_id: RequestId(1),
+            term,
+            operations,
         });
     }
 

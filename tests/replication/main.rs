@@ -227,7 +227,8 @@ async fn leadership_can_be_transferred_and_replicas_removed() {
     assert_eq!(response.await.unwrap(), Ok(0));
     wait_for("the new leader", || (cluster.leader(0).status().leader == Some(to)).then_some(()));
     let remove = vec![Operation::Remove(old)];
-    let response = cluster.host(to.node()).change(partition(0), remove).unwrap();
+    let term = cluster.leader(0).status().term;
+    let response = cluster.host(to.node()).change(partition(0), term, remove).unwrap();
     assert!(response.await.unwrap().is_ok());
     append_all(&cluster, 0, 0..10).await;
     wait_for_values(cluster.leader(0), 10);

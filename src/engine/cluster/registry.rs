@@ -107,6 +107,15 @@ fn next_step(
     }
 }
 
+/// Returns true if a completed reassignment has removed `replica`, so that its log may be deleted.
+///
+/// DURABILITY: the metadata also forgets a new replica that is lost and replaced during its reassignment. It may have voted,
+/// and have the last copy of records.
+fn is_moved(partition: &Partition, replica: ReplicaId, is_running: bool) -> bool {
+    let is_replaced = !is_running && partition.replica_on(replica.node()).is_some();
+    !is_replaced && !partition.all_replicas().any(|known| known == replica)
+}
+
 /// Reason why reconciling was aborted.
 #[derive(Debug, thiserror::Error)]
 pub enum ReconcileError {
@@ -427,7 +436,7 @@ impl Registry {
                 );
                 self.close(log)?;
                 quarantine_replica(&self.dir, log)?;
-            } else if !known.all_replicas().any(|replica| replica == here) {
+            } else if is_moved(known, here, self.replica(log).is_some()) {
                 tracing::info!(
                     %log, replica = %here,
                     "deleting a replica that was moved to another node"
@@ -608,6 +617,26 @@ impl Registry {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_replica_that_is_lost_during_its_reassignment_is_not_deleted() {
+        let id = |node, incarnation| ReplicaId::new(NodeId(node), incarnation);
+        let partition = Partition {
+            replicas: vec![id(1, 5).0],
+            target_replicas: vec![id(2, 9).0],
+            ..Partition::default()
+        };
+        for (case, replica, is_running, expected) in [
+            ("a member", id(1, 5), true, false),
+            ("a lost member", id(1, 5), false, false),
+            ("lost and replaced", id(2, 6), false, false),
+            ("moved away and back", id(2, 6), true, true),
+            ("moved", id(3, 4), true, true),
+            ("moved while its node was down", id(3, 4), false, true),
+        ] {
+            assert_eq!(is_moved(&partition, replica, is_running), expected, "{case}");
+        }
+    }
 
     #[test]
     fn a_node_creates_only_replicas_that_have_never_existed() {

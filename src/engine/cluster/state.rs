@@ -35,6 +35,8 @@ pub const NODES_MAX: usize = 128;
 
 /// Number of producer ids that stay unused after the metadata was recovered.
 const PRODUCER_IDS_SKIPPED: u64 = 1 << 30;
+/// The same for the epochs of each partition.
+const PARTITION_EPOCHS_SKIPPED: u64 = 1 << 20;
 
 /// The state of the cluster after an entry of the metadata log.
 ///
@@ -421,7 +423,7 @@ impl State {
 
     /// Continues the cluster after `recover.node` has recovered the metadata.
     ///
-    /// DURABILITY: the lost entries may have created replicas and producer ids, and generations of
+    /// DURABILITY: the lost entries may have created replicas, producer ids, partition epochs and generations of
     /// groups. None of them is used again.
     fn recover(&mut self, recover: RecoverMetadata) -> Result<CommandResult, Rejection> {
         let RecoverMetadata { node, incarnation, directory } = recover;
@@ -439,6 +441,9 @@ impl State {
             self.next_incarnation += 1;
         }
         self.next_producer_id += PRODUCER_IDS_SKIPPED;
+        for partition in self.topics.iter_mut().flat_map(|topic| &mut topic.partitions) {
+            partition.epoch += PARTITION_EPOCHS_SKIPPED;
+        }
         self.groups.recover();
         Ok(0)
     }

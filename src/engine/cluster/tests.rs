@@ -541,6 +541,22 @@ fn recovered_metadata_uses_no_id_again() {
 }
 
 #[test]
+fn a_command_of_lost_metadata_completes_no_later_reassignment() {
+    let mut log = Log::of_nodes(&["", ""]);
+    let id = topic_id(1);
+    log.create(id, "t", &[&[1, 2]]).unwrap();
+    let backup = log.0.clone();
+    log.follow(move_to(&log, id, 0, &[1])).unwrap();
+    let delayed = complete(&log, id, 0);
+
+    log.0 = backup;
+    let recover = RecoverMetadata { node: 1, incarnation: 1000, directory: directory(7) };
+    log.follow(CommandKind::RecoverMetadata(recover)).unwrap();
+    log.follow(move_to(&log, id, 0, &[2])).unwrap();
+    assert_eq!(log.follow(delayed), Err(Rejection::Stale));
+}
+
+#[test]
 fn only_the_logs_of_changed_topics_are_reconciled() {
     let mut log = Log::of_nodes(&["", ""]);
     for n in 1..=3 {

@@ -86,6 +86,8 @@ pub enum Input<M: StateMachine> {
         group: LogId,
         /// Identifies the response.
         request_id: RequestId,
+        /// The term in which the caller has decided. The leader of another term rejects the request.
+        term: u64,
         /// The changes.
         operations: Vec<Operation>,
     },

@@ -48,6 +48,18 @@ impl Membership {
         !self.outgoing.is_empty()
     }
 
+    /// Returns the voters after a change.
+    pub fn voters_after(&self, operations: &[Operation]) -> Vec<ReplicaId> {
+        let mut voters = self.voters.clone();
+        for operation in operations {
+            voters.retain(|id| *id != operation.replica());
+            if let Operation::Voter(id) = operation {
+                voters.push(*id);
+            }
+        }
+        voters
+    }
+
     /// Returns true if the replica is in the group.
     pub fn contains(&self, replica: ReplicaId) -> bool {
         self.all().any(|id| id == replica)

@@ -262,9 +262,9 @@ impl<M: StateMachine> Shard<M> {
                 };
                 self.decide(group, request_id, out, decide);
             }
-            Input::Change { group, request_id, operations } => {
+            Input::Change { group, request_id, term, operations } => {
                 let decide = |slot: &mut Slot<M>| {
-                    let entry = slot.group.propose_change(operations, now.wall_ms);
+                    let entry = slot.group.propose_change(term, operations, now.wall_ms);
                     entry.map(|entry| entry.header.index)
                 };
                 self.decide(group, request_id, out, decide);

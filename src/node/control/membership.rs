@@ -22,7 +22,7 @@ use quipu_engine::raft::{Operation, ReplicaStats, Role};
 use quipu_protocol::types::{NodeId, ReplicaId};
 use tokio::time::Instant;
 
-use super::reassignment::may_lead;
+use super::reassignment::{keeps_majority, may_lead};
 use crate::api::Context;
 use crate::api::topic::REPLICAS_DEFAULT;
 
@@ -49,10 +49,10 @@ pub(crate) async fn control(context: Context) {
             continue;
         }
         let state = node.state();
-        if let Some(operations) = next_operations(&state, &group) {
+        if let Some(operations) = next_operations(&state, &group, |id| is_alive(&node, id.node())) {
             tracing::info!(?operations, "changing the metadata's replicas");
             let shards = node.metadata_shards();
-            if let Ok(begun) = shards.change(node.metadata_log(), operations) {
+            if let Ok(begun) = shards.change(node.metadata_log(), group.term, operations) {
                 // The next step checks the result.
                 let _ = shards.response(node.metadata_log(), begun).await;
             }
@@ -103,7 +103,11 @@ pub(crate) fn hand_over(node: &Node, group: &ReplicaStats) {
 }
 
 /// Returns the next change towards one metadata replica on each node.
-fn next_operations(state: &State, group: &ReplicaStats) -> Option<Vec<Operation>> {
+fn next_operations(
+    state: &State,
+    group: &ReplicaStats,
+    is_alive: impl Fn(ReplicaId) -> bool,
+) -> Option<Vec<Operation>> {
     let membership = &group.membership;
     if membership.is_joint() {
         return None;
@@ -127,19 +131,20 @@ fn next_operations(state: &State, group: &ReplicaStats) -> Option<Vec<Operation>
     if let Some(stray) = membership.learners.iter().find(|id| !is_expected(id)) {
         return Some(vec![Operation::Remove(*stray)]);
     }
-    let gone = membership.voters.iter().find(|id| !is_expected(id)).copied();
+    // Dead voters leave first, because the group may need the others for its majority.
+    let leaving = membership.voters.iter().copied().filter(|id| !is_expected(id));
+    let gone = leaving.min_by_key(|id| is_alive(*id));
     let stay = membership.voters.iter().filter(|id| is_expected(id)).count();
-    let ready = membership.learners.iter().find(|id| group.has_caught_up(**id));
+    let ready = membership.learners.iter().find(|id| group.has_caught_up(**id) && is_alive(**id));
     // An even number of voters tolerates no more failures than the odd number below it.
     let voters_wanted = match target.len().min(VOTERS_MAX) {
         even if even > 0 && even % 2 == 0 => even - 1,
         odd => odd,
     };
     let come = ready.filter(|_| stay < voters_wanted).map(|id| Operation::Voter(*id));
-    let is_safe = stay > 0 || come.is_some();
-    let go = gone.filter(|_| is_safe).map(Operation::Remove);
+    let go = gone.filter(|_| stay > 0 || come.is_some()).map(Operation::Remove);
     let operations: Vec<_> = come.into_iter().chain(go).collect();
-    (!operations.is_empty()).then_some(operations)
+    (!operations.is_empty() && keeps_majority(group, &operations, is_alive)).then_some(operations)
 }
 
 fn has_replicas(state: &State, node: u64) -> bool {

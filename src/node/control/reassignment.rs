@@ -168,10 +168,10 @@ impl ReassignmentTask {
                     let handle = self.node.replica(log);
                     let verifications = &mut ongoing.verifications;
                     if handle.is_some_and(|handle| verifications.is_verified(&handle, group.term)) {
-                        self.change(log, operations).await;
+                        self.change(log, group.term, operations).await;
                     }
                 }
-                Step::Change(operations) => self.change(log, operations).await,
+                Step::Change(operations) => self.change(log, group.term, operations).await,
                 Step::Complete if self.is_on_disks(log, &group).await => {
                     let partition_epoch = partition.epoch;
                     self.finish(CompleteReassignment { id, partition: n, partition_epoch }).await;
@@ -204,9 +204,9 @@ impl ReassignmentTask {
         self.node.partition_shards().transfer(log, to).is_ok()
     }
 
-    async fn change(&self, log: LogId, operations: Vec<Operation>) {
+    async fn change(&self, log: LogId, term: u64, operations: Vec<Operation>) {
         tracing::info!(%log, ?operations, "changing the replicas");
-        let Ok(begun) = self.node.partition_shards().change(log, operations) else { return };
+        let Ok(begun) = self.node.partition_shards().change(log, term, operations) else { return };
         if let Some(Err(error)) = self.node.partition_shards().response(log, begun).await {
             tracing::debug!(%log, %error, "cannot change the replicas yet; trying again");
         }
@@ -319,7 +319,7 @@ fn next_step(
         return Step::Change(vec![Operation::Learner(*new)]);
     }
     let (ready, behind): (Vec<ReplicaId>, Vec<_>) =
-        target.difference(&voters).partition(|id| group.has_caught_up(**id));
+        target.difference(&voters).partition(|id| group.has_caught_up(**id) && is_alive(**id));
     let come = ready.iter().map(|id| Operation::Voter(*id));
     if !behind.is_empty() {
         // DURABILITY: a recovered partition gets further copies without waiting for dead nodes.
@@ -330,10 +330,22 @@ fn next_step(
     let go = voters.difference(target).map(|id| Operation::Remove(*id));
     let operations: Vec<_> = come.chain(go).collect();
     if !operations.is_empty() {
-        return Step::Change(operations);
+        let is_safe = keeps_majority(group, &operations, is_alive);
+        return if is_safe { Step::Change(operations) } else { Step::Wait };
     }
     let stray = membership.learners.iter().find(|id| !target.contains(id));
     stray.map_or(Step::Complete, |id| Step::Change(vec![Operation::Remove(*id)]))
+}
+
+/// Returns true if a majority of the voters after a change is alive. Otherwise the group would stop, and could not take the
+/// change back.
+pub(super) fn keeps_majority(
+    group: &ReplicaStats,
+    operations: &[Operation],
+    is_alive: impl Fn(ReplicaId) -> bool,
+) -> bool {
+    let voters = group.membership.voters_after(operations);
+    voters.iter().filter(|id| is_alive(**id)).count() > voters.len() / 2
 }
 
 /// Returns true if a change removes voters and adds none.
@@ -370,7 +382,7 @@ mod tests {
         ReplicaId::new(NodeId(node), 1)
     }
 
-    /// Returns the leader on node 1 in term 3. The replicas on nodes above 4 are behind.
+    /// Returns the leader on node 1 in term 3. The replica on node 5 is behind.
     fn leader(voters: &[u64], learners: &[u64]) -> ReplicaStats {
         let follower = |node| Follower { replica: on(node), matched: 10, is_active: true };
         ReplicaStats {
@@ -388,7 +400,7 @@ mod tests {
             committed: 10,
             is_quiescent: false,
             fault: None,
-            followers: (2..=4).map(follower).collect(),
+            followers: [2, 3, 4, 6].map(follower).into(),
             successor: None,
         }
     }
@@ -414,6 +426,14 @@ mod tests {
         ] {
             assert_eq!(step(&group, 3, true, &target), expected, "{:?}", group.membership);
         }
+    }
+
+    #[test]
+    fn no_change_makes_a_group_depend_on_a_dead_node() {
+        assert_eq!(step(&leader(&[1, 2, 6], &[]), 3, true, &[1, 6]), Step::Wait);
+        assert_eq!(step(&leader(&[1], &[2, 6]), 3, true, &[2, 6]), Step::Wait);
+        let remove = Step::Change(vec![Operation::Remove(on(3))]);
+        assert_eq!(step(&leader(&[1, 2, 3, 6], &[]), 3, true, &[1, 2, 6]), remove);
     }
 
     #[test]

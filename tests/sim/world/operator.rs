@@ -55,7 +55,12 @@ impl World {
         let Some(operations) = self.next_operations(group, &membership) else { return };
         self.tally.add("membership-step", 1);
         let running = self.nodes.get_mut(&leader).unwrap().running.as_mut().unwrap();
-        running.inputs.push(Input::Change { group, request_id: RequestId(OPERATOR), operations });
+        running.inputs.push(Input::Change {
+            group,
+            request_id: RequestId(OPERATOR),
+            term,
+            operations,
+        });
         self.wake(leader, 0);
     }
 

@@ -535,9 +535,14 @@ impl Group {
     /// [`NotProposed`]: nothing has changed.
     pub fn propose_change(
         &mut self,
+        term: u64,
         operations: Vec<Operation>,
         now_ms: i64,
     ) -> Result<Entry, NotProposed> {
+        // DURABILITY: another leader may have changed the replicas since the caller has decided in `term`.
+        if term != self.term() {
+            return Err(NotProposed::NotLeader);
+        }
         let change = Change::of(operations, &self.membership);
         self.propose_step(&change, now_ms)
     }
@@ -572,13 +577,7 @@ impl Group {
             return true;
         }
         let (_, operations) = change.operations();
-        let mut voters = self.membership.voters.clone();
-        for operation in operations {
-            voters.retain(|id| *id != operation.replica());
-            if let Operation::Voter(id) = operation {
-                voters.push(*id);
-            }
-        }
+        let voters = self.membership.voters_after(operations);
         let named = || operations.iter().map(|operation| operation.replica());
         let all: BTreeSet<_> = self.membership.all().chain(named()).collect();
         let is_named = !operations.is_empty() && named().all(|id| id.0 != 0);

@@ -287,7 +287,7 @@ where
         let _ = self.mailbox(group).send(Command::Input(Input::Campaign(group)));
     }
 
-    /// Changes the replicas of a group.
+    /// Changes the replicas of a group, if this node still leads it in `term`.
     ///
     /// # Errors
     /// [`SubmitError`]. The receiver returns the index of the first step, or why the leader
@@ -295,9 +295,10 @@ where
     pub fn change(
         &self,
         group: LogId,
+        term: u64,
         operations: Vec<Operation>,
     ) -> Result<oneshot::Receiver<Decision>, SubmitError> {
-        self.decide(group, |request_id| Input::Change { group, request_id, operations })
+        self.decide(group, |request_id| Input::Change { group, request_id, term, operations })
     }
 
     /// Returns the status of a group's replica.
