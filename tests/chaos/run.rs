@@ -65,10 +65,11 @@ impl Run {
 
     /// Runs the workload and the schedule. Returns the content of the topic at the end.
     async fn inject_faults(&self, cluster: &mut Cluster, rng: &mut Rng) -> Result<FinalState> {
-        let workload = Workload::start(&cluster.shared, rng);
         let group = cluster.shared.group.clone();
         let group =
             GroupWorkload::start(group, PARTITIONS, rng.next(), self.time, members::run).await;
+        // With a planted bug, this load can stop a server. The group must exist by then.
+        let workload = Workload::start(&cluster.shared, rng);
         let separate = cluster.testbed.workers_network();
         let queues = QueueWorkload::start(&cluster.shared, separate, rng).await?;
         let transfers = TransferWorkload::start(&cluster.shared, rng).await?;

@@ -25,8 +25,11 @@ use crate::rng::Rng;
 /// A member that does not commit for so long loses its partitions.
 const PROCESSING_TIMEOUT_MS: u32 = 3_000;
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// The time for which a stopped member commits. Longer than its session.
-const ZOMBIE_TIME: Duration = Duration::from_secs(6);
+/// The time for which a silent member stays connected. Longer than its session.
+const SILENT_TIME: Duration = Duration::from_secs(6);
+/// The time limit for the commits of a stopped member. Its partitions can pass through several other stopped members
+/// before a running member fences it.
+const ZOMBIE_TIME_MAX: Duration = Duration::from_secs(60);
 
 /// State that all members share.
 pub(crate) struct Shared {
@@ -370,10 +373,11 @@ impl Actor {
         }
     }
 
-    /// Commits the read records step by step, as if the member still owned its partitions.
+    /// Commits the read records step by step, until all partitions have fenced the member.
     async fn commit_as_zombie(&mut self, mut client: Groups) {
-        let end = Instant::now() + ZOMBIE_TIME;
-        while Instant::now() < end && !self.owned.is_empty() {
+        let started = Instant::now();
+        while started.elapsed() < ZOMBIE_TIME_MAX && !self.owned.is_empty() {
+            self.member.take_if(|_| started.elapsed() > SILENT_TIME);
             if self.member.is_some() {
                 let limit = Duration::from_millis(1);
                 while let Ok(Ok(Some(response))) = timeout(limit, self.member().receive()).await {
