@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use quipu::proto::v1::InitProducerRequest;
 use quipu::proto::v1::log_service_client::LogServiceClient;
+use quipu::types::now_ms;
 use tonic::transport::Endpoint;
 
 use super::load::Load;
@@ -51,6 +52,21 @@ async fn wait_for_outdated(cluster: &Cluster, ids: &[u64]) {
         (cluster.seen_by(1).await?.upgrade?.outdated_node_ids == ids).then_some(())
     })
     .await;
+}
+
+/// Waits until the cluster plans the finalization for a time after `after_ms`. Returns that time.
+async fn wait_for_plan(cluster: &Cluster, after_ms: i64) -> i64 {
+    wait_for("a later time for the finalization", async || {
+        let at_ms = cluster.seen_by(1).await?.upgrade?.finalized_at_ms;
+        (at_ms > after_ms).then_some(at_ms)
+    })
+    .await
+}
+
+/// Returns true if the data directories of all nodes have this level.
+fn has_level(cluster: &Cluster, level: u32) -> bool {
+    let format = |node: &Node| fs::read_to_string(node.data_dir.join("format.toml")).unwrap();
+    cluster.iter().all(|node| format(node) == format!("quipu_format = {level}\n"))
 }
 
 fn expect_refusal(cluster: &Cluster, expected: &str) {
@@ -110,17 +126,11 @@ async fn an_upgrade_can_be_taken_back_until_it_is_finalized() {
     replace(&mut cluster, &mut load, 2, NEXT).await;
     wait_for_outdated(&cluster, &[]).await;
 
-    let level = |cluster: &Cluster, id: u64| {
-        let node = cluster.iter().find(|node| node.id == id).unwrap();
-        fs::read_to_string(node.data_dir.join("format.toml")).unwrap()
-    };
-    assert!((1..=3).all(|id| level(&cluster, id) == "quipu_format = 1\n"));
+    assert!(has_level(&cluster, 1));
     assert_eq!(used_additions(&cluster), [""; 0]);
     cluster.run(&["cluster", "finalize"]);
-    wait_for("all nodes to use the next level", async || {
-        (1..=3).all(|id| level(&cluster, id) == "quipu_format = 2\n").then_some(())
-    })
-    .await;
+    wait_for("all nodes to use the next level", async || has_level(&cluster, 2).then_some(()))
+        .await;
     load.progress(100).await;
     register_producer(&mut cluster).await;
 
@@ -157,4 +167,34 @@ async fn an_upgrade_can_be_taken_back_until_it_is_finalized() {
     let data = &cluster.node(1).data_dir;
     let dump = command(NEXT).args(["log", "dump"]).arg(data).output().unwrap();
     assert!(String::from_utf8_lossy(&dump.stdout).contains(" next "), "no entry of the new kind");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs the next version: `bash tests/next/run`"]
+async fn the_cluster_finalizes_an_upgrade_after_a_day_without_a_failure() {
+    const DAY_MS: i64 = 15_000;
+    let mut cluster = Cluster::start(3).await;
+    cluster.create_topic(PARTITIONS, 3).await;
+    let client = cluster.client();
+    let mut load = Load::start(&client).await;
+    cluster.iter_mut().for_each(|node| node.set_variable("NEXT_DAY_MS", DAY_MS.to_string()));
+    for id in 1..=2 {
+        replace(&mut cluster, &mut load, id, NEXT).await;
+    }
+    cluster.node(3).terminate().unwrap();
+    cluster.node(3).program = NEXT.into();
+    cluster.node(3).start();
+    let planned_ms = wait_for_plan(&cluster, 0).await;
+
+    // The planned time passes while a node is down.
+    cluster.node(2).kill();
+    let delayed_ms = wait_for_plan(&cluster, planned_ms + DAY_MS).await;
+    assert!(has_level(&cluster, 1));
+
+    cluster.node(2).start();
+    wait_for("all nodes to use the next level", async || has_level(&cluster, 2).then_some(()))
+        .await;
+    assert!(now_ms() >= delayed_ms, "the day has not started again");
+    load.progress(20).await;
+    load.stop().await.expect_all(&client).await;
 }
