@@ -21,7 +21,7 @@ struct Check {
 /// `call METHOD CURL_OPTIONS…` sends an empty message with curl.
 const FUNCTIONS: &str = r#"
     call() {
-        printf '\0\0\0\0\0' | curl --silent --include --header 'content-type: application/grpc' \
+        printf '\0\0\0\0\0' | curl --silent --show-error --include --header 'content-type: application/grpc' \
             --header 'te: trailers' --data-binary @- "${@:2}/quipu.v1.$1" | tr -d '\0'
     }
 "#;
@@ -66,7 +66,10 @@ const CHECKS: [Check; 15] = [
     },
     Check {
         program: "curl",
-        command: "call TopicService/ListTopics --http2-prior-knowledge http://$CLIENTS",
+        // The request has no body. The node would end it with NO_ERROR after the response (RFC 9113, section 8.1), and
+        // curl 7.88 then drops the response.
+        command: "curl --include --request POST --header 'content-type: application/grpc' \
+                  --http2-prior-knowledge http://$CLIENTS/quipu.v1.TopicService/ListTopics",
         expected: "this%20node%20accepts%20only%20TLS",
     },
     Check {
