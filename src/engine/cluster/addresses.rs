@@ -81,6 +81,15 @@ impl Addresses {
         (next < addresses.len()).then(|| addresses.swap_remove(next))
     }
 
+    /// Returns the addresses that do not depend on the metadata: the announced ones and the seeds.
+    pub fn unregistered(&self) -> Vec<(NodeId, String)> {
+        let mut all = Vec::new();
+        for (node, known) in self.lock().iter() {
+            all.extend(known.announced.iter().chain(&known.seed).map(|it| (*node, it.clone())));
+        }
+        all
+    }
+
     /// Records that a connection to `address` failed or reached another node.
     pub fn fail(&self, node: NodeId, address: &str) {
         self.lock().entry(node).or_default().failed = Some(address.to_owned());

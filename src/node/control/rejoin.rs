@@ -1,5 +1,6 @@
 //! Lets a node join its cluster again after the others have rejected its data.
 
+use std::collections::BTreeSet;
 use std::mem;
 use std::time::Duration;
 
@@ -108,12 +109,13 @@ async fn register_again(context: &Context, registration: command::Node) -> Ident
 }
 
 /// Proposes a command through the other nodes, because the metadata replica of this one may not know
-/// the leader any more.
+/// the leader any more. The metadata from an old backup may even lack the other nodes.
 async fn is_accepted(context: &Context, kind: &CommandKind) -> bool {
     let node = context.node();
     let state = node.state();
-    for other in state.nodes().filter(|other| other.node_id() != node.id()) {
-        let address = &other.peer_address;
+    let registered = state.nodes().map(|other| (other.node_id(), other.peer_address.clone()));
+    let known: BTreeSet<_> = registered.chain(node.addresses().unregistered()).collect();
+    for (other, address) in known.iter().filter(|(other, _)| *other != node.id()) {
         let proposed = peer::propose_at(context.channels(), address, node.cluster(), kind.clone());
         match proposed.await {
             Ok(_) => return true,
@@ -122,7 +124,7 @@ async fn is_accepted(context: &Context, kind: &CommandKind) -> bool {
                 return true;
             }
             Err(error) => {
-                tracing::info!(through = other.id, %error, "cannot join the cluster again yet");
+                tracing::info!(through = other.0, %error, "cannot join the cluster again yet");
             }
         }
     }
