@@ -1,8 +1,7 @@
 //! The directory for the files of a bench. It is on a real disk and is removed at the end.
 
-use std::env;
-use std::fs;
 use std::path::{Path, PathBuf};
+use std::{env, fs};
 
 use tempfile::TempDir;
 

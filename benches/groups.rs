@@ -15,15 +15,10 @@ use quipu::proto::v1::{
     ConsumeJoin, ConsumeRequest, CreateGroupRequest, CreateTopicRequest, DescribeGroupRequest,
     GroupMember, LogBoundary, OffsetSpec,
 };
+use quipu_testing::{Addresses, Node};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::{Channel, Endpoint};
-
-use self::processes::{Addresses, Node};
-
-#[path = "../tests/support/processes.rs"]
-#[allow(dead_code, reason = "other benches use the rest")]
-mod processes;
 
 const GROUPS: usize = 1_000;
 const MEMBERS: usize = 10;
@@ -154,7 +149,7 @@ async fn run(node: &Node) {
 
 fn main() {
     let dir = tempfile::tempdir().expect("a directory can be created");
-    let mut node = Node::new(1, &dir.path().join("data"), Addresses::free());
+    let mut node = Node::with_defaults(1, &dir.path().join("data"), Addresses::free());
     node.start();
     node.wait_until_ready();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();

@@ -13,14 +13,10 @@ use std::process::{ChildStdin, ChildStdout, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use quipu::client::Client;
+use quipu_testing::{Addresses, Cluster, Node, command, free_address};
 use rustix::process::{Signal, set_parent_process_death_signal};
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
-
-use self::servers::{Addresses, Node, free_address};
-
-#[path = "../tests/support/processes.rs"]
-mod servers;
 
 /// The first argument of this executable when it has to execute another program.
 const BECOME: &str = "become";
@@ -53,16 +49,16 @@ pub(crate) fn run_role(roles: &[Role<'_>]) {
 }
 
 /// A process that is killed when this is dropped.
-pub(crate) struct Process(servers::Process);
+pub(crate) struct Process(quipu_testing::Process);
 
 impl Process {
     /// Starts a program without Quipu's environment variables. Its output goes to `log`.
     pub(crate) fn start<A: AsRef<OsStr>>(program: &Path, arguments: &[A], log: &Path) -> Self {
-        let mut command = servers::command(this_executable());
+        let mut command = command(this_executable());
         // Cargo sets it for the compiler. Redis has the same allocator.
         command.env_remove("MALLOC_CONF");
         command.arg(BECOME).arg(program).args(arguments);
-        Self(servers::Process::start(command.stdout(Stdio::null()).stderr(open_log(log))))
+        Self(quipu_testing::Process::start(command.stdout(Stdio::null()).stderr(open_log(log))))
     }
 
     /// Starts a program with pipes for its input and output.
@@ -85,7 +81,7 @@ impl Process {
 
     fn with_pipes(mut command: Command, log: &Path) -> (Self, Pipes) {
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(open_log(log));
-        let mut process = servers::Process::start(&mut command);
+        let mut process = quipu_testing::Process::start(&mut command);
         let input = process.0.stdin.take().expect("it was piped");
         let output = BufReader::new(process.0.stdout.take().expect("it was piped"));
         (Self(process), Pipes { input, output, log: log.to_owned() })
@@ -179,7 +175,7 @@ pub(crate) fn free_addresses<const N: usize>() -> [String; N] {
 
 /// Quipu nodes that form one cluster.
 pub(crate) struct Nodes {
-    nodes: servers::Nodes,
+    nodes: Cluster,
     /// The addresses for clients.
     pub(crate) addresses: Vec<String>,
 }
@@ -193,7 +189,7 @@ impl Nodes {
     /// Like [`Self::start`], with options of `quipu serve`.
     pub(crate) fn start_with(runtime: &Runtime, root: &Path, count: u64, options: &[&str]) -> Self {
         fs::create_dir_all(root).expect("a directory can be created");
-        let mut nodes = servers::Nodes::new(root, count);
+        let mut nodes = Cluster::with_defaults(root, count);
         for node in nodes.iter_mut() {
             prepare(node);
             options.iter().for_each(|option| node.set(option));
@@ -260,7 +256,7 @@ impl Nodes {
 
 /// Starts a single node. Returns it with the time until it was ready.
 pub(crate) fn start_alone(dir: &Path) -> (Node, Duration) {
-    let mut node = Node::new(1, dir, Addresses::free());
+    let mut node = Node::with_defaults(1, dir, Addresses::free());
     prepare(&mut node);
     let started = Instant::now();
     node.start();

@@ -9,8 +9,6 @@
 
 mod comparison;
 mod directory;
-#[path = "../tests/replication/support.rs"]
-mod support;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fs::File;
@@ -28,8 +26,9 @@ use quipu::raft::{
 };
 use quipu::storage::{self, Entry, Tip};
 use quipu::types::{NodeId, ReplicaId};
-use support::nodes::CLUSTER;
-use support::{Cluster, Setup, batch, partition, real_files, wait_for};
+use quipu_testing::block_until;
+use quipu_testing::partitions::{Partitions, Setup, batch, partition, real_files};
+use quipu_testing::shards::CLUSTER;
 use tokio::sync::oneshot;
 
 const KIB: usize = 1024;
@@ -75,7 +74,7 @@ fn setup(partitions: u128) -> Setup {
 
 /// Compares laps that store several batches on three replicas, eight in flight.
 fn replicate(criterion: &mut Criterion, board: &mut Scoreboard, root: &Path) {
-    let cluster = Cluster::create(&root.join("trio"), &setup(1));
+    let cluster = Partitions::create(&root.join("trio"), &setup(1));
     let batches: Vec<Entry> = (0..16).map(|n| batch(n, BATCH_BYTES)).collect();
     let mut floor = Floor::new(root);
     let floor_lap = &mut || time(|| (0..BATCHES / IN_FLIGHT).for_each(|_| floor.group(&batches)));
@@ -262,9 +261,9 @@ fn busy_among_idle(root: &Path) {
     let among_root = root.join("among");
     let alone = setup(BUSY);
     let among = setup(BUSY + IDLE);
-    drop(Cluster::create(&alone_root, &alone));
+    drop(Partitions::create(&alone_root, &alone));
     let started = Instant::now();
-    drop(Cluster::create(&among_root, &among));
+    drop(Partitions::create(&among_root, &among));
     println!(
         "\n{} partitions created, started and stopped in {:?}",
         BUSY + IDLE,
@@ -283,7 +282,7 @@ fn busy_among_idle(root: &Path) {
 }
 
 fn busy_laps(root: &Path, setup: &Setup) -> Vec<Duration> {
-    let cluster = Cluster::start(root, setup);
+    let cluster = Partitions::start(root, setup);
     for n in 0..setup.partitions {
         cluster.leader(n as usize);
     }
@@ -301,7 +300,7 @@ fn busy_laps(root: &Path, setup: &Setup) -> Vec<Duration> {
             matches!(look.blocking_recv().unwrap(), ReplicaView::Runs(found) if found.is_quiescent)
         })
     };
-    wait_for("the idle partitions to become quiescent", || {
+    block_until("the idle partitions to become quiescent", || {
         (BUSY..setup.partitions).all(is_asleep).then_some(())
     });
     append(&targets, &batches, 10);

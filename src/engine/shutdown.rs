@@ -132,6 +132,8 @@ impl Signals {
 
 #[cfg(test)]
 mod tests {
+    use rustix::process::{Signal, getpid, kill_process};
+
     use super::*;
 
     #[test]
@@ -162,16 +164,12 @@ mod tests {
     async fn the_first_signal_drains_and_the_second_stops() {
         let shutdown = Shutdown::new();
         shutdown.on_signals().unwrap();
-        let signal = |name: &str| {
-            let id = std::process::id().to_string();
-            let done = std::process::Command::new("kill").args(["-s", name, &id]).status();
-            assert!(done.unwrap().success());
-        };
+        let signal = |signal| kill_process(getpid(), signal).unwrap();
         assert_eq!(shutdown.stage(), Stage::Running);
-        signal("TERM");
+        signal(Signal::TERM);
         shutdown.draining().await;
         assert_eq!(shutdown.stage(), Stage::Draining);
-        signal("INT");
+        signal(Signal::INT);
         shutdown.stopping().await;
     }
 }

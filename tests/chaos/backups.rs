@@ -4,16 +4,15 @@
 //! partition must continue from one copy.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use quipu::client::{OffsetSpec, ProducerConfig, ProducerRecord};
+use quipu_testing::{Rng, Wait, command};
 use tokio::time::{sleep, timeout};
 
 use crate::clients::{PARTITIONS, Shared, TOPIC};
 use crate::cluster::{Cluster, HOSTS, TIMEOUT};
-use crate::processes::command;
-use crate::rng::Rng;
 use crate::run;
 use crate::testbed::Testbed;
 use crate::writers::{Writers, read_all};
@@ -21,7 +20,7 @@ use crate::writers::{Writers, read_all};
 pub(crate) async fn run(seed: u64) -> Result<()> {
     let mut rng = Rng::new(seed);
     let testbed = Testbed::new(HOSTS, rng.next()).await?;
-    let mut cluster = Cluster::start(testbed, Arc::new(Shared::new()), None).await?;
+    let mut cluster = Cluster::start(testbed, Arc::new(Shared::new())).await?;
     cluster.wait_until_healthy().await?;
     let writers = Writers::start(&cluster.client(), TOPIC, PARTITIONS);
     pause(&mut rng, 2_000).await;
@@ -104,7 +103,7 @@ async fn back_up_and_restore(
 
 /// Runs the commands that the documentation names, until all partitions have a leader.
 async fn recover(cluster: &Cluster, last: u64) -> Result<()> {
-    let started = Instant::now();
+    let wait = Wait::with_limit("the commands to recover the cluster", TIMEOUT);
     let mut node = last;
     loop {
         let metadata = quipu(cluster, &["cluster", "recover", "--node", &node.to_string()]).await?;
@@ -117,8 +116,7 @@ async fn recover(cluster: &Cluster, last: u64) -> Result<()> {
         if has_leader && quipu(cluster, &["topic", "recover", "--all"]).await?.is_none() {
             return Ok(());
         }
-        ensure!(started.elapsed() < TIMEOUT, "the commands do not recover the cluster");
-        sleep(Duration::from_millis(500)).await;
+        wait.pause(("has a metadata leader", has_leader)).await?;
     }
 }
 

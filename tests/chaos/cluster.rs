@@ -4,24 +4,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Result, ensure};
 use quipu::client::Client;
 use quipu::proto::v1::CreateTopicRequest;
-use tokio::time::{sleep, timeout};
+use quipu_testing::{Node, Rng, Wait, copy_directory, seeds};
+use tokio::time::timeout;
 
 use crate::clients::{PARTITIONS, Shared, TOPIC};
-use crate::copies::copy_directory;
-use crate::processes::{Node, TEST_SETTINGS, seeds};
-use crate::rng::Rng;
 use crate::testbed::Testbed;
 
 /// Time limit for operations without faults.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(90);
 /// Three nodes, and a host for the replacement of one of them.
 pub(crate) const HOSTS: usize = 4;
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The nodes that form the cluster. Later nodes join it.
 const FIRST_NODES: usize = HOSTS - 1;
 
@@ -31,8 +28,6 @@ pub(crate) struct Cluster {
     /// The nodes by host.
     nodes: BTreeMap<usize, Node>,
     last_id: u64,
-    /// A planted bug of the servers.
-    bug: Option<String>,
     /// The hosts with a fault that can end the node's process.
     pub(crate) may_exit: BTreeSet<usize>,
     /// If a clock was wrong, append times can decrease within a partition.
@@ -41,17 +36,12 @@ pub(crate) struct Cluster {
 
 impl Cluster {
     /// Starts a node on all hosts except the last one, and creates the topic.
-    pub(crate) async fn start(
-        testbed: Testbed,
-        shared: Arc<Shared>,
-        bug: Option<String>,
-    ) -> Result<Self> {
+    pub(crate) async fn start(testbed: Testbed, shared: Arc<Shared>) -> Result<Self> {
         let mut cluster = Self {
             testbed,
             shared,
             nodes: BTreeMap::new(),
             last_id: 0,
-            bug,
             may_exit: BTreeSet::new(),
             has_changed_clocks: false,
         };
@@ -91,19 +81,7 @@ impl Cluster {
     pub(crate) fn create_node(&self, host: usize, id: u64) -> Node {
         let mut node = self.testbed.create_node(host, id);
         node.log_path = self.log_path(id);
-        node.timeout = TIMEOUT;
-        if let Some(program) = std::env::var_os("QUIPU_CHAOS_SERVER") {
-            node.program = program.into();
-        }
-        if let Some(bug) = &self.bug {
-            node.set_variable("PLANTED_BUG", bug);
-        }
-        let settings = [
-            "--storage-disk-free-limit=16MiB",
-            "--storage-emergency-reserve=4MiB",
-            "--storage-compaction-delay=1s",
-        ];
-        TEST_SETTINGS.iter().chain(&settings).for_each(|setting| node.set(setting));
+        node.set("--storage-compaction-delay=1s");
         node.seeds = seeds(self.nodes.values());
         node
     }
@@ -222,14 +200,9 @@ impl Cluster {
 
     /// Waits until all nodes are running and no partition is offline, moving, damaged or lagging.
     pub(crate) async fn wait_until_healthy(&mut self) -> Result<()> {
-        let started = Instant::now();
-        while let Err(error) = self.check_health().await {
-            if started.elapsed() >= TIMEOUT {
-                bail!("the cluster is not healthy after {TIMEOUT:?}: {error:#}");
-            }
-            sleep(POLL_INTERVAL).await;
-        }
-        Ok(())
+        Wait::with_limit("a healthy cluster", TIMEOUT)
+            .until(async || self.check_health().await)
+            .await
     }
 
     async fn check_health(&mut self) -> Result<()> {

@@ -12,11 +12,10 @@ use quipu::client::{
     Client, ClientConfig, ConsumerConfig, NewTopic, OffsetSpec, ProducerConfig, ProducerRecord,
 };
 use quipu::proto::v1::{CreateLinkRequest, MirrorState, PromoteLinkRequest};
+use quipu_testing::{Node, Rng, Wait, seeds};
 use tokio::time::{sleep, timeout};
 
 use crate::cluster::TIMEOUT;
-use crate::processes::{Node, TEST_SETTINGS, seeds};
-use crate::rng::Rng;
 use crate::testbed::{Link, Port, Testbed};
 use crate::writers::{Writers, read_all};
 
@@ -33,7 +32,6 @@ const SLOW: Link = Link { loss: 0, bandwidth: 32_000, ..WAN };
 const LARGE_BYTES: usize = 100_000_000;
 const SMALL_BYTES: usize = 6_000_000;
 const RECORD_BYTES: usize = 10_000;
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Clone, Copy)]
 enum Fault {
@@ -128,21 +126,18 @@ impl Clusters {
             drop(producer.send(&record).await?);
         }
         producer.flush().await;
-        let mut before = 0;
-        let mut progress = Instant::now();
-        loop {
-            let link = second.describe_link(LINK).await?;
-            let copies = link.partitions.iter().filter(|copy| copy.topic == "large");
-            let records: u64 = copies.map(|copy| copy.end_offset).sum();
-            if records == (bytes / value.len()) as u64 {
-                return Ok(started.elapsed());
-            }
-            if records > before {
-                (before, progress) = (records, Instant::now());
-            }
-            ensure!(progress.elapsed() < 2 * TIMEOUT, "no progress at {records} records: {link:?}");
-            sleep(POLL_INTERVAL).await;
+        let mut copied = 0;
+        while copied < (bytes / value.len()) as u64 {
+            let poll = async || {
+                let link = second.describe_link(LINK).await?;
+                let copies = link.partitions.iter().filter(|copy| copy.topic == "large");
+                let records: u64 = copies.map(|copy| copy.end_offset).sum();
+                ensure!(records > copied, "{link:?}");
+                Ok(records)
+            };
+            copied = Wait::with_limit("progress of the copy", 2 * TIMEOUT).until(poll).await?;
         }
+        Ok(started.elapsed())
     }
 
     async fn start(rng: &mut Rng) -> Result<Self> {
@@ -151,12 +146,6 @@ impl Clusters {
             .map(|host| {
                 let mut node = testbed.create_node(host, (host % NODES) as u64 + 1);
                 node.log_path = testbed.root().join(format!("host-{host}.log"));
-                node.timeout = TIMEOUT;
-                if let Some(program) = std::env::var_os("QUIPU_CHAOS_SERVER") {
-                    node.program = program.into();
-                }
-                let disk = ["--storage-disk-free-limit=16MiB", "--storage-emergency-reserve=4MiB"];
-                TEST_SETTINGS.iter().chain(&disk).for_each(|setting| node.set(setting));
                 node
             })
             .collect();
@@ -205,15 +194,13 @@ impl Clusters {
         self.recover().await?;
         self.wait_until_copied().await?;
         let next = 1 - self.primary().await?;
-        let started = Instant::now();
+        let wait = Wait::with_limit(&format!("the move to cluster {next}"), TIMEOUT);
         while let Err(error) = self.clients[next].promote_link(promotion()).await {
             if self.primary().await.is_ok_and(|primary| primary == next) {
                 break;
             }
-            ensure!(started.elapsed() < TIMEOUT, "the topic cannot move to {next}: {error:?}");
-            sleep(POLL_INTERVAL).await;
+            wait.pause(error).await?;
         }
-        println!("moved to cluster {next} in {:?}", started.elapsed());
         Ok(moves + 1)
     }
 
@@ -223,14 +210,12 @@ impl Clusters {
             Kill => self.nodes[host].kill(),
             KillAll => self.nodes[first..][..NODES].iter_mut().for_each(Node::kill),
             Pause => self.nodes[host].suspend(),
-            Isolate | CutWan if !self.testbed.has_network() => {}
             Isolate => {
                 for other in (0..2 * NODES).filter(|other| *other != host) {
                     self.set_link(host, other, Link::DOWN);
                 }
             }
             CutWan => self.set_wan(Link::DOWN),
-            PowerCut | FullDisk if !self.testbed.has_disks() => {}
             PowerCut => {
                 self.testbed.cut_power(host, rng)?;
                 self.nodes[host].kill();
@@ -260,9 +245,7 @@ impl Clusters {
     /// Ends all faults, and waits until both clusters are healthy.
     async fn recover(&mut self) -> Result<()> {
         self.testbed.clear();
-        if self.testbed.has_network() {
-            self.set_wan(WAN);
-        }
+        self.set_wan(WAN);
         for (host, node) in self.nodes.iter_mut().enumerate() {
             self.testbed.free_disk(host)?;
             if node.is_running() {
@@ -273,13 +256,10 @@ impl Clusters {
                 node.start();
             }
         }
-        let started = Instant::now();
         let ids: Vec<_> = (1..=NODES as u64).collect();
         for node in &self.nodes {
-            while let Err(error) = node.check_health(&ids).await {
-                ensure!(started.elapsed() < TIMEOUT, "a cluster is not healthy: {error:#}");
-                sleep(POLL_INTERVAL).await;
-            }
+            let wait = Wait::with_limit("healthy clusters", TIMEOUT);
+            wait.until(async || node.check_health(&ids).await).await?;
         }
         Ok(())
     }
@@ -300,33 +280,24 @@ impl Clusters {
 
     /// Waits until one cluster accepts records, and the other one has copied them.
     async fn wait_until_copied(&self) -> Result<()> {
-        let started = Instant::now();
-        loop {
-            let copied = async {
-                let primary = self.primary().await?;
-                let link = self.clients[1 - primary].describe_link(LINK).await?;
-                let live = link.partitions.iter().filter(|copy| copy.state() == MirrorState::Live);
-                ensure!(live.count() as u32 == PARTITIONS, "{link:#?}");
-                let latest = |client: &Client| {
-                    let client = client.clone();
-                    async move { client.list_offsets(TOPIC, Vec::new(), OffsetSpec::Latest).await }
-                };
-                let ends = latest(&self.clients[primary]).await?;
-                let copied = latest(&self.clients[1 - primary]).await?;
-                // The primary can have got more records in the meantime.
-                let lag = |(end, copy): (u64, u64)| end.saturating_sub(copy);
-                let pairs = ends.iter().zip(&copied).map(|(end, copy)| (end.offset, copy.offset));
-                ensure!(pairs.map(lag).sum::<u64>() < 1_000, "{ends:?} {copied:?}");
-                Ok(())
+        let is_copied = async || {
+            let primary = self.primary().await?;
+            let link = self.clients[1 - primary].describe_link(LINK).await?;
+            let live = link.partitions.iter().filter(|copy| copy.state() == MirrorState::Live);
+            ensure!(live.count() as u32 == PARTITIONS, "{link:#?}");
+            let latest = |client: &Client| {
+                let client = client.clone();
+                async move { client.list_offsets(TOPIC, Vec::new(), OffsetSpec::Latest).await }
             };
-            match copied.await {
-                Ok(()) => return Ok(()),
-                Err(error) if started.elapsed() > TIMEOUT => {
-                    return Err(error.context("the topic is not copied"));
-                }
-                Err(_) => sleep(POLL_INTERVAL).await,
-            }
-        }
+            let ends = latest(&self.clients[primary]).await?;
+            let copied = latest(&self.clients[1 - primary]).await?;
+            // The primary can have got more records in the meantime.
+            let lag = |(end, copy): (u64, u64)| end.saturating_sub(copy);
+            let pairs = ends.iter().zip(&copied).map(|(end, copy)| (end.offset, copy.offset));
+            ensure!(pairs.map(lag).sum::<u64>() < 1_000, "{ends:?} {copied:?}");
+            Ok(())
+        };
+        Wait::with_limit("the copy of the topic", TIMEOUT).until(is_copied).await
     }
 }
 

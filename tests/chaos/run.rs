@@ -6,19 +6,18 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result};
 use quipu::client::OffsetSpec;
 use quipu::proto::v1::log_service_client::LogServiceClient;
 use quipu::types::{CLOCK_TOLERANCE_MS, EARLIEST_TIME_MS};
-use tokio::time::sleep;
+use quipu_testing::members::{self, GroupWorkload};
+use quipu_testing::{Rng, Wait};
 
 use crate::checker::{BatchInfo, FinalState, Report, check};
 use crate::clients::{Forward, PARTITIONS, Shared, TOPIC, Workload, connect, fetch};
 use crate::cluster::{Cluster, HOSTS, TIMEOUT};
 use crate::faults::{Fault, Schedule};
 use crate::history::{self, Event, Poll};
-use crate::members::{self, GroupWorkload};
-use crate::rng::Rng;
 use crate::tables::TableWorkload;
 use crate::testbed::Testbed;
 use crate::transfers::TransferWorkload;
@@ -37,8 +36,6 @@ pub(crate) struct Run {
     pub(crate) faults: Vec<Fault>,
     /// The directory for the histories and logs of failed runs.
     pub(crate) keep: Option<PathBuf>,
-    /// A planted bug of the servers.
-    pub(crate) bug: Option<String>,
 }
 
 impl Run {
@@ -46,7 +43,7 @@ impl Run {
         let shared = Arc::new(Shared::new());
         let mut rng = Rng::new(self.seed);
         let testbed = Testbed::new(HOSTS, rng.next()).await.expect("the testbed can be created");
-        let cluster = Cluster::start(testbed, shared.clone(), self.bug.clone()).await;
+        let cluster = Cluster::start(testbed, shared.clone()).await;
         let mut cluster = cluster.expect("a cluster starts without faults");
         let last = self.inject_faults(&mut cluster, &mut rng).await;
         let last = last.inspect_err(|error| shared.history.report(format!("{error:#}"))).ok();
@@ -172,19 +169,15 @@ async fn read_replica(
     let mut client = LogServiceClient::new(channel);
     let mut batches: Vec<BatchInfo> = Vec::new();
     let mut from = 0;
-    let mut last_progress = Instant::now();
     while from < end {
-        let invoked = history.now();
-        let fetched = match fetch(&mut client, partition, from, Forward::Off).await {
-            Ok(fetched) if fetched.next > from => fetched,
-            other => {
-                let error = other.err().map(|status| status.message().to_owned());
-                ensure!(last_progress.elapsed() < TIMEOUT, "cannot read offset {from}: {error:?}");
-                sleep(Duration::from_millis(100)).await;
-                continue;
+        let wait = Wait::with_limit(&format!("the records from offset {from}"), TIMEOUT);
+        let (invoked, fetched) = loop {
+            let invoked = history.now();
+            match fetch(&mut client, partition, from, Forward::Off).await {
+                Ok(fetched) if fetched.next > from => break (invoked, fetched),
+                other => wait.pause(other.err()).await?,
             }
         };
-        last_progress = Instant::now();
         let known = batches.last().map_or(0, |last| last.base_offset + u64::from(last.records));
         batches.extend(fetched.batches.iter().filter(|batch| batch.base_offset >= known));
         let poll = Poll {

@@ -7,18 +7,18 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use quipu::client::{OffsetSpec, Producer, ProducerConfig, ProducerRecord};
 use quipu::proto::v1::CreateTopicRequest;
+use quipu_testing::replicas::read_replica;
+use quipu_testing::{Rng, Wait};
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
 use crate::clients::Shared;
 use crate::cluster::{Cluster, TIMEOUT};
-use crate::replicas::read_replica;
-use crate::rng::Rng;
 use crate::workers::create;
 
 const TOPIC: &str = "table";
@@ -90,14 +90,9 @@ impl TableWorkload {
             let node = cluster.node(host);
             let mut count = 0;
             for end in &ends {
-                let started = Instant::now();
-                let found = loop {
-                    match Found::read(node.addresses.clients, end.partition, end.offset).await {
-                        Ok(found) => break found,
-                        Err(error) => ensure!(started.elapsed() < TIMEOUT, "{TOPIC}: {error}"),
-                    }
-                    sleep(Duration::from_millis(200)).await;
-                };
+                let address = node.addresses.clients;
+                let read = async || Found::read(address, end.partition, end.offset).await;
+                let found = Wait::with_limit("a replica of the table", TIMEOUT).until(read).await?;
                 found.check(&self.shared, &table, &format!("node {}", node.id));
                 count += found.records;
             }

@@ -5,9 +5,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result};
 use prost::Message as _;
 use quipu::batch::{Limits, Scratch, verify};
 use quipu::client::{Client, OffsetSpec};
@@ -15,12 +15,12 @@ use quipu::proto::v1::{
     CreateTopicRequest, FetchRequest, ListTransactionsRequest, LogRecord, PartitionOffset,
     ProduceRequest, RecordBatch, WriteRequest,
 };
+use quipu_testing::{Rng, Wait};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
 use crate::clients::Shared;
 use crate::cluster::TIMEOUT;
-use crate::rng::Rng;
 use crate::workers::create;
 
 const TOPIC: &str = "accounts";
@@ -151,10 +151,11 @@ fn record(partition: u32, name: &str, amount: i64) -> ProduceRequest {
 async fn read(client: Client, is_complete: Arc<AtomicBool>) -> Result<Vec<Account>> {
     let mut accounts = vec![Account::new(); PARTITIONS as usize];
     let mut next = vec![0; PARTITIONS as usize];
-    let mut completed: Option<Instant> = None;
+    let mut ending = None;
     loop {
         if is_complete.load(Ordering::SeqCst) {
-            let since = *completed.get_or_insert_with(Instant::now);
+            let wait =
+                ending.get_or_insert_with(|| Wait::with_limit("the last transfers", TIMEOUT));
             // Some were open when their client was killed.
             let open = client.call(ListTransactionsRequest::default()).await?.transactions;
             let ends = client.list_offsets(TOPIC, Vec::new(), OffsetSpec::Latest).await?;
@@ -162,7 +163,7 @@ async fn read(client: Client, is_complete: Arc<AtomicBool>) -> Result<Vec<Accoun
             if open.is_empty() && ends.iter().all(is_read) {
                 return Ok(accounts);
             }
-            ensure!(since.elapsed() < TIMEOUT, "at {next:?}, these transfers are open: {open:?}");
+            wait.pause((&next, open)).await?;
         }
         for (partition, account) in (0..).zip(&mut accounts) {
             let from = next[partition as usize];

@@ -1,6 +1,6 @@
 //! Record values with the producer, a counter and a checksum.
 
-use crate::rng::mix;
+use quipu_testing::rng::mix;
 
 /// The number of bits for the counter in the id of a value.
 const COUNTER_BITS: u32 = 40;

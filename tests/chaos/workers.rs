@@ -20,12 +20,12 @@ use quipu::client::{
 use quipu::proto::v1::{
     CreateGroupRequest, CreateTopicRequest, FailedRecordFilter, GroupMode, RedriveRecordsRequest,
 };
+use quipu_testing::{Rng, Wait};
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
 use crate::clients::Shared;
 use crate::cluster::TIMEOUT;
-use crate::rng::Rng;
 use crate::testbed::enter_network;
 
 const TOPIC: &str = "jobs";
@@ -151,11 +151,10 @@ impl Drop for Working<'_> {
 }
 
 impl QueueWorkload {
-    /// Creates the queues and starts their workers. Half of these are in the network `separate`, if there is
-    /// one.
+    /// Creates the queues and starts their workers. Half of these are in the network `separate`.
     pub(crate) async fn start(
         shared: &Arc<Shared>,
-        separate: Option<PathBuf>,
+        separate: PathBuf,
         rng: &mut Rng,
     ) -> Result<Self> {
         let client = shared.client();
@@ -197,7 +196,7 @@ impl QueueWorkload {
             let worker = WorkerThread {
                 queue: QUEUES[queue],
                 ledger: ledgers[queue].clone(),
-                network: separate.clone().filter(|_| n < THREADS / 2),
+                network: (n < THREADS / 2).then(|| separate.clone()),
                 is_stopped: is_stopped.clone(),
                 rng: Rng::new(rng.next()),
             };
@@ -216,10 +215,8 @@ impl QueueWorkload {
         let started = Instant::now();
         let client = self.shared.client();
         for queue in QUEUES {
-            while let Err(error) = redrive_and_check(&client, queue).await {
-                ensure!(started.elapsed() < 2 * TIMEOUT, "queue {queue} is not empty: {error:#}");
-                sleep(Duration::from_millis(200)).await;
-            }
+            let wait = Wait::with_limit(&format!("queue {queue} to be empty"), 2 * TIMEOUT);
+            wait.until(async || redrive_and_check(&client, queue).await).await?;
         }
         self.is_stopped.store(true, Ordering::SeqCst);
         for thread in self.threads.drain(..) {
@@ -260,14 +257,11 @@ impl Drop for QueueWorkload {
 
 /// Repeats a call until a topic or a group exists.
 pub(crate) async fn create(call: impl AsyncFn() -> Result<(), Error>) -> Result<()> {
-    let started = Instant::now();
-    loop {
-        match call().await {
-            Ok(()) | Err(Error::AlreadyExists(_)) => return Ok(()),
-            Err(error) if started.elapsed() > TIMEOUT => return Err(error.into()),
-            Err(_) => sleep(Duration::from_millis(200)).await,
-        }
-    }
+    let poll = async || match call().await {
+        Err(Error::AlreadyExists(_)) => Ok(()),
+        other => other,
+    };
+    Wait::with_limit("a new topic or group", TIMEOUT).until(poll).await
 }
 
 /// Delivers failed records again at once. Returns an error if the queue has any record that is not finished.

@@ -3,16 +3,15 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, bail};
 use quipu::client::{Client, ConsumerConfig, Event, OffsetSpec, ProducerConfig, ProducerRecord};
+use quipu_testing::Wait;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use crate::cluster::TIMEOUT;
-
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Tasks that send numbered records. Each writes to one partition.
 pub(crate) struct Writers {
@@ -61,12 +60,8 @@ impl Writers {
     /// Waits until each writer gets another acknowledgment.
     pub(crate) async fn check_progress(&self) -> Result<()> {
         let before = self.acknowledged();
-        let started = Instant::now();
-        while self.acknowledged().iter().zip(&before).any(|(now, before)| now == before) {
-            ensure!(started.elapsed() < TIMEOUT, "a writer gets no acknowledgments: {before:?}");
-            sleep(POLL_INTERVAL).await;
-        }
-        Ok(())
+        let has_progress = async || self.acknowledged().iter().zip(&before).all(|(a, b)| a > b);
+        Wait::with_limit("an acknowledgment for each writer", TIMEOUT).until(has_progress).await
     }
 
     /// Returns how many records of each writer were acknowledged.

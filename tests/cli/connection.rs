@@ -2,12 +2,10 @@
 
 use std::io::{BufRead as _, BufReader, Read as _};
 use std::process::{Command, Output, Stdio};
-use std::time::Instant;
 
-use tempfile::TempDir;
+use quipu_testing::{Cluster, Node, block_until, free_address, temp_dir};
 
-use crate::processes::{Nodes, free_address};
-use crate::serve::{TIMEOUT, single_node};
+use crate::serve::single_node;
 use crate::support::{stderr, stdout};
 
 fn command(servers: &str, args: &[&str]) -> Command {
@@ -57,7 +55,7 @@ fn an_address_that_is_none_is_rejected() {
 
 #[test]
 fn the_port_for_metrics_is_recognized() {
-    let dir = TempDir::new().unwrap();
+    let dir = temp_dir();
     let mut node = single_node(&dir);
     node.start();
     node.wait_until_ready();
@@ -69,7 +67,7 @@ fn the_port_for_metrics_is_recognized() {
 
 #[test]
 fn a_command_waits_visibly_until_the_server_runs() {
-    let dir = TempDir::new().unwrap();
+    let dir = temp_dir();
     let mut node = single_node(&dir);
     let server = node.addresses.clients.to_string();
     let mut waiting = command(&server, &["topic", "list", "--timeout", "60s"]);
@@ -86,24 +84,16 @@ fn a_command_waits_visibly_until_the_server_runs() {
 
 /// Waits until the status of the cluster contains a text, and returns it.
 fn wait_for_status(servers: &str, text: &str) -> String {
-    let started = Instant::now();
-    loop {
+    block_until(&format!("`{text}` in the status"), || {
         let status = stdout(&quipu(servers, &["cluster", "status"]));
-        if status.replace('\n', " ").contains(text) {
-            return status;
-        }
-        assert!(started.elapsed() < TIMEOUT, "`{text}` is missing: {status}");
-    }
+        if status.replace('\n', " ").contains(text) { Ok(status) } else { Err(status) }
+    })
 }
 
 #[test]
 fn a_cluster_works_without_one_node_and_names_those_that_it_needs() {
-    let dir = TempDir::new().unwrap();
-    let mut nodes = Nodes::new(dir.path(), 3);
-    for node in nodes.iter_mut() {
-        node.set("--storage-emergency-reserve=4MiB");
-        node.start();
-    }
+    let mut nodes = Cluster::new(3);
+    nodes.iter_mut().for_each(Node::start);
     let servers = nodes.servers().join(",");
     wait_for_status(&servers, "The cluster is healthy: 3 nodes");
     let args = ["topic", "create", "orders", "--partitions", "6", "--replicas", "3"];

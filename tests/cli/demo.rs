@@ -2,14 +2,14 @@
 
 use std::fs::write;
 
+use quipu_testing::temp_dir;
 use serde_json::Value;
-use tempfile::TempDir;
 
 use crate::support::quipu;
 
 #[test]
 fn the_demonstrations_lose_no_record() {
-    let dir = TempDir::new().unwrap();
+    let dir = temp_dir();
     let file = dir.path().join("lines");
     write(&file, "one\ntwo\nthree\n".repeat(100)).unwrap();
     for option in ["--leader-kills=1", "--federation"] {

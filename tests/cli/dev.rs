@@ -4,13 +4,12 @@ use std::fs;
 use std::io::{BufRead as _, BufReader};
 use std::process::{ExitStatus, Stdio};
 use std::thread::sleep;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use quipu_testing::{Process, TIMEOUT, block_until, command, program, temp_dir};
 use rustix::process::Signal;
 use tempfile::TempDir;
 
-use crate::processes::{Process, command};
-use crate::serve::TIMEOUT;
 use crate::support::stdout;
 
 /// A `quipu dev` process.
@@ -22,8 +21,8 @@ struct Dev {
 
 impl Dev {
     fn start(args: &[&str]) -> Self {
-        let temporary = TempDir::new().unwrap();
-        let mut command = command(env!("CARGO_BIN_EXE_quipu"));
+        let temporary = temp_dir();
+        let mut command = command(program());
         command.args(["-o", "json", "dev", "--port", "0"]).args(args);
         command.env("TMPDIR", temporary.path()).stdout(Stdio::piped());
         Self { process: Process::start(&mut command), temporary }
@@ -76,11 +75,8 @@ fn a_signal_during_the_start_leaves_no_data_behind() {
     for delay_ms in [0, 5, 10, 20, 40, 80, 160, 320] {
         for nodes in ["1", "3"] {
             let mut dev = Dev::start(&["--nodes", nodes]);
-            let started = Instant::now();
             // The directory shows that the signals are handled.
-            while dev.files() == 0 {
-                assert!(started.elapsed() < TIMEOUT, "no directory was created");
-            }
+            block_until("the data directory", || dev.files() > 0);
             sleep(Duration::from_millis(delay_ms));
             assert!(dev.interrupt().success());
             assert_eq!(dev.files(), 0, "{nodes} nodes, after {delay_ms} ms");
@@ -90,7 +86,7 @@ fn a_signal_during_the_start_leaves_no_data_behind() {
 
 #[test]
 fn a_data_directory_is_kept_and_used_again() {
-    let data = TempDir::new().unwrap();
+    let data = temp_dir();
     let args = ["--data-dir", data.path().to_str().unwrap()];
     let mut first = Dev::start(&[&args[..], &["--nodes", "3"]].concat());
     let servers = first.servers();

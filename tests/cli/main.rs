@@ -8,9 +8,6 @@ mod demo;
 mod dev;
 mod offline;
 mod open_files;
-#[path = "../support/processes.rs"]
-#[allow(dead_code, reason = "other tests use the rest")]
-mod processes;
 mod serve;
 mod support;
 mod systemd;

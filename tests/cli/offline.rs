@@ -1,10 +1,9 @@
 //! Tests of the offline tools with intact directories.
 
-use std::fs;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
-use std::thread;
 use std::time::Duration;
+use std::{fs, thread};
 
 use quipu::storage::fs::Fs as _;
 use quipu::storage::fs::os::OsFs;

@@ -2,15 +2,15 @@
 
 use std::io::Write as _;
 use std::net::TcpStream;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use quipu::client::{
     Client, ClientConfig, ConsumerConfig, Error, ErrorReason, Event, OffsetSpec, ProducerConfig,
 };
 use quipu::proto::v1::CreateTopicRequest;
+use quipu_testing::{Node, TIMEOUT, temp_dir, wait_for};
 
-use crate::processes::Node;
-use crate::serve::{TIMEOUT, single_node};
+use crate::serve::single_node;
 
 const IDLE_CONNECTIONS: usize = 1_200;
 const PARTITIONS: u32 = 20;
@@ -40,20 +40,17 @@ async fn use_topic(client: &Client, name: &str) {
 
 /// Calls through new connections until `is_expected` accepts an outcome.
 async fn connect_until(node: &Node, is_expected: impl Fn(&Result<usize, Error>) -> bool) {
-    let started = Instant::now();
-    loop {
+    wait_for("the expected outcome of a call", async || {
         let client = client(node, Duration::from_secs(1));
         let outcome = client.list_topics("").await.map(|topics| topics.len());
-        if is_expected(&outcome) {
-            return;
-        }
-        assert!(started.elapsed() < TIMEOUT, "the last outcome: {outcome:?}");
-    }
+        is_expected(&outcome).then_some(()).ok_or(outcome)
+    })
+    .await;
 }
 
 #[tokio::test]
 async fn idle_connections_leave_open_files_to_storage() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = temp_dir();
     let mut node = single_node(&dir);
     node.open_files_max = Some(1024);
     node.start();

@@ -5,20 +5,14 @@ use std::io::{self, Write};
 use std::net::TcpListener;
 use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::OpenOptionsExt as _;
-use std::time::Duration;
 
+use quipu_testing::{Addresses, Node, temp_dir};
 use rustix::process::Signal;
 use tempfile::TempDir;
 
-use crate::processes::{Addresses, Node};
-
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
-
 /// Prepares a node that is alone in its cluster.
 pub(crate) fn single_node(dir: &TempDir) -> Node {
-    let mut node = Node::new(1, &dir.path().join("data"), Addresses::free());
-    node.set("--storage-emergency-reserve=4MiB");
-    node
+    Node::new(1, &dir.path().join("data"), Addresses::free())
 }
 
 /// Returns a full pipe. Nothing reads from it.
@@ -34,7 +28,7 @@ fn full_pipe() -> (io::PipeReader, io::PipeWriter) {
 
 #[test]
 fn a_server_whose_log_is_not_read_serves_and_ends() {
-    let dir = TempDir::new().unwrap();
+    let dir = temp_dir();
     let mut node = single_node(&dir);
     let (_reader, writer) = full_pipe();
     node.set("--log-level=trace");
@@ -46,7 +40,7 @@ fn a_server_whose_log_is_not_read_serves_and_ends() {
 
 #[test]
 fn a_server_that_fails_ends_though_its_log_is_not_read() {
-    let dir = TempDir::new().unwrap();
+    let dir = temp_dir();
     let mut node = single_node(&dir);
     let (_reader, writer) = full_pipe();
     let used = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -57,7 +51,7 @@ fn a_server_that_fails_ends_though_its_log_is_not_read() {
 
 #[test]
 fn a_hangup_stops_a_server_in_order() {
-    let dir = TempDir::new().unwrap();
+    let dir = temp_dir();
     let mut node = single_node(&dir);
     node.start();
     node.wait_until_ready();
@@ -69,7 +63,7 @@ fn a_hangup_stops_a_server_in_order() {
 
 #[test]
 fn a_server_started_by_nohup_ignores_hangups() {
-    let dir = TempDir::new().unwrap();
+    let dir = temp_dir();
     let mut node = single_node(&dir);
     node.wrapper = vec!["nohup".to_owned()];
     node.start();

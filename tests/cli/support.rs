@@ -11,6 +11,7 @@ use quipu::batch::{BatchBuilder, Codec, Limits, Record, payload_crc};
 use quipu::storage::fs::os::OsFs;
 use quipu::storage::{Config, DataDir, Entry, Kind, Log, Tip};
 use quipu::types::LogId;
+use quipu_testing::temp_dir;
 use serde_json::Value;
 use tempfile::TempDir;
 use uuid::Uuid;
@@ -46,7 +47,7 @@ impl Fixture {
     }
 
     pub(crate) fn empty() -> Self {
-        Self { temporary: TempDir::new().unwrap() }
+        Self { temporary: temp_dir() }
     }
 
     pub(crate) fn open(&self) -> DataDir {

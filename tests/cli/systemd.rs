@@ -1,12 +1,11 @@
 //! Tests of `quipu serve` as a systemd service with `Type=notify`.
 
 use std::os::unix::net::UnixDatagram;
-use std::time::Instant;
 
+use quipu_testing::{Cluster, Node, TIMEOUT, block_until, command, program, temp_dir};
 use tempfile::TempDir;
 
-use crate::processes::{Node, Nodes, command};
-use crate::serve::{TIMEOUT, single_node};
+use crate::serve::single_node;
 
 /// The socket on which systemd receives the state of a service.
 struct Systemd(UnixDatagram);
@@ -35,7 +34,7 @@ impl Systemd {
 
 #[test]
 fn systemd_learns_when_a_server_is_ready_and_when_it_stops() {
-    let dir = TempDir::new().unwrap();
+    let dir = temp_dir();
     let mut node = single_node(&dir);
     node.set("--drain-timeout=1h");
     let systemd = Systemd::start(&mut node, &dir);
@@ -50,8 +49,8 @@ fn systemd_learns_when_a_server_is_ready_and_when_it_stops() {
 /// systemd would kill the process after some time.
 #[test]
 fn a_server_that_starts_again_in_its_process_is_not_stopping() {
-    let dir = TempDir::new().unwrap();
-    let mut nodes = Nodes::new(dir.path(), 3);
+    let dir = temp_dir();
+    let mut nodes = Cluster::new(3);
     let systemd = Systemd::start(nodes.node(1), &dir);
     for id in [2, 3] {
         nodes.node(id).start();
@@ -62,18 +61,17 @@ fn a_server_that_starts_again_in_its_process_is_not_stopping() {
     }
     let recover = ["cluster", "recover", "--node", "1", "--yes", "--server"];
     let server = nodes.node(1).addresses.clients.to_string();
-    let started = Instant::now();
-    while !command(&nodes.node(1).program).args(recover).arg(&server).status().unwrap().success() {
-        assert!(started.elapsed() < TIMEOUT, "the metadata cannot be recovered");
-    }
+    block_until("the recovery of the metadata", || {
+        command(program()).args(recover).arg(&server).status().unwrap().success()
+    });
     let messages = systemd.wait_for("READY=1");
     assert!(!messages.contains("STOPPING=1"), "{messages}");
 }
 
 #[test]
 fn a_server_that_waits_for_other_nodes_counts_as_started() {
-    let dir = TempDir::new().unwrap();
-    let mut nodes = Nodes::new(dir.path(), 2);
+    let dir = temp_dir();
+    let mut nodes = Cluster::new(2);
     let node = nodes.node(1);
     let messages = Systemd::start(node, &dir).wait_for("READY=1");
     assert!(messages.contains("STATUS=waiting for the seeds 2@"), "{messages}");
@@ -82,8 +80,8 @@ fn a_server_that_waits_for_other_nodes_counts_as_started() {
 
 #[test]
 fn a_server_with_wrong_seeds_returns_the_code_of_an_invalid_configuration() {
-    let dir = TempDir::new().unwrap();
-    let mut nodes = Nodes::new(dir.path(), 2);
+    let dir = temp_dir();
+    let mut nodes = Cluster::new(2);
     // The address of node 2 belongs to a server that is node 3.
     let addresses = nodes.node(2).addresses;
     let mut other = Node::new(3, &dir.path().join("other"), addresses);

@@ -1,19 +1,39 @@
 //! The confirmation of commands that destroy data, on a terminal.
 
+use std::fs::File;
+use std::io::{Read as _, Write as _};
 use std::process::Output;
+
+use quipu_testing::{command, program};
+use rustix::pty::{OpenptFlags, ioctl_tiocgptpeer, openpt, unlockpt};
 
 use crate::command::{out, quipu, text};
 use crate::fake::{FakeCluster, TOPIC};
 use crate::groups::GROUP;
 
-/// Runs `quipu` on a terminal, where the user types `answer`.
+/// Runs `quipu` on a terminal, where the user types `answer`. The output has all that the terminal
+/// shows as `stdout`.
 async fn on_terminal(fake: &FakeCluster, args: &[&str], answer: &str) -> Output {
-    let program = assert_cmd::cargo::cargo_bin!("quipu").display().to_string();
-    let line = [&[program.as_str()], args].concat().join(" ");
-    let mut command = assert_cmd::Command::new("script");
-    command.env("QUIPU_SERVER", fake.servers()).write_stdin(answer);
-    command.args(["--quiet", "--return", "--command", &line, "/dev/null"]);
-    tokio::task::spawn_blocking(move || command.output().unwrap()).await.unwrap()
+    let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
+    let mut user = File::from(openpt(flags).unwrap());
+    unlockpt(&user).unwrap();
+    let terminal = || ioctl_tiocgptpeer(&user, flags).unwrap();
+    let mut child = command(program())
+        .args(args)
+        .env("QUIPU_SERVER", fake.servers())
+        .stdin(terminal())
+        .stdout(terminal())
+        .stderr(terminal())
+        .spawn()
+        .unwrap();
+    user.write_all(answer.as_bytes()).unwrap();
+    let read = move || {
+        let mut stdout = Vec::new();
+        // A terminal reports the end of the program as an error.
+        let _ = user.read_to_end(&mut stdout);
+        Output { status: child.wait().unwrap(), stdout, stderr: Vec::new() }
+    };
+    tokio::task::spawn_blocking(read).await.unwrap()
 }
 
 #[tokio::test]

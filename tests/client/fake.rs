@@ -95,6 +95,8 @@ pub(crate) struct State {
     pub(crate) topic_config: Vec<(&'static str, &'static str)>,
     /// The addresses of other clusters.
     pub(crate) partners: Vec<String>,
+    /// Number of calls of GetTopology.
+    pub(crate) topology_calls: usize,
     /// The id that the topic has in common with its copies.
     pub(crate) root_id: String,
     next_producer_id: u64,

@@ -5,6 +5,7 @@ use std::process::{Output, Stdio};
 use quipu::proto::v1::consume_request::Message as ToServer;
 use quipu::proto::v1::offset_spec::Spec;
 use quipu::proto::v1::{self as api, LogBoundary};
+use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::AsyncReadExt as _;
 
 use crate::command::{json, out, quipu, text};
@@ -164,13 +165,16 @@ async fn an_interrupted_consumer_commits_and_leaves() {
     let mut line = [0; 101];
     reader.stdout.as_mut().unwrap().read_exact(&mut line).await.unwrap();
     assert!(line.ends_with(b"0\n"));
-    let pid = reader.id().unwrap().to_string();
-    let killed = tokio::process::Command::new("kill").args(["-TERM", &pid]).status().await;
-    assert!(killed.unwrap().success());
+    signal(&reader, Signal::TERM);
     assert_eq!(session.accept_commit().await, (1, 1));
     assert_eq!(session.next_request().await, Some(ToServer::Leave(api::ConsumeLeave {})));
     drop(session);
     assert!(reader.wait().await.unwrap().success());
+}
+
+fn signal(child: &tokio::process::Child, signal: Signal) {
+    let pid = Pid::from_raw(child.id().unwrap().cast_signed()).unwrap();
+    kill_process(pid, signal).unwrap();
 }
 
 /// Otherwise, it ends when its terminal is closed.
@@ -184,8 +188,6 @@ async fn a_consumer_that_was_started_by_nohup_ignores_hangups() {
     let reader = command.spawn().unwrap();
     let mut session = cluster.session().await;
     session.join(vec![assignment(1, 0, 0)]).await;
-    let pid = reader.id().unwrap().to_string();
-    let signaled = tokio::process::Command::new("kill").args(["-HUP", &pid]).status().await;
-    assert!(signaled.unwrap().success());
+    signal(&reader, Signal::HUP);
     session.expect_no_request().await;
 }

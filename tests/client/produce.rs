@@ -10,6 +10,7 @@ use quipu::batch::{Codec, Record};
 use quipu::client::{
     Client, ClientConfig, DeliveryFuture, Error, ErrorReason, Producer, ProducerConfig,
 };
+use quipu_testing::wait_for;
 
 use crate::fake::{FakeCluster, Fault, TOPIC, decode};
 
@@ -414,7 +415,12 @@ async fn a_producer_does_not_use_another_topic_with_the_same_name() {
     send(&producer, "a").await.await.unwrap();
     runtime.shutdown_background();
     let _sending = send(&producer, "b").await;
-    // The producer looks for other clusters after ten seconds, with pauses of up to five seconds.
-    tokio::time::sleep(Duration::from_secs(17)).await;
+    // The producer looks for other clusters after ten seconds. A second look shows that it has
+    // rejected the topic.
+    wait_for("two looks at the other cluster", async || {
+        let state = other.state();
+        state.topology_calls >= 2 || !state.received.is_empty()
+    })
+    .await;
     assert!(other.state().received.is_empty());
 }

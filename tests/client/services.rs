@@ -132,7 +132,8 @@ impl ClusterService for Node {
         request: Request<api::GetTopologyRequest>,
     ) -> GrpcResult<api::GetTopologyResponse> {
         let is_known = request.into_inner().topics.iter().any(|topic| topic == TOPIC);
-        let state = self.state();
+        let mut state = self.state();
+        state.topology_calls += 1;
         let leader = |(partition, log): (u32, &crate::fake::Partition)| api::PartitionLeader {
             partition,
             leader_id: state.reported_leader.unwrap_or(log.leader),

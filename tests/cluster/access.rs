@@ -22,6 +22,8 @@ use quipu::proto::v1::produce_stream_response::Outcome;
 use quipu::proto::v1::{self as api, ErrorReason, Permission};
 use quipu::server::Server;
 use quipu::tls::{TlsConfig, TlsMode, connect_lazy};
+use quipu_testing::tls::{authorities, expect_no_secret, files, token};
+use quipu_testing::{Node, Servers, command, free_address, temp_dir, wait_for};
 use serde_json::{Value, json};
 use tonic::body::Body;
 use tonic::client::Grpc;
@@ -30,9 +32,6 @@ use tonic::codegen::Service as _;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status};
 
-use crate::processes::tls::{authorities, expect_no_secret, files, is_required, token};
-use crate::processes::{Node, command, free_address};
-use crate::support::{Cluster, wait_for};
 use crate::tls::{client, client_with};
 
 /// Requests of a method, each with the permissions that it needs for topics `t*` and groups `g*`.
@@ -259,7 +258,7 @@ async fn call_grpc(
     }
 }
 
-fn channel(cluster: &Cluster, node: usize, tls: &TlsConfig) -> Channel {
+fn channel(cluster: &Servers, node: usize, tls: &TlsConfig) -> Channel {
     let address = cluster.server(node).addresses().clients;
     let endpoint = Endpoint::from_shared(format!("http://{address}")).unwrap();
     connect_lazy(&endpoint, Some(&authorities(tls)))
@@ -317,23 +316,15 @@ pub async fn add_user(admin: &Client, token: &Token, grants: &[(Permission, &str
     admin.call(request).await.unwrap();
 }
 
-/// Waits until all nodes know the changes that one of them knows. Until then, a node accepts a revoked token.
-pub(crate) async fn wait_for_metadata(cluster: &Cluster) {
-    let servers = || cluster.servers.iter().flatten();
-    let indexes = || servers().map(|server| server.node().state().applied_index());
-    let newest = indexes().max();
-    wait_for("the metadata on all nodes", async || (indexes().min() >= newest).then_some(())).await;
-}
-
 fn is_refused(reason: Option<ErrorReason>) -> bool {
     matches!(reason, Some(ErrorReason::InvalidToken | ErrorReason::PermissionDenied))
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_call_needs_exactly_its_permissions() {
-    let root = tempfile::tempdir().unwrap();
+    let root = temp_dir();
     let tls = files(root.path(), "tls");
-    let cluster = Cluster::start_with(3, |config| config.tls = tls.clone()).await;
+    let cluster = Servers::start_with(3, |config| config.tls = tls.clone()).await;
     let admin = client(&cluster, Some(&tls));
     // With one replica, most nodes have to forward the calls.
     let topic = admin.create_topic(NewTopic::new("t").partitions(1).replicas(1)).await.unwrap();
@@ -375,9 +366,9 @@ async fn every_call_needs_exactly_its_permissions() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn only_a_valid_token_identifies_a_user() {
-    let root = tempfile::tempdir().unwrap();
+    let root = temp_dir();
     let tls = files(root.path(), "tls");
-    let cluster = Cluster::start_with(1, |config| config.tls = tls.clone()).await;
+    let cluster = Servers::start_with(1, |config| config.tls = tls.clone()).await;
     let admin = client(&cluster, Some(&tls));
     let token = create_user(&admin, "shop", &[]).await;
     let token = token.reveal();
@@ -411,9 +402,9 @@ async fn only_a_valid_token_identifies_a_user() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn open_streams_end_when_their_user_loses_a_permission_or_the_token() {
-    let root = tempfile::tempdir().unwrap();
+    let root = temp_dir();
     let tls = files(root.path(), "tls");
-    let cluster = Cluster::start_with(3, |config| config.tls = tls.clone()).await;
+    let cluster = Servers::start_with(3, |config| config.tls = tls.clone()).await;
     let admin = client(&cluster, Some(&tls));
     admin.create_topic(NewTopic::new("t").partitions(3)).await.unwrap();
     let grants = [(Read, "t"), (Write, "t")];
@@ -444,7 +435,7 @@ async fn open_streams_end_when_their_user_loses_a_permission_or_the_token() {
     let revoke_tokens = vec![quipu::tls::token_id(token.hash().bytes())];
     alter(api::AlterUserRequest { revoke_tokens, ..Default::default() }).await;
     assert_eq!(reading.await.unwrap(), ErrorReason::InvalidToken);
-    wait_for_metadata(&cluster).await;
+    cluster.settle().await;
     let refused = producer.send(&record).await.unwrap().await.unwrap_err();
     assert!(matches!(refused, Error::FailedPrecondition(_)), "{refused:?}");
 }
@@ -470,9 +461,9 @@ fn quipu(node: &Node, args: &[&str]) -> (Option<i32>, String, String) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_refused_command_names_the_one_that_allows_it() {
-    let root = tempfile::tempdir().unwrap();
+    let root = temp_dir();
     let path = |name: &str| root.path().join(name).to_str().unwrap().to_owned();
-    let mut node = Node::new(1, &root.path().join("data"), crate::processes::Addresses::free());
+    let mut node = Node::new(1, &root.path().join("data"), quipu_testing::Addresses::free());
     let keygen = command(&node.program).args(["keygen", &path("tls")]).output().unwrap();
     assert!(keygen.status.success(), "{keygen:?}");
     node.set(&format!("--tls-dir={}", path("tls")));
@@ -552,9 +543,9 @@ async fn call_sqs(
 #[tokio::test(flavor = "multi_thread")]
 async fn clients_of_sqs_and_http_can_do_what_their_users_may_do() {
     use Permission::{Group, Manage, Read, Write};
-    let root = tempfile::tempdir().unwrap();
+    let root = temp_dir();
     let tls = files(root.path(), "tls");
-    let mut node = Node::new(1, &root.path().join("data"), crate::processes::Addresses::free());
+    let mut node = Node::new(1, &root.path().join("data"), quipu_testing::Addresses::free());
     node.set_tls(&tls);
     node.set("--log-level=debug");
     node.start();
@@ -617,12 +608,9 @@ async fn clients_of_sqs_and_http_can_do_what_their_users_may_do() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_token_for_a_node_without_tls_is_an_error_at_once() {
-    if is_required() {
-        return;
-    }
-    let root = tempfile::tempdir().unwrap();
-    let mut node = Node::new(1, &root.path().join("data"), crate::processes::Addresses::free());
+async fn without_tls_a_token_is_an_error_at_once() {
+    let root = temp_dir();
+    let mut node = Node::new(1, &root.path().join("data"), quipu_testing::Addresses::free());
     node.start();
     node.wait_until_ready();
     let tls = files(root.path(), "tls");
@@ -637,9 +625,9 @@ async fn a_token_for_a_node_without_tls_is_an_error_at_once() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_has_just_started_refuses_no_new_user() {
-    let root = tempfile::tempdir().unwrap();
+    let root = temp_dir();
     let tls = files(root.path(), "tls");
-    let mut cluster = Cluster::start_with(3, |config| {
+    let mut cluster = Servers::start_with(3, |config| {
         config.listen = free_address();
         config.tls = tls.clone();
     })
@@ -670,9 +658,9 @@ async fn a_node_that_has_just_started_refuses_no_new_user() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn calls_without_a_token_are_listed_while_the_cluster_changes_to_tls() {
-    let root = tempfile::tempdir().unwrap();
+    let root = temp_dir();
     let files = TlsConfig { mode: TlsMode::Optional, ..files(root.path(), "tls") };
-    let cluster = Cluster::start_with(1, |config| config.tls = files.clone()).await;
+    let cluster = Servers::start_with(1, |config| config.tls = files.clone()).await;
     let admin = client(&cluster, Some(&files));
     let token = create_user(&admin, "shop", &[]).await;
     let shop = client_with(&cluster, Some(authorities(&files)), Some(token));
@@ -695,11 +683,11 @@ async fn calls_without_a_token_are_listed_while_the_cluster_changes_to_tls() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_producer_follows_its_topic_to_another_cluster_with_tls() {
-    let root = tempfile::tempdir().unwrap();
+    let root = temp_dir();
     let tls = ["hq", "dr"].map(|name| files(root.path(), name));
     let start = |tls: &TlsConfig| {
         let tls = tls.clone();
-        Cluster::start_with(1, move |config| {
+        Servers::start_with(1, move |config| {
             config.tls = tls.clone();
             config.listen = free_address();
             config.advertise = config.listen.to_string();
@@ -764,9 +752,9 @@ async fn a_producer_follows_its_topic_to_another_cluster_with_tls() {
 /// Otherwise anyone who reaches the port for nodes could create an administrator, who stays.
 #[tokio::test(flavor = "multi_thread")]
 async fn no_one_changes_users_through_the_port_for_nodes_without_tls() {
-    let root = tempfile::tempdir().unwrap();
+    let root = temp_dir();
     let files = TlsConfig { mode: TlsMode::Optional, ..files(root.path(), "tls") };
-    let cluster = Cluster::start_with(1, |config| config.tls = files.clone()).await;
+    let cluster = Servers::start_with(1, |config| config.tls = files.clone()).await;
     let server = cluster.server(0);
     let eve = User { name: "eve".to_owned(), ..User::default() };
     let set = SetUser { name: eve.name.clone(), before: None, after: Some(eve) };

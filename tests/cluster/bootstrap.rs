@@ -3,12 +3,11 @@
 use std::net::TcpListener;
 
 use quipu::types::NodeId;
-
-use crate::support::{Cluster, wait_for};
+use quipu_testing::{Servers, wait_for};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_with_the_same_seeds_form_one_cluster() {
-    let mut cluster = Cluster::start(3).await;
+    let mut cluster = Servers::start(3).await;
     let id = cluster.server(0).node().cluster();
     for n in 0..3 {
         let node = cluster.server(n).node().clone();
@@ -22,7 +21,7 @@ async fn nodes_with_the_same_seeds_form_one_cluster() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_keeps_its_incarnation_after_a_restart() {
-    let mut cluster = Cluster::start(3).await;
+    let mut cluster = Servers::start(3).await;
     let incarnation = cluster.server(1).node().identity().incarnation;
     cluster.stop(1).await;
     cluster.restart(1).await;
@@ -35,7 +34,7 @@ async fn a_node_keeps_its_incarnation_after_a_restart() {
 async fn a_server_that_cannot_start_fails_the_test() {
     let used = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = used.local_addr().unwrap();
-    Cluster::start_with(3, |settings| {
+    Servers::start_with(3, |settings| {
         if settings.node_id == NodeId(3) {
             settings.listen = address;
         }

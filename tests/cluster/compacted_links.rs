@@ -2,21 +2,16 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::time::Duration;
 
 use quipu::client::{
     Client, ConsumerConfig, Event, NewTopic, OffsetSpec, ProducerConfig, ProducerRecord,
 };
 use quipu::proto::v1::{DeleteLinkRequest, DescribeLinkResponse, MirrorState};
-use tempfile::TempDir;
-use tokio::time::{Instant, sleep};
+use quipu_testing::{Cluster, wait_for};
 
-use crate::link_faults::create_clusters;
 use crate::link_owners::promote;
-use crate::links::{link_to, pause, wait_for};
-use crate::processes::Nodes;
+use crate::links::{link_to, pause, wait_for_link};
 
-const TIMEOUT: Duration = Duration::from_secs(60);
 const TOPIC: &str = "prices";
 const KEYS: u32 = 20;
 const ROUND: u32 = 200;
@@ -26,26 +21,17 @@ type Table = BTreeMap<u32, u32>;
 
 /// Two clusters of one node, and the records that the owner of the topic has acknowledged.
 struct Clusters {
-    nodes: [Nodes; 2],
+    nodes: [Cluster; 2],
     expected: Table,
     next: u32,
-    _root: TempDir,
 }
 
 impl Clusters {
     async fn start() -> Self {
-        let root = TempDir::new().unwrap();
-        let mut nodes = create_clusters::<2>(&root);
-        for nodes in &mut nodes {
-            nodes.iter_mut().for_each(|node| node.set("--storage-compaction-delay=500ms"));
-            nodes.start_all().await;
-        }
-        let topic = NewTopic::new(TOPIC)
-            .config("cleanup.policy", "compact")
-            .config("max.compaction.lag.ms", "1")
-            .config("delete.retention.ms", "3s");
-        nodes[0].client().create_topic(topic).await.unwrap();
-        Self { nodes, expected: Table::new(), next: 0, _root: root }
+        let start = || Cluster::start_with(1, |node| node.set("--storage-compaction-delay=500ms"));
+        let nodes = [start().await, start().await];
+        nodes[0].client().create_topic(compacted(TOPIC)).await.unwrap();
+        Self { nodes, expected: Table::new(), next: 0 }
     }
 
     fn client(&self, cluster: usize) -> Client {
@@ -75,37 +61,49 @@ impl Clusters {
     /// Waits until the origin has deleted the entries up to `index`, and has only the compacted records.
     async fn wait_for_deletion(&mut self, index: u64) {
         let logs = self.nodes[0].node(1).data_dir.join("logs");
-        let started = Instant::now();
-        loop {
+        wait_for("the deletion of the segments", async || {
             let logs = std::fs::read_dir(&logs).unwrap().map(|log| names(&log.unwrap().path()));
             let is_compacted =
                 |names: &Vec<String>| names.iter().any(|n| n.starts_with("compacted"));
             let found: Vec<_> = logs.filter(is_compacted).flatten().collect();
             let first = found.iter().filter_map(|name| name.split('-').next()?.parse().ok()).min();
-            if first.is_some_and(|first: u64| first > index) {
-                return;
-            }
-            assert!(started.elapsed() < TIMEOUT, "the log still has {found:?}");
-            sleep(Duration::from_millis(200)).await;
+            first.filter(|first: &u64| *first > index).ok_or(found)
+        })
+        .await;
+    }
+
+    /// Waits until the origin has removed a new tombstone from a topic that no link copies. All
+    /// earlier tombstones are then old enough to be removed, too.
+    async fn wait_until_tombstones_expire(&self) {
+        let client = self.client(0);
+        client.create_topic(compacted("local")).await.unwrap();
+        let producer = client.producer(ProducerConfig::new("local")).await.unwrap();
+        // The last record of a log always stays, so another one follows the tombstone.
+        for (key, value) in [(1_u32, None), (2, Some(&[0; 4][..]))] {
+            let record =
+                ProducerRecord { key: Some(&key.to_le_bytes()), value, ..Default::default() };
+            producer.send(&record).await.unwrap().await.unwrap();
         }
+        let is_removed = async || read(&client, "local").await.is_some_and(|(_, count)| count == 1);
+        wait_for("the removal of a tombstone", is_removed).await;
+        client.delete_topic("local").await.unwrap();
     }
 
     /// Waits until a cluster has the expected table, in at most `records_max` records.
     async fn expect(&self, cluster: usize, records_max: usize) {
-        let started = Instant::now();
-        loop {
-            let read = read(&self.client(cluster)).await;
-            if read
-                .as_ref()
-                .is_some_and(|(table, count)| *table == self.expected && *count <= records_max)
-            {
-                return;
-            }
-            let expected = &self.expected;
-            assert!(started.elapsed() < TIMEOUT, "cluster {cluster}: {read:?}, not {expected:?}");
-            sleep(Duration::from_millis(200)).await;
-        }
+        let poll = async || match read(&self.client(cluster), TOPIC).await {
+            Some((table, count)) if table == self.expected && count <= records_max => Ok(()),
+            other => Err(other),
+        };
+        wait_for(&format!("cluster {cluster} to have {:?}", self.expected), poll).await;
     }
+}
+
+fn compacted(name: &str) -> NewTopic {
+    NewTopic::new(name)
+        .config("cleanup.policy", "compact")
+        .config("max.compaction.lag.ms", "1")
+        .config("delete.retention.ms", "3s")
 }
 
 fn names(log: &Path) -> Vec<String> {
@@ -114,10 +112,10 @@ fn names(log: &Path) -> Vec<String> {
 }
 
 /// Reads the whole topic. Returns the table and the number of records.
-async fn read(client: &Client) -> Option<(Table, usize)> {
-    let ends = client.list_offsets(TOPIC, Vec::new(), OffsetSpec::Latest).await.ok()?;
+async fn read(client: &Client, topic: &str) -> Option<(Table, usize)> {
+    let ends = client.list_offsets(topic, Vec::new(), OffsetSpec::Latest).await.ok()?;
     let end = ends.first()?.offset;
-    let mut consumer = client.consumer(ConsumerConfig::new(TOPIC, OffsetSpec::Earliest));
+    let mut consumer = client.consumer(ConsumerConfig::new(topic, OffsetSpec::Earliest));
     let (mut table, mut count, mut next) = (Table::new(), 0, 0);
     while next < end {
         let Event::Record(record) = consumer.next().await.ok()? else { panic!("a gap") };
@@ -152,7 +150,7 @@ async fn a_copy_gets_all_changes_of_a_compacted_topic_and_takes_over() {
     clusters.write(0, 5..15).await;
     clusters.expect(0, live).await;
     clusters.wait_for_deletion((2 * ROUND).into()).await;
-    sleep(Duration::from_secs(5)).await;
+    clusters.wait_until_tombstones_expire().await;
     copy.alter_link(pause(false)).await.unwrap();
     clusters.expect(1, live).await;
     clusters.expect(0, live - 10 + 1).await;
@@ -163,7 +161,7 @@ async fn a_copy_gets_all_changes_of_a_compacted_topic_and_takes_over() {
     let is_copied = |link: &DescribeLinkResponse| {
         link.partitions.iter().any(|c| c.state() == MirrorState::Live)
     };
-    wait_for(&clusters.client(0), "the former owner does not follow", is_copied).await;
+    wait_for_link(&clusters.client(0), "the former owner does not follow", is_copied).await;
     clusters.write(1, 0..3).await;
     clusters.expect(1, live - 3 + 1).await;
     clusters.expect(0, live - 3 + 1).await;
@@ -195,5 +193,5 @@ async fn a_copy_that_was_forgotten_does_not_continue_without_deletions() {
     let has_diverged = |link: &DescribeLinkResponse| {
         link.partitions.iter().any(|copy| copy.state() == MirrorState::Diverged)
     };
-    wait_for(&clusters.client(1), "the copy continues", has_diverged).await;
+    wait_for_link(&clusters.client(1), "the copy continues", has_diverged).await;
 }

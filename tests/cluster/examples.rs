@@ -1,6 +1,4 @@
 //! The example clients in `proto/examples`: each survives the loss of the node that it is connected to.
-//!
-//! An example is skipped if the tools of its language or the package registry are not available.
 
 use std::path::PathBuf;
 use std::process::Output;
@@ -8,13 +6,12 @@ use std::time::Duration;
 
 use quipu::client::{ConsumerConfig, Event, NewTopic, OffsetSpec};
 use quipu::proto::v1::CreateGroupRequest;
+use quipu_testing::tls::optional;
+use quipu_testing::{Cluster, wait_for};
 use tokio::process::Command;
 use tokio::time::timeout;
 
-use crate::processes::tls::optional;
-use crate::processes::{Nodes, TEST_SETTINGS};
-use crate::programs;
-use crate::support::wait_for;
+use crate::programs::{self, expect_success};
 
 const RUN_TIMEOUT: Duration = Duration::from_secs(120);
 const BUILD_TIMEOUT: Duration = Duration::from_secs(600);
@@ -37,13 +34,13 @@ const SCRIPTS: [Example; 2] = [
         build: "protoc --python_out=. --grpc_python_out=.",
         run: r#"
             export QUIPU_CA="$TLS/ca.crt" QUIPU_TOKEN="$TLS/admin.token"
-            PYTHONPATH=. bin/python "$PROTO/examples/python/orders.py" "$SERVERS"
+            PYTHONPATH=. python "$PROTO/examples/python/orders.py" "$SERVERS"
         "#,
     },
     Example {
         name: "node",
-        build: r#"cp "$PROTO"/examples/node/* . && npm install --silent --no-fund --no-audit"#,
-        run: r#"PROTOS="$PROTO" node orders.js "$SERVERS""#,
+        build: r#"node --check "$PROTO/examples/node/orders.js""#,
+        run: r#"PROTOS="$PROTO" node "$PROTO/examples/node/orders.js" "$SERVERS""#,
     },
 ];
 
@@ -83,11 +80,11 @@ const QUEUES: &str = r#"
     programs=$PROTO/examples/python
     # The first lines of the programs have the commands that they need.
     eval "$(grep -hE '^(printf .*)?quipu ' "$programs"/{reply,saga}.py)" >&2
-    bin/python "$programs/worker.py" "$SERVERS"
-    bin/python "$programs/reply.py" "$SERVERS" &
+    python "$programs/worker.py" "$SERVERS"
+    python "$programs/reply.py" "$SERVERS" &
     trap "kill $!" EXIT
-    bin/python "$programs/request.py" "$SERVERS" cup pot
-    bin/python "$programs/saga.py" "$SERVERS" | awk -F ': ' '{ s[$1] = s[$1] ", " $2 } END { for (o in s) print o ":" substr(s[o], 2) }' | sort
+    python "$programs/request.py" "$SERVERS" cup pot
+    python "$programs/saga.py" "$SERVERS" | awk -F ': ' '{ s[$1] = s[$1] ", " $2 } END { for (o in s) print o ":" substr(s[o], 2) }' | sort
 "#;
 const QUEUES_EXPECTED: &str = "\
 charged 20 orders
@@ -100,9 +97,9 @@ order 2: reserve, charge, ship, refund, release
 /// Stores the topic in a database, and kills the program in between. Ends when the database has all records.
 const SINK: &str = r#"
     rm -f orders.db
-    run() { PYTHONPATH=. bin/python "$PROTO/examples/python/sink.py" "$SERVERS" orders.db & }
+    run() { PYTHONPATH=. python "$PROTO/examples/python/sink.py" "$SERVERS" orders.db & }
     count() {
-        bin/python -c 'if True:
+        python -c 'if True:
             import sqlite3
             print(sqlite3.connect("orders.db").execute("SELECT count(*) FROM orders").fetchone()[0])'
     }
@@ -118,18 +115,12 @@ const SINK: &str = r#"
 /// Stores an invoice for each order. The first program is killed after a second.
 const INVOICES: &str = r#"
     export PYTHONPATH=.
-    timeout --signal KILL 1 bin/python "$PROTO/examples/python/invoices.py" "$SERVERS" || true
-    exec bin/python "$PROTO/examples/python/invoices.py" "$SERVERS"
+    timeout --signal KILL 1 python "$PROTO/examples/python/invoices.py" "$SERVERS" || true
+    exec python "$PROTO/examples/python/invoices.py" "$SERVERS"
 "#;
 
-const BUILD_PYTHON: &str = r#"
-    test -e "$BUILD/../python/done" || {
-        python3 -m venv --clear "$BUILD/../python"
-        "$BUILD/../python/bin/pip" install --quiet --disable-pip-version-check --no-compile \
-            --only-binary :all: --retries 1 --timeout 15 'grpcio>=1.66,<2' 'grpcio-tools>=1.66,<2'
-        touch "$BUILD/../python/done"
-    }
-    protoc() { "$BUILD/../python/bin/python" -m grpc_tools.protoc -I "$PROTO" "$@" "$PROTO"/quipu/v1/*.proto; }
+const PROTOC: &str = r#"
+    protoc() { python -m grpc_tools.protoc -I "$PROTO" "$@" "$PROTO"/quipu/v1/*.proto; }
 "#;
 
 async fn shell(name: &str, servers: &str, script: &str, limit: Duration) -> Output {
@@ -142,7 +133,7 @@ async fn shell(name: &str, servers: &str, script: &str, limit: Duration) -> Outp
 }
 
 /// Runs an example, and kills the node that it is connected to: the first one.
-async fn run(example: &Example, nodes: &mut Nodes) {
+async fn run(example: &Example, nodes: &mut Cluster) {
     let client = nodes.client();
     let servers = nodes.servers().join(",");
     let running = shell(example.name, &servers, example.run, RUN_TIMEOUT);
@@ -164,7 +155,7 @@ async fn run(example: &Example, nodes: &mut Nodes) {
 }
 
 /// Checks that each order has one invoice, although the program and a node are killed.
-async fn store_invoices(nodes: &mut Nodes, orders: u64) {
+async fn store_invoices(nodes: &mut Cluster, orders: u64) {
     let client = nodes.client();
     client.create_topic(NewTopic::new("invoices").partitions(4)).await.unwrap();
     let group = CreateGroupRequest {
@@ -207,34 +198,19 @@ async fn the_order_service_survives_the_loss_of_a_node_in_go_and_java() {
 }
 
 async fn build_and_run(examples: [Example; 2]) {
-    let mut built = Vec::new();
-    for example in examples {
-        let build = format!("{BUILD_PYTHON}\n{}", example.build);
+    for example in &examples {
+        let build = format!("{PROTOC}\n{}", example.build);
         let output = shell(example.name, "", &build, BUILD_TIMEOUT).await;
-        match output.status.success() {
-            true => built.push(example),
-            false => {
-                println!("SKIPPED: {}: {}", example.name, String::from_utf8_lossy(&output.stderr));
-            }
-        }
+        expect_success(&format!("the build of the example in {}", example.name), &output);
     }
-    if built.is_empty() {
-        return;
-    }
-    let root = tempfile::tempdir().unwrap();
-    let mut nodes = Nodes::new(root.path(), 3);
-    for node in nodes.iter_mut() {
-        TEST_SETTINGS.iter().for_each(|setting| node.set(setting));
-        node.set_tls(&optional());
-    }
-    nodes.start_all().await;
-    if built.iter().any(|example| example.name == "python") {
+    let mut nodes = Cluster::start_with(3, |node| node.set_tls(&optional())).await;
+    if examples.iter().any(|example| example.name == "python") {
         let servers = nodes.servers().join(",");
         let output = shell("python", &servers, QUEUES, RUN_TIMEOUT).await;
         let errors = String::from_utf8_lossy(&output.stderr);
         assert_eq!(String::from_utf8_lossy(&output.stdout), QUEUES_EXPECTED, "{errors}");
     }
-    for example in built {
+    for example in examples {
         run(&example, &mut nodes).await;
         nodes.node(1).start();
         nodes.wait_until_healthy().await;

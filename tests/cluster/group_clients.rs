@@ -10,12 +10,10 @@ use quipu::client::{
     OffsetSpec, Output, ProducerConfig, TransformConfig,
 };
 use quipu::proto::v1::{CreateGroupRequest, CreateTopicRequest};
+use quipu_testing::tls::client_config;
+use quipu_testing::{Servers, TIMEOUT, command, program, wait_for};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
-
-use crate::processes::command;
-use crate::processes::tls::client_config;
-use crate::support::{Cluster, TIMEOUT, wait_for};
 
 const GROUP: &str = "billing";
 const SOURCE: &str = "orders";
@@ -24,7 +22,7 @@ const PARTITIONS: u32 = 4;
 /// A session timeout after which no member of a busy machine loses its partitions.
 const LONG_SESSION_MS: u32 = 30_000;
 
-fn client(cluster: &Cluster) -> Client {
+fn client(cluster: &Servers) -> Client {
     Client::new(client_config([cluster.server(0).addresses().clients.to_string()])).unwrap()
 }
 
@@ -110,7 +108,7 @@ async fn wait_for_members(client: &Client, members: usize) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn members_hand_over_partitions_without_repeating_records() {
-    let mut cluster = Cluster::start(1).await;
+    let mut cluster = Servers::start(1).await;
     let client = client(&cluster);
     create(&client, &[SOURCE], LONG_SESSION_MS).await;
     send(&client, 0..50).await;
@@ -170,7 +168,7 @@ async fn read_output(client: &Client, count: u64) -> BTreeMap<u32, Vec<u64>> {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_interrupted_transformation_writes_each_record_once() {
     const RECORDS: u64 = 600;
-    let mut cluster = Cluster::start(1).await;
+    let mut cluster = Servers::start(1).await;
     let client = client(&cluster);
     create(&client, &[SOURCE, OUTPUT], 2_000).await;
     send(&client, 0..RECORDS).await;
@@ -208,7 +206,7 @@ async fn an_interrupted_transformation_writes_each_record_once() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_transformation_stores_more_outputs_than_fit_into_a_batch() {
-    let mut cluster = Cluster::start(1).await;
+    let mut cluster = Servers::start(1).await;
     let client = client(&cluster);
     create(&client, &[SOURCE, OUTPUT], LONG_SESSION_MS).await;
     send(&client, 0..2).await;
@@ -232,13 +230,13 @@ async fn a_transformation_stores_more_outputs_than_fit_into_a_batch() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_commands_manage_a_group() {
-    let mut cluster = Cluster::start(1).await;
+    let mut cluster = Servers::start(1).await;
     let client = client(&cluster);
     let server = cluster.server(0).addresses().clients.to_string();
     let quipu = async |args: &'static [&'static str]| {
         let server = server.clone();
         let run = move || {
-            let mut command = command(env!("CARGO_BIN_EXE_quipu"));
+            let mut command = command(program());
             command.env("QUIPU_SERVER", server).args(args).output().unwrap()
         };
         let output = tokio::task::spawn_blocking(run).await.unwrap();

@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use quipu::client::{Client, GroupStart, OffsetSpec};
 use quipu::proto::v1::{Delivery, GroupMode, NackRequest, ReceiveRequest};
+use quipu_testing::Servers;
 
 use crate::queues::{
-    QUEUE, TOPIC, ack, connect, create_group, create_topic, next, receive_now, send_one, value,
+    QUEUE, TOPIC, ack, create_group, create_topic, next, receive_now, send_one, value,
 };
-use crate::support::Cluster;
 
 /// Each has a partition of its own after the addition, but for a few.
 const KEYS: [&str; 8] = ["a", "b", "c", "d", "e", "f", "g", "h"];
@@ -41,8 +41,8 @@ async fn wait(client: &Client, wait_ms: u32) -> Option<Delivery> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn records_wait_for_earlier_ones_of_their_key_in_former_partitions() {
-    let cluster = Cluster::start(2).await;
-    let client = connect(&cluster);
+    let cluster = Servers::start(2).await;
+    let client = cluster.client();
     create_topic(&client, 1, 2).await;
     create_group(&client, QUEUE, GroupMode::KeyedQueue).await;
     send_all(&client, 1).await;
@@ -70,8 +70,8 @@ async fn records_wait_for_earlier_ones_of_their_key_in_former_partitions() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_queue_that_begins_again_keeps_the_order_of_former_partitions() {
-    let cluster = Cluster::start(1).await;
-    let client = connect(&cluster);
+    let cluster = Servers::start(1).await;
+    let client = cluster.client();
     create_topic(&client, 1, 1).await;
     create_group(&client, QUEUE, GroupMode::KeyedQueue).await;
     send_all(&client, 1).await;

@@ -8,12 +8,11 @@ use quipu::kafka::messages::records::ProduceResponse;
 use quipu::proto::error::reason_of;
 use quipu::proto::v1::log_service_client::LogServiceClient;
 use quipu::proto::v1::{ErrorReason, FetchRequest};
+use quipu_testing::tls::channel;
+use quipu_testing::{Servers, leader, wait_for};
 use tonic::Request;
 
 use crate::kafka::client::{Client as KafkaClient, batch_of, fetch, produce, settle};
-use crate::processes::tls::channel;
-use crate::queues::wait_for_leader;
-use crate::support::{Cluster, wait_for};
 use crate::tls::client;
 
 const TOPIC: &str = "large";
@@ -29,13 +28,13 @@ fn noise(len: usize) -> Vec<u8> {
 }
 
 /// Connects to the current leader. The large batches can cause an election.
-async fn connect(cluster: &Cluster, admin: &Client) -> KafkaClient {
-    let leader = wait_for_leader(admin, TOPIC).await;
+async fn connect(cluster: &Servers, admin: &Client) -> KafkaClient {
+    let leader = leader(admin, TOPIC, 0).await;
     KafkaClient::connect(cluster.server(leader as usize - 1).addresses().clients).await.unwrap()
 }
 
 /// Stores a batch of a Kafka client, and returns the error code. The batch needs a producer id, because it can be repeated.
-async fn store(cluster: &Cluster, admin: &Client, batch: Bytes) -> i16 {
+async fn store(cluster: &Servers, admin: &Client, batch: Bytes) -> i16 {
     let request = produce(TOPIC, batch);
     settle(async || {
         let mut kafka = connect(cluster, admin).await;
@@ -47,7 +46,7 @@ async fn store(cluster: &Cluster, admin: &Client, batch: Bytes) -> i16 {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn records_of_a_topic_with_higher_limits_reach_every_client() {
-    let cluster = Cluster::start(3).await;
+    let cluster = Servers::start(3).await;
     let address = cluster.server(0).addresses().clients;
     let admin = client(&cluster, None);
     let topic = NewTopic::new(TOPIC).partitions(1).config("batch_bytes_max", "16MiB");

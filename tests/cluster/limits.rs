@@ -13,14 +13,13 @@ use quipu::proto::v1::{
 };
 use quipu::server::Server;
 use quipu::tls::TlsConfig;
+use quipu_testing::servers::settings;
+use quipu_testing::{TIMEOUT, free_address, temp_dir};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio_stream::StreamExt as _;
 use tonic::transport::Endpoint;
 use tonic::{Code, Streaming};
-
-use crate::processes::free_address;
-use crate::support::{TIMEOUT, settings};
 
 /// The HTTP/2 preface and an empty SETTINGS frame.
 const HTTP2_START: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
@@ -195,7 +194,7 @@ async fn every_limit_has_its_effect() {
     let names: BTreeSet<_> = EFFECTS.iter().map(|(name, ..)| *name).collect();
     let keys = KEYS.iter().map(|key| key.name).filter(|name| name.starts_with("limits."));
     assert_eq!(names, keys.collect());
-    let root = tempfile::tempdir().unwrap();
+    let root = temp_dir();
     let default = start(&root.path().join("default"), &[]).await;
     for (name, value, effect) in EFFECTS {
         let server = start(&root.path().join(name), &[(name, value)]).await;
@@ -207,7 +206,7 @@ async fn every_limit_has_its_effect() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn topics_get_the_defaults_of_the_node() {
-    let root = tempfile::tempdir().unwrap();
+    let root = temp_dir();
     let keys = [
         ("topics.partitions", "3"),
         ("topics.retention_time", "7days"),

@@ -10,15 +10,12 @@ use quipu::client::{
 use quipu::proto::v1::{
     AlterLinkRequest, CreateGroupRequest, DescribeLinkResponse, MirrorState, PromoteLinkRequest,
 };
-use tempfile::TempDir;
+use quipu_testing::{Cluster, copy_directory, wait_for};
 
-use crate::copies::copy_directory;
 use crate::link_owners::is_owner;
-use crate::links::{self, LINK, link_to, produce, records, wait_for};
+use crate::links::{self, LINK, link_to, produce, records, wait_for_link};
 use crate::operations::directories::damage;
 use crate::operations::disks::Disks;
-use crate::processes::{Nodes, TEST_SETTINGS};
-use crate::support;
 
 /// Returns a condition: the copies of a topic have this state and end.
 pub fn has_state(
@@ -30,17 +27,6 @@ pub fn has_state(
         let mut copies = link.partitions.iter().filter(|copy| copy.topic == topic);
         copies.any(|copy| (copy.state(), copy.end_offset) == (state, end_offset))
     }
-}
-
-/// Creates clusters with one node each.
-pub fn create_clusters<const N: usize>(root: &TempDir) -> [Nodes; N] {
-    std::array::from_fn(|n| {
-        let dir = root.path().join(n.to_string());
-        fs::create_dir(&dir).unwrap();
-        let mut nodes = Nodes::new(&dir, 1);
-        TEST_SETTINGS.iter().for_each(|setting| nodes.node(1).set(setting));
-        nodes
-    })
 }
 
 /// Deletes the copy of a topic, and lets the link make a new one.
@@ -58,17 +44,15 @@ async fn create_topic(client: &Client, topic: &str) {
 }
 
 /// Creates a link for a topic of [`create_topic`], and waits for the copy.
-async fn copy_topic(client: &Client, origin: &Nodes, topic: &str) {
+async fn copy_topic(client: &Client, origin: &Cluster, topic: &str) {
     client.create_link(link_to(origin, &[topic])).await.unwrap();
-    wait_for(client, "not copied", has_state(topic, MirrorState::Live, 100)).await;
+    wait_for_link(client, "not copied", has_state(topic, MirrorState::Live, 100)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_link_stops_before_a_damaged_or_different_log() {
-    let root = TempDir::new().unwrap();
-    let [mut origin, mut mirror] = create_clusters(&root);
-    origin.start_all().await;
-    mirror.start_all().await;
+    let mut origin = Cluster::start(1).await;
+    let mirror = Cluster::start(1).await;
     create_topic(&origin.client(), "restored").await;
     create_topic(&origin.client(), "damaged").await;
     let client = mirror.client();
@@ -78,25 +62,26 @@ async fn a_link_stops_before_a_damaged_or_different_log() {
     let damaged = origin.client().describe_topic("damaged").await.unwrap();
     origin.node(1).kill();
     let data_dir = origin.node(1).data_dir.clone();
-    let backup = root.path().join("backup");
+    let backup = origin.root().join("backup");
     copy_directory(&data_dir, &backup);
     origin.node(1).start();
     produce(&origin.client(), "restored", 200..300).await;
-    wait_for(&client, "not copied", has_state("restored", MirrorState::Live, 200)).await;
+    wait_for_link(&client, "not copied", has_state("restored", MirrorState::Live, 200)).await;
     origin.node(1).kill();
     fs::remove_dir_all(&data_dir).unwrap();
     copy_directory(&backup, &data_dir);
     origin.node(1).start();
     produce(&origin.client(), "restored", 500..700).await;
     damage(&data_dir.join("logs").join(&damaged.partitions[0].log_id), b"100");
-    wait_for(&client, "no difference", has_state("restored", MirrorState::Diverged, 200)).await;
+    wait_for_link(&client, "no difference", has_state("restored", MirrorState::Diverged, 200))
+        .await;
     let last = records(&client, "restored", 200).await.pop().unwrap();
     assert_eq!(last.value.as_deref(), Some(&b"299"[..]));
 
     let topics = ["restored", "damaged"].map(str::to_owned).into();
     let alter = AlterLinkRequest { name: LINK.to_owned(), topics, ..AlterLinkRequest::default() };
     client.alter_link(alter).await.unwrap();
-    wait_for(&client, "no damage", |link| {
+    wait_for_link(&client, "no damage", |link| {
         link.partitions.iter().any(|copy| copy.state() == MirrorState::Damaged)
     })
     .await;
@@ -104,10 +89,9 @@ async fn a_link_stops_before_a_damaged_or_different_log() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_link_continues_when_a_full_disk_has_space_again() {
-    let root = TempDir::new().unwrap();
-    let [mut origin, mut mirror] = create_clusters(&root);
-    let Some(disks) = Disks::mount(&mut mirror, "size=120m") else { return };
-    origin.start_all().await;
+    let origin = Cluster::start(1).await;
+    let mut mirror = Cluster::new(1);
+    let disks = Disks::mount(&mut mirror, "size=120m");
     mirror.start_all().await;
     create_topic(&origin.client(), "orders").await;
     let client = mirror.client();
@@ -116,7 +100,7 @@ async fn a_link_continues_when_a_full_disk_has_space_again() {
     // The node checks the free space at intervals. Only later records stop the copy.
     let source = origin.client();
     let mut next: u32 = 200;
-    support::wait_for("the full disk", async || {
+    wait_for("the full disk", async || {
         produce(&source, "orders", next..next + 100).await;
         next += 100;
         let link = client.describe_link(LINK).await.ok()?;
@@ -125,15 +109,13 @@ async fn a_link_continues_when_a_full_disk_has_space_again() {
     .await;
     disks.free_space();
     let count = u64::from(next - 100);
-    wait_for(&client, "not copied", has_state("orders", MirrorState::Live, count)).await;
+    wait_for_link(&client, "not copied", has_state("orders", MirrorState::Live, count)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_copy_without_an_intact_replica_is_reported_and_can_be_made_again() {
-    let root = TempDir::new().unwrap();
-    let [mut origin, mut mirror] = create_clusters(&root);
-    origin.start_all().await;
-    mirror.start_all().await;
+    let origin = Cluster::start(1).await;
+    let mut mirror = Cluster::start(1).await;
     create_topic(&origin.client(), "orders").await;
     let client = mirror.client();
     copy_topic(&client, &origin, "orders").await;
@@ -144,23 +126,21 @@ async fn a_copy_without_an_intact_replica_is_reported_and_can_be_made_again() {
     let mut consumer = client.consumer(ConsumerConfig::new("orders", OffsetSpec::Earliest));
     let reading = tokio::spawn(async move { while consumer.next().await.is_ok() {} });
     produce(&origin.client(), "orders", 200..300).await;
-    wait_for(&client, "no damage", |link| {
+    wait_for_link(&client, "no damage", |link| {
         link.partitions.iter().any(|copy| copy.state() == MirrorState::Damaged)
     })
     .await;
     reading.abort();
     copy_again(&client, "orders").await;
-    wait_for(&client, "not copied again", has_state("orders", MirrorState::Live, 200)).await;
+    wait_for_link(&client, "not copied again", has_state("orders", MirrorState::Live, 200)).await;
     assert_eq!(records(&client, "orders", 200).await.len(), 200);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn one_of_two_clusters_that_took_over_by_force_keeps_the_topic() {
-    let root = TempDir::new().unwrap();
-    let [mut origin, mut first, mut second] = create_clusters(&root);
-    for nodes in [&mut origin, &mut first, &mut second] {
-        nodes.start_all().await;
-    }
+    let mut origin = Cluster::start(1).await;
+    let mut first = Cluster::start(1).await;
+    let mut second = Cluster::start(1).await;
     create_topic(&origin.client(), "orders").await;
     let clients = [first.client(), second.client()];
     for client in &clients {
@@ -181,7 +161,7 @@ async fn one_of_two_clusters_that_took_over_by_force_keeps_the_topic() {
         client.create_link(link_to(nodes, &["*"])).await.unwrap();
     }
     let has_copy = async |client: &Client| {
-        wait_for(client, "no copy", |link| !link.partitions.is_empty()).await;
+        wait_for_link(client, "no copy", |link| !link.partitions.is_empty()).await;
     };
     let chosen = tokio::select! {
         () = has_copy(&clients[0]) => 1,
@@ -189,7 +169,7 @@ async fn one_of_two_clusters_that_took_over_by_force_keeps_the_topic() {
     };
     let [own, count] = [[150, 200][1 - chosen], [150, 200][chosen]];
     let [chosen, other] = [&clients[chosen], &clients[1 - chosen]];
-    wait_for(other, "not reported", |link| {
+    wait_for_link(other, "not reported", |link| {
         link.partitions.iter().any(|copy| {
             let error = copy.error.as_ref().map(|error| error.message.as_str());
             copy.state() == MirrorState::Diverged
@@ -200,7 +180,8 @@ async fn one_of_two_clusters_that_took_over_by_force_keeps_the_topic() {
     assert!(!is_owner(other, "orders").await);
     assert_eq!(records(other, "orders", own).await.len(), own);
     copy_again(other, "orders").await;
-    wait_for(other, "not copied again", has_state("orders", MirrorState::Live, count as u64)).await;
+    wait_for_link(other, "not copied again", has_state("orders", MirrorState::Live, count as u64))
+        .await;
     let originals = records(chosen, "orders", count).await;
     for (copy, original) in records(other, "orders", count).await.into_iter().zip(originals) {
         assert_eq!(copy, Record { leader_epoch: copy.leader_epoch, ..original });
@@ -209,10 +190,8 @@ async fn one_of_two_clusters_that_took_over_by_force_keeps_the_topic() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_group_moves_with_the_last_of_its_topics() {
-    let root = TempDir::new().unwrap();
-    let [mut origin, mut mirror] = create_clusters(&root);
-    origin.start_all().await;
-    mirror.start_all().await;
+    let origin = Cluster::start(1).await;
+    let mirror = Cluster::start(1).await;
     let client = origin.client();
     create_topic(&client, "orders").await;
     create_topic(&client, "payments").await;
@@ -226,7 +205,7 @@ async fn a_group_moves_with_the_last_of_its_topics() {
     let target = mirror.client();
     target.create_link(link_to(&origin, &["*"])).await.unwrap();
     for topic in ["orders", "payments"] {
-        wait_for(&target, "not copied", has_state(topic, MirrorState::Live, 100)).await;
+        wait_for_link(&target, "not copied", has_state(topic, MirrorState::Live, 100)).await;
     }
     let mut member = client.group_consumer(GroupConsumerConfig::new("billing"));
     let mut values = BTreeSet::new();

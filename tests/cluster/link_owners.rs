@@ -14,18 +14,14 @@ use quipu::proto::v1::{
     DescribeOriginRequest, GroupMode, HandOverRequest, HandOverStep, MirrorState, MovingTopic,
     PromoteLinkRequest, TopicRole,
 };
-use tempfile::TempDir;
+use quipu_testing::{Cluster, Node, wait_for};
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 use uuid::Uuid;
 
-use crate::link_faults::{create_clusters, has_state};
-use crate::links::{self, LINK, link_to, produce, records, wait_for};
-use crate::processes::tls::is_required;
-use crate::processes::{Node, Nodes};
-
-const TIMEOUT: Duration = Duration::from_secs(60);
-const POLL: Duration = Duration::from_millis(50);
+use crate::link_faults::has_state;
+use crate::links::{self, LINK, link_to, produce, records, wait_for_link};
+use crate::retention::wait_for_retention;
 
 /// Returns true if the topic accepts changes. This one has no effect.
 pub async fn is_owner(client: &Client, topic: &str) -> bool {
@@ -35,18 +31,14 @@ pub async fn is_owner(client: &Client, topic: &str) -> bool {
 
 /// Waits until exactly the first of these clusters owns the topic `orders`.
 async fn wait_for_owner(owner: &Client, others: &[&Client]) {
-    let started = Instant::now();
-    loop {
+    wait_for("one owner", async || {
         let mut owners = Vec::new();
         for client in std::iter::once(&owner).chain(others) {
             owners.push(is_owner(client, "orders").await);
         }
-        if owners[0] && !owners[1..].contains(&true) {
-            return;
-        }
-        assert!(started.elapsed() < TIMEOUT, "the owners are {owners:?}");
-        sleep(POLL).await;
-    }
+        (owners[0] && !owners[1..].contains(&true)).then_some(()).ok_or(owners)
+    })
+    .await;
 }
 
 pub async fn promote(client: &Client, force: bool) {
@@ -63,8 +55,8 @@ async fn reopen(client: &Client) {
 }
 
 /// Starts clusters with a topic `orders` of 100 records in the first one. The others have copies.
-pub async fn start<const N: usize>(root: &TempDir) -> [Nodes; N] {
-    let mut clusters = create_clusters::<N>(root);
+pub async fn start<const N: usize>() -> [Cluster; N] {
+    let mut clusters = [1; N].map(Cluster::new);
     for nodes in &mut clusters {
         nodes.start_all().await;
     }
@@ -74,12 +66,12 @@ pub async fn start<const N: usize>(root: &TempDir) -> [Nodes; N] {
     for copy in &clusters[1..] {
         let client = copy.client();
         client.create_link(link_to(&clusters[0], &["*"])).await.unwrap();
-        wait_for(&client, "not copied", has_state("orders", MirrorState::Live, 100)).await;
+        wait_for_link(&client, "not copied", has_state("orders", MirrorState::Live, 100)).await;
     }
     clusters
 }
 
-async fn restart(nodes: &mut Nodes) {
+async fn restart(nodes: &mut Cluster) {
     nodes.node(1).start();
     nodes.wait_until_healthy().await;
 }
@@ -95,9 +87,9 @@ async fn create_group(client: &Client) {
 }
 
 /// Starts two clusters that copy each other's topics. The first one owns the topic `orders` and the queue `billing`.
-async fn start_with_queue(root: &TempDir) -> [Nodes; 2] {
-    let nodes = start::<2>(root).await;
-    let clients = nodes.each_ref().map(Nodes::client);
+async fn start_with_queue() -> [Cluster; 2] {
+    let nodes = start::<2>().await;
+    let clients = nodes.each_ref().map(Cluster::client);
     // The new link copies the queue before the records.
     clients[1].delete_link(LINK).await.unwrap();
     let queue = CreateGroupRequest {
@@ -111,7 +103,7 @@ async fn start_with_queue(root: &TempDir) -> [Nodes; 2] {
     for (client, other) in [(&clients[1], &nodes[0]), (&clients[0], &nodes[1])] {
         client.create_link(link_to(other, &["*"])).await.unwrap();
     }
-    wait_for(&clients[1], "not copied", is_live).await;
+    wait_for_link(&clients[1], "not copied", is_live).await;
     nodes
 }
 
@@ -136,21 +128,16 @@ async fn read(client: &Client, count: usize) -> u64 {
     first.unwrap()
 }
 
+/// With TLS, a cluster asks only the clusters that it has a link to.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_that_returns_gives_up_its_topics_although_the_link_was_deleted() {
-    if is_required() {
-        // With TLS, it asks only clusters that it has a link to.
-        return;
-    }
-    let root = TempDir::new().unwrap();
-    let [mut origin, mirror] = start(&root).await;
+async fn without_tls_a_cluster_that_returns_gives_up_its_topics_although_the_link_was_deleted() {
+    let [mut origin, mirror] = start().await;
     let clients = [origin.client(), mirror.client()];
     // When the origin has answered a link, it knows the other cluster.
-    let started = Instant::now();
-    while clients[0].call(DescribeOriginRequest::default()).await.unwrap().partners.is_empty() {
-        assert!(started.elapsed() < TIMEOUT, "the origin does not know the other cluster");
-        sleep(POLL).await;
-    }
+    wait_for("the origin to know the other cluster", async || {
+        !clients[0].call(DescribeOriginRequest::default()).await.unwrap().partners.is_empty()
+    })
+    .await;
     origin.node(1).kill();
     promote(&clients[1], true).await;
     clients[1].delete_link(LINK).await.unwrap();
@@ -170,8 +157,7 @@ async fn a_cluster_that_returns_gives_up_its_topics_although_the_link_was_delete
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_that_returns_after_its_topic_was_reopened_gives_it_up() {
-    let root = TempDir::new().unwrap();
-    let [origin, mut mirror] = start(&root).await;
+    let [origin, mut mirror] = start().await;
     let clients = [origin.client(), mirror.client()];
     promote(&clients[1], false).await;
     mirror.node(1).kill();
@@ -184,8 +170,7 @@ async fn a_cluster_that_returns_after_its_topic_was_reopened_gives_it_up() {
 /// A cluster begins to take over, and is not heard of again.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_origin_continues_if_the_connection_breaks_during_a_move() {
-    let root = TempDir::new().unwrap();
-    let [origin] = start(&root).await;
+    let [origin] = start().await;
     let client = origin.client();
     let id = || Uuid::new_v4().to_string();
     let moving = MovingTopic {
@@ -202,11 +187,8 @@ async fn the_origin_continues_if_the_connection_breaks_during_a_move() {
         addresses: vec!["127.0.0.1:9".to_owned()],
     };
     assert!(client.hand_over(seal.clone()).await.unwrap());
-    let started = Instant::now();
     assert!(!is_owner(&client, "orders").await);
-    while !is_owner(&client, "orders").await {
-        assert!(started.elapsed() < TIMEOUT, "the origin does not continue");
-    }
+    wait_for("the origin to continue", async || is_owner(&client, "orders").await).await;
     let complete = HandOverRequest { step: HandOverStep::Complete.into(), ..seal.clone() };
     for late in [complete, seal] {
         assert!(!client.hand_over(late).await.unwrap());
@@ -219,11 +201,10 @@ async fn the_origin_continues_if_the_connection_breaks_during_a_move() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_deleted_topic_does_not_prevent_the_move_of_the_others() {
-    let root = TempDir::new().unwrap();
-    let [origin, mirror] = start(&root).await;
+    let [origin, mirror] = start().await;
     let clients = [origin.client(), mirror.client()];
     clients[0].create_topic(NewTopic::new("old").partitions(1)).await.unwrap();
-    wait_for(&clients[1], "not copied", |link| link.partitions.len() == 2).await;
+    wait_for_link(&clients[1], "not copied", |link| link.partitions.len() == 2).await;
     clients[0].delete_topic("old").await.unwrap();
     promote(&clients[1], false).await;
     wait_for_owner(&clients[1], &[&clients[0]]).await;
@@ -232,14 +213,13 @@ async fn a_deleted_topic_does_not_prevent_the_move_of_the_others() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_forced_move_reports_the_records_that_a_paused_link_lacks() {
-    let root = TempDir::new().unwrap();
-    let [mut origin, mirror] = start(&root).await;
+    let [mut origin, mirror] = start().await;
     let client = mirror.client();
     client.alter_link(links::pause(true)).await.unwrap();
-    wait_for(&client, "not paused", has_state("orders", MirrorState::Paused, 100)).await;
+    wait_for_link(&client, "not paused", has_state("orders", MirrorState::Paused, 100)).await;
     produce(&origin.client(), "orders", 100..200).await;
     let is_measured = |link: &DescribeLinkResponse| link.partitions[0].origin_high_watermark == 200;
-    wait_for(&client, "not measured", is_measured).await;
+    wait_for_link(&client, "not measured", is_measured).await;
     origin.node(1).kill();
     let force = PromoteLinkRequest { name: LINK.to_owned(), force: true, ..Default::default() };
     let promoted = client.promote_link(force).await.unwrap();
@@ -249,15 +229,14 @@ async fn a_forced_move_reports_the_records_that_a_paused_link_lacks() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_group_is_changed_only_in_the_cluster_that_owns_its_topics() {
-    let root = TempDir::new().unwrap();
-    let [origin, mirror] = start(&root).await;
+    let [origin, mirror] = start().await;
     let clients = [origin.client(), mirror.client()];
     create_group(&clients[0]).await;
     clients[0].create_link(link_to(&mirror, &["*"])).await.unwrap();
     promote(&clients[1], false).await;
-    wait_for(&clients[0], "not followed", has_state("orders", MirrorState::Live, 100)).await;
+    wait_for_link(&clients[0], "not followed", has_state("orders", MirrorState::Live, 100)).await;
     promote(&clients[0], false).await;
-    wait_for(&clients[1], "not followed", has_state("orders", MirrorState::Live, 100)).await;
+    wait_for_link(&clients[1], "not followed", has_state("orders", MirrorState::Live, 100)).await;
     assert_eq!(read(&clients[0], 50).await, 0);
     let latest = GroupStart::At(OffsetSpec::Latest);
     let reset = clients[1].reset_offsets("billing", Vec::new(), latest, false).await;
@@ -266,12 +245,12 @@ async fn a_group_is_changed_only_in_the_cluster_that_owns_its_topics() {
     assert_eq!(read(&clients[1], 1).await, 49);
     // When the first cluster copies a new topic, it has heard of the group in the other one.
     clients[1].create_topic(NewTopic::new("new").partitions(1)).await.unwrap();
-    wait_for(&clients[0], "not copied", |link| link.partitions.len() == 2).await;
+    wait_for_link(&clients[0], "not copied", |link| link.partitions.len() == 2).await;
 
     // The group is created again before the topic comes back.
     clients[1].delete_group("billing", false).await.unwrap();
     create_group(&clients[1]).await;
-    wait_for(&clients[0], "not followed", has_state("orders", MirrorState::Live, 100)).await;
+    wait_for_link(&clients[0], "not followed", has_state("orders", MirrorState::Live, 100)).await;
     assert_eq!(read(&clients[1], 20).await, 0);
     promote(&clients[0], false).await;
     assert_eq!(read(&clients[0], 1).await, 19);
@@ -279,15 +258,14 @@ async fn a_group_is_changed_only_in_the_cluster_that_owns_its_topics() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_group_survives_the_move_to_a_cluster_that_has_another_one_of_its_name() {
-    let root = TempDir::new().unwrap();
-    let [origin, mirror] = start(&root).await;
+    let [origin, mirror] = start().await;
     let clients = [origin.client(), mirror.client()];
     create_group(&clients[0]).await;
     read(&clients[0], 50).await;
     create_group(&clients[1]).await;
     clients[0].create_link(link_to(&mirror, &["*"])).await.unwrap();
     promote(&clients[1], false).await;
-    wait_for(&clients[0], "not followed", has_state("orders", MirrorState::Live, 100)).await;
+    wait_for_link(&clients[0], "not followed", has_state("orders", MirrorState::Live, 100)).await;
     clients[1].delete_group("billing", false).await.unwrap();
     promote(&clients[0], false).await;
     assert_eq!(read(&clients[0], 1).await, 49);
@@ -295,8 +273,7 @@ async fn a_group_survives_the_move_to_a_cluster_that_has_another_one_of_its_name
 
 #[tokio::test(flavor = "multi_thread")]
 async fn producers_and_further_sites_follow_the_owner_after_each_failure() {
-    let root = TempDir::new().unwrap();
-    let [mut origin, mirror, third] = start(&root).await;
+    let [mut origin, mirror, third] = start().await;
     let clients = [origin.client(), mirror.client(), third.client()];
     for (client, nodes) in [(&clients[2], &mirror), (&clients[0], &mirror)] {
         let name = "from-mirror".to_owned();
@@ -309,8 +286,8 @@ async fn producers_and_further_sites_follow_the_owner_after_each_failure() {
         producer.send(&record).await.unwrap().await.unwrap();
     };
     send(b"first").await;
-    wait_for(&clients[1], "not copied", has_state("orders", MirrorState::Live, 101)).await;
-    wait_for(&clients[2], "not copied", has_state("orders", MirrorState::Live, 101)).await;
+    wait_for_link(&clients[1], "not copied", has_state("orders", MirrorState::Live, 101)).await;
+    wait_for_link(&clients[2], "not copied", has_state("orders", MirrorState::Live, 101)).await;
     origin.node(1).kill();
     promote(&clients[1], true).await;
     // The producer knows only the addresses of the lost cluster.
@@ -325,9 +302,8 @@ async fn producers_and_further_sites_follow_the_owner_after_each_failure() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_queue_moves_with_its_topic_while_workers_run() {
     const RECORDS: usize = 300;
-    let root = TempDir::new().unwrap();
-    let nodes = start_with_queue(&root).await;
-    let clients = nodes.each_ref().map(Nodes::client);
+    let nodes = start_with_queue().await;
+    let clients = nodes.each_ref().map(Cluster::client);
     let processed = Arc::new(Mutex::new(HashMap::<u64, usize>::new()));
     let work = |_| {
         let config = WorkerConfig { lease: Duration::from_secs(3), ..WorkerConfig::new("billing") };
@@ -353,18 +329,16 @@ async fn a_queue_moves_with_its_topic_while_workers_run() {
     });
     for (client, other) in [(&clients[1], &clients[0]), (&clients[0], &clients[1])] {
         sleep(Duration::from_millis(500)).await;
-        wait_for(client, "not copied", is_live).await;
+        wait_for_link(client, "not copied", is_live).await;
         promote(client, false).await;
         wait_for_owner(client, &[other]).await;
     }
     producing.await.unwrap();
-    let started = Instant::now();
-    while processed.lock().unwrap().len() < RECORDS {
+    wait_for("the workers to process all records", async || {
         assert!(workers.iter().all(|worker| !worker.is_finished()), "a worker has failed");
-        let count = processed.lock().unwrap().len();
-        assert!(started.elapsed() < TIMEOUT, "only {count} records were processed");
-        sleep(POLL).await;
-    }
+        processed.lock().unwrap().len() >= RECORDS
+    })
+    .await;
     workers.iter().for_each(JoinHandle::abort);
     let repeated: Vec<_> =
         processed.lock().unwrap().iter().filter(|(_, n)| **n > 1).map(|(at, _)| *at).collect();
@@ -373,9 +347,8 @@ async fn a_queue_moves_with_its_topic_while_workers_run() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_worker_finds_its_queue_after_the_loss_of_its_cluster() {
-    let root = TempDir::new().unwrap();
-    let mut nodes = start_with_queue(&root).await;
-    let clients = nodes.each_ref().map(Nodes::client);
+    let mut nodes = start_with_queue().await;
+    let clients = nodes.each_ref().map(Cluster::client);
     let worker = clients[0].worker(WorkerConfig::new("billing"));
     let process = async || {
         let job = worker.next().await.unwrap();
@@ -392,8 +365,7 @@ async fn a_worker_finds_its_queue_after_the_loss_of_its_cluster() {
 /// Retention can delete the records that both clusters have before the former owner copies the new ones.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_former_owner_follows_although_the_common_records_were_deleted() {
-    let root = TempDir::new().unwrap();
-    let [origin, mut mirror] = start(&root).await;
+    let [origin, mut mirror] = start().await;
     let clients = [origin.client(), mirror.client()];
     promote(&clients[1], false).await;
     let limit = [("retention_bytes".to_owned(), "1MiB".to_owned())].into();
@@ -413,41 +385,35 @@ async fn a_former_owner_follows_although_the_common_records_were_deleted() {
     for _ in 0..16 {
         producer.send(&record).await.unwrap().await.unwrap();
     }
-    let started = Instant::now();
-    while segments().contains(&first) {
-        assert!(started.elapsed() < TIMEOUT, "the common records are not deleted");
-        sleep(POLL).await;
-    }
+    wait_for("the deletion of the common records", async || !segments().contains(&first)).await;
     clients[0].create_link(link_to(&mirror, &["*"])).await.unwrap();
-    wait_for(&clients[0], "not followed", has_state("orders", MirrorState::Live, 116)).await;
+    wait_for_link(&clients[0], "not followed", has_state("orders", MirrorState::Live, 116)).await;
 }
 
 /// Both clusters have as many records, but the last ones differ. One of them has deleted its own.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_former_owner_keeps_records_that_only_it_has() {
-    let root = TempDir::new().unwrap();
-    let [mut origin, mirror] = start(&root).await;
+    let [mut origin, mirror] = start().await;
     let client = mirror.client();
     client.alter_link(links::pause(true)).await.unwrap();
-    wait_for(&client, "not paused", has_state("orders", MirrorState::Paused, 100)).await;
+    wait_for_link(&client, "not paused", has_state("orders", MirrorState::Paused, 100)).await;
     produce(&origin.client(), "orders", 100..110).await;
     origin.node(1).kill();
     promote(&client, true).await;
     produce(&client, "orders", 200..210).await;
     client.delete_records("orders", 0, 110).await.unwrap();
     // The files follow with the next round of retention.
-    sleep(Duration::from_secs(3)).await;
+    wait_for_retention(&client, 1).await;
     restart(&mut origin).await;
     let client = origin.client();
     client.create_link(link_to(&mirror, &["*"])).await.unwrap();
-    wait_for(&client, "not stopped", has_state("orders", MirrorState::Diverged, 0)).await;
+    wait_for_link(&client, "not stopped", has_state("orders", MirrorState::Diverged, 0)).await;
     assert_eq!(records(&client, "orders", 110).await.len(), 110);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_forced_move_gets_all_records_of_an_origin_that_answers() {
-    let root = TempDir::new().unwrap();
-    let [origin, mirror] = start(&root).await;
+    let [origin, mirror] = start().await;
     let clients = [origin.client(), mirror.client()];
     produce(&clients[0], "orders", 100..200).await;
     let force = PromoteLinkRequest { name: LINK.to_owned(), force: true, ..Default::default() };
@@ -460,16 +426,15 @@ async fn a_forced_move_gets_all_records_of_an_origin_that_answers() {
 /// The origin is gone for good. Its link is deleted before anyone thinks of its topics.
 #[tokio::test(flavor = "multi_thread")]
 async fn copies_accept_records_after_their_origin_is_forgotten() {
-    let root = TempDir::new().unwrap();
-    let [mut origin, mirror] = start(&root).await;
+    let [mut origin, mirror] = start().await;
     let client = mirror.client();
     create_group(&origin.client()).await;
     read(&origin.client(), 40).await;
     let has_group = |link: &DescribeLinkResponse| link.groups.iter().any(|g| g.lag_records <= 61);
-    wait_for(&client, "without the group", has_group).await;
+    wait_for_link(&client, "without the group", has_group).await;
     // When the link copies a later topic, it has stored the group.
     origin.client().create_topic(NewTopic::new("returns").partitions(1)).await.unwrap();
-    wait_for(&client, "not copied", |link| link.partitions.len() == 2).await;
+    wait_for_link(&client, "not copied", |link| link.partitions.len() == 2).await;
     let forget = DeleteLinkRequest { name: LINK.to_owned(), forget: true };
     let refused = client.call(forget.clone()).await.unwrap_err();
     assert_eq!(refused.reason(), ErrorReason::FailedPrecondition, "the origin answers");

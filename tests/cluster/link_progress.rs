@@ -7,17 +7,14 @@ use quipu::proto::v1::{
     DescribeLinkResponse, KeepRecordsRequest, MirrorState, OffsetCommit, PromoteLinkRequest,
     ReportCopiesRequest,
 };
-use tempfile::TempDir;
+use quipu_testing::tls::{client_config, origin_access};
+use quipu_testing::{Cluster, Servers, free_address, wait_for};
 
-use crate::link_faults::create_clusters;
-use crate::links::{self, LINK, link_to, produce, records, wait_for as wait_for_link};
-use crate::processes::tls::{client_config, origin_access};
-use crate::processes::{Nodes, TEST_SETTINGS, free_address};
-use crate::support::{Cluster, wait_for};
+use crate::links::{self, LINK, link_to, produce, records, wait_for_link};
 
 /// Starts a cluster of one node that keeps its address. Also returns a client.
-pub async fn start() -> (Cluster, Client) {
-    let cluster = Cluster::start_with(1, |settings| {
+pub async fn start() -> (Servers, Client) {
+    let cluster = Servers::start_with(1, |settings| {
         settings.listen = free_address();
         settings.advertise = settings.listen.to_string();
     });
@@ -122,10 +119,8 @@ fn progress(link: &DescribeLinkResponse) -> (u64, u64) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_lag_is_true_although_the_copy_is_slow_paused_or_hung() {
-    let root = TempDir::new().unwrap();
-    let [mut origin, mut mirror] = create_clusters(&root);
-    origin.start_all().await;
-    mirror.start_all().await;
+    let mut origin = Cluster::start(1).await;
+    let mirror = Cluster::start(1).await;
     let source = origin.client();
     source.create_topic(NewTopic::new("orders")).await.unwrap();
     produce(&source, "orders", 0..100).await;
@@ -168,14 +163,8 @@ async fn the_lag_is_true_although_the_copy_is_slow_paused_or_hung() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_link_with_one_address_survives_the_failure_of_that_node() {
-    let root = TempDir::new().unwrap();
-    let [mut mirror] = create_clusters(&root);
-    let mut origin = Nodes::new(root.path(), 3);
-    for node in origin.iter_mut() {
-        TEST_SETTINGS.iter().for_each(|setting| node.set(setting));
-    }
-    mirror.start_all().await;
-    origin.start_all().await;
+    let mut origin = Cluster::start(3).await;
+    let mut mirror = Cluster::start(1).await;
     let source = origin.client();
     source.create_topic(NewTopic::new("orders").partitions(3)).await.unwrap();
     let client = mirror.client();
@@ -196,10 +185,8 @@ async fn a_link_with_one_address_survives_the_failure_of_that_node() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn topics_without_a_copy_are_listed_and_excluded_ones_stay_excluded() {
-    let root = TempDir::new().unwrap();
-    let [mut origin, mut mirror] = create_clusters(&root);
-    origin.start_all().await;
-    mirror.start_all().await;
+    let origin = Cluster::start(1).await;
+    let mut mirror = Cluster::start(1).await;
     let (source, client) = (origin.client(), mirror.client());
     for topic in ["orders", "payments", "salaries.secret", "taken"] {
         source.create_topic(NewTopic::new(topic)).await.unwrap();
@@ -231,10 +218,8 @@ async fn topics_without_a_copy_are_listed_and_excluded_ones_stay_excluded() {
 #[tokio::test(flavor = "multi_thread")]
 async fn changes_of_a_link_at_the_same_time_undo_none_of_them() {
     const TOPICS: usize = 12;
-    let root = TempDir::new().unwrap();
-    let [mut origin, mut mirror] = create_clusters(&root);
-    origin.start_all().await;
-    mirror.start_all().await;
+    let origin = Cluster::start(1).await;
+    let mirror = Cluster::start(1).await;
     let (source, client) = (origin.client(), mirror.client());
     let topics: Vec<_> = (0..TOPICS).map(|n| format!("topic-{n:02}")).collect();
     for topic in &topics {

@@ -13,21 +13,16 @@ use quipu::proto::v1::{
     AlterLinkRequest, CreateGroupRequest, CreateLinkRequest, DescribeLinkResponse, HandOverRequest,
     HandOverStep, MirrorState, MovingTopic, PromoteLinkRequest,
 };
-use tempfile::TempDir;
+use quipu_testing::tls::{is_required, origin_access};
+use quipu_testing::{Cluster, Node, Wait, free_address, leader, wait_for};
 use tokio::time::{Instant, sleep};
 
-use crate::processes::tls::{is_required, origin_access};
-use crate::processes::{Node, Nodes, TEST_SETTINGS, free_address, leader};
-use crate::support;
-
-const TIMEOUT: Duration = Duration::from_secs(60);
 pub const LINK: &str = "hq";
 
 /// Two clusters, usually with three nodes each.
 struct Clusters {
-    origin: Nodes,
-    mirror: Nodes,
-    _root: TempDir,
+    origin: Cluster,
+    mirror: Cluster,
 }
 
 impl Clusters {
@@ -36,20 +31,7 @@ impl Clusters {
     }
 
     async fn start_with(mirror_nodes: u64) -> Self {
-        let root = TempDir::new().unwrap();
-        let mut clusters = [("origin", 3), ("mirror", mirror_nodes)].map(|(name, count)| {
-            let dir = root.path().join(name);
-            std::fs::create_dir(&dir).unwrap();
-            Nodes::new(&dir, count)
-        });
-        for nodes in &mut clusters {
-            for node in nodes.iter_mut() {
-                TEST_SETTINGS.iter().for_each(|setting| node.set(setting));
-            }
-            nodes.start_all().await;
-        }
-        let [origin, mirror] = clusters;
-        Self { origin, mirror, _root: root }
+        Self { origin: Cluster::start(3).await, mirror: Cluster::start(mirror_nodes).await }
     }
 
     /// Starts two clusters. The second one has a complete copy of the topic `orders`.
@@ -81,7 +63,7 @@ impl Clusters {
     }
 
     async fn wait_for(&self, what: &str, is_met: impl Fn(&DescribeLinkResponse) -> bool) {
-        wait_for(&self.mirror.client(), what, is_met).await;
+        wait_for_link(&self.mirror.client(), what, is_met).await;
     }
 
     /// Waits until the link has copied all records of `partitions` partitions.
@@ -95,17 +77,17 @@ impl Clusters {
     }
 }
 
-/// Waits until the description of the link meets a condition.
-pub async fn wait_for(client: &Client, what: &str, is_met: impl Fn(&DescribeLinkResponse) -> bool) {
-    let started = Instant::now();
-    loop {
-        let link = client.describe_link(LINK).await;
-        if link.as_ref().is_ok_and(&is_met) {
-            return;
-        }
-        assert!(started.elapsed() < TIMEOUT, "{what}: {link:#?}");
-        sleep(Duration::from_millis(50)).await;
-    }
+/// Waits until the description of the link meets a condition. `what` is the state before that.
+pub async fn wait_for_link(
+    client: &Client,
+    what: &str,
+    is_met: impl Fn(&DescribeLinkResponse) -> bool,
+) {
+    let poll = async || match client.describe_link(LINK).await {
+        Ok(link) if is_met(&link) => Ok(()),
+        other => Err(other),
+    };
+    wait_for(&format!("a link that is still \"{what}\""), poll).await;
 }
 
 /// A group that reads the topic `orders` from its start.
@@ -128,7 +110,7 @@ fn is_paused(link: &DescribeLinkResponse) -> bool {
         && link.partitions.iter().all(|partition| partition.state() == MirrorState::Paused)
 }
 
-pub fn link_to(nodes: &Nodes, topics: &[&str]) -> CreateLinkRequest {
+pub fn link_to(nodes: &Cluster, topics: &[&str]) -> CreateLinkRequest {
     CreateLinkRequest {
         name: LINK.to_owned(),
         servers: nodes.servers(),
@@ -249,18 +231,15 @@ async fn topics_follow_their_origin_and_are_never_deleted() {
     origin.alter_topic("orders", set, Vec::new()).await.unwrap();
     origin.delete_records("orders", 0, 40).await.unwrap();
     clusters.wait_for_copies(3, 100).await;
-    let started = Instant::now();
-    loop {
+    wait_for("the settings and the log start of the origin", async || {
         let topic = mirror.describe_topic("orders").await.unwrap();
         let log_start = topic.partitions[0].log_start_offset;
         let config =
             ["retention_ms", "cleanup.policy"].map(|key| topic.config.get(key).map(String::as_str));
-        if config == [Some("604800000"), Some("compact")] && log_start == Some(40) {
-            break;
-        }
-        assert!(started.elapsed() < TIMEOUT, "{topic:?}");
-        sleep(Duration::from_millis(50)).await;
-    }
+        let is_copied = config == [Some("604800000"), Some("compact")] && log_start == Some(40);
+        is_copied.then_some(()).ok_or(topic)
+    })
+    .await;
 
     let record = ProducerRecord { value: Some(b"x"), ..ProducerRecord::default() };
     let producer = mirror.producer(ProducerConfig::new("orders")).await;
@@ -282,7 +261,10 @@ async fn topics_follow_their_origin_and_are_never_deleted() {
     mirror.describe_topic("later").await.unwrap();
 
     mirror.delete_topic("orders").await.unwrap();
-    sleep(Duration::from_secs(5)).await;
+    // The copy of a later topic shows that the link has compared the topics again.
+    origin.create_topic(NewTopic::new("last").partitions(1)).await.unwrap();
+    wait_for("the copy of a later topic", async || mirror.describe_topic("last").await).await;
+    clusters.mirror.settle().await;
     assert_eq!(reason(mirror.describe_topic("orders").await), ErrorReason::UnknownTopic);
 }
 
@@ -323,7 +305,7 @@ async fn groups_read_a_mirror_and_links_can_be_paused() {
     mirror.delete_link(LINK).await.unwrap();
     // The next call goes to another node, which can learn of the deletion later.
     let describe = async || mirror.describe_link(LINK).await.err();
-    let unknown = support::wait_for("the deletion of the link", describe).await;
+    let unknown = wait_for("the deletion of the link", describe).await;
     assert_eq!(unknown.reason(), ErrorReason::UnknownLink);
     produce(&origin, "orders", 200..300).await;
     mirror.create_link(clusters.request(&["orders"])).await.unwrap();
@@ -337,7 +319,7 @@ fn promotion(force: bool) -> PromoteLinkRequest {
 
 /// Moves topics. A cluster refuses this while its copies are seconds behind, as on a busy machine.
 pub async fn promote(client: &Client, request: PromoteLinkRequest) {
-    let started = Instant::now();
+    let wait = Wait::new("the move of the topics");
     let mut may_have_moved = false;
     while let Err(error) = client.promote_link(request.clone()).await {
         // A move continues after a call with an unknown outcome.
@@ -346,8 +328,7 @@ pub async fn promote(client: &Client, request: PromoteLinkRequest) {
             return;
         }
         may_have_moved |= matches!(error, Error::OutcomeUnknown(_));
-        assert!(started.elapsed() < TIMEOUT, "the topics do not move: {error:?}");
-        sleep(Duration::from_millis(200)).await;
+        wait.pause(error).await.unwrap();
     }
 }
 
@@ -358,10 +339,10 @@ async fn stored_records(client: &Client) -> u64 {
 }
 
 /// Waits until each node knows that another cluster owns the topic `orders`.
-async fn wait_until_moved(nodes: &Nodes) {
+async fn wait_until_moved(nodes: &Cluster) {
     for node in nodes.iter() {
         let owner = async || node.client().describe_topic("orders").await.ok()?.owner;
-        support::wait_for("the new owner", owner).await;
+        wait_for("the new owner", owner).await;
     }
 }
 
@@ -444,15 +425,11 @@ async fn a_forced_promotion_works_without_the_origin_and_seals_it_later() {
 
     clusters.origin.iter_mut().for_each(Node::start);
     clusters.origin.wait_until_healthy().await;
-    let started = Instant::now();
-    loop {
+    wait_for("the old cluster to reject records", async || {
         let rejected = origin.delete_records("orders", 0, 0).await;
-        if rejected.is_err_and(|error| error.reason() == ErrorReason::TopicMoved) {
-            break;
-        }
-        assert!(started.elapsed() < TIMEOUT, "the old cluster still accepts records");
-        sleep(Duration::from_millis(100)).await;
-    }
+        rejected.is_err_and(|error| error.reason() == ErrorReason::TopicMoved)
+    })
+    .await;
     if is_required() {
         // The origin copies the topic now, because it has a link.
         return;
@@ -489,17 +466,15 @@ async fn an_interrupted_promotion_is_either_complete_or_has_no_effect() {
     let promoted = promoting.await.unwrap();
     clusters.origin.iter_mut().for_each(Node::start);
     clusters.origin.wait_until_healthy().await;
-    let started = Instant::now();
-    loop {
+    wait_for("the owner that the promotion has reported", async || {
         let accepting = (accepts_records(&origin).await, accepts_records(&mirror).await);
         match (&promoted, accepting) {
-            (Ok(_), (false, true)) | (Err(_), (true, false)) => break,
+            (Ok(_), (false, true)) | (Err(_), (true, false)) => Ok(()),
             (_, (true, true)) => panic!("both clusters accept records: {promoted:?}"),
-            _ => {}
+            _ => Err(format!("{promoted:?}, but {accepting:?} accept records")),
         }
-        assert!(started.elapsed() < TIMEOUT, "{promoted:?}, but {accepting:?} accept records");
-        sleep(Duration::from_millis(200)).await;
-    }
+    })
+    .await;
     println!("the interrupted promotion: {promoted:?}");
 }
 
@@ -517,7 +492,7 @@ async fn partitions_that_are_added_after_a_move_are_copied() {
             && link.partitions.iter().all(|copy| copy.state() == MirrorState::Live)
             && link.partitions.iter().map(|copy| copy.end_offset).sum::<u64>() == 1_100
     };
-    wait_for(&origin, "the new partitions are not copied", is_copied).await;
+    wait_for_link(&origin, "the new partitions are not copied", is_copied).await;
     promote(&origin, promotion(false)).await;
     assert_eq!(records(&origin, "orders", 1_100).await.len(), 1_100);
 }
@@ -551,7 +526,7 @@ async fn a_topic_moves_back_and_forth_while_producers_run_and_leaders_are_killed
         let is_live = |link: &DescribeLinkResponse| {
             link.partitions.iter().filter(|p| p.state() == MirrorState::Live).count() == 2
         };
-        wait_for(next, "the topic is not followed", is_live).await;
+        wait_for_link(next, "the topic is not followed", is_live).await;
         let killed = leader(&nodes.client(), "orders", 0).await.max(1);
         nodes.node(killed).kill();
         let started = Instant::now();
@@ -589,7 +564,7 @@ async fn a_forced_promotion_deletes_no_record_that_only_the_origin_has() {
                 && error.is_some_and(|error| error.contains("from offset 500 on"))
         })
     };
-    wait_for(&origin, "the difference is not noticed", is_diverged).await;
+    wait_for_link(&origin, "the difference is not noticed", is_diverged).await;
     assert_eq!(records(&origin, "orders", 600).await.len(), 600);
 
     origin.delete_topic("orders").await.unwrap();
@@ -599,7 +574,7 @@ async fn a_forced_promotion_deletes_no_record_that_only_the_origin_has() {
         ..AlterLinkRequest::default()
     };
     origin.alter_link(alter).await.unwrap();
-    wait_for(&origin, "the topic is not copied again", |link| {
+    wait_for_link(&origin, "the topic is not copied again", |link| {
         link.partitions.iter().any(|partition| partition.end_offset == 1_000)
     })
     .await;
@@ -610,7 +585,7 @@ async fn a_forced_promotion_deletes_no_record_that_only_the_origin_has() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_group_reads_the_renamed_copies_of_several_clusters() {
     let clusters = Clusters::start().await;
-    let [origin, mirror] = [&clusters.origin, &clusters.mirror].map(Nodes::client);
+    let [origin, mirror] = [&clusters.origin, &clusters.mirror].map(Cluster::client);
     for client in [&origin, &mirror] {
         client.create_topic(NewTopic::new("orders").partitions(2)).await.unwrap();
     }
@@ -641,10 +616,8 @@ async fn a_group_reads_the_renamed_copies_of_several_clusters() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_third_cluster_still_gets_all_records_after_a_promotion() {
     let clusters = Clusters::start().await;
-    let root = TempDir::new().unwrap();
-    let mut third = Nodes::new(root.path(), 1);
-    third.start_all().await;
-    let [origin, mirror, third] = [&clusters.origin, &clusters.mirror, &third].map(Nodes::client);
+    let third = Cluster::start(1).await;
+    let [origin, mirror, third] = [&clusters.origin, &clusters.mirror, &third].map(Cluster::client);
     origin.create_topic(NewTopic::new("orders").partitions(1)).await.unwrap();
     produce(&origin, "orders", 0..500).await;
     mirror.create_link(clusters.request(&["*"])).await.unwrap();
@@ -670,27 +643,23 @@ async fn a_third_cluster_still_gets_all_records_after_a_promotion() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_cluster_at_the_address_of_the_origin_is_not_copied() {
-    let root = TempDir::new().unwrap();
-    let [mut origin, mut mirror] = ["origin", "mirror"].map(|name| {
-        let dir = root.path().join(name);
-        std::fs::create_dir(&dir).unwrap();
-        Nodes::new(&dir, 1)
-    });
-    origin.start_all().await;
-    mirror.start_all().await;
+    let mut origin = Cluster::start(1).await;
+    let mirror = Cluster::start(1).await;
     origin.client().create_topic(NewTopic::new("orders")).await.unwrap();
     produce(&origin.client(), "orders", 0..100).await;
     let client = mirror.client();
     client.create_link(link_to(&origin, &["*"])).await.unwrap();
-    wait_for(&client, "not copied", |link| link.partitions.iter().any(|p| p.end_offset == 100))
-        .await;
+    wait_for_link(&client, "not copied", |link| {
+        link.partitions.iter().any(|p| p.end_offset == 100)
+    })
+    .await;
 
     origin.node(1).kill();
     std::fs::remove_dir_all(&origin.node(1).data_dir).unwrap();
     origin.node(1).start();
     origin.wait_until_healthy().await;
     origin.client().create_topic(NewTopic::new("orders")).await.unwrap();
-    wait_for(&client, "the other cluster is not noticed", |link| {
+    wait_for_link(&client, "the other cluster is not noticed", |link| {
         let error = link.origin_error.as_ref().map(|error| error.message.as_str());
         error.is_some_and(|error| error.contains("the addresses belong to cluster"))
     })

@@ -16,15 +16,14 @@ use quipu::proto::v1::log_service_client::LogServiceClient;
 use quipu::proto::v1::{
     CreateGroupRequest, CreateLinkRequest, LogRecord, ProduceRequest, RecordBatch,
 };
+use quipu_testing::tls::{channel, client_config, origin_access};
+use quipu_testing::{Servers, TIMEOUT, free_address, wait_for};
 use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
 
 use crate::kafka::client::{Client as KafkaClient, metadata_of};
-use crate::links::{LINK, wait_for};
-use crate::processes::free_address;
-use crate::processes::tls::{channel, client_config, origin_access};
-use crate::support::{self, Cluster, TIMEOUT};
+use crate::links::{LINK, wait_for_link};
 
 const TOPIC: &str = "orders";
 const PARTITIONS: u32 = 6;
@@ -46,7 +45,7 @@ pub async fn balance(listener: TcpListener, nodes: Arc<Mutex<Vec<SocketAddr>>>) 
 }
 
 /// Starts three nodes that advertise the address of a load balancer. Returns the address.
-pub async fn start() -> (Cluster, String) {
+pub async fn start() -> (Servers, String) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     // The system would give the port of a stopped node to another test.
@@ -54,7 +53,7 @@ pub async fn start() -> (Cluster, String) {
         config.listen = free_address();
         config.advertise.clone_from(&address);
     };
-    let cluster = Cluster::start_with(3, configure).await;
+    let cluster = Servers::start_with(3, configure).await;
     let nodes = cluster.addresses();
     tokio::spawn(balance(listener, Arc::new(Mutex::new(nodes))));
     (cluster, address)
@@ -74,7 +73,7 @@ async fn create<T>(call: impl AsyncFn() -> Result<T, Error>) {
         }
         _ => Some(()),
     };
-    support::wait_for("the creation", is_created).await;
+    wait_for("the creation", is_created).await;
 }
 
 /// Stores a record in each partition, with a new connection.
@@ -101,7 +100,7 @@ async fn produce_generated(address: &str) {
         let request = ProduceRequest { topic, partition, batch, ..ProduceRequest::default() };
         // A change of the leader has an unknown outcome.
         let store = async || client.produce(request.clone()).await.ok();
-        support::wait_for("the record", store).await;
+        wait_for("the record", store).await;
     }
 }
 
@@ -138,7 +137,7 @@ async fn an_address_of_all_nodes_is_enough_for_every_client() {
     create(async || client.create_group(group.clone()).await).await;
     // Some Kafka clients lose records for nodes that share an address.
     let mut kafka = KafkaClient::connect(address.parse().unwrap()).await.unwrap();
-    let found = support::wait_for("the topic", async || {
+    let found = wait_for("the topic", async || {
         let found: MetadataResponse =
             kafka.call(Api::Metadata, 12, &metadata_of(TOPIC)).await.unwrap();
         (found.topics.first()?.error_code == 0).then_some(found)
@@ -153,7 +152,7 @@ async fn an_address_of_all_nodes_is_enough_for_every_client() {
     read(&address, records).await;
     read_as_member(&address, records).await;
 
-    let mut mirror = Cluster::start(1).await;
+    let mut mirror = Servers::start(1).await;
     let mirroring = connect(&mirror.server(0).addresses().clients.to_string());
     let link = CreateLinkRequest {
         name: LINK.to_owned(),
@@ -163,7 +162,7 @@ async fn an_address_of_all_nodes_is_enough_for_every_client() {
         ..CreateLinkRequest::default()
     };
     create(async || mirroring.create_link(link.clone()).await).await;
-    wait_for(&mirroring, "not copied", |link| {
+    wait_for_link(&mirroring, "not copied", |link| {
         link.partitions.iter().map(|copy| copy.end_offset).sum::<u64>() >= u64::from(records)
     })
     .await;

@@ -19,12 +19,12 @@ use quipu::proto::v1::{
     ProducerSequence, ReceiveRequest, WriteRequest,
 };
 use quipu::server::metrics_catalog;
+use quipu_testing::tls::{Channel, channel, client_config, optional, origin_access};
+use quipu_testing::{Servers, wait_for};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
 use crate::kafka::client as kafka;
-use crate::processes::tls::{Channel, channel, client_config, optional, origin_access};
-use crate::support::{Cluster, wait_for};
 
 const TOPIC: &str = "t";
 /// Metrics that are zero on healthy nodes, or almost always.
@@ -131,8 +131,8 @@ async fn use_every_method(
 }
 
 /// Starts nodes with an HTTP port.
-async fn start() -> Cluster {
-    let start = Cluster::start_with(3, |settings| {
+async fn start() -> Servers {
+    let start = Servers::start_with(3, |settings| {
         settings.http_listen = Some("127.0.0.1:0".parse().unwrap());
         // The Kafka client has no token.
         settings.tls = optional();
@@ -164,7 +164,7 @@ async fn every_metric_changes() {
         let record = batch::Record { value: Some(&value), ..Default::default() };
         producer.send(&record).await.unwrap().await.unwrap();
     }
-    let origin = Cluster::start(1).await;
+    let origin = Servers::start(1).await;
     let address = origin.server(0).addresses().clients.to_string();
     let origin_client = Client::new(client_config([address.clone()])).unwrap();
     origin_client.create_topic(NewTopic::new("copied")).await.unwrap();
@@ -215,7 +215,7 @@ async fn every_metric_changes() {
 }
 
 /// Each node returns the metrics of each other one.
-async fn expect_same_metrics_from_every_node(cluster: &Cluster) {
+async fn expect_same_metrics_from_every_node(cluster: &Servers) {
     // Each server has its own time.
     let name = "process_start_time_seconds";
     let names = vec![name.to_owned()];

@@ -7,13 +7,13 @@ use quipu::client::{Client, ErrorReason, NewTopic, OffsetSpec, ProducerConfig};
 use quipu::proto::v1::{
     CommitOffsetsRequest, CreateLinkRequest, MirrorState, OffsetCommit, PromoteLinkRequest,
 };
+use quipu_testing::tls::origin_access;
+use quipu_testing::wait_for;
 use tokio::time::sleep;
 
 use crate::link_faults::has_state;
 use crate::link_progress::{commit, create_group, create_queue, log_start, start};
-use crate::links::{LINK, wait_for as wait_for_link};
-use crate::processes::tls::origin_access;
-use crate::support::wait_for;
+use crate::links::{LINK, wait_for_link};
 
 /// Long enough for several rounds of retention.
 const ROUNDS: Duration = Duration::from_secs(1);

@@ -1,22 +1,23 @@
 //! Runs the commands and programs of README and of the manual as they are printed.
 //!
 //! Each page has a script in `pages/`, which prepares what its examples assume. The script runs in namespaces of its own, so
-//! the printed ports, host names and paths are free. Skipped without user namespaces or a package registry.
+//! the printed ports, host names and paths are free.
 
 use std::fs;
 use std::path::Path;
+use std::process::Output;
 use std::time::Duration;
 
+use quipu_testing::temp_dir;
 use tokio::sync::OnceCell;
 
-use crate::programs::{PYTHON, shell};
+use crate::programs::{expect_success, shell};
 
 const TIMEOUT: Duration = Duration::from_secs(300);
 const UNSHARE: &str =
     "unshare --map-root-user --net --mount --pid --fork --kill-child --mount-proc";
-const INSTALL: &str = r#"
-    python 'grpcio>=1.66,<2' 'grpcio-tools>=1.66,<2' 'boto3>=1.35,<2'
-    bin/python -m grpc_tools.protoc -I "$ROOT/proto" --python_out=. --grpc_python_out=. "$ROOT"/proto/quipu/v1/*.proto
+const GENERATE: &str = r#"
+    python -m grpc_tools.protoc -I "$ROOT/proto" --python_out=. --grpc_python_out=. "$ROOT"/proto/quipu/v1/*.proto
 "#;
 const BUILD_RUST: &str = r#"
     cat >Cargo.toml <<END
@@ -68,28 +69,18 @@ fn rust_programs(page: &str) -> impl Iterator<Item = String> {
 }
 
 async fn run(page: &str, script: &str) {
-    static IS_POSSIBLE: OnceCell<bool> = OnceCell::const_new();
+    static GENERATED: OnceCell<Output> = OnceCell::const_new();
     let root = env!("CARGO_MANIFEST_DIR");
-    let install = async || {
-        let install = format!("{UNSHARE} ip link set lo up\n{PYTHON}\n{INSTALL}");
-        let output = shell("pages", &install, TIMEOUT, |shell| _ = shell.env("ROOT", root)).await;
-        if !output.status.success() {
-            println!("SKIPPED: {}", String::from_utf8_lossy(&output.stderr));
-        }
-        output.status.success()
-    };
-    if !*IS_POSSIBLE.get_or_init(install).await {
-        return;
-    }
-    let directory = tempfile::tempdir().unwrap();
+    let generate = || shell("pages", GENERATE, TIMEOUT, |shell| _ = shell.env("ROOT", root));
+    expect_success("protoc", GENERATED.get_or_init(generate).await);
+    let directory = temp_dir();
     extract(&fs::read_to_string(Path::new(root).join(page)).unwrap(), directory.path());
     let run = format!(r#"exec {UNSHARE} bash "$ROOT/tests/cluster/pages/run.sh" {script}"#);
     let output = shell("pages", &run, TIMEOUT, |shell| {
         shell.env("ROOT", root).env("QUIPU", env!("CARGO_BIN_EXE_quipu"));
         shell.env("EXAMPLES", directory.path());
     });
-    let output = output.await;
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
+    expect_success(page, &output.await);
 }
 
 #[tokio::test]

@@ -14,20 +14,17 @@ use quipu::storage::fs::os::OsFs;
 use quipu::storage::{self, DataDir};
 use quipu::tls::{NodeTls, connect_lazy};
 use quipu::types::NodeId;
+use quipu_testing::{Servers, temp_dir, tls, wait_for};
 use tonic::Request;
 use tonic::metadata::MetadataValue;
 use tonic::transport::Endpoint;
 use uuid::Uuid;
 
-use crate::processes::tls;
-use crate::queues::connect;
-use crate::support::{Cluster, wait_for};
-
 /// The state of a large cluster is one message, without which no new node can join.
 #[tokio::test(flavor = "multi_thread")]
 async fn raft_messages_can_have_any_size() {
-    let cluster = Cluster::start(1).await;
-    let root = tempfile::tempdir().unwrap();
+    let cluster = Servers::start(1).await;
+    let root = temp_dir();
     let dir = DataDir::open(Arc::new(OsFs::new()), root.path(), storage::Config::tiny()).unwrap();
     let identity = Identity { incarnation: 1, ..Identity::start(&dir, NodeId(2)).unwrap() };
     let peers = cluster.server(0).addresses().peers;
@@ -54,9 +51,9 @@ async fn raft_messages_can_have_any_size() {
 /// A repeated call of a worker would otherwise lease other records than its first one.
 #[tokio::test(flavor = "multi_thread")]
 async fn only_a_leader_says_that_a_partition_has_no_records_for_a_worker() {
-    let cluster = Cluster::start(2).await;
+    let cluster = Servers::start(2).await;
     let topic = NewTopic::new("jobs").partitions(1).replicas(1);
-    let topic = connect(&cluster).create_topic(topic).await.unwrap();
+    let topic = cluster.client().create_topic(topic).await.unwrap();
     let leader = topic.partitions[0].replicas[0];
     let log: Uuid = topic.partitions[0].log_id.parse().unwrap();
     let partitions = vec![GroupPartition { log_id: Some(log.into()), start: 0, end: None }];

@@ -9,15 +9,14 @@ use quipu::proto::v1::{
     ErrorReason, InitProducerRequest, InitProducerResponse, LogRecord, ProduceRequest,
     ProduceResponse, ProducerSequence, RecordBatch,
 };
-
-use crate::support::Cluster;
+use quipu_testing::Servers;
 
 const TOPIC: &str = "orders";
 
 /// Each rejected batch needs a new epoch. Without another id, the producer could never write again.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_producer_gets_another_id_after_its_last_epoch() {
-    let cluster = Cluster::start(1).await;
+    let cluster = Servers::start(1).await;
     let client = crate::tls::client(&cluster, None);
     client.create_topic(NewTopic::new(TOPIC).partitions(1)).await.unwrap();
     let init = async |producer_id| -> InitProducerResponse {
@@ -45,7 +44,7 @@ async fn a_producer_gets_another_id_after_its_last_epoch() {
 /// Compaction would keep records without a key forever.
 #[tokio::test(flavor = "multi_thread")]
 async fn records_of_a_compacted_topic_need_a_key() {
-    let cluster = Cluster::start(1).await;
+    let cluster = Servers::start(1).await;
     let client = crate::tls::client(&cluster, None);
     let topic = NewTopic::new(TOPIC).partitions(2).config("cleanup.policy", "compact");
     client.create_topic(topic).await.unwrap();
@@ -72,8 +71,8 @@ async fn records_of_a_compacted_topic_need_a_key() {
 /// Without an id, a client that repeats a request after a lost response would store a second record.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_record_with_a_message_id_is_stored_once_by_any_client() {
-    let cluster = Cluster::start(3).await;
-    let client = crate::queues::connect(&cluster);
+    let cluster = Servers::start(3).await;
+    let client = cluster.client();
     client.create_topic(NewTopic::new(TOPIC).partitions(5)).await.unwrap();
     let request = |id: &str, values: &[&str]| {
         let record = |value: &&str| LogRecord {
@@ -91,7 +90,7 @@ async fn a_record_with_a_message_id_is_stored_once_by_any_client() {
     };
     let store = async |id: &str, value: &str| -> ProduceResponse {
         // Another client has another connection.
-        let client = crate::queues::connect(&cluster);
+        let client = cluster.client();
         client.call(request(id, &[value])).await.unwrap()
     };
     for n in 0..10 {

@@ -1,31 +1,26 @@
-//! Runs programs in other languages. Their packages stay in the target directory for the next run.
+//! Runs programs in other languages.
+//!
+//! `tests/run` installs their packages into `target/tools`. Only the tests of the night install
+//! their own. A missing program or package fails the test.
 
-use std::path::Path;
-use std::process::{Output, Stdio};
+use std::process::Output;
 use std::time::Duration;
 
+use quipu_testing::{cache_dir, command};
 use tokio::process::Command;
 use tokio::time::timeout;
 
-/// Defines the function `python PACKAGES`, which installs packages in the directory of the script.
-pub(crate) const PYTHON: &str = r#"
-    python() {
-        test -e done || {
-            python3 -m venv --clear .
-            bin/pip install --quiet --disable-pip-version-check --no-compile --only-binary :all: --retries 1 \
-                --timeout 15 "$@"
-            touch done
-        }
-    }
-"#;
+const TOOLS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/target/tools");
 
-/// Returns a script of bash that runs in the directory `name`, whose path is in `$BUILD`.
+/// Returns a bash script that runs in the directory `name` of the cache, whose path is in `$BUILD`.
 pub(crate) fn script(name: &str, script: &str) -> Command {
-    let build = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name);
-    std::fs::create_dir_all(&build).unwrap();
-    let mut shell = Command::new("bash");
+    let build = cache_dir(name);
+    let path = std::env::var("PATH").unwrap();
+    let mut shell = Command::from(command("bash"));
     shell.args(["-euc", script, "-"]).current_dir(&build).env("BUILD", &build);
-    shell.env("PYTHONDONTWRITEBYTECODE", "1").stdin(Stdio::null()).kill_on_drop(true);
+    shell.env("PATH", format!("{TOOLS}/python/bin:{TOOLS}/bin:{path}"));
+    shell.env("NODE_PATH", format!("{TOOLS}/node/node_modules"));
+    shell.env("PYTHONDONTWRITEBYTECODE", "1").kill_on_drop(true);
     shell
 }
 
@@ -42,4 +37,12 @@ pub(crate) async fn shell(
     output
         .unwrap_or_else(|_| panic!("{name} does not end: {:?}", shell.as_std().get_args()))
         .unwrap()
+}
+
+/// Fails with the errors and the output of a program, unless the program has succeeded.
+#[track_caller]
+pub(crate) fn expect_success(what: &str, output: &Output) {
+    let errors = String::from_utf8_lossy(&output.stderr);
+    let printed = String::from_utf8_lossy(&output.stdout);
+    assert!(output.status.success(), "{what} failed with {}:\n{errors}{printed}", output.status);
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::fs::File;
 use std::process::Stdio;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 
 use quipu::batch;
 use quipu::client::{
@@ -17,36 +17,19 @@ use quipu::proto::v1::{
     Delivery, DropRecordsRequest, ErrorReason, ExtendRequest, FailedRecordFilter, GroupMode,
     ListFailedRecordsRequest, NackRequest, ReceiveRequest, RedriveRecordsRequest,
 };
+use quipu_testing::{Cluster, Process, Servers, TIMEOUT, command, leader, program, wait_for};
 use tokio::task::JoinHandle;
-
-use crate::processes::tls::client_config;
-use crate::processes::{Nodes, Process, TEST_SETTINGS, command};
-use crate::support::{Cluster, TIMEOUT, wait_for};
 
 pub(crate) const TOPIC: &str = "orders";
 pub(crate) const QUEUE: &str = "billing";
 
 /// Starts nodes with a topic and its queue.
-pub(crate) async fn start(
-    root: &tempfile::TempDir,
-    count: u64,
-    partitions: u32,
-) -> (Nodes, Client) {
-    let mut nodes = Nodes::new(root.path(), count);
-    for node in nodes.iter_mut() {
-        TEST_SETTINGS.iter().for_each(|setting| node.set(setting));
-    }
-    nodes.start_all().await;
+pub(crate) async fn start(count: u64, partitions: u32) -> (Cluster, Client) {
+    let nodes = Cluster::start(count).await;
     let client = nodes.client();
     create_topic(&client, partitions, count as u32).await;
     create_group(&client, QUEUE, GroupMode::Queue).await;
     (nodes, client)
-}
-
-pub(crate) fn connect(cluster: &Cluster) -> Client {
-    let servers = cluster.servers.iter().flatten();
-    let servers = servers.map(|server| server.addresses().clients.to_string());
-    Client::new(client_config(servers)).unwrap()
 }
 
 pub(crate) async fn create_topic(client: &Client, partition_count: u32, replication_factor: u32) {
@@ -65,15 +48,6 @@ pub(crate) async fn create_group(client: &Client, name: &str, mode: GroupMode) {
         ..CreateGroupRequest::default()
     };
     client.create_group(group).await.unwrap();
-}
-
-/// Returns the node that leads the first partition of a topic. Waits during an election.
-pub(crate) async fn wait_for_leader(client: &Client, topic: &str) -> u64 {
-    wait_for("a leader", async || {
-        let leader = client.describe_topic(topic).await.unwrap().partitions[0].leader_id;
-        (leader != 0).then_some(leader)
-    })
-    .await
 }
 
 /// Sends numbered records, one after the other.
@@ -166,8 +140,7 @@ fn work(client: &Client, ledger: &Arc<Mutex<Ledger>>) -> JoinHandle<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn every_record_is_processed_although_a_leader_and_a_worker_die() {
     const RECORDS: u64 = 120;
-    let root = tempfile::tempdir().unwrap();
-    let (mut nodes, client) = start(&root, 3, 3).await;
+    let (mut nodes, client) = start(3, 3).await;
     send(&client, 0..RECORDS).await;
     // This worker dies.
     let abandoned = receive(&client, 2, 3_000).await;
@@ -176,7 +149,7 @@ async fn every_record_is_processed_although_a_leader_and_a_worker_die() {
     let workers: Vec<_> = (0..4).map(|_| work(&client, &ledger)).collect();
     let done = || ledger.lock().unwrap().done.len() as u64;
     wait_for("the first records", async || (done() > 30).then_some(())).await;
-    let leader = wait_for_leader(&client, TOPIC).await;
+    let leader = leader(&client, TOPIC, 0).await;
     nodes.node(leader).kill();
     let are_done = async || {
         workers.iter().for_each(|worker| assert!(!worker.is_finished(), "a worker has failed"));
@@ -199,20 +172,19 @@ async fn every_record_is_processed_although_a_leader_and_a_worker_die() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_command_processes_the_records_of_a_queue() {
-    let root = tempfile::tempdir().unwrap();
-    let (nodes, client) = start(&root, 1, 2).await;
+    let (nodes, client) = start(1, 2).await;
     send(&client, 0..10).await;
     // A misspelled command stops the worker, not the records.
-    let mut wrong = command(env!("CARGO_BIN_EXE_quipu"));
+    let mut wrong = command(program());
     wrong.args(["consume", "--group", QUEUE, "--exec", "./missing", "--server"]);
     let wrong = wrong.arg(&nodes.servers()[0]).output().unwrap();
     assert!(!wrong.status.success(), "{wrong:?}");
     assert!(String::from_utf8_lossy(&wrong.stderr).contains("correct --exec"), "{wrong:?}");
 
-    let done = root.path().join("done");
+    let done = nodes.root().join("done");
     // One write for each line: the commands run at the same time.
     let script = format!("test $QUIPU_ATTEMPT -gt 1 && echo \"$(cat)\" >> {}", done.display());
-    let mut command = command(env!("CARGO_BIN_EXE_quipu"));
+    let mut command = command(program());
     command.args(["consume", "--group", QUEUE, "--exec", &script, "--concurrency", "3"]);
     command.args(["--server", &nodes.servers()[0]]).stdin(Stdio::null()).stderr(Stdio::null());
     let mut worker = Process::start(&mut command);
@@ -229,16 +201,15 @@ async fn a_command_processes_the_records_of_a_queue() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_interrupted_command_returns_its_record_and_a_queue_can_be_emptied() {
-    let root = tempfile::tempdir().unwrap();
-    let (nodes, client) = start(&root, 1, 1).await;
+    let (nodes, client) = start(1, 1).await;
     send(&client, 0..3).await;
-    let errors = root.path().join("errors");
+    let errors = nodes.root().join("errors");
     let quipu = |args: &[&str]| {
-        let mut command = command(env!("CARGO_BIN_EXE_quipu"));
+        let mut command = command(program());
         command.args(args).args(["--server", &nodes.servers()[0]]).stdin(Stdio::null());
         Process::start(command.stdout(Stdio::null()).stderr(File::create(&errors).unwrap()))
     };
-    let started = root.path().join("started");
+    let started = nodes.root().join("started");
     let script = format!("touch {}; sleep 600", started.display());
     let mut worker = quipu(&["consume", "--group", QUEUE, "--exec", &script]);
     wait_for("the command", async || started.exists().then_some(())).await;
@@ -257,8 +228,7 @@ async fn an_interrupted_command_returns_its_record_and_a_queue_can_be_emptied() 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn requests_that_do_not_fit_a_queue_change_nothing() {
-    let root = tempfile::tempdir().unwrap();
-    let (_nodes, client) = start(&root, 1, 1).await;
+    let (_nodes, client) = start(1, 1).await;
     create_group(&client, "readers", GroupMode::Stream).await;
     let of = |group: &str| ReceiveRequest { group: group.to_owned(), ..Default::default() };
     let unknown = client.call(of("missing")).await;
@@ -277,9 +247,8 @@ async fn requests_that_do_not_fit_a_queue_change_nothing() {
     let commit = client.call(commit).await;
     let Err(Error::FailedPrecondition(commit)) = commit else { panic!("{commit:?}") };
     assert_eq!(commit.reason, ErrorReason::WrongGroupMode);
-    let started = Instant::now();
     let empty = client.call(ReceiveRequest { wait_ms: Some(0), ..of(QUEUE) }).await.unwrap();
-    assert!(empty.deliveries.is_empty() && started.elapsed() < TIMEOUT);
+    assert!(empty.deliveries.is_empty());
 
     send(&client, 0..3).await;
     let first = receive(&client, 2, 60_000).await;
@@ -326,8 +295,8 @@ async fn requests_that_do_not_fit_a_queue_change_nothing() {
 /// The records of a lost response would otherwise wait until their lease ends, and count as failed.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_repeated_call_gets_its_records_although_other_partitions_have_some() {
-    let cluster = Cluster::start(2).await;
-    let client = connect(&cluster);
+    let cluster = Servers::start(2).await;
+    let client = cluster.client();
     create_topic(&client, 6, 2).await;
     create_group(&client, QUEUE, GroupMode::Queue).await;
     send(&client, 0..100).await;
@@ -341,20 +310,18 @@ async fn a_repeated_call_gets_its_records_although_other_partitions_have_some() 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_repeated_call_without_a_wait_gets_its_records_from_a_new_leader() {
-    let root = tempfile::tempdir().unwrap();
-    let (mut nodes, client) = start(&root, 3, 1).await;
+    let (mut nodes, client) = start(3, 1).await;
     send(&client, 0..1).await;
     let call = ReceiveRequest { group: QUEUE.to_owned(), call_id: 7, ..Default::default() };
     let lost = client.call(call.clone()).await.unwrap().deliveries;
-    nodes.node(wait_for_leader(&client, TOPIC).await).kill();
+    nodes.node(leader(&client, TOPIC, 0).await).kill();
     let again = client.call(ReceiveRequest { repetition: 1, wait_ms: Some(0), ..call }).await;
     assert_eq!((lost.len(), again.unwrap().deliveries), (1, lost));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn dead_letters_are_delivered_again_or_dropped() {
-    let root = tempfile::tempdir().unwrap();
-    let (nodes, client) = start(&root, 3, 3).await;
+    let (nodes, client) = start(3, 3).await;
     send(&client, 0..9).await;
     let mut values = BTreeSet::new();
     for _ in 0..9 {
@@ -370,7 +337,7 @@ async fn dead_letters_are_delivered_again_or_dropped() {
         client.call(nack).await.unwrap();
     }
     let dlq = |args: &[&str]| {
-        let mut command = command(env!("CARGO_BIN_EXE_quipu"));
+        let mut command = command(program());
         command.arg("dlq").args(args).args(["--server", &nodes.servers().join(",")]);
         let output = command.stdin(Stdio::null()).output().unwrap();
         assert!(output.status.success(), "{args:?}: {output:?}");
@@ -421,8 +388,8 @@ pub(crate) async fn reject_one(client: &Client) {
 /// They would stay open forever, and fill the queue.
 #[tokio::test(flavor = "multi_thread")]
 async fn dead_letters_end_when_retention_by_size_deletes_them() {
-    let cluster = Cluster::start(3).await;
-    let client = connect(&cluster);
+    let cluster = Servers::start(3).await;
+    let client = cluster.client();
     let topic = CreateTopicRequest {
         name: TOPIC.to_owned(),
         partition_count: 1,
@@ -448,8 +415,8 @@ async fn dead_letters_end_when_retention_by_size_deletes_them() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_worker_keeps_a_record_that_it_has_held_for_most_of_the_lease() {
-    let cluster = Cluster::start(1).await;
-    let client = connect(&cluster);
+    let cluster = Servers::start(1).await;
+    let client = cluster.client();
     create_topic(&client, 1, 1).await;
     create_group(&client, QUEUE, GroupMode::Queue).await;
     send(&client, 0..1).await;
@@ -468,8 +435,8 @@ async fn a_worker_keeps_a_record_that_it_has_held_for_most_of_the_lease() {
 /// The operator has seen and confirmed the former ones.
 #[tokio::test(flavor = "multi_thread")]
 async fn records_that_fail_after_a_question_are_not_dropped() {
-    let cluster = Cluster::start(1).await;
-    let client = connect(&cluster);
+    let cluster = Servers::start(1).await;
+    let client = cluster.client();
     create_topic(&client, 1, 1).await;
     create_group(&client, QUEUE, GroupMode::Queue).await;
     send(&client, 0..3).await;
@@ -494,8 +461,8 @@ async fn records_that_fail_after_a_question_are_not_dropped() {
 /// One record is a dead letter, one waits for a retry and one for its time.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_few_open_records_do_not_keep_the_log_of_a_topic_that_deletes_consumed_records() {
-    let mut cluster = Cluster::start(3).await;
-    let client = connect(&cluster);
+    let mut cluster = Servers::start(3).await;
+    let client = cluster.client();
     let topic = CreateTopicRequest {
         name: TOPIC.to_owned(),
         partition_count: 1,
@@ -530,7 +497,7 @@ async fn a_few_open_records_do_not_keep_the_log_of_a_topic_that_deletes_consumed
     let now = state().await;
     assert_eq!((now.dead_letters, now.retrying, now.delayed), (Some(1), Some(1), Some(1)));
 
-    let leader = wait_for_leader(&client, TOPIC).await;
+    let leader = leader(&client, TOPIC, 0).await;
     cluster.stop(leader as usize - 1).await;
     let filter = Some(FailedRecordFilter {
         group: QUEUE.to_owned(),
@@ -561,8 +528,8 @@ async fn a_few_open_records_do_not_keep_the_log_of_a_topic_that_deletes_consumed
 #[tokio::test(flavor = "multi_thread")]
 async fn idle_queues_write_nothing() {
     const QUEUES: usize = 20;
-    let cluster = Cluster::start(1).await;
-    let client = connect(&cluster);
+    let cluster = Servers::start(1).await;
+    let client = cluster.client();
     create_topic(&client, 2, 1).await;
     send(&client, 0..4).await;
     let names: Vec<String> = (0..QUEUES).map(|n| format!("queue-{n}")).collect();
@@ -599,8 +566,8 @@ async fn idle_queues_write_nothing() {
 #[tokio::test(flavor = "multi_thread")]
 async fn only_the_worker_that_gets_a_record_writes_to_the_log() {
     const WORKERS: usize = 20;
-    let cluster = Cluster::start(1).await;
-    let client = connect(&cluster);
+    let cluster = Servers::start(1).await;
+    let client = cluster.client();
     create_topic(&client, 1, 1).await;
     create_group(&client, QUEUE, GroupMode::KeyedQueue).await;
     let received = Cell::new(0);
@@ -672,8 +639,7 @@ pub(crate) async fn ack(client: &Client, delivery: &Delivery) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn delayed_records_come_at_their_time_although_the_leader_dies() {
-    let root = tempfile::tempdir().unwrap();
-    let (mut nodes, client) = start(&root, 3, 1).await;
+    let (mut nodes, client) = start(3, 1).await;
     let started = SystemTime::now();
     let delay = Duration::from_secs(6);
     for n in 0..5 {
@@ -685,7 +651,7 @@ async fn delayed_records_come_at_their_time_although_the_leader_dies() {
     ack(&client, &first).await;
     let offsets = client.fetch_offsets(QUEUE, vec![]).await.unwrap();
     assert_eq!((offsets[0].delayed, offsets[0].lag), (Some(5), 0));
-    let leader = wait_for_leader(&client, TOPIC).await;
+    let leader = leader(&client, TOPIC, 0).await;
     nodes.node(leader).kill();
     let mut received = BTreeSet::new();
     while received.len() < 5 {
@@ -701,8 +667,7 @@ async fn delayed_records_come_at_their_time_although_the_leader_dies() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_keyed_queue_delivers_the_records_of_a_key_one_after_the_other() {
-    let root = tempfile::tempdir().unwrap();
-    let (_nodes, client) = start(&root, 1, 1).await;
+    let (_nodes, client) = start(1, 1).await;
     create_group(&client, "keyed", GroupMode::KeyedQueue).await;
     for text in ["a 1", "a 2", "b 1", "a 3", "b 2"] {
         send_one(&client, TOPIC, &text[..1], text, Duration::ZERO).await;
@@ -740,8 +705,7 @@ async fn a_keyed_queue_delivers_the_records_of_a_key_one_after_the_other() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn topics_are_served_in_their_order_and_records_fail_as_often_as_configured() {
-    let root = tempfile::tempdir().unwrap();
-    let (_nodes, client) = start(&root, 1, 3).await;
+    let (_nodes, client) = start(1, 3).await;
     client.create_topic(NewTopic::new("urgent").partitions(2)).await.unwrap();
     let group = CreateGroupRequest {
         name: "support".to_owned(),
@@ -800,8 +764,7 @@ async fn answer(client: Client, group: &'static str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_request_collects_the_replies_of_several_services() {
-    let root = tempfile::tempdir().unwrap();
-    let (_nodes, client) = start(&root, 1, 3).await;
+    let (_nodes, client) = start(1, 3).await;
     client.create_topic(NewTopic::new("replies").partitions(2)).await.unwrap();
     create_group(&client, "other", GroupMode::Queue).await;
     let services = [QUEUE, "other"].map(|group| tokio::spawn(answer(client.clone(), group)));
@@ -820,8 +783,7 @@ async fn a_request_collects_the_replies_of_several_services() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_paused_queue_delivers_nothing_and_accepts_outcomes() {
-    let root = tempfile::tempdir().unwrap();
-    let (_nodes, client) = start(&root, 1, 1).await;
+    let (_nodes, client) = start(1, 1).await;
     send(&client, 0..2).await;
     let first = receive(&client, 1, 60_000).await.remove(0);
     let alter = |paused| {

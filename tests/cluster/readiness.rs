@@ -7,9 +7,7 @@ use quipu::client::{Client, ProducerConfig};
 use quipu::proto::v1::CreateTopicRequest;
 use quipu::server::Server;
 use quipu::types::LogId;
-
-use crate::processes::tls::client_config;
-use crate::support::{Cluster, wait_for};
+use quipu_testing::{Servers, wait_for};
 
 const TOPIC: &str = "t";
 /// With one entry in flight, a replica needs seconds for this number.
@@ -36,14 +34,13 @@ async fn last_entry(server: &Server, log: LogId) -> u64 {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restart_waits_until_other_replicas_have_caught_up() {
-    let mut cluster = Cluster::start_with(3, |config| {
+    let mut cluster = Servers::start_with(3, |config| {
         config.raft.message_bytes_max = 1;
         config.raft.inflight_messages_max = 1;
         config.drain_timeout = Duration::from_secs(60);
     })
     .await;
-    let addresses = cluster.servers.iter().flatten().map(|s| s.addresses().clients.to_string());
-    let client = Client::new(client_config(addresses.collect::<Vec<_>>())).unwrap();
+    let client = cluster.client();
     let request = CreateTopicRequest {
         name: TOPIC.to_owned(),
         partition_count: 1,

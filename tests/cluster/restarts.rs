@@ -13,12 +13,10 @@ use quipu::proto::v1::queue_service_client::QueueServiceClient;
 use quipu::proto::v1::{
     CreateGroupRequest, GroupMode, LogRecord, ProduceRequest, ReceiveRequest, RecordBatch,
 };
+use quipu_testing::tls::{Channel, channel, client_config};
+use quipu_testing::{Servers, TIMEOUT, free_address};
 use tokio::time::{sleep, timeout};
 use tonic::Status;
-
-use crate::processes::free_address;
-use crate::processes::tls::{Channel, channel, client_config};
-use crate::support::{Cluster, TIMEOUT};
 
 const PRODUCERS: u64 = 4;
 
@@ -61,7 +59,7 @@ async fn receive(channel: Channel) -> Result<(), Status> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_call_fails_while_the_nodes_restart_one_by_one() {
-    let mut cluster = Cluster::start_with(3, |config| {
+    let mut cluster = Servers::start_with(3, |config| {
         config.listen = free_address();
         // On a busy machine, calls would fail because of unplanned elections or a stop that gives up.
         config.raft.election_timeout = Duration::from_secs(4);

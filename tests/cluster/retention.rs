@@ -4,13 +4,15 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use quipu::batch;
-use quipu::client::{Client, OffsetSpec, ProducerConfig};
+use quipu::client::{Client, NewTopic, OffsetSpec, ProducerConfig};
 use quipu::proto::v1::{CreateGroupRequest, CreateTopicRequest};
 use quipu::server::Server;
+use quipu_testing::servers::settings;
+use quipu_testing::tls::client_config;
+use quipu_testing::{free_address, leader, temp_dir, wait_for};
 
-use crate::processes::free_address;
-use crate::processes::tls::client_config;
-use crate::support::{settings, wait_for};
+use crate::link_progress::{commit, create_group, log_start};
+use crate::links::produce;
 
 /// Long enough to distinguish two rounds of retention.
 const INTERVAL: Duration = Duration::from_secs(6);
@@ -19,7 +21,7 @@ const RETENTION_BYTES: u64 = 2 << 20;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn files_are_deleted_in_the_round_that_expires_them() {
-    let root = tempfile::tempdir().unwrap();
+    let root = temp_dir();
     let (server, client, log) = start(root.path(), INTERVAL).await;
     // The size is below the limit, so only the age can expire the records.
     send(&client, 5).await;
@@ -39,7 +41,7 @@ async fn files_are_deleted_in_the_round_that_expires_them() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn retention_by_size_applies_between_rounds() {
-    let root = tempfile::tempdir().unwrap();
+    let root = temp_dir();
     let (server, client, log) = start(root.path(), Duration::from_secs(3600)).await;
     send(&client, 64).await;
     wait_for("a log near the limit", async || {
@@ -59,7 +61,7 @@ async fn retention_by_size_applies_between_rounds() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_size_limit_applies_before_the_next_round() {
-    let root = tempfile::tempdir().unwrap();
+    let root = temp_dir();
     let (server, client, log) = start(root.path(), Duration::from_secs(3600)).await;
     send(&client, 7).await;
     let before = segments_in(&log).len();
@@ -76,7 +78,7 @@ async fn a_new_size_limit_applies_before_the_next_round() {
 
 /// Starts a server, and creates a topic with a size limit. Also returns the directory of its log.
 async fn start(root: &Path, interval: Duration) -> (Server, Client, PathBuf) {
-    crate::log();
+    quipu_testing::servers::log();
     let peer = free_address();
     let mut settings = settings(root, 1, peer, &[(1, peer)]);
     settings.retention_interval = interval;
@@ -105,6 +107,23 @@ async fn send(client: &Client, count: usize) {
     }
 }
 
+/// Waits until a node has completed a round of retention that began after this call.
+///
+/// A test that expects records to stay needs that round to have happened. Each of two topics on the
+/// node shows a part of a round: the round deletes the topic's record, which a group has consumed.
+pub async fn wait_for_retention(client: &Client, node: u64) {
+    for name in ["first-round", "second-round"] {
+        let topic = NewTopic::new(name).partitions(1).replicas(1).config("retention", "consumed");
+        client.create_topic(topic).await.unwrap();
+        client.move_partition(name, 0, vec![node]).await.unwrap();
+        wait_for("the move", async || leader(client, name, 0).await == node).await;
+        create_group(client, name, &[name]).await;
+        produce(client, name, 0..1).await;
+        commit(client, name, name, 1).await;
+        wait_for("a round of retention", async || log_start(client, name).await == 1).await;
+    }
+}
+
 pub fn segments_in(log: &Path) -> Vec<PathBuf> {
     let files = std::fs::read_dir(log).unwrap().filter_map(|file| Some(file.ok()?.path()));
     files.filter(|path| path.extension().is_some_and(|end| end == "seg")).collect()
@@ -113,7 +132,7 @@ pub fn segments_in(log: &Path) -> Vec<PathBuf> {
 /// Otherwise, each new node executes all commands since the cluster exists.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_node_gets_the_state_instead_of_old_metadata_commands() {
-    let root = tempfile::tempdir().unwrap();
+    let root = temp_dir();
     let (server, client, _) = start(root.path(), Duration::from_millis(200)).await;
     let node = server.node().clone();
     let log = root.path().join("1/logs").join(node.metadata_log().to_string());

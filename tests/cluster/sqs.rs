@@ -1,6 +1,4 @@
 //! Clients of SQS on three nodes that they log in to. `tests/grpc/sqs.rs` has the details of the protocol.
-//!
-//! They are skipped if their language or its package registry is not available.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::Stdio;
@@ -11,15 +9,13 @@ use quipu::proto::v1::{
     CreateGroupRequest, FailedRecordFilter, GroupMode, ListFailedRecordsRequest,
 };
 use quipu::tls::TlsConfig;
-use tempfile::TempDir;
+use quipu_testing::tls::{admin_token, optional};
+use quipu_testing::{Cluster, wait_for};
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::Command;
 use tokio::time::{sleep, timeout};
 
-use crate::processes::tls::{admin_token, optional};
-use crate::processes::{Nodes, TEST_SETTINGS};
-use crate::programs::{self, PYTHON};
-use crate::support::wait_for;
+use crate::programs::{self, expect_success};
 
 const TIMEOUT: Duration = Duration::from_secs(150);
 const SOURCES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cluster/sqs");
@@ -30,20 +26,22 @@ const ATTEMPTS_MAX: u32 = 3;
 const POLICY: &str =
     r#"{"deadLetterTargetArn":"arn:aws:sqs:eu-1:000000000000:jobs-dead","maxReceiveCount":3}"#;
 
-async fn start(tls: &TlsConfig) -> (TempDir, Nodes, Client) {
-    let root = tempfile::tempdir().unwrap();
-    let mut nodes = Nodes::new(root.path(), 3);
-    for node in nodes.iter_mut() {
-        TEST_SETTINGS.iter().for_each(|setting| node.set(setting));
-        node.set_tls(tls);
+/// Installs packages into an environment of their own, in the current directory.
+const PIP_INSTALL: &str = r#"
+    pip_install() {
+        test -e bin/pip || python3 -m venv .
+        bin/pip install --quiet --disable-pip-version-check --no-compile --only-binary :all: "$@"
     }
-    nodes.start_all().await;
+"#;
+
+async fn start(tls: &TlsConfig) -> (Cluster, Client) {
+    let nodes = Cluster::start_with(3, |node| node.set_tls(tls)).await;
     let client = nodes.client();
-    (root, nodes, client)
+    (nodes, client)
 }
 
 /// Adds the settings of the clients. They connect to the first node.
-fn prepare(shell: &mut Command, nodes: &Nodes, tls: &TlsConfig) {
+fn prepare(shell: &mut Command, nodes: &Cluster, tls: &TlsConfig) {
     shell.env("SOURCES", SOURCES);
     let mut scheme = "http";
     if let Some(dir) = &tls.dir {
@@ -58,28 +56,22 @@ fn prepare(shell: &mut Command, nodes: &Nodes, tls: &TlsConfig) {
     shell.env("AWS_ACCESS_KEY_ID", "shop").env("AWS_SECRET_ACCESS_KEY", "-");
 }
 
-/// Installs what a client needs. Returns false if that is not available.
-async fn build(name: &str, script: &str) -> bool {
-    let built = programs::shell(name, script, TIMEOUT, |shell| {
+/// Installs what a client needs. The script can call `pip_install PACKAGES`.
+async fn build(name: &str, script: &str) {
+    let built = programs::shell(name, &format!("{PIP_INSTALL}\n{script}"), TIMEOUT, |shell| {
         shell.env("SOURCES", SOURCES).env("CA", optional().dir.unwrap().join("ca.crt"));
     })
     .await;
-    if !built.status.success() {
-        println!("SKIPPED: {name}: {}", String::from_utf8_lossy(&built.stderr));
-    }
-    built.status.success()
+    expect_success(&format!("the installation of {name}"), &built);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn workers_with_boto3_process_each_message_although_the_leader_is_killed() {
     let name = "sqs-boto3";
-    if !build(name, &format!("{PYTHON}\npython 'boto3>=1.35,<2'")).await {
-        return;
-    }
     let tls = optional();
-    let (_root, mut nodes, client) = start(&tls).await;
+    let (mut nodes, client) = start(&tls).await;
     let arguments = [MESSAGES.to_string()];
-    let script = r#"bin/python "$SOURCES/workers.py" "$@""#;
+    let script = r#"python "$SOURCES/workers.py" "$@""#;
     let mut worker = programs::script(name, script);
     prepare(worker.args(&arguments), &nodes, &tls);
     let working = async { timeout(TIMEOUT, worker.output()).await.unwrap().unwrap() };
@@ -117,6 +109,7 @@ const GO: Program = Program {
     build: r#"
         cp "$SOURCES/worker.go" .
         test -e go.mod || go mod init worker
+        go get github.com/aws/aws-sdk-go-v2/{config@v1.33.26,service/sqs@v1.53.0}
         go mod tidy
         go build -o worker .
     "#,
@@ -126,7 +119,7 @@ const JAVASCRIPT: Program = Program {
     name: "sqs-javascript",
     has_tls: true,
     build: r#"
-        test -e done || npm install --silent --no-fund --no-audit @aws-sdk/client-sqs@3
+        test -e done || npm install --silent --no-fund --no-audit @aws-sdk/client-sqs@3.1193.0
         touch done
         cp "$SOURCES/worker.mjs" .
     "#,
@@ -154,9 +147,7 @@ const SPRING: Program = Program {
 const CELERY: Program = Program {
     name: "sqs-celery",
     has_tls: false,
-    build: r"
-        python 'celery[sqs]>=5.5,<6'
-    ",
+    build: "pip_install 'celery[sqs]==5.5.3'",
     run: r#"
         export PYTHONPATH="$SOURCES"
         bin/python "$SOURCES/tasks.py" $1
@@ -175,11 +166,9 @@ struct Progress {
 /// Runs a program while nodes are killed. No message may be lost, and none may be with two workers.
 async fn work_while_nodes_are_killed(program: Program) {
     let Program { name, run, .. } = program;
-    if !build(name, &format!("{PYTHON}\n{}", program.build)).await {
-        return;
-    }
+    build(name, program.build).await;
     let tls = if program.has_tls { optional() } else { TlsConfig::default() };
-    let (_root, mut nodes, client) = start(&tls).await;
+    let (mut nodes, client) = start(&tls).await;
     let topic = NewTopic::new(QUEUE).replicas(3).config("retention", "consumed");
     let topic = topic.config("sqs.VisibilityTimeout", "8").config("sqs.RedrivePolicy", POLICY);
     client.create_topic(topic).await.unwrap();
@@ -260,16 +249,14 @@ async fn the_tests_of_moto_pass_except_those_with_a_reason() {
     let name = "sqs-moto";
     let install = r#"
         test -e tests || {
-            python 'moto[sqs,server]==5.2.7' freezegun pytest pytest-timeout
+            pip_install 'moto[sqs,server]==5.2.7' freezegun pytest pytest-timeout
             bin/pip download --quiet --no-deps --no-binary :all: moto==5.2.7
             tar --extract --gzip --strip-components=1 --file=moto-5.2.7.tar.gz moto-5.2.7/tests
         }
     "#;
-    if !build(name, &format!("{PYTHON}\n{install}")).await {
-        return;
-    }
+    build(name, install).await;
     let tls = TlsConfig::default();
-    let (_root, nodes, _) = start(&tls).await;
+    let (nodes, _) = start(&tls).await;
     let run = r#"
         export PYTHONPATH="$SOURCES:." TEST_SERVER_MODE=true TEST_SERVER_MODE_ENDPOINT="$AWS_ENDPOINT_URL"
         unset AWS_ENDPOINT_URL

@@ -12,16 +12,15 @@ use quipu::proto::v1::{
     DescribeTopicRequest, ErrorReason, FetchRequest, ListTopicsRequest, ProduceStreamRequest,
 };
 use quipu::server::Server;
+use quipu_testing::servers::settings;
+use quipu_testing::tls::{Channel, channel};
+use quipu_testing::{Servers, free_address, temp_dir, wait_for};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tonic::{Code, Status};
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
-
-use crate::processes::free_address;
-use crate::processes::tls::{Channel, channel};
-use crate::support::{Cluster, settings, wait_for};
 
 pub async fn get(address: SocketAddr, path: &str) -> String {
     let Ok(mut stream) = TcpStream::connect(address).await else { return String::new() };
@@ -79,8 +78,8 @@ fn expect_starting<T: std::fmt::Debug>(outcome: Result<T, Status>) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_waits_for_seeds_reports_it_on_all_ports() {
-    crate::log();
-    let root = tempfile::tempdir().unwrap();
+    quipu_testing::servers::log();
+    let root = temp_dir();
     let seeds = [(1, free_address()), (2, free_address())];
     let settings: Vec<_> =
         seeds.iter().map(|(node, peer)| settings(root.path(), *node, *peer, &seeds)).collect();
@@ -133,8 +132,8 @@ async fn a_node_that_waits_for_seeds_reports_it_on_all_ports() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_node_describes_the_complete_cluster_or_returns_an_error() {
-    let cluster = Cluster::start(3).await;
-    let root = tempfile::tempdir().unwrap();
+    let cluster = Servers::start(3).await;
+    let root = temp_dir();
     let peer = free_address();
     let mut seeds: Vec<_> = cluster.settings.iter().map(|s| (s.node_id.0, s.peer_listen)).collect();
     seeds.push((4, peer));
@@ -157,7 +156,7 @@ async fn a_new_node_describes_the_complete_cluster_or_returns_an_error() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restarted_node_without_a_majority_reports_no_newer_topic_as_unknown() {
-    let mut cluster = Cluster::start(3).await;
+    let mut cluster = Servers::start(3).await;
     for n in 0.. {
         // The third node records its metadata within half a second.
         tokio::time::sleep(Duration::from_secs(1)).await;

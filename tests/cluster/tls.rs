@@ -9,6 +9,9 @@ use quipu::proto::v1::ListTopicsRequest;
 use quipu::proto::v1::topic_service_client::TopicServiceClient;
 use quipu::server::Server;
 use quipu::tls::{TlsConfig, connect_lazy};
+use quipu_testing::servers::settings;
+pub(crate) use quipu_testing::tls::{admin_token, authorities, files};
+use quipu_testing::{Servers, TIMEOUT, free_address, temp_dir, wait_for};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tonic::transport::Endpoint;
@@ -16,17 +19,14 @@ use tonic::{Code, Request};
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 
-use crate::processes::free_address;
-pub(crate) use crate::processes::tls::{admin_token, authorities, files};
 use crate::startup::get;
-use crate::support::{Cluster, TIMEOUT, settings, wait_for};
 
 /// Creates a client of an administrator. Without files, it uses neither TLS nor a token.
-pub(crate) fn client(cluster: &Cluster, files: Option<&TlsConfig>) -> Client {
+pub(crate) fn client(cluster: &Servers, files: Option<&TlsConfig>) -> Client {
     client_with(cluster, files.map(authorities), files.map(admin_token))
 }
 
-pub(crate) fn client_with(cluster: &Cluster, tls: Option<Tls>, token: Option<Token>) -> Client {
+pub(crate) fn client_with(cluster: &Servers, tls: Option<Tls>, token: Option<Token>) -> Client {
     let servers = cluster.servers.iter().flatten().map(|node| node.addresses().clients.to_string());
     Client::new(ClientConfig { tls, token, timeout: TIMEOUT, ..ClientConfig::new(servers) })
         .unwrap()
@@ -34,9 +34,9 @@ pub(crate) fn client_with(cluster: &Cluster, tls: Option<Tls>, token: Option<Tok
 
 #[tokio::test(flavor = "multi_thread")]
 async fn clients_and_nodes_need_the_files_of_the_cluster() {
-    let root = tempfile::tempdir().unwrap();
+    let root = temp_dir();
     let tls = files(root.path(), "tls");
-    let cluster = Cluster::start_with(3, |config| config.tls = tls.clone()).await;
+    let cluster = Servers::start_with(3, |config| config.tls = tls.clone()).await;
 
     let trusting = client(&cluster, Some(&tls));
     trusting.create_topic(NewTopic::new("t").partitions(3)).await.unwrap();
@@ -73,9 +73,9 @@ async fn clients_and_nodes_need_the_files_of_the_cluster() {
 /// Otherwise, clients without a token could use up the memory.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_connection_without_a_token_has_few_calls_at_a_time() {
-    let root = tempfile::tempdir().unwrap();
+    let root = temp_dir();
     let tls = files(root.path(), "tls");
-    let cluster = Cluster::start_with(1, |config| config.tls = tls.clone()).await;
+    let cluster = Servers::start_with(1, |config| config.tls = tls.clone()).await;
     let address = format!("http://{}", cluster.server(0).addresses().clients);
     let endpoint = Endpoint::from_shared(address).unwrap();
     let channel = connect_lazy(&endpoint, Some(&authorities(&tls)));
@@ -104,9 +104,9 @@ async fn a_connection_without_a_token_has_few_calls_at_a_time() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn connections_that_stall_in_the_handshake_are_closed() {
-    let root = tempfile::tempdir().unwrap();
+    let root = temp_dir();
     let tls = files(root.path(), "tls");
-    let cluster = Cluster::start_with(1, |config| {
+    let cluster = Servers::start_with(1, |config| {
         config.tls = tls.clone();
         config.limits.handshake_timeout = Duration::from_secs(2);
     })

@@ -18,16 +18,15 @@ use quipu::proto::internal::{GetIdentityRequest, HeartbeatRequest};
 use quipu::proto::v1::{self as api, ErrorReason, Permission, SilenceCause};
 use quipu::server::Server;
 use quipu::tls::{NodeTls, TlsConfig, TlsMode, connect_lazy, token_id};
+use quipu_testing::tls::{admin_token, authorities, files, read, token};
+use quipu_testing::{Addresses, Node, Servers, TIMEOUT, command, free_address, temp_dir, wait_for};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair, date_time_ymd};
 use tokio::task::JoinSet;
 use tonic::transport::Endpoint;
 use uuid::Uuid;
 
-use crate::access::{add_user, create_user, wait_for_metadata};
-use crate::processes::tls::{admin_token, authorities, files, read, token};
-use crate::processes::{Addresses, Node, command, free_address};
+use crate::access::{add_user, create_user};
 use crate::startup::get;
-use crate::support::{Cluster, TIMEOUT, wait_for};
 use crate::tls::{client, client_with};
 
 const TOPIC: &str = "t";
@@ -131,11 +130,11 @@ async fn wait_for_certificate(address: SocketAddr, tls: &Tls, token: &Token) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_cluster_key_is_replaced_under_load() {
-    let root = tempfile::tempdir().unwrap();
+    let root = temp_dir();
     let old = files(root.path(), "old");
     let new = files(root.path(), "new");
     let nodes = ["1", "2", "3"].map(|name| copy(&old, root.path(), name));
-    let mut cluster = Cluster::start_with(3, |config| {
+    let mut cluster = Servers::start_with(3, |config| {
         config.listen = free_address();
         config.tls = nodes[config.node_id.0 as usize - 1].clone();
     })
@@ -191,7 +190,7 @@ fn issue(tls: &TlsConfig, expiry_year: i32) -> Tls {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn only_valid_certificates_replace_the_former_one_under_load() {
-    let root = tempfile::tempdir().unwrap();
+    let root = temp_dir();
     let tls = files(root.path(), "tls");
     let admin = admin_token(&tls);
     let trusted = issue(&tls, 2999);
@@ -242,9 +241,9 @@ async fn only_valid_certificates_replace_the_former_one_under_load() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn tokens_are_replaced_under_load() {
-    let root = tempfile::tempdir().unwrap();
+    let root = temp_dir();
     let tls = files(root.path(), "tls");
-    let cluster = Cluster::start_with(3, |config| config.tls = tls.clone()).await;
+    let cluster = Servers::start_with(3, |config| config.tls = tls.clone()).await;
     let admin = client(&cluster, Some(&tls));
     let connect =
         |token: &Token| client_with(&cluster, Some(authorities(&tls)), Some(token.clone()));
@@ -278,7 +277,7 @@ async fn tokens_are_replaced_under_load() {
     let revoke_tokens = vec![token_id(old.hash().bytes())];
     let revoke = api::AlterUserRequest { revoke_tokens, ..Default::default() };
     alter(&connect(&owner), revoke).await;
-    wait_for_metadata(&cluster).await;
+    cluster.settle().await;
     let refused = connect(&old).list_topics("").await.unwrap_err();
     assert_eq!(refused.reason(), ErrorReason::InvalidToken);
     load.stop().await;
@@ -286,9 +285,9 @@ async fn tokens_are_replaced_under_load() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_running_cluster_changes_to_tls_under_load() {
-    let root = tempfile::tempdir().unwrap();
+    let root = temp_dir();
     let tls = files(root.path(), "tls");
-    let mut cluster = Cluster::start_with(3, |config| {
+    let mut cluster = Servers::start_with(3, |config| {
         config.listen = free_address();
         config.tls = TlsConfig::default();
     })
@@ -333,9 +332,9 @@ async fn a_running_cluster_changes_to_tls_under_load() {
 /// Anyone can reach the port while TLS is optional.
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_that_have_used_tls_are_refused_without_it() {
-    let root = tempfile::tempdir().unwrap();
+    let root = temp_dir();
     let tls = TlsConfig { mode: TlsMode::Optional, ..files(root.path(), "tls") };
-    let mut cluster = Cluster::start_with(3, |config| {
+    let mut cluster = Servers::start_with(3, |config| {
         config.listen = free_address();
         config.tls = if config.node_id.0 == 3 { TlsConfig::default() } else { tls.clone() };
     })
@@ -350,7 +349,7 @@ async fn nodes_that_have_used_tls_are_refused_without_it() {
         stranger.heartbeat(HeartbeatRequest { cluster_id, node, ..Default::default() }).await
     };
     // The first node must know that the second one has TLS.
-    wait_for_metadata(&cluster).await;
+    cluster.settle().await;
     let refused = pretend(2).await.unwrap_err();
     assert_eq!(reason_of(&refused), Some(ErrorReason::TlsRequired));
     // The cluster still changes to TLS. The incarnation is wrong.
@@ -375,11 +374,11 @@ async fn nodes_that_have_used_tls_are_refused_without_it() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_with_another_key_says_so_and_continues_with_the_right_one() {
-    let root = tempfile::tempdir().unwrap();
+    let root = temp_dir();
     let tls = files(root.path(), "tls");
     let other = files(root.path(), "other");
     let http = free_address();
-    let mut cluster = Cluster::start_with(2, |config| config.tls = tls.clone()).await;
+    let mut cluster = Servers::start_with(2, |config| config.tls = tls.clone()).await;
     cluster.stop(1).await;
     let settings =
         ServerConfig { tls: other.clone(), http_listen: Some(http), ..cluster.settings[1].clone() };

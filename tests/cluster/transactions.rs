@@ -13,11 +13,11 @@ use quipu::proto::v1::{
     self as api, CommitOffsetsRequest, CreateGroupRequest, ErrorReason, LogRecord, OffsetCommit,
     ProduceRequest, RecordBatch, WriteRequest, WriteResponse,
 };
+use quipu_testing::tls::{Channel, channel, client_config, origin_access};
+use quipu_testing::{Servers, TIMEOUT, wait_for};
 use tokio::time::timeout;
 
 use crate::links::{self, LINK};
-use crate::processes::tls::{Channel, channel, client_config, origin_access};
-use crate::support::{Cluster, TIMEOUT, wait_for};
 
 const TOPICS: [&str; 2] = ["orders", "payments"];
 
@@ -46,14 +46,14 @@ fn both(value: &str) -> WriteRequest {
 }
 
 struct Setting {
-    cluster: Cluster,
+    cluster: Servers,
     client: Client,
     writer: TransactionServiceClient<Channel>,
 }
 
 impl Setting {
     async fn start(nodes: u64) -> Self {
-        let cluster = Cluster::start(nodes).await;
+        let cluster = Servers::start(nodes).await;
         let addresses = cluster.addresses();
         let client = Client::new(client_config(addresses.iter().map(ToString::to_string))).unwrap();
         for topic in TOPICS {
@@ -234,7 +234,7 @@ async fn a_group_stores_each_result_once_with_its_offsets() {
 async fn a_write_is_known_as_repeated_after_its_topic_has_moved() {
     let setting = Setting::start(1).await;
     let first = setting.write(&numbered_write(TOPICS[0], "outbox", 1)).await;
-    let other = Cluster::start(1).await;
+    let other = Servers::start(1).await;
     let client = crate::tls::client(&other, None);
     let link = api::CreateLinkRequest {
         name: LINK.into(),

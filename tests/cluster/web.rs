@@ -7,33 +7,22 @@ use std::net::SocketAddr;
 use futures_util::future::{join_all, join3, try_join_all};
 use quipu::batch::Record;
 use quipu::client::{Client, NewTopic, ProducerConfig};
+use quipu_testing::http1::{Following, get, post};
+use quipu_testing::{Cluster, leader, wait_for};
 use serde_json::Value;
-use tempfile::TempDir;
 
-use crate::http1::{Following, get, post};
-use crate::processes::Nodes;
-use crate::processes::tls::is_required;
-use crate::queues::wait_for_leader;
-use crate::support::wait_for;
-
-/// Starts three nodes with the topic `t`. Returns `None` if they need TLS, which these clients do not have.
-async fn start(partitions: u32) -> Option<(TempDir, Nodes, Client)> {
-    if is_required() {
-        println!("SKIPPED: this client has no TLS");
-        return None;
-    }
-    let root = TempDir::new().unwrap();
-    let mut nodes = Nodes::new(root.path(), 3);
-    nodes.start_all().await;
+/// Starts three nodes with the topic `t`.
+async fn start(partitions: u32) -> (Cluster, Client) {
+    let nodes = Cluster::start(3).await;
     let client = nodes.client();
     client.create_topic(NewTopic::new("t").partitions(partitions).replicas(3)).await.unwrap();
-    Some((root, nodes, client))
+    (nodes, client)
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_response_continues_after_the_failure_of_a_leader() {
-    let Some((_root, mut nodes, client)) = start(1).await else { return };
-    let victim = wait_for_leader(&client, "t").await;
+    let (mut nodes, client) = start(1).await;
+    let victim = leader(&client, "t", 0).await;
     let other = nodes.ids().find(|id| *id != victim).unwrap();
     let address = nodes.node(other).addresses.clients;
     let mut following = Following::start(address, "t?last=1", "").await;
@@ -99,7 +88,7 @@ impl Received {
 #[tokio::test(flavor = "multi_thread")]
 async fn cut_event_streams_miss_no_record_while_leaders_change() {
     const VALUE: &[u8] = &[b'x'; 1000];
-    let Some((_root, nodes, client)) = start(2).await else { return };
+    let (nodes, client) = start(2).await;
     let addresses: Vec<_> = nodes.iter().map(|node| node.addresses.clients).collect();
     let producer = client.producer(ProducerConfig::new("t")).await.unwrap();
     let record = Record { value: Some(VALUE), ..Record::default() };

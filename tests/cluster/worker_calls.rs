@@ -7,19 +7,17 @@ use quipu::client::NewTopic;
 use quipu::proto::v1::{
     ExtendRequest, FailedRecordFilter, GroupMode, ReceiveRequest, RedriveRecordsRequest,
 };
+use quipu_testing::{Servers, command, program};
 
-use crate::processes::command;
 use crate::queues::{
-    QUEUE, TOPIC, ack, connect, create_group, create_topic, receive, receive_now, reject_one, send,
-    start,
+    QUEUE, TOPIC, ack, create_group, create_topic, receive, receive_now, reject_one, send, start,
 };
-use crate::support::Cluster;
 
 /// A worker repeats the call after it has finished some of its records.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_extension_is_short_and_ignores_finished_records() {
-    let cluster = Cluster::start(1).await;
-    let client = connect(&cluster);
+    let cluster = Servers::start(1).await;
+    let client = cluster.client();
     create_topic(&client, 1, 1).await;
     create_group(&client, QUEUE, GroupMode::Queue).await;
     send(&client, 0..2).await;
@@ -39,8 +37,8 @@ async fn an_extension_is_short_and_ignores_finished_records() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn records_that_retention_has_deleted_are_not_reported_as_delivered_again() {
-    let cluster = Cluster::start(1).await;
-    let client = connect(&cluster);
+    let cluster = Servers::start(1).await;
+    let client = cluster.client();
     create_topic(&client, 1, 1).await;
     create_group(&client, QUEUE, GroupMode::Queue).await;
     send(&client, 0..3).await;
@@ -64,15 +62,14 @@ async fn records_that_retention_has_deleted_are_not_reported_as_delivered_again(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_command_warns_of_records_that_expire_before_their_delivery() {
-    let root = tempfile::tempdir().unwrap();
-    let (nodes, client) = start(&root, 1, 1).await;
+    let (nodes, client) = start(1, 1).await;
     let kept = NewTopic::new("kept").config("retention", "consumed").config("retention_ms", "1h");
     client.create_topic(kept).await.unwrap();
     client.create_topic(NewTopic::new("short").config("retention_ms", "1h")).await.unwrap();
     for (topic, delay, is_warned) in
         [("short", "1h", true), ("short", "59m", false), ("kept", "24h", false)]
     {
-        let mut produce = command(env!("CARGO_BIN_EXE_quipu"));
+        let mut produce = command(program());
         produce.args(["produce", topic, "--delay", delay, "--server", &nodes.servers()[0]]);
         let produced = produce.stdin(Stdio::null()).output().unwrap();
         let text = String::from_utf8(produced.stderr).unwrap();

@@ -12,9 +12,9 @@ use quipu::storage::{
     Access, Config, DataDir, Entry, Error, Log, RecordKind, RecoveryReport, ShutdownKind,
 };
 use quipu::types::LogId;
+use quipu_testing::logs::{append_all, next_entry, read_from};
 
 use crate::ledger::{DurableState, EntryId, Ledger, decode_hard_state, id, number};
-use crate::support::{append_all, next_entry, read_from};
 use crate::worker::config;
 
 /// Number of attempts to open a directory that is in use. A worker that another test starts briefly

@@ -11,11 +11,11 @@ use quipu::storage::fs::os::OsFs;
 use quipu::storage::{
     Change, Config, DataDir, Error, Log, RecordKind, Result, SyncRequest, TailState, Tip,
 };
+use quipu_testing::image::Image;
+use quipu_testing::kernel::Cut;
+use quipu_testing::logs::{append, next_entry, read_all};
 
-use crate::image::Image;
-use crate::kernel::Cut;
 use crate::ledger::id;
-use crate::support::{append, next_entry, read_all};
 
 const IMAGE_BYTES: u64 = 32 << 20;
 const BLOCK_BYTES: u32 = 4096;
@@ -31,11 +31,11 @@ fn config() -> Config {
     }
 }
 
-fn disk() -> Option<(Image, PathBuf)> {
-    let mut image = Image::make(IMAGE_BYTES, BLOCK_BYTES)?;
+fn disk() -> (Image, PathBuf) {
+    let mut image = Image::make(IMAGE_BYTES, BLOCK_BYTES).unwrap();
     image.mount("defaults").unwrap();
     let root = image.mount_point().join("data");
-    Some((image, root))
+    (image, root)
 }
 
 fn open(root: &Path) -> Result<DataDir> {
@@ -70,7 +70,7 @@ fn record(dir: &DataDir, value: u64) -> Result<u64> {
 
 #[test]
 fn a_full_disk_rejects_appends_and_loses_nothing() {
-    let Some((image, root)) = disk() else { return };
+    let (image, root) = disk();
     let filler = image.mount_point().join("filler");
     let dir = open(&root).unwrap();
     let mut log = dir.create_log(id(1), Tip::EMPTY, b"").unwrap();
@@ -103,7 +103,7 @@ fn a_full_disk_rejects_appends_and_loses_nothing() {
 
 #[test]
 fn a_full_disk_opens_and_reads() {
-    let Some((image, root)) = disk() else { return };
+    let (image, root) = disk();
     let dir = open(&root).unwrap();
     let mut log = dir.create_log(id(1), Tip::EMPTY, b"").unwrap();
     fill(&mut log);
@@ -123,7 +123,7 @@ fn a_full_disk_opens_and_reads() {
 
 #[test]
 fn nothing_is_acknowledged_after_a_failed_sync() {
-    let Some((mut image, root)) = disk() else { return };
+    let (mut image, root) = disk();
     let dir = open(&root).unwrap();
     let mut logs = Vec::new();
     for n in 1..=3 {

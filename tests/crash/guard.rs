@@ -9,11 +9,11 @@ use std::sync::Arc;
 use quipu::storage::fs::Fs;
 use quipu::storage::fs::os::OsFs;
 use quipu::storage::{Config, DataDir, Error, RecordKind, Tip};
+use quipu_testing::logs::{append, read_all};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::check::open_dir_with;
 use crate::ledger::{hard_state, id};
-use crate::support::{append, read_all};
 
 /// The environment variable with the directory that a child process opens.
 const VARIABLE: &str = "QUIPU_CRASH_OPEN";
@@ -33,34 +33,27 @@ fn contents(root: &Path) -> BTreeMap<PathBuf, (Vec<u8>, std::time::SystemTime)> 
         let bytes = fs::read(&path).unwrap();
         (path, (bytes, written))
     };
-    crate::power::files_in(root).into_iter().map(of).collect()
+    quipu_testing::files_in(root).into_iter().map(of).collect()
 }
 
-/// Runs the test `name` of this module in a child process with the directory `root`.
-fn run_in_child(name: &str, root: &Path) -> String {
+/// Runs the current test again in a child process, in which [`VARIABLE`] has the directory `root`.
+fn run_in_child(root: &Path) -> String {
+    let test = std::thread::current().name().expect("a test names its thread").to_owned();
     let mut command = Command::new(std::env::current_exe().unwrap());
-    command.args(["--exact", &format!("guard::{name}"), "--nocapture"]).env(VARIABLE, root);
+    command.args(["--exact", &test, "--nocapture"]).env(VARIABLE, root);
     let output = command.output().unwrap();
     let text = String::from_utf8(output.stdout).unwrap();
     let result = text.lines().find_map(|line| line.split_once(RESULT_PREFIX));
     result.unwrap_or_else(|| panic!("no answer in {text}")).1.to_owned()
 }
 
-/// Only runs in the child process of another test.
-#[test]
-fn child_opens_directory() {
-    if let Ok(root) = std::env::var(VARIABLE) {
-        let os: Arc<dyn Fs> = Arc::new(OsFs::new());
-        let opened = DataDir::open(os, Path::new(&root), Config::tiny());
-        println!(
-            "\n{RESULT_PREFIX}{}",
-            opened.map_or_else(|e| e.to_string(), |_| "opened".to_owned())
-        );
-    }
-}
-
 #[test]
 fn a_second_process_is_rejected_and_changes_nothing() {
+    if let Ok(root) = std::env::var(VARIABLE) {
+        let opened = DataDir::open(Arc::new(OsFs::new()), Path::new(&root), Config::tiny());
+        let result = opened.map_or_else(|error| error.to_string(), |_| "opened".to_owned());
+        return println!("\n{RESULT_PREFIX}{result}");
+    }
     let temp = tempfile::tempdir().unwrap();
     let root = temp.path().join("data");
     let dir = open(&root).unwrap();
@@ -68,13 +61,13 @@ fn a_second_process_is_rejected_and_changes_nothing() {
     append(&mut log, 1, 100).unwrap();
     log.sync().unwrap();
     let before = contents(&root);
-    let result = run_in_child("child_opens_directory", &root);
+    let result = run_in_child(&root);
     assert!(result.contains("is in use by another process"), "{result}");
     assert_eq!(contents(&root), before);
     append(&mut log, 1, 100).unwrap();
     log.sync().unwrap();
     drop((log, dir));
-    assert_eq!(run_in_child("child_opens_directory", &root), "opened");
+    assert_eq!(run_in_child(&root), "opened");
 }
 
 #[test]
@@ -103,17 +96,18 @@ fn foreign_and_newer_directories_are_not_changed() {
 
 #[test]
 fn many_segments_work_with_few_open_files() {
+    if let Ok(root) = std::env::var(VARIABLE) {
+        return work_with_few_files(Path::new(&root));
+    }
     let temp = tempfile::tempdir().unwrap();
-    assert_eq!(run_in_child("child_works_with_few_files", temp.path()), "done");
+    assert_eq!(run_in_child(temp.path()), "done");
 }
 
-/// Only runs in the child process of another test, because it lowers a limit of the process.
-#[test]
-fn child_works_with_few_files() {
-    let Ok(root) = std::env::var(VARIABLE) else { return };
+/// Runs in a child process, because it lowers a limit of the process.
+fn work_with_few_files(root: &Path) {
     let limit = Rlimit { current: Some(FILES_MAX), ..getrlimit(Resource::Nofile) };
     setrlimit(Resource::Nofile, limit).unwrap();
-    let dir = open(&Path::new(&root).join("data")).unwrap();
+    let dir = open(&root.join("data")).unwrap();
     let mut logs = Vec::new();
     for n in 1..=8 {
         let mut log = dir.create_log(id(n), Tip::EMPTY, b"").unwrap();

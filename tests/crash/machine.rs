@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex};
 
 use quipu::storage::fs::os::OsFs;
 use quipu::storage::fs::{DirEntry, File, Fs, Lock, Map, OpenMode};
+use quipu_testing::delegate;
 use serde::{Deserialize, Serialize};
 
 /// A violation of the durability rules.

@@ -10,13 +10,14 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, bail, ensure};
 use quipu::storage::ShutdownKind;
 use quipu::storage::fs::Fs;
+use quipu_testing::image::Image;
+use quipu_testing::kernel::{self, Cut};
+use quipu_testing::logs::Random;
+use quipu_testing::{files_in, number_variable, seed};
 
 use crate::check::{Findings, open_dir};
-use crate::image::Image;
-use crate::kernel::{self, Cut};
 use crate::ledger::{Ledger, now_us};
 use crate::machine::{InjectedFault, Machine};
-use crate::support::Random;
 use crate::worker::{self, Assignment};
 
 const CYCLES: u64 = 200;
@@ -65,10 +66,9 @@ fn a_rename_before_the_sync_is_detected() {
 
 fn run_and_report(end: End) {
     let seed = seed();
-    let cycles =
-        std::env::var("QUIPU_POWER_CUTS").map_or(CYCLES, |text| text.parse().expect("a number"));
-    println!("QUIPU_CRASH_SEED={seed} QUIPU_POWER_CUTS={cycles}");
-    let Some(mut run) = Run::start(seed, end, InjectedFault::None) else { return };
+    let cycles = number_variable("QUIPU_POWER_CUTS").unwrap_or(CYCLES);
+    println!("QUIPU_SEED={seed} QUIPU_POWER_CUTS={cycles}");
+    let mut run = Run::start(seed, end, InjectedFault::None);
     let started = Instant::now();
     for cycle in 0..cycles {
         let result = run.cycle();
@@ -83,16 +83,16 @@ fn run_and_report(end: End) {
 /// Injects a fault and checks that a cycle detects lost data.
 fn check_detected(fault: InjectedFault) {
     let seed = seed();
-    println!("QUIPU_CRASH_SEED={seed}");
-    let Some(mut run) = Run::start(seed, End::PowerCut, fault) else { return };
-    let detected = (1..=CYCLES).find_map(|cycle| Some((cycle, run.cycle().err()?)));
-    let (cycle, error) = detected.expect("the injected fault must be detected");
-    println!("detected in cycle {cycle}: {error:#}");
-}
-
-fn seed() -> u64 {
-    let given = std::env::var("QUIPU_CRASH_SEED").ok();
-    given.map_or_else(|| now_us() as u64, |text| text.parse().expect("a seed is a number"))
+    println!("QUIPU_SEED={seed}");
+    let mut run = Run::start(seed, End::PowerCut, fault);
+    for cycle in 1..=CYCLES {
+        // Only the check of the directory detects the fault. Any other error is one of the test.
+        let class = run.crash().unwrap_or_else(|error| panic!("cycle {cycle}: {error:#}"));
+        if let Err(error) = run.verify(class) {
+            return println!("detected in cycle {cycle}: {error:#}");
+        }
+    }
+    panic!("{fault:?} was not detected in {CYCLES} cycles");
 }
 
 /// A data directory that survives many crashes.
@@ -113,10 +113,10 @@ struct Run {
 }
 
 impl Run {
-    fn start(seed: u64, end: End, fault: InjectedFault) -> Option<Self> {
+    fn start(seed: u64, end: End, fault: InjectedFault) -> Self {
         let mut random = Random::new(seed);
         let block_bytes = if random.chance(50) { 1024 } else { 4096 };
-        let mut image = Image::make(IMAGE_BYTES, block_bytes)?;
+        let mut image = Image::make(IMAGE_BYTES, block_bytes).unwrap();
         image.mount(ORDERED[0]).unwrap();
         let writeback = std::env::var_os("QUIPU_CRASH_WRITEBACK").is_some();
         let mut run = Self {
@@ -133,7 +133,7 @@ impl Run {
             closed: 0,
         };
         run.verify(ShutdownKind::Clean).unwrap();
-        Some(run)
+        run
     }
 
     fn root(&self) -> PathBuf {
@@ -161,6 +161,13 @@ impl Run {
     /// Runs a worker, stops it and checks the directory. Sometimes the check is skipped, so that
     /// the next worker has to recover the directory and is stopped as well.
     fn cycle(&mut self) -> Result<()> {
+        let class = self.crash()?;
+        let is_checked = class == ShutdownKind::Clean || self.random.chance(80);
+        if is_checked { self.verify(class) } else { Ok(()) }
+    }
+
+    /// Runs a worker and stops it. Returns the kind of shutdown that the next start must find.
+    fn crash(&mut self) -> Result<ShutdownKind> {
         self.cycles += 1;
         let closes_after = self.random.chance(10).then(|| self.random.below(200));
         let cut_us = self.work(closes_after)?.unwrap_or(u128::MAX);
@@ -171,16 +178,11 @@ impl Run {
         }
         let is_closed = self.ledger.is_closed;
         self.closed += u64::from(is_closed);
-        let is_checked = is_closed || self.random.chance(80);
-        if !is_checked {
-            return Ok(());
-        }
-        let class = match (is_closed, self.end) {
+        Ok(match (is_closed, self.end) {
             (true, _) => ShutdownKind::Clean,
             (false, End::PowerCut) => ShutdownKind::MachineCrash,
             (false, End::Kill) => ShutdownKind::ProcessCrash,
-        };
-        self.verify(class)
+        })
     }
 
     fn verify(&mut self, class: ShutdownKind) -> Result<()> {
@@ -301,19 +303,4 @@ impl Run {
             self.findings.quarantined,
         );
     }
-}
-
-/// Returns all files below a directory, sorted.
-pub(crate) fn files_in(dir: &Path) -> Vec<PathBuf> {
-    let mut files = Vec::new();
-    let mut dirs = vec![dir.to_path_buf()];
-    while let Some(dir) = dirs.pop() {
-        let Ok(entries) = fs::read_dir(&dir) else { continue };
-        for entry in entries.flatten() {
-            let is_dir = entry.file_type().is_ok_and(|kind| kind.is_dir());
-            if is_dir { dirs.push(entry.path()) } else { files.push(entry.path()) }
-        }
-    }
-    files.sort_unstable();
-    files
 }

@@ -16,12 +16,12 @@ use quipu::storage::{
     Access, Change, Config, DataDir, Entry, Error, Kind, Log, RecordKind, Result, SyncRequest,
     Syncer, Tip,
 };
+use quipu_testing::logs::{Random, append_all, roll};
 use serde::{Deserialize, Serialize};
 
 use crate::check::open_dir;
 use crate::ledger::{EntryId, Line, decode_hard_state, hard_state, id, now_us, number};
 use crate::machine::{InjectedFault, Machine};
-use crate::support::{Random, append_all, roll};
 
 /// The environment variable with the assignment of a worker.
 const VARIABLE: &str = "QUIPU_CRASH_WORKER";
@@ -68,17 +68,16 @@ pub(crate) fn config() -> Config {
 pub(crate) fn start(assignment: &Assignment, output: File) -> anyhow::Result<Child> {
     let text = serde_json::to_string(assignment)?;
     let mut command = Command::new(std::env::current_exe()?);
-    command.args(["--exact", "worker::child_process", "--nocapture"]);
+    command.args(["--exact", "worker::child_process", "--ignored", "--nocapture"]);
     command.env(VARIABLE, text).stdin(Stdio::null());
     Ok(command.stdout(output.try_clone()?).stderr(output).spawn()?)
 }
 
-/// Only runs in the child process of another test.
 #[test]
+#[ignore = "is no test: the tests of `power` run it as their child process"]
 fn child_process() {
-    if let Ok(text) = std::env::var(VARIABLE) {
-        work(&serde_json::from_str(&text).unwrap());
-    }
+    let text = std::env::var(VARIABLE).expect("the parent process passes an assignment");
+    work(&serde_json::from_str(&text).unwrap());
 }
 
 fn work(assignment: &Assignment) {

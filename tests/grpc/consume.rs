@@ -13,11 +13,11 @@ use quipu::proto::v1::{
     self as api, ConsumeAssign, ConsumeCredit, ConsumeRequest, ConsumeResponse, ErrorReason,
     ProduceRequest,
 };
+use quipu_testing::{TIMEOUT, wait_for};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, Streaming};
 
-use crate::nodes::{TIMEOUT, wait_for};
 use crate::support::{Client, Cluster, batch_of, earliest, latest, reason, request, start_at};
 
 pub fn assign_from(spec: Spec) -> ConsumeAssign {
@@ -45,7 +45,7 @@ pub async fn next(responses: &mut Streaming<ConsumeResponse>) -> Result<ToClient
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn committed_records_can_be_read_without_a_leader() {
-    let cluster = Cluster::start(3, Limits::default()).await;
+    let cluster = Cluster::with_elections().await;
     cluster.topic("t", 1).await;
     let mut client = cluster.nodes[0].client().await;
     for n in 0..3 {

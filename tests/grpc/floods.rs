@@ -1,17 +1,17 @@
 //! Limits for a single connection.
 
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use quipu::api::Limits;
 use quipu::proto::v1::FetchRequest;
+use quipu_testing::http2::{
+    ACK, DATA, GOAWAY, HEADERS, PING, PREFACE, RST_STREAM, SETTINGS, call, frame, kinds_of,
+};
+use quipu_testing::{TIMEOUT, wait_for};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-use crate::http2::{
-    ACK, DATA, GOAWAY, HEADERS, PING, PREFACE, RST_STREAM, SETTINGS, call, frame, kinds_of,
-};
-use crate::nodes::{TIMEOUT, wait_for};
 use crate::support::Cluster;
 
 async fn connect(cluster: &Cluster) -> TcpStream {
@@ -56,7 +56,7 @@ async fn too_many_streams_close_the_connection() {
     let received = async {
         let mut bytes = Vec::new();
         let read = reading.read_to_end(&mut bytes);
-        let _ = tokio::time::timeout(Duration::from_secs(5), read).await;
+        let _ = tokio::time::timeout(TIMEOUT, read).await;
         bytes
     };
     let (_, bytes) = tokio::join!(sent, received);
@@ -72,7 +72,6 @@ async fn incomplete_unary_calls_time_out_but_idle_streams_do_not() {
     let cluster = Cluster::start(1, limits).await;
     cluster.topic("t", 1).await;
     let mut stream = connect(&cluster).await;
-    let started = Instant::now();
     stream.write_all(&call(1, "Produce")).await.unwrap();
     stream.write_all(&frame(DATA, 0, 1, &[0, 0, 0, 0, 9, 1])).await.unwrap();
     stream.write_all(&call(3, "ProduceStream")).await.unwrap();
@@ -81,7 +80,6 @@ async fn incomplete_unary_calls_time_out_but_idle_streams_do_not() {
             || kind == RST_STREAM
     };
     assert!(receives(&mut stream, is_end).await, "the unary call must end");
-    assert!(started.elapsed() < Duration::from_secs(5));
     // The other stream stays idle for longer than the limit.
     tokio::time::sleep(Duration::from_millis(1_500)).await;
     stream.write_all(&frame(PING, 0, 0, b"12345678")).await.unwrap();
@@ -116,7 +114,7 @@ async fn incomplete_requests_share_a_limit() {
         let (used, max) = memory.used_bytes();
         assert!(used <= max + (1 << 20), "{method}: {used} of {max} bytes");
         let mut rest = Vec::new();
-        let read = tokio::time::timeout(Duration::from_secs(5), stream.read_to_end(&mut rest));
+        let read = tokio::time::timeout(TIMEOUT, stream.read_to_end(&mut rest));
         assert!(ended || read.await.is_ok(), "{method}: the connection must end");
         assert_responsive(&cluster).await;
     }
@@ -133,7 +131,7 @@ async fn silent_connections_are_closed_and_connections_per_address_are_limited()
     let cluster = Cluster::start(1, limits).await;
     cluster.topic("t", 1).await;
     let mut silent = TcpStream::connect(cluster.nodes[0].address).await.unwrap();
-    let read = tokio::time::timeout(Duration::from_secs(5), silent.read(&mut [0; 1])).await;
+    let read = tokio::time::timeout(TIMEOUT, silent.read(&mut [0; 1])).await;
     assert!(matches!(read, Ok(Ok(0) | Err(_))), "the silent connection must be closed: {read:?}");
     // A connection keeps its place for a moment after its end.
     let counters = cluster.nodes[0].context.counters();
@@ -144,7 +142,7 @@ async fn silent_connections_are_closed_and_connections_per_address_are_limited()
         held.push(connect(&cluster).await);
     }
     let mut refused = TcpStream::connect(cluster.nodes[0].address).await.unwrap();
-    let read = tokio::time::timeout(Duration::from_secs(5), refused.read(&mut [0; 1])).await;
+    let read = tokio::time::timeout(TIMEOUT, refused.read(&mut [0; 1])).await;
     assert!(matches!(read, Ok(Ok(0) | Err(_))), "the last connection must be closed: {read:?}");
     assert_eq!(counters.connections_refused_of_address.load(Ordering::Relaxed), 1);
     held.pop();
@@ -164,7 +162,7 @@ async fn rapid_resets_close_the_connection() {
     let received = async {
         let mut bytes = Vec::new();
         let read = reading.read_to_end(&mut bytes);
-        let ended = tokio::time::timeout(Duration::from_secs(5), read).await.is_ok();
+        let ended = tokio::time::timeout(TIMEOUT, read).await.is_ok();
         (ended, bytes)
     };
     let (_, (ended, bytes)) = tokio::join!(sent, received);

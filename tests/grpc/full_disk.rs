@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use quipu::storage::fs::os::OsFs;
 use quipu::storage::fs::{DirEntry, File, Fs, Lock, OpenMode};
+use quipu_testing::delegate;
 
 /// The real file system, which reports no free space while `is_full` is set.
 #[derive(Debug)]

@@ -19,6 +19,10 @@ use quipu::proto::v1::{
     ConsumeRequest, CreateTopicRequest, ErrorReason, FetchRequest, GetTopologyRequest,
     ProduceRequest, ProduceResponse, ProduceStreamRequest,
 };
+use quipu_testing::http2::{
+    DATA, GOAWAY, HEADERS, PING, PREFACE, RST_STREAM, SETTINGS, call, call_to, frame, kinds_of,
+};
+use quipu_testing::{TIMEOUT, wait_for};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
@@ -26,10 +30,6 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request};
 
 use crate::consume::{assign_from, next, to_request};
-use crate::http2::{
-    DATA, GOAWAY, HEADERS, PING, PREFACE, RST_STREAM, SETTINGS, call, call_to, frame, kinds_of,
-};
-use crate::nodes::{TIMEOUT, wait_for};
 use crate::support::{Cluster, batch_of, earliest, latest, reason, request};
 
 /// Fails if `work` takes too long.

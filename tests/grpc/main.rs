@@ -22,20 +22,11 @@
 mod admin;
 mod bad_input;
 mod consume;
-#[macro_use]
-#[path = "../support/delegate.rs"]
-mod delegate;
 mod floods;
 mod forward;
 mod full_disk;
 mod grpc_clients;
-#[path = "../support/http1.rs"]
-mod http1;
-#[allow(dead_code, reason = "the chaos tests use the rest")]
-mod http2;
 mod methods;
-#[path = "../support/nodes.rs"]
-mod nodes;
 mod records;
 mod sqs;
 mod states;

@@ -7,12 +7,12 @@ use quipu::api::Limits;
 use quipu::proto::Method;
 use quipu::proto::error::reason_of;
 use quipu::proto::v1::{ErrorReason, FetchRequest};
+use quipu_testing::wait_for;
 use tonic::client::Grpc;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 use tonic_prost::ProstCodec;
 
-use crate::nodes::wait_for;
 use crate::support::Cluster;
 
 fn public() -> impl Iterator<Item = Method> {

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
+use quipu_testing::http1::{Response, request, send};
 use serde_json::{Value, json};
 
-use crate::http1::{Response, request, send};
 use crate::support::Cluster;
 
 const HEADER: &str = "Authorization: AWS4-HMAC-SHA256 Credential=shop/20261223/eu-1/sqs/aws4_request, \

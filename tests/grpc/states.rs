@@ -1,7 +1,7 @@
 //! Calls to nodes without a quorum, with a full disk, with corrupt records or after other faults.
 
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use quipu::api::Limits;
@@ -20,10 +20,10 @@ use quipu::proto::v1::{
 };
 use quipu::storage::{Change, RecordKind, Tip};
 use quipu::types::{LogId, NodeId, ReplicaId};
+use quipu_testing::wait_for;
 use tonic::{Code, Request, Status};
 use uuid::Uuid;
 
-use crate::nodes::wait_for;
 use crate::support::{Cluster, PatientClient, batch_of, follow, reason, request};
 
 /// More than the preallocated space of a log.
@@ -51,7 +51,7 @@ fn direct_within<T>(message: T, timeout: Duration) -> Request<T> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_a_quorum_records_can_be_read_but_not_written() {
-    let cluster = Cluster::start(3, Limits::default()).await;
+    let cluster = Cluster::with_elections().await;
     cluster.topic("t", 1).await;
     let mut client = cluster.nodes[0].patient_client();
     client.produce(request("t", 0, 1)).await.unwrap();
@@ -61,19 +61,18 @@ async fn without_a_quorum_records_can_be_read_but_not_written() {
     for other in &cluster.nodes[1..] {
         other.stop().await;
     }
-    let started = Instant::now();
-    loop {
+    wait_for("the leader to step down", async || {
         let rejected = client.produce(within(request("t", 0, 2), Duration::from_secs(1))).await;
         let status = rejected.unwrap_err();
         assert_eq!(status.code(), Code::Unavailable, "{status}");
         // While the node still leads, the batch may be committed later.
         match reason_of(&status) {
-            Some(ErrorReason::LeaderNotAvailable) => break,
-            Some(ErrorReason::OutcomeUnknown) => {}
+            Some(ErrorReason::LeaderNotAvailable) => true,
+            Some(ErrorReason::OutcomeUnknown) => false,
             other => panic!("{other:?}: {status}"),
         }
-        assert!(started.elapsed() < Duration::from_secs(30), "the leader must step down");
-    }
+    })
+    .await;
     let fetch = FetchRequest { topic: "t".into(), ..FetchRequest::default() };
     assert_eq!(client.fetch(fetch).await.unwrap().into_inner().next_offset, 1);
 }

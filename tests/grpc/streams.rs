@@ -2,7 +2,7 @@
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use quipu::api::Limits;
 use quipu::batch::Codec;
@@ -14,11 +14,11 @@ use quipu::proto::v1::{
     ErrorReason, FetchRequest, InitProducerRequest, ProduceRequest, ProduceStreamRequest,
     ProduceStreamResponse, ProducerSequence,
 };
+use quipu_testing::wait_for;
 use tokio::sync::{Semaphore, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Streaming};
 
-use crate::nodes::TIMEOUT;
 use crate::support::{Client, Cluster, batch_of, request};
 
 /// Number of requests while the leadership moves.
@@ -81,7 +81,6 @@ pub fn assert_in_order(received: &[(u64, Outcome)], partitions: u64) {
 
 /// Reads the number in each record of a partition.
 pub async fn numbers(client: &mut Client, topic: &str, partition: u32) -> Vec<u64> {
-    let started = Instant::now();
     let mut numbers = Vec::new();
     let mut offset = 0;
     loop {
@@ -93,15 +92,12 @@ pub async fn numbers(client: &mut Client, topic: &str, partition: u32) -> Vec<u6
             leader_only: true,
             ..FetchRequest::default()
         };
-        let fetched = match client.fetch(fetch).await {
-            Ok(fetched) => fetched.into_inner(),
-            // The leadership may be moving, so retry as clients do.
-            Err(status) if status.code() == Code::Unavailable && started.elapsed() < TIMEOUT => {
-                tokio::time::sleep(Duration::from_millis(50)).await;
-                continue;
-            }
-            Err(status) => panic!("{status:?}"),
+        // The leadership may be moving, so retry as clients do.
+        let poll = async || match client.fetch(fetch.clone()).await {
+            Err(status) if status.code() == Code::Unavailable => Err(status),
+            other => Ok(other.unwrap().into_inner()),
         };
+        let fetched = wait_for("a leader", poll).await;
         if fetched.batches.is_empty() {
             return numbers;
         }

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::time::Duration;
 
 use bytes::Bytes;
 use hyper_util::client::legacy::Client as HttpClient;
@@ -24,13 +25,15 @@ use quipu::proto::error::reason_of;
 use quipu::proto::v1::log_service_client::LogServiceClient;
 use quipu::proto::v1::offset_spec::Spec;
 use quipu::proto::v1::{ErrorReason, LogBoundary, OffsetSpec, ProduceRequest};
-use quipu::raft::{Membership, ShardPoolConfig, StateMachine};
+use quipu::raft::{self, Membership, ShardPoolConfig, StateMachine};
 use quipu::shutdown::Shutdown;
 use quipu::storage::DataDir;
 use quipu::telemetry::Metrics;
 use quipu::telemetry::http::Probes;
 use quipu::types::{LogId, NodeId, ReplicaId};
 use quipu::web::Web;
+use quipu_testing::shards::{CLUSTER, Network, create_replicas, raft_config, storage_config};
+use quipu_testing::{temp_dir, wait_for};
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -41,7 +44,6 @@ use tonic::transport::{Channel, Endpoint};
 use uuid::Uuid;
 
 use crate::full_disk::FullDiskFs;
-use crate::nodes::{CLUSTER, Network, create_replicas, raft_config, storage_config, wait_for};
 
 pub type Client = LogServiceClient<Channel>;
 pub type PatientClient = LogServiceClient<HttpClient<HttpConnector, Body>>;
@@ -65,9 +67,22 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Creates a cluster of `count` nodes and waits for a metadata leader.
+    /// Creates a cluster of `count` nodes and waits for a metadata leader. Its election timeout is
+    /// so long that leaders stay, even on a busy machine.
     pub async fn start(count: u64, limits: Limits) -> Self {
-        let dir = TempDir::new().unwrap();
+        let long = Duration::from_secs(20);
+        let raft =
+            raft::Config { election_timeout: long, slow_disk_timeout: long, ..raft_config() };
+        Self::start_with(count, limits, raft).await
+    }
+
+    /// Creates three nodes whose leaders soon step down if they cannot reach their followers.
+    pub async fn with_elections() -> Self {
+        Self::start_with(3, Limits::default(), raft_config()).await
+    }
+
+    async fn start_with(count: u64, limits: Limits, raft: raft::Config) -> Self {
+        let dir = temp_dir();
         let mut listeners = Vec::new();
         for _ in 0..count {
             listeners.push(TcpListener::bind("127.0.0.1:0").await.unwrap());
@@ -82,7 +97,7 @@ impl Cluster {
         let networks = (Network::new(), Network::new());
         let mut nodes = Vec::new();
         for (n, listener) in (1..=count).zip(listeners) {
-            let node = start(dir.path(), n, &bootstrap, &networks, listener, &limits);
+            let node = start(dir.path(), n, &bootstrap, &networks, listener, &limits, &raft);
             nodes.push(node.await);
         }
         let cluster = Self { nodes, dir, partitions: networks.1 };
@@ -244,6 +259,7 @@ async fn start(
     (metadata, partitions): &(Arc<Network<Metadata>>, Arc<Network<Replica>>),
     listener: TcpListener,
     limits: &Limits,
+    raft: &raft::Config,
 ) -> TestNode {
     let is_full: Arc<AtomicBool> = Arc::default();
     let fs = Arc::new(FullDiskFs::new(&is_full));
@@ -261,8 +277,8 @@ async fn start(
     let voters = bootstrap.initial_nodes.iter().map(|f| ReplicaId::new(NodeId(f.node), 1));
     let members = Membership::of_voters(voters);
     create_replicas::<Metadata>(&dir, &[bootstrap.metadata_log()], &members);
-    let metadata_config = pool_config(metadata, n);
-    let partition_config = pool_config(partitions, n);
+    let metadata_config = pool_config(metadata, n, raft);
+    let partition_config = pool_config(partitions, n, raft);
     let budget = AppendBudget::new(64 << 20);
     let peers = Bootstrap::new(dir.clone(), identity.clone(), Arc::default());
     let node = Node::start(identity, &dir, metadata_config, partition_config, budget).unwrap();
@@ -307,7 +323,7 @@ async fn reconcile(node: Arc<Node>) {
     }
 }
 
-fn pool_config<M>(network: &Arc<Network<M>>, node: u64) -> ShardPoolConfig
+fn pool_config<M>(network: &Arc<Network<M>>, node: u64, raft: &raft::Config) -> ShardPoolConfig
 where
     M: StateMachine + Send + 'static,
     M::Request: Send,
@@ -316,7 +332,7 @@ where
     // The directory is deleted while the last threads still run, so an error must not panic.
     ShardPoolConfig {
         on_fatal: Arc::new(|error| println!("the disk failed: {error}")),
-        ..network.pool_config(NodeId(node), raft_config())
+        ..network.pool_config(NodeId(node), raft.clone())
     }
 }
 

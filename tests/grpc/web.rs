@@ -11,13 +11,13 @@ use prost_reflect::{DynamicMessage, Kind, MethodDescriptor, ReflectMessage as _,
 use quipu::proto::limits::MESSAGE_BYTES_MAX;
 use quipu::proto::stream::call_encoded;
 use quipu::proto::{DESCRIPTORS, Method};
+use quipu_testing::http1::{Response, get, post, request, send};
 use serde_json::{Value as Json, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tonic::Request;
 use tonic::transport::Channel;
 
-use crate::http1::{Response, get, post, request, send};
 use crate::support::Cluster;
 
 /// Fields whose values depend on the call itself, and on other tests. `text` has the metrics.
@@ -135,6 +135,11 @@ fn request_of(kind: &MethodDescriptor, count: usize) -> (DynamicMessage, Json) {
         let is_list = field.is_list();
         object[field.name()] = if is_list { json!(["name"]) } else { json!("name") };
         message.set_field(&field, if is_list { Value::List(vec![value]) } else { value });
+    }
+    // Receive would wait for 20 s in an empty queue.
+    if kind.name() == "Receive" {
+        object["wait_ms"] = json!(0);
+        message.set_field_by_name("wait_ms", Value::U32(0));
     }
     (message, object)
 }

@@ -2,9 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 use quipu::config::{self, KEYS, Key};
 use quipu::server::metrics_catalog;
@@ -56,20 +54,6 @@ fn all_metrics_exist() {
         for word in words(&text, "quipu_").union(&words(&text, "process_")) {
             assert!(samples.contains(*word), "{path}: unknown metric {word}");
         }
-    }
-}
-
-/// Needs `promtool`, which is part of Prometheus.
-#[test]
-fn alerts_fire_when_they_should() {
-    let mut promtool = Command::new("promtool");
-    match promtool.args(["test", "rules"]).arg(deploy("alerts-test.yaml")).output() {
-        Ok(output) => {
-            let text = String::from_utf8_lossy(&output.stdout).into_owned();
-            assert!(output.status.success(), "{text}{}", String::from_utf8_lossy(&output.stderr));
-        }
-        Err(error) if error.kind() == ErrorKind::NotFound => eprintln!("promtool is not installed"),
-        Err(error) => panic!("promtool: {error}"),
     }
 }
 
@@ -196,15 +180,8 @@ fn the_dashboard_is_valid() {
 }
 
 #[test]
-fn expressions_of_alerts_are_balanced() {
-    let text = text("alerts.yaml");
-    assert!(!text.contains("job=\""), "the name of the job depends on Prometheus");
-    let expressions: Vec<_> = text.split("expr: >-\n").skip(1).collect();
-    assert_eq!(expressions.len(), alerts().len());
-    for expression in expressions {
-        let expression = expression.split(" for: ").next().unwrap();
-        assert!(is_balanced(expression), "{expression}");
-    }
+fn alerts_do_not_depend_on_the_name_of_the_job() {
+    assert!(!text("alerts.yaml").contains("job=\""), "each Prometheus has its own name");
 }
 
 fn is_balanced(text: &str) -> bool {

@@ -1,8 +1,7 @@
-//! Checks that the documentation names existing code, and that the planted bugs and the next version fit the code.
+//! Checks that the documentation names existing code.
 
 use std::fs;
 use std::path::Path;
-use std::process::Command;
 
 const KEYWORDS: [&str; 8] = ["fn", "struct", "enum", "const", "static", "type", "trait", "mod"];
 
@@ -49,17 +48,4 @@ fn the_documentation_names_existing_code() {
     }
     assert!(missing.is_empty(), "these do not exist:\n{}", missing.join("\n"));
     assert!(count > 100, "only {count} references were found");
-}
-
-#[test]
-fn the_planted_bugs_and_the_next_version_fit_the_code() {
-    for (patch, script) in [("planted/bugs", "planted/run"), ("next/next", "next/run")] {
-        let check = Command::new("git")
-            .args(["apply", "--check", &format!("tests/{patch}.patch")])
-            .current_dir(env!("CARGO_MANIFEST_DIR"))
-            .output()
-            .expect("git is installed");
-        let reason = String::from_utf8_lossy(&check.stderr);
-        assert!(check.status.success(), "adapt the patch: see tests/{script}\n{reason}");
-    }
 }

@@ -3,9 +3,6 @@
 use std::path::PathBuf;
 
 use bytes::Bytes;
-use uuid::Uuid;
-
-use crate::sim_fs::SimFs;
 use quipu::partition::{CopyStart, OriginPosition, Replica, Request, Response, State};
 use quipu::raft::{
     Durability, HardState, Input, OpenError, Operation, RequestId, WriteBatch, WriteOp,
@@ -13,6 +10,8 @@ use quipu::raft::{
 };
 use quipu::storage::{self, Entry, Kind, RecordKind, Tip};
 use quipu::types::LogId;
+use quipu_testing::sim_fs::SimFs;
+use uuid::Uuid;
 
 use crate::support::{Cluster, GROUP, Node, open_dir, others, replica};
 

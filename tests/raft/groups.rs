@@ -1,6 +1,5 @@
 //! Tests a single group without a shard.
 
-use crate::sim_fs::SimFs;
 use bytes::Bytes;
 use quipu::partition::{Replica, Response};
 use quipu::raft::{
@@ -9,6 +8,7 @@ use quipu::raft::{
 };
 use quipu::storage::{Entry, Kind, Tip};
 use quipu::types::ReplicaId;
+use quipu_testing::sim_fs::SimFs;
 
 use crate::support::{Cluster, GROUP, config, open_dir, others, replica, voters};
 

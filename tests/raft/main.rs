@@ -11,6 +11,4 @@ mod quiescence;
 mod recover;
 mod refusals;
 mod repair;
-#[path = "../support/sim_fs/mod.rs"]
-mod sim_fs;
 mod support;

@@ -3,10 +3,10 @@
 use quipu::partition::Replica;
 use quipu::raft::{Clock, MessageKind, Operation, PeerMessage, Role};
 use quipu::types::LogId;
+use quipu_testing::sim_fs::SimFs;
 use uuid::Uuid;
 
 use crate::groups::{Follower, append, entries, message};
-use crate::sim_fs::SimFs;
 use crate::support::{Cluster, Node, config, others, replica, voters};
 
 /// A leader without work becomes quiescent within this time, which is too short for an election.

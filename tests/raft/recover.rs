@@ -1,11 +1,11 @@
 //! Tests recovery of groups that lost their majority. The log of one replica continues as a new
 //! group.
 
-use crate::sim_fs::SimFs;
 use quipu::partition::Replica;
 use quipu::raft::{Operation, Role, recover_replica};
 use quipu::storage::{Access, Error};
 use quipu::types::{NodeId, ReplicaId};
+use quipu_testing::sim_fs::SimFs;
 
 use crate::repair::{corrupt_last, filled};
 use crate::support::{Cluster, GROUP, Node, open_dir};

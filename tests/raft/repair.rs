@@ -2,9 +2,9 @@
 
 use std::path::PathBuf;
 
-use crate::sim_fs::SimFs;
-use quipu::raft::{Fault, Operation, Role};
+use quipu::raft::{Fault, Input, Operation, Role};
 use quipu::storage::Access;
+use quipu_testing::sim_fs::SimFs;
 
 use crate::support::{Cluster, GROUP, Node, others, replica};
 
@@ -412,4 +412,169 @@ fn corrupt_uncommitted_entries_are_truncated() {
     cluster.assert_converged();
     assert!(cluster.node(old).faults.iter().all(|fault| !matches!(fault, Fault::Diverged(_))));
     assert!(reads_all(cluster.node(old)));
+}
+
+/// Creates a cluster in which all replicas have the same durable entries, in several segments.
+fn filled_with_segments() -> Cluster {
+    let mut cluster = Cluster::new(3);
+    for n in 0..20 {
+        cluster.put(large(n));
+    }
+    NAMES.iter().for_each(|name| _ = cluster.put(name));
+    cluster.run(500);
+    cluster
+}
+
+/// Corrupts an entry of a running replica, and lets the replica find the corruption.
+fn corrupt_running(cluster: &mut Cluster, id: u64, needle: &[u8]) {
+    let node = cluster.node(id);
+    corrupt_last(&node.fs, needle);
+    assert!(!reads_all(node), "node {id} must notice the corruption");
+}
+
+fn reads_offset(node: &Node, offset: u64) -> bool {
+    let reader = node.disk.reader(GROUP).unwrap();
+    let read = |index| reader.read(index, index, 1, Access::Blocking, &mut Vec::new());
+    reader.index_of_offset(offset, Access::Blocking).and_then(read).is_ok()
+}
+
+/// The log is corrupt in two places. Retention has deleted the first place on the other replicas.
+#[test]
+fn a_log_is_repaired_after_a_gap_that_no_replica_can_fill() {
+    for is_leader in [false, true] {
+        let mut cluster = filled_with_segments();
+        let leader = cluster.await_leader();
+        let damaged = if is_leader { leader } else { others(leader)[0] };
+        others(damaged).into_iter().for_each(|id| retain_minimum(cluster.node(id)));
+        cluster.run(100);
+        corrupt_running(&mut cluster, damaged, large(1));
+        corrupt_running(&mut cluster, damaged, b"entry-7");
+        assert!(!reads_offset(cluster.node(damaged), 27));
+        cluster.run(5_000);
+        assert!(!reads_offset(cluster.node(damaged), 1), "no replica has the first entry");
+        assert!(reads_offset(cluster.node(damaged), 27), "the second entry is not repaired");
+    }
+}
+
+/// The only replica with the entry is away, while the other one answers that the entry is too old.
+#[test]
+fn skipped_entries_are_requested_again() {
+    let mut cluster = filled_with_segments();
+    let leader = cluster.await_leader();
+    let [damaged, away] = others(leader);
+    retain_minimum(cluster.node(leader));
+    cluster.isolated.insert(away);
+    corrupt_running(&mut cluster, damaged, large(1));
+    cluster.run(5_000);
+    assert!(!reads_offset(cluster.node(damaged), 1), "no reachable replica has the entry");
+    cluster.isolated.clear();
+    cluster.run(5_000);
+    assert!(reads_all(cluster.node(damaged)), "the entry is not repaired");
+}
+
+/// No follower can ever get the entry, so the leader could commit nothing any more.
+#[test]
+fn a_leader_that_has_lost_an_uncommitted_entry_steps_down() {
+    let mut cluster = filled();
+    let leader = cluster.await_leader();
+    cluster.without_entries.extend(others(leader));
+    cluster.node(leader).append(1, b"only here");
+    cluster.run(100);
+    assert_eq!(cluster.node(leader).group().role(), Role::Leader);
+    // The disk answers a read for a follower in this way if the entry is corrupt.
+    let first_index = cluster.node(leader).group().last_index();
+    let unreadable = Input::Fetched { group: GROUP, first_index, entries: Some(Vec::new()) };
+    cluster.node(leader).inputs.push(unreadable);
+    cluster.run(10);
+    assert_ne!(cluster.node(leader).group().role(), Role::Leader);
+}
+
+/// The lost entry was never committed, and a later leader has written others in its place.
+#[test]
+fn a_lost_tail_ends_when_a_later_leader_replaces_it() {
+    let mut cluster = filled();
+    let old = cluster.await_leader();
+    cluster.isolated.insert(old);
+    // The lost index is far after the end of the later leader's log.
+    (1..10).for_each(|id| cluster.node(old).append(id, b"own"));
+    cluster.node(old).append(10, b"own-last");
+    cluster.run(200);
+    let node = cluster.node(old);
+    node.disk.run_maintenance(&node.syncer).unwrap();
+    cluster.run(2_000);
+    cluster.put(b"other");
+    restart_corrupt(&mut cluster, old, &[b"own-last"]);
+    assert!(cluster.node(old).group().lost_tail().is_some());
+    cluster.isolated.clear();
+    cluster.assert_converged();
+    assert_eq!(cluster.node(old).group().lost_tail(), None);
+}
+
+/// One replica has the two missing entries. The other one has only the first, from an earlier term.
+/// If that replica began each attempt, the entries would never match.
+#[test]
+fn a_repair_does_not_always_begin_with_an_abandoned_history() {
+    // The replica with the right entries returns at each point of the round of requests.
+    for away_ms in (200..600).step_by(40) {
+        let mut cluster = filled();
+        let stale = cluster.await_leader();
+        cluster.isolated.insert(stale);
+        cluster.node(stale).append(1, b"abandoned");
+        cluster.node(stale).append(2, b"abandoned");
+        cluster.run(2_000);
+        // The first entry of the new term takes the place of the first abandoned one.
+        for payload in [b"lost-1", b"lost-2", b"intact"] {
+            cluster.put(payload);
+        }
+        cluster.run(500);
+        let source = cluster.await_leader();
+        let damaged = 6 - stale - source;
+        let node = cluster.node(damaged);
+        node.disk.run_maintenance(&node.syncer).unwrap();
+        cluster.run(100);
+        restart_corrupt(&mut cluster, damaged, &[b"lost-1", b"lost-2"]);
+        cluster.without_entries.insert(stale);
+        cluster.isolated = [source].into();
+        cluster.run(away_ms);
+        cluster.isolated.clear();
+        cluster.run(5_000);
+        assert!(reads_all(cluster.node(damaged)), "not repaired after a pause of {away_ms} ms");
+    }
+}
+
+/// The journal gets the membership of the snapshot, and all entries before a membership count as
+/// committed. So the uncommitted entries of the former leader must be gone by then.
+#[test]
+fn an_interrupted_snapshot_commits_no_entry_of_the_old_log() {
+    let mut cluster = filled();
+    let old = cluster.await_leader();
+    let committed = cluster.node(old).group().committed();
+    cluster.isolated.insert(old);
+    (0..40).for_each(|id| cluster.node(old).append(id, b"own"));
+    cluster.run(2_000);
+    let leader = cluster.await_leader();
+    cluster.node(leader).change(vec![Operation::Learner(replica(4))]);
+    for n in 0..20 {
+        cluster.put(large(n));
+    }
+    others(old).into_iter().for_each(|id| retain_minimum(cluster.node(id)));
+    cluster.run(100);
+    let snapshot = cluster.node(cluster.leader().unwrap()).group().start().index;
+    assert!(snapshot > committed, "the former leader must need a snapshot");
+
+    cluster.isolated.clear();
+    while cluster.node(old).disk.log(GROUP).unwrap().reader().first_index() <= snapshot {
+        cluster.run(10);
+        // The write of the snapshot is the last one before the power fails.
+        let node = cluster.node(old);
+        node.is_sync_paused = node.group().term() > 1 && node.group().leader().is_some();
+        assert!(cluster.time_ms < 60_000, "the snapshot does not arrive");
+    }
+    let node = cluster.nodes.remove(&old).unwrap();
+    node.disk.dir().journal().sync().unwrap();
+    node.fs.power_cut(|_| false);
+    cluster.restart(old, &node.fs).unwrap();
+    let group = cluster.node(old).group();
+    assert!(group.start().index >= snapshot || group.committed() <= committed);
+    cluster.assert_converged();
 }

@@ -5,7 +5,6 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use crate::sim_fs::SimFs;
 use bytes::Bytes;
 use quipu::partition::{Acks, Replica, Request, Response};
 use quipu::raft::{
@@ -14,6 +13,7 @@ use quipu::raft::{
 };
 use quipu::storage::{self, Access, DataDir, Entry, Kind, Syncer};
 use quipu::types::{ClusterId, LogId, NodeId, ReplicaId};
+use quipu_testing::sim_fs::SimFs;
 use uuid::Uuid;
 
 pub const CLUSTER: ClusterId = ClusterId(Uuid::from_u128(0xC1));

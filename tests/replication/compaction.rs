@@ -17,11 +17,11 @@ use quipu::raft::Durability;
 use quipu::storage::fs::Fs;
 use quipu::storage::{Access, Entry, Kind};
 use quipu::types::NodeId;
+use quipu_testing::partitions::{Partitions, Setup, partition};
+use quipu_testing::sim_fs::SimFs;
+use quipu_testing::{block_until, number_variable, seed};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
-
-use crate::sim_fs::SimFs;
-use crate::support::{Cluster, Setup, partition, wait_for};
 
 const KEYS: u64 = 12;
 /// Enough for a few keys, so that most passes are incomplete.
@@ -51,7 +51,7 @@ struct World {
     random: Random,
     disks: [SimFs; 3],
     /// `None` only while the nodes restart.
-    cluster: Option<Cluster>,
+    cluster: Option<Partitions>,
     /// Key and value of each record, by offset. Without a value, the record deletes the key.
     history: Vec<(u64, Option<u64>)>,
     cut_off: Option<NodeId>,
@@ -63,7 +63,7 @@ impl World {
     fn start(seed: u64) -> Self {
         let disks = [1, 2, 3].map(|_| SimFs::new());
         let setup = setup(&disks);
-        let cluster = Some(Cluster::create(Path::new("/nodes"), &setup));
+        let cluster = Some(Partitions::create(Path::new("/nodes"), &setup));
         let random = Random((seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1).into());
         Self {
             random,
@@ -76,7 +76,7 @@ impl World {
         }
     }
 
-    fn cluster(&self) -> &Cluster {
+    fn cluster(&self) -> &Partitions {
         self.cluster.as_ref().unwrap()
     }
 
@@ -119,9 +119,13 @@ impl World {
     }
 
     async fn append(&mut self) {
+        self.append_batch(1 + self.random.below(4)).await;
+    }
+
+    async fn append_batch(&mut self, count: u64) {
         let mut builder = BatchBuilder::new(Limits::default());
         let mut records = Vec::new();
-        for _ in 0..1 + self.random.below(4) {
+        for _ in 0..count {
             // Keys that change seldom show mistakes that later records would hide.
             let key =
                 if self.random.chance(70) { self.random.below(3) } else { self.random.below(KEYS) };
@@ -230,7 +234,7 @@ impl World {
         }
         self.disks = disks;
         self.cut_off = None;
-        self.cluster = Some(Cluster::start(Path::new("/nodes"), &setup(&self.disks)));
+        self.cluster = Some(Partitions::start(Path::new("/nodes"), &setup(&self.disks)));
     }
 
     /// Reads the partition from one replica, or from several if `may_change`, and compares the table. Returns the offset
@@ -319,7 +323,7 @@ async fn run(seed: u64) -> (u64, u64) {
         world.change_network();
     }
     let end = world.history.len() as u64;
-    wait_for("all records on all replicas", || {
+    block_until("all records on all replicas", || {
         world.copy_records();
         world.handles().iter().all(|handle| handle.status().high_watermark == end).then_some(())
     });
@@ -327,14 +331,12 @@ async fn run(seed: u64) -> (u64, u64) {
     (world.copies.get(), world.deletions)
 }
 
-/// `QUIPU_SIM_SEED` is the first seed, and `QUIPU_SIM_SEEDS` their number.
+/// `QUIPU_SEED` is the first seed, and `QUIPU_SIM_SEEDS` their number.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_table_ever_differs_from_the_history() {
-    let variable =
-        |name, default| std::env::var(name).map_or(default, |text| text.parse().unwrap());
-    let first: u64 = variable("QUIPU_SIM_SEED", 1);
+    let first = seed();
     let mut totals = (0, 0);
-    for seed in first..first + variable("QUIPU_SIM_SEEDS", 3) {
+    for seed in first..first + number_variable("QUIPU_SIM_SEEDS").unwrap_or(3) {
         let done = timeout(Duration::from_secs(120), run(seed)).await;
         let (copies, deletions) = done.unwrap_or_else(|_| panic!("seed {seed} hangs"));
         println!("seed {seed}: {copies} copies, tombstones before {deletions} are gone");
@@ -357,7 +359,7 @@ async fn a_former_leader_gets_the_compacted_records_although_its_log_is_longer()
         let former = former.clone();
         lost.spawn(async move { former.command(Command::Compact(Compact::default())).await });
     }
-    wait_for("the next leader", || {
+    block_until("the next leader", || {
         let mut others = world.handles().into_iter().filter_map(|handle| handle.status().leader);
         (others.any(|leader| leader.node() != node) && !former.is_leader()).then_some(())
     });
@@ -373,7 +375,7 @@ async fn a_former_leader_gets_the_compacted_records_although_its_log_is_longer()
     assert!(others.iter().all(|other| first_index(&world, other) < former.reader().last_index()));
     world.change_network();
     let end = world.history.len() as u64;
-    wait_for("all records on the former leader", || {
+    block_until("all records on the former leader", || {
         world.copy_records();
         (former.status().high_watermark == end).then_some(())
     });
@@ -392,7 +394,7 @@ async fn tombstones_stay_until_all_replicas_of_this_cluster_have_compacted() {
     }
     let end = world.history.len() as u64;
     let leader = world.cluster().leader(0);
-    wait_for("the records", || (leader.status().high_watermark == end).then_some(()));
+    block_until("the records", || (leader.status().high_watermark == end).then_some(()));
     for (finished_before, has_tombstones) in [(0, true), (end, false)] {
         let goal = Compact { before: end, deleted_before: end, finished_before, finished_ms: 0 };
         compact(leader, &goal, 1 << 20, &mut |_| {}).unwrap();
@@ -413,7 +415,7 @@ async fn a_pass_ends_if_a_repair_brings_back_replaced_records() {
     }
     let handles = world.handles();
     let has_all = |handle: &Handle| handle.status().high_watermark == ends[1];
-    wait_for("the records", || handles.iter().all(has_all).then_some(()));
+    block_until("the records", || handles.iter().all(has_all).then_some(()));
     let goal = |before| Compact { before, ..Compact::default() };
     let log = handles[0].committed();
     assert!(compact(&handles[0], &goal(ends[0]), 1 << 10, &mut |_| {}).unwrap().removed > 0);
@@ -430,6 +432,21 @@ async fn a_pass_ends_if_a_repair_brings_back_replaced_records() {
     assert_eq!(log.reader.compacted().compared_before, 0);
 }
 
+/// The first two records of the batch are then in a compacted file and also in a segment.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_pass_reads_each_record_once_after_a_copy_has_ended_within_a_batch() {
+    let mut world = World::start(1);
+    world.append_batch(4).await;
+    let handles = world.handles();
+    block_until("the records", || handles.iter().all(|it| it.status().high_watermark == 4));
+    let mut copy = RecordCopy::new(handles[0].reader(), 0..2).unwrap();
+    copy.add(&CopiedRecords::read(handles[1].committed(), 0..2, 1 << 20).unwrap()).unwrap();
+    assert_eq!(copy.finish().unwrap(), 2);
+    let goal = Compact { before: 4, ..Compact::default() };
+    assert_eq!(compact(&handles[0], &goal, 1 << 10, &mut |_| {}).unwrap().records, 4);
+    (0..20).for_each(|_| assert_eq!(world.check(false, "the end"), 4));
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn records_that_are_deleted_during_a_pass_do_not_count_as_damaged() {
     let mut world = World::start(1);
@@ -438,13 +455,13 @@ async fn records_that_are_deleted_during_a_pass_do_not_count_as_damaged() {
     }
     let end = world.history.len() as u64;
     let leader = world.cluster().leader(0).clone();
-    wait_for("the records", || (leader.status().high_watermark == end).then_some(()));
+    block_until("the records", || (leader.status().high_watermark == end).then_some(()));
     let log = &|| leader.committed();
     let goal = Compact { before: end, ..Compact::default() };
     let mut pass = Pass::begin(log, &goal, 1 << 10, &mut |_| {}).unwrap();
     assert!(pass.write_file(log, &mut |_| {}).unwrap());
     world.with_leader(async |leader| leader.delete_records(end).await).await;
-    wait_for("the deletion of the segments", || {
+    block_until("the deletion of the segments", || {
         (1..=3).for_each(|node| world.cluster().host(NodeId(node)).retain(&[partition(0)]));
         (leader.reader().segments()[0].base_offset() == end).then_some(())
     });
@@ -460,7 +477,7 @@ async fn twenty_million_keys_are_compacted_in_64_mib() {
     let root = tempfile::tempdir().unwrap();
     let mut setup = Setup::for_tests(1, Durability::Fsync);
     setup.storage.segment_bytes = 64 << 20;
-    let cluster = Cluster::create(root.path(), &setup);
+    let cluster = Partitions::create(root.path(), &setup);
     // Each tenth key has a second record.
     let end = KEYS + KEYS / 10;
     let key_at = |offset: u64| if offset < KEYS { offset } else { (offset - KEYS) * 10 };

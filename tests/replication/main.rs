@@ -5,16 +5,12 @@
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
 
 mod compaction;
-#[path = "../support/sim_fs/mod.rs"]
-mod sim_fs;
-mod support;
 
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use crate::sim_fs::SimFs;
 use quipu::partition::{
     Acks, Command, EndTransaction, FetchError, Handle, InitProducer, LogEnd, RequestError,
     copy_start_at,
@@ -24,11 +20,12 @@ use quipu::raft::{Durability, Operation};
 use quipu::storage::fs::Fs;
 use quipu::storage::{Access, Kind, TRANSACTIONAL};
 use quipu::types::NodeId;
-
-use support::{Cluster, Setup, batch, partition, read_all, wait_for};
+use quipu_testing::partitions::{Partitions, Setup, batch, partition, read_all};
+use quipu_testing::sim_fs::SimFs;
+use quipu_testing::{block_until, temp_dir};
 
 /// Appends `values` through the current leader until all are acknowledged. Returns their offsets.
-async fn append_all(cluster: &Cluster, n: usize, values: impl Iterator<Item = u64>) -> Vec<u64> {
+async fn append_all(cluster: &Partitions, n: usize, values: impl Iterator<Item = u64>) -> Vec<u64> {
     let mut offsets = Vec::new();
     for value in values {
         loop {
@@ -44,7 +41,7 @@ async fn append_all(cluster: &Cluster, n: usize, values: impl Iterator<Item = u6
 
 /// Waits until a replica has all values up to `end` in order. Retried appends can be stored twice.
 fn wait_for_values(handle: &Handle, end: u64) {
-    wait_for("the last value", || {
+    block_until("the last value", || {
         let mut values = read_all(handle);
         values.dedup();
         (values.len() as u64 >= end).then(|| assert!(values.into_iter().eq(0..end)))
@@ -53,8 +50,8 @@ fn wait_for_values(handle: &Handle, end: u64) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn acknowledged_records_can_be_read_from_all_replicas() {
-    let root = tempfile::tempdir().unwrap();
-    let cluster = Cluster::create(root.path(), &Setup::for_tests(3, Durability::Fsync));
+    let root = temp_dir();
+    let cluster = Partitions::create(root.path(), &Setup::for_tests(3, Durability::Fsync));
     for n in 0..3 {
         let offsets = append_all(&cluster, n, 0..300).await;
         assert!(offsets.is_sorted_by(|a, b| a < b), "{offsets:?}");
@@ -69,8 +66,8 @@ async fn acknowledged_records_can_be_read_from_all_replicas() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn readers_get_the_records_before_an_open_transaction() {
-    let root = tempfile::tempdir().unwrap();
-    let cluster = Cluster::create(root.path(), &Setup::for_tests(1, Durability::Fsync));
+    let root = temp_dir();
+    let cluster = Partitions::create(root.path(), &Setup::for_tests(1, Durability::Fsync));
     append_all(&cluster, 0, 0..10).await;
     let leader = cluster.leader(0);
     let transaction = TransactionRef { producer_id: 7, number: 1, ..TransactionRef::default() };
@@ -81,7 +78,7 @@ async fn readers_get_the_records_before_an_open_transaction() {
     leader.append(undecided, Acks::Quorum).await.unwrap();
     append_all(&cluster, 0, 11..15).await;
     for handles in &cluster.handles {
-        wait_for("the committed records", || (read_all(&handles[0]).len() == 10).then_some(()));
+        block_until("the committed records", || (read_all(&handles[0]).len() == 10).then_some(()));
         assert!(handles[0].status().high_watermark <= 10);
     }
     let end =
@@ -95,8 +92,8 @@ async fn readers_get_the_records_before_an_open_transaction() {
 /// A copy can have the last record already, but not the end of its transaction.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn another_copy_continues_with_the_ends_of_transactions() {
-    let root = tempfile::tempdir().unwrap();
-    let cluster = Cluster::create(root.path(), &Setup::for_tests(1, Durability::Fsync));
+    let root = temp_dir();
+    let cluster = Partitions::create(root.path(), &Setup::for_tests(1, Durability::Fsync));
     let leader = cluster.leader(0);
     let transaction = TransactionRef { producer_id: 7, number: 1, ..TransactionRef::default() };
     leader.command(Command::BeginTransaction(transaction)).await.unwrap();
@@ -118,8 +115,8 @@ async fn another_copy_continues_with_the_ends_of_transactions() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_isolated_leader_steps_down() {
-    let root = tempfile::tempdir().unwrap();
-    let cluster = Cluster::create(root.path(), &Setup::for_tests(1, Durability::Fsync));
+    let root = temp_dir();
+    let cluster = Partitions::create(root.path(), &Setup::for_tests(1, Durability::Fsync));
     append_all(&cluster, 0, 0..50).await;
     let old = cluster.leader(0);
     let node = old.status().leader.unwrap().node();
@@ -137,12 +134,12 @@ async fn an_isolated_leader_steps_down() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn records_survive_a_restart_of_all_nodes() {
-    let root = tempfile::tempdir().unwrap();
+    let root = temp_dir();
     for round in 0..3 {
         let cluster = if round == 0 {
-            Cluster::create(root.path(), &Setup::for_tests(2, Durability::Fsync))
+            Partitions::create(root.path(), &Setup::for_tests(2, Durability::Fsync))
         } else {
-            Cluster::start(root.path(), &Setup::for_tests(2, Durability::Fsync))
+            Partitions::start(root.path(), &Setup::for_tests(2, Durability::Fsync))
         };
         append_all(&cluster, 1, round * 100..(round + 1) * 100).await;
         wait_for_values(cluster.leader(1), (round + 1) * 100);
@@ -151,8 +148,8 @@ async fn records_survive_a_restart_of_all_nodes() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_follower_catches_up_with_a_snapshot_and_segments() {
-    let root = tempfile::tempdir().unwrap();
-    let cluster = Cluster::create(root.path(), &Setup::for_tests(1, Durability::Fsync));
+    let root = temp_dir();
+    let cluster = Partitions::create(root.path(), &Setup::for_tests(1, Durability::Fsync));
     append_all(&cluster, 0, 0..20).await;
     let leader = cluster.leader(0).status().leader.unwrap().node();
     let behind = NodeId(leader.0 % 3 + 1);
@@ -161,14 +158,14 @@ async fn a_follower_catches_up_with_a_snapshot_and_segments() {
     // The leader deletes the start of its log, so the follower needs a snapshot.
     let host = cluster.host(cluster.leader(0).status().leader.unwrap().node());
     host.set_size_limit(partition(0), Some(600 * 1024)).unwrap();
-    wait_for("retention", || {
+    block_until("retention", || {
         host.retain(&[partition(0)]);
         (cluster.leader(0).reader().log_start_offset() > 100).then_some(())
     });
     cluster.network.reconnect();
     let handle = &cluster.handles[behind.0 as usize - 1][0];
     assert!(handle.wait_for_offset(1499).await >= 1500);
-    wait_for("the snapshot", || (handle.reader().log_start_offset() > 100).then_some(()));
+    block_until("the snapshot", || (handle.reader().log_start_offset() > 100).then_some(()));
     let from = handle.reader().log_start_offset();
     let fetched = handle.fetch(from..u64::MAX, 1, Access::Blocking).unwrap();
     assert_eq!(fetched.batches[0].header.base_offset, from);
@@ -178,11 +175,11 @@ async fn a_follower_catches_up_with_a_snapshot_and_segments() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn retention_limits_a_log_without_syncs() {
-    let root = tempfile::tempdir().unwrap();
+    let root = temp_dir();
     let mut setup = Setup::for_tests(1, Durability::Memory);
     // Otherwise the dropped files could be kept for reuse.
     setup.storage.spare_segments_max = 1;
-    let cluster = Cluster::create(root.path(), &setup);
+    let cluster = Partitions::create(root.path(), &setup);
     let nodes = [1, 2, 3];
     for node in nodes {
         cluster.host(NodeId(node)).set_size_limit(partition(0), Some(600 * 1024)).unwrap();
@@ -191,7 +188,7 @@ async fn retention_limits_a_log_without_syncs() {
     for node in nodes {
         let root = root.path().join(node.to_string());
         let dirs = [root.join("spare"), root.join("logs").join(partition(0).to_string())];
-        wait_for("a short log", || {
+        block_until("a short log", || {
             let files = dirs.iter().flat_map(|dir| std::fs::read_dir(dir).unwrap());
             let bytes: u64 = files.filter_map(|file| Some(file.ok()?.metadata().ok()?.len())).sum();
             (bytes < 1500 * 1024).then_some(())
@@ -203,8 +200,8 @@ async fn retention_limits_a_log_without_syncs() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_retry_returns_the_first_offset() {
-    let root = tempfile::tempdir().unwrap();
-    let cluster = Cluster::create(root.path(), &Setup::for_tests(1, Durability::Memory));
+    let root = temp_dir();
+    let cluster = Partitions::create(root.path(), &Setup::for_tests(1, Durability::Memory));
     let leader = cluster.leader(0);
     let init = InitProducer { producer_id: 7, fence_previous: false };
     leader.command(Command::InitProducer(init)).await.unwrap();
@@ -219,13 +216,13 @@ async fn a_retry_returns_the_first_offset() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leadership_can_be_transferred_and_replicas_removed() {
-    let root = tempfile::tempdir().unwrap();
-    let cluster = Cluster::create(root.path(), &Setup::for_tests(1, Durability::Fsync));
+    let root = temp_dir();
+    let cluster = Partitions::create(root.path(), &Setup::for_tests(1, Durability::Fsync));
     let old = cluster.leader(0).status().leader.unwrap();
     let to = quipu::types::ReplicaId::new(NodeId(old.node().0 % 3 + 1), 1);
     let response = cluster.host(old.node()).transfer(partition(0), to).unwrap();
     assert_eq!(response.await.unwrap(), Ok(0));
-    wait_for("the new leader", || (cluster.leader(0).status().leader == Some(to)).then_some(()));
+    block_until("the new leader", || (cluster.leader(0).status().leader == Some(to)).then_some(()));
     let remove = vec![Operation::Remove(old)];
     let term = cluster.leader(0).status().term;
     let response = cluster.host(to.node()).change(partition(0), term, remove).unwrap();
@@ -239,7 +236,7 @@ async fn a_leader_with_a_full_disk_returns_only_written_entries() {
     let disks = [SimFs::new(), SimFs::new(), SimFs::new()];
     let fs = disks.clone().map(|disk| -> Arc<dyn Fs> { Arc::new(disk) });
     let setup = Setup { fs, ..Setup::for_tests(1, Durability::Fsync) };
-    let cluster = Cluster::create(Path::new("/data"), &setup);
+    let cluster = Partitions::create(Path::new("/data"), &setup);
     append_all(&cluster, 0, 0..5).await;
     let mut full = None;
     for n in 5..30_000 {
@@ -296,9 +293,9 @@ fn reads_all(handle: &Handle, end: u64) -> bool {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nodes_with_different_corruption_repair_each_other() {
-    let root = tempfile::tempdir().unwrap();
+    let root = temp_dir();
     let setup = Setup::for_tests(1, Durability::Fsync);
-    let cluster = Cluster::create(root.path(), &setup);
+    let cluster = Partitions::create(root.path(), &setup);
     append_all(&cluster, 0, 0..600).await;
     for handles in &cluster.handles {
         wait_for_values(&handles[0], 600);
@@ -307,10 +304,10 @@ async fn nodes_with_different_corruption_repair_each_other() {
     for (node, values) in [(1, [20, 590]), (2, [120, 592]), (3, [220, 594])] {
         values.into_iter().for_each(|value| corrupt(root.path(), node, value));
     }
-    let cluster = Cluster::start(root.path(), &setup);
+    let cluster = Partitions::start(root.path(), &setup);
     append_all(&cluster, 0, 600..620).await;
     for (n, handles) in (1..).zip(&cluster.handles) {
-        wait_for("the repair", || reads_all(&handles[0], 620).then_some(()));
+        block_until("the repair", || reads_all(&handles[0], 620).then_some(()));
         wait_for_values(&handles[0], 620);
         assert!(
             cluster.host(NodeId(n)).counters().repairs.load(Ordering::Relaxed) > 0,

@@ -15,11 +15,11 @@ use quipu::partition::{
 use quipu::raft::{Durability, RequestId};
 use quipu::storage::{Entry, Kind};
 use quipu::types::{LogId, NodeId};
+use quipu_testing::Rng;
 use uuid::Uuid;
 
 use crate::oracle::{Oracle, batches};
 use crate::plan::Plan;
-use crate::rng::Rng;
 use crate::tally::Tally;
 
 /// A batch that a client wants to append.

@@ -5,7 +5,6 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use crate::sim_fs::SimFs;
 use quipu::partition::Replica;
 use quipu::raft::{
     Clock, Config, Disk, Durability, Effects, HardState, Input, LostTailVote, Membership,
@@ -14,8 +13,9 @@ use quipu::raft::{
 };
 use quipu::storage::{self, Access, DataDir, Log, LogReader, RecordKind, Syncer, TailState, Tip};
 use quipu::types::{LogId, NodeId, ReplicaId};
+use quipu_testing::Rng;
+use quipu_testing::sim_fs::SimFs;
 
-use crate::rng::Rng;
 use crate::tally::Tally;
 use crate::world::Compactor;
 

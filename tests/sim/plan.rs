@@ -1,8 +1,7 @@
 //! The random parameters of a simulation: cluster size and quality of network, disks and clocks.
 
 use quipu::raft::Durability;
-
-use crate::rng::Rng;
+use quipu_testing::Rng;
 
 /// Separates the random numbers for corruption. The seeds with a separate test have no corruption.
 const DAMAGE_SALT: u64 = 0xEB;

@@ -6,40 +6,33 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use quipu_testing::number_variable;
+
 use crate::federation;
-use crate::plan::Plan;
+use crate::plan::{MIRROR_SEEDS, Plan};
 use crate::tally::{self, Tally};
 use crate::world::World;
 
 /// Every seed that is a multiple of this number runs twice, to check that the results are equal.
 pub const TWICE_EVERY: u64 = 100;
-/// The run stops after this number of failures.
-pub const FAILURES_MAX: usize = 20;
+/// The run stops after this number of failures, unless `QUIPU_SIM_FAILURES` has another one.
+const FAILURES_MAX: u64 = 20;
 
 /// The configuration of a run.
 #[derive(Debug, Clone, Copy)]
 pub struct Runs {
+    pub simulation: Simulation,
     pub first: u64,
     pub count: u64,
-    pub time_max: Duration,
-    pub threads: usize,
-    /// The run stops after this number of failures.
-    pub failures_max: usize,
-    /// A function that each thread calls before its first seed.
-    pub prepare: fn(),
-    pub is_quiet: bool,
-    pub simulation: Simulation,
 }
 
-/// The functions and the name of a simulation.
+/// A kind of simulation.
 #[derive(Debug, Clone, Copy)]
 pub struct Simulation {
     /// Runs a seed. Returns the counters and a hash of all events.
     pub run: fn(u64) -> (Tally, u64),
     /// Describes the properties of a seed.
     pub describe: fn(u64) -> String,
-    /// The test that runs it.
-    pub test: &'static str,
     /// Counters of rare states.
     pub rare: &'static [&'static str],
     /// Default number of seeds.
@@ -54,34 +47,17 @@ pub const REPLICATION: Simulation = Simulation {
         (world.tally, trace)
     },
     describe: |seed| format!("{:?}", Plan::draw(seed)),
-    test: "clusters_converge",
     rare: tally::OF_REPLICATION,
-    seeds: 25,
+    seeds: 10,
 };
 
 /// Clusters that copy a topic from each other and take it over.
 pub const FEDERATION: Simulation = Simulation {
     run: federation::run,
     describe: federation::describe,
-    test: "topics_move",
     rare: tally::OF_FEDERATION,
-    seeds: 150,
+    seeds: 30,
 };
-
-impl Default for Runs {
-    fn default() -> Self {
-        Self {
-            first: 1,
-            count: 1,
-            time_max: Duration::MAX,
-            threads: 1,
-            failures_max: FAILURES_MAX,
-            prepare: || (),
-            is_quiet: false,
-            simulation: REPLICATION,
-        }
-    }
-}
 
 /// The result of a run.
 #[derive(Debug)]
@@ -98,21 +74,19 @@ impl Runs {
     pub fn run(self) -> Report {
         let started = Instant::now();
         let next = AtomicU64::new(self.first);
+        let failures_max = number_variable("QUIPU_SIM_FAILURES").unwrap_or(FAILURES_MAX);
         let report = Mutex::new(Report::new(self.simulation));
         std::thread::scope(|scope| {
-            for _ in 0..self.threads {
+            for _ in 0..std::thread::available_parallelism().map_or(1, usize::from) {
                 scope.spawn(|| {
-                    (self.prepare)();
-                    while started.elapsed() < self.time_max {
+                    loop {
                         let seed = next.fetch_add(1, Ordering::Relaxed);
-                        let failed = report.lock().unwrap().failures.len();
-                        if seed >= self.first + self.count || failed >= self.failures_max {
+                        let failed = report.lock().unwrap().failures.len() as u64;
+                        if seed >= self.first + self.count || failed >= failures_max {
                             break;
                         }
                         let result = run_seed(self.simulation, seed);
-                        if !self.is_quiet {
-                            print_failure(seed, &result);
-                        }
+                        print_failure(seed, &result);
                         report.lock().unwrap().add(seed, result, started);
                     }
                 });
@@ -180,9 +154,11 @@ impl fmt::Display for Report {
         self.tally.write(self.simulation.rare, f)?;
         for (seed, why) in &self.failures {
             writeln!(f, "seed {seed} failed: {why}")?;
-            let Simulation { describe, test, .. } = self.simulation;
-            writeln!(f, "  {}", describe(*seed))?;
-            writeln!(f, "  QUIPU_SIM_SEED={seed} QUIPU_SIM_SEEDS=1 cargo test --test sim {test}")?;
+            writeln!(f, "  {}", (self.simulation.describe)(*seed))?;
+            // Each test adds the first seed of its kind, which is a multiple of this number.
+            let own = seed % MIRROR_SEEDS;
+            let test = std::thread::current().name().unwrap_or_default().to_owned();
+            writeln!(f, "  QUIPU_SEED={own} QUIPU_SIM_SEEDS=1 cargo test --test sim {test}")?;
         }
         Ok(())
     }

@@ -21,9 +21,9 @@ use quipu::proto::internal::{Coordinated, TransactionEnd, TransactionRef};
 use quipu::raft::RequestId;
 use quipu::storage::{Entry, Kind, TRANSACTIONAL};
 use quipu::types::{LogId, NodeId, ReplicaId};
+use quipu_testing::Rng;
 
 use crate::clients::SentRequest;
-use crate::rng::Rng;
 
 /// The requests of these tasks have ids from here on.
 pub const FIRST_REQUEST: u64 = 1 << 42;

@@ -3,13 +3,12 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::sim_fs::SimFs;
 use quipu::storage::fs::Fs as _;
 use quipu::storage::{Access, Config, Entry, Error, Kind, Log, ShutdownKind, TailState, Tip};
 use quipu::types::LogId;
+use quipu_testing::logs::*;
+use quipu_testing::sim_fs::SimFs;
 use uuid::Uuid;
-
-use crate::support::*;
 
 #[test]
 fn entries_can_be_read_from_several_segments() {

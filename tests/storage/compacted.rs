@@ -8,9 +8,8 @@ use bytes::Bytes;
 use quipu::batch::Codec;
 use quipu::batch::compact::PlacedBatch;
 use quipu::storage::{Access, Compacted, DataDir, Entry, Error, Kind, Log, LogReader, Result};
-
-use crate::sim_fs::SimFs;
-use crate::support::*;
+use quipu_testing::logs::*;
+use quipu_testing::sim_fs::SimFs;
 
 const RECORDS: u64 = 60;
 /// Of the records, compaction removes all but each fourth in two passes.

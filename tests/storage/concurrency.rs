@@ -5,12 +5,12 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use crate::sim_fs::{Pending, SimFs};
 use quipu::storage::fs::os::OsFs;
 use quipu::storage::fs::{Fs, OpenMode};
 use quipu::storage::{Access, Config, DataDir, Entry, Error, Log, TailState, Tip, back_up};
+use quipu_testing::logs::*;
+use quipu_testing::sim_fs::{Pending, SimFs};
 
-use crate::support::*;
 use crate::test_fs::*;
 
 #[test]

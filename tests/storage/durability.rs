@@ -5,14 +5,14 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use crate::sim_fs::{Pending, SimFs};
 use bytes::Bytes;
 use quipu::storage::fs::os::OsFs;
 use quipu::storage::{
     Access, Change, Config, DataDir, Journal, RecordKind, SyncRequest, TailState, Tip,
 };
+use quipu_testing::logs::*;
+use quipu_testing::sim_fs::{Pending, SimFs};
 
-use crate::support::*;
 use crate::test_fs::*;
 
 #[test]
@@ -501,8 +501,7 @@ fn the_end_offset_matches_its_index_during_appends() {
             }
             bad
         });
-        let started = std::time::Instant::now();
-        while started.elapsed().as_secs() < 10 && !checker.is_finished() {
+        while log.tip().index < 50_000 && !checker.is_finished() {
             append(&mut log, 1, 0).unwrap();
             if log.tip().index.is_multiple_of(50) {
                 log.sync().unwrap();

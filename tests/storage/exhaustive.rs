@@ -7,10 +7,9 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use crate::sim_fs::{Pending, SECTOR_BYTES, SimFs};
 use quipu::storage::{Config, DataDir, Entry, Log, RecoveryReport, TailState};
-
-use crate::support::*;
+use quipu_testing::logs::*;
+use quipu_testing::sim_fs::{Pending, SECTOR_BYTES, SimFs};
 
 /// Size of a payload whose frame is exactly three sectors long.
 const THREE_SECTORS: usize = 3 * SECTOR_BYTES - 80;

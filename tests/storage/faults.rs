@@ -4,12 +4,11 @@ use std::cell::Cell;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use crate::sim_fs::{Pending, SimFs};
 use quipu::storage::fs::os::OsFs;
 use quipu::storage::fs::{Fs as _, OpenMode};
 use quipu::storage::{Change, Config, DataDir, Error, RecordKind, Tip};
-
-use crate::support::*;
+use quipu_testing::logs::*;
+use quipu_testing::sim_fs::{Pending, SimFs};
 
 #[test]
 fn a_full_disk_only_rejects_appends() {

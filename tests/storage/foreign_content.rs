@@ -5,12 +5,12 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::sim_fs::SimFs;
 use quipu::storage::{DataDir, Error, Inspector, Log, Report, TailState, Tip};
 use quipu::types::LogId;
+use quipu_testing::logs::*;
+use quipu_testing::sim_fs::SimFs;
 use uuid::Uuid;
 
-use crate::support::*;
 use crate::test_fs::*;
 
 const OTHER: LogId = LogId(Uuid::from_u128(0x99));

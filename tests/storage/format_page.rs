@@ -13,9 +13,8 @@ use quipu::raft::{Membership, create_replica};
 use quipu::storage::fs::os::OsFs;
 use quipu::storage::{Change, Compacted, Config, DataDir, Entry, Kind, Log, Origin, RecordKind};
 use quipu::types::{LogId, NodeId, ReplicaId};
+use quipu_testing::logs::append;
 use uuid::Uuid;
-
-use crate::support::append;
 
 const PAGE: &str = include_str!("../../src/docs/storage-format.md");
 const LOG: LogId = LogId(Uuid::from_u128(7));

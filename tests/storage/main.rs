@@ -6,9 +6,6 @@
 mod basics;
 mod compacted;
 mod concurrency;
-#[macro_use]
-#[path = "../support/delegate.rs"]
-mod delegate;
 mod durability;
 mod exhaustive;
 mod faults;
@@ -19,8 +16,5 @@ mod permissions;
 mod real_input;
 mod recovery;
 mod repair;
-#[path = "../support/sim_fs/mod.rs"]
-mod sim_fs;
-mod support;
 mod test_fs;
 mod threads;

@@ -2,10 +2,10 @@
 //! seed determines everything. `QUIPU_MODEL_SEED` runs one seed, `QUIPU_MODEL_SEEDS` sets the
 //! number of seeds.
 
-use crate::sim_fs::{Pending, SimFs};
 use quipu::storage::{Access, Config, DataDir, Entry, Error, Log, ShutdownKind, TailState, Tip};
-
-use crate::support::*;
+use quipu_testing::logs::*;
+use quipu_testing::sim_fs::{Pending, SimFs};
+use quipu_testing::{number_variable, seed};
 
 /// A possible content of the log after a crash. Entries up to `floor` are durable.
 #[derive(Clone)]
@@ -81,7 +81,7 @@ impl Model {
 
     fn step(&mut self) {
         let op = self.random.below(100);
-        if std::env::var("QUIPU_MODEL_SEED").is_ok() {
+        if number_variable("QUIPU_MODEL_SEEDS") == Some(1) {
             let first = self.log().reader().first_index();
             eprintln!("{op}: log {first}..{}", self.log().tip().index);
         }
@@ -381,12 +381,9 @@ impl History {
 
 #[test]
 fn a_log_behaves_like_a_vector_despite_disk_faults() {
-    let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
-    let seeds = match number("QUIPU_MODEL_SEED") {
-        Some(seed) => seed..seed + 1,
-        None => 1..number("QUIPU_MODEL_SEEDS").unwrap_or(300) + 1,
-    };
-    let is_whole_run = seeds.end > 100;
+    let count = number_variable("QUIPU_MODEL_SEEDS").unwrap_or(300);
+    let seeds = seed()..seed() + count;
+    let is_whole_run = count >= 300;
     let mut total = Seen::default();
     for seed in seeds {
         let run = std::panic::AssertUnwindSafe(|| {
@@ -398,7 +395,7 @@ fn a_log_behaves_like_a_vector_despite_disk_faults() {
             model.seen
         });
         let seen = std::panic::catch_unwind(run).unwrap_or_else(|panic| {
-            eprintln!("QUIPU_MODEL_SEED={seed} fails");
+            eprintln!("QUIPU_SEED={seed} QUIPU_MODEL_SEEDS=1 fails");
             std::panic::resume_unwind(panic)
         });
         total.torn += seen.torn;

@@ -7,8 +7,7 @@ use bytes::Bytes;
 use quipu::batch::{self, BatchBuilder, Codec, Limits, Record, Scratch};
 use quipu::storage::fs::os::OsFs;
 use quipu::storage::{Access, Config, DataDir, Entry, Kind, LogReader, Tip};
-
-use crate::support::{LOG, append_all};
+use quipu_testing::logs::{LOG, append_all};
 
 /// The log of a package manager. `QUIPU_REAL_LOG` selects another file.
 const SAMPLE: &str = include_str!("sample.log");

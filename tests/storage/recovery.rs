@@ -2,13 +2,12 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::sim_fs::SimFs;
 use quipu::storage::fs::Fs as _;
 use quipu::storage::{
     Access, EntryHeader, Error, Kind, SegmentHeader, ShutdownKind, TailState, Tip,
 };
-
-use crate::support::*;
+use quipu_testing::logs::*;
+use quipu_testing::sim_fs::SimFs;
 
 /// Creates a log of `count` synced entries with a recorded watermark. Then the power fails.
 fn synced_log(count: u32) -> SimFs {

@@ -1,9 +1,8 @@
 //! Tests scrubbing and the repair of corrupt entries.
 
-use crate::sim_fs::SimFs;
 use quipu::storage::{Access, Entry, Error, Log, TailState};
-
-use crate::support::*;
+use quipu_testing::logs::*;
+use quipu_testing::sim_fs::SimFs;
 
 /// Creates a log of 100 synced entries in several segments. Reopens it after `damage`.
 fn reopened_after(

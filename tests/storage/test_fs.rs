@@ -5,13 +5,13 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
-use crate::sim_fs::SimFs;
 use bytes::Bytes;
 use quipu::storage::fs::os::OsFs;
 use quipu::storage::fs::{DirEntry, File, Fs, Lock, OpenMode};
 use quipu::storage::{Change, Log, RecordKind};
-
-use crate::support::*;
+use quipu_testing::delegate;
+use quipu_testing::logs::*;
+use quipu_testing::sim_fs::SimFs;
 
 /// The simulated disk with failing directory syncs.
 #[derive(Clone, Default)]

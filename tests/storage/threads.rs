@@ -3,15 +3,15 @@
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use crate::sim_fs::SimFs;
 use quipu::storage::fs::os::OsFs;
 use quipu::storage::{Access, Change, Config, DataDir, Error, Log, RecordKind, SyncRequest, Tip};
 use quipu::types::LogId;
+use quipu_testing::block_until;
+use quipu_testing::logs::*;
+use quipu_testing::sim_fs::SimFs;
 use uuid::Uuid;
-
-use crate::support::*;
 
 const WAIT: Duration = Duration::from_secs(60);
 
@@ -274,12 +274,8 @@ fn dropped_segments_are_removed_in_the_background() {
     drop_before(&dir, &mut log, 900);
     let kept = log.reader().segments().len();
     assert!(before > kept + 5, "{before} files, {kept} segments stay");
-    let started = Instant::now();
     // Each segment can have an index file.
-    while files() > 2 * kept {
-        assert!(started.elapsed() < WAIT, "{} files are still there", files());
-        std::thread::sleep(Duration::from_millis(1));
-    }
+    block_until("the removal of the files", || files() <= 2 * kept);
     assert!(read_all(&log).len() >= 100, "the other entries must remain");
 }
 

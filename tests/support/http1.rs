@@ -13,34 +13,34 @@ const LINE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A complete response.
 #[derive(Debug)]
-pub(crate) struct Response {
-    pub(crate) status: u16,
-    pub(crate) head: String,
-    pub(crate) body: String,
+pub struct Response {
+    pub status: u16,
+    pub head: String,
+    pub body: String,
 }
 
 impl Response {
-    pub(crate) fn json(&self) -> Value {
+    pub fn json(&self) -> Value {
         serde_json::from_str(&self.body).unwrap_or_else(|error| panic!("{error}: {self:?}"))
     }
 }
 
 /// Returns the bytes of a request. `header` has complete lines. The connection ends after the response.
-pub(crate) fn request(method: &str, path: &str, header: &str, body: &[u8]) -> Vec<u8> {
+pub fn request(method: &str, path: &str, header: &str, body: &[u8]) -> Vec<u8> {
     let length = body.len();
     let head = format!("{method} {path} HTTP/1.0\r\n{header}Content-Length: {length}\r\n\r\n");
     [head.as_bytes(), body].concat()
 }
 
 /// Sends a request on a new connection, and reads the response.
-pub(crate) async fn send(address: SocketAddr, request: &[u8]) -> Response {
+pub async fn send(address: SocketAddr, request: &[u8]) -> Response {
     let mut stream = TcpStream::connect(address).await.unwrap();
     stream.write_all(request).await.unwrap();
     read(&mut stream).await
 }
 
 /// Reads until the connection ends.
-pub(crate) async fn read(stream: &mut TcpStream) -> Response {
+pub async fn read(stream: &mut TcpStream) -> Response {
     let mut received = Vec::new();
     stream.read_to_end(&mut received).await.unwrap();
     let received = String::from_utf8_lossy(&received);
@@ -49,23 +49,23 @@ pub(crate) async fn read(stream: &mut TcpStream) -> Response {
     Response { status, head: head.to_owned(), body: body.to_owned() }
 }
 
-pub(crate) async fn get(address: SocketAddr, path: &str) -> Response {
+pub async fn get(address: SocketAddr, path: &str) -> Response {
     send(address, &request("GET", path, "", b"")).await
 }
 
-pub(crate) async fn post(address: SocketAddr, path: &str, body: impl AsRef<[u8]>) -> Response {
+pub async fn post(address: SocketAddr, path: &str, body: impl AsRef<[u8]>) -> Response {
     send(address, &request("POST", path, "", body.as_ref())).await
 }
 
 /// A response that does not end.
-pub(crate) struct Following {
+pub struct Following {
     stream: TcpStream,
     received: Vec<u8>,
 }
 
 impl Following {
     /// Reads a topic. `topic` also has the parameters.
-    pub(crate) async fn start(address: SocketAddr, topic: &str, header: &str) -> Self {
+    pub async fn start(address: SocketAddr, topic: &str, header: &str) -> Self {
         let mut stream = TcpStream::connect(address).await.unwrap();
         let path = format!("/topics/{topic}&follow=true");
         stream.write_all(&request("GET", &path, header, b"")).await.unwrap();
@@ -75,7 +75,7 @@ impl Following {
     }
 
     /// Returns the next line. `None` at the end of the response.
-    pub(crate) async fn line(&mut self) -> Option<String> {
+    pub async fn line(&mut self) -> Option<String> {
         loop {
             if let Some(end) = self.received.iter().position(|byte| *byte == b'\n') {
                 let line = self.received.drain(..=end).collect::<Vec<_>>();
@@ -89,7 +89,7 @@ impl Following {
     }
 
     /// Returns the next line that is no position.
-    pub(crate) async fn event(&mut self) -> Option<Value> {
+    pub async fn event(&mut self) -> Option<Value> {
         loop {
             let line: Value = serde_json::from_str(&self.line().await?).unwrap();
             if line["next"].is_null() {

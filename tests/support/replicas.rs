@@ -8,14 +8,14 @@ use quipu::proto::v1::FetchRequest;
 use quipu::proto::v1::log_service_client::LogServiceClient;
 use tonic::Request;
 
-use crate::processes::tls::channel;
+use crate::tls::channel;
 
 /// Reads a partition up to `end` from the replica of one node. Calls `found` with the offset, the key and the value of each
 /// record.
 ///
 /// # Errors
 /// The node does not answer, or its replica ends before `end`.
-pub(crate) async fn read_replica(
+pub async fn read_replica(
     node: SocketAddr,
     (topic, partition): (&str, u32),
     end: u64,

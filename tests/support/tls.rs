@@ -1,8 +1,6 @@
 //! TLS files and secrets for tests. If the variable `QUIPU_TEST_TLS` is set, all test nodes require TLS and a
 //! token, and the clients of this module have them.
 
-#![allow(clippy::unwrap_used, reason = "tests may panic")]
-
 use std::fmt::Display;
 use std::fs;
 use std::path::Path;
@@ -19,7 +17,7 @@ use tonic::{Request, Status};
 const SECRET: &str = "5ec4e75ec4e75ec4";
 
 /// Creates a token with a known part.
-pub(crate) fn token(user: &str) -> Token {
+pub fn token(user: &str) -> Token {
     let random = Token::random(user);
     let end = &random.reveal()[random.reveal().len() - SECRET.len()..];
     Token::parse(&format!("quipu_{user}_{SECRET}{end}")).expect("it has the form of a token")
@@ -27,13 +25,13 @@ pub(crate) fn token(user: &str) -> Token {
 
 /// Fails if a text contains a token or a key of a test.
 #[track_caller]
-pub(crate) fn expect_no_secret(text: &str) {
+pub fn expect_no_secret(text: &str) {
     let secret = text.lines().find(|line| line.contains(SECRET) || line.contains("PRIVATE KEY"));
     assert_eq!(secret, None, "a node or a command has revealed a secret");
 }
 
 /// Creates the files of a cluster in `root/name`, and returns the configuration of its nodes.
-pub(crate) fn files(root: &Path, name: &str) -> TlsConfig {
+pub fn files(root: &Path, name: &str) -> TlsConfig {
     let dir = root.join(name);
     fs::create_dir_all(&dir).expect("the directory is writable");
     // Another test process can use the same directory.
@@ -46,17 +44,17 @@ pub(crate) fn files(root: &Path, name: &str) -> TlsConfig {
 }
 
 /// Returns the content of a file of a cluster.
-pub(crate) fn read(tls: &TlsConfig, name: &str) -> String {
+pub fn read(tls: &TlsConfig, name: &str) -> String {
     let dir = tls.dir.as_ref().expect("the cluster uses TLS");
     fs::read_to_string(dir.join(name)).expect("the file exists")
 }
 
-pub(crate) fn authorities(tls: &TlsConfig) -> Tls {
+pub fn authorities(tls: &TlsConfig) -> Tls {
     Tls::with_authorities(read(tls, "ca.crt").as_bytes()).expect("it has a certificate")
 }
 
 /// Returns the token that may do everything.
-pub(crate) fn admin_token(tls: &TlsConfig) -> Token {
+pub fn admin_token(tls: &TlsConfig) -> Token {
     Token::parse(&read(tls, "admin.token")).expect("it has a token")
 }
 
@@ -70,7 +68,7 @@ struct Access {
 fn created() -> &'static Access {
     static ACCESS: OnceLock<Access> = OnceLock::new();
     ACCESS.get_or_init(|| {
-        let files = files(Path::new(env!("CARGO_TARGET_TMPDIR")), "tls-of-nodes");
+        let files = files(&crate::cache_dir("tls"), "nodes");
         Access { tls: authorities(&files), token: admin_token(&files), files }
     })
 }
@@ -81,45 +79,45 @@ fn access() -> Option<&'static Access> {
 }
 
 /// Returns true if test nodes require TLS and a token.
-pub(crate) fn is_required() -> bool {
+pub fn is_required() -> bool {
     access().is_some()
 }
 
 /// Returns the TLS configuration of test nodes. Without the variable, it has no files.
-pub(crate) fn of_nodes() -> TlsConfig {
+pub fn of_nodes() -> TlsConfig {
     access().map(|access| access.files.clone()).unwrap_or_default()
 }
 
 /// Returns the TLS configuration of test nodes that also have clients without TLS.
-pub(crate) fn optional() -> TlsConfig {
+pub fn optional() -> TlsConfig {
     TlsConfig { mode: TlsMode::Optional, ..created().files.clone() }
 }
 
 /// Returns the configuration of a client that may do everything.
-pub(crate) fn client_config(servers: impl IntoIterator<Item = impl Into<String>>) -> ClientConfig {
+pub fn client_config(servers: impl IntoIterator<Item = impl Into<String>>) -> ClientConfig {
     let tls = access().map(|access| access.tls.clone());
     let token = access().map(|access| access.token.clone());
     ClientConfig { tls, token, ..ClientConfig::new(servers) }
 }
 
 /// Returns the access for links between test clusters.
-pub(crate) fn origin_access() -> Option<OriginAccess> {
+pub fn origin_access() -> Option<OriginAccess> {
     let Access { files, token, .. } = access()?;
     Some(OriginAccess { ca: read(files, "ca.crt"), token: token.reveal().to_owned() })
 }
 
 /// A connection for generated clients that may do everything.
-pub(crate) type Channel =
+pub type Channel =
     InterceptedService<transport::Channel, fn(Request<()>) -> Result<Request<()>, Status>>;
 
 /// Returns a channel that connects at its first use.
-pub(crate) fn channel(address: impl Display) -> Channel {
+pub fn channel(address: impl Display) -> Channel {
     let endpoint = Endpoint::from_shared(format!("http://{address}")).expect("an address");
     InterceptedService::new(connect_lazy(&endpoint, access().map(|access| &access.tls)), add_token)
 }
 
 /// Connects to a node.
-pub(crate) async fn connect(endpoint: &Endpoint) -> Result<Channel, transport::Error> {
+pub async fn connect(endpoint: &Endpoint) -> Result<Channel, transport::Error> {
     let channel = quipu::tls::connect(endpoint, access().map(|access| &access.tls)).await?;
     Ok(InterceptedService::new(channel, add_token))
 }

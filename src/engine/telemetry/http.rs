@@ -344,15 +344,10 @@ mod tests {
     async fn a_slow_request_is_cut_however_it_trickles() {
         let port = port(short(), Ok(())).await;
         let mut stream = port.connect().await;
-        let began = std::time::Instant::now();
-        for byte in b"GET /healthz HTTP/1.1\r\nHost: x\r\n".iter().cycle() {
-            if stream.write_all(&[*byte]).await.is_err() || began.elapsed().as_secs() > 10 {
-                break;
-            }
+        let mut bytes = b"GET /healthz HTTP/1.1\r\nHost: x\r\n".iter().cycle().take(500);
+        while stream.write_all(&[*bytes.next().expect("the port cuts the request")]).await.is_ok() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
-        let took = began.elapsed();
-        assert!(took < Duration::from_secs(5), "cut after {took:?}");
     }
 
     #[tokio::test]

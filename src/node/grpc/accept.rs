@@ -713,16 +713,20 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_slow_preface_and_another_protocol_close_the_connection() {
+    async fn a_slow_preface_closes_the_connection() {
         let (address, _, _incoming) = listen(short_limits()).await;
         let mut slow = TcpStream::connect(address).await.unwrap();
         slow.write_all(&PREFACE[..10]).await.unwrap();
+        assert!(is_closed(&mut slow).await);
+    }
+
+    #[tokio::test]
+    async fn another_protocol_closes_the_connection_before_the_time_limit() {
+        let limits = Limits { handshake_timeout: Duration::from_secs(3600), ..Limits::default() };
+        let (address, _, _incoming) = listen(limits).await;
         let mut other = TcpStream::connect(address).await.unwrap();
-        let started = Instant::now();
         other.write_all(b"hello\r\n").await.unwrap();
         assert!(is_closed(&mut other).await);
-        assert!(started.elapsed() < Duration::from_millis(150));
-        assert!(is_closed(&mut slow).await);
     }
 
     #[tokio::test]

@@ -13,12 +13,12 @@ use quipu::proto::v1::{
     CommitOffsetsRequest, CreateTopicRequest, DeleteTopicRequest, FetchRequest, OffsetCommit,
     ProduceRequest, ProducerSequence,
 };
+use quipu_testing::Rng;
 use tokio::task::JoinHandle;
 use tonic::transport::{Channel, Endpoint};
 
 use super::Attack;
 use crate::clients::TOPIC;
-use crate::rng::Rng;
 
 /// Starts an attacker for each node.
 pub(super) fn start(attack: &Arc<Attack>, rng: &mut Rng) -> Vec<JoinHandle<()>> {

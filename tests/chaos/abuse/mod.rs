@@ -14,21 +14,23 @@ use std::time::Duration;
 use hdrhistogram::Histogram;
 use quipu::batch::Record;
 use quipu::client::ProducerConfig;
+use quipu_testing::{Addresses, Rng, number_variable, seed, wait_for};
 use tokio::time::{Instant, interval, sleep};
 
 use crate::checker::check;
 use crate::clients::{PARTITIONS, Shared, TOPIC, Workload};
 use crate::cluster::{Cluster, HOSTS};
-use crate::env;
 use crate::history::{Append, Event};
-use crate::processes::Addresses;
-use crate::rng::Rng;
 use crate::run::read_all;
 use crate::testbed::Testbed;
 use crate::value::Value;
 
-/// The maximum growth of a server's memory.
+/// The maximum growth of a server's memory while the attack runs, and after it.
+const PEAK_BYTES_MAX: u64 = 256 << 20;
 const GROWTH_BYTES_MAX: u64 = 64 << 20;
+/// The regular client must get at least one of this many records stored during the attack, compared
+/// with the same time before. Attackers and servers share the processors, so some loss is normal.
+const SLOWDOWN_MAX: u64 = 10;
 /// The interval between the records of the measured client.
 const SEND_INTERVAL: Duration = Duration::from_millis(10);
 /// The producer id of the measured client.
@@ -70,51 +72,65 @@ impl Attack {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn attackers_do_not_affect_the_cluster() {
-    let time = Duration::from_secs(env("QUIPU_ABUSE_SECONDS").unwrap_or(10));
+    let time = Duration::from_secs(number_variable("QUIPU_ABUSE_SECONDS").unwrap_or(10));
     let shared = Arc::new(Shared::new());
-    let mut rng = Rng::new(env("QUIPU_CHAOS_SEED").unwrap_or(1));
+    let mut rng = Rng::new(seed());
     let testbed = Testbed::new(HOSTS, rng.next()).await.unwrap();
-    let mut cluster = Cluster::start(testbed, shared.clone(), None).await.unwrap();
+    let mut cluster = Cluster::start(testbed, shared.clone()).await.unwrap();
     let workload = Workload::start(&shared, &mut rng);
     let normal = measure(&shared, 0, time).await;
     let before = memory(&cluster);
     let attack = Arc::new(Attack::new(&cluster));
     let attackers = [calls::start(&attack, &mut rng), wire::start(&attack, &mut rng)];
-    let attacked = measure(&shared, 1, time).await;
-    let during = memory(&cluster);
+    let mut peak = before.clone();
+    let watch = async {
+        loop {
+            peak =
+                memory(&cluster).into_iter().zip(&peak).map(|(now, max)| now.max(*max)).collect();
+            sleep(Duration::from_millis(100)).await;
+        }
+    };
+    let attacked = tokio::select! {
+        attacked = measure(&shared, 1, time) => attacked,
+        () = watch => unreachable!("the loop has no end"),
+    };
     attack.is_stopped.store(true, Ordering::Relaxed);
     for attacker in attackers.into_iter().flatten() {
         attacker.await.unwrap();
     }
-    sleep(Duration::from_secs(3)).await;
-    let after = memory(&cluster);
+    let is_within = |now: &[u64], max| before.iter().zip(now).all(|(then, now)| *now <= then + max);
+    let after = wait_for("the servers to free the memory", async || {
+        let now = memory(&cluster);
+        if is_within(&now, GROWTH_BYTES_MAX) { Ok(now) } else { Err(now) }
+    })
+    .await;
     workload.stop().await;
     cluster.wait_until_healthy().await.unwrap();
     let last = read_all(&cluster).await.unwrap();
     let report = check(&shared.history.take(), PARTITIONS, Some(&last), Duration::MAX);
-    let [normal, attacked] = [normal, attacked].map(|times| times.value_at_quantile(0.99));
-    println!("{} rejected", attack.rejected.load(Ordering::Relaxed));
-    println!("p99 latency: {normal} us before and {attacked} us during the attack");
-    println!("memory: {before:?} bytes before, {during:?} during and {after:?} after the attack");
+    let rejected = attack.rejected.load(Ordering::Relaxed);
+    let [p99_normal, p99_attacked] =
+        [&normal, &attacked].map(|times| times.value_at_quantile(0.99));
+    println!("{rejected} attacks rejected");
+    println!("{} records before and {} during the attack", normal.len(), attacked.len());
+    println!("p99 latency: {p99_normal} us before and {p99_attacked} us during the attack");
+    println!("memory: {before:?} bytes before, {peak:?} during and {after:?} after the attack");
     println!("{report}");
     assert!(report.violations.is_empty());
+    assert!(rejected > 0, "no attack has reached a server");
+    assert!(attacked.len() * SLOWDOWN_MAX >= normal.len(), "the attack stops other clients");
+    assert!(is_within(&peak, PEAK_BYTES_MAX), "the attack takes too much memory");
     let accepted = attack.accepted.lock().unwrap();
     let first = accepted.iter().take(10).collect::<Vec<_>>();
     assert!(accepted.is_empty(), "{} attacks were accepted: {first:?}", accepted.len());
-    for (before, after) in before.iter().zip(&after) {
-        assert!(
-            after.saturating_sub(*before) <= GROWTH_BYTES_MAX,
-            "the memory of a server has grown"
-        );
-    }
 }
 
-/// Returns the resident memory of each server in bytes.
+/// Returns the resident memory of each server in bytes, without its mapped files.
 fn memory(cluster: &Cluster) -> Vec<u64> {
     let resident_bytes = |host: usize| {
         let id = cluster.node(host).process().0.id();
         let status = std::fs::read_to_string(format!("/proc/{id}/status")).unwrap();
-        let line = status.lines().find(|line| line.starts_with("VmRSS:")).unwrap();
+        let line = status.lines().find(|line| line.starts_with("RssAnon:")).unwrap();
         line.split_whitespace().nth(1).unwrap().parse::<u64>().unwrap() << 10
     };
     cluster.hosts().into_iter().map(resident_bytes).collect()

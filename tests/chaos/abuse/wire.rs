@@ -4,15 +4,16 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quipu_testing::http2::{
+    CONTINUATION, DATA, HEADERS, PING, PREFACE, RST_STREAM, SETTINGS, call, frame,
+};
+use quipu_testing::{Addresses, Rng};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
 use super::Attack;
-use crate::http2::{CONTINUATION, DATA, HEADERS, PING, PREFACE, RST_STREAM, SETTINGS, call, frame};
-use crate::processes::Addresses;
-use crate::rng::Rng;
 
 /// The number of idle connections.
 const IDLE: usize = 400;

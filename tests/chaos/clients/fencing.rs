@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quipu::proto::v1::ProducerSequence;
+use quipu_testing::Rng;
 
 use super::idempotent::{Log, init, log_append, send};
 use super::{PARTITIONS, Shared};
-use crate::rng::Rng;
 use crate::value::Value;
 
 pub(super) async fn run(shared: Arc<Shared>, mut rng: Rng) {

@@ -13,6 +13,8 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
 use quipu::client::{Client, ClientConfig};
+pub(crate) use quipu_testing::members::TOPIC;
+use quipu_testing::{Rng, members};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
@@ -21,9 +23,6 @@ use tonic::transport::{Channel, Endpoint};
 pub(crate) use self::fetchers::{Forward, fetch};
 use crate::cluster::HOSTS;
 use crate::history::{Event, History};
-use crate::members;
-pub(crate) use crate::members::TOPIC;
-use crate::rng::Rng;
 
 pub(crate) const PARTITIONS: u32 = 8;
 pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(10);

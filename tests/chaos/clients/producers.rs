@@ -7,6 +7,7 @@ use quipu::batch::{BatchBuilder, Codec, Limits, Record, payload_crc};
 use quipu::client::{Acks, DeliveryFuture, Error, Producer, ProducerConfig};
 use quipu::proto::v1::log_service_client::LogServiceClient;
 use quipu::proto::v1::{ErrorReason, ProduceRequest};
+use quipu_testing::Rng;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
@@ -15,7 +16,6 @@ use tonic::Status;
 use super::idempotent::reason_of;
 use super::{CALL_TIMEOUT, PARTITIONS, Shared, TOPIC};
 use crate::history::{AckLevel, Append, Event, Outcome};
-use crate::rng::Rng;
 use crate::value::Value;
 
 /// The maximum number of unacknowledged bursts of a producer.

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quipu::client::{self, Consumer, ConsumerConfig, OffsetSpec};
+use quipu_testing::Rng;
 
 use super::{Shared, TOPIC};
 use crate::history::{End, Event, Poll};
-use crate::rng::Rng;
 use crate::value::Value;
 
 /// The maximum number of records in an event.

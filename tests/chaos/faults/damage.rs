@@ -8,13 +8,13 @@ use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
 
 use anyhow::{Context as _, Result};
+use quipu::proto::v1::log_service_client::LogServiceClient;
+use quipu_testing::files_in;
 
 use super::{Fault, Schedule, log_fault};
 use crate::clients::{Forward, PARTITIONS, connect, fetch};
 use crate::cluster::Cluster;
-use crate::testbed::files_in;
 use crate::value::Value;
-use quipu::proto::v1::log_service_client::LogServiceClient;
 
 /// The minimum distance between damaged records, and to the end of the log. Longer than a batch.
 const DISTANCE_MIN: u64 = 2_000;

@@ -1,10 +1,11 @@
 //! Nodes that are replaced or lose their data directories.
 
 use std::fs;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use quipu::proto::v1::DescribeClusterResponse;
+use quipu_testing::Wait;
 use tokio::time::sleep;
 
 use super::{Fault, Schedule, log_fault};
@@ -157,13 +158,9 @@ async fn wait_for<T>(
     what: &str,
     mut poll: impl AsyncFnMut(&Cluster) -> Option<T>,
 ) -> Result<()> {
-    let started = Instant::now();
-    while poll(cluster).await.is_none() {
-        ensure!(started.elapsed() < TIMEOUT, "timed out while waiting for {what}");
-        for host in cluster.hosts() {
-            cluster.check_exit(host);
-        }
-        sleep(Duration::from_millis(100)).await;
-    }
-    Ok(())
+    let poll = async || {
+        cluster.hosts().into_iter().for_each(|host| cluster.check_exit(host));
+        poll(cluster).await.is_some()
+    };
+    Wait::with_limit(what, TIMEOUT).until(poll).await
 }

@@ -11,12 +11,12 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
+use quipu_testing::Rng;
+use quipu_testing::preload::Hanging;
 use tokio::time::{sleep, timeout};
 
 use crate::clients::{PARTITIONS, TOPIC};
 use crate::cluster::Cluster;
-use crate::preload::Hanging;
-use crate::rng::Rng;
 use crate::testbed::{Link, Port};
 
 /// The time limit for progress after a round. Afterwards, the schedule continues.
@@ -159,25 +159,6 @@ impl Fault {
         };
         names.split(',').filter(|name| !name.is_empty()).map(parse).collect()
     }
-
-    /// Returns true if the testbed can inject the fault.
-    fn is_possible(self, cluster: &Cluster) -> bool {
-        let testbed = &cluster.testbed;
-        match self {
-            Isolate | Bridge | OneWay | ClientPartition | WorkerPartition | UnstableNetwork => {
-                testbed.has_network()
-            }
-            PowerCut | PowerCutOfTwo | PowerCutOfAll | FullDisk | FailingDisk => {
-                testbed.has_disks()
-            }
-            LostVotes => testbed.has_network() && testbed.has_disks() && testbed.has_preload(),
-            FullDiskWithStaleLog => testbed.has_network() && testbed.has_disks(),
-            Hang => testbed.has_network(),
-            SlowDisk | SlowDrains | HangingDisk | FailingSyncs | FailingReads | FailingOpens
-            | ThreadLimit | ClockJump | WrongClockAtStart => testbed.has_preload(),
-            _ => true,
-        }
-    }
 }
 
 /// The random schedule of a run.
@@ -197,8 +178,8 @@ impl Schedule {
 
     pub(crate) async fn run_round(&mut self, cluster: &mut Cluster) -> Result<()> {
         self.round += 1;
-        let exclusive = self.choose(cluster, EXCLUSIVE).filter(|_| self.round.is_multiple_of(4));
-        let combined = self.choose(cluster, COMBINED);
+        let exclusive = self.choose(EXCLUSIVE).filter(|_| self.round.is_multiple_of(4));
+        let combined = self.choose(COMBINED);
         match exclusive.or(combined) {
             Some(fault) if EXCLUSIVE.iter().any(|(exclusive, _)| *exclusive == fault) => {
                 self.inject_exclusive(cluster, fault).await?;
@@ -215,10 +196,10 @@ impl Schedule {
         sleep(Duration::from_millis(self.rng.between(min_ms, max_ms))).await;
     }
 
-    fn choose(&mut self, cluster: &Cluster, from: &[(Fault, u64)]) -> Option<Fault> {
+    fn choose(&mut self, from: &[(Fault, u64)]) -> Option<Fault> {
         let is_selected = |fault: &Fault| self.faults.is_empty() || self.faults.contains(fault);
         let faults = from.iter().flat_map(|(fault, weight)| vec![*fault; *weight as usize]);
-        let faults = faults.filter(|fault| is_selected(fault) && fault.is_possible(cluster));
+        let faults = faults.filter(is_selected);
         let faults: Vec<_> = faults.collect();
         self.rng.pick(&faults).copied()
     }
@@ -227,7 +208,7 @@ impl Schedule {
         self.inject(cluster, first).await?;
         for _ in 0..self.rng.below(3) {
             self.sleep(50, 2_000).await;
-            if let Some(next) = self.choose(cluster, COMBINED) {
+            if let Some(next) = self.choose(COMBINED) {
                 self.inject(cluster, next).await?;
             }
         }

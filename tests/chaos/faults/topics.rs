@@ -1,7 +1,5 @@
 //! Topics that are deleted and created again with the same name, and groups of a topic whose records are deleted.
 
-use std::time::{Duration, Instant};
-
 use anyhow::{Context as _, Result, ensure};
 use quipu::batch::Record;
 use quipu::client::{Error, NewTopic, OffsetSpec, ProducerConfig};
@@ -9,7 +7,7 @@ use quipu::proto::v1::log_service_client::LogServiceClient;
 use quipu::proto::v1::{
     CommitOffsetsRequest, CreateGroupRequest, FetchRequest, GroupMode, OffsetCommit, Topic,
 };
-use tokio::time::sleep;
+use quipu_testing::Wait;
 use tonic_types::StatusExt as _;
 
 use super::{Fault, Schedule, log_fault};
@@ -94,11 +92,10 @@ pub(super) async fn create_groups_late(
     for committed in client.commit_offsets(commit).await? {
         committed?;
     }
-    let started = Instant::now();
+    let wait = Wait::with_limit("the deletion of a consumed record", TIMEOUT);
     let starts = async || client.list_offsets(&name, Vec::new(), OffsetSpec::Earliest).await;
     while starts().await?.iter().all(|start| start.offset == 0) {
-        ensure!(started.elapsed() < TIMEOUT, "no consumed record was deleted");
-        sleep(Duration::from_millis(10)).await;
+        wait.pause("all partitions start at 0").await?;
     }
     for number in 1..=LATE_GROUPS {
         workers::create(async || client.create_group(group(number)).await.map(drop)).await?;
@@ -121,12 +118,10 @@ pub(super) async fn create_groups_late(
 
 /// Creates a topic. After a full disk, nodes need a second to report their free space.
 async fn create(cluster: &Cluster, topic: NewTopic) -> Result<Topic> {
-    let started = Instant::now();
+    let wait = Wait::with_limit("free disk space", TIMEOUT);
     loop {
         match cluster.client().create_topic(topic.clone()).await {
-            Err(Error::ResourceExhausted(_)) if started.elapsed() < TIMEOUT => {
-                sleep(Duration::from_millis(200)).await;
-            }
+            Err(Error::ResourceExhausted(detail)) => wait.pause(detail).await?,
             created => return Ok(created?),
         }
     }

@@ -1,8 +1,7 @@
 //! The hosts on which the nodes of a cluster run, and the faults of their networks and disks.
 //!
 //! Each host has a network namespace, a file system in an image file, and a library that intercepts
-//! system calls. These need root and some tools. If something is missing, the testbed prints what it
-//! skips. Nodes then use loopback or plain directories, and the schedule omits the affected faults.
+//! system calls. These need root, `ip`, `nsenter` and `mkfs.ext4`.
 
 mod net;
 mod switch;
@@ -13,6 +12,10 @@ use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
+use quipu_testing::image::Image;
+use quipu_testing::kernel::{self, Cut};
+use quipu_testing::preload::Control;
+use quipu_testing::{Addresses, Node, Rng, files_in};
 use tempfile::TempDir;
 use tokio::sync::{Mutex, MutexGuard};
 
@@ -20,11 +23,7 @@ use self::net::Network;
 pub(crate) use self::net::Port;
 pub(crate) use self::switch::Link;
 pub(crate) use self::sys::enter_network;
-use crate::image::Image;
-use crate::kernel::{self, Cut};
-use crate::preload::{self, Control};
-use crate::processes::{Addresses, Node};
-use crate::rng::Rng;
+use crate::cluster::TIMEOUT;
 
 const DISK_BYTES: u64 = 2 << 30;
 const BLOCK_BYTES: u32 = 4096;
@@ -35,14 +34,13 @@ static RUNNING: Mutex<()> = Mutex::const_new(());
 /// All hosts.
 pub(crate) struct Testbed {
     root: TempDir,
-    network: Option<Network>,
-    preload: Option<PathBuf>,
+    network: Network,
     hosts: Vec<Host>,
     _lock: MutexGuard<'static, ()>,
 }
 
 struct Host {
-    image: Option<Image>,
+    image: Image,
     data_dir: PathBuf,
     control: Control,
     addresses: Addresses,
@@ -55,19 +53,8 @@ impl Testbed {
         let lock = RUNNING.lock().await;
         let root = tempfile::Builder::new().prefix("quipu-chaos-").tempdir()?;
         // The last host has no node, only workers.
-        let network = Network::new(count + 1, seed);
-        let network =
-            network.inspect_err(|error| println!("SKIPPED: no network faults: {error:#}"));
-        let preload = preload::compile(root.path());
-        let preload =
-            preload.inspect_err(|error| println!("SKIPPED: no system call faults: {error:#}"));
-        let mut testbed = Self {
-            root,
-            network: network.ok(),
-            preload: preload.ok(),
-            hosts: Vec::new(),
-            _lock: lock,
-        };
+        let network = Network::new(count + 1, seed).context("create network namespaces")?;
+        let mut testbed = Self { root, network, hosts: Vec::new(), _lock: lock };
         for host in 0..count {
             let host = testbed.create_host(host)?;
             testbed.hosts.push(host);
@@ -76,17 +63,10 @@ impl Testbed {
     }
 
     fn create_host(&self, host: usize) -> Result<Host> {
-        let mut image = Image::make(DISK_BYTES, BLOCK_BYTES);
-        let disk = match &mut image {
-            Some(image) => {
-                image.mount("defaults")?;
-                image.mount_point()
-            }
-            None => self.root.path().join(format!("host-{host}")),
-        };
-        fs::create_dir_all(&disk)?;
-        let network = self.network.as_ref();
-        let addresses = network.map_or_else(Addresses::free, |network| network.addresses(host));
+        let mut image = Image::make(DISK_BYTES, BLOCK_BYTES)?;
+        image.mount("defaults")?;
+        let disk = image.mount_point();
+        let addresses = self.network.addresses(host);
         let control = Control::new(&self.root.path().join(format!("control-{host}")))?;
         Ok(Host { image, data_dir: disk.join("data"), control, addresses, has_power: true })
     }
@@ -96,24 +76,9 @@ impl Testbed {
         self.root.path()
     }
 
-    /// Returns true if the testbed can inject network faults.
-    pub(crate) fn has_network(&self) -> bool {
-        self.network.is_some()
-    }
-
-    /// Returns true if the testbed can fill disks and cut their power.
-    pub(crate) fn has_disks(&self) -> bool {
-        self.hosts.iter().all(|host| host.image.is_some())
-    }
-
-    /// Returns true if the testbed can let system calls fail.
-    pub(crate) fn has_preload(&self) -> bool {
-        self.preload.is_some()
-    }
-
     /// Returns the network namespace for workers that can be cut off.
-    pub(crate) fn workers_network(&self) -> Option<PathBuf> {
-        self.network.as_ref().map(|network| network.namespace(self.hosts.len()))
+    pub(crate) fn workers_network(&self) -> PathBuf {
+        self.network.namespace(self.hosts.len())
     }
 
     /// Returns the port of these workers.
@@ -123,7 +88,7 @@ impl Testbed {
 
     /// Returns the address from which attackers connect.
     pub(crate) fn attacker(&self) -> Ipv4Addr {
-        self.network.as_ref().map_or(Ipv4Addr::new(127, 0, 0, 2), Network::attacker)
+        self.network.attacker()
     }
 
     pub(crate) fn data_dir(&self, host: usize) -> &Path {
@@ -134,14 +99,14 @@ impl Testbed {
     pub(crate) fn create_node(&self, host: usize, id: u64) -> Node {
         let Host { data_dir, addresses, control, .. } = &self.hosts[host];
         let mut node = Node::new(id, data_dir, *addresses);
-        if let Some(network) = &self.network {
-            node.wrapper = network.enter(host);
+        node.wrapper = self.network.enter(host);
+        node.timeout = TIMEOUT;
+        node.set("--storage-disk-free-limit=16MiB");
+        node.set("--storage-emergency-reserve=4MiB");
+        if let Some(program) = std::env::var_os("QUIPU_CHAOS_SERVER") {
+            node.program = program.into();
         }
-        if let Some(library) = &self.preload {
-            for (name, value) in control.environment(library) {
-                node.set_variable(name, value);
-            }
-        }
+        control.attach(&mut node);
         node
     }
 
@@ -152,14 +117,12 @@ impl Testbed {
 
     /// Sets the quality of the network from one port to another.
     pub(crate) fn set_link(&self, from: Port, to: Port, link: Link) {
-        self.network.as_ref().expect("there is a network").set_link(from, to, link);
+        self.network.set_link(from, to, link);
     }
 
     /// Ends all faults of the network and of system calls. Clocks stay wrong.
     pub(crate) fn clear(&self) {
-        if let Some(network) = &self.network {
-            network.clear();
-        }
+        self.network.clear();
         self.hosts.iter().for_each(|host| host.control.clear());
     }
 
@@ -167,11 +130,13 @@ impl Testbed {
     /// Processes get I/O errors until the power is restored.
     pub(crate) fn cut_power(&mut self, host: usize, rng: &mut Rng) -> Result<()> {
         let host = &mut self.hosts[host];
-        let Some(image) = host.image.as_ref().filter(|_| host.has_power) else { return Ok(()) };
+        if !host.has_power {
+            return Ok(());
+        }
         if rng.chance(500) {
             write_some_pages(&host.data_dir, rng).context("write some pages")?;
         }
-        image.cut_power(if rng.chance(500) { Cut::Nothing } else { Cut::JournalFlushed })?;
+        host.image.cut_power(if rng.chance(500) { Cut::Nothing } else { Cut::JournalFlushed })?;
         host.has_power = false;
         Ok(())
     }
@@ -183,11 +148,9 @@ impl Testbed {
     /// Restores the power of a host, which then has a new boot id. No process may run on it.
     pub(crate) fn restore_power(&mut self, host: usize) -> Result<()> {
         let host = &mut self.hosts[host];
-        if let Some(image) = &mut host.image {
-            image.unmount()?;
-            image.mount("defaults")?;
-            host.control.change_boot_id()?;
-        }
+        host.image.unmount()?;
+        host.image.mount("defaults")?;
+        host.control.change_boot_id()?;
         host.has_power = true;
         Ok(())
     }
@@ -237,15 +200,4 @@ fn write_some_pages(dir: &Path, rng: &mut Rng) -> Result<()> {
         }
     }
     Ok(())
-}
-
-/// Returns the sorted paths of all files below a directory. Files can disappear in the meantime.
-pub(crate) fn files_in(dir: &Path) -> Vec<PathBuf> {
-    let entries = fs::read_dir(dir).into_iter().flatten().filter_map(Result::ok);
-    let mut found: Vec<PathBuf> = Vec::new();
-    for path in entries.map(|entry| entry.path()) {
-        if path.is_dir() { found.extend(files_in(&path)) } else { found.push(path) }
-    }
-    found.sort();
-    found
 }

@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
+use quipu_testing::Addresses;
 
 use super::switch::{Link, PACKET_BYTES, Switch};
 use super::sys;
-use crate::processes::Addresses;
 
 /// The directory of the namespaces that the `ip` program creates.
 const NAMESPACES: &str = "/run/netns";

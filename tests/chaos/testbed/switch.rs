@@ -10,8 +10,9 @@ use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
+use quipu_testing::Rng;
+
 use super::sys;
-use crate::rng::Rng;
 
 /// The MTU of the interfaces.
 pub(super) const PACKET_BYTES: usize = 9_000;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::members::{Event, EventKind, FinalOffset, Limits, Owner, Report, Rule, check};
+use quipu_testing::members::{Event, EventKind, FinalOffset, Limits, Owner, Report, Rule, check};
 
 const LIMITS: Limits = Limits { partitions: 1, without_owner_max: Duration::from_millis(100) };
 

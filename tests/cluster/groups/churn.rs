@@ -1,36 +1,27 @@
 //! A group under load, while its members and the servers stop and start at random.
 //!
-//! `QUIPU_CHURN_SEED` repeats a schedule, but not its timing. `QUIPU_CHURN_SECONDS` sets the duration.
+//! `QUIPU_SEED` repeats a schedule, but not its timing. `QUIPU_CHURN_SECONDS` sets the duration.
 
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use quipu::batch::{BatchBuilder, Codec, Limits, Record};
 use quipu::proto::v1::ProduceRequest;
 use quipu::proto::v1::log_service_client::LogServiceClient;
+use quipu_testing::members::{
+    self, GroupWorkload, Report, RunMember, Shared, TOPIC, log_fault, reset_offsets,
+};
+use quipu_testing::{Rng, Servers, number_variable, seed};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::setup::create_topic;
 use crate::kafka;
-use crate::members::{
-    self, GroupWorkload, Report, RunMember, Shared, TOPIC, log_fault, reset_offsets,
-};
-use crate::rng::Rng;
-use crate::support::Cluster;
 
 const PARTITIONS: u32 = 12;
 /// The additional time for a busy machine to assign a partition.
 const RECOVERY_MAX: Duration = Duration::from_secs(5);
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
-
-fn env(name: &str) -> Option<u64> {
-    std::env::var(name).ok().map(|value| value.parse().expect("the variable is a number"))
-}
-
-fn random_seed() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_nanos() as u64 % 1_000_000
-}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_group_stays_consistent_during_churn() {
@@ -43,16 +34,16 @@ async fn a_group_of_kafka_clients_stays_consistent_during_churn() {
 }
 
 async fn check(member: RunMember) {
-    let seed = env("QUIPU_CHURN_SEED").unwrap_or_else(random_seed);
-    let seconds = env("QUIPU_CHURN_SECONDS").unwrap_or(12);
+    let seed = seed();
+    let seconds = number_variable("QUIPU_CHURN_SECONDS").unwrap_or(12);
     let report = churn(seed, Duration::from_secs(seconds), member).await;
-    eprintln!("QUIPU_CHURN_SEED={seed}: {report}");
-    assert!(report.violations.is_empty(), "QUIPU_CHURN_SEED={seed}");
+    eprintln!("QUIPU_SEED={seed}: {report}");
+    assert!(report.violations.is_empty(), "QUIPU_SEED={seed}");
     assert!(report.accepted > 0 && report.faults > 0, "too few events");
 }
 
 async fn churn(seed: u64, time: Duration, member: RunMember) -> Report {
-    let mut cluster = Cluster::start(3).await;
+    let mut cluster = Servers::start(3).await;
     create_topic(&cluster, TOPIC, PARTITIONS).await;
     let addresses = cluster.servers.iter().map(|s| Some(s.as_ref()?.addresses().clients));
     let shared = Arc::new(Shared::new(addresses.collect()));
@@ -77,7 +68,7 @@ async fn churn(seed: u64, time: Duration, member: RunMember) -> Report {
 }
 
 /// Restarts random servers until `end`. Every other time, it chooses the metadata leader.
-async fn restart_servers(cluster: &mut Cluster, shared: &Shared, mut rng: Rng, end: Instant) {
+async fn restart_servers(cluster: &mut Servers, shared: &Shared, mut rng: Rng, end: Instant) {
     for round in 0.. {
         sleep(Duration::from_millis(1_500 + rng.below(1_500))).await;
         if Instant::now() >= end {

@@ -2,18 +2,17 @@
 
 use std::time::{Duration, Instant};
 
-use quipu::proto::v1::topic_service_client::TopicServiceClient;
+use quipu::client::{NewTopic, OffsetSpec};
+use quipu::proto::v1::offset_commit_outcome::Outcome;
 use quipu::proto::v1::{
-    CommitOffsetsRequest, ConsumeJoin, CreateGroupRequest, CreateTopicRequest, DeleteGroupRequest,
+    CommitOffsetsRequest, ConsumeJoin, CreateGroupRequest, DeleteGroupRequest,
     DescribeGroupRequest, FetchOffsetsRequest, GroupOffset, OffsetCommit,
-    offset_commit_outcome::Outcome,
 };
+use quipu_testing::members::{GROUP, Groups, Member, TOPIC, group, reason};
+use quipu_testing::{Servers, leader, wait_for};
 
-use super::setup::{
-    channel, create_topic, groups, patient_group, produce, produce_through, producer,
-};
-use crate::members::{GROUP, Groups, Member, TOPIC, group, reason};
-use crate::support::{Cluster, wait_for};
+use super::setup::{create_topic, groups, patient_group, produce};
+use crate::retention::wait_for_retention;
 
 const OTHER: &str = "h";
 
@@ -40,55 +39,44 @@ async fn delete(client: &mut Groups, group: &str) {
     client.delete_group(request).await.unwrap();
 }
 
+/// A partition deletes consumed records at most once a minute, so each step has its own partition.
 #[tokio::test(flavor = "multi_thread")]
 async fn records_are_deleted_after_every_group_has_read_them() {
-    let cluster = Cluster::start(3).await;
-    let request = CreateTopicRequest {
-        name: TOPIC.to_owned(),
-        partition_count: 1,
-        replication_factor: 3,
-        config: [("retention".to_owned(), "consumed".to_owned())].into(),
-        ..CreateTopicRequest::default()
-    };
-    TopicServiceClient::new(channel(&cluster, 0).await).create_topic(request).await.unwrap();
+    let cluster = Servers::start(3).await;
+    let admin = cluster.client();
+    let topic = NewTopic::new(TOPIC).partitions(2).replicas(3).config("retention", "consumed");
+    admin.create_topic(topic).await.unwrap();
     let mut client = groups(&cluster, 1).await;
     for made in [group(), other()] {
         client.create_group(made).await.unwrap();
     }
-    // A segment has room for 4 records.
-    let mut producer = producer(&cluster, 0).await;
-    for _ in 0..24 {
-        produce_through(&mut producer, 0, &vec![7; 256 << 10]).await;
+    for partition in 0..2 {
+        produce(&cluster, partition, 24).await;
+        commit(&mut client, GROUP, partition, 24).await;
     }
-    commit(&mut client, GROUP, 0, 24).await;
-    tokio::time::sleep(Duration::from_secs(2)).await;
-    assert_eq!(
-        offset(&mut client).await.log_start_offset,
-        0,
-        "the other group has not read the records"
-    );
+    let log_start = async |partition| {
+        admin.list_offsets(TOPIC, vec![partition], OffsetSpec::Earliest).await.unwrap()[0].offset
+    };
     commit(&mut client, OTHER, 0, 10).await;
-    let start = wait_for("a higher log start offset", async || {
-        Some(offset(&mut client).await.log_start_offset).filter(|start| *start > 0)
+    wait_for("the deletion of records that both groups have read", async || log_start(0).await > 0)
+        .await;
+    assert_eq!(log_start(0).await, 10, "the other group has read 10 records");
+    wait_for_retention(&admin, leader(&admin, TOPIC, 1).await).await;
+    assert_eq!(log_start(1).await, 0, "the other group has not read this partition");
+
+    delete(&mut client, OTHER).await;
+    wait_for("the deletion of records that only the deleted group needed", async || {
+        log_start(1).await == 24
     })
     .await;
-    assert!(start <= 10, "{start}: the other group has read 10 records");
-    tokio::time::sleep(Duration::from_secs(1)).await;
-    assert!(offset(&mut client).await.log_start_offset <= 10);
-    delete(&mut client, OTHER).await;
-    let start =
-        wait_for("the deletion of records that only the deleted group needed", async || {
-            Some(offset(&mut client).await.log_start_offset).filter(|start| *start > 10)
-        })
-        .await;
     let now = offset(&mut client).await;
-    assert!(start <= 24 && (now.skipped_records, now.lag) == (0, 0), "{now:?}");
+    assert_eq!((now.skipped_records, now.lag), (0, 0), "{now:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_idle_group_expires_if_it_has_an_expiry_time() {
     const IDLE: Duration = Duration::from_millis(1_500);
-    let cluster = Cluster::start(3).await;
+    let cluster = Servers::start(3).await;
     create_topic(&cluster, TOPIC, 1).await;
     let mut client = groups(&cluster, 0).await;
     let expiring =
@@ -123,7 +111,7 @@ async fn an_idle_group_expires_if_it_has_an_expiry_time() {
 }
 
 /// Returns the number of groups with offsets in each replica.
-async fn group_counts(cluster: &Cluster) -> Vec<usize> {
+async fn group_counts(cluster: &Servers) -> Vec<usize> {
     let mut counts = Vec::new();
     for server in cluster.servers.iter().flatten() {
         for handle in server.node().registry().handles() {
@@ -135,7 +123,7 @@ async fn group_counts(cluster: &Cluster) -> Vec<usize> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn partitions_delete_the_offsets_of_deleted_groups() {
-    let cluster = Cluster::start(3).await;
+    let cluster = Servers::start(3).await;
     create_topic(&cluster, TOPIC, 2).await;
     let mut client = groups(&cluster, 0).await;
     for made in [group(), other()] {

@@ -5,14 +5,14 @@ use quipu::proto::v1::{
     CreateGroupRequest, DeleteGroupRequest, DescribeGroupRequest, ListGroupsRequest, LogBoundary,
     OffsetSpec,
 };
+use quipu_testing::members::{GROUP, Member, TOPIC, group, outcome, reason};
+use quipu_testing::{Servers, wait_for};
 
 use super::setup::{channel, create_topic, groups, produce};
-use crate::members::{GROUP, Member, TOPIC, group, outcome, reason};
-use crate::support::{Cluster, wait_for};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn all_nodes_can_create_describe_list_and_delete_groups() {
-    let cluster = Cluster::start(3).await;
+    let cluster = Servers::start(3).await;
     create_topic(&cluster, TOPIC, 2).await;
     let created = groups(&cluster, 0).await.create_group(group()).await.unwrap().into_inner();
     let created = created.group.unwrap();
@@ -39,7 +39,7 @@ async fn all_nodes_can_create_describe_list_and_delete_groups() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn invalid_groups_are_rejected() {
-    let cluster = Cluster::start(1).await;
+    let cluster = Servers::start(1).await;
     create_topic(&cluster, TOPIC, 1).await;
     let place = |place| Some(OffsetSpec { spec: Some(place), ..Default::default() });
     let topics = |topics: &[&str]| topics.iter().map(|topic| (*topic).to_owned()).collect();
@@ -70,7 +70,7 @@ async fn invalid_groups_are_rejected() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_group_does_not_get_the_offsets_of_a_deleted_one() {
-    let cluster = Cluster::start(1).await;
+    let cluster = Servers::start(1).await;
     create_topic(&cluster, TOPIC, 1).await;
     produce(&cluster, 0, 10).await;
     groups(&cluster, 0).await.create_group(group()).await.unwrap();
@@ -90,7 +90,7 @@ async fn a_new_group_does_not_get_the_offsets_of_a_deleted_one() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_pattern_includes_new_topics_from_their_start() {
-    let cluster = Cluster::start(1).await;
+    let cluster = Servers::start(1).await;
     let patterns = CreateGroupRequest {
         topics: vec!["t*".to_owned()],
         start: Some(OffsetSpec {

@@ -2,18 +2,18 @@
 
 use std::time::Duration;
 
+use quipu::partition::{Command, ResetOffsets};
+use quipu::proto::v1::offset_commit_outcome::Outcome;
 use quipu::proto::v1::offset_spec::Spec;
 use quipu::proto::v1::{
     CommitOffsetsRequest, ConsumeJoin, CreateGroupRequest, ErrorReason, FetchOffsetsRequest,
     GroupOffset, LogBoundary, LostReason, OffsetCommit, OffsetSpec, ResetOffsetsRequest,
-    TopicPartitions, offset_commit_outcome::Outcome,
+    TopicPartitions,
 };
+use quipu_testing::members::{GROUP, Groups, Member, Response, TOPIC, group, outcome, reason};
+use quipu_testing::{Servers, wait_for};
 
 use super::setup::{create_topic, groups, produce, produce_through, producer};
-use crate::members::{GROUP, Groups, Member, Response, TOPIC, group, outcome, reason};
-use quipu::partition::{Command, ResetOffsets};
-
-use crate::support::{Cluster, wait_for};
 
 async fn fetch(client: &mut Groups) -> Vec<GroupOffset> {
     let request = FetchOffsetsRequest { group: GROUP.into(), ..Default::default() };
@@ -42,7 +42,7 @@ async fn commit(client: &mut Groups, request: CommitOffsetsRequest) -> Result<u6
 
 #[tokio::test(flavor = "multi_thread")]
 async fn offsets_and_lag_are_the_same_on_all_nodes_and_survive_restarts() {
-    let mut cluster = Cluster::start(3).await;
+    let mut cluster = Servers::start(3).await;
     create_topic(&cluster, TOPIC, 3).await;
     for partition in 0..3 {
         produce(&cluster, partition, 10).await;
@@ -74,7 +74,7 @@ async fn offsets_and_lag_are_the_same_on_all_nodes_and_survive_restarts() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn invalid_commits_are_rejected_with_a_reason() {
-    let cluster = Cluster::start(1).await;
+    let cluster = Servers::start(1).await;
     create_topic(&cluster, TOPIC, 2).await;
     produce(&cluster, 0, 10).await;
     groups(&cluster, 0).await.create_group(group()).await.unwrap();
@@ -127,7 +127,7 @@ async fn invalid_commits_are_rejected_with_a_reason() {
 /// A reset drops records that were read, but not sent. They must not use credit.
 #[tokio::test(flavor = "multi_thread")]
 async fn resets_do_not_use_up_the_credit_of_a_slow_member() {
-    let cluster = Cluster::start(1).await;
+    let cluster = Servers::start(1).await;
     create_topic(&cluster, TOPIC, 1).await;
     let mut client = producer(&cluster, 0).await;
     for _ in 0..40 {
@@ -164,7 +164,7 @@ async fn resets_do_not_use_up_the_credit_of_a_slow_member() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_reset_changes_the_positions_of_members_and_a_dry_run_changes_nothing() {
-    let cluster = Cluster::start(3).await;
+    let cluster = Servers::start(3).await;
     create_topic(&cluster, TOPIC, 2).await;
     produce(&cluster, 0, 10).await;
     produce(&cluster, 1, 10).await;
@@ -216,7 +216,7 @@ async fn a_reset_changes_the_positions_of_members_and_a_dry_run_changes_nothing(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn offsets_are_returned_in_pages() {
-    let cluster = Cluster::start(1).await;
+    let cluster = Servers::start(1).await;
     create_topic(&cluster, TOPIC, 10).await;
     let mut client = groups(&cluster, 0).await;
     client.create_group(group()).await.unwrap();
@@ -240,7 +240,7 @@ async fn offsets_are_returned_in_pages() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_group_starts_at_the_requested_offsets() {
-    let cluster = Cluster::start(1).await;
+    let cluster = Servers::start(1).await;
     create_topic(&cluster, TOPIC, 1).await;
     produce(&cluster, 0, 10).await;
     let mut client = groups(&cluster, 0).await;
@@ -263,7 +263,7 @@ async fn a_group_starts_at_the_requested_offsets() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_reset_to_a_future_time_needs_a_confirmation() {
-    let cluster = Cluster::start(1).await;
+    let cluster = Servers::start(1).await;
     create_topic(&cluster, TOPIC, 1).await;
     produce(&cluster, 0, 10).await;
     let mut client = groups(&cluster, 0).await;
@@ -283,7 +283,7 @@ async fn a_reset_to_a_future_time_needs_a_confirmation() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_incomplete_reset_takes_effect_at_the_next_commit() {
-    let cluster = Cluster::start(1).await;
+    let cluster = Servers::start(1).await;
     create_topic(&cluster, TOPIC, 1).await;
     produce(&cluster, 0, 10).await;
     groups(&cluster, 0).await.create_group(group()).await.unwrap();

@@ -4,24 +4,25 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use quipu::cluster::command::Id;
+use quipu::proto::v1::offset_commit_outcome::Outcome;
 use quipu::proto::v1::{
     AssignmentCommit, CommitOffsetsRequest, ConsumeCommit, ConsumeJoin, CreateGroupRequest,
-    ErrorReason, LostReason, OffsetCommit, offset_commit_outcome::Outcome,
+    ErrorReason, LostReason, OffsetCommit,
+};
+use quipu_testing::Servers;
+use quipu_testing::members::{
+    GROUP, Member, Request, Response, TOPIC, group, outcome, reason, short_pause,
 };
 use tonic::Code;
 
 use super::setup::{create_topic, groups, patient_group, produce};
-use crate::members::{
-    GROUP, Member, Request, Response, TOPIC, group, outcome, reason, short_pause,
-};
-use crate::support::Cluster;
 
-async fn cluster_of(nodes: u64, partitions: u32) -> Cluster {
+async fn cluster_of(nodes: u64, partitions: u32) -> Servers {
     cluster_with(nodes, partitions, group()).await
 }
 
-async fn cluster_with(nodes: u64, partitions: u32, request: CreateGroupRequest) -> Cluster {
-    let cluster = Cluster::start(nodes).await;
+async fn cluster_with(nodes: u64, partitions: u32, request: CreateGroupRequest) -> Servers {
+    let cluster = Servers::start(nodes).await;
     create_topic(&cluster, TOPIC, partitions).await;
     for partition in 0..partitions {
         produce(&cluster, partition, 10).await;
@@ -131,7 +132,7 @@ async fn a_member_that_does_not_release_a_partition_loses_it_after_the_session_t
 
 #[tokio::test(flavor = "multi_thread")]
 async fn members_are_removed_when_they_are_stuck_or_leave() {
-    let cluster = Cluster::start(1).await;
+    let cluster = Servers::start(1).await;
     create_topic(&cluster, TOPIC, 2).await;
     groups(&cluster, 0).await.create_group(group()).await.unwrap();
     let join = ConsumeJoin { processing_timeout_ms: 1_000, ..ConsumeJoin::default() };

@@ -3,20 +3,18 @@
 use quipu::batch::{BatchBuilder, Codec, Limits, Record};
 use quipu::proto::v1::log_service_client::LogServiceClient;
 use quipu::proto::v1::topic_service_client::TopicServiceClient;
-use quipu::proto::v1::{ConsumeJoin, CreateGroupRequest, CreateTopicRequest, ProduceRequest};
-use tonic::Status;
+use quipu::proto::v1::{CreateGroupRequest, CreateTopicRequest, ProduceRequest};
+use quipu_testing::Servers;
+use quipu_testing::members::{Groups, TOPIC, group};
+use quipu_testing::tls::{Channel, connect};
 use tonic::transport::Endpoint;
 
-use crate::members::{Groups, Member, TOPIC, group};
-use crate::processes::tls::{Channel, connect};
-use crate::support::Cluster;
-
-pub async fn channel(cluster: &Cluster, n: usize) -> Channel {
+pub async fn channel(cluster: &Servers, n: usize) -> Channel {
     let address = cluster.server(n).addresses().clients;
     connect(&Endpoint::from_shared(format!("http://{address}")).unwrap()).await.unwrap()
 }
 
-pub async fn groups(cluster: &Cluster, n: usize) -> Groups {
+pub async fn groups(cluster: &Servers, n: usize) -> Groups {
     Groups::new(channel(cluster, n).await)
 }
 
@@ -25,7 +23,7 @@ pub fn patient_group() -> CreateGroupRequest {
     CreateGroupRequest { session_timeout_ms: 30_000, ..group() }
 }
 
-pub async fn create_topic(cluster: &Cluster, name: &str, partitions: u32) {
+pub async fn create_topic(cluster: &Servers, name: &str, partitions: u32) {
     let request = CreateTopicRequest {
         name: name.to_owned(),
         partition_count: partitions,
@@ -35,7 +33,7 @@ pub async fn create_topic(cluster: &Cluster, name: &str, partitions: u32) {
     TopicServiceClient::new(channel(cluster, 0).await).create_topic(request).await.unwrap();
 }
 
-pub async fn producer(cluster: &Cluster, n: usize) -> LogServiceClient<Channel> {
+pub async fn producer(cluster: &Servers, n: usize) -> LogServiceClient<Channel> {
     LogServiceClient::new(channel(cluster, n).await)
 }
 
@@ -56,21 +54,9 @@ pub async fn produce_through(client: &mut LogServiceClient<Channel>, partition: 
 }
 
 /// Produces `count` records, each in its own batch.
-pub async fn produce(cluster: &Cluster, partition: u32, count: usize) {
+pub async fn produce(cluster: &Servers, partition: u32, count: usize) {
     let mut client = producer(cluster, 0).await;
     for n in 0..count {
         produce_through(&mut client, partition, &n.to_le_bytes()).await;
-    }
-}
-
-impl Member {
-    /// Joins as a new member.
-    pub async fn join(cluster: &Cluster, n: usize) -> Self {
-        Self::join_as(cluster, n, ConsumeJoin::default()).await.unwrap()
-    }
-
-    /// Joins with a request. The group is set automatically.
-    pub async fn join_as(cluster: &Cluster, n: usize, join: ConsumeJoin) -> Result<Self, Status> {
-        Self::join_through(channel(cluster, n).await, join).await
     }
 }

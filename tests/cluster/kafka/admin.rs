@@ -12,10 +12,10 @@ use quipu::kafka::messages::admin::{
 };
 use quipu::kafka::messages::apis::Api;
 use quipu::kafka::messages::records::ProduceResponse;
+use quipu_testing::{Servers, wait_for};
 
 use super::client::{Client, batch, produce, settle};
 use super::{TOPIC, connect_to_leader, nine_records, start_servers, store};
-use crate::support::{Cluster, wait_for};
 use crate::tls::client;
 
 const RESOURCE: i8 = 2;
@@ -84,7 +84,7 @@ fn pairs(expected: &[(&str, &str)]) -> Vec<(String, String)> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn tools_find_the_configuration_that_they_have_set() {
-    let cluster = Cluster::start(1).await;
+    let cluster = Servers::start(1).await;
     let mut client = Client::connect(cluster.server(0).addresses().clients).await.unwrap();
     let set = [("cleanup.policy", "compact"), ("retention.ms", "60000")];
     let topic = CreatableTopic {
@@ -140,7 +140,7 @@ async fn tools_find_the_configuration_that_they_have_set() {
 /// Tools show only the keys that are not defaults, and send them back.
 #[tokio::test(flavor = "multi_thread")]
 async fn only_other_values_than_the_defaults_count_as_set() {
-    let cluster = Cluster::start_with(1, |config| {
+    let cluster = Servers::start_with(1, |config| {
         config.limits.topic_defaults.retention_ms = Some(70_000);
     });
     let cluster = cluster.await;

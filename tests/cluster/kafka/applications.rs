@@ -1,30 +1,26 @@
 //! Applications that need transactions or compaction by key: Flink, Kafka Streams and Debezium.
 //!
 //! The programs in `applications/` do the work and check the results, while one node after the other is killed.
-//! `cargo test` ignores these tests. They are skipped if Java, Maven, the package registry or PostgreSQL is missing.
+//! These tests run only at night. They need Java, Maven and PostgreSQL.
+
+use quipu_testing::free_address;
 
 use super::java_clients::{install, shell};
 use super::prepare;
 use super::real_clients::kill_in_turn;
-use crate::processes::free_address;
 
 const SCRIPT: &str = r#"exec bash -eu "$SOURCES/../applications/run.sh""#;
 
 /// Runs an application of the script, and panics if it fails.
 async fn run(application: &str, arguments: &str) {
-    if !install().await {
-        return;
-    }
-    if let Err(errors) = shell(&format!("{SCRIPT} install {application}"), String::new()).await {
-        println!("SKIPPED: {errors}");
-        return;
-    }
-    let root = tempfile::tempdir().unwrap();
-    let mut nodes = prepare(&root);
+    install().await;
+    let install = format!("{SCRIPT} install {application}");
+    shell(&install, String::new()).await.expect("the application can be installed");
+    let mut nodes = prepare();
     nodes.iter_mut().for_each(|node| node.set("--storage-compaction-delay=500ms"));
     nodes.start_all().await;
     let servers = nodes.servers().join(",");
-    let directory = root.path().display();
+    let directory = nodes.root().display();
     let script = format!("{SCRIPT} {application} {servers} '{directory}' {arguments}");
     tokio::select! {
         result = shell(&script, servers) => match result {

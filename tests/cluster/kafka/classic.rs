@@ -18,13 +18,13 @@ use quipu::kafka::messages::groups::{
     SyncGroupRequest, SyncGroupRequestAssignment, SyncGroupResponse,
 };
 use quipu::server::Server;
+use quipu_testing::{Servers, wait_for};
 use tokio::time::{sleep, timeout};
 
 use super::client::{Client, settle};
 use super::{TOPIC, create_topic, nine_records, prepare, start, start_servers, store};
 use crate::link_progress::{commit, create_group, create_queue, log_start};
 use crate::links::produce;
-use crate::support::{Cluster, wait_for};
 
 const GROUP: &str = "billing";
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -210,13 +210,12 @@ async fn is_coordinator(client: &mut Client) -> bool {
 /// Most clients stop at other errors.
 #[tokio::test(flavor = "multi_thread")]
 async fn clients_ask_again_while_a_partition_has_no_leader() {
-    let root = tempfile::tempdir().unwrap();
-    let mut nodes = prepare(&root);
+    let mut nodes = prepare();
     nodes.start_all().await;
     let addresses: Vec<_> = nodes.iter().map(|node| node.addresses.clients).collect();
     create_topic(addresses[0], 1).await;
     Member::new(&addresses).await.join().await;
-    let leader = crate::processes::leader(&nodes.client(), TOPIC, 0).await;
+    let leader = quipu_testing::leader(&nodes.client(), TOPIC, 0).await;
     nodes.node(leader).kill();
     let mut member = Member::new(&addresses).await;
     assert_eq!(member.fetch_offset().await.error_code, 88);
@@ -225,8 +224,7 @@ async fn clients_ask_again_while_a_partition_has_no_leader() {
 /// After `NOT_COORDINATOR` alone, librdkafka neither asks again nor reads.
 #[tokio::test(flavor = "multi_thread")]
 async fn each_node_returns_committed_offsets_or_lets_the_client_ask_again() {
-    let root = tempfile::tempdir().unwrap();
-    let (mut nodes, addresses) = start(&root).await;
+    let (mut nodes, addresses) = start().await;
     store(&addresses, &nine_records()).await;
     let mut member = Member::new(&addresses).await;
     member.join().await;
@@ -252,8 +250,7 @@ async fn each_node_returns_committed_offsets_or_lets_the_client_ask_again() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_group_continues_with_another_coordinator_and_follows_a_reset() {
-    let root = tempfile::tempdir().unwrap();
-    let (mut nodes, addresses) = start(&root).await;
+    let (mut nodes, addresses) = start().await;
     store(&addresses, &nine_records()).await;
     let mut member = Member::new(&addresses).await;
     member.join().await;
@@ -284,8 +281,7 @@ async fn a_group_continues_with_another_coordinator_and_follows_a_reset() {
 /// No request loads the group, whose members would stay forever.
 #[tokio::test(flavor = "multi_thread")]
 async fn members_that_end_with_their_coordinator_are_removed() {
-    let root = tempfile::tempdir().unwrap();
-    let (mut nodes, addresses) = start(&root).await;
+    let (mut nodes, addresses) = start().await;
     let mut member = Member::new(&addresses).await;
     member.join().await;
     let coordinator = nodes.client().describe_cluster().await.unwrap().metadata_leader_id;
@@ -410,7 +406,7 @@ async fn bad_requests_for_groups_end_with_their_codes() {
 /// A group that has not committed yet needs all records. One whose offsets were deleted needs none.
 #[tokio::test(flavor = "multi_thread")]
 async fn no_record_waits_for_a_group_whose_offsets_were_deleted() {
-    let cluster = Cluster::start(1).await;
+    let cluster = Servers::start(1).await;
     let grpc = crate::tls::client(&cluster, None);
     create_queue(&grpc, TOPIC).await;
     create_group(&grpc, "workers", &[TOPIC]).await;

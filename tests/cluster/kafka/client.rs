@@ -18,14 +18,13 @@ use quipu::kafka::messages::records::{
     MetadataResponse, PartitionData, PartitionProduceData, ProduceRequest, TopicProduceData,
 };
 use quipu::tls::TlsConfig;
+use quipu_testing::wait_for;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, ServerName};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
-
-use crate::support::wait_for;
 
 /// Time limit for a response.
 const TIMEOUT: Duration = Duration::from_secs(60);

@@ -16,13 +16,12 @@ use quipu::kafka::messages::groups::{
     OffsetDeleteRequestPartition, OffsetDeleteRequestTopic, OffsetDeleteResponse,
     OffsetFetchRequest, OffsetFetchResponse, TopicPartitions,
 };
+use quipu_testing::{Cluster, Servers, wait_for};
 
 use super::classic::Member as ClassicMember;
 use super::client::{Client, settle};
 use super::{TOPIC, connect_to_leader, nine_records, start, store};
 use crate::link_owners;
-use crate::processes::Nodes;
-use crate::support::{Cluster, wait_for};
 use crate::tls::client;
 
 const GROUP: &str = "billing";
@@ -142,7 +141,7 @@ impl Member {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn kafka_and_grpc_members_share_the_partitions_of_a_group() {
-    let cluster = Cluster::start(3).await;
+    let cluster = Servers::start(3).await;
     let addresses = cluster.addresses();
     let grpc = client(&cluster, None);
     grpc.create_topic(NewTopic::new(TOPIC).partitions(PARTITIONS)).await.unwrap();
@@ -176,8 +175,8 @@ async fn kafka_and_grpc_members_share_the_partitions_of_a_group() {
 }
 
 /// Starts three servers with a topic that has five records.
-async fn start_with_records() -> (Cluster, quipu::client::Client) {
-    let cluster = Cluster::start(3).await;
+async fn start_with_records() -> (Servers, quipu::client::Client) {
+    let cluster = Servers::start(3).await;
     let grpc = client(&cluster, None);
     grpc.create_topic(NewTopic::new(TOPIC).partitions(1)).await.unwrap();
     let producer = grpc.producer(ProducerConfig::new(TOPIC)).await.unwrap();
@@ -234,7 +233,7 @@ async fn a_reset_moves_a_running_member() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn tools_change_a_group_that_runs() {
-    let cluster = Cluster::start(3).await;
+    let cluster = Servers::start(3).await;
     let addresses = cluster.addresses();
     let grpc = client(&cluster, None);
     for name in [TOPIC, "new"] {
@@ -303,7 +302,7 @@ async fn members_of_the_other_protocol_wait_until_the_last_one_has_left() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_instance_id_belongs_to_one_client_at_a_time() {
-    let cluster = Cluster::start(3).await;
+    let cluster = Servers::start(3).await;
     let addresses = cluster.addresses();
     let grpc = client(&cluster, None);
     grpc.create_topic(NewTopic::new(TOPIC).partitions(PARTITIONS)).await.unwrap();
@@ -342,7 +341,7 @@ async fn an_instance_id_belongs_to_one_client_at_a_time() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_pattern_also_matches_topics_that_are_created_later() {
-    let cluster = Cluster::start(3).await;
+    let cluster = Servers::start(3).await;
     let grpc = client(&cluster, None);
     let addresses = cluster.addresses();
     let mut member = Member::new(&addresses).await;
@@ -369,7 +368,7 @@ async fn a_pattern_also_matches_topics_that_are_created_later() {
 /// The member joins again, and must learn of partitions that it has got since its last heartbeat.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_gets_all_partitions_although_its_subscription_changes() {
-    let cluster = Cluster::start(3).await;
+    let cluster = Servers::start(3).await;
     let grpc = client(&cluster, None);
     let addresses = cluster.addresses();
     grpc.create_topic(NewTopic::new(TOPIC).partitions(PARTITIONS)).await.unwrap();
@@ -408,8 +407,7 @@ async fn a_member_gets_all_partitions_although_its_subscription_changes() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_keeps_its_partitions_when_the_coordinator_is_killed() {
-    let root = tempfile::tempdir().unwrap();
-    let (mut nodes, addresses) = start(&root).await;
+    let (mut nodes, addresses) = start().await;
     let mut member = Member::new(&addresses).await;
     member.wait_for_partitions(1).await;
     let epoch = member.epoch;
@@ -425,8 +423,7 @@ async fn a_member_keeps_its_partitions_when_the_coordinator_is_killed() {
 /// The member commits its old position, and does not name its partitions to the new coordinator.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_reset_has_an_effect_although_the_coordinator_is_killed() {
-    let root = tempfile::tempdir().unwrap();
-    let (mut nodes, addresses) = start(&root).await;
+    let (mut nodes, addresses) = start().await;
     store(&addresses, &nine_records()).await;
     let mut member = Member::new(&addresses).await;
     member.wait_for_partitions(1).await;
@@ -448,13 +445,12 @@ async fn a_reset_has_an_effect_although_the_coordinator_is_killed() {
 /// If they continued, the other cluster would repeat what they commit.
 #[tokio::test(flavor = "multi_thread")]
 async fn members_stop_when_their_group_moves_to_another_cluster() {
-    let root = tempfile::tempdir().unwrap();
-    let nodes = link_owners::start::<2>(&root).await;
+    let nodes = link_owners::start::<2>().await;
     let [old, new] = nodes.each_ref().map(|nodes| [nodes.iter().next().unwrap().addresses.clients]);
     let mut member = Member::new(&old).await;
     member.wait_for_partitions(1).await;
     assert_eq!(member.commit_offset(0, 50).await, 0);
-    link_owners::promote(&Nodes::client(&nodes[1]), false).await;
+    link_owners::promote(&Cluster::client(&nodes[1]), false).await;
     assert_eq!((member.commit_offset(0, 60).await, member.heartbeat().await), (25, 25));
     member.epoch = 0;
     assert_eq!(member.try_heartbeat().await, 14);

@@ -1,25 +1,25 @@
 //! Kafka's own programs: the command line, Connect and Streams.
 //!
-//! These tests download 100 MB and start many Java machines, so `cargo test` ignores them. They are skipped if Java,
-//! Maven or the package registry is not available.
+//! These tests download 100 MB and start many Java machines, so they run only at night.
 
 use std::collections::BTreeMap;
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use quipu::batch::Record;
 use quipu::client::{Client, ConsumerConfig, Event, OffsetSpec, ProducerConfig};
 use quipu::proto::v1::CreateTopicRequest;
+use quipu_testing::{Process, Wait, cache_dir, free_address};
 use rustix::process::Signal;
 use tokio::sync::OnceCell;
+use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use super::real_clients::kill_in_turn;
 use super::start;
-use crate::processes::{Process, free_address};
 
 /// Time for a program to start and to do its work on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(600);
@@ -89,13 +89,12 @@ topics: []
 ";
 
 fn directory() -> PathBuf {
-    Path::new(env!("CARGO_TARGET_TMPDIR")).join("kafka-java")
+    cache_dir("kafka-java")
 }
 
 /// Runs a script in the directory with the programs. Returns its output, or its errors if it fails.
 pub(super) async fn shell(script: &str, servers: String) -> Result<String, String> {
     let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cluster/kafka/java");
-    std::fs::create_dir_all(directory()).unwrap();
     let mut shell = tokio::process::Command::new("bash");
     shell.args(["-euc", script]).current_dir(directory()).stdin(Stdio::null()).kill_on_drop(true);
     shell.env("SOURCES", sources).env("SERVERS", servers);
@@ -106,17 +105,11 @@ pub(super) async fn shell(script: &str, servers: String) -> Result<String, Strin
     }
 }
 
-/// Downloads and compiles the programs. Returns false if that is not possible here.
-pub(super) async fn install() -> bool {
-    static INSTALLED: OnceCell<bool> = OnceCell::const_new();
-    let install = async || match shell(BUILD, String::new()).await {
-        Ok(_) => true,
-        Err(errors) => {
-            println!("SKIPPED: {errors}");
-            false
-        }
-    };
-    *INSTALLED.get_or_init(install).await
+/// Downloads and compiles the programs.
+pub(super) async fn install() {
+    static INSTALLED: OnceCell<String> = OnceCell::const_new();
+    let install = async || shell(BUILD, String::new()).await.expect("Maven and javac succeed");
+    INSTALLED.get_or_init(install).await;
 }
 
 /// Starts a Java program.
@@ -157,11 +150,8 @@ async fn create(client: &Client, topic: &str) {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "downloads Kafka, and starts many Java machines"]
 async fn kafkas_command_line_works() {
-    if !install().await {
-        return;
-    }
-    let root = tempfile::tempdir().unwrap();
-    let (nodes, _) = start(&root).await;
+    install().await;
+    let (nodes, _) = start().await;
     nodes.client().delete_topic(super::TOPIC).await.unwrap();
     assert_eq!(shell(TOOLS, nodes.servers().join(",")).await.unwrap(), TOOLS_EXPECTED);
 }
@@ -169,11 +159,8 @@ async fn kafkas_command_line_works() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "downloads Kafka"]
 async fn consoles_can_administrate_topics_and_groups() {
-    if !install().await {
-        return;
-    }
-    let root = tempfile::tempdir().unwrap();
-    let (nodes, _) = start(&root).await;
+    install().await;
+    let (nodes, _) = start().await;
     nodes.client().delete_topic(super::TOPIC).await.unwrap();
     let shown = shell(CONSOLE, nodes.servers().join(",")).await.unwrap();
     assert_eq!(shown, CONSOLE_EXPECTED);
@@ -183,18 +170,15 @@ async fn consoles_can_administrate_topics_and_groups() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "downloads Kafka"]
 async fn a_streams_program_continues_without_its_directory() {
-    if !install().await {
-        return;
-    }
-    let root = tempfile::tempdir().unwrap();
-    let (nodes, _) = start(&root).await;
+    install().await;
+    let (nodes, _) = start().await;
     let client = nodes.client();
     create(&client, "words").await;
     create(&client, "counts").await;
     let words = client.producer(ProducerConfig::new("words")).await.unwrap();
     let servers = nodes.servers().join(",");
     for run in 1..=2 {
-        let directory = root.path().join(format!("streams-{run}"));
+        let directory = nodes.root().join(format!("streams-{run}"));
         let mut program = java(&["Count", &servers, directory.to_str().unwrap(), "at_least_once"]);
         for word in ["cup", "pot", "cup"] {
             let record =
@@ -218,16 +202,14 @@ async fn a_streams_program_continues_without_its_directory() {
 #[ignore = "downloads Kafka"]
 async fn a_streams_program_counts_each_record_once_although_it_and_nodes_are_killed() {
     const SHARE: usize = 300;
-    if !install().await {
-        return;
-    }
-    let root = tempfile::tempdir().unwrap();
-    let (mut nodes, _) = start(&root).await;
+    install().await;
+    let (mut nodes, _) = start().await;
     let client = nodes.client();
     create(&client, "words").await;
     create(&client, "counts").await;
     let words = client.producer(ProducerConfig::new("words")).await.unwrap();
     let servers = nodes.servers().join(",");
+    let root = nodes.root().to_owned();
     let write = async {
         for word in ["cup", "pot"].into_iter().cycle() {
             let record =
@@ -239,7 +221,7 @@ async fn a_streams_program_counts_each_record_once_although_it_and_nodes_are_kil
         let mut results = client.consumer(ConsumerConfig::new("counts", OffsetSpec::Earliest));
         let mut counts = BTreeMap::new();
         for process in 1..=4 {
-            let directory = root.path().join(format!("streams-{process}"));
+            let directory = root.join(format!("streams-{process}"));
             let directory = directory.to_str().unwrap();
             let mut program = java(&["Count", &servers, directory, "exactly_once_v2"]);
             while counts.values().sum::<usize>() < SHARE * process {
@@ -280,11 +262,8 @@ fn configure(worker: SocketAddr) -> bool {
 
 /// Kills a worker of Connect, and then the nodes in turn. Without `exactly_once`, the next one can repeat numbers.
 async fn kill_a_worker(exactly_once: bool) {
-    if !install().await {
-        return;
-    }
-    let root = tempfile::tempdir().unwrap();
-    let (mut nodes, _) = start(&root).await;
+    install().await;
+    let (mut nodes, _) = start().await;
     let client = nodes.client();
     create(&client, "numbers").await;
     let servers = nodes.servers().join(",");
@@ -300,18 +279,15 @@ async fn kill_a_worker(exactly_once: bool) {
              exactly.once.source.support={}\n",
             if exactly_once { "enabled" } else { "disabled" }
         );
-        let file = root.path().join(name);
+        let file = nodes.root().join(name);
         std::fs::write(&file, config).unwrap();
         let class = "org.apache.kafka.connect.cli.ConnectDistributed";
         (java(&[class, file.to_str().unwrap()]), address)
     };
     // The first worker gets the connector, because it is alone.
     let (mut first, address) = start_worker("first");
-    let started = Instant::now();
-    while !tokio::task::spawn_blocking(move || configure(address)).await.unwrap() {
-        assert!(started.elapsed() < TIMEOUT, "the worker does not start");
-        tokio::time::sleep(Duration::from_millis(500)).await;
-    }
+    let is_configured = async || spawn_blocking(move || configure(address)).await.unwrap();
+    Wait::with_limit("the start of the worker", TIMEOUT).until(is_configured).await.unwrap();
     read_until(&client, "numbers", |_, number| number == "20").await;
     let (_second, _) = start_worker("second");
     first.kill();

@@ -42,10 +42,10 @@ use quipu::kafka::messages::transactions::{
 };
 use quipu::proto::v1::{self as api, Permission};
 use quipu::tls::{TlsConfig, TlsMode};
+use quipu_testing::{Servers, temp_dir, wait_for};
 
 use super::client::{Client, batch, metadata_of, produce};
 use crate::access::create_user;
-use crate::support::{Cluster, wait_for};
 use crate::tls::{admin_token, client, files};
 
 const TOPIC: &str = "t";
@@ -56,9 +56,9 @@ const REFUSED: [i16; 4] = [29, 30, 31, 53];
 const LONG_WAIT_MS: i32 = 25_000;
 
 /// Starts a node that requires tokens, with a topic.
-async fn start(root: &std::path::Path, mode: TlsMode) -> (Cluster, TlsConfig, SocketAddr) {
+async fn start(root: &std::path::Path, mode: TlsMode) -> (Servers, TlsConfig, SocketAddr) {
     let tls = TlsConfig { mode, ..files(root, "tls") };
-    let cluster = Cluster::start_with(1, |config| config.tls = tls.clone()).await;
+    let cluster = Servers::start_with(1, |config| config.tls = tls.clone()).await;
     client(&cluster, Some(&tls)).create_topic(NewTopic::new(TOPIC)).await.unwrap();
     let address = cluster.server(0).addresses().clients;
     (cluster, tls, address)
@@ -335,7 +335,7 @@ async fn try_request(client: &mut Client, api: Api) -> (i16, &'static [Permissio
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_request_needs_the_permissions_of_the_grpc_call_that_does_the_same() {
-    let root = tempfile::tempdir().unwrap();
+    let root = temp_dir();
     let (cluster, tls, address) = start(root.path(), TlsMode::Required).await;
     let admin = client(&cluster, Some(&tls));
     let all = [(Read, "t*"), (Write, "t*"), (Manage, "t*"), (Group, "g*")];
@@ -366,7 +366,7 @@ async fn every_request_needs_the_permissions_of_the_grpc_call_that_does_the_same
 
 #[tokio::test(flavor = "multi_thread")]
 async fn only_users_of_a_group_see_the_addresses_of_its_members() {
-    let root = tempfile::tempdir().unwrap();
+    let root = temp_dir();
     let (cluster, tls, address) = start(root.path(), TlsMode::Required).await;
     let admin = client(&cluster, Some(&tls));
     let joining = ConsumerGroupHeartbeatRequest {
@@ -398,7 +398,7 @@ async fn only_users_of_a_group_see_the_addresses_of_its_members() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn only_a_name_with_its_token_logs_in() {
-    let root = tempfile::tempdir().unwrap();
+    let root = temp_dir();
     let (cluster, tls, address) = start(root.path(), TlsMode::Required).await;
     let admin = client(&cluster, Some(&tls));
     let token = create_user(&admin, "shop", &[(Read, TOPIC)]).await;
@@ -457,7 +457,7 @@ async fn only_a_name_with_its_token_logs_in() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_waiting_request_ends_when_its_user_loses_a_permission_or_the_token() {
-    let root = tempfile::tempdir().unwrap();
+    let root = temp_dir();
     let (cluster, tls, address) = start(root.path(), TlsMode::Required).await;
     let admin = client(&cluster, Some(&tls));
     let token = create_user(&admin, "shop", &[(Read, TOPIC)]).await;
@@ -486,7 +486,7 @@ async fn a_waiting_request_ends_when_its_user_loses_a_permission_or_the_token() 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn clients_without_a_login_are_served_and_listed_while_the_cluster_changes_to_tls() {
-    let root = tempfile::tempdir().unwrap();
+    let root = temp_dir();
     let (cluster, tls, address) = start(root.path(), TlsMode::Optional).await;
     let admin = client(&cluster, Some(&tls));
     let mut plaintext = Client::connect(address).await.unwrap();

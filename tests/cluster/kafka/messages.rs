@@ -5,7 +5,12 @@ use std::collections::BTreeSet;
 use std::fmt::Debug;
 
 use quipu::kafka::codec::{Bytes, Reader, Value, Writer};
-use quipu::kafka::messages::{acls::*, admin::*, apis::*, groups::*, records::*, transactions::*};
+use quipu::kafka::messages::acls::*;
+use quipu::kafka::messages::admin::*;
+use quipu::kafka::messages::apis::*;
+use quipu::kafka::messages::groups::*;
+use quipu::kafka::messages::records::*;
+use quipu::kafka::messages::transactions::*;
 
 use super::java_clients::{install, shell};
 
@@ -124,9 +129,7 @@ types! {
 #[tokio::test]
 #[ignore = "downloads Kafka"]
 async fn all_messages_have_the_bytes_of_the_java_client() {
-    if !install().await {
-        return;
-    }
+    install().await;
     let apis = || (0..=i16::MAX).filter_map(Api::of);
     let keys: Vec<_> = apis().map(|api| (api as i16).to_string()).collect();
     let program = format!("java -cp 'libs/*:classes' Messages {}", keys.join(" "));

@@ -37,14 +37,13 @@ use quipu::kafka::messages::records::{
     PartitionProduceData, ProduceRequest, ProduceResponse,
 };
 use quipu::server::Server;
+use quipu::types::now_ms;
+use quipu_testing::tls::optional;
+use quipu_testing::{Cluster, Servers, http1, wait_for};
 use serde_json::json;
 use tokio::time::timeout;
 
 use self::client::{Client, batch, batch_of, fetch, leader, metadata_of, produce, sign};
-use crate::http1;
-use crate::processes::tls::optional;
-use crate::processes::{Nodes, TEST_SETTINGS};
-use crate::support::{Cluster, wait_for};
 
 const TOPIC: &str = "orders";
 /// Records of a batch.
@@ -69,17 +68,14 @@ async fn create_topic(address: SocketAddr, replicas: i16) {
 }
 
 /// Returns three nodes that were not started yet.
-fn prepare(root: &tempfile::TempDir) -> Nodes {
-    let mut nodes = Nodes::new(root.path(), 3);
-    for node in nodes.iter_mut() {
-        TEST_SETTINGS.iter().for_each(|setting| node.set(setting));
-        node.set_tls(&optional());
-    }
+fn prepare() -> Cluster {
+    let mut nodes = Cluster::new(3);
+    nodes.iter_mut().for_each(|node| node.set_tls(&optional()));
     nodes
 }
 
 /// Starts the nodes and creates the topic. Returns the addresses for clients.
-async fn run(nodes: &mut Nodes) -> Vec<SocketAddr> {
+async fn run(nodes: &mut Cluster) -> Vec<SocketAddr> {
     nodes.start_all().await;
     let addresses: Vec<_> = nodes.iter().map(|node| node.addresses.clients).collect();
     create_topic(addresses[0], 3).await;
@@ -87,15 +83,15 @@ async fn run(nodes: &mut Nodes) -> Vec<SocketAddr> {
 }
 
 /// Starts three nodes with the topic.
-async fn start(root: &tempfile::TempDir) -> (Nodes, Vec<SocketAddr>) {
-    let mut nodes = prepare(root);
+async fn start() -> (Cluster, Vec<SocketAddr>) {
+    let mut nodes = prepare();
     let addresses = run(&mut nodes).await;
     (nodes, addresses)
 }
 
 /// Starts three servers in this process, and creates the topic. Returns the addresses for clients.
-async fn start_servers() -> (Cluster, Vec<SocketAddr>) {
-    let cluster = Cluster::start(3).await;
+async fn start_servers() -> (Servers, Vec<SocketAddr>) {
+    let cluster = Servers::start(3).await;
     let addresses = cluster.addresses();
     create_topic(addresses[0], 3).await;
     (cluster, addresses)
@@ -237,13 +233,12 @@ fn varint(bytes: &[u8]) -> Option<(i32, &[u8])> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_producer_loses_and_repeats_nothing_when_its_leader_is_killed() {
-    let root = tempfile::tempdir().unwrap();
-    let (mut nodes, addresses) = start(&root).await;
+    let (mut nodes, addresses) = start().await;
     let mut client = Client::connect(addresses[0]).await.unwrap();
     let request = InitProducerIdRequest::default();
     let producer: InitProducerIdResponse =
         client.call(Api::InitProducerId, 4, &request).await.unwrap();
-    let leader = crate::processes::leader(&nodes.client(), TOPIC, 0).await;
+    let leader = quipu_testing::leader(&nodes.client(), TOPIC, 0).await;
     let offsets = store_all(&addresses, producer.producer_id, || nodes.node(leader).kill()).await;
     let expected: Vec<_> = (0..BATCHES).map(|n| (n * RECORDS) as i64).collect();
     assert_eq!(offsets, expected);
@@ -261,7 +256,7 @@ async fn a_producer_loses_and_repeats_nothing_when_its_leader_is_killed() {
 /// The server closes the connection for each of these, and reserves no memory for them.
 #[tokio::test(flavor = "multi_thread")]
 async fn malformed_requests_close_the_connection() {
-    let cluster = Cluster::start_with(1, |config| config.tls = optional()).await;
+    let cluster = Servers::start_with(1, |config| config.tls = optional()).await;
     let address = cluster.server(0).addresses().clients;
     let header = |key: u8, version: u8| vec![0, key, 0, version, 0, 0, 0, 1, 0xFF, 0xFF];
     let with = |mut header: Vec<u8>, content: &[u8]| {
@@ -309,7 +304,7 @@ async fn malformed_requests_close_the_connection() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_that_reads_no_responses_does_not_stop_the_others() {
-    let cluster = Cluster::start_with(1, |config| config.limits.requests_in_flight_max = 50).await;
+    let cluster = Servers::start_with(1, |config| config.limits.requests_in_flight_max = 50).await;
     let mut client = Client::connect(cluster.server(0).addresses().clients).await.unwrap();
     let send = async {
         loop {
@@ -447,7 +442,7 @@ async fn a_time_finds_the_first_record_of_this_time_or_later() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_topic_accepts_records_at_once() {
-    let cluster = Cluster::start(1).await;
+    let cluster = Servers::start(1).await;
     let admin = crate::tls::client(&cluster, None);
     let mut client = Client::connect(cluster.server(0).addresses().clients).await.unwrap();
     for number in 0..30 {
@@ -490,11 +485,15 @@ async fn a_topic_that_is_created_again_has_another_id() {
 /// Clients forget the nodes that are missing in a response, and would not reach the healthy part of the cluster.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_is_cut_off_still_names_the_others() {
-    let root = tempfile::tempdir().unwrap();
-    let (mut nodes, addresses) = start(&root).await;
+    let (mut nodes, addresses) = start().await;
     [2, 3].into_iter().for_each(|id| nodes.node(id).suspend());
     // Nodes that have ended are named for ten seconds.
-    tokio::time::sleep(Duration::from_secs(11)).await;
+    wait_for("node 1 to miss the others for longer than that", async || {
+        let seen = nodes.seen_by(1).await?;
+        let is_long_ago = |time_ms| time_ms > 0 && now_ms() - time_ms > 10_500;
+        seen.nodes[1..].iter().all(|node| is_long_ago(node.last_seen_ms)).then_some(())
+    })
+    .await;
     let mut client = Client::connect(addresses[0]).await.unwrap();
     let found = client.call(Api::Metadata, 12, &metadata_of(TOPIC)).await;
     let found: MetadataResponse = found.unwrap();

@@ -9,6 +9,7 @@ use quipu::kafka::messages::records::{
     FetchPartition, FetchRequest, FetchResponse, FetchTopic, MetadataResponse,
     PartitionProduceData, PartitionProduceResponse, ProduceRequest, ProduceResponse,
 };
+use quipu_testing::{Servers, wait_for};
 use tokio::time::{Instant, timeout};
 
 use super::classic::Member as ClassicMember;
@@ -16,12 +17,11 @@ use super::client::{Client, batch, metadata_of, produce, settle};
 use super::consumer::Member;
 use super::{TOPIC, find_offset, nine_records, store};
 use crate::load_balancer;
-use crate::support::{Cluster, wait_for};
 
 const PARTITIONS: i32 = 6;
 
 /// Starts three nodes with one address, and the topic. Returns a connection to each node, and the address.
-async fn start() -> (Cluster, Vec<Client>, String) {
+async fn start() -> (Servers, Vec<Client>, String) {
     let (cluster, address) = load_balancer::start().await;
     let admin = crate::tls::client(&cluster, None);
     admin.create_topic(NewTopic::new(TOPIC).partitions(PARTITIONS as u32)).await.unwrap();

@@ -8,8 +8,6 @@
 //!   and prints them. `RESET` is Kafka's `auto.offset.reset`.
 //! - `transform SOURCE TARGET` copies the records of a topic to another one in transactions until it is killed. Not
 //!   all programs have it.
-//!
-//! A client is skipped if the tools of its language or the package registry are not available.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -20,7 +18,8 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use quipu::batch::{Codec, Record};
 use quipu::client::{Client, ConsumerConfig, Event, NewTopic, OffsetSpec, ProducerConfig};
-use tempfile::TempDir;
+use quipu_testing::tls::{admin_token, optional};
+use quipu_testing::{Cluster, wait_for};
 use tokio::net::TcpListener;
 use tokio::process::Command;
 use tokio::sync::Mutex;
@@ -29,10 +28,7 @@ use tokio::time::timeout;
 use super::java_clients;
 use crate::link_progress::create_group;
 use crate::load_balancer::balance;
-use crate::processes::Nodes;
-use crate::processes::tls::{admin_token, optional};
-use crate::programs::{self, PYTHON};
-use crate::support::wait_for;
+use crate::programs::{self, expect_success};
 
 const TIMEOUT: Duration = Duration::from_secs(300);
 const CODECS: [&str; 5] = ["none", "gzip", "snappy", "lz4", "zstd"];
@@ -53,25 +49,22 @@ struct Program {
 const LIBRDKAFKA: Program = Program {
     name: "librdkafka",
     protocol: "classic",
-    build: "python 'confluent-kafka>=2.12,<3'",
-    run: r#"bin/python "$SOURCES/librdkafka.py""#,
+    build: "",
+    run: r#"python "$SOURCES/librdkafka.py""#,
     resets: &["earliest", "latest", "none"],
 };
 const KAFKA_PYTHON: Program = Program {
     name: "kafka-python",
     protocol: "classic",
-    build: "python kafka-python==3.0.13 zstandard lz4 python-snappy",
-    run: r#"bin/python "$SOURCES/kafka_python.py""#,
+    build: "",
+    run: r#"python "$SOURCES/kafka_python.py""#,
     resets: &["earliest", "latest", "none"],
 };
 const KAFKAJS: Program = Program {
     name: "kafkajs",
     protocol: "classic",
-    build: r#"
-        test -e done || npm install --silent --no-fund --no-audit kafkajs@2 kafkajs-snappy@1 lz4js@0.2 zstd-codec@0.1
-        touch done
-    "#,
-    run: r#"NODE_PATH=node_modules node "$SOURCES/kafkajs.js""#,
+    build: "",
+    run: r#"node "$SOURCES/kafkajs.js""#,
     resets: &["earliest", "latest"],
 };
 const FRANZ: Program = Program {
@@ -80,6 +73,7 @@ const FRANZ: Program = Program {
     build: r#"
         cp "$SOURCES/franz.go" .
         test -e go.mod || go mod init clients
+        go get github.com/twmb/franz-go@v1.22.3
         go mod tidy
         go build -o franz .
     "#,
@@ -126,21 +120,13 @@ impl Program {
     }
 }
 
-/// Returns the programs that can be built here.
-async fn build(programs: Vec<Program>) -> Vec<Program> {
+/// Compiles the programs that need it.
+async fn build(programs: &[Program]) {
     static ONE_AT_A_TIME: Mutex<()> = Mutex::const_new(());
     let _lock = ONE_AT_A_TIME.lock().await;
-    let mut built = Vec::new();
     for program in programs {
-        let output = program.shell("", &format!("{PYTHON}\n{}", program.build), &[]).await;
-        match output.status.success() {
-            true => built.push(program),
-            false => {
-                println!("SKIPPED: {}: {}", program.name, String::from_utf8_lossy(&output.stderr));
-            }
-        }
+        expect_success(program.name, &program.shell("", program.build, &[]).await);
     }
-    built
 }
 
 async fn send(client: &Client, codec: Codec, topic: &str, value: &str) {
@@ -166,8 +152,8 @@ async fn read(client: &Client, topic: &str) -> Vec<String> {
 }
 
 /// Starts three nodes. Also returns a client and the addresses for programs.
-async fn start(root: &TempDir) -> (Nodes, Client, String) {
-    let mut nodes = super::prepare(root);
+async fn start() -> (Cluster, Client, String) {
+    let mut nodes = super::prepare();
     nodes.start_all().await;
     let client = nodes.client();
     let servers = nodes.servers().join(",");
@@ -175,9 +161,8 @@ async fn start(root: &TempDir) -> (Nodes, Client, String) {
 }
 
 async fn exchange_records(programs: Vec<Program>) {
-    let programs = build(programs).await;
-    let root = tempfile::tempdir().unwrap();
-    let (mut nodes, client, servers) = start(&root).await;
+    build(&programs).await;
+    let (mut nodes, client, servers) = start().await;
     for topic in programs.iter().map(|program| program.name).chain(["grpc"]) {
         client.create_topic(NewTopic::new(topic).partitions(3)).await.unwrap();
     }
@@ -238,9 +223,8 @@ async fn wait_for_records(client: &Client, program: &Program) {
 /// The next record of the group is deleted while no member runs.
 async fn reset_offsets(programs: Vec<Program>) {
     const TOPIC: &str = "resets";
-    let programs = build(programs).await;
-    let root = tempfile::tempdir().unwrap();
-    let (_nodes, client, servers) = start(&root).await;
+    build(&programs).await;
+    let (_nodes, client, servers) = start().await;
     client.create_topic(NewTopic::new(TOPIC).partitions(1)).await.unwrap();
     let runs = programs
         .iter()
@@ -303,20 +287,17 @@ async fn all_clients_continue_after_deleted_records() {
 }
 
 async fn all() -> Vec<Program> {
-    let mut programs = vec![LIBRDKAFKA, KAFKA_PYTHON, KAFKAJS, FRANZ];
-    programs.extend(java_clients::install().await.then_some(JAVA));
-    programs
+    java_clients::install().await;
+    vec![LIBRDKAFKA, KAFKA_PYTHON, KAFKAJS, FRANZ, JAVA]
 }
 
 /// The new protocol of consumer groups has its own assignor.
 #[tokio::test(flavor = "multi_thread")]
 async fn members_share_the_partitions_with_each_assignor() {
-    let Some(librdkafka) = build(vec![LIBRDKAFKA]).await.pop() else { return };
-    let root = tempfile::tempdir().unwrap();
-    let (_nodes, client, servers) = start(&root).await;
+    let (_nodes, client, servers) = start().await;
     client.create_topic(NewTopic::new("shared").partitions(3)).await.unwrap();
     join_all(["range", "roundrobin", "cooperative-sticky", "consumer"].map(async |assignor| {
-        librdkafka.run(&servers, &["share", assignor, "shared"]).await;
+        LIBRDKAFKA.run(&servers, &["share", assignor, "shared"]).await;
     }))
     .await;
 }
@@ -325,7 +306,7 @@ async fn members_share_the_partitions_with_each_assignor() {
 ///
 /// The pauses double after each round, up to 32 seconds. A new coordinator gives each member its whole session again. So
 /// with short pauses only, a group could wait forever for a dead member.
-pub(super) async fn kill_in_turn(nodes: &mut Nodes) {
+pub(super) async fn kill_in_turn(nodes: &mut Cluster) {
     for (kills, id) in [1, 2, 3].into_iter().cycle().enumerate() {
         nodes.node(id).kill();
         tokio::time::sleep(Duration::from_secs(1)).await;
@@ -356,9 +337,8 @@ async fn read_in_order(client: &Client, topic: &str) -> BTreeSet<String> {
 
 /// The clients reach the nodes only through a load balancer, while one node after the other is killed.
 async fn use_one_address(programs: Vec<Program>) {
-    let programs = build(programs).await;
-    let root = tempfile::tempdir().unwrap();
-    let mut nodes = super::prepare(&root);
+    build(&programs).await;
+    let mut nodes = super::prepare();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     nodes.iter_mut().for_each(|node| node.set(&format!("--advertise={address}")));
@@ -376,7 +356,7 @@ async fn use_one_address(programs: Vec<Program>) {
         produced = produce => println!("{produced:?}"),
         () = kill_in_turn(&mut nodes) => {}
     }
-    nodes.iter_mut().filter(|node| !node.is_running()).for_each(crate::processes::Node::start);
+    nodes.iter_mut().filter(|node| !node.is_running()).for_each(quipu_testing::Node::start);
     nodes.wait_until_healthy().await;
     let mut expected = BTreeMap::new();
     for program in &programs {
@@ -419,9 +399,8 @@ async fn one_address_is_enough_for_all_clients() {
 async fn producers_continue_in_a_topic_that_was_created_again() {
     let mut programs = all().await;
     programs.retain(|program| program.name != FRANZ.name);
-    let programs = build(programs).await;
-    let root = tempfile::tempdir().unwrap();
-    let (_nodes, client, servers) = start(&root).await;
+    build(&programs).await;
+    let (_nodes, client, servers) = start().await;
     join_all(programs.iter().map(async |program| {
         let create = async || client.create_topic(NewTopic::new(program.name).partitions(1)).await;
         create().await.unwrap();
@@ -443,9 +422,8 @@ async fn transform(worker: Program) {
     const COUNT: usize = 200;
     const PARTITIONS: usize = 3;
     const WORKERS: usize = 3;
-    let Some(worker) = build(vec![worker]).await.pop() else { return };
-    let root = tempfile::tempdir().unwrap();
-    let (mut nodes, client, servers) = start(&root).await;
+    build(&[worker]).await;
+    let (mut nodes, client, servers) = start().await;
     for topic in ["source", "target"] {
         client.create_topic(NewTopic::new(topic).partitions(PARTITIONS as u32)).await.unwrap();
     }
@@ -495,8 +473,8 @@ async fn python_copies_each_record_once_although_nodes_and_workers_are_killed() 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "the compilers need minutes"]
 async fn other_clients_copy_each_record_once_although_nodes_and_workers_are_killed() {
-    let java = java_clients::install().await.then_some([JAVA, EARLIER_JAVA]);
-    for program in [FRANZ].into_iter().chain(java.into_iter().flatten()) {
+    java_clients::install().await;
+    for program in [FRANZ, JAVA, EARLIER_JAVA] {
         println!("{}", program.run);
         transform(program).await;
     }

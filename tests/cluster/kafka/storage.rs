@@ -6,6 +6,7 @@ use quipu::kafka::messages::records::{
     FetchPartition, FetchRequest, FetchResponse, FetchTopic, InitProducerIdRequest,
     InitProducerIdResponse, ProduceResponse,
 };
+use quipu_testing::{Servers, wait_for};
 
 use super::client::{Client, batch, fetch, produce};
 use super::{
@@ -13,7 +14,6 @@ use super::{
 };
 use crate::operations::disks::Disks;
 use crate::retention::segments_in;
-use crate::support::{Cluster, wait_for};
 
 const RECORD_BYTES: usize = 256 << 10;
 /// More than the first segment has.
@@ -32,7 +32,7 @@ fn fetch_all(topic: &str, fetch_offset: i64) -> FetchRequest {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_slow_client_gets_records_whose_segments_are_deleted() {
-    let cluster = Cluster::start_with(1, |config| config.storage.segment_bytes = 16 << 20).await;
+    let cluster = Servers::start_with(1, |config| config.storage.segment_bytes = 16 << 20).await;
     let grpc = crate::tls::client(&cluster, None);
     let topic = grpc.create_topic(NewTopic::new(TOPIC).partitions(1)).await.unwrap();
     let log = cluster.settings[0].data_dir.join("logs").join(&topic.partitions[0].log_id);
@@ -72,9 +72,8 @@ async fn a_slow_client_gets_records_whose_segments_are_deleted() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn producers_wait_while_all_disks_are_full() {
-    let root = tempfile::tempdir().unwrap();
-    let mut nodes = prepare(&root);
-    let Some(disks) = Disks::mount(&mut nodes, "size=120m") else { return };
+    let mut nodes = prepare();
+    let disks = Disks::mount(&mut nodes, "size=120m");
     let addresses = run(&mut nodes).await;
     nodes.client().create_topic(NewTopic::new("other").partitions(1)).await.unwrap();
     let mut client = Client::connect(addresses[0]).await.unwrap();

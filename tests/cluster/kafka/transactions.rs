@@ -18,6 +18,8 @@ use quipu::kafka::messages::transactions::{
     TxnOffsetCommitResponse,
 };
 use quipu::proto::v1::{CreateLinkRequest, PromoteLinkRequest};
+use quipu_testing::tls::origin_access;
+use quipu_testing::{Servers, TIMEOUT, wait_for};
 use tokio::time::timeout;
 
 use super::classic::Member;
@@ -27,8 +29,6 @@ use super::{
 };
 use crate::links::{self, LINK};
 use crate::load_balancer;
-use crate::processes::tls::origin_access;
-use crate::support::{Cluster, TIMEOUT, wait_for};
 
 const ID: &str = "worker";
 const TIMEOUT_MS: i32 = 60_000;
@@ -369,7 +369,7 @@ async fn a_topic_moves_although_a_client_keeps_a_transaction_open() {
     assert_eq!(producer.end(true).await, 0);
     producer.write("open").await;
 
-    let other = Cluster::start(1).await;
+    let other = Servers::start(1).await;
     let client = crate::tls::client(&other, None);
     let link = CreateLinkRequest {
         name: LINK.into(),

@@ -1,17 +1,12 @@
 //! Nodes that change their addresses, and nodes that others cannot reach.
 
 use std::net::SocketAddr;
-use std::time::Duration;
 
+use quipu_testing::load::TOPIC;
+use quipu_testing::{Addresses, Cluster, Load, free_address, leader, wait_for};
 use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
-use tokio::time::sleep;
-
-use super::load::Load;
-use super::nodes::{Cluster, TOPIC};
-use crate::processes::{Addresses, free_address};
-use crate::support::wait_for;
 
 const UNREACHABLE: u64 = 3;
 
@@ -102,14 +97,22 @@ async fn a_node_that_others_cannot_reach_leads_no_partitions() {
     })
     .await;
     load.progress(50).await;
-    // Leadership moves to the preferred replicas after 5 s.
     let transfers = |cluster: &mut Cluster| {
         let is_transfer = |line: &&str| line.contains("transferring") && line.contains("to=3.");
         let logs = [1, 2].map(|id| cluster.node(id).log());
         logs.iter().flat_map(|log| log.lines()).filter(is_transfer).count()
     };
     let before = transfers(&mut cluster);
-    sleep(Duration::from_secs(8)).await;
+    // Leaderships return to their preferred replicas after a while. One that returns to a node that
+    // can be reached shows that this time has passed.
+    let partitions = client.describe_topic(TOPIC).await.unwrap().partitions;
+    for (preferred, other) in [(1, 2), (2, 1)] {
+        let moved = partitions.iter().find(|found| found.replicas[0] == preferred).unwrap().index;
+        client.transfer_leadership(TOPIC, moved, other).await.unwrap();
+        let leader_is = async |id| leader(&client, TOPIC, moved as usize).await == id;
+        wait_for("the transfer", async || leader_is(other).await).await;
+        wait_for("the return of a leadership", async || leader_is(preferred).await).await;
+    }
     assert_eq!(transfers(&mut cluster), before);
     load.progress(50).await;
 

@@ -4,32 +4,30 @@ use std::time::{Duration, SystemTime};
 
 use quipu::client::{Client, OffsetSpec};
 use quipu::proto::v1::CreateTopicRequest;
+use quipu_testing::load::TOPIC;
+use quipu_testing::preload::Control;
+use quipu_testing::{Cluster, Load, leader, temp_dir, wait_for};
 use tokio::time::sleep;
 
-use super::load::Load;
-use super::nodes::{Cluster, TOPIC};
-use crate::preload::{self, Control};
-use crate::support::wait_for;
+use crate::retention::wait_for_retention;
 
 const NODES: u64 = 3;
 const WRONG: u64 = 2;
 const AHEAD_SECONDS: i64 = 60;
 const DAY_SECONDS: i64 = 24 * 60 * 60;
-/// Longer than the retention interval.
-const ONE_ROUND: Duration = Duration::from_secs(12);
 
 /// The wall clocks of the nodes.
 struct Clocks {
-    dir: tempfile::TempDir,
     controls: Vec<Control>,
+    _dir: tempfile::TempDir,
 }
 
 impl Clocks {
     fn new() -> Self {
-        let dir = tempfile::tempdir().unwrap();
+        let dir = temp_dir();
         let control = |id: u64| Control::new(&dir.path().join(id.to_string())).unwrap();
         let controls = (1..=NODES).map(control).collect();
-        Self { dir, controls }
+        Self { controls, _dir: dir }
     }
 
     async fn start_cluster(&self) -> Cluster {
@@ -37,13 +35,7 @@ impl Clocks {
     }
 
     async fn start_nodes(&self, count: u64) -> Cluster {
-        let library = preload::compile(self.dir.path()).unwrap();
-        Cluster::start_with(count, |node| {
-            for (name, value) in self.controls[node.id as usize - 1].environment(&library) {
-                node.set_variable(name, value);
-            }
-        })
-        .await
+        Cluster::start_with(count, |node| self.controls[node.id as usize - 1].attach(node)).await
     }
 
     /// Sets the difference between a node's clock and the real time.
@@ -119,7 +111,6 @@ async fn create_topic_with_weekly_retention(client: &Client, replicas: u32) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "waits for a round of retention"]
 async fn a_clock_that_is_a_month_ahead_deletes_no_records() {
     let clocks = Clocks::new();
     let mut cluster = clocks.start_cluster().await;
@@ -131,13 +122,12 @@ async fn a_clock_that_is_a_month_ahead_deletes_no_records() {
     clocks.restart(&mut cluster, &[2], 30 * DAY_SECONDS).await;
     // The node may reject leadership. If it becomes leader, it must not delete records.
     let _ = client.transfer_leadership(TOPIC, 0, 2).await;
-    sleep(ONE_ROUND).await;
+    wait_for_retention(&client, leader(&client, TOPIC, 0).await).await;
     sent.expect_all(&client).await;
 }
 
 /// The leader writes the time of the other nodes. Its own would make all records old when the other clocks are wrong, too.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "waits for a round of retention"]
 async fn a_leader_whose_clock_is_late_makes_no_records_old() {
     let clocks = Clocks::new();
     let mut cluster = clocks.start_cluster().await;
@@ -155,7 +145,7 @@ async fn a_leader_whose_clock_is_late_makes_no_records_old() {
     clocks.restart(&mut cluster, &[1, 2, 3], -100 * DAY_SECONDS).await;
     load.progress(50).await;
     let sent = load.stop().await;
-    sleep(ONE_ROUND).await;
+    wait_for_retention(&client, leader(&client, TOPIC, 0).await).await;
     sent.expect_all(&client).await;
 }
 
@@ -179,12 +169,11 @@ async fn a_single_node_that_starts_with_a_wrong_clock_deletes_no_records() {
         String::from_utf8_lossy(&output.stdout).contains("longer than configured"),
         "{output:?}"
     );
-    sleep(ONE_ROUND).await;
+    wait_for_retention(&client, leader(&client, TOPIC, 0).await).await;
     sent.expect_all(&client).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "waits for a round of retention"]
 async fn records_with_impossibly_old_times_do_not_expire_at_once() {
     let clocks = Clocks::new();
     let mut cluster = clocks.start_cluster().await;
@@ -196,7 +185,7 @@ async fn records_with_impossibly_old_times_do_not_expire_at_once() {
     load.progress(50).await;
     let sent = load.stop().await;
     clocks.restart(&mut cluster, &all, 0).await;
-    sleep(ONE_ROUND).await;
+    wait_for_retention(&client, leader(&client, TOPIC, 0).await).await;
     sent.expect_all(&client).await;
 }
 

@@ -3,20 +3,15 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
 use quipu::batch::Record;
 use quipu::client::{Client, DeliveryFuture, NewTopic, ProducerConfig};
 use quipu::proto::v1::FindProblemsRequest;
+use quipu_testing::load::TOPIC;
+use quipu_testing::replicas::read_replica;
+use quipu_testing::{Cluster, leader, wait_for};
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, sleep};
 
-use super::nodes::{Cluster, TOPIC};
-use crate::processes::leader;
-use crate::replicas::read_replica;
-use crate::support::wait_for;
-
-const TIMEOUT: Duration = Duration::from_secs(90);
 const KEYS: u64 = 50;
 /// So that a segment of 1 MiB has few records.
 const VALUE_BYTES: usize = 16_000;
@@ -77,12 +72,11 @@ impl Writer {
     /// Waits until many more records are acknowledged.
     async fn progress(&self, records: u64) {
         let goal = self.count() + records;
-        let started = Instant::now();
-        while self.count() < goal {
-            assert!(started.elapsed() < TIMEOUT, "{} of {goal} records", self.count());
+        wait_for(&format!("{goal} records"), async || {
             assert!(!self.task.is_finished(), "the producer has failed");
-            sleep(Duration::from_millis(20)).await;
-        }
+            self.count() >= goal
+        })
+        .await;
     }
 
     async fn stop(self) -> (Table, u64) {
@@ -119,23 +113,14 @@ async fn read_from(cluster: &mut Cluster, node: u64, end: u64) -> Result<(Table,
 async fn expect_table(cluster: &mut Cluster, nodes: &[u64], expected: &Table, end: u64) {
     let records_max = expected.len() as u64 + 1;
     for node in nodes {
-        let started = Instant::now();
-        loop {
-            let read = read_from(cluster, *node, end).await;
-            if let Ok((table, count)) = &read {
-                let differs = |key: &&String| table.get(*key) != expected.get(*key);
-                let keys = table.keys().chain(expected.keys());
-                let wrong: Vec<_> = keys.filter(differs).collect();
-                assert!(wrong.is_empty(), "node {node} has other values of {wrong:?}");
-                if *count <= records_max {
-                    println!("node {node}: {count} of {end} records, {:?}", started.elapsed());
-                    break;
-                }
-            }
-            let found = read.map(|(_, count)| count);
-            assert!(started.elapsed() < TIMEOUT, "node {node}: {found:?} instead of {records_max}");
-            sleep(Duration::from_millis(200)).await;
-        }
+        wait_for(&format!("at most {records_max} records on node {node}"), async || {
+            let (table, count) = read_from(cluster, *node, end).await?;
+            let differs = |key: &&String| table.get(*key) != expected.get(*key);
+            let wrong: Vec<_> = table.keys().chain(expected.keys()).filter(differs).collect();
+            assert!(wrong.is_empty(), "node {node} has other values of {wrong:?}");
+            if count <= records_max { Ok(()) } else { Err(format!("{count} records")) }
+        })
+        .await;
     }
 }
 
@@ -213,11 +198,7 @@ async fn a_replica_that_was_away_and_a_new_one_get_all_keys() {
     cluster.wait_until_healthy().await;
     writer.progress(200).await;
     client.move_partition(TOPIC, 0, vec![4, 2, 3]).await.unwrap();
-    let started = Instant::now();
-    while leader(&client, TOPIC, 0).await != 4 {
-        assert!(started.elapsed() < TIMEOUT, "the partition did not move");
-        sleep(Duration::from_millis(100)).await;
-    }
+    wait_for("the move", async || leader(&client, TOPIC, 0).await == 4).await;
     let (table, records) = writer.stop().await;
     expect_table(&mut cluster, &[4, 2, 3], &table, records).await;
     expect_copy(&mut cluster, away);
@@ -242,11 +223,8 @@ async fn a_damaged_compacted_file_is_replaced() {
     cluster.node(victim).start();
     cluster.wait_until_healthy().await;
     expect_table(&mut cluster, &[victim], &table, records).await;
-    let started = Instant::now();
-    while !cluster.node(victim).log().contains("copied compacted records") {
-        assert!(started.elapsed() < TIMEOUT, "the file was not replaced");
-        sleep(Duration::from_millis(100)).await;
-    }
+    let is_replaced = async || cluster.node(victim).log().contains("copied compacted records");
+    wait_for("the replacement of the file", is_replaced).await;
 }
 
 /// The other replicas compact and delete the same segment, so its entries cannot be repaired.
@@ -263,7 +241,7 @@ async fn a_damaged_segment_is_replaced_by_compacted_records() {
     let (table, records) = writer.stop().await;
     let victim = 1;
     for node in cluster.ids() {
-        expect_all_records(&mut cluster, node, records).await;
+        wait_for("all records", async || read_from(&mut cluster, node, records).await).await;
     }
     cluster.node(victim).kill();
     let damaged = files(&mut cluster, victim, &log, false).swap_remove(1);
@@ -284,12 +262,4 @@ async fn a_damaged_segment_is_replaced_by_compacted_records() {
     cluster.node(victim).start();
     expect_table(&mut cluster, &[1, 2, 3], &table, records).await;
     expect_copy(&mut cluster, victim);
-}
-
-async fn expect_all_records(cluster: &mut Cluster, node: u64, end: u64) {
-    let started = Instant::now();
-    while read_from(cluster, node, end).await.is_err() {
-        assert!(started.elapsed() < TIMEOUT, "node {node} lacks records");
-        sleep(Duration::from_millis(100)).await;
-    }
 }

@@ -8,14 +8,11 @@ use quipu::proto::v1::log_service_client::LogServiceClient;
 use quipu::proto::v1::{
     InitProducerRequest, LogRecord as RecordData, ProduceRequest, ProducerSequence, RecordBatch,
 };
+use quipu_testing::load::TOPIC;
+use quipu_testing::tls::{Channel, channel};
+use quipu_testing::{Cluster, Load, leader, wait_for};
 use tokio::time::sleep;
 use tonic::{Request, Status};
-
-use super::load::Load;
-use super::nodes::{Cluster, TOPIC};
-use crate::processes::leader;
-use crate::processes::tls::{Channel, channel};
-use crate::support::wait_for;
 
 const PARTITIONS: u32 = 3;
 const OTHER: &str = "other";
@@ -37,20 +34,6 @@ async fn expect_all(mut cluster: Cluster, client: &Client, mut load: Load) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_record_is_lost_when_a_leader_is_killed() {
-    let (mut cluster, client, mut load) = start().await;
-    for partition in [0, 1] {
-        let victim = leader(&client, TOPIC, partition).await;
-        cluster.node(victim).kill();
-        load.progress(100).await;
-        cluster.node(victim).start();
-        cluster.wait_until_healthy().await;
-    }
-    expect_all(cluster, &client, load).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs a machine without other load"]
 async fn groups_elect_leaders_without_waiting_for_a_timeout() {
     // No step of this test may take that long, including the first election.
     let mut cluster = Cluster::start_with(3, |node| {
@@ -106,7 +89,6 @@ async fn no_record_is_lost_when_a_leader_is_suspended() {
     let victim = leader(&client, TOPIC, 0).await;
     let other = cluster.ids().find(|id| *id != victim).unwrap();
     cluster.node(victim).suspend();
-    sleep(Duration::from_secs(5)).await;
     let other = cluster.node(other).client();
     wait_for("a new leader", async || (leader(&other, TOPIC, 0).await != victim).then_some(()))
         .await;

@@ -3,18 +3,12 @@
 use std::fs;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use quipu::batch::Record;
 use quipu::client::{ConsumerConfig, Event, OffsetSpec, ProducerConfig};
 use quipu::proto::v1::DescribeClusterResponse;
-use tokio::time::sleep;
-
-use super::load::Load;
-use super::nodes::{Cluster, TOPIC};
-use crate::copies::copy_directory;
-use crate::processes::Node;
-use crate::support::wait_for;
+use quipu_testing::load::TOPIC;
+use quipu_testing::{Cluster, Load, Node, TIMEOUT, copy_directory, wait_for};
 
 const NODE: u64 = 2;
 
@@ -73,8 +67,12 @@ async fn a_second_data_directory_cannot_replace_a_running_node() {
         })
         .await;
     }
-    // A node can be replaced after it was silent for ten seconds.
-    sleep(Duration::from_secs(11)).await;
+    // A node can be replaced after it was silent for ten seconds. A duplicate asks for a minute, and
+    // then gives up.
+    for duplicate in &mut duplicates {
+        duplicate.timeout = 3 * TIMEOUT;
+        assert!(!duplicate.wait().unwrap().success());
+    }
     for duplicate in &duplicates {
         assert!(!duplicate.log().contains(" ready"), "{}", duplicate.log());
     }

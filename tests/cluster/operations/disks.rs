@@ -1,4 +1,4 @@
-//! Full disks. Each disk is a tmpfs, which only root can mount. Without root, these tests are skipped.
+//! Full disks. Each disk is a tmpfs, which only root can mount.
 
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -9,22 +9,21 @@ use std::time::Duration;
 use quipu::client::Error;
 use quipu::proto::v1::log_service_client::LogServiceClient;
 use quipu::proto::v1::{ConsumeJoin, CreateTopicRequest};
+use quipu_testing::load::TOPIC;
+use quipu_testing::members::{self, GROUP, Member};
+use quipu_testing::tls::channel;
+use quipu_testing::{Cluster, Load, wait_for};
 use tokio::time::timeout;
 
-use super::load::Load;
-use super::nodes::{Cluster, TOPIC};
 use crate::groups::setup::produce_through;
-use crate::members::{self, GROUP, Member};
-use crate::processes::Nodes;
-use crate::processes::tls::channel;
-use crate::support::wait_for;
+use crate::programs::expect_success;
 
 /// A tmpfs for each data directory. They are unmounted when dropped.
 pub struct Disks(Vec<PathBuf>);
 
 impl Disks {
     /// Mounts the disks of a cluster that was not started yet.
-    pub fn mount(nodes: &mut Nodes, options: &str) -> Option<Self> {
+    pub fn mount(nodes: &mut Cluster, options: &str) -> Self {
         let mut disks = Self(Vec::new());
         for id in nodes.ids() {
             let path = nodes.node(id).data_dir.clone();
@@ -34,13 +33,10 @@ impl Disks {
             fs::create_dir_all(&path).unwrap();
             let mut mount = Command::new("mount");
             mount.args(["-t", "tmpfs", "-o", options, "tmpfs"]).arg(&path);
-            if !mount.status().is_ok_and(|status| status.success()) {
-                println!("SKIPPED: a tmpfs cannot be mounted without root");
-                return None;
-            }
+            expect_success("mount, which needs root,", &mount.output().unwrap());
             disks.0.push(path);
         }
-        Some(disks)
+        disks
     }
 
     /// Fills all disks.
@@ -73,8 +69,8 @@ impl Drop for Disks {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_full_disk_rejects_only_new_records() {
-    let mut cluster = Cluster::prepare(3).await;
-    let Some(disks) = Disks::mount(&mut cluster, "size=120m") else { return };
+    let mut cluster = Cluster::new(3);
+    let disks = Disks::mount(&mut cluster, "size=120m");
     cluster.start_all().await;
     cluster.create_topic(2, 3).await;
     let client = cluster.client();
@@ -103,8 +99,8 @@ async fn a_full_disk_rejects_only_new_records() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_with_a_full_disk_transfers_its_leaderships() {
-    let mut cluster = Cluster::prepare(3).await;
-    let Some(disks) = Disks::mount(&mut cluster, "size=120m") else { return };
+    let mut cluster = Cluster::new(3);
+    let disks = Disks::mount(&mut cluster, "size=120m");
     cluster.start_all().await;
     cluster.create_topic(3, 3).await;
     let client = cluster.client();
@@ -124,8 +120,8 @@ async fn a_node_with_a_full_disk_transfers_its_leaderships() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn members_on_a_node_with_a_full_disk_get_new_records() {
-    let mut cluster = Cluster::prepare(3).await;
-    let Some(disks) = Disks::mount(&mut cluster, "size=120m") else { return };
+    let mut cluster = Cluster::new(3);
+    let disks = Disks::mount(&mut cluster, "size=120m");
     cluster.start_all().await;
     cluster.create(members::TOPIC, 1, 3).await;
     cluster.run(&["group", "create", GROUP, "--topic", members::TOPIC, "--from", "earliest"]);
@@ -146,8 +142,8 @@ async fn members_on_a_node_with_a_full_disk_get_new_records() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_run_and_start_without_free_inodes() {
-    let mut cluster = Cluster::prepare(3).await;
-    let Some(_disks) = Disks::mount(&mut cluster, "size=500m,nr_inodes=200") else { return };
+    let mut cluster = Cluster::new(3);
+    let _disks = Disks::mount(&mut cluster, "size=500m,nr_inodes=200");
     cluster.start_all().await;
     cluster.create_topic(1, 3).await;
     let client = cluster.client();

@@ -1,10 +1,8 @@
 //! `quipu doctor` on healthy and unhealthy clusters.
 
+use quipu_testing::tls::files;
+use quipu_testing::{Cluster, temp_dir, wait_for};
 use serde_json::Value;
-
-use super::nodes::Cluster;
-use crate::processes::tls::files;
-use crate::support::wait_for;
 
 /// Returns the exit code and the report.
 fn diagnose(cluster: &Cluster, more: &[&str]) -> (Option<i32>, Value) {
@@ -37,7 +35,7 @@ fn findings(report: &Value, is_problem: bool) -> Vec<&str> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_with_other_tls_settings_does_not_count_as_dead() {
     let mut cluster = Cluster::start(3).await;
-    let root = tempfile::tempdir().unwrap();
+    let root = temp_dir();
     let tls = files(root.path(), "other");
     cluster.node(3).terminate().unwrap();
     cluster.node(3).set_tls(&tls);
@@ -63,7 +61,9 @@ async fn a_node_with_other_tls_settings_does_not_count_as_dead() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_doctor_reports_the_problems_of_a_cluster() {
-    let mut cluster = Cluster::start(3).await;
+    // The doctor would report data in memory as a problem.
+    let mut cluster = Cluster::on_disk(3);
+    cluster.start_all().await;
     cluster.create_topic(2, 3).await;
     // The replicas of a new topic may still have to catch up.
     cluster.wait_until_healthy().await;

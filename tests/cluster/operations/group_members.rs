@@ -5,18 +5,13 @@ use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use quipu_testing::load::TOPIC;
+use quipu_testing::{Cluster, Load, Process, wait_for};
 use rustix::process::Signal;
-use tokio::time::sleep;
-
-use super::load::Load;
-use super::nodes::{Cluster, TOPIC};
-use crate::processes::Process;
-use crate::support::wait_for;
 
 const GROUP: &str = "billing";
 const PARTITIONS: u32 = 12;
 const SESSION_TIMEOUT: &str = "4s";
-const LONGER_THAN_SESSION: Duration = Duration::from_secs(6);
 
 /// A `quipu consume` process that writes the positions of its records to a file.
 struct Member {
@@ -69,7 +64,10 @@ async fn a_group_reads_all_records_although_members_and_nodes_fail() {
     members[3].progress("a record for the replacement of a killed member").await;
 
     members[1].process.signal(Signal::STOP);
-    sleep(LONGER_THAN_SESSION).await;
+    wait_for("the end of the sessions of the killed and the suspended member", async || {
+        client.describe_group(GROUP).await.unwrap().members.len() == 2
+    })
+    .await;
     members[2].progress("a record next to a suspended member").await;
     members[1].process.signal(Signal::CONT);
     members[1].progress("a record for the resumed member").await;

@@ -11,15 +11,12 @@ use quipu::proto::v1::produce_stream_response::Outcome;
 use quipu::proto::v1::{
     ErrorReason, FetchRequest, LogRecord, ProduceRequest, ProduceStreamRequest, RecordBatch,
 };
+use quipu_testing::load::TOPIC;
+use quipu_testing::preload::{Control, Hanging};
+use quipu_testing::{Cluster, Load, leader, temp_dir, wait_for};
 use tokio::time::timeout;
 use tonic::Code;
 use tonic::transport::Endpoint;
-
-use super::load::Load;
-use super::nodes::{Cluster, TOPIC};
-use crate::preload::{self, Control, Hanging};
-use crate::processes::leader;
-use crate::support::wait_for;
 
 const NODES: u64 = 3;
 const PARTITIONS: u32 = 6;
@@ -35,15 +32,12 @@ struct Faulty {
 
 impl Faulty {
     async fn start() -> Self {
-        let dir = tempfile::tempdir().unwrap();
-        let library = preload::compile(dir.path()).unwrap();
+        let dir = temp_dir();
         let control = |id: u64| Control::new(&dir.path().join(id.to_string())).unwrap();
         let controls: Vec<_> = (1..=NODES).map(control).collect();
         let cluster = Cluster::start_with(NODES, |node| {
             node.set("--raft-slow-disk-timeout=500ms");
-            for (name, value) in controls[node.id as usize - 1].environment(&library) {
-                node.set_variable(name, value);
-            }
+            controls[node.id as usize - 1].attach(node);
         });
         Self { cluster: cluster.await, controls, _dir: dir }
     }

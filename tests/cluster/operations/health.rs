@@ -1,10 +1,8 @@
 //! The health of partitions, as all nodes report it in metrics and to commands.
 
 use quipu::proto::v1::Topic;
+use quipu_testing::{Cluster, wait_for};
 use serde_json::Value;
-
-use super::nodes::Cluster;
-use crate::support::wait_for;
 
 /// Returns the value of a metric without labels.
 fn metric(cluster: &Cluster, node: u64, name: &str) -> Option<u64> {

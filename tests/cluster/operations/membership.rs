@@ -4,10 +4,8 @@ use std::fs;
 
 use quipu::client::Client;
 use quipu::proto::v1::{Node, Partition};
-
-use super::load::Load;
-use super::nodes::{Cluster, TOPIC};
-use crate::support::wait_for;
+use quipu_testing::load::TOPIC;
+use quipu_testing::{Cluster, Load, wait_for};
 
 /// Returns a node as the first node sees it.
 async fn described(cluster: &Cluster, id: u64) -> Option<Node> {

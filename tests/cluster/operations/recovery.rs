@@ -5,13 +5,11 @@ use std::path::PathBuf;
 
 use quipu::partition::TRANSACTIONS_TOPIC;
 use quipu::proto::v1::Topic;
+use quipu_testing::load::{Load, Sent, TOPIC};
+use quipu_testing::{Cluster, leader, wait_for};
 use serde_json::Value;
 
 use super::directories::damage_last;
-use super::load::{Load, Sent};
-use super::nodes::{Cluster, TOPIC};
-use crate::processes::leader;
-use crate::support::wait_for;
 use crate::transactions::numbered_write;
 
 /// Runs `quipu topic recover` for partition 0 with the copy on `node`.

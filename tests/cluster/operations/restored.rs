@@ -12,13 +12,9 @@ use quipu::raft::Disk;
 use quipu::storage::fs::os::OsFs;
 use quipu::storage::{self, DataDir};
 use quipu::types::LogId;
+use quipu_testing::load::{self, Load, Sent, TOPIC};
+use quipu_testing::{Cluster, Node, copy_directory, wait_for};
 use serde_json::Value;
-
-use super::load::{self, Load, Sent};
-use super::nodes::{Cluster, TOPIC};
-use crate::copies::copy_directory;
-use crate::processes::Node;
-use crate::support::wait_for;
 
 const RESTORED: u64 = 3;
 
@@ -155,6 +151,25 @@ async fn backups_of_different_times_continue_as_one_history() {
     let topic = client.describe_topic(TOPIC).await.unwrap();
     assert_eq!(topic.partitions[0].replicas.len(), 3, "{topic:?}");
     fill(&cluster, 1, 2).await;
+}
+
+/// A node stores the commit index of the metadata once a second, so its backup can lack the newest changes.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_joins_again_although_its_backup_lacks_the_other_nodes() {
+    let mut cluster = Cluster::start(3).await;
+    back_up(&mut cluster, RESTORED);
+    cluster.node(RESTORED).terminate().unwrap();
+    cluster.node(RESTORED).start();
+    cluster.wait_until_healthy().await;
+    let incarnation = cluster.wait_until_seen_by(2).await.nodes[2].incarnation;
+    cluster.node(RESTORED).kill();
+    restore(&mut cluster, RESTORED);
+    cluster.node(RESTORED).start();
+    wait_for("a new incarnation", async || {
+        cluster.seen_by(2).await.is_some_and(|seen| seen.nodes[2].incarnation > incarnation)
+    })
+    .await;
+    cluster.wait_until_healthy().await;
 }
 
 /// A partition from a later backup can have batches with the id.
@@ -414,7 +429,12 @@ async fn a_majority_continues_although_the_metadata_was_recovered_on_another_nod
 
     // The other node has no majority while one of its machines starts again.
     cluster.node(3).kill();
-    tokio::time::sleep(Duration::from_secs(8)).await;
+    wait_for("the loss of the metadata leader", async || {
+        cluster.seen_by(2).await.is_some_and(|seen| seen.metadata_leader_id == 0)
+    })
+    .await;
+    // A node that has never seen a leader since the recovery gives its metadata up after 15 s.
+    tokio::time::sleep(Duration::from_secs(17)).await;
     cluster.node(3).start();
     wait_for("the topic", async || client.describe_topic("later").await.ok()).await;
     let quarantine = cluster.node(2).data_dir.join("quarantine");

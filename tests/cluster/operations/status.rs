@@ -1,15 +1,12 @@
 //! The questions that operators ask first: the largest topic, the group that is behind most, and its slowest member.
 
 use quipu::batch;
-use quipu::client::OffsetSpec;
 use quipu::client::{
-    Client, Commit, GroupConsumer, GroupConsumerConfig, GroupEvent, ProducerConfig,
+    Client, Commit, GroupConsumer, GroupConsumerConfig, GroupEvent, OffsetSpec, ProducerConfig,
 };
 use quipu::proto::v1::{CreateGroupRequest, CreateTopicRequest, GetMetricsRequest};
+use quipu_testing::{Cluster, wait_for};
 use serde_json::Value;
-
-use super::nodes::Cluster;
-use crate::support::wait_for;
 
 const RECORD_BYTES: usize = 100_000;
 

@@ -3,7 +3,8 @@
 use std::fs;
 use std::net::SocketAddr;
 use std::path::Path;
-use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+use std::sync::atomic::AtomicU32;
+use std::sync::atomic::Ordering::Relaxed;
 
 use futures_util::future::{join, join_all};
 use quipu::batch;
@@ -11,11 +12,9 @@ use quipu::client::{Client, NewTopic, OffsetSpec, ProducerConfig};
 use quipu::proto::v1::{
     AddPartitionsRequest, CreateGroupRequest, CreateTopicRequest, DeleteGroupRequest,
 };
-
-use super::load::{Load, read_all};
-use super::nodes::{Cluster, TOPIC};
-use crate::processes::tls::client_config;
-use crate::support::wait_for;
+use quipu_testing::load::{Load, TOPIC, read_all};
+use quipu_testing::tls::client_config;
+use quipu_testing::{Cluster, wait_for};
 
 const MIB: usize = 1 << 20;
 

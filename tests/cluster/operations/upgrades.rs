@@ -7,12 +7,9 @@ use std::path::{Path, PathBuf};
 use quipu::proto::v1::InitProducerRequest;
 use quipu::proto::v1::log_service_client::LogServiceClient;
 use quipu::types::now_ms;
+use quipu_testing::load::TOPIC;
+use quipu_testing::{Addresses, Cluster, Load, Node, command, wait_for};
 use tonic::transport::Endpoint;
-
-use super::load::Load;
-use super::nodes::{Cluster, TOPIC};
-use crate::processes::{Addresses, Node, TEST_SETTINGS, command};
-use crate::support::wait_for;
 
 const THIS: &str = env!("CARGO_BIN_EXE_quipu");
 const NEXT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/target/next/quipu");
@@ -99,7 +96,6 @@ fn contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs the next version: `bash tests/next/run`"]
 async fn an_upgrade_can_be_taken_back_until_it_is_finalized() {
     let mut cluster = Cluster::start(3).await;
     cluster.create_topic(PARTITIONS, 3).await;
@@ -145,7 +141,6 @@ async fn an_upgrade_can_be_taken_back_until_it_is_finalized() {
     node.program = NEXT.into();
     node.start();
     let new = cluster.add();
-    TEST_SETTINGS.iter().for_each(|setting| new.set(setting));
     new.set("--join");
     new.start();
     assert!(!new.wait().unwrap().success());
@@ -170,7 +165,6 @@ async fn an_upgrade_can_be_taken_back_until_it_is_finalized() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs the next version: `bash tests/next/run`"]
 async fn the_cluster_finalizes_an_upgrade_after_a_day_without_a_failure() {
     const DAY_MS: i64 = 15_000;
     let mut cluster = Cluster::start(3).await;

@@ -6,14 +6,13 @@ exec 2>&1
 ip link set lo up
 mount -t tmpfs none /var/lib
 export HOME=$EXAMPLES/home XDG_CONFIG_HOME=$EXAMPLES/home/.config PYTHONPATH=$BUILD PYTHONUNBUFFERED=1
-export PATH=$HOME/target/release:$BUILD/bin:$PATH
+export PATH=$HOME/target/release:$PATH
 unset "${!QUIPU_@}" http_proxy https_proxy HTTP_PROXY HTTPS_PROXY
 mkdir -p "$HOME/target/release"
 cd "$HOME"
 ln -s "$QUIPU" target/release/quipu
 echo '127.0.0.1 localhost log-1 log-2 log-3 hq-1 hq-2 oslo-1' >hosts
 mount --bind hosts /etc/hosts
-command -v kcat || kcat() { echo 'SKIPPED: kcat is not installed: frank'; }
 
 # Sets `example` to the next file that has a text, and notes that it was used.
 take() {

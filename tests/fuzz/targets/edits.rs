@@ -2,8 +2,9 @@
 
 use std::io::IoSlice;
 
-use super::sim_fs::SimFs;
 use quipu::storage::fs::{Fs as _, OpenMode};
+
+use super::sim_fs::SimFs;
 
 /// An edit consists of a position, a length byte and the new bytes.
 const POSITION_BYTES: usize = 2;

@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::sim_fs::SimFs;
 use quipu::storage::fs::Fs;
 use quipu::storage::{Change, Error, Journal, RecordKind, Result};
 use quipu::types::LogId;
 
 use super::edits;
+use super::sim_fs::SimFs;
 
 const DIR: &str = "/meta";
 const KINDS: [RecordKind; 3] = [RecordKind::HardState, RecordKind::LogStart, RecordKind::Watermark];

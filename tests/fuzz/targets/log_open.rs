@@ -1,11 +1,11 @@
 //! Corrupts a segment of a log, opens its data directory, reads all entries and scrubs the log.
 //! Only appended entries may be returned. A second recovery must have the same result.
 
-use super::sim_fs::SimFs;
 use quipu::storage::Entry;
 
 use super::edits;
 use super::sample::{Sample, check_append, log_id, open_dir, open_log, ranges, read, scrub};
+use super::sim_fs::SimFs;
 
 thread_local! {
     static SAMPLE: Sample = Sample::new();

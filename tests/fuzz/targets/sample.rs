@@ -3,7 +3,6 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::sim_fs::SimFs;
 use quipu::batch::payload_crc;
 use quipu::storage::{
     Access, Config, DataDir, Entry, EntryHeader, Error, FaultyRange, HEADER_BYTES, Kind, Log,
@@ -12,6 +11,7 @@ use quipu::storage::{
 use quipu::types::LogId;
 
 use super::edits;
+use super::sim_fs::SimFs;
 
 const ROOT: &str = "/data";
 const LOG: &str = "00000000-0000-0000-0000-000000000051";

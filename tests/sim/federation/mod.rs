@@ -20,10 +20,10 @@ use quipu::partition::{Replica, Request, Response};
 use quipu::raft::{Durability, Input, Membership, RequestId, Role};
 use quipu::storage::LogReader;
 use quipu::types::{LogId, NodeId, ReplicaId};
+use quipu_testing::rng::{Rng, mix};
 
 use self::clients::Client;
 use crate::node::Node;
-use crate::rng::{Rng, mix};
 use crate::tally::Tally;
 
 const TOPIC: &str = "orders";

@@ -9,10 +9,10 @@ use std::path::{Path, PathBuf};
 
 use quipu::raft::Durability;
 use quipu::types::{LogId, NodeId};
+use quipu_testing::Rng;
 
 use super::World;
 use crate::node::{Kept, is_readable, kept, scrub_compacted};
-use crate::rng::Rng;
 
 const SECTOR_BYTES: usize = 512;
 /// Position of a segment's checkpoint, and position of its length in the header.

@@ -5,11 +5,11 @@ use std::collections::BTreeSet;
 use quipu::raft::{Durability, Fault, Input, LogConflict, RequestId, Role};
 use quipu::storage::Tip;
 use quipu::types::{LogId, NodeId, ReplicaId};
+use quipu_testing::Rng;
 
 use super::operator::OPERATOR;
 use super::{Event, World};
 use crate::plan::FaultKind;
-use crate::rng::Rng;
 
 impl World {
     pub(super) fn fault(&mut self) {

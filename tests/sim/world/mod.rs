@@ -22,6 +22,7 @@ use quipu::partition::Response;
 use quipu::raft::{ColdRead, Input, Membership, Outputs, ReplicaStatus, RequestId};
 use quipu::storage;
 use quipu::types::{ClusterId, LogId, NodeId, ReplicaId};
+use quipu_testing::rng::{Rng, mix};
 use uuid::Uuid;
 
 pub use self::compaction::Compactor;
@@ -35,7 +36,6 @@ use crate::clients::{Clients, SentRequest};
 use crate::node::Node;
 use crate::oracle::Oracle;
 use crate::plan::{Plan, SLOW_SYNC_US};
-use crate::rng::{Rng, mix};
 use crate::runs::TWICE_EVERY;
 use crate::tally::Tally;
 

@@ -8,9 +8,9 @@ use quipu::partition::{CommittedLog, FetchError, Outcomes, Response, State};
 use quipu::raft::{RequestId, Role};
 use quipu::storage::Access;
 use quipu::types::{LogId, NodeId};
+use quipu_testing::Rng;
 
 use super::{Event, World};
-use crate::rng::Rng;
 use crate::transactions::{
     Answer, Batch, FIRST_REQUEST, LATE_US, Net, OF_MEMBER, Task, members, run_member, run_outbox,
     run_producer,

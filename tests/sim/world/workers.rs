@@ -10,10 +10,10 @@ use quipu::partition::{
 };
 use quipu::raft::RequestId;
 use quipu::types::{LogId, NodeId, ReplicaId};
+use quipu_testing::Rng;
 
 use super::{Event, TIMEOUT_US, World};
 use crate::clients::SentRequest;
-use crate::rng::Rng;
 
 /// The requests of workers have ids from here on.
 const FIRST_REQUEST: u64 = 1 << 41;

@@ -19,8 +19,8 @@ use tonic::transport::Endpoint;
 
 use super::history::{EventKind, History, Owner};
 use super::member::{GROUP, Groups, Member, Request, Response, TOPIC, outcome, reason};
-use crate::processes::tls::{Channel, connect};
 use crate::rng::Rng;
+use crate::tls::{Channel, connect};
 
 /// A member that does not commit for so long loses its partitions.
 const PROCESSING_TIMEOUT_MS: u32 = 3_000;
@@ -32,25 +32,25 @@ const SILENT_TIME: Duration = Duration::from_secs(6);
 const ZOMBIE_TIME_MAX: Duration = Duration::from_secs(60);
 
 /// State that all members share.
-pub(crate) struct Shared {
-    pub(crate) history: History,
+pub struct Shared {
+    pub history: History,
     /// The addresses of the nodes for clients, without those that are down.
-    pub(crate) addresses: RwLock<Vec<Option<SocketAddr>>>,
+    pub addresses: RwLock<Vec<Option<SocketAddr>>>,
     last_id: AtomicU64,
 }
 
 impl Shared {
-    pub(crate) fn new(addresses: Vec<Option<SocketAddr>>) -> Self {
+    pub fn new(addresses: Vec<Option<SocketAddr>>) -> Self {
         let addresses = RwLock::new(addresses);
         Self { history: History::new(), addresses, last_id: AtomicU64::new(1) }
     }
 
-    pub(crate) fn next_id(&self) -> u64 {
+    pub fn next_id(&self) -> u64 {
         self.last_id.fetch_add(1, Ordering::Relaxed)
     }
 
     /// Connects to a random node. Retries until a node accepts the connection.
-    pub(crate) async fn connect(&self, rng: &mut Rng) -> Channel {
+    pub async fn connect(&self, rng: &mut Rng) -> Channel {
         loop {
             let running: Vec<_> =
                 self.addresses.read().unwrap().iter().flatten().copied().collect();
@@ -66,15 +66,15 @@ impl Shared {
 }
 
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Behavior {
-    pub(crate) commit_interval: Duration,
+pub struct Behavior {
+    pub commit_interval: Duration,
     /// The delay before a revoked partition is released, or `None` for never.
-    pub(crate) release_after: Option<Duration>,
+    pub release_after: Option<Duration>,
 }
 
 /// The way in which a member stops.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Exit {
+pub enum Exit {
     Leave,
     Disconnect,
     /// The member disconnects and continues to commit.
@@ -85,7 +85,7 @@ pub(crate) enum Exit {
 
 /// The id and positions with which a stopped member can join again.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct SavedMember {
+pub struct SavedMember {
     member_id: String,
     positions: BTreeMap<u32, ResumePosition>,
 }
@@ -123,10 +123,10 @@ enum End {
 }
 
 /// A member that runs until it is stopped.
-pub(crate) type Running = Pin<Box<dyn Future<Output = SavedMember> + Send>>;
+pub type Running = Pin<Box<dyn Future<Output = SavedMember> + Send>>;
 
 /// Runs a member until it is stopped. It joins again after errors.
-pub(crate) fn run(
+pub fn run(
     shared: Arc<Shared>,
     mut rng: Rng,
     behavior: Behavior,

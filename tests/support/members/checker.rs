@@ -11,7 +11,7 @@ use std::time::Duration;
 use super::history::{Event, EventKind, FinalOffset, Owner};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Rule {
+pub enum Rule {
     /// A record was skipped within a generation.
     Skip,
     /// A record was delivered twice within a generation.
@@ -37,33 +37,33 @@ pub(crate) enum Rule {
 }
 
 #[derive(Debug, Clone)]
-pub(crate) struct Violation {
-    pub(crate) rule: Rule,
+pub struct Violation {
+    pub rule: Rule,
     /// The index of the event.
-    pub(crate) event: usize,
-    pub(crate) reason: String,
+    pub event: usize,
+    pub reason: String,
 }
 
 /// The violations and statistics of a history.
 #[derive(Debug, Default)]
-pub(crate) struct Report {
-    pub(crate) violations: Vec<Violation>,
-    pub(crate) assigned: u64,
-    pub(crate) resumed: u64,
-    pub(crate) accepted: u64,
-    pub(crate) rejected: u64,
-    pub(crate) resets: u64,
-    pub(crate) faults: u64,
-    pub(crate) delivered: u64,
+pub struct Report {
+    pub violations: Vec<Violation>,
+    pub assigned: u64,
+    pub resumed: u64,
+    pub accepted: u64,
+    pub rejected: u64,
+    pub resets: u64,
+    pub faults: u64,
+    pub delivered: u64,
     /// Records that were delivered again, also because of resets.
-    pub(crate) redelivered: u64,
+    pub redelivered: u64,
     /// The longest time without an owner, in total and since the last fault.
-    pub(crate) without_owner: Duration,
-    pub(crate) without_owner_after_fault: Duration,
+    pub without_owner: Duration,
+    pub without_owner_after_fault: Duration,
 }
 
 impl Report {
-    pub(crate) fn violated_rules(&self) -> Vec<Rule> {
+    pub fn violated_rules(&self) -> Vec<Rule> {
         let mut rules: Vec<_> = self.violations.iter().map(|violation| violation.rule).collect();
         rules.sort();
         rules.dedup();
@@ -202,14 +202,14 @@ impl Partition {
 }
 
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Limits {
-    pub(crate) partitions: u32,
+pub struct Limits {
+    pub partitions: u32,
     /// The time limit for partitions without an owner after a fault.
-    pub(crate) without_owner_max: Duration,
+    pub without_owner_max: Duration,
 }
 
 /// Checks a history. `last` has the committed offsets after the group had time to read everything.
-pub(crate) fn check(events: &[Event], last: &[FinalOffset], limits: Limits) -> Report {
+pub fn check(events: &[Event], last: &[FinalOffset], limits: Limits) -> Report {
     let mut checker = Checker {
         limits,
         report: Report::default(),

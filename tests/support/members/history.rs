@@ -5,15 +5,15 @@ use std::time::{Duration, Instant};
 
 /// A member that owns a partition in a generation. Each stream of a member has its own number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Owner {
-    pub(crate) member: u64,
-    pub(crate) partition: u32,
-    pub(crate) generation: u64,
+pub struct Owner {
+    pub member: u64,
+    pub partition: u32,
+    pub generation: u64,
 }
 
 /// Offsets named `to` are exclusive.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum EventKind {
+pub enum EventKind {
     Joined {
         member: u64,
     },
@@ -70,37 +70,37 @@ pub(crate) enum EventKind {
 }
 
 #[derive(Debug, Clone)]
-pub(crate) struct Event {
-    pub(crate) at: Duration,
-    pub(crate) kind: EventKind,
+pub struct Event {
+    pub at: Duration,
+    pub kind: EventKind,
 }
 
 /// The committed offset of a partition at the end of a run.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct FinalOffset {
-    pub(crate) partition: u32,
-    pub(crate) committed: u64,
-    pub(crate) high_watermark: u64,
+pub struct FinalOffset {
+    pub partition: u32,
+    pub committed: u64,
+    pub high_watermark: u64,
 }
 
 #[derive(Debug)]
-pub(crate) struct History {
+pub struct History {
     started: Instant,
     events: Mutex<Vec<Event>>,
 }
 
 impl History {
-    pub(crate) fn new() -> Self {
+    pub fn new() -> Self {
         Self { started: Instant::now(), events: Mutex::default() }
     }
 
     /// Adds an event. The lock is held while the clock is read, so that times never decrease.
-    pub(crate) fn push(&self, kind: EventKind) {
+    pub fn push(&self, kind: EventKind) {
         let mut events = self.events.lock().unwrap();
         events.push(Event { at: self.started.elapsed(), kind });
     }
 
-    pub(crate) fn events(&self) -> Vec<Event> {
+    pub fn events(&self) -> Vec<Event> {
         self.events.lock().unwrap().clone()
     }
 }

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-pub(crate) use quipu::proto::v1::consume_request::Message as Request;
-pub(crate) use quipu::proto::v1::consume_response::Message as Response;
+pub use quipu::proto::v1::consume_request::Message as Request;
+pub use quipu::proto::v1::consume_response::Message as Response;
 use quipu::proto::v1::group_service_client::GroupServiceClient;
 use quipu::proto::v1::log_service_client::LogServiceClient;
 use quipu::proto::v1::offset_spec::Spec;
@@ -19,22 +19,22 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 use tonic_types::StatusExt as _;
 
-use crate::processes::tls::Channel;
+use crate::tls::{Channel, channel};
+use crate::{Servers, TIMEOUT};
 
-pub(crate) type Groups = GroupServiceClient<Channel>;
+pub type Groups = GroupServiceClient<Channel>;
 
 /// The group and the topic of most tests.
-pub(crate) const GROUP: &str = "g";
-pub(crate) const TOPIC: &str = "t";
-const TIMEOUT: Duration = Duration::from_secs(60);
+pub const GROUP: &str = "g";
+pub const TOPIC: &str = "t";
 
-pub(crate) fn earliest() -> Option<OffsetSpec> {
+pub(super) fn earliest() -> Option<OffsetSpec> {
     let spec = Some(Spec::Boundary(LogBoundary::Earliest.into()));
     Some(OffsetSpec { spec, ..OffsetSpec::default() })
 }
 
 /// Returns the request that creates [`GROUP`].
-pub(crate) fn group() -> CreateGroupRequest {
+pub fn group() -> CreateGroupRequest {
     CreateGroupRequest {
         name: GROUP.to_owned(),
         topics: vec![TOPIC.to_owned()],
@@ -45,24 +45,34 @@ pub(crate) fn group() -> CreateGroupRequest {
 }
 
 /// Returns the reason in the details of an error.
-pub(crate) fn reason(status: &Status) -> String {
+pub fn reason(status: &Status) -> String {
     status.get_details_error_info().map(|info| info.reason).unwrap_or_default()
 }
 
 /// A member. Dropping it closes its stream.
-pub(crate) struct Member {
+pub struct Member {
     requests: mpsc::Sender<ConsumeRequest>,
     responses: Streaming<ConsumeResponse>,
-    pub(crate) joined: ConsumeJoined,
+    pub joined: ConsumeJoined,
     /// The current assignments by id.
-    pub(crate) assigned: BTreeMap<u64, Assignment>,
+    pub assigned: BTreeMap<u64, Assignment>,
     /// The next offset of each assignment.
-    pub(crate) next: BTreeMap<u64, u64>,
+    pub next: BTreeMap<u64, u64>,
     last_request: u64,
 }
 
 impl Member {
-    pub(crate) async fn join_through(channel: Channel, join: ConsumeJoin) -> Result<Self, Status> {
+    /// Joins as a new member through the server with the index `n`.
+    pub async fn join(cluster: &Servers, n: usize) -> Self {
+        Self::join_as(cluster, n, ConsumeJoin::default()).await.unwrap()
+    }
+
+    /// Like [`Self::join`], with a request. The request need not name the group.
+    pub async fn join_as(cluster: &Servers, n: usize, join: ConsumeJoin) -> Result<Self, Status> {
+        Self::join_through(channel(cluster.server(n).addresses().clients), join).await
+    }
+
+    pub async fn join_through(channel: Channel, join: ConsumeJoin) -> Result<Self, Status> {
         let mut client = LogServiceClient::new(channel);
         let (requests, queue) = mpsc::channel(64);
         let credit_bytes = join.credit_bytes.max(1 << 20);
@@ -81,17 +91,17 @@ impl Member {
     }
 
     /// Sends a request. Does nothing if the stream has ended.
-    pub(crate) async fn send(&self, message: Request) {
+    pub async fn send(&self, message: Request) {
         let _ = self.requests.send(ConsumeRequest { message: Some(message) }).await;
     }
 
     /// Waits for the next response without processing it. Cancel safe.
-    pub(crate) async fn receive(&mut self) -> Result<Option<Response>, Status> {
+    pub async fn receive(&mut self) -> Result<Option<Response>, Status> {
         Ok(self.responses.message().await?.map(|response| response.message.unwrap()))
     }
 
     /// Waits for the next response, and updates the assignments and positions.
-    pub(crate) async fn next(&mut self) -> Result<Option<Response>, Status> {
+    pub async fn next(&mut self) -> Result<Option<Response>, Status> {
         let response = timeout(TIMEOUT, self.receive()).await.expect("no response")?;
         match &response {
             Some(Response::Assigned(assigned)) => {
@@ -114,10 +124,7 @@ impl Member {
     }
 
     /// Reads responses until `find` returns a value.
-    pub(crate) async fn wait_for<T>(
-        &mut self,
-        mut find: impl FnMut(&Self, &Response) -> Option<T>,
-    ) -> T {
+    pub async fn wait_for<T>(&mut self, mut find: impl FnMut(&Self, &Response) -> Option<T>) -> T {
         loop {
             let response = self.next().await.unwrap().expect("the stream has ended");
             if let Some(found) = find(self, &response) {
@@ -127,14 +134,14 @@ impl Member {
     }
 
     /// Waits until the member has `count` partitions.
-    pub(crate) async fn wait_for_partitions(&mut self, count: usize) {
+    pub async fn wait_for_partitions(&mut self, count: usize) {
         if self.assigned.len() != count {
             self.wait_for(|member, _| (member.assigned.len() == count).then_some(())).await;
         }
     }
 
     /// Waits until the member has read all its partitions up to `offset`.
-    pub(crate) async fn wait_for_offset(&mut self, offset: u64) {
+    pub async fn wait_for_offset(&mut self, offset: u64) {
         let is_read = |member: &Self| member.assigned.keys().all(|id| member.next[id] >= offset);
         if !is_read(self) {
             self.wait_for(|member, _| is_read(member).then_some(())).await;
@@ -142,7 +149,7 @@ impl Member {
     }
 
     /// Waits until assignments are revoked, and returns their ids.
-    pub(crate) async fn wait_for_revocation(&mut self) -> Vec<u64> {
+    pub async fn wait_for_revocation(&mut self) -> Vec<u64> {
         self.wait_for(|_, response| match response {
             Response::Revoke(revoke) => Some(revoke.assignment_ids.clone()),
             _ => None,
@@ -151,7 +158,7 @@ impl Member {
     }
 
     /// Reads responses until the stream ends with an error.
-    pub(crate) async fn wait_for_error(&mut self) -> Status {
+    pub async fn wait_for_error(&mut self) -> Status {
         loop {
             if let Err(status) = self.next().await.map(|response| response.expect("an error")) {
                 return status;
@@ -160,13 +167,13 @@ impl Member {
     }
 
     /// Leaves the group, and waits until the stream ends.
-    pub(crate) async fn leave(mut self) {
+    pub async fn leave(mut self) {
         self.send(Request::Leave(quipu::proto::v1::ConsumeLeave {})).await;
         while self.next().await.unwrap().is_some() {}
     }
 
     /// Commits offsets by assignment, and waits for the outcomes.
-    pub(crate) async fn commit(&mut self, offsets: &[(u64, u64)]) -> Vec<AssignmentCommitOutcome> {
+    pub async fn commit(&mut self, offsets: &[(u64, u64)]) -> Vec<AssignmentCommitOutcome> {
         self.last_request += 1;
         let request_id = self.last_request;
         let offset = |(assignment, next_offset): &(u64, u64)| AssignmentCommit {
@@ -186,13 +193,13 @@ impl Member {
     }
 
     /// Releases revoked assignments.
-    pub(crate) async fn release(&mut self, assignment_ids: Vec<u64>) {
+    pub async fn release(&mut self, assignment_ids: Vec<u64>) {
         assignment_ids.iter().for_each(|released| drop(self.assigned.remove(released)));
         self.send(Request::RevokeAck(ConsumeRevokeAck { assignment_ids })).await;
     }
 
     /// Returns a request to join again as the same member, with the current positions.
-    pub(crate) fn rejoin_request(&self) -> ConsumeJoin {
+    pub fn rejoin_request(&self) -> ConsumeJoin {
         let position = |assignment: &Assignment| ResumePosition {
             topic_id: assignment.topic_id.clone(),
             partition: assignment.partition,
@@ -207,14 +214,14 @@ impl Member {
     }
 
     /// Returns the id of the assignment of a partition.
-    pub(crate) fn assignment_of(&self, partition: u32) -> u64 {
+    pub fn assignment_of(&self, partition: u32) -> u64 {
         let found = self.assigned.values().find(|assigned| assigned.partition == partition);
         found.expect("the partition is assigned").assignment_id
     }
 }
 
 /// Returns the committed offset or the reason of the error.
-pub(crate) fn outcome(outcome: &AssignmentCommitOutcome) -> Result<u64, ErrorReason> {
+pub fn outcome(outcome: &AssignmentCommitOutcome) -> Result<u64, ErrorReason> {
     use quipu::proto::v1::assignment_commit_outcome::Outcome;
     match outcome.outcome.as_ref().unwrap() {
         Outcome::NextOffset(offset) => Ok(*offset),
@@ -223,6 +230,6 @@ pub(crate) fn outcome(outcome: &AssignmentCommitOutcome) -> Result<u64, ErrorRea
 }
 
 /// Gives events time to happen that must not happen.
-pub(crate) async fn short_pause() {
+pub async fn short_pause() {
     tokio::time::sleep(Duration::from_millis(300)).await;
 }

@@ -14,21 +14,21 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-pub(crate) use self::actor::{Behavior, Exit, Running, SavedMember, Shared, run};
-pub(crate) use self::checker::{Limits, Report, Rule, check};
-pub(crate) use self::history::{Event, EventKind, FinalOffset, Owner};
-pub(crate) use self::member::{GROUP, Groups, Member, Request, Response, TOPIC};
-pub(crate) use self::member::{group, outcome, reason, short_pause};
-pub(crate) use self::pool::RunMember;
-pub(crate) use self::pool::reset_offsets;
+pub use self::actor::{Behavior, Exit, Running, SavedMember, Shared, run};
+pub use self::checker::{Limits, Report, Rule, check};
+pub use self::history::{Event, EventKind, FinalOffset, Owner};
+pub use self::member::{
+    GROUP, Groups, Member, Request, Response, TOPIC, group, outcome, reason, short_pause,
+};
 use self::pool::{Pool, fetch_offsets, wait_until_read};
+pub use self::pool::{RunMember, reset_offsets};
 use crate::rng::Rng;
 
 /// The session timeout, and the time to assign a partition afterwards.
 const WITHOUT_OWNER_MAX: Duration = Duration::from_secs(3 + 3);
 
 /// A group whose members join, leave and fail at random.
-pub(crate) struct GroupWorkload {
+pub struct GroupWorkload {
     shared: Arc<Shared>,
     partitions: u32,
     rng: Rng,
@@ -39,7 +39,7 @@ pub(crate) struct GroupWorkload {
 
 impl GroupWorkload {
     /// Creates the group and runs its members with `member` for `time`.
-    pub(crate) async fn start(
+    pub async fn start(
         shared: Arc<Shared>,
         partitions: u32,
         seed: u64,
@@ -62,7 +62,7 @@ impl GroupWorkload {
     /// Waits until a single member has read all records, and checks the history. Also returns the
     /// events around the first violation. `recovery_max` is the additional time limit for partitions
     /// without an owner.
-    pub(crate) async fn stop(mut self, recovery_max: Duration) -> (Report, Option<String>) {
+    pub async fn stop(mut self, recovery_max: Duration) -> (Report, Option<String>) {
         let mut pool = self.pool.await.expect("no member panics");
         self.stop.send_replace(true);
         self.fetcher.await.expect("the task does not panic");
@@ -86,6 +86,6 @@ impl GroupWorkload {
 }
 
 /// Adds a fault, or the end of a fault, to the history.
-pub(crate) fn log_fault(shared: &Shared, fault: &str) {
+pub fn log_fault(shared: &Shared, fault: &str) {
     shared.history.push(EventKind::Fault(fault.to_owned()));
 }

@@ -19,13 +19,12 @@ const READ_TIMEOUT: Duration = Duration::from_secs(180);
 const SIZES: [usize; 3] = [2, 3, 10];
 
 /// Runs a member until it is stopped.
-pub(crate) type RunMember =
-    fn(Arc<Shared>, Rng, Behavior, SavedMember, mpsc::Receiver<Exit>) -> Running;
+pub type RunMember = fn(Arc<Shared>, Rng, Behavior, SavedMember, mpsc::Receiver<Exit>) -> Running;
 
 /// A running member, and the channel that stops it.
 type Stoppable = (mpsc::Sender<Exit>, JoinHandle<SavedMember>);
 
-pub(crate) struct Pool {
+pub(super) struct Pool {
     shared: Arc<Shared>,
     rng: Rng,
     member: RunMember,
@@ -39,7 +38,7 @@ pub(crate) struct Pool {
 
 impl Pool {
     /// Starts the first member.
-    pub(crate) fn new(shared: &Arc<Shared>, rng: Rng, member: RunMember) -> Self {
+    pub(super) fn new(shared: &Arc<Shared>, rng: Rng, member: RunMember) -> Self {
         let mut pool = Self {
             shared: shared.clone(),
             rng,
@@ -64,7 +63,7 @@ impl Pool {
     }
 
     /// Starts and stops members at random for `time`, which ends at `end`.
-    pub(crate) async fn run(&mut self, time: Duration, end: Instant) {
+    pub(super) async fn run(&mut self, time: Duration, end: Instant) {
         loop {
             sleep(Duration::from_millis(50 + self.rng.below(350))).await;
             let left = end.saturating_duration_since(Instant::now());
@@ -117,7 +116,7 @@ impl Pool {
     }
 
     /// Stops all members but the first one, and waits until none of them commits any more.
-    pub(crate) async fn stop_all_but_one(&mut self) {
+    pub(super) async fn stop_all_but_one(&mut self) {
         for (exit, member) in self.members.drain(1..) {
             let _ = exit.send(Exit::Leave).await;
             self.stopping.push(member);
@@ -128,7 +127,7 @@ impl Pool {
     }
 
     /// Stops the first member.
-    pub(crate) async fn stop(mut self) {
+    pub(super) async fn stop(mut self) {
         let (exit, member) = self.members.remove(0);
         let _ = exit.send(Exit::Leave).await;
         member.await.unwrap();
@@ -142,7 +141,7 @@ async fn fetch(client: &mut Groups) -> Option<Vec<GroupOffset>> {
 }
 
 /// Fetches the committed offsets at random intervals.
-pub(crate) async fn fetch_offsets(
+pub(super) async fn fetch_offsets(
     shared: Arc<Shared>,
     mut rng: Rng,
     stopped: watch::Receiver<bool>,
@@ -161,7 +160,7 @@ pub(crate) async fn fetch_offsets(
 }
 
 /// Resets random partitions to their start at random intervals.
-pub(crate) async fn reset_offsets(
+pub async fn reset_offsets(
     shared: Arc<Shared>,
     partitions: u32,
     mut rng: Rng,
@@ -192,7 +191,7 @@ pub(crate) async fn reset_offsets(
 }
 
 /// Waits until the group has committed the end of all partitions. Returns the last offsets.
-pub(crate) async fn wait_until_read(shared: &Shared, rng: &mut Rng) -> Vec<FinalOffset> {
+pub(super) async fn wait_until_read(shared: &Shared, rng: &mut Rng) -> Vec<FinalOffset> {
     let started = Instant::now();
     let mut last = Vec::new();
     while started.elapsed() < READ_TIMEOUT {

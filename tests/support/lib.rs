@@ -1,0 +1,47 @@
+//! The code that the tests and benches of Quipu share.
+//!
+//! | A test needs | Use |
+//! |---|---|
+//! | nodes that it can kill, suspend and upgrade | [`Cluster`], whose nodes are processes of the `quipu` program |
+//! | to look into a running node, or a setting without an option | [`Servers`], which run in the test's process |
+//! | to wait until something happens | [`wait_for`] |
+//! | to wait until all nodes know a change of the metadata | [`Cluster::settle`], [`Servers::settle`] |
+//! | producers, and a check that no record is lost | [`Load`] |
+//! | random numbers | [`Rng`] with [`seed`] |
+//! | a disk that fails | [`sim_fs`], [`image`], [`preload`] |
+//!
+//! `src/docs/testing.md` explains the test suites and the rules for a new test.
+
+#![allow(missing_docs, reason = "only tests use this crate")]
+#![allow(clippy::unwrap_used, reason = "tests may panic")]
+
+mod cluster;
+mod delegate;
+mod files;
+pub mod http1;
+pub mod http2;
+pub mod image;
+pub mod kernel;
+pub mod load;
+pub mod logs;
+pub mod members;
+mod node;
+pub mod partitions;
+pub mod preload;
+mod process;
+pub mod replicas;
+pub mod rng;
+pub mod servers;
+pub mod shards;
+pub mod sim_fs;
+pub mod tls;
+mod wait;
+
+pub use self::cluster::{Cluster, leader};
+pub use self::files::{cache_dir, copy_directory, files_in, temp_dir};
+pub use self::load::Load;
+pub use self::node::{Addresses, Node, seeds};
+pub use self::process::{Process, command, free_address, program};
+pub use self::rng::{Rng, number_variable, seed};
+pub use self::servers::Servers;
+pub use self::wait::{TIMEOUT, Wait, block_until, wait_for};

@@ -1,0 +1,158 @@
+//! A load of numbered records, and a check that each of them was stored once.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::{Duration, Instant};
+
+use quipu::batch;
+use quipu::client::{
+    Client, ConsumerConfig, DeliveryFuture, Event, OffsetSpec, Producer, ProducerConfig, Record,
+};
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+use tokio::time::{sleep, timeout};
+
+use crate::TIMEOUT;
+
+/// The topic of the load, and of most tests.
+pub const TOPIC: &str = "orders";
+/// Unacknowledged records of a partition.
+const IN_FLIGHT: usize = 32;
+const PACE: Duration = Duration::from_millis(2);
+
+/// A load on all partitions of the topic.
+pub struct Load {
+    stop: watch::Sender<bool>,
+    senders: Vec<JoinHandle<Vec<u64>>>,
+    acknowledged: Vec<watch::Receiver<u64>>,
+}
+
+/// The offsets of all records, by partition and number.
+pub struct Sent(pub Vec<Vec<u64>>);
+
+impl Load {
+    /// Starts to produce with an idempotent producer.
+    pub async fn start(client: &Client) -> Self {
+        let producer = client.producer(ProducerConfig::new(TOPIC)).await.unwrap();
+        let (stop, stops) = watch::channel(false);
+        let mut senders = Vec::new();
+        let mut acknowledged = Vec::new();
+        for partition in 0..producer.partitions() {
+            let (count, counts) = watch::channel(0);
+            let sender = produce(producer.clone(), partition, count, stops.clone());
+            senders.push(tokio::spawn(sender));
+            acknowledged.push(counts);
+        }
+        Self { stop, senders, acknowledged }
+    }
+
+    /// Waits until each partition has acknowledged `records` more records.
+    pub async fn progress(&mut self, records: u64) {
+        let started = Instant::now();
+        for (partition, count) in self.acknowledged.iter_mut().enumerate() {
+            let goal = *count.borrow_and_update() + records;
+            let reached = timeout(TIMEOUT, count.wait_for(|count| *count >= goal)).await;
+            let reached =
+                reached.unwrap_or_else(|_| panic!("no progress in partition {partition}"));
+            reached.expect("the producer is running");
+        }
+        println!("{records} records per partition after {} ms", started.elapsed().as_millis());
+    }
+
+    /// Returns the number of records that a partition has acknowledged.
+    pub fn acknowledged(&self, partition: usize) -> u64 {
+        *self.acknowledged[partition].borrow()
+    }
+
+    /// Stops, and waits until all records are acknowledged.
+    pub async fn stop(self) -> Sent {
+        self.stop.send_replace(true);
+        let mut sent = Vec::new();
+        for sender in self.senders {
+            sent.push(sender.await.unwrap());
+        }
+        Sent(sent)
+    }
+}
+
+async fn produce(
+    producer: Producer,
+    partition: u32,
+    count: watch::Sender<u64>,
+    stops: watch::Receiver<bool>,
+) -> Vec<u64> {
+    let mut offsets = Vec::new();
+    let mut waiting: VecDeque<DeliveryFuture> = VecDeque::new();
+    for number in 0_u64.. {
+        if *stops.borrow() {
+            break;
+        }
+        let value = value(partition, number);
+        let record = batch::Record { value: Some(&value), ..Default::default() };
+        waiting.push_back(producer.send_to(partition, &record).await.unwrap());
+        while let Some(outcome) = waiting.front_mut().and_then(DeliveryFuture::try_outcome) {
+            waiting.pop_front();
+            offsets.push(outcome.unwrap().offset);
+        }
+        if waiting.len() >= IN_FLIGHT {
+            offsets.push(waiting.pop_front().unwrap().await.unwrap().offset);
+        }
+        count.send_replace(offsets.len() as u64);
+        sleep(PACE).await;
+    }
+    for delivery in waiting {
+        offsets.push(delivery.await.unwrap().offset);
+    }
+    offsets
+}
+
+fn value(partition: u32, number: u64) -> Vec<u8> {
+    format!("{partition}:{number}").into_bytes()
+}
+
+impl Sent {
+    /// Reads the topic and expects exactly these records at their offsets.
+    pub async fn expect_all(&self, client: &Client) {
+        let by_partition = read_all(client).await;
+        for (partition, offsets) in self.0.iter().enumerate() {
+            assert!(!offsets.is_empty(), "no records in partition {partition}");
+            let none = Vec::new();
+            let read = by_partition.get(&(partition as u32)).unwrap_or(&none);
+            let found: Vec<_> = read.iter().map(|r| (r.offset, text(r))).collect();
+            let sent = (0..).zip(offsets);
+            let sent: Vec<_> = sent
+                .map(|(n, offset)| {
+                    (*offset, String::from_utf8(value(partition as u32, n)).unwrap())
+                })
+                .collect();
+            let differs = found.iter().zip(&sent).find(|(found, sent)| found != sent);
+            assert!(
+                found == sent,
+                "partition {partition}: {} records were acknowledged, {} were found; first \
+                 difference (found, sent): {differs:?}",
+                sent.len(),
+                found.len(),
+            );
+        }
+    }
+}
+
+fn text(record: &Record) -> String {
+    String::from_utf8(record.value.as_ref().unwrap().to_vec()).unwrap()
+}
+
+/// Reads the topic up to its current end. Returns the records by partition.
+pub async fn read_all(client: &Client) -> BTreeMap<u32, Vec<Record>> {
+    let ends = client.list_offsets(TOPIC, Vec::new(), OffsetSpec::Latest).await.unwrap();
+    let ends: BTreeMap<_, _> = ends.into_iter().map(|end| (end.partition, end.offset)).collect();
+    let mut consumer = client.consumer(ConsumerConfig::new(TOPIC, OffsetSpec::Earliest));
+    let starts: Vec<_> = consumer.start().await.unwrap().collect();
+    let mut left: u64 = starts.iter().map(|(partition, from)| ends[partition] - from).sum();
+    let mut by_partition: BTreeMap<u32, Vec<Record>> = BTreeMap::new();
+    while left > 0 {
+        let event = timeout(TIMEOUT, consumer.next()).await.expect("a record arrives").unwrap();
+        let Event::Record(record) = event else { panic!("records are missing: {event:?}") };
+        left -= u64::from(record.offset < ends[&record.partition]);
+        by_partition.entry(record.partition).or_default().push(record);
+    }
+    by_partition
+}
