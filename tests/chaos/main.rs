@@ -106,5 +106,7 @@ async fn a_link_over_a_slow_line() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes eight hours"]
 async fn night() {
-    run_seeds(number_variable("QUIPU_CHAOS_RUNS").unwrap_or(48), 600, Duration::from_secs(5)).await;
+    let recovery_max = number_variable("QUIPU_CHAOS_RECOVERY_SECONDS").unwrap_or(5);
+    let runs = number_variable("QUIPU_CHAOS_RUNS").unwrap_or(48);
+    run_seeds(runs, 600, Duration::from_secs(recovery_max)).await;
 }

@@ -112,10 +112,12 @@ const SINK: &str = r#"
     count
 "#;
 
-/// Stores an invoice for each order. The first program is killed after a second.
+/// Stores an invoice for each order. The first program is killed once it has stored some.
 const INVOICES: &str = r#"
     export PYTHONPATH=.
-    timeout --signal KILL 1 python "$PROTO/examples/python/invoices.py" "$SERVERS" || true
+    python "$PROTO/examples/python/invoices.py" "$SERVERS" &
+    "$QUIPU" consume invoices --from earliest --max-records 1 --server "$SERVERS" >/dev/null
+    kill -9 $!
     exec python "$PROTO/examples/python/invoices.py" "$SERVERS"
 "#;
 

@@ -1,7 +1,5 @@
 //! Records that a group still needs, and all that could delete them.
 
-use std::time::Duration;
-
 use quipu::batch;
 use quipu::client::{Client, ErrorReason, NewTopic, OffsetSpec, ProducerConfig};
 use quipu::proto::v1::{
@@ -9,14 +7,12 @@ use quipu::proto::v1::{
 };
 use quipu_testing::tls::origin_access;
 use quipu_testing::wait_for;
-use tokio::time::sleep;
 
 use crate::link_faults::has_state;
 use crate::link_progress::{commit, create_group, create_queue, log_start, start};
 use crate::links::{LINK, wait_for_link};
+use crate::retention::wait_for_retention;
 
-/// Long enough for several rounds of retention.
-const ROUNDS: Duration = Duration::from_secs(1);
 const RETENTION_BYTES: u64 = 1 << 20;
 
 /// Produces records of `bytes` bytes, each in its own batch.
@@ -60,7 +56,7 @@ async fn a_group_that_is_created_during_a_deletion_gets_all_records() {
     })
     .await;
     create_group(&client, "late", &["jobs"]).await;
-    sleep(2 * ROUNDS).await;
+    wait_for_retention(&client, 1).await;
     let offsets = client.fetch_offsets("late", vec![]).await.unwrap();
     let skipped: u64 = offsets.iter().map(|offset| offset.skipped_records).sum();
     assert_eq!((offsets.len(), skipped), (PARTITIONS as usize, 0));
@@ -94,7 +90,7 @@ async fn commands_use_up_no_size_limit_and_are_deleted_with_the_records_before_t
         create_group(&client, group, &["jobs"]).await;
     }
     fill_with_commits(&client, 1).await;
-    sleep(ROUNDS).await;
+    wait_for_retention(&client, 1).await;
     assert_eq!(log_start(&client, "jobs").await, 0, "the second group needs the record");
 
     commit(&client, "second", "jobs", 1).await;

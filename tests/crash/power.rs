@@ -8,8 +8,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use quipu::storage::ShutdownKind;
 use quipu::storage::fs::Fs;
+use quipu::storage::{self, ShutdownKind};
 use quipu_testing::image::Image;
 use quipu_testing::kernel::{self, Cut};
 use quipu_testing::logs::Random;
@@ -89,6 +89,8 @@ fn check_detected(fault: InjectedFault) {
         // Only the check of the directory detects the fault. Any other error is one of the test.
         let class = run.crash().unwrap_or_else(|error| panic!("cycle {cycle}: {error:#}"));
         if let Err(error) = run.verify(class) {
+            let is_unrelated = matches!(error.downcast_ref(), Some(storage::Error::InUse { .. }));
+            assert!(!is_unrelated, "cycle {cycle}: {error:#}");
             return println!("detected in cycle {cycle}: {error:#}");
         }
     }

@@ -79,7 +79,8 @@ async fn incomplete_unary_calls_time_out_but_idle_streams_do_not() {
         kind == HEADERS && payload.windows(11).any(|word| word == b"grpc-status")
             || kind == RST_STREAM
     };
-    assert!(receives(&mut stream, is_end).await, "the unary call must end");
+    let ended = tokio::time::timeout(Limits::default().body_timeout, receives(&mut stream, is_end));
+    assert_eq!(ended.await, Ok(true), "the unary call must end before the default time limit");
     // The other stream stays idle for longer than the limit.
     tokio::time::sleep(Duration::from_millis(1_500)).await;
     stream.write_all(&frame(PING, 0, 0, b"12345678")).await.unwrap();
@@ -131,7 +132,8 @@ async fn silent_connections_are_closed_and_connections_per_address_are_limited()
     let cluster = Cluster::start(1, limits).await;
     cluster.topic("t", 1).await;
     let mut silent = TcpStream::connect(cluster.nodes[0].address).await.unwrap();
-    let read = tokio::time::timeout(TIMEOUT, silent.read(&mut [0; 1])).await;
+    let before_default = Limits::default().handshake_timeout - Duration::from_millis(500);
+    let read = tokio::time::timeout(before_default, silent.read(&mut [0; 1])).await;
     assert!(matches!(read, Ok(Ok(0) | Err(_))), "the silent connection must be closed: {read:?}");
     // A connection keeps its place for a moment after its end.
     let counters = cluster.nodes[0].context.counters();

@@ -1,5 +1,5 @@
 //! Applies random operations, crashes and disk faults to a log and compares it with a vector. The
-//! seed determines everything. `QUIPU_MODEL_SEED` runs one seed, `QUIPU_MODEL_SEEDS` sets the
+//! seed determines everything. `QUIPU_SEED` is the first seed, and `QUIPU_MODEL_SEEDS` sets the
 //! number of seeds.
 
 use quipu::storage::{Access, Config, DataDir, Entry, Error, Log, ShutdownKind, TailState, Tip};

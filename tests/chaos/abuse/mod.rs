@@ -119,6 +119,7 @@ async fn attackers_do_not_affect_the_cluster() {
     assert!(report.violations.is_empty());
     assert!(rejected > 0, "no attack has reached a server");
     assert!(attacked.len() * SLOWDOWN_MAX >= normal.len(), "the attack stops other clients");
+    assert!(attacked.max() < time.as_micros() as u64 / 2, "a record waited for half of the attack");
     assert!(is_within(&peak, PEAK_BYTES_MAX), "the attack takes too much memory");
     let accepted = attack.accepted.lock().unwrap();
     let first = accepted.iter().take(10).collect::<Vec<_>>();

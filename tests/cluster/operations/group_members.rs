@@ -22,7 +22,8 @@ struct Member {
 impl Member {
     fn start(cluster: &Cluster, name: &str) -> Self {
         let args = ["consume", TOPIC, "--group", GROUP, "--auto-commit", "200ms"];
-        let args = [&args[..], &["-o", "%p %o\\n"]].concat();
+        // A member that is suspended during a commit would exit after the default timeout.
+        let args = [&args[..], &["--timeout", "5m", "-o", "%p %o\\n"]].concat();
         let (process, output) = cluster.start_command(&args, name);
         Self { process, output }
     }

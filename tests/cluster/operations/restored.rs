@@ -430,7 +430,7 @@ async fn a_majority_continues_although_the_metadata_was_recovered_on_another_nod
     // The other node has no majority while one of its machines starts again.
     cluster.node(3).kill();
     wait_for("the loss of the metadata leader", async || {
-        cluster.seen_by(2).await.is_some_and(|seen| seen.metadata_leader_id == 0)
+        cluster.seen_by(2).await.is_none_or(|seen| seen.metadata_leader_id == 0)
     })
     .await;
     // A node that has never seen a leader since the recovery gives its metadata up after 15 s.
