@@ -9,7 +9,6 @@ mod compaction;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use quipu::partition::{
     Acks, Command, EndTransaction, FetchError, Handle, InitProducer, LogEnd, RequestError,
@@ -258,7 +257,11 @@ async fn a_leader_with_a_full_disk_returns_only_written_entries() {
             return;
         }
         if stored.is_err() {
-            tokio::time::sleep(Duration::from_millis(1)).await;
+            // A leader that knows of its full disk rejects all appends, so the next attempt needs a healthy one.
+            disks.iter().for_each(|disk| disk.set_capacity(None));
+            full = None;
+            let append = async || cluster.leader(0).append(batch(n, 3000), Acks::Quorum).await;
+            quipu_testing::wait_for("an append with free disk space", append).await;
         }
     }
     panic!("the leader's disk was always up to date");

@@ -117,7 +117,9 @@ impl Servers {
     }
 
     pub async fn restart(&mut self, n: usize) {
-        let server = Server::start(self.settings[n].clone()).await.unwrap();
+        // A process that another test starts has a copy of the old listener until it executes its program.
+        let server = wait_for("a restart", async || Server::start(self.settings[n].clone()).await);
+        let server = server.await;
         server.wait_until_ready().await;
         self.servers[n] = Some(server);
     }

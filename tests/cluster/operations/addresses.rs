@@ -108,9 +108,10 @@ async fn a_node_that_others_cannot_reach_leads_no_partitions() {
     let partitions = client.describe_topic(TOPIC).await.unwrap().partitions;
     for (preferred, other) in [(1, 2), (2, 1)] {
         let moved = partitions.iter().find(|found| found.replicas[0] == preferred).unwrap().index;
-        client.transfer_leadership(TOPIC, moved, other).await.unwrap();
+        // The call fails if the leadership returns before the server has seen the transfer.
+        wait_for("the transfer", async || client.transfer_leadership(TOPIC, moved, other).await)
+            .await;
         let leader_is = async |id| leader(&client, TOPIC, moved as usize).await == id;
-        wait_for("the transfer", async || leader_is(other).await).await;
         wait_for("the return of a leadership", async || leader_is(preferred).await).await;
     }
     assert_eq!(transfers(&mut cluster), before);

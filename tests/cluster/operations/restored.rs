@@ -221,7 +221,16 @@ async fn a_cluster_continues_from_backups_of_running_nodes() {
     if cluster.seen_by(3).await.is_none_or(|seen| seen.metadata_leader_id == 0) {
         cluster.try_run(&["cluster", "recover", "--node", "3", "--yes"]);
     }
-    run_until_done(&cluster, &["topic", "recover", "--all", "--yes"]).await;
+    // A partition can lose its leader later, when a node learns that its backup is outdated.
+    wait_for("a healthy cluster after the recovery", async || {
+        run_until_done(&cluster, &["topic", "recover", "--all", "--yes"]).await;
+        let ids: Vec<u64> = cluster.ids().collect();
+        for node in cluster.iter() {
+            node.check_health(&ids).await.map_err(|error| error.to_string())?;
+        }
+        Ok::<_, String>(())
+    })
+    .await;
     cluster.wait_until_healthy().await;
     let found = load::read_all(&client).await;
     for (partition, stored) in stored {

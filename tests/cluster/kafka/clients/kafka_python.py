@@ -52,6 +52,9 @@ def produce(topic):
 def consume(group, reset, count, *topics):
     consumer = kafka.KafkaConsumer(
         *topics, **CONFIG, group_id=group, group_instance_id="reader", auto_offset_reset=reset)
+    # A group leader that does not know its topics yet assigns no partitions, and then may not join again.
+    for topic in topics:
+        consumer.partitions_for_topic(topic)
     found = set()
     while len(found) < int(count):
         try:
