@@ -62,6 +62,13 @@ async fn a_restart_waits_until_other_replicas_have_caught_up() {
     cluster.stop(0).await;
     produce(&client).await;
     let end = last_entry(cluster.server(1), log).await;
+    // Otherwise, a heartbeat from before the stop would end the next wait, while the reports are still old.
+    wait_for("the silence of the stopped node", async || {
+        let is_heard =
+            |n| cluster.server(n).node().liveness().is_heard(cluster.settings[0].node_id);
+        !is_heard(1) && !is_heard(2)
+    })
+    .await;
     cluster.servers[0] = Some(Server::start(cluster.settings[0].clone()).await.unwrap());
     wait_for("a heartbeat of the restarted node", async || {
         let liveness = cluster.server(1).node().liveness();
