@@ -2,12 +2,14 @@
 
 use std::time::{Duration, Instant};
 
+use anyhow::ensure;
 use prost::Message as _;
 use quipu::client::Client;
 use quipu::proto::v1::log_service_client::LogServiceClient;
 use quipu::proto::v1::{
     InitProducerRequest, LogRecord as RecordData, ProduceRequest, ProducerSequence, RecordBatch,
 };
+use quipu_testing::Wait;
 use quipu_testing::load::TOPIC;
 use quipu_testing::tls::{Channel, channel};
 use quipu_testing::{Cluster, Load, leader, wait_for};
@@ -33,6 +35,7 @@ async fn expect_all(mut cluster: Cluster, client: &Client, mut load: Load) {
     load.stop().await.expect_all(client).await;
 }
 
+/// A single group may need the timeout, for example after a split vote. So the test asks only for half of the groups.
 #[tokio::test(flavor = "multi_thread")]
 async fn groups_elect_leaders_without_waiting_for_a_timeout() {
     // No step of this test may take that long, including the first election.
@@ -42,17 +45,20 @@ async fn groups_elect_leaders_without_waiting_for_a_timeout() {
         node.set("--raft-slow-disk-timeout=60s");
     })
     .await;
-    cluster.create_topic(12, 3).await;
-    let client = cluster.client();
-    let mut load = Load::start(&client).await;
-    load.progress(50).await;
-    for victim in [1, 2] {
-        cluster.node(victim).kill();
-        load.progress(50).await;
-        cluster.node(victim).start();
-        cluster.wait_until_healthy().await;
-    }
-    expect_all(cluster, &client, load).await;
+    let before = cluster.create_topic(24, 3).await.partitions;
+    let metadata_leader = cluster.wait_until_seen_by(1).await.metadata_leader_id;
+    let victim = metadata_leader % 3 + 1;
+    let led = before.iter().filter(|partition| partition.leader_id == victim).count();
+    assert!(led >= 4, "{before:?}");
+    cluster.node(victim).kill();
+    let client = cluster.node(metadata_leader).polling_client();
+    let has_elected = async || {
+        let after = client.describe_topic(TOPIC).await?.partitions;
+        let waiting = after.iter().filter(|partition| [0, victim].contains(&partition.leader_id));
+        ensure!(waiting.count() <= led / 2, "{after:?}");
+        Ok(())
+    };
+    Wait::with_limit("new leaders", Duration::from_secs(50)).until(has_elected).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
