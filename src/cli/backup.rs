@@ -21,7 +21,8 @@ pub(super) struct Args {
 const AFTER_HELP: &str = "\
 The node can run. The backup has everything that was on its disk when the command
 began. On the same file system, it takes seconds and little space: both directories
-share the files that do not change any more.
+share the files that do not change any more. The backups of a cluster end at different
+moments, so a transaction that runs meanwhile may be incomplete after a restore.
 
 Back up each node. Then move the backups to another machine, and delete them here:
 the disk space of deleted records is free only when no backup has them.
@@ -44,7 +45,8 @@ pub(super) fn run(args: &Args, output: &mut Output) -> anyhow::Result<ExitStatus
     let to = std::path::absolute(&args.target)?;
     let BackupReport { logs, shared_bytes, copied_bytes } = back_up(&OsFs::new(), &from, &to)?;
     let text = format!(
-        "{}: {}, {} shared with the data directory, {} copied",
+        "{}: {}, {} shared with the data directory, {} copied\n\
+         After a cluster is restored, a transaction that ran during its backups may be incomplete.",
         to.display(),
         count(logs, "log"),
         bytes(shared_bytes),

@@ -68,6 +68,9 @@ struct Filter {
     /// Only records whose error contains this text
     #[arg(long, value_name = "TEXT", default_value = "")]
     error: String,
+    /// Only records whose whole error, as `quipu dlq list` shows it, is the text of --error
+    #[arg(long, requires = "error")]
+    exact: bool,
     /// Also records that wait for a retry
     #[arg(long)]
     retrying: bool,
@@ -147,6 +150,7 @@ impl Filter {
         FailedRecordFilter {
             group: self.group.clone(),
             error: self.error.clone(),
+            exact_error: self.exact,
             retrying: self.retrying,
             topic: self.topic.clone(),
             partition: self.partition,

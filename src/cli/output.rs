@@ -143,6 +143,7 @@ impl Output {
 /// Rows below headings. Numbers are aligned to the right.
 ///
 /// * If a row is wider than a terminal, the text of the last column is wrapped.
+/// * Control characters are escaped. Cells can have text of clients, which must not control the terminal.
 #[derive(Debug)]
 pub(super) struct Table {
     rows: Vec<Vec<String>>,
@@ -155,7 +156,7 @@ impl Table {
 
     pub(super) fn push(&mut self, row: Vec<String>) {
         assert_eq!(row.len(), self.rows[0].len(), "every row has a cell for each heading");
-        self.rows.push(row);
+        self.rows.push(row.into_iter().map(|cell| escape_controls(&cell)).collect());
     }
 
     /// Writes the table. Each line begins with `indent` spaces.
@@ -222,6 +223,14 @@ fn wrap(text: &str, width: usize) -> Vec<String> {
     lines
 }
 
+fn escape_controls(text: &str) -> String {
+    let mut escaped = String::with_capacity(text.len());
+    for c in text.chars() {
+        if c.is_control() { escaped.extend(c.escape_default()) } else { escaped.push(c) }
+    }
+    escaped
+}
+
 /// Formats a number that may be missing.
 pub(super) fn optional(number: Option<u64>) -> String {
     number.map_or_else(|| "-".to_owned(), |number| number.to_string())
@@ -236,6 +245,13 @@ pub(super) fn or_dash(text: impl Into<String>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_cell_has_no_control_characters() {
+        let mut table = Table::new(&["ERROR"]);
+        table.push(vec!["\x1b[2Jä\n".to_owned()]);
+        assert_eq!(table.rows[1], ["\\u{1b}[2Jä\\n"]);
+    }
 
     #[test]
     fn only_numbers_are_aligned_to_the_right() {

@@ -562,6 +562,12 @@ async fn clients_of_sqs_and_http_can_do_what_their_users_may_do() {
     let redrive = r#"{"deadLetterTargetArn": "arn:aws:sqs:eu-1:0:q", "maxReceiveCount": 1}"#;
     let source = json!({"QueueName": "q2", "Attributes": {"RedrivePolicy": redrive}});
     let queue = json!({"QueueUrl": "/q"});
+    // A refused request creates and deletes nothing.
+    let names = async || {
+        let topics = admin.list_topics("").await.unwrap().into_iter().map(|topic| topic.name);
+        let groups = admin.call(api::ListGroupsRequest::default()).await.unwrap().groups;
+        topics.chain(groups.into_iter().map(|group| group.name)).collect::<Vec<_>>()
+    };
     let mut secrets = Vec::new();
     for (operation, body, needs) in [
         ("CreateQueue", json!({"QueueName": "q"}), owner.to_vec()),
@@ -570,6 +576,8 @@ async fn clients_of_sqs_and_http_can_do_what_their_users_may_do() {
         ("TagQueue", json!({"QueueUrl": "/q", "Tags": {"a": "b"}}), vec![(Manage, "q")]),
         ("PurgeQueue", queue.clone(), vec![(Group, "q")]),
         ("CreateQueue", source, [&owner[..], &[(Write, "q")]].concat()),
+        // The policy of another queue does not stop the workers of this one.
+        ("ReceiveMessage", queue.clone(), vec![(Group, "q")]),
         ("DeleteQueue", queue, vec![(Group, "q"), (Manage, "q")]),
     ] {
         // Each permission is missing once, and then none.
@@ -580,12 +588,14 @@ async fn clients_of_sqs_and_http_can_do_what_their_users_may_do() {
             let user = Token::random(&format!("user{}", secrets.len()));
             add_user(&admin, &user, &grants).await;
             let secret = user.reveal().to_owned();
+            let before = names().await;
             let status = call_sqs(&channel, &secret, missing % 2 == 0, operation, &body).await;
             assert_eq!(
                 status,
                 if missing < needs.len() { 403 } else { 200 },
                 "{operation} with {grants:?}"
             );
+            assert!(status == 200 || names().await == before, "{operation} with {grants:?}");
             secrets.push(secret);
         }
     }

@@ -8,11 +8,11 @@ use quipu::kafka::messages::records::ProduceResponse;
 use quipu::proto::error::reason_of;
 use quipu::proto::v1::log_service_client::LogServiceClient;
 use quipu::proto::v1::{ErrorReason, FetchRequest};
+use quipu_testing::kafka::{Client as KafkaClient, batch_of, fetch, produce, settle};
 use quipu_testing::tls::channel;
 use quipu_testing::{Servers, leader, wait_for};
 use tonic::Request;
 
-use crate::kafka::client::{Client as KafkaClient, batch_of, fetch, produce, settle};
 use crate::tls::client;
 
 const TOPIC: &str = "large";

@@ -145,8 +145,9 @@ async fn expect_effect(effect: Effect, server: &Server, default: &Server) {
         }
         Effect::ClosesHttp => {
             let http = server.addresses().http.unwrap();
-            let _first = TcpStream::connect(http).await.unwrap();
-            closed(TcpStream::connect(http).await.unwrap()).await;
+            let first = TcpStream::connect(http).await.unwrap();
+            let _second = TcpStream::connect(http).await.unwrap();
+            closed(first).await;
         }
         Effect::AllowsSevenStreams => {
             let settings = frame(&mut connect(server).await, SETTINGS).await;

@@ -16,13 +16,13 @@ use quipu::proto::v1::log_service_client::LogServiceClient;
 use quipu::proto::v1::{
     CreateGroupRequest, CreateLinkRequest, LogRecord, ProduceRequest, RecordBatch,
 };
+use quipu_testing::kafka::{Client as KafkaClient, metadata_of};
 use quipu_testing::tls::{channel, client_config, origin_access};
 use quipu_testing::{Servers, TIMEOUT, free_address, wait_for};
 use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
 
-use crate::kafka::client::{Client as KafkaClient, metadata_of};
 use crate::links::{LINK, wait_for_link};
 
 const TOPIC: &str = "orders";

@@ -6,6 +6,7 @@
 
 mod access;
 mod alerts;
+mod attacks;
 mod bootstrap;
 mod compacted_links;
 mod console;

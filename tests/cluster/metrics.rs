@@ -19,12 +19,11 @@ use quipu::proto::v1::{
     ProducerSequence, ReceiveRequest, WriteRequest,
 };
 use quipu::server::metrics_catalog;
+use quipu_testing::kafka;
 use quipu_testing::tls::{Channel, channel, client_config, optional, origin_access};
 use quipu_testing::{Servers, wait_for};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
-
-use crate::kafka::client as kafka;
 
 const TOPIC: &str = "t";
 /// Metrics that are zero on healthy nodes, or almost always.

@@ -381,7 +381,8 @@ async fn process_three_segments(client: &Client) {
 pub(crate) async fn reject_one(client: &Client) {
     let job = receive(client, 1, 60_000).await.remove(0);
     let receipts = vec![job.receipt];
-    let nack = NackRequest { receipts, dead_letter: true, ..NackRequest::default() };
+    let error = "rejected".to_owned();
+    let nack = NackRequest { receipts, dead_letter: true, error, ..NackRequest::default() };
     client.call(nack).await.unwrap();
 }
 
@@ -455,6 +456,11 @@ async fn records_that_fail_after_a_question_are_not_dropped() {
     filter.failed_until_ms = Some(found.last_failed_ms);
     assert_eq!((found.records, drop(&filter, false).await.records), (2, 2));
     filter.failed_until_ms = None;
+    assert_eq!(drop(&filter, true).await.records, 1);
+    // The console selects the records of one row, whose error can be empty.
+    filter.exact_error = true;
+    assert_eq!(drop(&filter, true).await.records, 0);
+    "rejected".clone_into(&mut filter.error);
     assert_eq!(drop(&filter, true).await.records, 1);
 }
 

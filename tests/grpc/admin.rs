@@ -55,6 +55,7 @@ impl Admin {
         cluster.create("t", TopicConfig::default(), &[&[1], &[1]]).await;
         let node = NodeRecord {
             version: "0.1.0".into(),
+            level: quipu::types::Level::NEWEST.0,
             id: 2,
             directory: Uuid::from_u128(2).into(),
             address: "node-2:1".into(),

@@ -234,7 +234,7 @@ async fn malformed_messages_are_rejected() {
             let codec = tonic_prost::ProstCodec::<Raw, Raw>::default();
             let status = grpc.unary(Request::new(Raw(bytes.clone())), path, codec).await;
             let status = status.expect_err(case);
-            assert_eq!(status.code(), Code::Internal, "{method}, {case}: {status}");
+            assert_eq!(status.code(), Code::InvalidArgument, "{method}, {case}: {status}");
         }
         assert_unchanged(&cluster, &mut client).await;
     }

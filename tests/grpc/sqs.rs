@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use quipu_testing::http1::{Response, request, send};
+use quipu_testing::http1::{Response, post, request, send};
 use serde_json::{Value, json};
 
 use crate::support::Cluster;
@@ -351,4 +351,102 @@ async fn a_consumer_group_is_neither_purged_nor_deleted() {
             "UnsupportedOperation"
         );
     }
+}
+
+/// Creates the queue `jobs` with one message, and its dead-letter queue `dead`.
+async fn create_with_policy(address: SocketAddr, receive_count_max: u32) {
+    call(address, "CreateQueue", json!({"QueueName": "dead"})).await;
+    let target = "arn:aws:sqs:eu-1:000000000000:dead";
+    let policy = json!({"deadLetterTargetArn": target, "maxReceiveCount": receive_count_max});
+    let attributes = json!({"RedrivePolicy": policy.to_string(), "VisibilityTimeout": "0"});
+    call(address, "CreateQueue", json!({"QueueName": "jobs", "Attributes": attributes})).await;
+    call(address, "SendMessage", json!({"QueueUrl": url("jobs"), "MessageBody": "a"})).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn deliveries_without_a_visibility_timeout_count() {
+    let cluster = Cluster::single_node().await;
+    let address = cluster.nodes[0].address;
+    create_with_policy(address, 2).await;
+    for count in ["1", "2"] {
+        let found = receive(address, "jobs", 1).await;
+        assert_eq!(found[0]["Attributes"]["ApproximateReceiveCount"], count);
+    }
+    assert_eq!(bodies(&receive(address, "dead", 1).await), ["a"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_dead_letter_queue_keeps_its_messages_if_their_source_is_purged_or_deleted() {
+    let cluster = Cluster::single_node().await;
+    let address = cluster.nodes[0].address;
+    create_with_policy(address, 1).await;
+    assert_eq!(bodies(&receive(address, "jobs", 1).await), ["a"]);
+    let jobs = json!({"QueueUrl": url("jobs")});
+    call(address, "SendMessage", json!({"QueueUrl": url("jobs"), "MessageBody": "b"})).await;
+    call(address, "PurgeQueue", jobs.clone()).await;
+    assert_eq!(receive(address, "jobs", 1).await.len(), 0);
+    let look = json!({"QueueUrl": url("dead"), "VisibilityTimeout": 0});
+    assert_eq!(call(address, "ReceiveMessage", look).await["Messages"][0]["Body"], "a");
+    call(address, "DeleteQueue", jobs).await;
+    assert_eq!(bodies(&receive(address, "dead", 10).await), ["a"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_dead_letter_queue_keeps_its_messages_if_the_policy_is_removed() {
+    let cluster = Cluster::single_node().await;
+    let address = cluster.nodes[0].address;
+    create_with_policy(address, 1).await;
+    receive(address, "jobs", 1).await;
+    let remove = json!({"QueueUrl": url("jobs"), "Attributes": {"RedrivePolicy": ""}});
+    call(address, "SetQueueAttributes", remove).await;
+    assert_eq!(bodies(&receive(address, "dead", 10).await), ["a"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_move_task_is_listed() {
+    let cluster = Cluster::single_node().await;
+    let address = cluster.nodes[0].address;
+    create_with_policy(address, 1).await;
+    receive(address, "jobs", 1).await;
+    let source = json!({"SourceArn": "arn:aws:sqs:eu-1:000000000000:dead"});
+    assert_eq!(call(address, "ListMessageMoveTasks", source.clone()).await["Results"], json!([]));
+    call(address, "StartMessageMoveTask", source.clone()).await;
+    let task = call(address, "ListMessageMoveTasks", source).await["Results"][0].take();
+    assert_eq!(task["Status"], "COMPLETED");
+    assert_eq!(task["ApproximateNumberOfMessagesMoved"], 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn attributes_show_delayed_messages_and_the_setting_for_encryption() {
+    let cluster = Cluster::single_node().await;
+    let address = cluster.nodes[0].address;
+    let create = json!({"QueueName": "jobs", "Attributes": {"SqsManagedSseEnabled": "true"}});
+    call(address, "CreateQueue", create).await;
+    for delay in [0, 900, 900] {
+        let message = json!({"QueueUrl": url("jobs"), "MessageBody": "a", "DelaySeconds": delay});
+        call(address, "SendMessage", message).await;
+    }
+    let all = json!({"QueueUrl": url("jobs"), "AttributeNames": ["All"]});
+    let found = call(address, "GetQueueAttributes", all).await["Attributes"].take();
+    assert_eq!(found["ApproximateNumberOfMessages"], "1");
+    assert_eq!(found["ApproximateNumberOfMessagesDelayed"], "2");
+    assert_eq!(found["SqsManagedSseEnabled"], "true");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_queue_is_empty_although_the_topic_of_its_predecessor_has_stayed() {
+    let cluster = Cluster::single_node().await;
+    let address = cluster.nodes[0].address;
+    let small = json!({"QueueName": "jobs", "Attributes": {"MaximumMessageSize": "1024"}});
+    call(address, "CreateQueue", small).await;
+    let audit = json!({"name": "audit", "topics": ["jobs"], "mode": "GROUP_MODE_STREAM",
+        "start": {"boundary": "LOG_BOUNDARY_EARLIEST"}});
+    let created = post(address, "/quipu.v1.GroupService/CreateGroup", audit.to_string()).await;
+    assert_eq!(created.status, 200, "{created:?}");
+    call(address, "SendMessage", json!({"QueueUrl": url("jobs"), "MessageBody": "old"})).await;
+    call(address, "DeleteQueue", json!({"QueueUrl": url("jobs")})).await;
+    call(address, "CreateQueue", json!({"QueueName": "jobs"})).await;
+    let large = "x".repeat(2_000);
+    call(address, "SendMessage", json!({"QueueUrl": url("jobs"), "MessageBody": large})).await;
+    assert_eq!(bodies(&receive(address, "jobs", 10).await), [large]);
 }

@@ -243,6 +243,7 @@ impl Drop for TestNode {
 fn registration(initial_node: &InitialNode) -> RegisterNode {
     let node = NodeRecord {
         version: "0.1.0".into(),
+        level: quipu::types::Level::NEWEST.0,
         id: initial_node.node,
         directory: initial_node.directory,
         address: format!("client-{}", initial_node.node),

@@ -230,6 +230,14 @@ async fn requests_that_are_no_calls_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_invalid_binary_request_is_the_mistake_of_the_client() {
+    let cluster = Cluster::single_node().await;
+    let path = "/quipu.v1.TopicService/DescribeTopic";
+    let invalid = request("POST", path, "Content-Type: application/proto\r\n", b"\x0a\x01\xff");
+    assert_eq!(send(cluster.nodes[0].address, &invalid).await.status, 400);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn other_websites_are_refused() {
     let cluster = Cluster::single_node().await;
     let address = cluster.nodes[0].address;

@@ -258,3 +258,18 @@ async fn the_memory_of_incomplete_requests_is_limited() {
     wait_for("free memory", async || (memory.used_bytes().0 < 1 << 20).then_some(())).await;
     assert_eq!(post(address, "/topics/t", "x").await.status, 200);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_text_of_a_batch_can_be_larger_than_the_memory_for_clients() {
+    const RECORDS: usize = 100_000;
+    let cluster =
+        Cluster::start(1, Limits { client_memory_bytes: 16 << 20, ..Limits::default() }).await;
+    cluster.topic("t", 1).await;
+    let address = cluster.nodes[0].address;
+    let batch =
+        json!({"topic": "t", "partition": 0, "batch": {"records": vec![json!({}); RECORDS]}});
+    assert_eq!(post(address, "/quipu.v1.LogService/Produce", batch.to_string()).await.status, 200);
+    let lines = lines(&get(address, "/topics/t?from=earliest").await);
+    let offsets = lines.iter().filter_map(|line| line["offset"].as_u64());
+    assert!(offsets.eq(0..RECORDS as u64));
+}

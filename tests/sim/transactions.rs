@@ -353,7 +353,7 @@ impl Net {
             join_all([0, 1].map(|n| self.store(logs[at + n], transaction, 0, value + n as u64)));
         let held = async {
             let Some(commit) = commit else { return Ok(()) };
-            let hold = HoldOffset { transaction, commit, creates_group: false };
+            let hold = HoldOffset { transaction, commit, creates_group: false, may_rewind: false };
             self.command(logs[1], Command::HoldOffset(hold)).await.map(drop)
         };
         let (stored, held) = join(stored, held).await;

@@ -8,6 +8,7 @@ pub const SETTINGS: u8 = 4;
 pub const PING: u8 = 6;
 pub const GOAWAY: u8 = 7;
 pub const CONTINUATION: u8 = 9;
+pub const END_STREAM: u8 = 1;
 pub const END_HEADERS: u8 = 4;
 /// The flag of a frame that acknowledges settings.
 pub const ACK: u8 = 1;
@@ -20,11 +21,21 @@ pub fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     frame
 }
 
-fn literal(name: &str, value: &str) -> Vec<u8> {
-    let mut field = vec![0, name.len() as u8];
-    field.extend(name.as_bytes());
-    field.push(value.len() as u8);
-    field.extend(value.as_bytes());
+/// Returns a header field in HPACK, without compression.
+pub fn literal(name: &str, value: &str) -> Vec<u8> {
+    let mut field = vec![0];
+    for text in [name, value] {
+        // The first byte has seven bits of the length. Further ones have the rest.
+        field.push(text.len().min(127) as u8);
+        if let Some(mut rest) = text.len().checked_sub(127) {
+            while rest >= 128 {
+                field.push(rest as u8 | 128);
+                rest >>= 7;
+            }
+            field.push(rest as u8);
+        }
+        field.extend(text.as_bytes());
+    }
     field
 }
 

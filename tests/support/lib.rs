@@ -21,6 +21,7 @@ mod files;
 pub mod http1;
 pub mod http2;
 pub mod image;
+pub mod kafka;
 pub mod kernel;
 pub mod load;
 pub mod logs;

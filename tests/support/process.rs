@@ -43,6 +43,14 @@ impl Process {
         })
     }
 
+    /// Returns the memory that the process uses now, without mapped files.
+    pub fn anonymous_bytes(&self) -> u64 {
+        let status = std::fs::read_to_string(format!("/proc/{}/status", self.0.id())).unwrap();
+        let line =
+            status.lines().find(|line| line.starts_with("RssAnon:")).expect("the process runs");
+        line.split_whitespace().nth(1).unwrap().parse::<u64>().unwrap() << 10
+    }
+
     /// Kills the process and waits until it has exited.
     pub fn kill(&mut self) {
         // This fails if the process has exited already.

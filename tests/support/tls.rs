@@ -2,13 +2,19 @@
 //! token, and the clients of this module have them.
 
 use std::fmt::Display;
-use std::fs;
+use std::net::SocketAddr;
 use std::path::Path;
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
+use std::{fs, io};
 
 use quipu::client::{ClientConfig, Tls, Token};
 use quipu::proto::v1::OriginAccess;
 use quipu::tls::{TlsConfig, TlsMode, connect_lazy, create};
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, ServerName};
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{self, Endpoint};
 use tonic::{Request, Status};
@@ -120,6 +126,21 @@ pub fn channel(address: impl Display) -> Channel {
 pub async fn connect(endpoint: &Endpoint) -> Result<Channel, transport::Error> {
     let channel = quipu::tls::connect(endpoint, access().map(|access| &access.tls)).await?;
     Ok(InterceptedService::new(channel, add_token))
+}
+
+/// Opens a TLS connection to a node, for a test that controls each byte. `files` are those of the cluster.
+pub async fn connect_stream(
+    address: SocketAddr,
+    files: &TlsConfig,
+) -> io::Result<TlsStream<TcpStream>> {
+    let mut roots = rustls::RootCertStore::empty();
+    roots.add(CertificateDer::from_pem_slice(read(files, "ca.crt").as_bytes()).unwrap()).unwrap();
+    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+    let config = rustls::ClientConfig::builder_with_provider(provider);
+    let config = config.with_protocol_versions(&[&rustls::version::TLS13]).unwrap();
+    let config = config.with_root_certificates(roots).with_no_client_auth();
+    let tcp = TcpStream::connect(address).await?;
+    TlsConnector::from(Arc::new(config)).connect(ServerName::from(address.ip()), tcp).await
 }
 
 #[allow(clippy::result_large_err, clippy::unnecessary_wraps, reason = "tonic needs this type")]

@@ -121,6 +121,7 @@ impl Client {
                 topics: topics.clone(),
                 page_size: PAGE_SIZE,
                 page_token,
+                find_delayed: false,
             };
             let page = self.call(request).await?;
             offsets.extend(page.offsets);
@@ -152,6 +153,7 @@ impl Client {
             target: Some(to.into()),
             validate_only: dry_run,
             page_token: String::new(),
+            keep_dead_letters: false,
         };
         loop {
             let page = self.call_at(Target::Any, idempotency, request.clone()).await?;

@@ -77,6 +77,9 @@ pub struct ResetOffsets {
     /// The id of the last reset, as known by the caller. After another one, the command is rejected.
     #[prost(uint64, optional, tag = "5")]
     pub after: Option<u64>,
+    /// True if a queue keeps its dead letters. Its offset then never moves back, because open records are below it.
+    #[prost(bool, tag = "6")]
+    pub keeps_dead_letters: bool,
 }
 
 /// Starts a new generation: commits of older ones are rejected from here on.
@@ -248,6 +251,8 @@ impl Command {
     /// Returns the level to which the command belongs. A new field belongs to a new level if it is set.
     pub fn level(&self) -> Level {
         match self {
+            Self::ResetOffsets(ResetOffsets { keeps_dead_letters: true, .. })
+            | Self::HoldOffset(HoldOffset { may_rewind: true, .. }) => Level::SECOND,
             Self::InitProducer(_)
             | Self::OffsetCommit(_)
             | Self::ResetOffsets(_)

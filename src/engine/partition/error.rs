@@ -121,7 +121,7 @@ pub enum Rejection {
     /// The command needs a producer id.
     #[error("the transactional id needs a new producer id")]
     NoProducerId,
-    /// The writer has stored a call with a later number.
+    /// The writer has sent a call with a higher number. That call may have failed.
     #[error("the writer has used the number {last} already; use a higher one")]
     WriteNumberPassed {
         /// The last number.

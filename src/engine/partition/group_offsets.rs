@@ -26,6 +26,7 @@ use super::queue::{LeaderTime, Queue, QueueContext, QueueCounts, QueueState};
 use super::queue_command::{LeaseRecords, Leased, SettleRecords, Settlement};
 use super::queues::Queues;
 use super::state::Reply;
+use super::transactions::HoldOffset;
 
 /// Maximum number of groups of a partition. A cluster has no more.
 pub const GROUPS_MAX: usize = 10_000;
@@ -136,6 +137,14 @@ pub struct QueueCall {
     pub is_repeated: bool,
     /// Only new records before this offset count.
     pub end: u64,
+}
+
+/// An offset that a transaction commits later.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Held {
+    pub(super) offset: u64,
+    /// True if the offset is below the committed one.
+    pub(super) rewinds: bool,
 }
 
 /// Position and time of a command in the log.
@@ -298,36 +307,42 @@ impl GroupOffsets {
         }
     }
 
-    /// Checks an offset that a transaction commits later. Fences earlier generations, like the commit. Returns the offset
-    /// to hold, which is not below the current one: a late request of a Kafka client can belong to an earlier transaction.
+    /// Checks an offset that a transaction commits later, by the rules of a commit without a transaction. Fences earlier
+    /// generations, like such a commit. Returns the offset to hold, or `None` if it has no effect.
     pub(super) fn check_held(
         &mut self,
-        commit: &OffsetCommit,
-        creates_group: bool,
+        hold: &HoldOffset,
         context: ApplyContext<'_>,
-    ) -> Result<OffsetCommit, Rejection> {
+    ) -> Result<Option<Held>, Rejection> {
+        let HoldOffset { ref commit, creates_group, may_rewind, .. } = *hold;
         let group = match self.find(&commit.group, context)? {
             None if !creates_group => return Err(Rejection::UnknownGroup),
             group => group.unwrap_or_default(),
         };
         check_generation(&group, commit.generation)?;
         let committed = group.position.as_ref().map_or(0, |position| position.offset);
-        if !creates_group {
+        let is_queue = self.queues.get(&commit.group).is_some();
+        if !creates_group || (may_rewind && is_queue) {
             check_end(commit.offset, context)?;
             if commit.offset < committed {
                 return Err(Rejection::OffsetRegressed { committed });
             }
         }
-        let offset = commit.offset.min(context.log_end).max(committed);
+        let offset = if may_rewind {
+            kafka_offset(&group, commit, context)
+        } else {
+            Some(commit.offset.min(context.log_end).max(committed))
+        };
         self.put(commit.group, Group { generation: commit.generation, ..group });
-        Ok(OffsetCommit { offset, ..commit.clone() })
+        Ok(offset.map(|offset| Held { offset, rewinds: offset < committed }))
     }
 
-    /// Commits the offset of a transaction that is committed. Has no effect if the group was deleted, or has a later offset.
-    pub(super) fn commit_held(&mut self, commit: &OffsetCommit) {
-        if let Some(group) = self.by_id.get_mut(&commit.group)
-            && group.position.as_ref().is_none_or(|position| position.offset <= commit.offset)
-        {
+    /// Commits the offset of a transaction that is committed. Has no effect if the group was deleted. Unless the
+    /// transaction `rewinds` the group, a later offset stays.
+    pub(super) fn commit_held(&mut self, commit: &OffsetCommit, rewinds: bool) {
+        let Some(group) = self.by_id.get_mut(&commit.group) else { return };
+        let is_later = group.position.as_ref().is_none_or(|known| known.offset <= commit.offset);
+        if is_later || (rewinds && self.queues.get(&commit.group).is_none()) {
             group.position = Some(CommittedOffset::of(commit));
         }
     }
@@ -369,11 +384,7 @@ impl GroupOffsets {
         Ok(Reply::OffsetCommitted { offset, generation })
     }
 
-    /// Commits an offset of a Kafka client. Kafka accepts every offset of the current generation. One
-    /// beyond the log end becomes the log end. A queue cannot go back: its records would be open twice.
-    ///
-    /// DURABILITY: if the first offset of a group is beyond the log end, it comes from a deleted topic of the same name.
-    /// It has no effect. Otherwise, the group would skip the records that the new topic has already.
+    /// Commits an offset of a Kafka client: see [`kafka_offset`]. A queue cannot go back: its records would be open twice.
     fn set_offset(
         &mut self,
         commit: &OffsetCommit,
@@ -385,11 +396,11 @@ impl GroupOffsets {
         let group = self.find(&commit.group, context)?.unwrap_or_default();
         check_generation(&group, commit.generation)?;
         let generation = commit.generation;
-        let offset = commit.offset.min(context.log_end);
-        let position = CommittedOffset { offset, ..CommittedOffset::of(commit) };
-        let is_known = group.position.is_some() || commit.offset <= context.log_end;
-        let group = Group { generation, position: is_known.then_some(position), ..group };
-        self.put(commit.group, group);
+        let stored = kafka_offset(&group, commit, context);
+        let position =
+            stored.map(|offset| CommittedOffset { offset, ..CommittedOffset::of(commit) });
+        self.put(commit.group, Group { generation, position, ..group });
+        let offset = stored.unwrap_or(context.log_end);
         Ok(Reply::OffsetCommitted { offset, generation })
     }
 
@@ -436,10 +447,18 @@ impl GroupOffsets {
             .max(reset.above)
             .checked_add(1)
             .ok_or(Rejection::GenerationExhausted)?;
+        let kept = group.position.filter(|_| reset.keeps_dead_letters);
+        let offset = kept.map_or(offset, |position| offset.max(position.offset));
         let position = Some(CommittedOffset::at(offset));
         let group = Group { generation, position, reset_id: reset.id };
         self.put(reset.group, group);
-        self.queues.change(&reset.group, |queue, _| queue.reset(context.now_ms));
+        self.queues.change(&reset.group, |queue, _| {
+            if reset.keeps_dead_letters {
+                queue.keep_only_dead();
+            } else {
+                queue.reset(context.now_ms);
+            }
+        });
         Ok(Reply::OffsetsReset { offset, generation })
     }
 
@@ -571,6 +590,16 @@ impl ApplyContext<'_> {
     fn leader_time(&self, monotonic_ms: u64, wall_ms: i64) -> LeaderTime {
         LeaderTime { epoch: self.leader_epoch, monotonic_ms, wall_ms }
     }
+}
+
+/// Returns the offset that the commit of a Kafka client stores. Kafka accepts every offset of the current generation. One
+/// beyond the log end becomes the log end.
+///
+/// DURABILITY: if the first offset of a group is beyond the log end, it comes from a deleted topic of the same name.
+/// It has no effect. Otherwise, the group would skip the records that the new topic has already.
+fn kafka_offset(group: &Group, commit: &OffsetCommit, context: ApplyContext<'_>) -> Option<u64> {
+    let is_known = group.position.is_some() || commit.offset <= context.log_end;
+    is_known.then_some(commit.offset.min(context.log_end))
 }
 
 /// Fails for a queue of the origin. Its workers use the other cluster until the topic has moved here.

@@ -251,7 +251,7 @@ pub(super) fn level_of(entry: &Entry) -> Result<Level, CommandError> {
     let mut level = header.level();
     while header.kind == Kind::Copied {
         match Payload::decode(payload)? {
-            Payload::Start { state, .. } => return origin_state(state).map(|_| level),
+            Payload::Start { state, .. } => return Ok(level.max(origin_state(state)?.level())),
             Payload::Entry(copied, rest) => (header, payload) = (copied, rest),
         }
         level = level.max(header.level());

@@ -163,6 +163,9 @@ pub(super) struct Producer {
     /// The open transaction. Its batches have the same epoch.
     #[prost(message, optional, tag = "4")]
     transaction: Option<OpenTransaction>,
+    /// The number of the last transaction of this epoch with a command of level 2 for an offset. 0 for none.
+    #[prost(uint64, tag = "5")]
+    held_in: u64,
 }
 
 impl Producer {
@@ -174,6 +177,7 @@ impl Producer {
     fn advance_to(&mut self, producer_epoch: u32) {
         if producer_epoch > self.producer_epoch {
             self.producer_epoch = producer_epoch;
+            self.held_in = 0;
             self.batches.clear();
         }
     }
@@ -436,6 +440,26 @@ impl Producers {
         }
         let producer = self.by_id.get_mut(&id.producer_id).expect("it was just inserted");
         producer.transaction.get_or_insert_with(|| OpenTransaction::new(*id))
+    }
+
+    /// Returns true if a transaction has held an offset by the rules of level 2, and has ended since.
+    pub(super) fn has_ended_with_offset(&self, id: &TransactionRef) -> bool {
+        self.by_id.get(&id.producer_id).is_some_and(|producer| {
+            let is_open = producer.transaction.as_ref().is_some_and(|open| open.id == *id);
+            let has_ended =
+                id.number < producer.held_in || (id.number == producer.held_in && !is_open);
+            id.producer_epoch == producer.producer_epoch && has_ended
+        })
+    }
+
+    /// Notes that an open transaction holds an offset by the rules of level 2.
+    pub(super) fn note_offset(&mut self, id: &TransactionRef) {
+        self.by_id.get_mut(&id.producer_id).expect("the transaction is open").held_in = id.number;
+    }
+
+    /// Returns true if a producer has a field of level 2.
+    pub(super) fn has_noted_offsets(&self) -> bool {
+        self.by_id.values().any(|producer| producer.held_in != 0)
     }
 
     /// Ends a transaction, and begins the epoch of its end. Returns the transaction if it is open.

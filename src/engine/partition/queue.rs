@@ -213,6 +213,17 @@ impl Queue {
         *self = Self { state: QueueState { epoch, ..next.state }, ..next };
     }
 
+    /// Finishes all open records except the dead letters. Workers that have dead letters can still finish them.
+    pub(super) fn keep_only_dead(&mut self) {
+        let mut kept = Self { state: self.state.clone(), ..Self::default() };
+        for (offset, record) in self.open.range(0, |block| block.has_failed) {
+            if record.is_dead {
+                kept.put(offset, record);
+            }
+        }
+        *self = kept;
+    }
+
     /// Stops the time until the next command, for a queue that has moved to another log. If its last
     /// commands may be missing there, outcomes of earlier deliveries no longer count.
     pub(super) fn leave_leader(&mut self, is_complete: bool) {

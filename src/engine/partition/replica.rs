@@ -84,8 +84,9 @@ impl Request {
                 let levels = entries.iter().map(|entry| level_of(entry).unwrap_or(Level::FIRST));
                 levels.max().unwrap_or(Level::FIRST)
             }
-            // A new field of a checkpoint belongs to a new level if it is set.
-            Self::StartCopy(_) => Level::FIRST,
+            Self::StartCopy(start) => {
+                State::from_checkpoint(&start.state).map_or(Level::FIRST, |state| state.level())
+            }
             Self::DeleteRecords(_)
             | Self::DeleteConsumed { .. }
             | Self::ReadIndex

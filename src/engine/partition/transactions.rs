@@ -17,10 +17,11 @@
 
 use prost::Message;
 use quipu_protocol::proto::internal::{TransactionRef, TransactionalId};
+use quipu_protocol::types::Level;
 
 use super::command::{GroupId, OffsetCommit};
 use super::error::Rejection;
-use super::group_offsets::ApplyContext;
+use super::group_offsets::{ApplyContext, Held};
 use super::queue_command::{SETTLED_MAX, SettleRecords, Settlement};
 use super::state::{Reply, State};
 use crate::storage::{ABORTED, EntryHeader, TRANSACTIONAL};
@@ -45,6 +46,10 @@ pub struct HoldOffset {
     /// Creates the group if it is unknown, for Kafka clients.
     #[prost(bool, tag = "3")]
     pub creates_group: bool,
+    /// True if the offset follows the rules of [`Command::SetOffset`](super::Command::SetOffset), so that it can move the
+    /// group back. Without this field, a lower offset of a Kafka client has no effect.
+    #[prost(bool, tag = "4")]
+    pub may_rewind: bool,
 }
 
 /// Finishes records of a queue when the transaction is committed. Until then, the worker keeps them.
@@ -94,6 +99,9 @@ pub struct OpenTransaction {
     offsets: Vec<OffsetCommit>,
     #[prost(message, repeated, tag = "4")]
     records: Vec<SettleRecords>,
+    /// The groups whose held offset moves them back.
+    #[prost(message, repeated, tag = "5")]
+    rewound: Vec<GroupId>,
 }
 
 impl OpenTransaction {
@@ -108,6 +116,7 @@ impl OpenTransaction {
 
     fn drop_offset(&mut self, group: &GroupId) {
         self.offsets.retain(|commit| commit.group != *group);
+        self.rewound.retain(|rewound| rewound != group);
     }
 }
 
@@ -139,20 +148,42 @@ impl State {
         Ok(Reply::TransactionChanged)
     }
 
-    /// Holds an offset. It never becomes lower: a late command can belong to an earlier transaction of the client.
+    /// Returns the level to which the checkpoint of this state belongs. A new field belongs to a new level if it is set.
+    pub(super) fn level(&self) -> Level {
+        // A transaction that moves a group back is noted with its producer, too.
+        let own = if self.producers.has_noted_offsets() { Level::SECOND } else { Level::FIRST };
+        self.mirror().map_or(own, |mirror| own.max(mirror.state().level()))
+    }
+
+    /// Holds an offset. Within a transaction, it never becomes lower: a node that hung can send an earlier command after a
+    /// later one.
     pub(super) fn hold_offset(
         &mut self,
         hold: &HoldOffset,
         context: ApplyContext<'_>,
     ) -> Result<Reply, Rejection> {
         self.producers.check_begin(&hold.transaction)?;
-        let mut commit = self.progress.check_held(&hold.commit, hold.creates_group, context)?;
-        let transaction = self.producers.begin(&hold.transaction, self.time.now_ms);
-        if let Some(held) = transaction.held_offset(&commit.group) {
-            commit.offset = commit.offset.max(held.offset);
+        if hold.may_rewind && self.producers.has_ended_with_offset(&hold.transaction) {
+            // The late command would open the transaction again, whose commit would then move the group back.
+            return Err(Rejection::NoTransaction);
         }
-        transaction.drop_offset(&commit.group);
-        transaction.offsets.push(commit);
+        let group = hold.commit.group;
+        let open = self.producers.transaction(hold.transaction.producer_id);
+        let held = open.and_then(|open| open.held_offset(&group)).map_or(0, |held| held.offset);
+        if hold.may_rewind && hold.commit.offset < held {
+            return Err(Rejection::OffsetRegressed { committed: held });
+        }
+        let checked = self.progress.check_held(hold, context)?;
+        let transaction = self.producers.begin(&hold.transaction, self.time.now_ms);
+        if let Some(Held { offset, rewinds }) = checked {
+            transaction.drop_offset(&group);
+            let offset = offset.max(held);
+            transaction.offsets.push(OffsetCommit { offset, ..hold.commit.clone() });
+            transaction.rewound.extend(rewinds.then_some(group));
+        }
+        if hold.may_rewind {
+            self.producers.note_offset(&hold.transaction);
+        }
         Ok(Reply::TransactionChanged)
     }
 
@@ -203,7 +234,7 @@ impl State {
         context: ApplyContext<'_>,
     ) -> Result<Reply, Rejection> {
         let ended = self.producers.end(end, self.time.now_ms)?;
-        let OpenTransaction { offsets, records, .. } = ended.unwrap_or_default();
+        let OpenTransaction { offsets, records, rewound, .. } = ended.unwrap_or_default();
         for mut settle in records {
             settle.leader_ms = end.leader_ms;
             let settlement = if end.is_committed {
@@ -215,7 +246,7 @@ impl State {
             let _ = self.progress.set_leases(&settle, settlement, context);
         }
         for commit in offsets.into_iter().filter(|_| end.is_committed) {
-            self.progress.commit_held(&commit);
+            self.progress.commit_held(&commit, rewound.contains(&commit.group));
         }
         Ok(Reply::TransactionChanged)
     }

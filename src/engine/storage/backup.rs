@@ -8,19 +8,31 @@
 //! * **A growing file is read from its end to its start.** It only grows, so the copy has no hole.
 //! * **Sealed segments never change**, so they only get a second name, and take no time and no space. A segment with a
 //!   second name is not used again: see [`Fs::is_linked`].
+//!
+//! The logs are copied one after the other, so at first they end at different times, and a transaction can be in only some of
+//! them. A last step extends all logs to one moment. An entry that depends on another one is appended later, so a backup of a
+//! single node then has each transaction as a whole or not at all. That fails if a segment is sealed during this step. In
+//! a cluster, the backups of the nodes still end at different moments.
 
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind, IoSlice};
+use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use quipu_protocol::types::now_ms;
 
 use super::context::MARKER;
 use super::dir::read_marker;
 use super::error::{Error, IoContext as _, Result};
 use super::fs::{File, Fs, OpenMode};
-use super::header::{parse_compacted_name, parse_file_name};
+use super::header::{SegmentHeader, parse_compacted_name, parse_file_name};
+use super::scan::Scan;
 
 /// Size of the pieces in which a growing file is read.
 const PAGE_BYTES: u64 = 4096;
+/// A scan builds an index, which a backup does not need. With this interval, the index stays small.
+const INDEX_INTERVAL_BYTES: u64 = 1 << 30;
 /// Number of attempts at a step during which retention deletes files.
 const ATTEMPTS: usize = 20;
 
@@ -55,8 +67,14 @@ pub fn back_up(fs: &dyn Fs, from: &Path, to: &Path) -> Result<BackupReport> {
     name.push(".partial");
     let partial = PathBuf::from(name);
     remove_all(fs, &partial)?;
-    let backup =
-        Backup { fs, from, to: &partial, sealed: BTreeSet::new(), report: BackupReport::default() };
+    let backup = Backup {
+        fs,
+        from,
+        to: &partial,
+        sealed: BTreeSet::new(),
+        growing: Vec::new(),
+        report: BackupReport::default(),
+    };
     let report = backup.run()?;
     // DURABILITY: the backup gets its name when all of its files are on the disk.
     fs.sync_filesystem(&partial).at("sync", &partial)?;
@@ -73,6 +91,8 @@ struct Backup<'a> {
     to: &'a Path,
     /// The sealed segments that the backup has.
     sealed: BTreeSet<PathBuf>,
+    /// The newest segment of each log.
+    growing: Vec<PathBuf>,
     report: BackupReport,
 }
 
@@ -83,6 +103,7 @@ impl Backup<'_> {
             self.copy_logs(false)?;
             self.copy_journal()?;
             if self.copy_logs(true)? {
+                self.extend_to_now()?;
                 // DURABILITY: its level increases before anything new is written. So it comes last.
                 self.copy_growing(Path::new(MARKER))?;
                 return Ok(self.report);
@@ -120,6 +141,7 @@ impl Backup<'_> {
         let logs = self.from.join("logs");
         let mut is_complete = true;
         self.report.logs = 0;
+        self.growing.clear();
         for log in self.fs.list(&logs).at("list", &logs)?.into_iter().filter(|log| log.is_dir) {
             let dir = Path::new("logs").join(&log.name);
             let files = match self.fs.list(&self.from.join(&dir)) {
@@ -139,7 +161,7 @@ impl Backup<'_> {
                 }
                 let path = dir.join(&file.name);
                 let copied = match found.is_some() && found == newest {
-                    true if is_last => self.copy_growing(&path),
+                    true if is_last => self.copy_growing(&path).map(|()| self.growing.push(path)),
                     false if !self.sealed.contains(&path) => self.add_sealed(path),
                     _ => continue,
                 };
@@ -150,6 +172,45 @@ impl Backup<'_> {
             }
         }
         Ok(is_complete)
+    }
+
+    /// Adds the entries that the node has appended between the copy of each segment and this call.
+    fn extend_to_now(&self) -> Result<()> {
+        // The entries in the backup are not later than this millisecond. Further ones can be appended until it is over.
+        let last_ms = now_ms();
+        std::thread::sleep(Duration::from_millis(2));
+        for path in &self.growing {
+            match self.extend(path, last_ms) {
+                Err(error) if is_missing(&error) => {}
+                extended => extended?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds the entries of a segment up to an append time.
+    ///
+    /// DURABILITY: this step only adds entries. So a wrong clock cannot take acknowledged ones out of the backup.
+    fn extend(&self, path: &Path, last_ms: i64) -> Result<()> {
+        let source = self.from.join(path);
+        let target = self.to.join(path);
+        let from = self.fs.open(&source, OpenMode::Read).at("open", &source)?;
+        let to = self.fs.open(&target, OpenMode::Write).at("open", &target)?;
+        let Ok(header) = SegmentHeader::read(&*to, 0) else { return Ok(()) };
+        let copied_end = Scan::of(&*to, &header, INDEX_INTERVAL_BYTES, &mut |_| {}).runs[0].end;
+        let mut written = Ok(());
+        Scan::visiting(&*from, &header, INDEX_INTERVAL_BYTES, &mut |_| {}, &mut |frame| {
+            if frame.run > 0 || frame.header.append_time_ms > last_ms || written.is_err() {
+                return ControlFlow::Break(());
+            }
+            if frame.position >= copied_end {
+                let encoded = frame.header.encode(header.seed());
+                let parts = [&encoded[..], frame.payload, frame.padding].map(IoSlice::new);
+                written = to.write_at(&parts, frame.position);
+            }
+            ControlFlow::Continue(())
+        });
+        written.at("write", &target)
     }
 
     /// Gives a sealed segment a second name, or copies it if the backup is on another file system.

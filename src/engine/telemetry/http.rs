@@ -1,7 +1,8 @@
 //! The HTTP port: `/metrics`, `/healthz` (the process is alive) and `/readyz` (it accepts requests).
 //!
 //! * Only GET and HEAD are allowed.
-//! * The number of connections is limited. Further ones are closed immediately.
+//! * The number of connections is limited. A further connection replaces the oldest one, so that slow clients
+//!   cannot keep probes out.
 //! * A request with its response has a time limit, and so has an idle connection.
 
 use std::convert::Infallible;
@@ -22,7 +23,7 @@ use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
-use tokio::task::JoinSet;
+use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, Sleep, sleep, timeout};
 
 use super::metrics::{MEDIA_TYPE, Metrics};
@@ -83,18 +84,21 @@ impl Probes {
 /// Serves the port until the node stops. An error of a connection ends only this connection.
 pub async fn serve(listener: TcpListener, limits: Limits, metrics: Arc<Metrics>, probes: Probes) {
     let mut connections = JoinSet::new();
+    let mut by_age: Vec<AbortHandle> = Vec::new();
     loop {
         tokio::select! {
             biased;
             () = probes.shutdown.stopping() => break,
             Some(_) = connections.join_next() => {}
             stream = accept(&listener) => {
-                if connections.len() < limits.connections_max {
-                    let connection = Connection::new(stream, limits);
-                    connections.spawn(serve_connection(connection, metrics.clone(), probes.clone()));
-                } else {
+                by_age.retain(|connection| !connection.is_finished());
+                if by_age.len() >= limits.connections_max {
+                    by_age.remove(0).abort();
                     metrics.http_connections_refused.inc();
                 }
+                let connection = Connection::new(stream, limits);
+                let serving = serve_connection(connection, metrics.clone(), probes.clone());
+                by_age.push(connections.spawn(serving));
             }
         }
     }
@@ -328,16 +332,19 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn connections_above_the_limit_are_closed_and_counted() {
-        let port = port(short(), Ok(())).await;
-        let _held = (port.connect().await, port.connect().await);
-        assert_eq!(rest(port.connect().await).await, "");
+    async fn a_connection_above_the_limit_replaces_the_oldest_one() {
+        let port = port(Limits { connections_max: 2, ..Limits::default() }, Ok(())).await;
+        let oldest = port.connect().await;
+        let _newer = port.connect().await;
+        assert!(port.request("GET", "/healthz").await.ends_with("ok\n"));
+        assert_eq!(rest(oldest).await, "");
         assert_eq!(port.metrics.http_connections_refused.get(), 1);
-        tokio::time::sleep(Duration::from_millis(900)).await;
-        assert!(
-            port.request("GET", "/healthz").await.ends_with("ok\n"),
-            "idle connections are closed"
-        );
+    }
+
+    #[tokio::test]
+    async fn idle_connections_are_closed() {
+        let port = port(short(), Ok(())).await;
+        assert_eq!(rest(port.connect().await).await, "");
     }
 
     #[tokio::test]

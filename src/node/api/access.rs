@@ -24,6 +24,7 @@ use quipu_protocol::types::now_ms;
 use tokio::time::timeout;
 use uuid::Uuid;
 
+use super::call_limit::Holder;
 use super::context::Context;
 use super::error::Error;
 use super::queue::group_of_receipt;
@@ -85,6 +86,10 @@ impl User {
 
     pub(crate) fn name(&self) -> &str {
         &self.name
+    }
+
+    pub(crate) fn holder(&self) -> Holder {
+        Holder::User(self.name.clone())
     }
 
     pub(crate) fn token_sha256(&self) -> &[u8] {
@@ -282,6 +287,11 @@ impl Caller {
     /// Returns the user. `None` for clients without a valid token, while the cluster changes to TLS.
     pub(crate) fn user(&self) -> Option<&User> {
         self.user.as_ref()
+    }
+
+    /// Returns the party for which the calls of the client count.
+    pub(crate) fn holder(&self) -> Holder {
+        self.user.as_ref().map_or(Holder::Address(self.address), User::holder)
     }
 
     /// Checks the permissions for a request.

@@ -25,10 +25,10 @@ pub(crate) type Computation<T> =
 
 /// A limit for the number of threads that do one kind of work. A cheap clone.
 #[derive(Debug, Clone)]
-pub(super) struct ThreadBudget(Arc<Semaphore>);
+pub(crate) struct ThreadBudget(Arc<Semaphore>);
 
 impl ThreadBudget {
-    pub(super) fn new(threads_max: usize) -> Self {
+    pub(crate) fn new(threads_max: usize) -> Self {
         Self(Arc::new(Semaphore::new(threads_max)))
     }
 
@@ -51,7 +51,7 @@ impl ThreadBudget {
     }
 
     /// Runs `work` on another thread, once the limit allows it.
-    pub(super) async fn run<T: Send + 'static>(
+    pub(crate) async fn run<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Error> {

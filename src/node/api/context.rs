@@ -18,10 +18,11 @@ use quipu_protocol::batch::Scratch;
 use quipu_protocol::proto::UnaryRequest;
 use quipu_protocol::proto::internal::GetMeasurementsResponse;
 use quipu_protocol::types::{LogId, NodeId, now_ms};
-use tokio::sync::{Mutex, MutexGuard, OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{Mutex, MutexGuard, Semaphore};
 use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
+use super::call_limit::{CallLimit, CallPermit, Holder};
 use super::cluster::problems::Found;
 use super::compute::{Computation, ThreadBudget};
 use super::convert;
@@ -44,10 +45,13 @@ const COPY_CHECKS_MAX: usize = 2;
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time after a failed refresh in which calls are refused without another one.
 const REFRESH_PAUSE: Duration = Duration::from_secs(5);
+/// Maximum number of calls that wait for a refresh before they are refused. No other limit covers calls without a valid token.
+const REFUSALS_WAITING_MAX: usize = 1_000;
 /// Time limit for finding the leader of the metadata for a command.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time after the end of a node for which responses wait for the new leaders of its partitions.
 const ELECTION_WAIT_MAX: Duration = Duration::from_secs(1);
+const PERMIT_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The state that all services of a node share. A cheap clone.
@@ -68,7 +72,7 @@ struct Inner {
     own_measurements: ArcSwap<GetMeasurementsResponse>,
     all_measurements: Shared<Measurements>,
     shutdown: Shutdown,
-    calls: Arc<Semaphore>,
+    calls: CallLimit,
     read_buffer: ReadBuffer,
     cold_reads: ThreadBudget,
     batch_checks: ThreadBudget,
@@ -76,6 +80,7 @@ struct Inner {
     refilling: Mutex<()>,
     /// The start of the last refresh that a refused call has caused, and true if it succeeded.
     refreshed: Mutex<Option<(Instant, bool)>>,
+    waiting_refusals: Semaphore,
     /// Locked while a call places new replicas.
     placing: Mutex<()>,
     sessions: Arc<Sessions>,
@@ -153,13 +158,14 @@ impl Context {
             own_measurements: ArcSwap::default(),
             all_measurements: Shared::default(),
             shutdown: Shutdown::new(),
-            calls: Arc::new(Semaphore::new(limits.requests_in_flight_max)),
+            calls: CallLimit::new(limits.requests_in_flight_max),
             read_buffer: ReadBuffer::new(limits.client_memory_bytes / 2),
             cold_reads: ThreadBudget::new(limits.cold_reads_max),
             batch_checks: ThreadBudget::new(limits.batch_checks_max),
             copy_checks: ThreadBudget::new(COPY_CHECKS_MAX),
             refilling: Mutex::default(),
             refreshed: Mutex::default(),
+            waiting_refusals: Semaphore::new(REFUSALS_WAITING_MAX),
             placing: Mutex::default(),
             sessions: Arc::default(),
             copies: Arc::default(),
@@ -269,25 +275,29 @@ impl Context {
 
     /// Returns true if no call is in progress.
     pub fn is_idle(&self) -> bool {
-        self.0.calls.available_permits() == self.0.limits.requests_in_flight_max
+        self.0.calls.is_unused()
     }
 
     /// Admits a call. The caller holds the permit for the duration of the call.
     ///
     /// # Errors
     /// [`Error::Draining`] after [`Self::close`]; [`Error::Overloaded`].
-    pub fn admit(&self) -> Result<OwnedSemaphorePermit, Error> {
+    pub(crate) fn admit(&self, holder: &Holder) -> Result<CallPermit, Error> {
         if self.0.shutdown.stage() == Stage::Stopping {
             return Err(Error::Draining);
         }
-        self.0.calls.clone().try_acquire_owned().map_err(|_| Error::Overloaded)
+        self.0.calls.try_take(holder).ok_or(Error::Overloaded)
     }
 
-    /// Admits a call as soon as there are fewer than the maximum, also while the node is drained. For
+    /// Admits a call as soon as the limit allows it, also while the node is drained. For
     /// protocols whose clients cannot be told to use another node.
-    pub(crate) async fn wait_for_permit(&self) -> OwnedSemaphorePermit {
-        let permit = self.0.calls.clone().acquire_owned().await;
-        permit.expect("the semaphore is never closed")
+    pub(crate) async fn wait_for_permit(&self, holder: &Holder) -> CallPermit {
+        loop {
+            if let Some(permit) = self.0.calls.try_take(holder) {
+                return permit;
+            }
+            sleep(PERMIT_CHECK_INTERVAL).await;
+        }
     }
 
     /// Waits until no other call places new replicas. Topics that are created at the same time would otherwise get the
@@ -335,6 +345,7 @@ impl Context {
     /// has no leader.
     pub(crate) fn refresh_before_refusal(&self) -> BoxFuture<'_, bool> {
         Box::pin(async move {
+            let Ok(_waiting) = self.0.waiting_refusals.try_acquire() else { return false };
             let arrived = Instant::now();
             let mut refreshed = self.0.refreshed.lock().await;
             if let Some((began, is_newest)) = *refreshed

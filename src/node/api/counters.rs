@@ -13,9 +13,9 @@ use quipu_protocol::proto::error::Code;
 use quipu_protocol::proto::stream::ClientMemory;
 use quipu_protocol::proto::v1::ErrorReason;
 use quipu_protocol::types::LogId;
-use tokio::sync::OwnedSemaphorePermit;
 use uuid::Uuid;
 
+use super::call_limit::CallPermit;
 use super::error::Error;
 use super::refused::RefusedCalls;
 
@@ -230,7 +230,7 @@ impl Drop for RequestTimer<'_> {
 pub(crate) struct OpenStream {
     counters: Arc<Counters>,
     method: Method,
-    _permit: OwnedSemaphorePermit,
+    _permit: CallPermit,
 }
 
 impl Drop for OpenStream {
@@ -250,7 +250,7 @@ impl Counters {
     pub(crate) fn open_stream(
         counters: &Arc<Self>,
         method: Method,
-        permit: OwnedSemaphorePermit,
+        permit: CallPermit,
     ) -> OpenStream {
         add(&counters.methods[method].open_streams, 1);
         OpenStream { counters: counters.clone(), method, _permit: permit }

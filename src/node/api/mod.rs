@@ -19,6 +19,7 @@
 //! | `refused` | the calls that clients may not make |
 //! | `error`, `error_detail` | the errors of requests, and their messages for clients |
 //! | `limits` | limits for clients and peers |
+//! | `call_limit` | divides the calls of a node between its users |
 //! | `read_buffer` | the memory for records that clients have not read yet |
 //! | `compute` | computations about records, which may need other threads |
 //! | `page` | pages of long lists |
@@ -37,8 +38,9 @@
 //!   [`quipu_protocol::proto::stream`].
 
 pub mod access;
+pub(crate) mod call_limit;
 pub(crate) mod cluster;
-mod compute;
+pub(crate) mod compute;
 pub(crate) mod consume;
 mod context;
 pub mod convert;

@@ -64,6 +64,12 @@ const REFUSED_MAX: usize = 32;
 /// Maximum number of calls at a time on a connection without a valid token. Clients watch the health of each
 /// service with one.
 const OPEN_CALLS_MAX: usize = 16;
+/// Maximum number of responses that a client without a valid token has not read yet. A browser loads the files of the console
+/// together.
+const OPEN_RESPONSES_MAX: usize = 32;
+/// Number of requests after which a connection without a valid token ends if its client stops reading. The HTTP library would
+/// keep a response for each of them, also one without content.
+const UNKNOWN_REQUESTS_MAX: usize = 100;
 /// Lifetime of a refused connection. It has time for a few calls.
 const REFUSED_TIME: Duration = Duration::from_secs(2);
 const TCP_KEEPALIVE: Duration = Duration::from_secs(30);
@@ -156,6 +162,8 @@ pub(super) struct Connection {
     pub is_encrypted: bool,
     /// The permits for calls that need no token, until the client has shown one.
     pub open_calls: Arc<Semaphore>,
+    /// The permits for unread responses, until the client has shown a token.
+    pub open_responses: Arc<Semaphore>,
     is_long_distance: Arc<AtomicBool>,
 }
 
@@ -184,6 +192,9 @@ pub(super) struct TcpConnection {
     disconnected: Pin<Box<WaitForCancellationFutureOwned>>,
     address: IpAddr,
     open_calls: Arc<Semaphore>,
+    open_responses: Arc<Semaphore>,
+    /// The number of HTTP/2 requests that have begun.
+    requests: usize,
     /// Set by a request, until the next write.
     is_long_distance: Arc<AtomicBool>,
 }
@@ -212,6 +223,7 @@ impl Connected for TcpConnection {
             address: self.address,
             is_encrypted: matches!(self.stream, Either::Right(_)),
             open_calls: self.open_calls.clone(),
+            open_responses: self.open_responses.clone(),
             is_long_distance,
         }
     }
@@ -243,7 +255,8 @@ impl TcpConnection {
         cx: &mut Context<'_>,
         written: Poll<io::Result<T>>,
     ) -> Poll<io::Result<T>> {
-        if written.is_pending() && self.disconnected.as_mut().poll(cx).is_ready() {
+        let is_flood = self.requests > UNKNOWN_REQUESTS_MAX && !self.client.is_known();
+        if written.is_pending() && (is_flood || self.disconnected.as_mut().poll(cx).is_ready()) {
             return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
         }
         written
@@ -275,6 +288,7 @@ impl AsyncRead for TcpConnection {
         if found.is_invalid {
             return Poll::Ready(Err(io::ErrorKind::InvalidData.into()));
         }
+        self.requests += found.requests;
         if let Some(unread) = &self.unread {
             unread.receive(found.requests, found.body_bytes);
         }
@@ -418,6 +432,8 @@ impl Acceptor {
                         unread,
                         address: from.ip().to_canonical(),
                         open_calls: Arc::new(Semaphore::new(OPEN_CALLS_MAX)),
+                        open_responses: Arc::new(Semaphore::new(OPEN_RESPONSES_MAX)),
+                        requests: 0,
                         is_long_distance,
                     };
                     // The send fails only while the server shuts down.

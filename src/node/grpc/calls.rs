@@ -8,7 +8,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context as TaskContext, Poll, ready};
 
-use futures_util::future::{self, BoxFuture, FutureExt as _};
+use futures_util::future::{BoxFuture, FutureExt as _};
 use futures_util::stream::{StreamExt as _, TryStreamExt as _};
 use quipu_engine::telemetry::tracing::request_span;
 use quipu_protocol::proto::access::Guarded;
@@ -16,7 +16,6 @@ use quipu_protocol::proto::limits::{MESSAGE_BYTES_MAX, PEER_MESSAGE_BYTES_MAX};
 use quipu_protocol::proto::stream::{self, BytesList, Client, DecodeMessage, EncodeMessage};
 use quipu_protocol::proto::v1::PullRequest;
 use quipu_protocol::proto::{Method, UnaryRequest};
-use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::timeout;
 use tokio_stream::Stream;
 use tonic::body::Body;
@@ -26,8 +25,10 @@ use tonic::{Code, Status, Streaming};
 use tracing::{Instrument as _, Span};
 
 use super::accept::Connection;
+use super::decode::{decode, item_bytes};
 use super::server::Listener;
 use crate::api::access::{Access, Caller};
+use crate::api::call_limit::{CallPermit, Holder};
 use crate::api::lifetime::{Messages, StreamContext};
 use crate::api::limits::PRODUCE_MESSAGE_BYTES_MAX;
 use crate::api::log::{fetch, init_producer, offsets, produce, produce_stream};
@@ -64,15 +65,22 @@ type Serve = Box<
         + Send,
 >;
 
-/// An admitted call.
+/// A call that has arrived.
 struct Call {
     method: Method,
     state: Context,
-    access: Option<Access>,
+    gate: Gate,
     kafka: Option<kafka::Server>,
     context: RequestContext,
     request: Request<Body>,
-    permit: OwnedSemaphorePermit,
+}
+
+/// Decides how a call is admitted.
+enum Gate {
+    /// The call comes from a client. `None` on a node without TLS.
+    Client(Option<Access>),
+    /// The call comes from another node, which has checked its client.
+    Node,
 }
 
 impl ApiService {
@@ -88,26 +96,22 @@ impl ApiService {
         &self.state
     }
 
-    /// Checks the token of a request that needs several calls, before its body is received.
-    pub(super) async fn admit(&self, request: &mut Request<Body>) -> Result<(), Error> {
-        admit(self.access.clone(), Method::Receive, request).await.map(drop)
+    /// Admits a request that needs several calls, before its body is received.
+    pub(super) async fn admit(&self, request: &mut Request<Body>) -> Result<CallPermit, Error> {
+        let gate = Gate::Client(self.access.clone());
+        Ok(admit(&self.state, gate, Method::Receive, request).await?.1)
     }
 
     /// Serves a call.
     pub(super) fn call(&self, port: Listener, method: Method, request: Request<Body>) -> Answering {
-        let permit = match self.state.admit() {
-            Ok(permit) => permit,
-            Err(error) => {
-                self.state.counters().count(method, Some(&error));
-                return Box::pin(future::ready(Status::from(error).into_http()));
-            }
-        };
         let context = RequestContext::of(request.headers());
-        // Another node has checked the calls that it forwards.
-        let access = self.access.clone().filter(|_| port == Listener::Clients);
+        let gate = match port {
+            Listener::Clients => Gate::Client(self.access.clone()),
+            Listener::Peers => Gate::Node,
+        };
         let state = self.state.clone();
         let kafka = self.kafka.clone();
-        let call = Call { method, state, access, kafka, context, request, permit };
+        let call = Call { method, state, gate, kafka, context, request };
         let Some(trace) = context.trace else { return dispatch(call) };
         let span = request_span(method.path().trim_start_matches('/'), &trace);
         let answering = span.in_scope(|| dispatch(call));
@@ -161,7 +165,8 @@ fn dispatch(call: Call) -> Answering {
         Method::ProduceStream => call.stream(async |state, request, stream| {
             // A client that sends to several topics may be refused for one of them.
             let reject = |request: produce_stream::StreamRequest, error| Ok(request.reject(error));
-            let requests = checked_messages(request, PRODUCE_MESSAGE_BYTES_MAX, reject)?;
+            let caller = caller(&request);
+            let requests = checked(requests(request, PRODUCE_MESSAGE_BYTES_MAX)?, caller, reject);
             produce_stream::produce_stream(state, requests, stream).await
         }),
         Method::Fetch => {
@@ -172,7 +177,7 @@ fn dispatch(call: Call) -> Answering {
             })
         }
         Method::Consume => call.stream(async |state, request, stream| {
-            consume::consume(state, messages(request)?, stream).await
+            consume::consume(state, messages(Method::Consume, request)?, stream).await
         }),
         Method::ListOffsets => unary!(call, offsets::list_offsets),
         Method::InitProducer => unary!(call, init_producer::init_producer),
@@ -227,7 +232,8 @@ fn dispatch(call: Call) -> Answering {
             connection(&request).inspect(|connection| connection.set_long_distance());
             let caller = caller(&request);
             let (message, _) = receive(request, MESSAGE_BYTES_MAX, &state).await?;
-            let request: PullRequest = message.decode()?;
+            item_bytes(Method::Pull, &message)?;
+            let request: PullRequest = decode(message)?;
             if let Some(caller) = caller {
                 caller.check(&request).await?;
             }
@@ -262,7 +268,7 @@ impl Call {
         let client = account(&self.request);
         self.answer(Box::new(move |state, message, caller, context| {
             Box::pin(async move {
-                let request: Q = message.decode()?;
+                let request: Q = decode(message)?;
                 let mut user = String::new();
                 if let Some(caller) = caller {
                     caller.check(&request).await?;
@@ -276,7 +282,7 @@ impl Call {
 
     /// Receives a request, and answers it with the result of `serve`.
     fn answer(self, serve: Serve) -> Answering {
-        let Self { method, state, access, context, mut request, permit, .. } = self;
+        let Self { method, state, gate, context, mut request, .. } = self;
         let bytes_max = match method {
             Method::Produce | Method::Write => PRODUCE_MESSAGE_BYTES_MAX,
             _ if method.is_public() => MESSAGE_BYTES_MAX,
@@ -286,8 +292,10 @@ impl Call {
         Box::pin(async move {
             let measured = state.counters().begin(method);
             let answering = async {
-                let caller = admit(access, method, &mut request).await?;
+                let (caller, _permit) = admit(&state, gate, method, &mut request).await?;
                 let (message, _received) = receive(request, bytes_max, &state).await?;
+                let mut items = client.share();
+                items.set_roughly(item_bytes(method, &message)?);
                 let serving = serve(state.clone(), message, caller.clone(), context);
                 match caller {
                     Some(caller) if waits(method) => {
@@ -302,7 +310,6 @@ impl Call {
             };
             let outcome: Result<BytesList, Error> = answering.await;
             measured.end(outcome.as_ref().err());
-            drop(permit);
             match outcome {
                 Ok(response) => stream::response(tokio_stream::once(Ok(response)), Some(client)),
                 Err(error) => Status::from(error).into_http(),
@@ -319,20 +326,20 @@ impl Call {
         A: EncodeMessage + Send + 'static,
         F: Future<Output = Result<Messages<A>, Error>> + Send + 'static,
     {
-        let Self { method, state, access, context, mut request, permit, .. } = self;
+        let Self { method, state, gate, context, mut request, .. } = self;
         let client = account(&request);
-        let stream = StreamContext {
-            source: context.source(),
-            expires_at: connection(&request).and_then(|connection| connection.expires_at),
-            address: connection(&request).map(|connection| connection.address),
-            client: disconnect(&request),
-            share: client.share(),
-            _counted: Counters::open_stream(state.counters(), method, permit),
-        };
         Box::pin(async move {
             let counters = state.counters().clone();
             let opening = async {
-                let caller = admit(access, method, &mut request).await?;
+                let (caller, permit) = admit(&state, gate, method, &mut request).await?;
+                let stream = StreamContext {
+                    source: context.source(),
+                    expires_at: connection(&request).and_then(|connection| connection.expires_at),
+                    address: connection(&request).map(|connection| connection.address),
+                    client: disconnect(&request),
+                    share: client.share(),
+                    _counted: Counters::open_stream(&counters, method, permit),
+                };
                 Ok((caller, open(state, request, stream).await?))
             };
             match opening.await {
@@ -393,23 +400,41 @@ fn waits(method: Method) -> bool {
     matches!(method, Method::Fetch | Method::Receive)
 }
 
-/// Checks the token of a client. [`Call::unary`] and [`messages`] check the permissions for its requests.
+/// Checks the token of a client, and takes a permit for its call. [`Call::unary`] and [`messages`] check the permissions for
+/// its requests.
 async fn admit(
-    access: Option<Access>,
+    state: &Context,
+    gate: Gate,
     method: Method,
     request: &mut Request<Body>,
-) -> Result<Option<Arc<Caller>>, Error> {
-    let Some(access) = access else {
+) -> Result<(Option<Arc<Caller>>, CallPermit), Error> {
+    let address = connection(request).map_or(Ipv4Addr::UNSPECIFIED.into(), |from| from.address);
+    let (caller, holder) = match gate {
+        Gate::Client(Some(access)) => {
+            let caller = authenticate(access, method, address, request).await?;
+            let holder = caller.holder();
+            (Some(caller), holder)
+        }
+        Gate::Client(None) => (None, Holder::Address(address)),
+        Gate::Node if method.is_public() => (None, Holder::Forwarded),
+        Gate::Node => (None, Holder::Nodes),
+    };
+    let permit = state.admit(&holder)?;
+    if caller.is_none() && method.is_about_users() {
         // Otherwise, they would be the administrators of the cluster when it begins to use TLS.
         let text = "without tls.dir, the cluster has no users: see `quipu keygen --help`";
-        return if method.is_about_users() {
-            Err(Error::Precondition(text.to_owned()))
-        } else {
-            Ok(None)
-        };
-    };
+        return Err(Error::Precondition(text.to_owned()));
+    }
+    Ok((caller, permit))
+}
+
+async fn authenticate(
+    access: Access,
+    method: Method,
+    address: IpAddr,
+    request: &mut Request<Body>,
+) -> Result<Arc<Caller>, Error> {
     let connection = connection(request);
-    let address = connection.map_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED), |from| from.address);
     let token = if connection.is_none_or(|from| from.is_encrypted) {
         Ok(token(request.headers()))
     } else {
@@ -421,7 +446,7 @@ async fn admit(
         client.set_known();
     }
     request.extensions_mut().insert(caller.clone());
-    Ok(Some(caller))
+    Ok(caller)
 }
 
 /// Returns the token in a header. An empty one stands for anything that is no single token.
@@ -453,26 +478,38 @@ fn disconnect(request: &Request<Body>) -> Disconnect {
 }
 
 /// Returns the messages of a request stream. It ends with the first one that the client may not send.
-fn messages<Q>(request: Request<Body>) -> Result<Messages<Q>, Error>
-where
-    Q: DecodeMessage + Guarded + Send + 'static,
-{
-    checked_messages(request, MESSAGE_BYTES_MAX, |_, error| Err(error))
-}
-
-/// Like [`messages`]. `refuse` replaces the messages that the client may not send.
-fn checked_messages<Q>(
-    request: Request<Body>,
-    bytes_max: usize,
-    refuse: fn(Q, Error) -> Result<Q, Error>,
-) -> Result<Messages<Q>, Error>
+fn messages<Q>(method: Method, request: Request<Body>) -> Result<Messages<Q>, Error>
 where
     Q: DecodeMessage + Guarded + Send + 'static,
 {
     let caller = caller(&request);
+    let mut items = account(&request).share();
+    let decode = move |message: Result<BytesList, Error>| {
+        let message = message?;
+        // The stream can keep what it has made of its largest request.
+        items.set_roughly(item_bytes(method, &message)?.max(items.bytes()));
+        Ok(decode(message)?)
+    };
+    let requests = requests(request, MESSAGE_BYTES_MAX)?.map(decode).boxed();
+    Ok(checked(requests, caller, |_, error| Err(error)))
+}
+
+/// Returns the messages of a request stream, without checks.
+fn requests<Q: DecodeMessage>(
+    request: Request<Body>,
+    bytes_max: usize,
+) -> Result<Messages<Q>, Error> {
     let share = Some(account(&request).share());
-    let requests = stream::requests(request, bytes_max, share)?.into_inner().map_err(Error::from);
-    let Some(caller) = caller else { return Ok(requests.boxed()) };
+    Ok(stream::requests(request, bytes_max, share)?.into_inner().map_err(Error::from).boxed())
+}
+
+/// Checks the permissions for each request. `refuse` replaces the requests that the client may not send.
+fn checked<Q: Guarded + Send + 'static>(
+    requests: Messages<Q>,
+    caller: Option<Arc<Caller>>,
+    refuse: fn(Q, Error) -> Result<Q, Error>,
+) -> Messages<Q> {
+    let Some(caller) = caller else { return requests };
     let check = move |request: Q| {
         let caller = caller.clone();
         async move {
@@ -482,7 +519,7 @@ where
             }
         }
     };
-    Ok(requests.and_then(check).boxed())
+    requests.and_then(check).boxed()
 }
 
 /// Waits for the only message of a request, for a limited time: a client that never completes its

@@ -36,7 +36,7 @@ use super::accept::{self, Connection, KafkaConnection, KafkaReceiver, OtherProto
 use super::calls::{Answering, ApiService};
 use super::open_calls::{self, Descriptors};
 use super::server::{Listener, server_builder};
-use super::unread;
+use super::{unread, unsent};
 use crate::api::access::Access;
 use crate::api::limits::Refusal;
 use crate::api::{Context, Counters, Error, Limits};
@@ -318,13 +318,16 @@ impl PortService {
         let admitted = match (refusal, api) {
             (Some(refusal), _) => Err(refusal.into()),
             (None, None) => Err(Error::Starting),
-            (None, Some(api)) => api.admit(&mut request).await.map(|()| api.state().clone()),
+            (None, Some(api)) => {
+                api.admit(&mut request).await.map(|permit| (api.state().clone(), permit))
+            }
         };
         match admitted {
-            Ok(context) => {
+            Ok((context, permit)) => {
                 let sqs = self.sqs.clone();
                 let port = BoxCloneService::new(self);
-                let admitted = Admitted { signature, request, port, context, client, is_encrypted };
+                let admitted =
+                    Admitted { signature, request, port, context, client, is_encrypted, permit };
                 sqs.answer(admitted).await
             }
             Err(error) => sqs::reject(error.into(), !is_json),
@@ -367,7 +370,19 @@ impl Service<Request<Body>> for PortService {
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        self.answer(unread::count(request)).never_error()
+        // The calls that the node makes for an HTTP client pass here, too. Only the client's own request has `unread`.
+        let connection: Option<&Connection> = request.extensions().get();
+        let Some(connection) = connection.filter(|from| from.unread.is_some()).cloned() else {
+            return self.answer(request).never_error();
+        };
+        let mut header = connection.client.share();
+        header.set(unsent::extra_header_bytes(request.headers()));
+        let answering = self.answer(unread::count(request));
+        let counted = answering.map(move |response| {
+            drop(header);
+            unsent::count(response, &connection)
+        });
+        counted.boxed().never_error()
     }
 }
 

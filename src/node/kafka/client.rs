@@ -14,6 +14,7 @@ use std::sync::Arc;
 
 use quipu_protocol::proto::access::{Guarded, Need, Object, Permission};
 use quipu_protocol::proto::internal::ClientConnection;
+use quipu_protocol::proto::stream;
 use quipu_protocol::tls;
 use tokio::sync::oneshot;
 
@@ -29,8 +30,8 @@ use super::messages::apis::{
 use super::{Server, call};
 use crate::api::Error;
 use crate::api::access::{Access, AccessError, Caller, User};
+use crate::api::call_limit::Holder;
 use crate::api::log::submit::Leaders;
-use crate::api::read_buffer::Disconnect;
 use crate::peer::RequestContext;
 
 /// The only mechanism: a name and a password, which is a token.
@@ -42,8 +43,8 @@ const NAME_CHARS_MAX: usize = 100;
 #[derive(Debug, Clone)]
 pub(super) struct Client {
     pub(super) server: Server,
-    /// Closes the connection.
-    pub(super) disconnect: Disconnect,
+    /// The account for the memory of the connection. It also closes the connection.
+    pub(super) account: stream::Client,
     pub(super) failed_batches: Arc<FailedBatches>,
     pub(super) leaders: Arc<Leaders>,
     pub(super) address: IpAddr,
@@ -64,7 +65,7 @@ impl Client {
         let Some(caller) = &self.caller else { return Ok(()) };
         match caller.check(request).await {
             Err(Error::Access(AccessError::InvalidToken(_))) => {
-                self.disconnect.cancel();
+                self.account.disconnect().cancel();
                 std::future::pending().await
             }
             checked => checked,
@@ -169,6 +170,14 @@ impl Admission {
         is_required && !matches!(self.login, Login::Done(_))
     }
 
+    /// Returns the party for which the requests of the client count.
+    pub(super) fn holder(&self) -> Holder {
+        match &self.login {
+            Login::Done(user) => user.holder(),
+            Login::Missing | Login::Chosen { .. } => Holder::Address(self.address),
+        }
+    }
+
     /// Returns the name that the client has sent, for the log.
     pub(super) fn user_name(&self) -> &str {
         &self.user_name
@@ -187,7 +196,7 @@ impl Admission {
         &self,
         api: Api,
         server: &Server,
-        disconnect: &Disconnect,
+        account: &stream::Client,
     ) -> Result<Client, Error> {
         let user = match &self.login {
             Login::Done(user) => Some(user.clone()),
@@ -196,7 +205,7 @@ impl Admission {
         let caller = self.caller(api, user).await?;
         Ok(Client {
             server: server.clone(),
-            disconnect: disconnect.clone(),
+            account: account.clone(),
             failed_batches: self.failed_batches.clone(),
             leaders: self.leaders.clone(),
             address: self.address,

@@ -85,6 +85,11 @@ impl Reader {
         self.elements_left = self.elements_left.min(max);
     }
 
+    /// Returns the number of elements in all arrays that were read, unless [`Self::limit_elements`] was called.
+    pub fn elements_read(&self) -> usize {
+        ELEMENTS_MAX - self.elements_left
+    }
+
     /// Returns the unread part.
     pub fn rest(self) -> Bytes {
         self.bytes

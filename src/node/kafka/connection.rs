@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf as _, BufMut as _, BytesMut};
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, FutureExt as _};
 use quipu_protocol::proto;
 use quipu_protocol::proto::stream::Share;
 use quipu_protocol::tls::{self, Stream};
@@ -36,6 +36,7 @@ use super::{
     transactions,
 };
 use crate::api::Context;
+use crate::api::call_limit::Holder;
 use crate::api::counters::KafkaClient;
 
 /// Maximum size of a produce request, as in Kafka.
@@ -51,6 +52,8 @@ const UNANSWERED_BYTES_MAX: usize = 32 << 20;
 const ELEMENTS_WITHOUT_BATCH: usize = 2;
 /// Minimum size of an element in other produce requests: both elements have a batch, whose header has 61 bytes.
 const ELEMENT_BYTES_MIN: usize = 30;
+/// The memory that an element of an array needs while its request is served, with its part of the response.
+const ELEMENT_MEMORY_BYTES: usize = 200;
 /// The configuration of clients that do not log in, or not with a token.
 const LOGIN_ADVICE: &str =
     "they need a token: set security.protocol=SASL_SSL and sasl.mechanism=PLAIN";
@@ -70,6 +73,7 @@ pub(super) type Answering = BoxFuture<'static, io::Result<Response>>;
 /// A request whose result is awaited.
 struct Unanswered {
     response: Answering,
+    holder: Holder,
     _permit: OwnedSemaphorePermit,
     /// Counts the request, and then the response.
     share: Share,
@@ -92,6 +96,8 @@ struct Connection {
     software: Option<KafkaClient>,
     /// The account for the memory of requests and responses.
     account: proto::stream::Client,
+    /// Each unanswered EndTxn and TxnOffsetCommit has a clone.
+    deciding: Arc<()>,
 }
 
 /// Serves a connection until it ends.
@@ -107,11 +113,17 @@ pub(super) async fn serve(
         .peer_addr()
         .map_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED), |address| address.ip().to_canonical());
     let is_encrypted = matches!(stream, Either::Right(_));
-    let connection = server.transactions.next_connection();
+    let connection = server.bindings.next_connection();
     let (admission, token_ended) =
         Admission::new(server.access.clone(), address, connection, is_encrypted);
-    let connection =
-        Connection { server: server.clone(), address, admission, software: None, account };
+    let connection = Connection {
+        server: server.clone(),
+        address,
+        admission,
+        software: None,
+        account,
+        deciding: Arc::default(),
+    };
     let (input, output) = tokio::io::split(stream);
     let input = AsyncReadExt::chain(Cursor::new(received), input);
     let (unanswered, queue) = mpsc::channel(UNANSWERED_MAX);
@@ -170,7 +182,8 @@ impl Connection {
             let check = |start: &[u8]| check_start(len, start);
             let request = receive(&mut input, len, &mut share, check).await?;
             let response = self.start(request).await?;
-            let started = Unanswered { response, _permit: permit, share };
+            let started =
+                Unanswered { response, holder: self.admission.holder(), _permit: permit, share };
             if unanswered.send(started).await.is_err() {
                 return Ok(());
             }
@@ -220,21 +233,41 @@ impl Connection {
                 }
                 Ok(head.respond(async { response }))
             }
-            _ => {
-                let admitted = self.admission.admit(api, &self.server, self.account.disconnect());
-                let admitted = match admitted.await {
-                    Ok(admitted) => admitted,
-                    Err(error) => return self.refuse(head, content, &error),
-                };
-                let elsewhere = (api.is_for_coordinator() && admitted.is_anywhere())
-                    .then(|| (admitted.clone(), request));
-                let here = dispatch(head, admitted, client_id, content).await.map_err(malformed)?;
-                Ok(match elsewhere {
-                    Some((client, request)) => forward::to_coordinator(client, request, here),
-                    None => here,
-                })
-            }
+            _ => self.start_admitted(head, request, client_id, content).await,
         }
+    }
+
+    /// Starts a request that needs a login.
+    async fn start_admitted(
+        &mut self,
+        head: Head,
+        request: Bytes,
+        client_id: String,
+        content: Reader,
+    ) -> io::Result<Answering> {
+        let api = head.api;
+        let admitted = self.admission.admit(api, &self.server, &self.account);
+        let mut admitted = match admitted.await {
+            Ok(admitted) => admitted,
+            Err(error) => return self.refuse(head, content, &error),
+        };
+        let deciding =
+            matches!(api, Api::EndTxn | Api::TxnOffsetCommit).then(|| self.deciding.clone());
+        if deciding.is_some() && Arc::strong_count(&self.deciding) > 2 {
+            // The client has not waited for a response, so this request must not count as a repetition: see `late`.
+            admitted.connection = self.server.bindings.next_connection();
+        }
+        let elsewhere = (api.is_for_coordinator() && admitted.is_anywhere())
+            .then(|| (admitted.clone(), request));
+        let here = dispatch(head, admitted, client_id, content).await.map_err(malformed)?;
+        let answering = match elsewhere {
+            Some((client, request)) => forward::to_coordinator(client, request, here),
+            None => here,
+        };
+        Ok(match deciding {
+            Some(deciding) => answering.inspect(|_| drop(deciding)).boxed(),
+            None => answering,
+        })
     }
 
     /// Answers the first request, and counts the client under the name that it has given itself.
@@ -385,6 +418,8 @@ fn answer<
     let counters = client.server.context.counters().clone();
     Box::pin(async move {
         let request = Q::read(&mut content).map_err(malformed)?;
+        let mut elements = client.account.share();
+        elements.set_roughly(content.elements_read() * ELEMENT_MEMORY_BYTES);
         let started = Instant::now();
         let response = serve(client, request).await;
         counters.count_kafka(head.api.name(), started.elapsed());
@@ -462,8 +497,8 @@ async fn write(
     mut queue: mpsc::Receiver<Unanswered>,
     mut output: impl AsyncWrite + Unpin,
 ) -> io::Result<()> {
-    while let Some(Unanswered { response, _permit, mut share }) = queue.recv().await {
-        let call = context.wait_for_permit().await;
+    while let Some(Unanswered { response, holder, _permit, mut share }) = queue.recv().await {
+        let call = context.wait_for_permit(&holder).await;
         let response = response.await?;
         drop(call);
         // The other parts are records, which the read buffer counts.

@@ -100,7 +100,7 @@ pub(super) async fn fetch(
     };
     let mut responses: Vec<_> = request.topics.iter().map(response).collect();
     let mut node_endpoints = Vec::new();
-    let disconnect = &client.disconnect;
+    let disconnect = client.account.disconnect();
     let mut conversion =
         Conversion { context, disconnect, waits_for_memory, bytes_left: bytes_max, is_empty: true };
     for (wanted, found) in wanted.iter().zip(found) {

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::{Buf as _, BufMut as _, BytesMut};
 use quipu_protocol::proto::internal::{ServeKafkaRequest, ServeKafkaResponse};
+use quipu_protocol::proto::stream;
 use quipu_protocol::types::NodeId;
 use tokio::time::Instant;
 
@@ -17,7 +18,6 @@ use super::connection::{Answering, Head, dispatch, numbers};
 use super::messages::apis::Api;
 use crate::api::Error;
 use crate::api::access::{AccessError, Caller, User};
-use crate::api::read_buffer::Disconnect;
 use crate::peer::{CallSource, RequestContext};
 
 /// Time limit for an answer of the coordinator. Members wait for the others of their group, usually up to five minutes.
@@ -128,10 +128,11 @@ impl Server {
             }
             None => None,
         };
-        let disconnect = Disconnect::new();
+        let account = stream::Client::default();
+        let disconnect = account.disconnect().clone();
         let client = Client {
             server: self,
-            disconnect: disconnect.clone(),
+            account,
             failed_batches: Default::default(),
             leaders: Default::default(),
             address,

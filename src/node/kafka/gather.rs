@@ -126,7 +126,7 @@ fn hold(client: &Client, space: Option<Space>, found: &mut FetchResponse) {
     let partitions = found.responses.iter_mut().flat_map(|topic| &mut topic.partitions);
     let records = partitions.filter_map(|partition| partition.records.as_mut());
     match space {
-        Some(space) => space.hold(records, &client.disconnect),
+        Some(space) => space.hold(records, client.account.disconnect()),
         None => records.for_each(Bytes::clear),
     }
 }

@@ -13,6 +13,7 @@
 //! | `forward` | requests that another node serves |
 //! | `failed` | batches that their producers will repeat |
 //! | `transactions` | records and offsets that become visible together |
+//! | `late` | keeps delayed requests from acting on the next transaction |
 //! | `group` | consumer groups and their offsets |
 //! | `topics`, `configs` | creates, changes and deletes topics |
 //! | `acls` | shows the permissions of users |
@@ -42,6 +43,7 @@ mod fetch;
 mod forward;
 mod gather;
 mod group;
+mod late;
 mod logs;
 pub mod messages;
 mod metadata;
@@ -63,7 +65,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use self::group::{Consumers, Coordinator};
-use self::transactions::Transactions;
+use self::late::Bindings;
 use crate::api::Context;
 use crate::api::access::Access;
 use crate::peer::{CallSource, RequestContext};
@@ -95,7 +97,7 @@ pub struct Server {
     access: Option<Access>,
     groups: Arc<Coordinator>,
     consumers: Arc<Consumers>,
-    transactions: Arc<Transactions>,
+    bindings: Arc<Bindings>,
     log: Arc<LogLimit>,
 }
 
@@ -104,8 +106,8 @@ impl Server {
     pub fn new(context: Context, config: Config, access: Option<Access>) -> Self {
         let groups = Arc::new(Coordinator::new(context.clone()));
         let consumers = Arc::new(Consumers::new(context.clone()));
-        let transactions = Arc::default();
-        Self { context, config, access, groups, consumers, transactions, log: Arc::default() }
+        let bindings = Arc::default();
+        Self { context, config, access, groups, consumers, bindings, log: Arc::default() }
     }
 
     /// Coordinates the consumer groups of Kafka clients while this node leads the metadata. Runs forever.

@@ -185,7 +185,7 @@ async fn find_record(
     let context = &client.server.context;
     let offset = request.offset;
     let FetchResponse { batches, next_offset, high_watermark, .. } =
-        fetch(context, request, call, &client.disconnect).await?;
+        fetch(context, request, call, client.account.disconnect()).await?;
     let bytes = batches.iter().map(|stored| plain_bytes(stored.payload())).sum();
     let find = move |scratch: &mut Scratch| {
         for stored in &batches {

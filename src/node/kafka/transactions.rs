@@ -11,29 +11,20 @@
 //! Like those for groups, all of them go to the leader of the metadata. It executes the steps of
 //! [`crate::api::transaction`].
 //!
-//! # Late requests
-//! EndTxn does not say to which transaction it belongs. A client that gets no answer sends it again on a new connection, and
-//! the first one could then end half of the next transaction. So a request has no effect after a newer connection has used
-//! the transactional id. Connections through different nodes have no known order. So the first EndTxn or TxnOffsetCommit after
-//! a change of the node is refused: only a client that still uses the connection repeats it there.
+//! [`super::late`] keeps a request that the network has delayed from acting on the next transaction. A late Produce request
+//! is refused by its partition: a client that gives up on a batch begins a new epoch, or uses its sequence number again.
 //!
 //! # Error codes
 //! Clients stop at most codes for ever. At a few, they abort the transaction and continue, and these differ between requests.
 
-use std::collections::HashMap;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
+use futures_util::future::join;
 use quipu_engine::partition::{
     Command, Finish, HoldOffset, Join, ProducerEpoch, Sender, Start, Step,
 };
 use quipu_protocol::proto::access::Permission;
-use quipu_protocol::proto::internal::{
-    ClientConnection, Coordinated, TransactionRef, TransactionalId,
-};
+use quipu_protocol::proto::internal::{Coordinated, TransactionRef, TransactionalId};
 use quipu_protocol::proto::v1::{ErrorReason, TopicPartitions};
-use quipu_protocol::types::{Id, LogId, now_ms};
-use uuid::Uuid;
+use quipu_protocol::types::{Id, Level, LogId, now_ms};
 
 use super::client::Client;
 use super::error::{
@@ -44,6 +35,8 @@ use super::error::{
     UNKNOWN_PRODUCER_ID,
 };
 use super::group::offsets_to_hold;
+use super::late::Request;
+use super::messages::apis::Api;
 use super::messages::records::{InitProducerIdRequest, InitProducerIdResponse};
 use super::messages::transactions::{
     AddOffsetsToTxnRequest, AddOffsetsToTxnResponse, AddPartitionsToTxnPartitionResult,
@@ -66,157 +59,26 @@ use crate::api::transaction::list::{partitions_of, unfinished};
 const TIMEOUT_MS_MAX: u64 = 60 * 60 * 1000;
 /// Maximum length of a transactional id, in bytes.
 const ID_BYTES_MAX: usize = 1_000;
-/// Maximum number of transactional ids whose connections are remembered.
-const REMEMBERED_MAX: usize = 100_000;
 /// Attempts to end the last transaction before the client has to ask again.
 const ATTEMPTS: usize = 5;
 
-/// Maximum number of nodes, and of their restarts, whose last connection is remembered for a transactional id.
-const PROCESSES_MAX: usize = 8;
-
-/// The purpose of a connection. Clients have one for the coordinator of transactions, and another one for that of groups.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Purpose {
-    Transactions = 0,
-    Offsets = 1,
-}
-
-/// The last use of a transactional id.
-#[derive(Debug, Clone, Default)]
-struct LastUse {
-    /// For each [`Purpose`], the last connection through each process of a node. The newest is at the end.
-    connections: [Vec<ClientConnection>; 2],
-    /// The term of the metadata in which this node has served the last request.
-    term: u64,
-    /// The number of the transaction that has begun in this term. 0 if this node does not know it.
-    number: u64,
-}
-
-/// A request that no newer one has replaced.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Admitted {
-    /// The number of its transaction. 0 if this node does not know it.
-    number: u64,
-    /// True if its connection may be older than one through another node.
-    may_be_late: bool,
-}
-
-/// The last use of each transactional id, as this node knows it.
-#[derive(Debug)]
-pub(super) struct Transactions {
-    last_uses: Mutex<HashMap<String, LastUse>>,
-    /// A random number for this run of the node.
-    process: u64,
-    connections: AtomicU64,
-}
-
-impl Default for Transactions {
-    fn default() -> Self {
-        let process = Uuid::new_v4().as_u64_pair().0;
-        Self { last_uses: Mutex::default(), process, connections: AtomicU64::new(0) }
-    }
-}
-
-impl Transactions {
-    /// Returns the identification of a new connection.
-    pub(super) fn next_connection(&self) -> ClientConnection {
-        let number = self.connections.fetch_add(1, Ordering::Relaxed) + 1;
-        ClientConnection { process: self.process, number }
-    }
-
-    /// Notes a request that is served in this term. Returns `None` if a newer connection has used the id.
-    fn note(
-        &self,
-        id: &str,
-        purpose: Purpose,
-        connection: ClientConnection,
-        term: u64,
-    ) -> Option<Admitted> {
-        let mut known = self.lock();
-        if known.len() >= REMEMBERED_MAX && !known.contains_key(id) {
-            known.clear();
-        }
-        let last = known.entry(id.to_owned()).or_default();
-        if last.term != term {
-            // Other nodes may have begun later transactions.
-            last.term = term;
-            last.number = 0;
-        }
-        let connections = &mut last.connections[purpose as usize];
-        let may_be_late = match connections.last() {
-            Some(newest) => newest.process != connection.process,
-            // The client's own offsets come later, and replace those of a late request.
-            None => purpose == Purpose::Transactions,
-        };
-        note_connection(connections, connection)
-            .then_some(Admitted { number: last.number, may_be_late })
-    }
-
-    /// Notes a transaction that a request has joined. A late request can have joined an earlier one.
-    fn joined(&self, id: &str, number: u64) {
-        if let Some(last) = self.lock().get_mut(id) {
-            last.number = last.number.max(number);
-        }
-    }
-
-    /// Forgets the transactions of a former client. The coordinator can have begun to count again.
-    fn restarted(&self, id: &str) {
-        if let Some(last) = self.lock().get_mut(id) {
-            last.number = 0;
-        }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, HashMap<String, LastUse>> {
-        self.last_uses.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-/// Makes a connection the newest one. Returns false if it was replaced by a newer one.
-fn note_connection(known: &mut Vec<ClientConnection>, connection: ClientConnection) -> bool {
-    if known.last() == Some(&connection) {
-        return true;
-    }
-    let former = known.iter().position(|former| former.process == connection.process);
-    if let Some(former) = former {
-        if connection.number <= known[former].number {
-            return false;
-        }
-        known.remove(former);
-    }
-    if known.len() == PROCESSES_MAX {
-        known.remove(0);
-    }
-    known.push(connection);
-    true
-}
+/// The code that asks a client to repeat its request on the same connection.
+const REPEAT: i16 = COORDINATOR_LOAD_IN_PROGRESS;
 
 impl Client {
-    /// Admits a request for a transactional id. A late one gets no response, and its connection ends.
+    /// Admits a request for a transactional id.
     ///
     /// # Errors
     /// An error code.
-    async fn admit_transaction(&self, id: &str, purpose: Purpose) -> Result<Admitted, i16> {
-        let context = &self.server.context;
+    async fn admit_transaction(&self, id: &str, api: Api) -> Result<Request, i16> {
         if id.is_empty() || id.len() > ID_BYTES_MAX || id.starts_with("__quipu") {
             return Err(INVALID_REQUEST);
         }
         let allowed = self.may(Permission::Write, "").await;
         allowed.map_err(|error| self.transaction_code(&error))?;
-        let term = context.node().metadata_term().ok_or(NOT_COORDINATOR)?;
-        match self.server.transactions.note(id, purpose, self.connection, term) {
-            Some(admitted) => Ok(admitted),
-            None => {
-                self.disconnect.cancel();
-                std::future::pending().await
-            }
-        }
-    }
-
-    /// Like [`Self::admit_transaction`], but lets the client repeat a request that may be late. Returns the number of the
-    /// transaction, or 0 if this node does not know it.
-    async fn admit_in_order(&self, id: &str, purpose: Purpose) -> Result<u64, i16> {
-        let Admitted { number, may_be_late } = self.admit_transaction(id, purpose).await?;
-        if may_be_late { Err(COORDINATOR_LOAD_IN_PROGRESS) } else { Ok(number) }
+        let term = self.server.context.node().metadata_term().ok_or(NOT_COORDINATOR)?;
+        let sender = (self.user_name(), id.to_owned());
+        Ok(Request { sender, api, connection: self.connection, term })
     }
 
     fn user_name(&self) -> String {
@@ -243,17 +105,22 @@ impl Client {
         }
     }
 
-    /// Adds partitions to the transaction of a client, and returns it. Begins one if none is open.
+    /// Adds partitions to the transaction of a client, and returns it. Begins one if none is open, unless the request has
+    /// offsets.
+    ///
+    /// The coordinator also notes the partitions of a late request. That does no harm: the caller does not begin the
+    /// transaction in them, so they only get its outcome.
     ///
     /// # Errors
     /// An error code.
     async fn join(
         &self,
-        id: &str,
+        request: &Request,
         producer: ProducerEpoch,
         log_ids: Vec<Id>,
-        must_be_open: bool,
     ) -> Result<TransactionRef, i16> {
+        let (_, id) = &request.sender;
+        let must_be_open = request.api == Api::TxnOffsetCommit;
         let context = &self.server.context;
         let coordinator = coordinator_of(context, id, own_call())
             .await
@@ -264,7 +131,9 @@ impl Client {
                 .await
                 .map_err(|error| self.transaction_code(&error))?;
             if joined.number != 0 {
-                self.server.transactions.joined(id, joined.number);
+                if !self.server.bindings.admit(request, joined.number) {
+                    return Err(REPEAT);
+                }
                 let ProducerEpoch { producer_id, producer_epoch } = producer;
                 let coordinator_id = Some(coordinator.into());
                 let number = joined.number;
@@ -308,7 +177,7 @@ async fn start(
     id: String,
     request: &InitProducerIdRequest,
 ) -> Result<Coordinated, i16> {
-    client.admit_transaction(&id, Purpose::Transactions).await?;
+    let admitted = client.admit_transaction(&id, Api::InitProducerId).await?;
     let timeout_ms = u64::try_from(request.transaction_timeout_ms).unwrap_or(0);
     if !(1..=TIMEOUT_MS_MAX).contains(&timeout_ms) {
         return Err(INVALID_TRANSACTION_TIMEOUT);
@@ -321,13 +190,17 @@ async fn start(
     let coordinator = coordinator_of(context, &id, own_call())
         .await
         .map_err(|error| client.transaction_code(&error))?;
+    if !client.server.bindings.admit_start(&admitted) {
+        return Err(REPEAT);
+    }
     let user = client.user_name();
     let start = Start { id: id.clone(), user, known, timeout_ms, is_abort: false };
     let started = coordinate(context, coordinator, Step::Start(start), own_call())
         .await
         .map_err(|error| client.transaction_code(&error))?;
-    client.server.transactions.restarted(&id);
-    deliver_soon(context, coordinator, started.ended.clone().unwrap_or_default()).await;
+    let ended = started.ended.clone().unwrap_or_default();
+    client.server.bindings.note_end(&admitted, ended.number, false);
+    deliver_soon(context, coordinator, ended).await;
     Ok(started)
 }
 
@@ -384,10 +257,11 @@ async fn begin(
     request: &AddPartitionsToTxnRequest,
     logs: Vec<LogId>,
 ) -> Result<(), i16> {
-    client.admit_transaction(&request.transactional_id, Purpose::Transactions).await?;
+    let id = &request.transactional_id;
+    let admitted = client.admit_transaction(id, Api::AddPartitionsToTxn).await?;
     let producer = producer_of(request.producer_id, request.producer_epoch)?;
     let log_ids = logs.iter().map(|log| (*log).into()).collect();
-    let transaction = client.join(&request.transactional_id, producer, log_ids, false).await?;
+    let transaction = client.join(&admitted, producer, log_ids).await?;
     let begin = logs.into_iter().map(|log| (log, Command::BeginTransaction(transaction)));
     let begun = execute(&client.server.context, begin.collect(), own_call()).await;
     for begun in begun {
@@ -407,9 +281,10 @@ pub(super) async fn add_offsets(
     let added = async {
         let allowed = client.may(Permission::Group, &request.group_id).await;
         allowed.map_err(|error| error::code(&client.server.context, &error))?;
-        client.admit_transaction(&request.transactional_id, Purpose::Transactions).await?;
+        let admitted =
+            client.admit_transaction(&request.transactional_id, Api::AddOffsetsToTxn).await?;
         let producer = producer_of(request.producer_id, request.producer_epoch)?;
-        client.join(&request.transactional_id, producer, Vec::new(), false).await
+        client.join(&admitted, producer, Vec::new()).await
     };
     let error_code = added.await.err().unwrap_or(NONE);
     AddOffsetsToTxnResponse { error_code, throttle_time_ms: 0 }
@@ -444,27 +319,38 @@ fn offset_code(code: i16) -> i16 {
         UNKNOWN_PRODUCER_ID | INVALID_TXN_STATE | REBALANCE_IN_PROGRESS | STALE_MEMBER_EPOCH => {
             ILLEGAL_GENERATION
         }
-        COORDINATOR_LOAD_IN_PROGRESS | CONCURRENT_TRANSACTIONS => COORDINATOR_NOT_AVAILABLE,
+        CONCURRENT_TRANSACTIONS => COORDINATOR_NOT_AVAILABLE,
         code => code,
     }
 }
 
 /// Holds the offsets of a request in their partitions. Returns an error code for each of them.
 async fn hold(client: &Client, request: &TxnOffsetCommitRequest) -> Result<Vec<i16>, i16> {
-    client.admit_in_order(&request.transactional_id, Purpose::Offsets).await?;
+    let admitted =
+        client.admit_transaction(&request.transactional_id, Api::TxnOffsetCommit).await?;
     let producer = producer_of(request.producer_id, request.producer_epoch)?;
     let (group, commits) = offsets_to_hold(client, request).await?;
     let valid = commits.iter().flatten();
     let log_ids = valid.clone().map(|(log, _)| (*log).into()).collect();
-    let transaction = client.join(&request.transactional_id, producer, log_ids, true).await?;
+    let context = &client.server.context;
+    // DURABILITY: the binding of the connection counts only if no other node has been the coordinator in the meantime.
+    let (joined, is_newest) =
+        join(client.join(&admitted, producer, log_ids), context.refresh()).await;
+    let transaction = joined?;
+    if !is_newest || context.node().metadata_term() != Some(admitted.term) {
+        return Err(NOT_COORDINATOR);
+    }
+    let may_rewind = context.node().state().level() >= Level::SECOND;
     let hold = |(log, commit): &(LogId, _)| {
         let commit = Clone::clone(commit);
-        (*log, Command::HoldOffset(HoldOffset { transaction, commit, creates_group: true }))
+        let hold = HoldOffset { transaction, commit, creates_group: true, may_rewind };
+        (*log, Command::HoldOffset(hold))
     };
-    let context = &client.server.context;
     let held = execute_in_generation(context, group, valid.map(hold).collect(), own_call()).await;
     let mut held = held.into_iter().map(|held| match held {
         Ok(_) => NONE,
+        // The client can abort the transaction at this code.
+        Err(error) if error.reason() == Some(ErrorReason::OffsetRegressed) => ILLEGAL_GENERATION,
         Err(error) => error::group_code(context, &error),
     });
     let code = |commit: Result<_, i16>| match commit {
@@ -483,7 +369,7 @@ pub(super) async fn end(client: Client, request: EndTxnRequest) -> EndTxnRespons
 async fn finish(client: &Client, request: &EndTxnRequest) -> Result<(), i16> {
     let EndTxnRequest { transactional_id: id, committed: is_committed, .. } = request;
     let is_committed = *is_committed;
-    let mut number = client.admit_in_order(id, Purpose::Transactions).await?;
+    let admitted = client.admit_transaction(id, Api::EndTxn).await?;
     let producer = producer_of(request.producer_id, request.producer_epoch)?;
     let context = &client.server.context;
     let coordinator = coordinator_of(context, id, own_call())
@@ -499,12 +385,22 @@ async fn finish(client: &Client, request: &EndTxnRequest) -> Result<(), i16> {
             code => code,
         })
     };
-    if number == 0 {
-        number = finish(0).await?.number;
-        // The number belongs to this request only if the client still waits for it.
-        client.admit_transaction(id, Purpose::Transactions).await?;
+    let bindings = &client.server.bindings;
+    let number = bindings.number_for(&admitted).unwrap_or(0);
+    // With the number 0, the coordinator changes nothing, and returns the number of its last transaction.
+    let finished = finish(number).await;
+    let last = match &finished {
+        Ok(found) if number == 0 => found.number,
+        Err(UNKNOWN_PRODUCER_ID | INVALID_TXN_STATE) => finish(0).await?.number,
+        _ => number,
+    };
+    if last != number {
+        // DURABILITY: this request can be older than the last transaction. Only a repetition of the request is not.
+        bindings.admit(&admitted, last);
+        return Err(REPEAT);
     }
-    let finished = finish(number).await?;
+    let finished = finished?;
+    bindings.note_end(&admitted, number, is_committed);
     let counters = context.counters();
     let counter = if is_committed {
         &counters.transactions_committed
@@ -593,36 +489,4 @@ pub(super) async fn describe(
     };
     let transaction_states = request.transactional_ids.into_iter().map(describe).collect();
     DescribeTransactionsResponse { throttle_time_ms: 0, transaction_states }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_connection_is_late_after_a_newer_one_through_any_node() {
-        let transactions = Transactions::default();
-        let note = |process, number| {
-            let connection = ClientConnection { process, number };
-            transactions.note("id", Purpose::Transactions, connection, 1).is_some()
-        };
-        assert!(note(1, 5) && note(1, 5) && note(1, 6) && !note(1, 5));
-        assert!(note(2, 3) && !note(1, 6) && note(2, 3) && note(1, 7) && !note(2, 3));
-        let other = ClientConnection { process: 1, number: 1 };
-        assert!(transactions.note("id", Purpose::Offsets, other, 1).is_some());
-        (3..20).for_each(|process| assert!(note(process, 1)));
-        assert_eq!(transactions.lock()["id"].connections[0].len(), PROCESSES_MAX);
-    }
-
-    /// Otherwise, a commit would be rejected after the leadership was elsewhere for some transactions.
-    #[test]
-    fn the_number_of_a_transaction_is_known_in_one_term_only() {
-        let transactions = Transactions::default();
-        let connection = ClientConnection { process: 1, number: 1 };
-        for (term, expected) in [(1, 0), (1, 7), (3, 0)] {
-            let number = transactions.note("id", Purpose::Transactions, connection, term);
-            assert_eq!(number.unwrap().number, expected, "term {term}");
-            transactions.joined("id", 7);
-        }
-    }
 }

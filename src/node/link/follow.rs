@@ -15,7 +15,7 @@ use quipu_engine::cluster::command::{
 use quipu_engine::cluster::{State, placement, tick};
 use quipu_engine::group::subscription::{is_linked, reads_name};
 use quipu_engine::group::{Group, Mode, link_group_name};
-use quipu_protocol::proto::v1 as api;
+use quipu_protocol::proto::{replicated, v1 as api};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep, timeout};
 use uuid::Uuid;
@@ -218,16 +218,15 @@ pub(super) async fn follow(
     origin: &Origin,
 ) -> Result<(), Error> {
     origin.check(link)?;
-    follow_groups(context, link, origin).await?;
+    let mut result = follow_groups(context, link, origin).await;
     forget_deleted(context, link, origin).await?;
     let state = context.local_state()?;
     let not_copied = existing_topics(&state, link, origin).len();
     context.copies().note_not_copied(&link.name, not_copied as u64);
     keep_records(context, client, link, origin).await?;
     if link.is_paused {
-        return Ok(());
+        return result;
     }
-    let mut result = Ok(());
     for topic in selected(link, &origin.topics) {
         result = result.and(follow_topic(context, link, topic, origin).await);
     }
@@ -333,15 +332,34 @@ pub(super) async fn follow_groups(
     let selected = selected(link, &origin.topics).map(|topic| &topic.name);
     let topics: BTreeSet<_> = selected.chain(copies).collect();
     let is_reader = |group: &Group| topics.iter().any(|topic| reads_name(group, topic));
-    let groups = origin.groups.iter().filter_map(|group| Group::decode(&group.definition[..]).ok());
     // Other clusters that copy the topics from the origin still do so after a hand-over.
     let is_moving = |group: &Group| group.mode() != Mode::Link && is_reader(group);
-    let groups: Vec<_> = groups.filter(is_moving).collect();
+    let groups =
+        origin.groups.iter().filter_map(|group| moving_group(group, is_moving).transpose());
+    let groups = groups.collect::<Result<Vec<_>, _>>()?;
     if groups == link.groups && state.groups().newly_moved(&groups).next().is_none() {
         return Ok(());
     }
     let set = SetOriginGroups { link: link.name.clone(), groups };
     context.propose(CommandKind::SetOriginGroups(set)).await.map(drop)
+}
+
+/// Decodes a group of the origin, if it moves with its topics.
+///
+/// DURABILITY: protobuf skips unknown fields. The group would continue here without the settings of a newer version.
+fn moving_group(
+    group: &api::GroupName,
+    is_moving: impl Fn(&Group) -> bool,
+) -> Result<Option<Group>, Error> {
+    if Group::decode(&group.definition[..]).is_ok_and(|known_part| !is_moving(&known_part)) {
+        return Ok(None);
+    }
+    replicated::decode(&group.definition).map(Some).map_err(|_| {
+        Error::Precondition(format!(
+            "group {:?} of the origin has settings that this version does not know; upgrade this cluster",
+            group.name
+        ))
+    })
 }
 
 async fn create(
@@ -413,4 +431,26 @@ async fn adapt(
         context.propose(CommandKind::AlterMirror(alter)).await?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_group_with_unknown_settings_does_not_move() {
+        let known = Group { name: "billing".to_owned(), ..Group::default() };
+        let of = |definition: Vec<u8>| api::GroupName {
+            definition: definition.into(),
+            ..Default::default()
+        };
+        assert_eq!(
+            moving_group(&of(known.encode_to_vec()), |_| true).unwrap(),
+            Some(known.clone())
+        );
+        let mut newer = known.encode_to_vec();
+        prost::encoding::uint32::encode(1_000, &1, &mut newer);
+        moving_group(&of(newer.clone()), |_| true).unwrap_err();
+        assert_eq!(moving_group(&of(newer), |_| false).unwrap(), None);
+    }
 }

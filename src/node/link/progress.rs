@@ -158,7 +158,7 @@ async fn store_needed(
         numbers.push(n);
         resets.push((
             log,
-            Command::ResetOffsets(ResetOffsets { group: id, offset, above: 0, id: 0, after: None }),
+            Command::ResetOffsets(ResetOffsets { group: id, offset, ..ResetOffsets::default() }),
         ));
     }
     let outcomes = execute(context, resets, call).await;

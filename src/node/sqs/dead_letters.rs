@@ -7,13 +7,24 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use quipu_engine::cluster::State;
-use quipu_protocol::proto::v1::{FailedRecordFilter, RedriveRecordsRequest};
+use quipu_protocol::proto::v1::{
+    AlterTopicRequest, DropRecordsRequest, FailedRecord, FailedRecordFilter,
+    ListFailedRecordsRequest, RedriveRecordsRequest,
+};
+use quipu_protocol::types::now_ms;
 use serde::{Deserialize, Serialize};
 
 use super::error::{Fault, FaultKind};
-use super::queues::OfQueue;
-use super::settings::{Settings, name_in_arn};
+use super::messages::produce;
+use super::queues::{OfQueue, describe};
+use super::settings::{LAST_MOVE_TASK, Settings, name_in_arn};
 use super::{Caller, name_in};
+use crate::api::topic;
+use crate::peer::{CallSource, RequestContext};
+use crate::tasks::join_limited;
+
+/// Number of dead letters that are dropped at a time, so that they share a sync.
+const CONCURRENT_DROPS: usize = 64;
 
 /// The queues by the dead-letter queue that their policy names, as of a version of the metadata. Looking at all topics in each
 /// request would take too long.
@@ -33,7 +44,7 @@ impl Sources {
         let mut known = self.0.load_full();
         if known.index != state.applied_index() {
             let mut by_target: HashMap<String, Vec<String>> = HashMap::new();
-            for topic in state.topics() {
+            for topic in state.topics().filter(|topic| is_queue(state, &topic.name)) {
                 if let Some(target) = Settings(Some(topic)).dead_letter_queue() {
                     by_target.entry(target).or_default().push(topic.name.clone());
                 }
@@ -53,7 +64,7 @@ pub(super) struct SourceQueues {
 
 pub(super) async fn list_sources(caller: &Caller, request: OfQueue) -> Result<SourceQueues, Fault> {
     let name = name_in(&request.queue_url)?;
-    super::queues::describe(caller, name).await?;
+    describe(caller, name).await?;
     let queue_urls = caller.sources_of(name).iter().map(|source| caller.url(source)).collect();
     Ok(SourceQueues { queue_urls })
 }
@@ -90,11 +101,130 @@ pub(super) async fn move_messages(
         };
         return Err(Fault::new(FaultKind::UnsupportedOperation, message));
     }
-    let mut moved = 0;
-    for source in selected {
+    let started_timestamp = now_ms();
+    let redrive = |source: &String| {
         let filter = FailedRecordFilter { group: source.clone(), ..Default::default() };
-        let request = RedriveRecordsRequest { filter: Some(filter), ..Default::default() };
+        RedriveRecordsRequest { filter: Some(filter), ..Default::default() }
+    };
+    let mut requests: Vec<_> = selected.into_iter().map(redrive).collect();
+    // If the user may use no source at all, the first call fails and says which permission is missing.
+    if requests.iter().any(|request| caller.may(request)) {
+        requests.retain(|request| caller.may(request));
+    }
+    let mut moved = 0;
+    for request in requests {
         moved += caller.call(request).await?.records;
     }
-    Ok(MoveTask { task_handle: format!("{name}-{moved}") })
+    let task = FinishedTask {
+        status: "COMPLETED".to_owned(),
+        source_arn: caller.arn(name),
+        destination_arn: target.map(|target| caller.arn(target)),
+        approximate_number_of_messages_moved: moved,
+        approximate_number_of_messages_to_move: moved,
+        started_timestamp,
+    };
+    note_task(caller, name, &task).await;
+    Ok(MoveTask { task_handle: format!("{name}-{started_timestamp}") })
+}
+
+/// The result of the last `StartMessageMoveTask` of a dead-letter queue.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct FinishedTask {
+    status: String,
+    source_arn: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    destination_arn: Option<String>,
+    approximate_number_of_messages_moved: u64,
+    approximate_number_of_messages_to_move: u64,
+    /// Milliseconds since 1970.
+    started_timestamp: i64,
+}
+
+/// Stores a task with the attributes of its queue, for clients that wait until `ListMessageMoveTasks` shows its end.
+///
+/// The node does this in its own name: the user has moved the messages, and need not be allowed to manage the topic.
+async fn note_task(caller: &Caller, name: &str, task: &FinishedTask) {
+    let text = serde_json::to_string(task).expect("the keys are text");
+    let set = HashMap::from([(LAST_MOVE_TASK.to_owned(), text)]);
+    let request = AlterTopicRequest { name: name.to_owned(), set, reset: Vec::new() };
+    let call = RequestContext::for_stream_item(CallSource::INTERNAL);
+    if let Err(error) = topic::alter(&caller.context, request, call).await {
+        tracing::info!(%error, queue = name, "cannot store the result of a message move task");
+    }
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct ListMoveTasks {
+    source_arn: String,
+}
+
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct MoveTasks {
+    results: Vec<FinishedTask>,
+}
+
+/// Returns the last task of a dead-letter queue, if it has had one.
+pub(super) async fn list_tasks(
+    caller: &Caller,
+    request: ListMoveTasks,
+) -> Result<MoveTasks, Fault> {
+    let name = name_in_arn(&request.source_arn);
+    describe(caller, name).await?;
+    // Another node may have stored the task a moment ago.
+    caller.context.refresh().await;
+    let state = caller.metadata();
+    let settings = Settings(state.topic_named(name));
+    let task = settings.get(LAST_MOVE_TASK).and_then(|text| serde_json::from_str(text).ok());
+    Ok(MoveTasks { results: task.into_iter().collect() })
+}
+
+/// Moves the dead letters of a queue into the topic of its dead-letter queue, before the queue or its policy is removed.
+///
+/// DURABILITY: users know the dead letters as the messages of that other queue, so they must stay there. Each one is copied
+/// before it is dropped. If the request fails in between, its repetition copies some messages a second time.
+pub(super) async fn hand_over(caller: &Caller, name: &str) -> Result<(), Fault> {
+    let state = caller.metadata();
+    let target = Settings(state.topic_named(name)).dead_letter_queue();
+    let exists = |queue: &str| is_queue(&state, queue) && state.topic_named(queue).is_some();
+    let Some(target) = target.filter(|target| target != name && exists(name) && exists(target))
+    else {
+        return Ok(());
+    };
+    let filter = Some(FailedRecordFilter { group: name.to_owned(), ..Default::default() });
+    let mut request = ListFailedRecordsRequest { filter, with_records: true, ..Default::default() };
+    loop {
+        let page = caller.call(request.clone()).await?;
+        let drops: Vec<_> = page.records.iter().map(|letter| drop_of(name, letter)).collect();
+        let records = page.records.into_iter().filter_map(|letter| letter.record);
+        let without_ids = records.map(|record| (String::new(), record)).collect();
+        if let (_, Some(fault)) = produce(caller, &target, without_ids).await {
+            return Err(fault);
+        }
+        let drops: Vec<_> = drops.into_iter().map(|request| caller.call(request)).collect();
+        for dropped in join_limited(CONCURRENT_DROPS, drops).await {
+            dropped?;
+        }
+        if page.next_page_token.is_empty() {
+            return Ok(());
+        }
+        request.page_token = page.next_page_token;
+    }
+}
+
+fn drop_of(queue: &str, letter: &FailedRecord) -> DropRecordsRequest {
+    let filter = FailedRecordFilter {
+        group: queue.to_owned(),
+        topic: letter.topic.clone(),
+        partition: Some(letter.partition),
+        offset: Some(letter.offset),
+        ..FailedRecordFilter::default()
+    };
+    DropRecordsRequest { filter: Some(filter), ..DropRecordsRequest::default() }
+}
+
+fn is_queue(state: &State, name: &str) -> bool {
+    state.groups().named(name).is_some_and(|group| group.mode().is_queue())
 }

@@ -215,7 +215,7 @@ async fn store(
 
 /// Stores records: together if none has a message id, and otherwise one after the other, until one fails. Returns the ids
 /// of the messages with their offsets, and the first error.
-async fn produce(
+pub(super) async fn produce(
     caller: &Caller,
     name: &str,
     records: Vec<(String, api::LogRecord)>,
@@ -355,8 +355,9 @@ pub(super) async fn receive(caller: &Caller, request: ReceiveMessage) -> Result<
     if lease == 0 && !received.is_empty() {
         let receipts = received.iter().map(|(_, delivery)| delivery.receipt.clone()).collect();
         let retry_after_ms = Some(0);
-        let look =
-            api::NackRequest { receipts, retry_after_ms, postpone: true, ..Default::default() };
+        // A delivery counts towards `maxReceiveCount`, unless the message is a dead letter already.
+        let postpone = received.iter().any(|(source, _)| source.is_some());
+        let look = api::NackRequest { receipts, retry_after_ms, postpone, ..Default::default() };
         // Otherwise, the shortest lease ends.
         drop(caller.call(look).await);
     }
@@ -405,6 +406,9 @@ async fn wait_for_messages(
                 wait_ms: Some(0),
                 ..api::ReceiveRequest::default()
             };
+            if !caller.may(&receive) {
+                continue;
+            }
             let found = match caller.call(receive).await {
                 Ok(found) => found.deliveries,
                 // The queue was deleted, and its topic not yet.

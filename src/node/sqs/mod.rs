@@ -15,7 +15,7 @@
 //!
 //! # Invariants
 //! * **Every access to data is a gRPC call** that [`crate::web`] makes for the client. So its permissions and all limits
-//!   apply. Only the attributes of queues come from the metadata of this node.
+//!   apply. Only the attributes of queues come from the metadata of this node, and the node itself notes a finished move task.
 //! * There is no state here, and no task.
 
 mod dead_letters;
@@ -34,6 +34,7 @@ use http::request::Parts;
 use http::{Request, Response, StatusCode};
 use quipu_engine::cluster::State;
 use quipu_protocol::proto::UnaryRequest;
+use quipu_protocol::proto::access::Guarded;
 use quipu_protocol::proto::stream::Client;
 use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize as _, Deserializer, Serialize};
@@ -45,7 +46,8 @@ use uuid::Uuid;
 
 use self::dead_letters::Sources;
 use self::error::{Fault, FaultKind};
-use crate::api::Context;
+use crate::api::call_limit::CallPermit;
+use crate::api::{Context, access};
 use crate::web::{self, Port};
 
 /// The beginning of the signature of a request. Other websites cannot make a browser send it.
@@ -105,11 +107,13 @@ pub(crate) struct Admitted {
     /// The account of the client.
     pub client: Client,
     pub is_encrypted: bool,
+    /// Counts the request as a call until its body has arrived.
+    pub permit: CallPermit,
 }
 
 impl Sqs {
     pub(crate) async fn answer(self, admitted: Admitted) -> Response<Body> {
-        let Admitted { signature, request, port, context, client, is_encrypted } = admitted;
+        let Admitted { signature, request, port, context, client, is_encrypted, permit } = admitted;
         let (head, body) = request.into_parts();
         let target = head.headers.get(TARGET).and_then(|target| target.to_str().ok());
         let operation = target.map(|target| target.trim_start_matches(TARGET_PREFIX).to_owned());
@@ -121,6 +125,7 @@ impl Sqs {
             Ok(Err(error)) => return reject(error.into(), is_xml),
             Err(_) => return reject(late(), is_xml),
         };
+        drop(permit);
         if count_values(&body, is_xml) > VALUES_MAX {
             let message = format!("the request has more than {VALUES_MAX} values");
             return fail(Fault::new(FaultKind::InvalidParameterValue, message), is_xml);
@@ -156,7 +161,7 @@ impl Sqs {
                 } else {
                     serde_json::to_vec(&content).expect("the keys are text")
                 };
-                respond(StatusCode::OK, is_xml, request_id, client.hold(body.into()))
+                respond(StatusCode::OK, is_xml, request_id, body.into())
             }
             Err(fault) => fail(fault, is_xml),
         }
@@ -257,11 +262,34 @@ impl Caller {
         web::unary(port, &self.head, request).await
     }
 
+    /// Returns true if the user has the permissions for a call, as far as this node knows.
+    fn may(&self, request: &dyn Guarded) -> bool {
+        let Some(user) = self.user() else { return true };
+        let mut has_all = true;
+        request.needs(&mut |need| has_all &= user.may(&need));
+        has_all
+    }
+
+    /// Fails unless the user may make a call. A request that makes several changes checks the later calls before the
+    /// first one, so that a refused request changes nothing.
+    async fn check(&self, request: &dyn Guarded) -> Result<(), Status> {
+        match self.user() {
+            Some(user) if !self.may(request) => Ok(user.check(request).await?),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns the user, unless the cluster has no users.
+    fn user(&self) -> Option<&Arc<access::Caller>> {
+        self.head.extensions.get()
+    }
+
     fn metadata(&self) -> Arc<State> {
         self.context.node().state()
     }
 
-    /// Returns the queues whose dead letters a queue shows.
+    /// Returns the queues whose dead letters a queue shows. Other users can add such queues, so a request leaves out
+    /// the ones that its user may not use, and does not fail.
     fn sources_of(&self, queue: &str) -> Vec<String> {
         self.sources.of(&self.metadata(), queue)
     }
@@ -318,6 +346,7 @@ async fn execute(caller: &Caller, operation: &str, request: Value) -> Result<Val
         "GetQueueAttributes" => run(caller, request, queues::attributes).await,
         "GetQueueUrl" => run(caller, request, queues::url).await,
         "ListDeadLetterSourceQueues" => run(caller, request, dead_letters::list_sources).await,
+        "ListMessageMoveTasks" => run(caller, request, dead_letters::list_tasks).await,
         "ListQueueTags" => run(caller, request, queues::list_tags).await,
         "ListQueues" => run(caller, request, queues::list).await,
         "PurgeQueue" => run(caller, request, queues::purge).await,

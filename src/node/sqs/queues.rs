@@ -91,14 +91,23 @@ pub(super) async fn create(caller: &Caller, request: CreateQueue) -> Result<Queu
         config,
         ..api::CreateTopicRequest::default()
     };
-    let mut start = LogBoundary::Earliest;
+    let mode = if is_fifo { GroupMode::KeyedQueue } else { GroupMode::Queue };
+    let mut group = api::CreateGroupRequest {
+        name: name.clone(),
+        topics: vec![name.clone()],
+        mode: mode.into(),
+        start: Some(at(LogBoundary::Earliest)),
+        max_attempts,
+        ..api::CreateGroupRequest::default()
+    };
+    caller.check(&group).await?;
     match caller.call(topic).await {
         Ok(_) => {}
         Err(status) if reason_of(&status) == Some(ErrorReason::TopicExists) => {
             let state = caller.metadata();
             let known = Settings(state.topic_named(&name));
             if !known.is_created_here() {
-                start = LogBoundary::Latest;
+                group.start = Some(at(LogBoundary::Latest));
             }
             if !known.include(&changes.set) {
                 if known.is_created_here() || queue.is_some() {
@@ -110,20 +119,15 @@ pub(super) async fn create(caller: &Caller, request: CreateQueue) -> Result<Queu
         }
         Err(status) => return Err(status.into()),
     }
-    let mode = if is_fifo { GroupMode::KeyedQueue } else { GroupMode::Queue };
-    let spec = api::offset_spec::Spec::Boundary(start.into());
-    let group = api::CreateGroupRequest {
-        topics: vec![name.clone()],
-        name,
-        mode: mode.into(),
-        start: Some(api::OffsetSpec { spec: Some(spec), ..api::OffsetSpec::default() }),
-        max_attempts,
-        ..api::CreateGroupRequest::default()
-    };
     match caller.call(group).await {
         Err(status) if reason_of(&status) != Some(ErrorReason::GroupExists) => Err(status.into()),
         _ => Ok(url),
     }
+}
+
+fn at(boundary: LogBoundary) -> api::OffsetSpec {
+    let spec = api::offset_spec::Spec::Boundary(boundary.into());
+    api::OffsetSpec { spec: Some(spec), ..api::OffsetSpec::default() }
 }
 
 /// Checks that the queue for dead letters exists. The error of a wrong name would otherwise be found with the first failure.
@@ -278,24 +282,37 @@ pub(super) async fn attributes(
 /// Counts the messages of a queue, and the dead letters that it shows.
 async fn count(caller: &Caller, name: &str) -> Result<BTreeMap<String, String>, Fault> {
     let mut counts = [0; 3];
-    for offset in offsets(caller, name).await? {
+    for offset in offsets(caller, name, true).await? {
         let leased = offset.leased.unwrap_or(0);
         counts[0] += offset.lag.saturating_sub(leased);
         counts[1] += offset.delayed.unwrap_or(0);
         counts[2] += leased;
     }
     for source in caller.sources_of(name) {
-        let letters = offsets(caller, &source).await?.into_iter();
-        counts[0] += letters.map(|offset| offset.dead_letters.unwrap_or(0)).sum::<u64>();
+        if caller.may(&api::FetchOffsetsRequest { group: source.clone(), ..Default::default() }) {
+            counts[0] += dead_letters(caller, &source).await?;
+        }
     }
     let named = COUNTS.into_iter().zip(counts);
     Ok(named.map(|(name, count)| (name.to_owned(), count.to_string())).collect_map())
 }
 
+/// Counts the messages that have failed too often in a queue.
+async fn dead_letters(caller: &Caller, name: &str) -> Result<u64, Fault> {
+    Ok(offsets(caller, name, false).await?.iter().filter_map(|offset| offset.dead_letters).sum())
+}
+
 /// Returns the progress of a queue in each partition.
-async fn offsets(caller: &Caller, name: &str) -> Result<Vec<api::GroupOffset>, Fault> {
-    let mut request =
-        api::FetchOffsetsRequest { group: name.to_owned(), ..api::FetchOffsetsRequest::default() };
+async fn offsets(
+    caller: &Caller,
+    name: &str,
+    find_delayed: bool,
+) -> Result<Vec<api::GroupOffset>, Fault> {
+    let mut request = api::FetchOffsetsRequest {
+        group: name.to_owned(),
+        find_delayed,
+        ..api::FetchOffsetsRequest::default()
+    };
     let mut offsets = Vec::new();
     loop {
         let found = caller.call(request.clone()).await.map_err(|status| missing(status, name))?;
@@ -322,15 +339,28 @@ pub(super) async fn set_attributes(
     let is_fifo = name.ends_with(FIFO);
     let changes = Changes::of(request.attributes, is_fifo)?;
     check_dead_letter_queue(caller, &changes, is_fifo).await?;
-    let Changes { set, reset, max_attempts, .. } = changes;
+    let Changes { set, reset, max_attempts, dead_letter_queue } = changes;
+    let group = max_attempts.map(|_| api::AlterGroupRequest {
+        group: name.to_owned(),
+        max_attempts,
+        ..api::AlterGroupRequest::default()
+    });
+    if let Some(group) = &group {
+        caller.check(group).await?;
+        // Only a policy changes the group.
+        if dead_letter_queue != Settings(caller.metadata().topic_named(name)).dead_letter_queue() {
+            let topic = api::AlterTopicRequest {
+                name: name.to_owned(),
+                set: set.clone(),
+                reset: reset.clone(),
+            };
+            caller.check(&topic).await?;
+            super::dead_letters::hand_over(caller, name).await?;
+        }
+    }
     alter(caller, name, set, reset).await?;
-    if max_attempts.is_some() {
-        let request = api::AlterGroupRequest {
-            group: name.to_owned(),
-            max_attempts,
-            ..api::AlterGroupRequest::default()
-        };
-        caller.call(request).await.map_err(|status| missing(status, name))?;
+    if let Some(group) = group {
+        caller.call(group).await.map_err(|status| missing(status, name))?;
     }
     Ok(Nothing {})
 }
@@ -357,6 +387,9 @@ async fn alter(
 }
 
 /// Deletes a queue. Also deletes its topic if a client of SQS has created it, and no other group reads it.
+///
+/// If such a topic stays, it loses the attributes of the queue. Otherwise, `create` would take the topic for the first half
+/// of an interrupted request, and the next queue would deliver the old messages again.
 pub(super) async fn delete(caller: &Caller, request: OfQueue) -> Result<Nothing, Fault> {
     let name = name_in(&request.queue_url)?;
     // A group that is no queue must stay. If the queue is missing, an earlier attempt can have left its topic.
@@ -364,41 +397,41 @@ pub(super) async fn delete(caller: &Caller, request: OfQueue) -> Result<Nothing,
         Ok(_) | Err(Fault { kind: FaultKind::QueueDoesNotExist, .. }) => {}
         Err(fault) => return Err(fault),
     }
-    let group = api::DeleteGroupRequest { group: name.to_owned(), force: true };
-    let deleted = caller.call(group).await;
     let state = caller.metadata();
-    let is_read = state.groups().iter().any(|group| group.name != name && reads_name(group, name));
-    let topic = state
-        .topic_named(name)
-        .filter(|_| !is_read)
-        .filter(|topic| Settings(Some(topic)).is_created_here());
-    match (deleted, topic) {
-        (Err(status), topic)
-            if reason_of(&status) != Some(ErrorReason::UnknownGroup) || topic.is_none() =>
-        {
-            Err(missing(status, name))
-        }
-        (_, Some(topic)) => {
-            let id = topic.id.uuid().to_string();
-            caller.call(api::DeleteTopicRequest { name: name.to_owned(), id }).await?;
-            Ok(Nothing {})
-        }
-        (_, None) => Ok(Nothing {}),
+    let topic = state.topic_named(name).filter(|topic| Settings(Some(topic)).is_created_here());
+    let id = topic.map(|topic| topic.id.uuid().to_string()).unwrap_or_default();
+    let delete_topic = api::DeleteTopicRequest { name: name.to_owned(), id };
+    if topic.is_some() {
+        caller.check(&delete_topic).await?;
     }
+    let group = api::DeleteGroupRequest { group: name.to_owned(), force: true };
+    caller.check(&group).await?;
+    super::dead_letters::hand_over(caller, name).await?;
+    match caller.call(group).await {
+        Err(status) if topic.is_none() || reason_of(&status) != Some(ErrorReason::UnknownGroup) => {
+            return Err(missing(status, name));
+        }
+        _ if topic.is_none() => return Ok(Nothing {}),
+        _ => {}
+    }
+    let newest = caller.metadata();
+    if newest.groups().iter().any(|group| group.name != name && reads_name(group, name)) {
+        return alter(caller, name, HashMap::new(), Settings(topic).keys()).await;
+    }
+    caller.call(delete_topic).await?;
+    Ok(Nothing {})
 }
 
 /// Finishes all messages of a queue, and the dead letters that it shows.
 pub(super) async fn purge(caller: &Caller, request: OfQueue) -> Result<Nothing, Fault> {
     let name = name_in(&request.queue_url)?;
     describe(caller, name).await?;
-    for source in caller.sources_of(name) {
-        let filter = api::FailedRecordFilter { group: source, ..Default::default() };
-        caller.call(api::DropRecordsRequest { filter: Some(filter), ..Default::default() }).await?;
-    }
-    let spec = api::offset_spec::Spec::Boundary(LogBoundary::Latest.into());
+    // DURABILITY: users know the dead letters of the queue as the messages of another queue, so these stay.
+    let has_target = Settings(caller.metadata().topic_named(name)).dead_letter_queue().is_some();
     let mut request = api::ResetOffsetsRequest {
         group: name.to_owned(),
-        target: Some(api::OffsetSpec { spec: Some(spec), ..api::OffsetSpec::default() }),
+        target: Some(at(LogBoundary::Latest)),
+        keep_dead_letters: has_target && dead_letters(caller, name).await? > 0,
         ..api::ResetOffsetsRequest::default()
     };
     loop {
@@ -407,10 +440,18 @@ pub(super) async fn purge(caller: &Caller, request: OfQueue) -> Result<Nothing, 
             return Err(Fault::new(FaultKind::ServiceUnavailable, error.message));
         }
         if reset.next_page_token.is_empty() {
-            return Ok(Nothing {});
+            break;
         }
         request.page_token = reset.next_page_token;
     }
+    for source in caller.sources_of(name) {
+        let filter = api::FailedRecordFilter { group: source, ..Default::default() };
+        let letters = api::DropRecordsRequest { filter: Some(filter), ..Default::default() };
+        if caller.may(&letters) {
+            caller.call(letters).await?;
+        }
+    }
+    Ok(Nothing {})
 }
 
 #[derive(Debug, Serialize)]

@@ -15,6 +15,8 @@ use crate::api::topic::config::{SQS_PREFIX as PREFIX, dead_letter_queue_in};
 /// The key that a topic has if a client of SQS has created it, and which is deleted with its queue. Its value is the time,
 /// in seconds since 1970.
 pub(super) const CREATED: &str = "sqs.CreatedTimestamp";
+/// The key with the result of the last `StartMessageMoveTask`. It is no attribute.
+pub(super) const LAST_MOVE_TASK: &str = "sqs.LastMessageMoveTask";
 const TAG_PREFIX: &str = "sqs.tag.";
 /// Number of failures that make a message a dead letter, in a queue without a policy for them.
 const ATTEMPTS_DEFAULT: u32 = 1_000;
@@ -44,12 +46,13 @@ const FIFO: [(&str, &[&str]); 4] = [
     ("FifoThroughputLimit", &["perQueue", "perMessageGroupId"]),
 ];
 const REDRIVE_POLICY: &str = "RedrivePolicy";
+/// Has no effect: Quipu leaves the encryption of its files to the disks. Amazon's default is `true`, so many templates have it.
+const ENCRYPTION: &str = "SqsManagedSseEnabled";
 /// Attributes for which Quipu has other means.
-const UNSUPPORTED: [(&str, &str); 4] = [
+const UNSUPPORTED: [(&str, &str); 3] = [
     ("KmsMasterKeyId", "encrypt the disks of the nodes"),
     ("Policy", "`quipu user grant`"),
     ("RedriveAllowPolicy", "`quipu user grant`"),
-    ("SqsManagedSseEnabled", "encrypt the disks of the nodes"),
 ];
 
 /// A policy for dead letters.
@@ -157,6 +160,10 @@ fn check(name: &str, value: &str, is_fifo: bool) -> Result<(), Fault> {
         let expected = || format!("{} to {}", allowed.start(), allowed.end());
         return if is_valid { Ok(()) } else { Err(Fault::attribute(name, value, &expected())) };
     }
+    if name == ENCRYPTION {
+        let is_valid = matches!(value, "true" | "false");
+        return if is_valid { Ok(()) } else { Err(Fault::attribute(name, value, "true or false")) };
+    }
     match FIFO.iter().find(|(other, _)| *other == name) {
         Some((_, allowed)) if is_fifo && allowed.contains(&value) => Ok(()),
         Some((_, allowed)) if is_fifo => Err(Fault::attribute(name, value, &allowed.join(" or "))),
@@ -175,7 +182,7 @@ fn unknown(name: &str) -> Fault {
 pub(super) fn check_names(names: &[String], others: &[&str]) -> Result<(), Fault> {
     let numbers = NUMBERS.iter().map(|number| number.name);
     let lists = FIFO.iter().map(|(name, _)| *name).chain(UNSUPPORTED.iter().map(|(name, _)| *name));
-    let known: Vec<_> = numbers.chain(lists).chain([REDRIVE_POLICY]).collect();
+    let known: Vec<_> = numbers.chain(lists).chain([REDRIVE_POLICY, ENCRYPTION]).collect();
     let is_known = |name: &str| known.contains(&name) || others.contains(&name);
     match names.iter().find(|name| !is_known(name)) {
         Some(name) => Err(unknown(name)),
@@ -210,7 +217,7 @@ pub(super) fn tag_key(name: &str) -> String {
 pub(super) struct Settings<'a>(pub(super) Option<&'a Topic>);
 
 impl Settings<'_> {
-    fn get(&self, key: &str) -> Option<&str> {
+    pub(super) fn get(&self, key: &str) -> Option<&str> {
         self.0?.kafka_config.get(key).map(String::as_str)
     }
 
@@ -249,15 +256,24 @@ impl Settings<'_> {
     /// Returns the attributes that clients can set.
     pub(super) fn shown(&self) -> BTreeMap<String, String> {
         let numbers = NUMBERS.iter().map(|number| (number.name, number.default.to_string()));
+        let defaults = numbers.chain([(ENCRYPTION, false.to_string())]);
         let mut shown: BTreeMap<String, String> =
-            numbers.map(|(name, value)| (name.to_owned(), value)).collect_map();
+            defaults.map(|(name, value)| (name.to_owned(), value)).collect_map();
         let config = self.0.into_iter().flat_map(|topic| &topic.kafka_config);
-        for (key, value) in config.filter(|(key, _)| !key.starts_with(TAG_PREFIX)) {
+        for (key, value) in
+            config.filter(|(key, _)| !key.starts_with(TAG_PREFIX) && *key != LAST_MOVE_TASK)
+        {
             if let Some(name) = key.strip_prefix(PREFIX) {
                 shown.insert(name.to_owned(), value.clone());
             }
         }
         shown
+    }
+
+    /// Returns the keys of all attributes and tags in the configuration of the topic.
+    pub(super) fn keys(&self) -> Vec<String> {
+        let keys = self.0.into_iter().flat_map(|topic| topic.kafka_config.keys());
+        keys.filter(|key| key.starts_with(PREFIX)).cloned().collect()
     }
 
     pub(super) fn tags(&self) -> BTreeMap<String, String> {

@@ -87,7 +87,7 @@ async fn serve(
     let method = proto::Method::of(path)
         .filter(|method| method.is_public())
         .ok_or_else(|| Status::unimplemented(format!("there is no call {path:?}")))?;
-    let kind = descriptor(method);
+    let kind = method.descriptor();
     if kind.is_client_streaming() || kind.is_server_streaming() {
         let text = "this call is a stream, which needs gRPC; GET /topics/NAME also reads records";
         return Err(Status::unimplemented(text));
@@ -106,9 +106,8 @@ async fn serve(
             let text = "use application/json or application/proto\n";
             return Ok(respond(StatusCode::UNSUPPORTED_MEDIA_TYPE, "text/plain", text));
         };
-        let account = client.clone();
         let message = async move {
-            let (content, _held) = receive(body, &account, JSON_BYTES_MAX).await?;
+            let (content, _held) = receive(body, &client, JSON_BYTES_MAX).await?;
             Ok(encoding.encode(&input, content)?)
         };
         (encoding, call::encoded(port, &head, method, message).await?)
@@ -126,18 +125,11 @@ async fn serve(
         Encoding::Json => {
             let mut text = Vec::new();
             json::decode(&kind.output(), &message, &mut text);
-            client.hold(text.into())
+            text.into()
         }
         Encoding::Binary => message,
     };
     Ok(respond(StatusCode::OK, encoding.media_type(), content))
-}
-
-fn descriptor(method: proto::Method) -> MethodDescriptor {
-    let (service, name) = method.path()[1..].split_once('/').expect("a path has two parts");
-    let service = DESCRIPTORS.get_service_by_name(service);
-    let found = service.and_then(|service| service.methods().find(|method| method.name() == name));
-    found.expect("the build script has listed the same calls")
 }
 
 fn changes_nothing(kind: &MethodDescriptor) -> bool {

@@ -10,7 +10,7 @@ use http::header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY, HeaderValue};
 use http::{Response, StatusCode};
 use tonic::body::Body;
 
-use super::respond;
+use super::{SharedContent, respond};
 
 const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/web/console");
 /// The names and contents of the files in release builds.
@@ -33,6 +33,7 @@ pub(super) fn answer(path: &str) -> Response<Body> {
         _ => "application/octet-stream",
     };
     let mut response = respond(StatusCode::OK, media_type, content);
+    response.extensions_mut().insert(SharedContent);
     let header = response.headers_mut();
     // After an upgrade, all files are those of the new version.
     header.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));

@@ -25,8 +25,9 @@ mod reader;
 mod records;
 
 use std::future::poll_fn;
+use std::num::NonZero;
 use std::pin::Pin;
-use std::sync::Arc;
+use std::thread::available_parallelism;
 
 use bytes::{Bytes, BytesMut};
 use http::header::{CONTENT_TYPE, HOST, HeaderName, HeaderValue, LOCATION, X_CONTENT_TYPE_OPTIONS};
@@ -37,11 +38,11 @@ use quipu_engine::telemetry::MEDIA_TYPE;
 use quipu_engine::telemetry::http::Probes;
 use quipu_protocol::proto::stream::{Client, Share};
 use quipu_protocol::proto::v1::GetMetricsRequest;
-use tokio::sync::Semaphore;
 use tonic::Status;
 use tonic::body::Body;
 
 pub(crate) use self::call::{Port, unary};
+use crate::api::compute::ThreadBudget;
 use crate::api::{Context, Error};
 
 /// The header that names the websites that may use a response.
@@ -51,8 +52,10 @@ const CROSS_ORIGIN_RESOURCE_POLICY: HeaderName =
 const CALLS: &str = "/quipu.v1.";
 /// The beginning of the paths of records.
 const TOPICS: &str = "/topics/";
-/// Number of readers that search for a text at a time. Others wait, so that searches leave the processor to other calls.
-const SEARCHES_MAX: usize = 2;
+
+/// Marks a response whose content is a part of the program, and so takes no memory of its own.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct SharedContent;
 
 /// Answers HTTP requests. A cheap clone.
 #[derive(Debug, Clone)]
@@ -60,8 +63,8 @@ pub struct Web {
     /// `/healthz` and `/readyz`, as on the port for metrics.
     probes: Probes,
     needs_token: bool,
-    /// Permits for readers that search.
-    searches: Arc<Semaphore>,
+    /// The threads that search records and write them as text.
+    threads: ThreadBudget,
 }
 
 /// The connection that a request came from.
@@ -88,7 +91,9 @@ impl Source {
 impl Web {
     /// `probes` serves `/healthz` and `/readyz`. `needs_token` is true if the cluster has users.
     pub fn new(probes: Probes, needs_token: bool) -> Self {
-        Self { probes, needs_token, searches: Arc::new(Semaphore::new(SEARCHES_MAX)) }
+        // Readers get at most half of the processors, so that they do not slow down other calls.
+        let processors = available_parallelism().map_or(1, NonZero::get);
+        Self { probes, needs_token, threads: ThreadBudget::new((processors / 2).max(1)) }
     }
 
     /// Returns the reason why a request is refused that another website may have made a browser send.
@@ -132,7 +137,7 @@ impl Web {
         }
         if let Some(topic) = path.strip_prefix(TOPICS) {
             let topic = query::decode(topic);
-            return records::answer(port, from.client, topic, self.searches, request).await;
+            return records::answer(port, from.client, topic, self.threads, request).await;
         }
         if !is_read {
             let text = "only GET is possible at this address\n";

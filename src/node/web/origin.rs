@@ -29,7 +29,7 @@ pub(super) fn refusal<B>(
     if let Some(origin) = header(ORIGIN) {
         let own = origin.split_once("://").map(|(_, origin)| origin);
         if !own.is_some_and(|origin| origin.eq_ignore_ascii_case(host)) {
-            return Some(format!("the website {origin:?} may not use this node"));
+            return Some(format!("the website \"{origin:.100}\" may not use this node"));
         }
     }
     let is_foreign = header(SITE).is_some_and(|site| matches!(site, "cross-site" | "same-site"));

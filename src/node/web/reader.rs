@@ -1,9 +1,8 @@
 //! Reads the records of partitions through `Consume`, and writes them as lines or as events for browsers.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 use std::str::FromStr;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -18,13 +17,12 @@ use quipu_protocol::proto::limits::PEER_MESSAGE_BYTES_MAX;
 use quipu_protocol::proto::stream::{self, Client, Share};
 use quipu_protocol::proto::v1::consume_response::Message;
 use quipu_protocol::proto::v1::{
-    Assignment, ConsumeAssign, ConsumeGap, ConsumeRequest, ConsumeResponse, ErrorReason,
-    StoredBatch, consume_request,
+    Assignment, ConsumeAssign, ConsumeData, ConsumeGap, ConsumeRequest, ConsumeResponse,
+    ErrorReason, StoredBatch, consume_request,
 };
 use quipu_protocol::types::CollectMap as _;
 use quipu_protocol::types::text::time;
 use serde_json::{Value, json};
-use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 use tokio_stream::StreamExt as _;
 use tonic::{Code, Status, Streaming};
@@ -32,11 +30,16 @@ use tonic::{Code, Status, Streaming};
 use super::call::{self, Port};
 use super::connect;
 use crate::api::Error;
+use crate::api::compute::ThreadBudget;
 
 /// Bytes of records after which a position follows. A client that lost its connection gets about as many again.
 const POSITION_BYTES: usize = 64 << 10;
 /// Time after which a position follows.
 const POSITION_INTERVAL: Duration = Duration::from_secs(1);
+/// Size of the text after which the reader waits for its client. The text of small records is hundreds of times their size.
+const CHUNK_BYTES: usize = 256 << 10;
+/// Maximum size of the records that are written without a change to another thread.
+const WRITTEN_HERE_MAX: usize = 4 << 10;
 /// Maximum size of the newest records, in bytes.
 const NEWEST_BYTES_MAX: usize = 16 << 20;
 
@@ -139,8 +142,8 @@ pub(super) struct Reader {
     topic: String,
     selection: Selection,
     client: Client,
-    searches: Arc<Semaphore>,
-    scratch: Scratch,
+    threads: ThreadBudget,
+    unwritten: Option<Unwritten>,
     /// The newest records, until the partitions were read to their ends.
     newest: Option<Newest>,
     /// The ends that the partitions had when the response began.
@@ -155,6 +158,16 @@ pub(super) struct Reader {
     has_ended: bool,
 }
 
+/// The records of a message that are not written yet.
+struct Unwritten {
+    partition: u32,
+    batches: VecDeque<StoredBatch>,
+    /// The first record, as an offset within the first batch.
+    first_delta: u64,
+    /// The offset after the message.
+    next_offset: u64,
+}
+
 impl Reader {
     /// Begins to read.
     ///
@@ -166,7 +179,7 @@ impl Reader {
         request: ConsumeAssign,
         selection: Selection,
         client: Client,
-        searches: Arc<Semaphore>,
+        threads: ThreadBudget,
     ) -> Result<Self, Status> {
         let topic = request.topic.clone();
         let request = ConsumeRequest { message: Some(consume_request::Message::Assign(request)) };
@@ -185,8 +198,8 @@ impl Reader {
             newest: selection.newest.map(|count| Newest::new(count, client.share())),
             selection,
             client,
-            searches,
-            scratch: Scratch::default(),
+            threads,
+            unwritten: None,
             ends: assigned.iter().map(|a| (a.partition, a.high_watermark)).collect_map(),
             next: Position(assigned.iter().map(|a| (a.partition, a.next_offset)).collect_map()),
             unmarked: 0,
@@ -208,69 +221,104 @@ impl Reader {
         Ok(reader)
     }
 
-    /// Returns the next part of the response. `None` at its end.
-    pub(super) async fn next(&mut self) -> Option<Bytes> {
+    /// Returns the next part of the response, and the reader for the rest. `None` at the end.
+    pub(super) async fn next(mut self) -> Option<(Bytes, Self)> {
         while self.out.is_empty() && !self.has_ended {
-            let next = self.messages.next();
-            let message = match self.mark_at {
-                Some(at) => timeout_at(at, next).await,
-                None => Ok(next.await),
+            let Some(unwritten) = self.unwritten.take() else {
+                self.receive().await;
+                continue;
             };
-            match message {
-                Ok(Some(Ok(message))) => {
-                    let _permit = match self.selection.text {
-                        Some(_) => self.searches.clone().acquire_owned().await.ok(),
-                        None => None,
-                    };
-                    if let Err(error) = self.take(message) {
-                        self.fail(&error.into());
-                    }
-                    // A search can go on for long without a record.
-                    if self.mark_at.is_some_and(|at| at <= Instant::now()) {
-                        self.mark();
-                    }
+            let bytes: usize = unwritten.batches.iter().map(|stored| stored.payload().len()).sum();
+            let threads = self.threads.clone();
+            let write = move || {
+                if let Err(error) = self.write_chunk(unwritten) {
+                    self.fail(&error.into());
                 }
-                Ok(Some(Err(status))) => self.fail(&status),
-                Ok(None) => self.fail(&Status::unavailable("the node stops")),
-                Err(_) => self.mark(),
+                self
+            };
+            self =
+                if bytes <= WRITTEN_HERE_MAX { write() } else { threads.run(write).await.ok()? };
+            // A search can go on for long without a record.
+            if self.mark_at.is_some_and(|at| at <= Instant::now()) {
+                self.mark();
             }
         }
         let out = std::mem::take(&mut self.out);
-        (!out.is_empty()).then(|| self.client.hold(out.into()))
+        (!out.is_empty()).then(|| (self.client.hold(out.into()), self))
     }
 
-    fn take(&mut self, message: ConsumeResponse) -> Result<(), Error> {
+    /// Waits for the next message, or for the time of the next position.
+    async fn receive(&mut self) {
+        let next = self.messages.next();
+        let message = match self.mark_at {
+            Some(at) => timeout_at(at, next).await,
+            None => Ok(next.await),
+        };
+        match message {
+            Ok(Some(Ok(message))) => self.take(message),
+            Ok(Some(Err(status))) => self.fail(&status),
+            Ok(None) => self.fail(&Status::unavailable("the node stops")),
+            Err(_) => self.mark(),
+        }
+    }
+
+    fn take(&mut self, message: ConsumeResponse) {
         match message.message {
-            Some(Message::Data(data)) => {
-                for stored in &data.batches {
-                    self.write(data.partition, stored)?;
-                    if self.has_ended {
-                        return Ok(());
-                    }
-                }
-                self.advance(data.partition, data.next_offset);
+            Some(Message::Data(ConsumeData { partition, batches, next_offset, .. })) => {
+                let batches = batches.into();
+                self.unwritten =
+                    Some(Unwritten { partition, batches, first_delta: 0, next_offset });
             }
             Some(Message::Gap(ConsumeGap { assignment_id, from_offset, to_offset })) => {
                 // Without a group, this is the partition.
                 let partition = assignment_id as u32;
                 self.put_gap(partition, from_offset, to_offset);
                 self.advance(partition, to_offset);
+                self.check_ends();
             }
             _ => {}
         }
+    }
+
+    /// Writes records until the text has [`CHUNK_BYTES`], and keeps the others for later.
+    fn write_chunk(&mut self, mut unwritten: Unwritten) -> Result<(), Error> {
+        let Unwritten { partition, next_offset, .. } = unwritten;
+        while let Some(stored) = unwritten.batches.front() {
+            let rest = self.write(partition, stored, unwritten.first_delta)?;
+            if self.has_ended {
+                return Ok(());
+            }
+            unwritten.first_delta = rest.unwrap_or(0);
+            if rest.is_some() {
+                self.unwritten = Some(unwritten);
+                return Ok(());
+            }
+            unwritten.batches.pop_front();
+        }
+        self.advance(partition, next_offset);
         self.check_ends();
         Ok(())
     }
 
-    /// Writes the selected records of a batch.
-    fn write(&mut self, partition: u32, stored: &StoredBatch) -> Result<(), Error> {
-        let mut scratch = std::mem::take(&mut self.scratch);
+    /// Writes the selected records of a batch, from an offset within the batch on. If the chunk becomes full, returns the offset
+    /// within the batch at which to continue.
+    fn write(
+        &mut self,
+        partition: u32,
+        stored: &StoredBatch,
+        first_delta: u64,
+    ) -> Result<Option<u64>, Error> {
+        // The request asks for uncompressed batches, so this stays empty.
+        let mut scratch = Scratch::default();
         let crc = Some(stored.crc);
         let batch = verify_stored(stored.payload(), crc, stored.record_count, &mut scratch)?;
         let append_time = time(stored.append_time_ms);
         let end = self.end_of(partition);
         let first_new = self.ends.get(&partition).copied().unwrap_or(0);
-        for record in batch.records() {
+        for record in batch.records().skip_to(first_delta) {
+            if self.out.len() >= CHUNK_BYTES {
+                return Ok(Some(record.offset_delta.into()));
+            }
             let offset = stored.base_offset + u64::from(record.offset_delta);
             if offset >= end {
                 break;
@@ -315,8 +363,7 @@ impl Reader {
                 break;
             }
         }
-        self.scratch = scratch;
-        Ok(())
+        Ok(None)
     }
 
     /// Names records that were deleted. Those before the newest ones do not matter.

@@ -1,7 +1,5 @@
 //! The records of a topic: `POST /topics/NAME` stores one, and `GET /topics/NAME` reads them.
 
-use std::sync::Arc;
-
 use futures_util::stream;
 use http::header::{ACCEPT, CACHE_CONTROL, CONTENT_TYPE, HeaderMap, HeaderValue};
 use http::request::Parts;
@@ -19,7 +17,6 @@ use quipu_protocol::proto::v1::{
 };
 use quipu_protocol::types::{CollectMap as _, parse_time};
 use serde::Serialize;
-use tokio::sync::Semaphore;
 use tonic::Status;
 use tonic::body::Body;
 
@@ -28,6 +25,7 @@ use super::query::Query;
 use super::reader::{Format, Position, Reader, Selection};
 use super::{connect, receive, respond};
 use crate::api::Error;
+use crate::api::compute::ThreadBudget;
 use crate::api::limits::RECORD_BYTES_MAX;
 
 /// The number of records that a request gets without a start.
@@ -38,18 +36,18 @@ const LAST_EVENT_ID: &str = "last-event-id";
 /// The header with the id of a message, which is stored once although it is sent twice.
 const IDEMPOTENCY_KEY: &str = "idempotency-key";
 
-/// Stores or reads records. `searches` limits how many readers search at a time.
+/// Stores or reads records. `threads` write the records as text.
 pub(super) async fn answer(
     port: Port,
     client: Client,
     topic: String,
-    searches: Arc<Semaphore>,
+    threads: ThreadBudget,
     request: Request<Body>,
 ) -> Response<Body> {
     let (head, body) = request.into_parts();
     let answered = match head.method {
         Method::POST => produce(port, client, topic, &head, body).await,
-        Method::GET => consume(port, client, topic, searches, &head).await,
+        Method::GET => consume(port, client, topic, threads, &head).await,
         _ => Ok(respond(StatusCode::METHOD_NOT_ALLOWED, "text/plain", "use GET or POST\n")),
     };
     answered.unwrap_or_else(|status| connect::fail(&status))
@@ -167,7 +165,7 @@ async fn consume(
     port: Port,
     client: Client,
     topic: String,
-    searches: Arc<Semaphore>,
+    threads: ThreadBudget,
     head: &Parts,
 ) -> Result<Response<Body>, Status> {
     let known = ["last", "from", "partition", "max_records", "contains", "follow"];
@@ -204,9 +202,9 @@ async fn consume(
         text: text.map(|text| Finder::new(text).into_owned()),
         follows,
     };
-    let reader = Reader::open(port, head, request, selection, client, searches).await?;
-    let chunks = stream::unfold(reader, |mut reader| async {
-        let chunk = reader.next().await?;
+    let reader = Reader::open(port, head, request, selection, client, threads).await?;
+    let chunks = stream::unfold(reader, |reader| async {
+        let (chunk, reader) = reader.next().await?;
         Some((Ok::<_, Status>(Frame::data(chunk)), reader))
     });
     let mut response = Response::new(Body::new(StreamBody::new(chunks)));

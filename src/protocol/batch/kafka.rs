@@ -271,12 +271,15 @@ pub fn put_gap(offsets: Range<u64>, to: &mut BytesMut) {
     // and no headers.
     let key: [u8; 4] = [0; 4];
     let value: [u8; 6] = [0; 6];
-    let len = 1 + 1 + 1 + 1 + key.len() + 1 + value.len() + 1;
-    put_varint(to, len as i64);
-    to.put_bytes(0, 3);
-    put_nullable(to, Some(&key));
-    put_nullable(to, Some(&value));
-    put_varint(to, 0);
+    let mut record = BytesMut::new();
+    record.put_bytes(0, 2);
+    // The record has the last offset of the gap, because librdkafka continues after the record and not after the batch.
+    put_varint(&mut record, last_delta.into());
+    put_nullable(&mut record, Some(&key));
+    put_nullable(&mut record, Some(&value));
+    put_varint(&mut record, 0);
+    put_varint(to, record.len() as i64);
+    to.put_slice(&record);
     let length = (to.len() - begin - LENGTH_END) as u32;
     to[begin + LENGTH_END - 4..begin + LENGTH_END].copy_from_slice(&length.to_be_bytes());
     let crc = crc32c::crc32c(&to[begin + CHECKED_FROM..]);

@@ -107,6 +107,15 @@ impl Method {
         self.path().rsplit('.').next().unwrap_or_default()
     }
 
+    /// Returns the declaration of the call.
+    #[cfg(feature = "server")]
+    pub fn descriptor(self) -> prost_reflect::MethodDescriptor {
+        let (service, name) = self.path()[1..].split_once('/').expect("a path has two parts");
+        let service = super::DESCRIPTORS.get_service_by_name(service);
+        let found = service.and_then(|service| service.methods().find(|call| call.name() == name));
+        found.expect("the build script has listed the same calls")
+    }
+
     /// Returns the full names of the services for clients.
     pub fn public_services() -> BTreeSet<&'static str> {
         let public = Self::ALL.iter().filter(|method| method.is_public());

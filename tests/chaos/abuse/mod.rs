@@ -128,12 +128,7 @@ async fn attackers_do_not_affect_the_cluster() {
 
 /// Returns the resident memory of each server in bytes, without its mapped files.
 fn memory(cluster: &Cluster) -> Vec<u64> {
-    let resident_bytes = |host: usize| {
-        let id = cluster.node(host).process().0.id();
-        let status = std::fs::read_to_string(format!("/proc/{id}/status")).unwrap();
-        let line = status.lines().find(|line| line.starts_with("RssAnon:")).unwrap();
-        line.split_whitespace().nth(1).unwrap().parse::<u64>().unwrap() << 10
-    };
+    let resident_bytes = |host: usize| cluster.node(host).process().anonymous_bytes();
     cluster.hosts().into_iter().map(resident_bytes).collect()
 }
 

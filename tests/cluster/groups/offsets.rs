@@ -294,7 +294,7 @@ async fn an_incomplete_reset_takes_effect_at_the_next_commit() {
     let node = cluster.server(0).node().clone();
     let state = node.state();
     let id = state.groups().named(GROUP).unwrap().id;
-    let reset = ResetOffsets { group: id, offset: 3, above: 0, id: 0, after: None };
+    let reset = ResetOffsets { group: id, offset: 3, ..ResetOffsets::default() };
     let log = state.topic_named(TOPIC).unwrap().log_id(0);
     node.replica(log).unwrap().command(Command::ResetOffsets(reset)).await.unwrap();
 

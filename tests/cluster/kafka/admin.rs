@@ -12,9 +12,9 @@ use quipu::kafka::messages::admin::{
 };
 use quipu::kafka::messages::apis::Api;
 use quipu::kafka::messages::records::ProduceResponse;
+use quipu_testing::kafka::{Client, batch, produce, settle};
 use quipu_testing::{Servers, wait_for};
 
-use super::client::{Client, batch, produce, settle};
 use super::{TOPIC, connect_to_leader, nine_records, start_servers, store};
 use crate::tls::client;
 

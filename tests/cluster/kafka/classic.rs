@@ -18,10 +18,10 @@ use quipu::kafka::messages::groups::{
     SyncGroupRequest, SyncGroupRequestAssignment, SyncGroupResponse,
 };
 use quipu::server::Server;
+use quipu_testing::kafka::{Client, settle};
 use quipu_testing::{Servers, wait_for};
 use tokio::time::{sleep, timeout};
 
-use super::client::{Client, settle};
 use super::{TOPIC, create_topic, nine_records, prepare, start, start_servers, store};
 use crate::link_progress::{commit, create_group, create_queue, log_start};
 use crate::links::produce;

@@ -16,10 +16,10 @@ use quipu::kafka::messages::groups::{
     OffsetDeleteRequestPartition, OffsetDeleteRequestTopic, OffsetDeleteResponse,
     OffsetFetchRequest, OffsetFetchResponse, TopicPartitions,
 };
+use quipu_testing::kafka::{Client, settle};
 use quipu_testing::{Cluster, Servers, wait_for};
 
 use super::classic::Member as ClassicMember;
-use super::client::{Client, settle};
 use super::{TOPIC, connect_to_leader, nine_records, start, store};
 use crate::link_owners;
 use crate::tls::client;

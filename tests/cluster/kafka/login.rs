@@ -42,9 +42,9 @@ use quipu::kafka::messages::transactions::{
 };
 use quipu::proto::v1::{self as api, Permission};
 use quipu::tls::{TlsConfig, TlsMode};
+use quipu_testing::kafka::{Client, batch, metadata_of, produce};
 use quipu_testing::{Servers, temp_dir, wait_for};
 
-use super::client::{Client, batch, metadata_of, produce};
 use crate::access::create_user;
 use crate::tls::{admin_token, client, files};
 

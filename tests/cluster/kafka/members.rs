@@ -22,14 +22,13 @@ use quipu::kafka::messages::records::{
     FetchPartition, FetchRequest, FetchResponse, FetchTopic, MetadataResponse, PartitionData,
 };
 use quipu_testing::Rng;
+use quipu_testing::kafka::{Client, metadata_of};
 use quipu_testing::members::{
     Behavior, EventKind, Exit, GROUP, Owner, Running, SavedMember, Shared, TOPIC,
 };
 use tokio::sync::mpsc::error::TryRecvError;
 use tokio::sync::mpsc::{self};
 use tokio::time::{Instant, sleep};
-
-use super::client::{Client, metadata_of};
 
 const SESSION_TIMEOUT_MS: i32 = 3_000;
 /// Slow members join too late.

@@ -3,7 +3,6 @@
 mod admin;
 mod applications;
 mod classic;
-pub mod client;
 mod consumer;
 mod java_clients;
 mod login;
@@ -38,12 +37,11 @@ use quipu::kafka::messages::records::{
 };
 use quipu::server::Server;
 use quipu::types::now_ms;
+use quipu_testing::kafka::{Client, batch, batch_of, fetch, leader, metadata_of, produce, sign};
 use quipu_testing::tls::optional;
 use quipu_testing::{Cluster, Servers, http1, wait_for};
 use serde_json::json;
 use tokio::time::timeout;
-
-use self::client::{Client, batch, batch_of, fetch, leader, metadata_of, produce, sign};
 
 const TOPIC: &str = "orders";
 /// Records of a batch.

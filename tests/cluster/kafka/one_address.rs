@@ -9,11 +9,11 @@ use quipu::kafka::messages::records::{
     FetchPartition, FetchRequest, FetchResponse, FetchTopic, MetadataResponse,
     PartitionProduceData, PartitionProduceResponse, ProduceRequest, ProduceResponse,
 };
+use quipu_testing::kafka::{Client, batch, metadata_of, produce, settle};
 use quipu_testing::{Servers, wait_for};
 use tokio::time::{Instant, timeout};
 
 use super::classic::Member as ClassicMember;
-use super::client::{Client, batch, metadata_of, produce, settle};
 use super::consumer::Member;
 use super::{TOPIC, find_offset, nine_records, store};
 use crate::load_balancer;
@@ -41,8 +41,7 @@ fn produce_to_all(number: i32) -> ProduceRequest {
     request
 }
 
-/// Reads all partitions from an offset on. Returns the number of those that have records.
-async fn fetch(client: &mut Client, fetch_offset: i64, max_wait_ms: i32) -> usize {
+fn fetch_of_all(fetch_offset: i64, max_wait_ms: i32) -> FetchRequest {
     let partition = |partition| FetchPartition {
         partition,
         fetch_offset,
@@ -51,7 +50,12 @@ async fn fetch(client: &mut Client, fetch_offset: i64, max_wait_ms: i32) -> usiz
     };
     let partitions = (0..PARTITIONS).map(partition).collect();
     let topics = vec![FetchTopic { topic: TOPIC.to_owned(), partitions, ..FetchTopic::default() }];
-    let request = FetchRequest { max_wait_ms, min_bytes: 1, topics, ..FetchRequest::default() };
+    FetchRequest { max_wait_ms, min_bytes: 1, topics, ..FetchRequest::default() }
+}
+
+/// Reads all partitions from an offset on. Returns the number of those that have records.
+async fn fetch(client: &mut Client, fetch_offset: i64, max_wait_ms: i32) -> usize {
+    let request = fetch_of_all(fetch_offset, max_wait_ms);
     let found: FetchResponse = client.call(Api::Fetch, 12, &request).await.unwrap();
     let [topic] = &found.responses[..] else { panic!("{found:?}") };
     assert_eq!(topic.partitions.len(), PARTITIONS as usize);
@@ -143,4 +147,26 @@ async fn the_members_of_a_group_can_use_each_node() {
         }
     };
     timeout(Duration::from_secs(60), joined).await.unwrap();
+}
+
+/// The pings between nodes end the call to a paused node long before its time limit. The other partitions wait for this call.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_fetch_does_not_wait_for_a_paused_node_until_its_time_limit() {
+    const CALL_LIMIT: Duration = Duration::from_secs(10);
+    let mut cluster = super::prepare();
+    let address = cluster.node(1).addresses.clients;
+    cluster.iter_mut().for_each(|node| node.set(&format!("--advertise={address}")));
+    cluster.start_all().await;
+    cluster.create(TOPIC, PARTITIONS as u32, 3).await;
+    let mut client = Client::connect(address).await.unwrap();
+    let leaders = async || {
+        let partitions = cluster.client().describe_topic(TOPIC).await.ok()?.partitions;
+        let other = partitions.iter().map(|partition| partition.leader_id).max()?;
+        (other > 1).then_some(other)
+    };
+    let paused = wait_for("a leader on another node", leaders).await;
+    cluster.node(paused).suspend();
+    let started = Instant::now();
+    let _: FetchResponse = client.call(Api::Fetch, 12, &fetch_of_all(0, 0)).await.unwrap();
+    assert!(started.elapsed() < CALL_LIMIT);
 }

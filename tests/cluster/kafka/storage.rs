@@ -6,9 +6,9 @@ use quipu::kafka::messages::records::{
     FetchPartition, FetchRequest, FetchResponse, FetchTopic, InitProducerIdRequest,
     InitProducerIdResponse, ProduceResponse,
 };
+use quipu_testing::kafka::{Client, batch, fetch, produce};
 use quipu_testing::{Servers, wait_for};
 
-use super::client::{Client, batch, fetch, produce};
 use super::{
     BATCHES, RECORDS, TOPIC, connect_to_leader, prepare, read_all, run, store_all, values_of,
 };

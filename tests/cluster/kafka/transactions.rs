@@ -3,7 +3,7 @@
 use std::mem::replace;
 use std::net::SocketAddr;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use quipu::client::NewTopic;
 use quipu::kafka::codec::Value;
 use quipu::kafka::messages::apis::Api;
@@ -12,18 +12,21 @@ use quipu::kafka::messages::records::{
     InitProducerIdRequest, InitProducerIdResponse, ProduceRequest, ProduceResponse,
 };
 use quipu::kafka::messages::transactions::{
-    AddPartitionsToTxnRequest, AddPartitionsToTxnResponse, AddPartitionsToTxnTopic,
-    DescribeTransactionsRequest, DescribeTransactionsResponse, EndTxnRequest, EndTxnResponse,
-    TxnOffsetCommitRequest, TxnOffsetCommitRequestPartition, TxnOffsetCommitRequestTopic,
-    TxnOffsetCommitResponse,
+    AddOffsetsToTxnRequest, AddOffsetsToTxnResponse, AddPartitionsToTxnRequest,
+    AddPartitionsToTxnResponse, AddPartitionsToTxnTopic, DescribeTransactionsRequest,
+    DescribeTransactionsResponse, EndTxnRequest, EndTxnResponse, TxnOffsetCommitRequest,
+    TxnOffsetCommitRequestPartition, TxnOffsetCommitRequestTopic, TxnOffsetCommitResponse,
 };
-use quipu::proto::v1::{CreateLinkRequest, PromoteLinkRequest};
+use quipu::proto::v1::{
+    CreateLinkRequest, DescribeCopyRequest, DrainNodeRequest, GroupMode, PromoteLinkRequest,
+    ReceiveRequest, UndrainNodeRequest,
+};
+use quipu_testing::kafka::{Client, batch, fetch, in_transaction, settle};
 use quipu_testing::tls::origin_access;
 use quipu_testing::{Servers, TIMEOUT, wait_for};
 use tokio::time::timeout;
 
 use super::classic::Member;
-use super::client::{Client, batch, fetch, produce, settle, sign};
 use super::{
     LATEST, TOPIC, connect_to_leader, find_offset, find_offset_with, start_servers, values_of,
 };
@@ -100,28 +103,43 @@ impl Producer {
         self.client.ask_coordinator(api, version, request, code).await
     }
 
-    async fn add_partition(&mut self) -> i16 {
+    fn add_request(&self) -> AddPartitionsToTxnRequest {
         let topics = vec![AddPartitionsToTxnTopic { name: TOPIC.to_owned(), partitions: vec![0] }];
-        let request = AddPartitionsToTxnRequest {
+        AddPartitionsToTxnRequest {
             transactional_id: ID.to_owned(),
             producer_id: self.id,
             producer_epoch: self.epoch,
             topics,
-        };
+        }
+    }
+
+    async fn add_partition(&mut self) -> i16 {
+        let request = self.add_request();
         let code = |added: &AddPartitionsToTxnResponse| {
             added.results_by_topic[0].results_by_partition[0].partition_error_code
         };
         self.call(Api::AddPartitionsToTxn, 3, &request, code).await
     }
 
+    async fn add_offsets(&mut self) -> i16 {
+        let request = AddOffsetsToTxnRequest {
+            transactional_id: ID.to_owned(),
+            producer_id: self.id,
+            producer_epoch: self.epoch,
+            group_id: "billing".to_owned(),
+        };
+        self.call(Api::AddOffsetsToTxn, 3, &request, |added: &AddOffsetsToTxnResponse| {
+            added.error_code
+        })
+        .await
+    }
+
+    fn produce_request(&self, value: &str) -> ProduceRequest {
+        in_transaction(ID, TOPIC, value, (self.id, self.epoch, self.next_sequence))
+    }
+
     async fn produce(&mut self, value: &str) -> i16 {
-        let sequence = self.next_sequence;
-        let mut records = BytesMut::from(batch(&[value.to_owned()], Some((self.id, sequence))));
-        records[22] |= 0x10;
-        records[51..53].copy_from_slice(&self.epoch.to_be_bytes());
-        sign(&mut records);
-        let transactional_id = Some(ID.to_owned());
-        let request = ProduceRequest { transactional_id, ..produce(TOPIC, records.freeze()) };
+        let request = self.produce_request(value);
         let store = async || {
             let mut leader = connect_to_leader(&self.nodes).await;
             let stored: ProduceResponse = leader.call(Api::Produce, 9, &request).await.unwrap();
@@ -137,17 +155,26 @@ impl Producer {
         assert_eq!((self.add_partition().await, self.produce(value).await), (0, 0), "{value}");
     }
 
-    async fn hold_offset(&mut self) -> i16 {
-        let partitions = vec![TxnOffsetCommitRequestPartition::default()];
+    fn offset_request(&self, committed_offset: i64) -> TxnOffsetCommitRequest {
+        let partitions =
+            vec![TxnOffsetCommitRequestPartition { committed_offset, ..Default::default() }];
         let topics = vec![TxnOffsetCommitRequestTopic { name: TOPIC.to_owned(), partitions }];
-        let request = TxnOffsetCommitRequest {
+        TxnOffsetCommitRequest {
             transactional_id: ID.to_owned(),
             group_id: "billing".to_owned(),
             producer_id: self.id,
             producer_epoch: self.epoch,
             topics,
             ..TxnOffsetCommitRequest::default()
-        };
+        }
+    }
+
+    async fn hold_offset(&mut self) -> i16 {
+        self.hold(0).await
+    }
+
+    async fn hold(&mut self, offset: i64) -> i16 {
+        let request = self.offset_request(offset);
         let code = |held: &TxnOffsetCommitResponse| held.topics[0].partitions[0].error_code;
         self.call(Api::TxnOffsetCommit, 3, &request, code).await
     }
@@ -219,6 +246,28 @@ async fn readers_continue_after_aborted_records() {
     assert_eq!(read(&nodes, 6).await, ["b", "e"]);
 }
 
+/// Each step of a queue is an entry in the log of the partition.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_queue_passes_aborted_records_in_one_step() {
+    const ABORTED: u64 = 200;
+    let (cluster, nodes) = start_servers().await;
+    let mut producer = Producer::start(&nodes, TIMEOUT_MS).await;
+    assert_eq!(producer.add_partition().await, 0);
+    for _ in 0..ABORTED {
+        assert_eq!(producer.produce("aborted").await, 0);
+    }
+    assert_eq!(producer.end(false).await, 0);
+    super::store(&nodes, &batch(&["job".to_owned()], None)).await;
+    let client = cluster.client();
+    crate::queues::create_group(&client, "workers", GroupMode::Queue).await;
+    let request = ReceiveRequest { group: "workers".to_owned(), ..ReceiveRequest::default() };
+    let receive = async || client.call(request.clone()).await.ok()?.deliveries.pop();
+    assert_eq!(wait_for("the job", receive).await.offset, ABORTED);
+    let request = DescribeCopyRequest { topic: TOPIC.to_owned(), partition: 0 };
+    let entries = client.call(request).await.unwrap().copy.unwrap().end_index;
+    assert!(entries < ABORTED + 50, "{entries} entries");
+}
+
 /// Streams and Connect read up to the end with `read_uncommitted` before they continue with the state of another process.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_reader_can_wait_for_the_records_behind_an_open_transaction() {
@@ -255,6 +304,91 @@ async fn an_abandoned_transaction_ends_although_all_nodes_restart() {
     assert_eq!(read(&nodes, 2).await, ["behind"]);
 }
 
+/// Lets a request arrive whose client has left the connection, and waits for its effect.
+async fn deliver(late: &mut Client, api: Api, request: &impl Value) {
+    late.send(api, 3, request).await.unwrap();
+    drop(late.receive_raw().await);
+}
+
+/// Drains the other nodes until a node leads the metadata.
+async fn move_coordinator(cluster: &Servers, target: u64) {
+    let client = cluster.client();
+    let others = || (1..=3).filter(|id| *id != target);
+    wait_for("the move of the coordinator", async || {
+        let leader = client.describe_cluster().await.ok()?.metadata_leader_id;
+        if leader != target {
+            for node_id in others() {
+                client.call(DrainNodeRequest { node_id }).await.ok()?;
+            }
+        }
+        (leader == target).then_some(())
+    })
+    .await;
+    for node_id in others() {
+        client.call(UndrainNodeRequest { node_id }).await.unwrap();
+    }
+}
+
+/// The first coordinator knows nothing of the connection that the client has used in the meantime.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_late_request_does_not_end_the_next_transaction_after_the_coordinator_has_returned() {
+    let (cluster, nodes) = start_servers().await;
+    move_coordinator(&cluster, 1).await;
+    let mut producer = Producer::start(&nodes, 5 * TIMEOUT_MS).await;
+    producer.write("committed").await;
+    move_coordinator(&cluster, 2).await;
+    let mut late = replace(&mut producer.client, connect(&nodes).await);
+    assert_eq!(producer.end(true).await, 0);
+    producer.write("aborted").await;
+    move_coordinator(&cluster, 1).await;
+    deliver(&mut late, Api::EndTxn, &producer.end_request(true)).await;
+    assert_eq!(producer.end(false).await, 0);
+    assert_eq!(read(&nodes, 2).await, ["committed"]);
+}
+
+/// The client aborts instead of sending its requests again.
+#[tokio::test(flavor = "multi_thread")]
+async fn late_offsets_and_records_do_not_join_the_next_transaction() {
+    let (_cluster, nodes) = start_servers().await;
+    super::store(&nodes, &batch(&["input".to_owned()], None)).await;
+    let mut member = Member::new(&nodes).await;
+    member.join().await;
+    let mut producer = Producer::start(&nodes, TIMEOUT_MS).await;
+    assert_eq!(producer.add_partition().await, 0);
+    let mut late_records = connect_to_leader(&nodes).await;
+    let mut late_offsets = connect(&nodes).await;
+    let mut late_partitions = connect(&nodes).await;
+    assert_eq!(producer.end(false).await, 0);
+
+    // The next transaction has neither records nor offsets of its own.
+    assert_eq!(producer.add_offsets().await, 0);
+    deliver(&mut late_partitions, Api::AddPartitionsToTxn, &producer.add_request()).await;
+    deliver(&mut late_records, Api::Produce, &producer.produce_request("aborted")).await;
+    deliver(&mut late_offsets, Api::TxnOffsetCommit, &producer.offset_request(1)).await;
+    producer.client = connect(&nodes).await;
+    assert_eq!(producer.end(true).await, 0);
+    super::store(&nodes, &batch(&["behind".to_owned()], None)).await;
+    let end =
+        find_offset_with(&mut connect_to_leader(&nodes).await, LATEST, 0).await.unwrap().offset;
+    assert_eq!(read(&nodes, end).await, ["input", "behind"]);
+    assert_eq!(member.committed().await, -1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn offsets_in_a_transaction_follow_the_rules_of_other_commits() {
+    let (_cluster, nodes) = start_servers().await;
+    super::store(&nodes, &super::nine_records()).await;
+    let mut member = Member::new(&nodes).await;
+    member.join().await;
+    let mut producer = Producer::start(&nodes, TIMEOUT_MS).await;
+    // The first offset comes from a deleted topic of the same name.
+    for (offset, expected) in [(900, -1), (8, 8), (2, 2), (900, 9)] {
+        assert_eq!((producer.add_offsets().await, producer.hold(offset).await), (0, 0));
+        assert_eq!(producer.end(true).await, 0);
+        assert_eq!(member.committed().await, expected, "after offset {offset}");
+    }
+}
+
 /// A client that gets no answer asks again on a new connection.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_late_request_does_not_end_the_next_transaction() {
@@ -264,11 +398,31 @@ async fn a_late_request_does_not_end_the_next_transaction() {
     let mut late = replace(&mut producer.client, connect(&nodes).await);
     assert_eq!(producer.end(true).await, 0);
     producer.write("second").await;
-    late.send(Api::EndTxn, 3, &producer.end_request(true)).await.unwrap();
-    assert!(late.is_closed().await);
+    deliver(&mut late, Api::EndTxn, &producer.end_request(true)).await;
     assert_eq!(producer.state().await, "Ongoing");
     assert_eq!(producer.end(false).await, 0);
     assert_eq!(read(&nodes, 2).await, ["first"]);
+}
+
+/// The late request is the first one of its connection, which is also the newest connection that the coordinator knows.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_late_request_of_the_newest_connection_does_not_end_the_next_transaction() {
+    let (_cluster, nodes) = start_servers().await;
+    let mut producer = Producer::start(&nodes, TIMEOUT_MS).await;
+    producer.write("committed").await;
+    let mut late = connect(&nodes).await;
+    assert_eq!(producer.end(true).await, 0);
+    producer.write("aborted").await;
+    // The client has sent the request twice before it has left the connection.
+    let request = late.encode(Api::EndTxn, 3, &producer.end_request(true));
+    late.send_together(&[&request, &request]).await.unwrap();
+    for _ in 0..2 {
+        let ended = late.receive(Api::EndTxn, 3).await;
+        assert!(!ended.is_ok_and(|ended: EndTxnResponse| ended.error_code == 0));
+    }
+    producer.client = connect(&nodes).await;
+    assert_eq!(producer.end(false).await, 0);
+    assert_eq!(read(&nodes, 2).await, ["committed"]);
 }
 
 /// Clients stop at other codes for ever.

@@ -2,9 +2,10 @@
 
 use std::fs;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use quipu::partition::TRANSACTIONS_TOPIC;
-use quipu::proto::v1::Topic;
+use quipu::proto::v1::{RecoverPartitionRequest, Topic};
 use quipu_testing::load::{Load, Sent, TOPIC};
 use quipu_testing::{Cluster, leader, wait_for};
 use serde_json::Value;
@@ -226,4 +227,27 @@ async fn the_coordinators_of_transactions_get_replicas_on_new_nodes() {
     })
     .await;
     assert!(client.call(numbered_write(TOPIC, "outbox", 1)).await.unwrap().is_repeated);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_recovery_waits_for_a_node_that_restarts() {
+    let mut cluster = Cluster::start(3).await;
+    let topic = cluster.create_topic(1, 1).await;
+    let owner = topic.partitions[0].replicas[0];
+    let client = cluster.node(owner % 3 + 1).client();
+    fill(&cluster).await;
+    cluster.node(owner).kill();
+    let request = RecoverPartitionRequest {
+        topic: TOPIC.to_owned(),
+        validate_only: true,
+        ..Default::default()
+    };
+    let restart = async {
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        cluster.node(owner).start();
+    };
+    match tokio::join!(client.call(request), restart).0 {
+        Ok(plan) => assert_eq!(plan.silent_nodes, [0; 0]),
+        Err(error) => assert!(error.to_string().contains("needs no recovery"), "{error}"),
+    }
 }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use quipu::proto::v1::InitProducerRequest;
 use quipu::proto::v1::log_service_client::LogServiceClient;
-use quipu::types::now_ms;
+use quipu::types::{Level, now_ms};
 use quipu_testing::load::TOPIC;
 use quipu_testing::{Addresses, Cluster, Load, Node, command, wait_for};
 use tonic::transport::Endpoint;
@@ -15,6 +15,8 @@ const THIS: &str = env!("CARGO_BIN_EXE_quipu");
 const NEXT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/target/next/quipu");
 /// The additions of the next version. A node writes a line when it applies, receives or reads one.
 const ADDITIONS: [&str; 4] = ["command", "field", "journal value", "message"];
+const LEVEL: u32 = Level::NEWEST.0;
+const NEXT_LEVEL: u32 = LEVEL + 1;
 const PARTITIONS: u32 = 3;
 
 /// Restarts a node with another version.
@@ -122,11 +124,13 @@ async fn an_upgrade_can_be_taken_back_until_it_is_finalized() {
     replace(&mut cluster, &mut load, 2, NEXT).await;
     wait_for_outdated(&cluster, &[]).await;
 
-    assert!(has_level(&cluster, 1));
+    assert!(has_level(&cluster, LEVEL));
     assert_eq!(used_additions(&cluster), [""; 0]);
     cluster.run(&["cluster", "finalize"]);
-    wait_for("all nodes to use the next level", async || has_level(&cluster, 2).then_some(()))
-        .await;
+    wait_for("all nodes to use the next level", async || {
+        has_level(&cluster, NEXT_LEVEL).then_some(())
+    })
+    .await;
     load.progress(100).await;
     register_producer(&mut cluster).await;
 
@@ -136,7 +140,8 @@ async fn an_upgrade_can_be_taken_back_until_it_is_finalized() {
     node.program = THIS.into();
     node.start();
     assert!(!node.wait().unwrap().success());
-    assert!(node.log().contains("format version 2, this program reads up to 1"), "{}", node.log());
+    let refusal = format!("format version {NEXT_LEVEL}, this program reads up to {LEVEL}");
+    assert!(node.log().contains(&refusal), "{}", node.log());
     assert!(contents(&node.data_dir) == before, "the earlier version has changed files");
     node.program = NEXT.into();
     node.start();
@@ -183,11 +188,13 @@ async fn the_cluster_finalizes_an_upgrade_after_a_day_without_a_failure() {
     // The planned time passes while a node is down.
     cluster.node(2).kill();
     let delayed_ms = wait_for_plan(&cluster, planned_ms + DAY_MS).await;
-    assert!(has_level(&cluster, 1));
+    assert!(has_level(&cluster, LEVEL));
 
     cluster.node(2).start();
-    wait_for("all nodes to use the next level", async || has_level(&cluster, 2).then_some(()))
-        .await;
+    wait_for("all nodes to use the next level", async || {
+        has_level(&cluster, NEXT_LEVEL).then_some(())
+    })
+    .await;
     assert!(now_ms() >= delayed_ms, "the day has not started again");
     load.progress(20).await;
     load.stop().await.expect_all(&client).await;

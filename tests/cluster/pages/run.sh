@@ -76,7 +76,6 @@ readme() {
     commands curl
     commands 'create payments' 'charged 1 pot'
     program 'import queue, grpc' '3 bowls'
-    export AWS_ENDPOINT_URL=http://127.0.0.1:7401 AWS_DEFAULT_REGION=eu-1 AWS_ACCESS_KEY_ID=- AWS_SECRET_ACCESS_KEY=-
     program 'import boto3' 'charging 3 bowls'
     kill %1
     wait %1

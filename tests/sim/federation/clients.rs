@@ -155,6 +155,7 @@ impl World {
             above: 0,
             id: 0,
             after: None,
+            keeps_dead_letters: false,
         });
         self.request(n, log, Request::Command(reset), move |world, response| {
             if matches!(response, Response::Applied(_)) && !world.is_copy(n, log) {

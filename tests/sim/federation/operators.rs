@@ -136,6 +136,7 @@ impl World {
             above: 0,
             id: 0,
             after: None,
+            keeps_dead_letters: false,
         });
         self.request(n, topic.log_id(partition), Request::Command(reset), |_, _| ());
     }

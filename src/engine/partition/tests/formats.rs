@@ -23,6 +23,7 @@ fn commands() -> [Command; 6] {
             above: 0,
             id: 0,
             after: None,
+            keeps_dead_letters: false,
         }),
         Command::DeleteGroup(group("g")),
         Command::FenceGeneration(fence),

@@ -23,7 +23,7 @@ fn fence(generation: u64) -> Command {
 }
 
 fn reset(offset: u64) -> Command {
-    Command::ResetOffsets(ResetOffsets { group: group("g"), offset, above: 0, id: 0, after: None })
+    Command::ResetOffsets(ResetOffsets { group: group("g"), offset, ..ResetOffsets::default() })
 }
 
 fn position(replica: &Replica) -> Option<u64> {
@@ -169,7 +169,7 @@ fn a_group_above_the_maximum_is_rejected_and_none_is_evicted() {
     let mut replica = Replica::new();
     let named = |n: usize| {
         let group = group(&format!("group-{n}"));
-        Command::ResetOffsets(ResetOffsets { group, offset: 0, above: 0, id: 0, after: None })
+        Command::ResetOffsets(ResetOffsets { group, offset: 0, ..ResetOffsets::default() })
     };
     for n in 0..GROUPS_MAX {
         replica.command(&named(n)).unwrap();

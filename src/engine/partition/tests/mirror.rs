@@ -391,7 +391,7 @@ fn a_queue_keeps_its_progress_when_it_moves_back() {
     let lease = TestEntry::command(&Command::LeaseRecords(lease));
     let origin = Origin::new(&[TestEntry::records(batch(0, 4)), lease]);
     let mut mirror = TestMirror::new();
-    let reset = ResetOffsets { group: group("g"), offset: 0, above: 0, id: 0, after: None };
+    let reset = ResetOffsets { group: group("g"), offset: 0, ..ResetOffsets::default() };
     mirror.append(Entry::new(Kind::Control, 0, 0, Command::ResetOffsets(reset).to_payload(), 0));
     mirror.start(&origin.start_at(0));
     for entry in &origin.entries {

@@ -291,7 +291,7 @@ impl Cluster {
     }
 
     fn reset(&mut self, offset: u64) {
-        let reset = ResetOffsets { group: group("q"), offset, above: 0, id: 0, after: None };
+        let reset = ResetOffsets { group: group("q"), offset, ..ResetOffsets::default() };
         self.apply(&Command::ResetOffsets(reset)).unwrap();
         self.finished = (0..offset.max(self.replica.state.log_start())).collect();
         self.kept.clear();
@@ -672,7 +672,7 @@ fn retention_makes_space_in_a_queue_that_is_full_of_dead_letters() {
 #[test]
 fn a_repeated_reset_brings_back_no_record() {
     let mut cluster = Cluster::new(3);
-    let reset = ResetOffsets { group: group("q"), offset: 1, above: 0, id: 7, after: None };
+    let reset = ResetOffsets { group: group("q"), offset: 1, id: 7, ..ResetOffsets::default() };
     let reset = Command::ResetOffsets(reset);
     let first = cluster.apply(&reset).unwrap();
     assert_eq!(cluster.receive(1, 60_000).offset, 1);
@@ -687,7 +687,13 @@ fn a_repeated_reset_brings_back_no_record() {
 fn a_late_reset_does_not_undo_a_newer_one() {
     let mut cluster = Cluster::new(3);
     let reset = |offset, id, after| {
-        Command::ResetOffsets(ResetOffsets { group: group("q"), offset, above: 0, id, after })
+        Command::ResetOffsets(ResetOffsets {
+            group: group("q"),
+            offset,
+            id,
+            after,
+            ..ResetOffsets::default()
+        })
     };
     let newer = cluster.apply(&reset(2, 8, Some(0)));
     assert!(newer.is_ok(), "{newer:?}");

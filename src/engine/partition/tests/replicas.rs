@@ -81,6 +81,7 @@ pub(super) fn command() -> impl Strategy<Value = Command> {
         above: 0,
         id: 0,
         after: None,
+        keeps_dead_letters: offset % 3 == 0,
     });
     let upcoming = (0..12u64, 0..3_000i64, proptest::option::of(0..3u32));
     let upcoming = upcoming.prop_map(|(offset, deliver_at_ms, key)| UpcomingRecord {
@@ -143,7 +144,8 @@ fn of_transaction() -> impl Strategy<Value = Command> {
             0 => return Command::BeginTransaction(transaction),
             1 => {
                 let commit = OffsetCommit { group, offset, ..OffsetCommit::default() };
-                let hold = HoldOffset { transaction, commit, creates_group: flag };
+                let hold =
+                    HoldOffset { transaction, commit, creates_group: flag, may_rewind: flag };
                 return Command::HoldOffset(hold);
             }
             2 => {

@@ -2,7 +2,7 @@
 
 use prost::Message as _;
 use quipu_protocol::proto::internal::TransactionRef;
-use quipu_protocol::types::Id;
+use quipu_protocol::types::{Id, Level};
 
 use super::{Replica, batch, commit, group};
 use crate::partition::queue_command::{
@@ -41,7 +41,7 @@ fn fence(replica: &mut Replica, generation: u64) {
 
 fn hold(transaction: TransactionRef, generation: u64, offset: u64) -> Command {
     let Command::OffsetCommit(commit) = commit(generation, offset) else { unreachable!() };
-    Command::HoldOffset(HoldOffset { transaction, commit, creates_group: false })
+    Command::HoldOffset(HoldOffset { transaction, commit, creates_group: false, may_rewind: false })
 }
 
 fn offset(state: &State) -> u64 {
@@ -137,6 +137,29 @@ fn offsets_are_committed_with_their_transaction() {
     let late = replica.command(&hold(transaction(7, 0, 3), 1, 9));
     assert_eq!(late, Err(Rejection::IllegalGeneration { current: 2 }));
     assert!(!replica.state.has_open_transactions(), "a rejected command changes nothing");
+}
+
+#[test]
+fn a_transaction_of_a_kafka_client_moves_a_group_back_when_it_is_committed() {
+    let mut replica = Replica::new();
+    replica.store(ProducerBatchId { producer_id: 0, ..batch(0, 10) });
+    fence(&mut replica, 1);
+    replica.command(&commit(1, 8)).unwrap();
+    let rewind = |transaction, offset| {
+        let Command::HoldOffset(hold) = hold(transaction, 1, offset) else { unreachable!() };
+        Command::HoldOffset(HoldOffset { creates_group: true, may_rewind: true, ..hold })
+    };
+    for (number, is_committed, expected) in [(1, false, 8), (2, true, 3)] {
+        let transaction = transaction(7, 0, number);
+        replica.command(&rewind(transaction, 3)).unwrap();
+        let late = replica.command(&rewind(transaction, 2));
+        assert_eq!(late, Err(Rejection::OffsetRegressed { committed: 3 }));
+        assert_eq!(replica.state.level(), Level::SECOND);
+        assert_eq!(State::from_checkpoint(&replica.state.checkpoint()).unwrap(), replica.state);
+        end(&mut replica, transaction, is_committed).unwrap();
+        assert_eq!(offset(&replica.state), expected);
+        assert_eq!(replica.command(&rewind(transaction, 1)), Err(Rejection::NoTransaction));
+    }
 }
 
 #[test]

@@ -45,7 +45,7 @@ impl Metrics {
         let source = SampleSource::register(&mut registrar, table);
         let http_connections_refused = registrar.counter(
             "quipu_http_connections_refused",
-            "Rejected connections to the HTTP port because of limits.http_connections_max",
+            "Connections to the HTTP port that were closed because of limits.http_connections_max",
         );
         let Registrar { registry, catalog } = registrar;
         (Arc::new(Self { registry, catalog, http_connections_refused }), source)

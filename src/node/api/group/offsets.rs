@@ -19,6 +19,7 @@ use crate::api::context::{Context, PartitionRef};
 use crate::api::error::Error;
 use crate::api::limits::NAMED_PARTITIONS_MAX;
 use crate::api::page::{Page, page_size, parse_partition_token, partition_token};
+use crate::api::queue::upcoming::count_delayed;
 use crate::peer::RequestContext;
 
 /// Maximum number of partitions whose offsets one call resets.
@@ -255,10 +256,19 @@ pub(crate) async fn fetch(
     let starts = partitions::starts(&group, &partitions);
     let found = lag::inspect(context, group.id, starts, call).await;
     let now_ms = now_ms();
-    let offsets = partitions
-        .into_iter()
-        .zip(found)
-        .map(|(partition, found)| shown(&group, partition, found, now_ms));
+    let finds_delayed = request.find_delayed && group.mode().is_queue();
+    let mut offsets = Vec::new();
+    for (partition, found) in partitions.into_iter().zip(found) {
+        let mut offset = shown(&group, partition.clone(), found, now_ms);
+        if finds_delayed {
+            let unread = offset.next_offset.max(offset.log_start_offset)..offset.high_watermark;
+            // The numbers are estimates, so an unreadable record does not fail the call.
+            let delayed = count_delayed(context, &partition, unread, call).await.unwrap_or(0);
+            offset.lag -= delayed;
+            offset.delayed = offset.delayed.map(|known| known + delayed);
+        }
+        offsets.push(offset);
+    }
     // The metadata of offsets can be long.
     let mut response = api::FetchOffsetsResponse::default();
     let (offsets, next) = Page::beside(&response).take(offsets, usize::MAX);
@@ -347,6 +357,13 @@ pub(crate) async fn reset(
     call: RequestContext,
 ) -> Result<api::ResetOffsetsResponse, Error> {
     let to = partitions::parse_start_offset(request.target.clone(), "to")?;
+    let latest = Some(api::offset_spec::Spec::Boundary(api::LogBoundary::Latest.into()));
+    if request.keep_dead_letters && request.target.is_some_and(|target| target.spec != latest) {
+        return Err(Error::field(
+            "keep_dead_letters",
+            "false, unless the target is the latest offset",
+        ));
+    }
     let (state, group) = find(context, &request.group).await?;
     check_cluster(context, &group)?;
     let partitions = partitions::named(&state, &group, &request.topics)?;
@@ -357,7 +374,9 @@ pub(crate) async fn reset(
     let change = |(before, after): (Result<_, Error>, Result<_, Error>)| Ok((before?, after?));
     let mut changes = before.into_iter().zip(after).map(change).collect();
     if !request.validate_only {
-        changes = move_positions(context, &group, &partitions, changes, call).await?;
+        let keeps_dead_letters = request.keep_dead_letters;
+        changes =
+            move_positions(context, &group, &partitions, changes, keeps_dead_letters, call).await?;
     }
     let resets = partitions.into_iter().zip(changes).map(|(partition, change)| {
         let (before, after, error) = match change {
@@ -390,6 +409,7 @@ async fn move_positions(
     group: &Group,
     partitions: &[GroupPartition],
     changes: Vec<Result<Change, Error>>,
+    keeps_dead_letters: bool,
     call: RequestContext,
 ) -> Result<Vec<Result<Change, Error>>, Error> {
     // DURABILITY: otherwise, the next commit of a Kafka member would undo the reset.
@@ -399,7 +419,8 @@ async fn move_positions(
     let command = |(target, (before, offset)): &(PartitionRef, Change)| {
         // If this node hangs now, the caller may reset the group through another one.
         let after = Some(before.reset_id);
-        let reset = ResetOffsets { group: group.id, offset: *offset, above, id, after };
+        let reset =
+            ResetOffsets { group: group.id, offset: *offset, above, id, after, keeps_dead_letters };
         (target.log, Command::ResetOffsets(reset))
     };
     let resets = partitions

@@ -68,7 +68,7 @@ impl Selection {
         let mut request = ListOpenRequest {
             from_offset: from.max(self.filter.offset.unwrap_or(0)),
             error: self.filter.error.clone(),
-            count_max,
+            count_max: if self.filter.exact_error { COUNT_MAX } else { count_max },
             failed_until_ms: self.filter.failed_until_ms,
             ..ListOpenRequest::default()
         };
@@ -76,11 +76,23 @@ impl Selection {
             request.set_kind(OpenRecordKind::Failed);
         }
         let log = partition.target.log;
-        let mut found = open::list(context, self.queue.id, log, request, call).await?;
-        if let Some(offset) = self.filter.offset {
-            found.retain(|record| record.offset == offset);
+        let mut selected = Vec::new();
+        // The leader knows only a part of the filter, so a page can have fewer selected records than requested.
+        while selected.len() < count_max as usize {
+            let mut found = open::list(context, self.queue.id, log, request.clone(), call).await?;
+            let is_last = found.len() < request.count_max as usize || self.filter.offset.is_some();
+            request.from_offset = found.last().map_or(u64::MAX, |last| last.offset + 1);
+            found.retain(|record| {
+                self.filter.offset.is_none_or(|offset| offset == record.offset)
+                    && (!self.filter.exact_error || record.error == self.filter.error)
+            });
+            selected.append(&mut found);
+            if is_last {
+                break;
+            }
         }
-        Ok(found)
+        selected.truncate(count_max as usize);
+        Ok(selected)
     }
 
     /// Settles all selected records, up to a number. With `validate_only`, counts them.
@@ -166,11 +178,12 @@ pub(crate) async fn list(
             let content = match &open.record {
                 _ if !request.with_records => None,
                 Some(record) => Some(record.clone()),
-                // A damaged record is listed without its content.
-                None => {
-                    let read = content::read(context, partition, open.offset, call).await;
-                    read.ok().flatten().map(|content| content.record)
-                }
+                None => match content::read(context, partition, open.offset, call).await {
+                    Ok(content) => content.map(|content| content.record),
+                    // A damaged or deleted record is listed without its content.
+                    Err(error) if error.is_damage() || error.log_start().is_some() => None,
+                    Err(error) => return Err(error),
+                },
             };
             let record = shown(partition, open, content);
             bytes += record.encoded_len();

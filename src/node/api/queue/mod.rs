@@ -21,7 +21,7 @@ mod receipt;
 pub(crate) mod receive;
 pub(crate) mod search;
 pub(crate) mod settle;
-mod upcoming;
+pub(crate) mod upcoming;
 
 use quipu_protocol::types::Id;
 

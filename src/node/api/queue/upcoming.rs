@@ -53,7 +53,8 @@ pub(super) async fn read(
             let record = record.map_err(|_| Error::Unexpected("a record is invalid"))?;
             let deliver_at_ms = delivery_time(&record).unwrap_or(0);
             if !is_keyed && deliver_at_ms == 0 {
-                return Ok(upcoming);
+                // The queue passes the offsets without records before this record in one step.
+                return Ok(Upcoming { end: offset, ..upcoming });
             }
             let key = record.key.filter(|_| is_keyed).map(|key| crc32fast::hash(&key));
             upcoming.records.push(UpcomingRecord { offset, deliver_at_ms, key });
@@ -63,6 +64,22 @@ pub(super) async fn read(
     // There can be offsets without records.
     upcoming.end = upcoming.end.max(response.next_offset.min(end_max));
     Ok(upcoming)
+}
+
+/// Counts the newest records among these offsets that wait for their delivery time.
+pub(crate) async fn count_delayed(
+    context: &Context,
+    partition: &GroupPartition,
+    Range { start, end }: Range<u64>,
+    call: RequestContext,
+) -> Result<u64, Error> {
+    let newest = start.max(end.saturating_sub(UPCOMING_MAX as u64))..end;
+    if newest.is_empty() {
+        return Ok(0);
+    }
+    // As for a keyed queue, the read continues after records that can be delivered.
+    let upcoming = read(context, partition, true, newest, call).await?;
+    Ok(upcoming.records.iter().filter(|record| record.deliver_at_ms > 0).count() as u64)
 }
 
 /// Lets a damaged record pass, so that it becomes a dead letter.

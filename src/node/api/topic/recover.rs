@@ -1,12 +1,14 @@
 //! Recovers a partition that lost the majority of its replicas.
 
+use std::time::Duration;
+
 use quipu_engine::cluster::command::{CommandKind, RecoverPartition};
 use quipu_engine::cluster::placement;
 use quipu_engine::raft::{BOOTSTRAP_INDEX, LostTailVote, ReplicaView, Role, recorded_lost_tail};
 use quipu_engine::storage;
 use quipu_protocol::proto::v1::{self as api, ErrorReason};
 use quipu_protocol::types::{LogId, NodeId, ReplicaId};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::CHECK_INTERVAL;
 use crate::api::cluster::check_tls_settings;
@@ -17,6 +19,8 @@ use crate::tasks::join_limited;
 
 /// Maximum number of nodes that are queried concurrently.
 const CONCURRENT_REQUESTS: usize = 16;
+/// Time after the end of a node's process in which the node counts as restarting, and not as lost.
+const RESTART_TIME: Duration = Duration::from_secs(10);
 
 /// Describes the copy of a partition on this node. The search for missing records ends after half
 /// of the call's time.
@@ -96,7 +100,7 @@ pub(crate) async fn recover(
         .topic(target.topic_id.into())
         .and_then(|topic| topic.partitions.get(target.partition as usize))
         .ok_or_else(|| Error::UnknownTopic(request.topic.clone()))?;
-    let (copies, silent_nodes) = copies(context, &request, call).await;
+    let (copies, silent_nodes) = copies(context, &request, call).await?;
     if request.node == 0 {
         request.node = newest(&request, &copies)?;
     }
@@ -188,39 +192,48 @@ fn check(
 }
 
 /// Collects the copies of all nodes. Returns the copies, and the nodes that did not answer.
+///
+/// # Errors
+/// [`Error::Precondition`] if a node is still starting. Its copy may be the newest one.
 async fn copies(
     context: &Context,
     request: &api::RecoverPartitionRequest,
     call: RequestContext,
-) -> (Vec<api::PartitionCopy>, Vec<u64>) {
+) -> Result<(Vec<api::PartitionCopy>, Vec<u64>), Error> {
     let state = context.node().state();
     let nodes: Vec<u64> = state.nodes().map(|node| node.id).collect();
     let requests = nodes.into_iter().map(|node| async move {
         // The rest of the time is reserved for the recovery itself.
-        let request =
-            timeout(call.time_left() * 3 / 4, copy_on(context, NodeId(node), request, call));
-        (node, request.await)
+        let until = Instant::now() + call.time_left() * 3 / 4;
+        (node, copy_on(context, NodeId(node), request, until, call).await)
     });
     let responses = join_limited(CONCURRENT_REQUESTS, requests).await;
     let mut copies = Vec::new();
     let mut silent_nodes = Vec::new();
     for (node, found) in responses {
         match found {
-            Ok(Ok(found)) => copies.extend(found.copy),
-            Ok(Err(error)) => {
+            Ok(found) => copies.extend(found.copy),
+            Err(error) if error.reason() == Some(ErrorReason::NodeStarting) => {
+                let text = format!("node {node} is starting; try again when it runs, or stop it");
+                return Err(Error::Precondition(text));
+            }
+            Err(error) => {
                 tracing::info!(node, %error, "cannot get a node's copy of a partition");
                 silent_nodes.push(node);
             }
-            Err(_) => silent_nodes.push(node),
         }
     }
-    (copies, silent_nodes)
+    Ok((copies, silent_nodes))
 }
 
+/// Asks a node for its copy. If the node is restarting, tries again until `until`.
+///
+/// DURABILITY: the recovery leaves out the copy of a node that does not answer, although it can be the newest one.
 async fn copy_on(
     context: &Context,
     node: NodeId,
     request: &api::RecoverPartitionRequest,
+    until: Instant,
     call: RequestContext,
 ) -> Result<api::DescribeCopyResponse, Error> {
     let topic = request.topic.clone();
@@ -228,16 +241,20 @@ async fn copy_on(
     if node == context.node().id() {
         return describe_copy(context, describe, call).await;
     }
-    loop {
-        match context.forward(node, describe.clone(), call).await {
-            // The node runs. Without its answer, its copy would be ignored, and the partition would
-            // continue with fewer replicas.
-            Err(error) if error.reason() == Some(ErrorReason::NodeStarting) => {
-                sleep(CHECK_INTERVAL).await;
-            }
-            response => return response,
+    let mut last_error = Error::OutcomeUnknown;
+    while let Ok(response) = timeout_at(until, context.forward(node, describe.clone(), call)).await
+    {
+        let Err(error) = response else { return response };
+        let is_starting = error.reason() == Some(ErrorReason::NodeStarting);
+        let liveness = context.node().liveness();
+        let may_return = liveness.has_just_ended(node, RESTART_TIME) || liveness.is_heard(node);
+        if !(is_starting || may_return) || Instant::now() >= until {
+            return Err(error);
         }
+        last_error = error;
+        sleep(CHECK_INTERVAL).await;
     }
+    Err(last_error)
 }
 
 /// Waits until a partition has a leader in a later epoch. Returns that epoch, or 0 if the time is

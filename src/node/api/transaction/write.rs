@@ -304,7 +304,7 @@ impl Changes {
         for (log, commit) in &self.offsets {
             let commit = commit.clone();
             let group = commit.group;
-            let hold = HoldOffset { transaction, commit, creates_group: false };
+            let hold = HoldOffset { transaction, commit, creates_group: false, may_rewind: false };
             held.entry(group).or_default().push((*log, Command::HoldOffset(hold)));
         }
         for (log, finish) in &self.finished {

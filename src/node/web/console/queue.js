@@ -54,14 +54,15 @@ async function deadLetters(group, total) {
     h('div.row', {}, button('Deliver again…', change('RedriveRecords'), 'go'), button('Try one…', change('RedriveRecords', 1)),
       h('span.grow'), button('Drop…', change('DropRecords'), 'no')),
     table([['Record', 'm'], ['Failures', 'n x'], ['Last', 'x'], ['Key', 'm x'], ['Value', 'c m']], failed.slice(0, SHOWN_MAX).map(row)),
-    terminal(error ? `quipu dlq redrive ${group} --error ${quote(error)}` : `quipu dlq list ${group}`),
+    terminal(error ? `quipu dlq redrive ${group} --exact --error ${quote(error)}` : `quipu dlq list ${group}`),
   ]
 }
 
 // Delivers the dead letters with an error again, or drops them. The first call only counts them.
 function settle(group, error, method, max_records = 0) {
   const isDrop = method === 'DropRecords', action = isDrop ? 'Drop' : 'Deliver'
-  const change = validate_only => call(`QueueService/${method}`, { filter: { group, error }, max_records, validate_only })
+  const filter = { group, error, exact_error: true }
+  const change = validate_only => call(`QueueService/${method}`, { filter, max_records, validate_only })
   ask({
     title: isDrop ? 'Drop these records?' : 'Deliver these records again?',
     action,

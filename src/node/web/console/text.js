@@ -34,18 +34,16 @@ export function time(at, digits = undefined) {
 // Indents JSON, and returns other text as it is. Numbers keep their digits, which JavaScript would round.
 export function indent(text) {
   try { JSON.parse(text) } catch { return text }
-  let depth = 0, out = ''
+  let depth = 0, out = '', isEmpty = false
   const line = () => '\n' + '  '.repeat(depth)
   for (const [part] of text.matchAll(/"(?:[^"\\]|\\.)*"|[{}[\],:]|[^\s"{}[\],:]+/g)) {
-    if (part === '{' || part === '[') {
-      depth++
-      out += part + line()
-    } else if (part === '}' || part === ']') {
-      depth--
-      out = (/[{[]\s*$/.test(out) ? out.trimEnd() : out + line()) + part
-    } else {
-      out += part === ',' ? part + line() : part === ':' ? ': ' : part
-    }
+    const opens = part === '{' || part === '[', closes = part === '}' || part === ']'
+    if (closes) depth--
+    // A line begins after an opening bracket and before a closing one, but not between the two.
+    if (isEmpty !== closes) out += line()
+    if (opens) depth++
+    out += part === ',' ? part + line() : part === ':' ? ': ' : part
+    isEmpty = opens
   }
   // Short objects and lists stay in one line.
   return out.replace(/([{[])\n\s*([^{}[\]]{1,60}?)\n\s*([}\]])/g,

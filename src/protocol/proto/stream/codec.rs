@@ -19,7 +19,7 @@ use tokio_stream::Stream;
 use tonic::body::Body;
 use tonic::codec::{BufferSettings, DecodeBuf, Decoder};
 use tonic::codegen::http::{HeaderMap, Response};
-use tonic::{Status, Streaming};
+use tonic::{Code, Status, Streaming};
 
 use super::memory::{Client, Share};
 
@@ -293,6 +293,7 @@ pub(super) fn of_request<M: DecodeMessage>(
     share: Option<Share>,
 ) -> Streaming<M> {
     let (body, decoder) = split(body, message_bytes_max, share);
+    let decoder = FrameDecoder { invalid: Code::InvalidArgument, ..decoder };
     Streaming::new_request(decoder, body, None, Some(message_bytes_max))
 }
 
@@ -307,7 +308,7 @@ pub(super) fn of_response<M: DecodeMessage>(
     let (head, body) = response.into_parts();
     let (body, decoder) = split(body, message_bytes_max, None);
     match Status::from_header_map(&head.headers) {
-        Some(status) if status.code() != tonic::Code::Ok => Err(status),
+        Some(status) if status.code() != Code::Ok => Err(status),
         Some(_) => Ok(Streaming::new_empty(decoder, body)),
         None => {
             let max = Some(message_bytes_max);
@@ -348,11 +349,13 @@ fn split<M: DecodeMessage>(
         share,
         queue: queue.clone(),
     };
-    (splitter, FrameDecoder { queue, message: PhantomData })
+    (splitter, FrameDecoder { queue, invalid: Code::Internal, message: PhantomData })
 }
 
 struct FrameDecoder<M> {
     queue: MessageQueue,
+    /// The code for an invalid message. In a request, that is the mistake of the client.
+    invalid: Code,
     message: PhantomData<fn() -> M>,
 }
 
@@ -368,7 +371,9 @@ impl<M: DecodeMessage> Decoder for FrameDecoder<M> {
     fn decode(&mut self, _: &mut DecodeBuf<'_>) -> Result<Option<M>, Status> {
         let Some(message) = lock(&self.queue).pop_front() else { return Ok(None) };
         match message {
-            ReceivedMessage::Complete(list) => list.decode().map(Some),
+            ReceivedMessage::Complete(list) => M::take(list)
+                .map(Some)
+                .map_err(|error| Status::new(self.invalid, error.to_string())),
             ReceivedMessage::TooLarge(mut head, len) => {
                 let head = head.copy_to_bytes(head.remaining());
                 let too_large = || Status::out_of_range(format!("a message has {len} bytes"));

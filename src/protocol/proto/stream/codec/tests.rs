@@ -220,7 +220,7 @@ fn invalid_messages_are_rejected() {
         (&[9, 0, 0, 0, 1, 0], Code::Internal, "an invalid flag"),
         (&[0, 0, 4, 0, 0], Code::OutOfRange, "too long"),
         (&[0, 255, 255, 255, 255], Code::OutOfRange, "far too long"),
-        (&[0, 0, 0, 0, 2, 255, 255], Code::Internal, "an invalid message"),
+        (&[0, 0, 0, 0, 2, 255, 255], Code::InvalidArgument, "an invalid message"),
         (&[0, 0], Code::Internal, "a truncated prefix"),
         (&good[..30], Code::Internal, "a truncated message"),
         (&good[..5], Code::Internal, "only a prefix"),

@@ -1,8 +1,11 @@
 //! Transfers between the partitions of a topic, each in one transaction, and the check that the sum never changes.
 //!
 //! Every other client has a name and numbers its calls: it repeats a call until it succeeds. The others make each call once.
+//! [`kafka`] has further clients.
 
-use std::collections::BTreeMap;
+mod kafka;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -26,18 +29,28 @@ use crate::workers::create;
 const TOPIC: &str = "accounts";
 const PARTITIONS: u32 = 3;
 const CLIENTS: u64 = 4;
+const KAFKA_CLIENTS: u64 = 2;
 const READERS: usize = 2;
 
 /// The amounts in a partition, each with the name of its transfer.
 type Account = Vec<(String, i64)>;
+
+/// The names of the transfers of a client.
+#[derive(Default)]
+struct Outcomes {
+    acknowledged: Vec<String>,
+    /// The transfers that the client has never tried to commit.
+    aborted: Vec<String>,
+    /// The transfers whose offsets the client has found committed.
+    seen_in_offsets: Vec<String>,
+}
 
 pub(crate) struct TransferWorkload {
     shared: Arc<Shared>,
     is_stopped: Arc<AtomicBool>,
     /// True after all calls of the clients.
     is_complete: Arc<AtomicBool>,
-    /// Each of them returns the transfers that were acknowledged.
-    clients: Vec<JoinHandle<Vec<String>>>,
+    clients: Vec<JoinHandle<Outcomes>>,
     readers: Vec<JoinHandle<Result<Vec<Account>>>>,
 }
 
@@ -57,7 +70,11 @@ impl TransferWorkload {
             let rng = Rng::new(rng.next());
             tokio::spawn(transfer(shared.client(), n, rng, is_stopped.clone()))
         });
-        let clients = clients.collect();
+        let mut clients: Vec<_> = clients.collect();
+        for n in 0..KAFKA_CLIENTS {
+            let rng = Rng::new(rng.next());
+            clients.push(tokio::spawn(kafka::transfer(shared.clone(), n, rng, is_stopped.clone())));
+        }
         let read = || tokio::spawn(read(shared.client(), is_complete.clone()));
         let readers = (0..READERS).map(|_| read()).collect();
         Ok(Self { shared: shared.clone(), is_stopped, is_complete, clients, readers })
@@ -69,8 +86,14 @@ impl TransferWorkload {
         let report =
             |violation: String| self.shared.history.report(format!("transfers: {violation}"));
         let mut acknowledged = Vec::new();
+        let mut aborted = BTreeSet::new();
         for client in self.clients {
-            acknowledged.extend(client.await?);
+            let outcomes = client.await?;
+            acknowledged.extend(outcomes.acknowledged);
+            aborted.extend(outcomes.aborted);
+            for name in outcomes.seen_in_offsets.iter().filter(|name| aborted.contains(*name)) {
+                report(format!("{name} was aborted, but its offset is committed"));
+            }
         }
         self.is_complete.store(true, Ordering::SeqCst);
         let mut seen = Vec::new();
@@ -85,7 +108,9 @@ impl TransferWorkload {
             transfers.entry(name).or_default().push(*amount);
         }
         for (name, amounts) in &transfers {
-            if amounts.len() != 2 || amounts.iter().sum::<i64>() != 0 {
+            if aborted.contains(*name) {
+                report(format!("{name} was aborted, but readers get its records"));
+            } else if amounts.len() != 2 || amounts.iter().sum::<i64>() != 0 {
                 report(format!("{name} has the amounts {amounts:?}"));
             }
         }
@@ -98,13 +123,8 @@ impl TransferWorkload {
     }
 }
 
-/// Moves random amounts between two partitions. Returns the acknowledged transfers.
-async fn transfer(
-    client: Client,
-    n: u64,
-    mut rng: Rng,
-    is_stopped: Arc<AtomicBool>,
-) -> Vec<String> {
+/// Moves random amounts between two partitions.
+async fn transfer(client: Client, n: u64, mut rng: Rng, is_stopped: Arc<AtomicBool>) -> Outcomes {
     let writer = if n.is_multiple_of(2) { format!("client-{n}") } else { String::new() };
     let mut acknowledged = Vec::new();
     for number in 1.. {
@@ -136,7 +156,7 @@ async fn transfer(
         }
         sleep(Duration::from_millis(rng.below(50))).await;
     }
-    acknowledged
+    Outcomes { acknowledged, ..Outcomes::default() }
 }
 
 fn record(partition: u32, name: &str, amount: i64) -> ProduceRequest {

@@ -2,7 +2,6 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -18,18 +17,16 @@ use quipu::kafka::messages::records::{
     MetadataResponse, PartitionData, PartitionProduceData, ProduceRequest, TopicProduceData,
 };
 use quipu::tls::TlsConfig;
-use quipu_testing::wait_for;
-use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, ServerName};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
-use tokio_rustls::TlsConnector;
+
+use crate::wait_for;
 
 /// Time limit for a response.
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// The codes with which a server asks to try again: it elects a leader, or is busy.
-const RETRIABLE: [i16; 8] = [5, 6, 7, 14, 15, 16, 19, 51];
+pub const RETRIABLE: [i16; 8] = [5, 6, 7, 14, 15, 16, 19, 51];
 const NOT_COORDINATOR: i16 = 16;
 
 /// Repeats a request until its error code is final.
@@ -39,9 +36,9 @@ pub async fn settle(mut request: impl AsyncFnMut() -> i16) -> i16 {
 }
 
 /// A connection, with or without TLS.
-trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
+trait Stream: AsyncRead + AsyncWrite + Unpin + Send + Sync {}
 
-impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
+impl<T: AsyncRead + AsyncWrite + Unpin + Send + Sync> Stream for T {}
 
 pub struct Client {
     stream: Box<dyn Stream>,
@@ -57,16 +54,7 @@ impl Client {
 
     /// Connects with TLS. `files` are those of the cluster.
     pub async fn connect_with_tls(address: SocketAddr, files: &TlsConfig) -> Self {
-        let ca = std::fs::read(files.dir.as_ref().unwrap().join("ca.crt")).unwrap();
-        let mut roots = rustls::RootCertStore::empty();
-        roots.add(CertificateDer::from_pem_slice(&ca).unwrap()).unwrap();
-        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-        let config = rustls::ClientConfig::builder_with_provider(provider);
-        let config = config.with_protocol_versions(&[&rustls::version::TLS13]).unwrap();
-        let config = config.with_root_certificates(roots).with_no_client_auth();
-        let tcp = TcpStream::connect(address).await.unwrap();
-        let name = ServerName::from(address.ip());
-        let stream = TlsConnector::from(Arc::new(config)).connect(name, tcp).await.unwrap();
+        let stream = crate::tls::connect_stream(address, files).await.unwrap();
         Self { stream: Box::new(stream), number: 0, length: None }
     }
 
@@ -93,25 +81,25 @@ impl Client {
     }
 
     pub async fn send(&mut self, api: Api, version: i16, request: &impl Value) -> io::Result<()> {
-        let is_flexible = api.is_flexible(version);
-        let mut content = Writer::new(version, is_flexible);
-        request.write(&mut content);
-        self.number += 1;
-        let mut message = Vec::new();
-        message.extend((api as i16).to_be_bytes());
-        message.extend(version.to_be_bytes());
-        message.extend(self.number.to_be_bytes());
-        message.extend([0, 4]);
-        message.extend(b"test");
-        message.extend([0].iter().take(is_flexible.into()));
-        message.extend(content.finish().concat());
+        let message = self.encode(api, version, request);
         self.send_raw(&message).await
+    }
+
+    /// Returns the next request of this connection, without its length.
+    pub fn encode(&mut self, api: Api, version: i16, request: &impl Value) -> Vec<u8> {
+        self.number += 1;
+        encode(api, version, self.number, request)
     }
 
     /// Sends a message with its length.
     pub async fn send_raw(&mut self, message: &[u8]) -> io::Result<()> {
-        self.stream.write_u32(message.len() as u32).await?;
-        self.stream.write_all(message).await
+        self.send_together(&[message]).await
+    }
+
+    /// Sends messages with their lengths, so that they arrive at once.
+    pub async fn send_together(&mut self, messages: &[&[u8]]) -> io::Result<()> {
+        let framed = |message: &&[u8]| [&(message.len() as u32).to_be_bytes(), *message].concat();
+        self.stream.write_all(&messages.iter().map(framed).collect::<Vec<_>>().concat()).await
     }
 
     /// Sends only the length of a message.
@@ -207,6 +195,22 @@ impl Client {
     }
 }
 
+/// Returns a request with its header, without its length.
+pub fn encode(api: Api, version: i16, number: i32, request: &impl Value) -> Vec<u8> {
+    let is_flexible = api.is_flexible(version);
+    let mut content = Writer::new(version, is_flexible);
+    request.write(&mut content);
+    let mut message = Vec::new();
+    message.extend((api as i16).to_be_bytes());
+    message.extend(version.to_be_bytes());
+    message.extend(number.to_be_bytes());
+    message.extend([0, 4]);
+    message.extend(b"test");
+    message.extend([0].iter().take(is_flexible.into()));
+    message.extend(content.finish().concat());
+    message
+}
+
 /// Returns a request for the metadata of one topic.
 pub fn metadata_of(topic: &str) -> MetadataRequest {
     let topic = MetadataRequestTopic { name: Some(topic.to_owned()), ..Default::default() };
@@ -262,6 +266,20 @@ pub fn produce(topic: &str, batch: Bytes) -> ProduceRequest {
     let partition_data = vec![PartitionProduceData { index: 0, records: Some(batch) }];
     let topic_data = vec![TopicProduceData { name: topic.to_owned(), partition_data }];
     ProduceRequest { acks: -1, timeout_ms: 5_000, topic_data, ..ProduceRequest::default() }
+}
+
+/// Returns a request that stores a record of a transaction in partition 0.
+pub fn in_transaction(
+    id: &str,
+    topic: &str,
+    value: &str,
+    (producer_id, epoch, sequence): (i64, i16, i32),
+) -> ProduceRequest {
+    let mut records = BytesMut::from(batch(&[value.to_owned()], Some((producer_id, sequence))));
+    records[22] |= 0x10;
+    records[51..53].copy_from_slice(&epoch.to_be_bytes());
+    sign(&mut records);
+    ProduceRequest { transactional_id: Some(id.to_owned()), ..produce(topic, records.freeze()) }
 }
 
 /// Reads partition 0 from an offset on.
