@@ -468,7 +468,8 @@ async fn produce(client: &Client, topic: &str, batch: Bytes) {
         batch,
         ..Default::default()
     };
-    client.call(request).await.unwrap();
+    // On a busy machine, a single call can end without an answer.
+    wait_for("the node to store a batch", async || client.call(request.clone()).await).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

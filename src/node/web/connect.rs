@@ -23,7 +23,7 @@ use tonic_types::pb;
 
 use super::call::{self, Port};
 use super::query::Query;
-use super::{json, receive, respond};
+use super::{TextThreads, json, receive, respond};
 use crate::api::{self, Error};
 
 /// Maximum size of a message in JSON, which needs more bytes for payloads.
@@ -71,15 +71,21 @@ impl Encoding {
     }
 }
 
-/// Makes the call that a request asks for.
-pub(super) async fn answer(port: Port, client: Client, request: Request<Body>) -> Response<Body> {
+/// Makes the call that a request asks for. `threads` convert large messages from and to JSON.
+pub(super) async fn answer(
+    port: Port,
+    client: Client,
+    threads: TextThreads,
+    request: Request<Body>,
+) -> Response<Body> {
     let (head, body) = request.into_parts();
-    serve(port, client, head, body).await.unwrap_or_else(|status| fail(&status))
+    serve(port, client, threads, head, body).await.unwrap_or_else(|status| fail(&status))
 }
 
 async fn serve(
     port: Port,
     client: Client,
+    threads: TextThreads,
     mut head: Parts,
     body: Body,
 ) -> Result<Response<Body>, Status> {
@@ -106,9 +112,12 @@ async fn serve(
             let text = "use application/json or application/proto\n";
             return Ok(respond(StatusCode::UNSUPPORTED_MEDIA_TYPE, "text/plain", text));
         };
+        let client = client.clone();
+        let threads = threads.clone();
         let message = async move {
             let (content, _held) = receive(body, &client, JSON_BYTES_MAX).await?;
-            Ok(encoding.encode(&input, content)?)
+            let converted_bytes = if encoding == Encoding::Json { content.len() } else { 0 };
+            Ok(threads.convert(converted_bytes, move || encoding.encode(&input, content)).await??)
         };
         (encoding, call::encoded(port, &head, method, message).await?)
     } else if head.method == Method::GET && changes_nothing(&kind) {
@@ -120,14 +129,19 @@ async fn serve(
         return Ok(respond(StatusCode::METHOD_NOT_ALLOWED, "text/plain", text));
     };
     let mut response = response;
-    let message = response.copy_to_bytes(response.remaining());
+    let bytes = response.remaining();
     let content = match encoding {
         Encoding::Json => {
-            let mut text = Vec::new();
-            json::decode(&kind.output(), &message, &mut text);
-            text.into()
+            let mut waiting = client.share();
+            waiting.set_roughly(bytes);
+            let to_json = move || {
+                let mut text = Vec::new();
+                json::decode(&kind.output(), &response.copy_to_bytes(bytes), &mut text);
+                text.into()
+            };
+            threads.convert(bytes, to_json).await?
         }
-        Encoding::Binary => message,
+        Encoding::Binary => response.copy_to_bytes(bytes),
     };
     Ok(respond(StatusCode::OK, encoding.media_type(), content))
 }

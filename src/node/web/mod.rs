@@ -52,6 +52,8 @@ const CROSS_ORIGIN_RESOURCE_POLICY: HeaderName =
 const CALLS: &str = "/quipu.v1.";
 /// The beginning of the paths of records.
 const TOPICS: &str = "/topics/";
+/// Maximum number of bytes that are converted from or to text without a change to another thread.
+const CONVERTED_HERE_MAX: usize = 4 << 10;
 
 /// Marks a response whose content is a part of the program, and so takes no memory of its own.
 #[derive(Debug, Clone, Copy)]
@@ -63,8 +65,31 @@ pub struct Web {
     /// `/healthz` and `/readyz`, as on the port for metrics.
     probes: Probes,
     needs_token: bool,
-    /// The threads that search records and write them as text.
-    threads: ThreadBudget,
+    threads: TextThreads,
+}
+
+/// The threads that convert messages and records from and to text, and that search records. A cheap clone.
+///
+/// A megabyte of small records takes a tenth of a second. On the threads of the runtime, a few such requests would delay all
+/// other calls.
+#[derive(Debug, Clone)]
+struct TextThreads(ThreadBudget);
+
+impl TextThreads {
+    /// Takes at most half of the processors.
+    fn new() -> Self {
+        let processors = available_parallelism().map_or(1, NonZero::get);
+        Self(ThreadBudget::new((processors / 2).max(1)))
+    }
+
+    /// Runs the conversion of `bytes` bytes: at once if they are few, and otherwise when a thread is free.
+    async fn convert<T: Send + 'static>(
+        &self,
+        bytes: usize,
+        convert: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Error> {
+        if bytes <= CONVERTED_HERE_MAX { Ok(convert()) } else { self.0.run(convert).await }
+    }
 }
 
 /// The connection that a request came from.
@@ -91,9 +116,7 @@ impl Source {
 impl Web {
     /// `probes` serves `/healthz` and `/readyz`. `needs_token` is true if the cluster has users.
     pub fn new(probes: Probes, needs_token: bool) -> Self {
-        // Readers get at most half of the processors, so that they do not slow down other calls.
-        let processors = available_parallelism().map_or(1, NonZero::get);
-        Self { probes, needs_token, threads: ThreadBudget::new((processors / 2).max(1)) }
+        Self { probes, needs_token, threads: TextThreads::new() }
     }
 
     /// Returns the reason why a request is refused that another website may have made a browser send.
@@ -133,7 +156,7 @@ impl Web {
         }
         let path = request.uri().path();
         if path.starts_with(CALLS) {
-            return connect::answer(port, from.client, request).await;
+            return connect::answer(port, from.client, self.threads, request).await;
         }
         if let Some(topic) = path.strip_prefix(TOPICS) {
             let topic = query::decode(topic);

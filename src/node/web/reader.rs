@@ -28,9 +28,8 @@ use tokio_stream::StreamExt as _;
 use tonic::{Code, Status, Streaming};
 
 use super::call::{self, Port};
-use super::connect;
+use super::{TextThreads, connect};
 use crate::api::Error;
-use crate::api::compute::ThreadBudget;
 
 /// Bytes of records after which a position follows. A client that lost its connection gets about as many again.
 const POSITION_BYTES: usize = 64 << 10;
@@ -38,8 +37,6 @@ const POSITION_BYTES: usize = 64 << 10;
 const POSITION_INTERVAL: Duration = Duration::from_secs(1);
 /// Size of the text after which the reader waits for its client. The text of small records is hundreds of times their size.
 const CHUNK_BYTES: usize = 256 << 10;
-/// Maximum size of the records that are written without a change to another thread.
-const WRITTEN_HERE_MAX: usize = 4 << 10;
 /// Maximum size of the newest records, in bytes.
 const NEWEST_BYTES_MAX: usize = 16 << 20;
 
@@ -142,7 +139,7 @@ pub(super) struct Reader {
     topic: String,
     selection: Selection,
     client: Client,
-    threads: ThreadBudget,
+    threads: TextThreads,
     unwritten: Option<Unwritten>,
     /// The newest records, until the partitions were read to their ends.
     newest: Option<Newest>,
@@ -179,7 +176,7 @@ impl Reader {
         request: ConsumeAssign,
         selection: Selection,
         client: Client,
-        threads: ThreadBudget,
+        threads: TextThreads,
     ) -> Result<Self, Status> {
         let topic = request.topic.clone();
         let request = ConsumeRequest { message: Some(consume_request::Message::Assign(request)) };
@@ -236,8 +233,7 @@ impl Reader {
                 }
                 self
             };
-            self =
-                if bytes <= WRITTEN_HERE_MAX { write() } else { threads.run(write).await.ok()? };
+            self = threads.convert(bytes, write).await.ok()?;
             // A search can go on for long without a record.
             if self.mark_at.is_some_and(|at| at <= Instant::now()) {
                 self.mark();

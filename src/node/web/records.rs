@@ -23,9 +23,8 @@ use tonic::body::Body;
 use super::call::{self, Port};
 use super::query::Query;
 use super::reader::{Format, Position, Reader, Selection};
-use super::{connect, receive, respond};
+use super::{TextThreads, connect, receive, respond};
 use crate::api::Error;
-use crate::api::compute::ThreadBudget;
 use crate::api::limits::RECORD_BYTES_MAX;
 
 /// The number of records that a request gets without a start.
@@ -41,7 +40,7 @@ pub(super) async fn answer(
     port: Port,
     client: Client,
     topic: String,
-    threads: ThreadBudget,
+    threads: TextThreads,
     request: Request<Body>,
 ) -> Response<Body> {
     let (head, body) = request.into_parts();
@@ -165,7 +164,7 @@ async fn consume(
     port: Port,
     client: Client,
     topic: String,
-    threads: ThreadBudget,
+    threads: TextThreads,
     head: &Parts,
 ) -> Result<Response<Body>, Status> {
     let known = ["last", "from", "partition", "max_records", "contains", "follow"];
