@@ -37,7 +37,7 @@ const POISON: (u32, u64) = (0, 3);
 #[derive(Debug, Serialize)]
 pub(super) struct Summary {
     orders: u64,
-    /// Orders that were processed and acknowledged.
+    /// Orders that a worker has charged.
     processed: u64,
     /// Orders that were processed again after their acknowledgment.
     repeated: u64,
@@ -62,7 +62,7 @@ struct DeadLetter {
 /// The work of the workers and their service.
 #[derive(Debug, Default)]
 struct Work {
-    /// The number of times that each order was acknowledged.
+    /// The charged orders, each with the number of its confirmed acknowledgments. That number stays 0 if the response was lost.
     processed: BTreeMap<(u32, u64), u64>,
     failed_attempts: u64,
     crashes: u64,
@@ -88,15 +88,20 @@ async fn charge_orders(worker: Worker, work: Shared) -> anyhow::Result<()> {
         }
         let charge = async {
             sleep(Duration::from_millis(5)).await;
-            let is_down = with(&work, |work| work.is_down);
-            if is_down { Err("the bank does not answer") } else { Ok(()) }
+            with(&work, |work| {
+                if work.is_down {
+                    return Err("the bank does not answer");
+                }
+                work.processed.entry(order).or_default();
+                Ok(())
+            })
         };
         match worker.process(&job, charge).await {
             Ok(JobOutcome::Done) => {
                 with(&work, |work| *work.processed.entry(order).or_default() += 1);
             }
             Ok(JobOutcome::Failed) => with(&work, |work| work.failed_attempts += 1),
-            // The order comes again.
+            // The order comes again, unless its acknowledgment was stored.
             Ok(JobOutcome::Lost) | Err(_) => {}
         }
     }
@@ -134,16 +139,14 @@ pub(super) async fn demonstrate(partitions: u32, lines: &[Bytes]) -> anyhow::Res
     nodes.spawn(victim)?;
 
     let total = orders.len();
-    let poison = usize::from(orders.len() > POISON.1 as usize * partitions as usize);
-    wait_for_orders(&work, &mut workers, total - poison).await?;
-    let dead = wait_for_dead_letters(&client, poison).await?;
+    let dead = wait_for_orders(&client, &work, &mut workers, total, true).await?;
     let letters = count(dead.len() as u64, "dead letter");
-    announce(&format!("{} orders processed, {letters}", total - poison));
+    announce(&format!("{} orders processed, {letters}", with(&work, |work| work.processed.len())));
     with(&work, |work| work.is_repaired = true);
     let filter = FailedRecordFilter { group: GROUP.to_owned(), ..Default::default() };
     let redrive = RedriveRecordsRequest { filter: Some(filter), ..Default::default() };
     let redriven = client.call(redrive).await?.records;
-    wait_for_orders(&work, &mut workers, total).await?;
+    wait_for_orders(&client, &work, &mut workers, total, false).await?;
     let letters = count(redriven, "dead letter");
     announce(&format!("the workers are repaired; {letters} delivered again and processed"));
     workers.shutdown().await;
@@ -155,7 +158,7 @@ pub(super) async fn demonstrate(partitions: u32, lines: &[Bytes]) -> anyhow::Res
     Ok(with(&work, |work| Summary {
         orders: total as u64,
         processed: work.processed.len() as u64,
-        repeated: work.processed.values().map(|count| count - 1).sum(),
+        repeated: work.processed.values().map(|count| count.saturating_sub(1)).sum(),
         failed_attempts: work.failed_attempts,
         crashes: work.crashes,
         dead_letters: dead.into_iter().map(letter).collect(),
@@ -177,36 +180,36 @@ async fn create_queue(client: &Client) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Waits until a number of orders are processed.
+/// Waits until `count` orders are processed or, if they `may_be_dead`, are dead letters. Returns the dead letters.
+///
+/// On a busy machine, leases end early, so other orders than the one that crashes its worker can become dead letters.
 async fn wait_for_orders(
+    client: &Client,
     work: &Shared,
     workers: &mut JoinSet<anyhow::Result<()>>,
     count: usize,
-) -> anyhow::Result<()> {
+    may_be_dead: bool,
+) -> anyhow::Result<Vec<FailedRecord>> {
     let started = Instant::now();
     loop {
+        let filter = FailedRecordFilter { group: GROUP.to_owned(), ..Default::default() };
+        let list = ListFailedRecordsRequest { filter: Some(filter), ..Default::default() };
+        // The queue can be without a leader for a moment.
+        let dead = client.call(list).await.unwrap_or_default().records;
         let processed = with(work, |work| work.processed.len());
-        if processed >= count {
-            return Ok(());
+        let only_dead = with(work, |work| {
+            let is_new =
+                |dead: &&FailedRecord| !work.processed.contains_key(&(dead.partition, dead.offset));
+            dead.iter().filter(is_new).count()
+        });
+        if processed + if may_be_dead { only_dead } else { 0 } >= count {
+            return Ok(dead);
         }
         if let Some(ended) = workers.try_join_next() {
             ended??;
         }
         if started.elapsed() > TIMEOUT {
             bail!("only {processed} of {count} orders were processed");
-        }
-        sleep(CHECK_INTERVAL).await;
-    }
-}
-
-async fn wait_for_dead_letters(client: &Client, count: usize) -> anyhow::Result<Vec<FailedRecord>> {
-    let started = Instant::now();
-    loop {
-        let filter = FailedRecordFilter { group: GROUP.to_owned(), ..Default::default() };
-        let list = ListFailedRecordsRequest { filter: Some(filter), ..Default::default() };
-        let dead = client.call(list).await?.records;
-        if dead.len() >= count || started.elapsed() > TIMEOUT {
-            return Ok(dead);
         }
         sleep(CHECK_INTERVAL).await;
     }
