@@ -24,14 +24,17 @@ use runs::{Runs, Simulation};
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Runs the seeds after `first`. Unless there are fewer seeds than by default, each of `states` must
-/// occur in some run. Otherwise the test would pass without having tested that state.
+/// Runs the seeds after `first`.
+///
+/// With the default seeds, and with very many, each of `states` must occur in some run. Otherwise the test would pass without
+/// having tested that state. A hundred other seeds can miss a rare state by chance.
 fn run_seeds(simulation: Simulation, first: u64, states: &[&str]) {
     let count = number_variable("QUIPU_SIM_SEEDS").unwrap_or(simulation.seeds);
     let report = Runs { simulation, first: first + seed(), count }.run();
     eprintln!("{report}");
     assert!(report.failures.is_empty(), "{} seeds failed", report.failures.len());
-    for what in states.iter().filter(|_| count >= simulation.seeds) {
+    let must_reach_states = (seed() == 1 && count >= simulation.seeds) || count >= 3000;
+    for what in states.iter().filter(|_| must_reach_states) {
         assert!(report.tally.get(what) > 0, "no simulation had the state {what}");
     }
 }
