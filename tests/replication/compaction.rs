@@ -331,18 +331,24 @@ async fn run(seed: u64) -> (u64, u64) {
     (world.copies.get(), world.deletions)
 }
 
-/// `QUIPU_SEED` is the first seed, and `QUIPU_SIM_SEEDS` their number.
+/// `QUIPU_SEED` is the first seed, and `QUIPU_SIM_SEEDS` their number. Timing decides whether a run copies records, so further
+/// runs follow until one has done so.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_table_ever_differs_from_the_history() {
+    const FURTHER_RUNS_MAX: u64 = 30;
     let first = seed();
+    let end = first + number_variable("QUIPU_SIM_SEEDS").unwrap_or(3);
     let mut totals = (0, 0);
-    for seed in first..first + number_variable("QUIPU_SIM_SEEDS").unwrap_or(3) {
+    for seed in first..end + FURTHER_RUNS_MAX {
+        if seed >= end && totals.0 > 0 && totals.1 > 0 {
+            return;
+        }
         let done = timeout(Duration::from_secs(120), run(seed)).await;
         let (copies, deletions) = done.unwrap_or_else(|_| panic!("seed {seed} hangs"));
         println!("seed {seed}: {copies} copies, tombstones before {deletions} are gone");
         totals = (totals.0 + copies, totals.1 + deletions);
     }
-    assert!(totals.0 > 0 && totals.1 > 0, "the runs must copy records and delete tombstones");
+    panic!("the runs must copy records and delete tombstones");
 }
 
 /// The former leader has more entries than the snapshot of the next one, but they were never committed.
