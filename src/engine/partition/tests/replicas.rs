@@ -78,10 +78,8 @@ pub(super) fn command() -> impl Strategy<Value = Command> {
     let reset = (id.clone(), 0..12u64).prop_map(|(group, offset)| ResetOffsets {
         group,
         offset,
-        above: 0,
-        id: 0,
-        after: None,
         keeps_dead_letters: offset % 3 == 0,
+        ..ResetOffsets::default()
     });
     let upcoming = (0..12u64, 0..3_000i64, proptest::option::of(0..3u32));
     let upcoming = upcoming.prop_map(|(offset, deliver_at_ms, key)| UpcomingRecord {
