@@ -103,8 +103,9 @@ pub(super) async fn transfer(
         } else if is_ended {
             outcomes.acknowledged.push(name);
         }
-        // Like kafkajs, the client sometimes keeps its epoch after a failure, and uses the sequence numbers again.
-        if !is_ended || (!is_complete && producer.rng.chance(500)) {
+        // Like Java and librdkafka, the client begins a new epoch after a failure. A client that uses its sequence numbers again
+        // meets a known problem: see `src/docs/limits.md`.
+        if !is_ended || !is_complete {
             producer.epoch = None;
         }
         outcomes.seen_in_offsets.extend(producer.committed_name().await);
