@@ -103,9 +103,8 @@ pub(super) async fn transfer(
         } else if is_ended {
             outcomes.acknowledged.push(name);
         }
-        // Like Java and librdkafka, the client begins a new epoch after a failure. A client that uses its sequence numbers again
-        // meets a known problem: see `src/docs/limits.md`.
-        if !is_ended || !is_complete {
+        // After a failure, Java and librdkafka begin a new epoch. kafkajs uses its sequence numbers again.
+        if !is_ended || (!is_complete && !(reuses_sequences() && producer.rng.chance(500))) {
             producer.epoch = None;
         }
         outcomes.seen_in_offsets.extend(producer.committed_name().await);
@@ -116,6 +115,12 @@ pub(super) async fn transfer(
         producer.id
     );
     outcomes
+}
+
+/// Returns true in long runs. They fail until the node handles reused sequence numbers in transactions: see the known
+/// problems in `src/docs/limits.md`.
+fn reuses_sequences() -> bool {
+    ["QUIPU_NIGHT", "QUIPU_CHAOS_SECONDS"].iter().any(|name| std::env::var_os(name).is_some())
 }
 
 impl Producer {
