@@ -12,7 +12,7 @@
 //! [`crate::api::transaction`].
 //!
 //! [`super::late`] keeps a request that the network has delayed from acting on the next transaction. A late Produce request
-//! is refused by its partition: a client that gives up on a batch begins a new epoch, or uses its sequence number again.
+//! is refused by its partition only if the client has begun a new epoch after giving up on the batch.
 //!
 //! # Error codes
 //! Clients stop at most codes for ever. At a few, they abort the transaction and continue, and these differ between requests.

@@ -168,7 +168,8 @@ async fn outcome_of(
 /// Returns true if the batch at `base_offset` is an earlier attempt of this one.
 ///
 /// DURABILITY: kafkajs gives the sequence number of a batch with an unknown outcome to the next one. If only the
-/// numbers counted, the server would confirm records that it does not have.
+/// numbers counted, the server would confirm records that it does not have. The fetch returns no batch of an open or
+/// aborted transaction, so such a batch passes without a comparison: see the known problems in `docs/limits.md`.
 async fn is_stored(
     context: &Context,
     checked: &ValidatedRequest,
