@@ -104,7 +104,8 @@ pub(super) async fn transfer(
             outcomes.acknowledged.push(name);
         }
         // After a failure, Java and librdkafka begin a new epoch. kafkajs uses its sequence numbers again.
-        if !is_ended || (!is_complete && !(reuses_sequences() && producer.rng.chance(500))) {
+        let keeps_epoch = is_complete || (reuses_sequences() && producer.rng.chance(500));
+        if !is_ended || !keeps_epoch {
             producer.epoch = None;
         }
         outcomes.seen_in_offsets.extend(producer.committed_name().await);
