@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use quipu::client::Client;
@@ -21,6 +21,8 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(90);
 pub(crate) const HOSTS: usize = 4;
 /// The nodes that form the cluster. Later nodes join it.
 const FIRST_NODES: usize = HOSTS - 1;
+/// Time that a node may need to exit after a failed write or sync.
+const EXIT_TIME: Duration = Duration::from_secs(5);
 
 pub(crate) struct Cluster {
     pub(crate) testbed: Testbed,
@@ -30,6 +32,8 @@ pub(crate) struct Cluster {
     last_id: u64,
     /// The hosts with a fault that can end the node's process.
     pub(crate) may_exit: BTreeSet<usize>,
+    /// The hosts whose node has outlived such a fault, with the time at which the fault ended.
+    survivors: BTreeMap<usize, Instant>,
     /// If a clock was wrong, append times can decrease within a partition.
     pub(crate) has_changed_clocks: bool,
 }
@@ -43,6 +47,7 @@ impl Cluster {
             nodes: BTreeMap::new(),
             last_id: 0,
             may_exit: BTreeSet::new(),
+            survivors: BTreeMap::new(),
             has_changed_clocks: false,
         };
         for host in 0..FIRST_NODES {
@@ -154,8 +159,9 @@ impl Cluster {
         for host in self.hosts() {
             self.testbed.free_disk(host)?;
             self.check_exit(host);
-            self.may_exit.remove(&host);
+            let had_fault = self.may_exit.remove(&host);
             if self.node(host).is_running() {
+                self.survivors.extend(had_fault.then(|| (host, Instant::now())));
                 self.node(host).resume();
             }
             self.start_node(host);
@@ -167,8 +173,14 @@ impl Cluster {
     pub(crate) fn check_exit(&mut self, host: usize) {
         let may_exit = self.may_exit.contains(&host);
         let node = self.node_mut(host);
-        if let Some(status) = node.take_exit_status().filter(|_| !may_exit) {
-            let violation = format!("node {} exited with {status}:{}", node.id, node.log_tail());
+        let Some(status) = node.take_exit_status().filter(|_| !may_exit) else { return };
+        let violation = format!("node {} exited with {status}:{}", node.id, node.log_tail());
+        // A system call can fail just before its fault ends. The node then exits a moment later.
+        let fault_end = self.survivors.remove(&host);
+        if fault_end.is_some_and(|end| end.elapsed() < EXIT_TIME) && violation.contains("os error")
+        {
+            self.start_node(host);
+        } else {
             self.shared.history.report(violation);
         }
     }

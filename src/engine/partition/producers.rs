@@ -192,14 +192,26 @@ impl Producer {
 
     fn check(&self, batch_id: &ProducerBatchId) -> SequenceCheck {
         let checked = self.check_order(batch_id);
-        if !batch_id.is_transactional || checked != SequenceCheck::Next {
+        if !batch_id.is_transactional || matches!(checked, SequenceCheck::Rejected(_)) {
             return checked;
         }
-        match &self.transaction {
-            Some(open) if open.id.producer_epoch == u32::from(batch_id.producer_epoch) => checked,
-            // The transaction of the batch begins after the end of this one.
-            Some(_) => SequenceCheck::Rejected(Rejection::TransactionOpen),
-            None => SequenceCheck::Rejected(Rejection::NoTransaction),
+        let Some(open) = &self.transaction else {
+            return SequenceCheck::Rejected(Rejection::NoTransaction);
+        };
+        if open.id.producer_epoch != u32::from(batch_id.producer_epoch) {
+            // The transaction of the batch begins after the end of the open one.
+            return SequenceCheck::Rejected(Rejection::TransactionOpen);
+        }
+        match checked {
+            // DURABILITY: the stored batch belongs to an earlier transaction, which the client may
+            // have aborted. A commit of the open transaction would not make its records visible.
+            SequenceCheck::Duplicate { base_offset }
+                if open.first_offset.is_none_or(|first| base_offset < first) =>
+            {
+                let base_sequence = batch_id.base_sequence;
+                SequenceCheck::Rejected(Rejection::SequenceReused { base_sequence, base_offset })
+            }
+            checked => checked,
         }
     }
 

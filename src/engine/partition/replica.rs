@@ -256,6 +256,14 @@ impl Replica {
             | AppendDecision::RespondAfterCommit { response: Err(rejection), .. } => {
                 return Some(Response::Rejected(rejection));
             }
+            // DURABILITY: a former leader may not know that the transaction of the stored batch
+            // was aborted.
+            AppendDecision::Duplicate(found)
+            | AppendDecision::RespondAfterCommit { response: found, .. }
+                if batch.header.is_transactional() =>
+            {
+                return self.confirm(request_id, response(found), group);
+            }
             AppendDecision::Duplicate(now) => return Some(response(now)),
             AppendDecision::RespondAfterCommit { index, response: then } => (index, response(then)),
             AppendDecision::Append => match propose(leader_state, batch, group, now) {

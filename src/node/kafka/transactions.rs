@@ -12,7 +12,8 @@
 //! [`crate::api::transaction`].
 //!
 //! [`super::late`] keeps a request that the network has delayed from acting on the next transaction. A late Produce request
-//! is refused by its partition only if the client has begun a new epoch after giving up on the batch.
+//! is refused by its partition if the client has begun a new epoch. If the client uses the sequence number again
+//! instead, the partition refuses the second of the two batches, and the client aborts.
 //!
 //! # Error codes
 //! Clients stop at most codes for ever. At a few, they abort the transaction and continue, and these differ between requests.

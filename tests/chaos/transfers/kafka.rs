@@ -104,7 +104,7 @@ pub(super) async fn transfer(
             outcomes.acknowledged.push(name);
         }
         // After a failure, Java and librdkafka begin a new epoch. kafkajs uses its sequence numbers again.
-        let keeps_epoch = is_complete || (reuses_sequences() && producer.rng.chance(500));
+        let keeps_epoch = is_complete || producer.rng.chance(500);
         if !is_ended || !keeps_epoch {
             producer.epoch = None;
         }
@@ -116,12 +116,6 @@ pub(super) async fn transfer(
         producer.id
     );
     outcomes
-}
-
-/// Returns true in long runs. They fail until the node handles reused sequence numbers in transactions: see the known
-/// problems in `src/docs/limits.md`.
-fn reuses_sequences() -> bool {
-    ["QUIPU_NIGHT", "QUIPU_CHAOS_SECONDS"].iter().any(|name| std::env::var_os(name).is_some())
 }
 
 impl Producer {

@@ -21,7 +21,7 @@ use quipu::proto::v1::{
     CreateLinkRequest, DescribeCopyRequest, DrainNodeRequest, GroupMode, PromoteLinkRequest,
     ReceiveRequest, UndrainNodeRequest,
 };
-use quipu_testing::kafka::{Client, batch, fetch, in_transaction, settle};
+use quipu_testing::kafka::{Client, batch, fetch, in_transaction, produce, settle};
 use quipu_testing::tls::origin_access;
 use quipu_testing::{Servers, TIMEOUT, wait_for};
 use tokio::time::timeout;
@@ -36,6 +36,7 @@ use crate::load_balancer;
 const ID: &str = "worker";
 const TIMEOUT_MS: i32 = 60_000;
 const NONE: (i64, i16) = (-1, -1);
+const OUT_OF_ORDER_SEQUENCE: i16 = 45;
 
 /// A client that writes to one partition in transactions.
 struct Producer {
@@ -372,6 +373,42 @@ async fn late_offsets_and_records_do_not_join_the_next_transaction() {
         find_offset_with(&mut connect_to_leader(&nodes).await, LATEST, 0).await.unwrap().offset;
     assert_eq!(read(&nodes, end).await, ["input", "behind"]);
     assert_eq!(member.committed().await, -1);
+}
+
+/// After a failed send, kafkajs aborts, and gives the sequence number of the failed batch to its next batch.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_batch_of_an_aborted_transaction_does_not_pass_for_a_new_one() {
+    let (_cluster, nodes) = start_servers().await;
+    let mut producer = Producer::start(&nodes, TIMEOUT_MS).await;
+    producer.write("payment").await;
+    assert_eq!((producer.end(false).await, producer.add_partition().await), (0, 0));
+    producer.next_sequence = 0;
+    assert_eq!(producer.produce("payment").await, OUT_OF_ORDER_SEQUENCE);
+}
+
+/// No fetch returns these batches yet. Two of the three nodes forward them to the leader.
+#[tokio::test(flavor = "multi_thread")]
+async fn retries_are_compared_with_their_batch_while_a_transaction_is_open() {
+    let (cluster, _) = load_balancer::start().await;
+    let admin = crate::tls::client(&cluster, None);
+    admin.create_topic(NewTopic::new(TOPIC).partitions(1)).await.unwrap();
+    let nodes = cluster.addresses();
+    let mut producer = Producer::start(&nodes, TIMEOUT_MS).await;
+    assert_eq!(producer.add_partition().await, 0);
+    for node in nodes {
+        let mut client = Client::connect(node).await.unwrap();
+        for (value, expected) in [("first", 0), ("other", OUT_OF_ORDER_SEQUENCE)] {
+            let behind = produce(TOPIC, batch(&[value.to_owned()], Some((7, 0))));
+            for request in [producer.produce_request(value), behind] {
+                let store = async || {
+                    let stored: ProduceResponse =
+                        client.call(Api::Produce, 9, &request).await.unwrap();
+                    stored.responses[0].partition_responses[0].error_code
+                };
+                assert_eq!(settle(store).await, expected, "{value} through {node}");
+            }
+        }
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -84,10 +84,14 @@ fn a_batch_needs_an_open_transaction_of_its_epoch() {
     assert_eq!(replica.store(later(0, 4)).verdict, waiting, "its transaction can begin later");
     let stored = replica.store(later(0, 3));
     assert_eq!(stored.verdict, SequenceCheck::Next);
-    end(&mut replica, transaction(7, 3, 1), true).unwrap();
-    let repeated = replica.store(later(0, 3)).verdict;
-    assert_eq!(repeated, SequenceCheck::Duplicate { base_offset: stored.base_offset });
+    let base_offset = stored.base_offset;
+    assert_eq!(replica.store(later(0, 3)).verdict, SequenceCheck::Duplicate { base_offset });
+    end(&mut replica, transaction(7, 3, 1), false).unwrap();
+    assert_eq!(replica.store(later(0, 3)).verdict, missing);
     assert_eq!(replica.store(later(1, 3)).verdict, missing);
+    begin(&mut replica, transaction(7, 3, 2)).unwrap();
+    let reused = Rejection::SequenceReused { base_sequence: 0, base_offset };
+    assert_eq!(replica.store(later(0, 3)).verdict, SequenceCheck::Rejected(reused));
 }
 
 /// A late end must not commit a part of the next transaction.

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | Produce | `produce`, `by_key` |
 //! | ProduceStream | `produce_stream`, `oversized` |
-//! | Produce of Kafka clients | `submit` |
+//! | Produce of Kafka clients | `submit`, `retry` |
 //! | batches for other nodes | `leader_streams` |
 //! | Fetch | `fetch`, `fit` |
 //! | ListOffsets | `offsets` |
@@ -19,4 +19,5 @@ pub(crate) mod offsets;
 mod oversized;
 pub(crate) mod produce;
 pub(crate) mod produce_stream;
+mod retry;
 pub(crate) mod submit;

@@ -21,6 +21,7 @@ use quipu_protocol::types::NodeId;
 use tokio::time::timeout_at;
 
 use super::by_key::produce_by_key;
+use super::retry;
 use crate::api::Error;
 use crate::api::compute::Computation;
 use crate::api::context::{Context, PartitionRef, Route};
@@ -88,10 +89,8 @@ async fn append(
     call: RequestContext,
 ) -> Result<ProduceResponse, Error> {
     let appending = submit_to(handle, checked, call).await?;
-    match timeout_at(call.deadline, appending.outcome()).await {
-        Ok(appended) => checked.response(context, appended),
-        Err(_) => Err(Error::OutcomeUnknown),
-    }
+    let outcome = checked.outcome(context, appending);
+    timeout_at(call.deadline, outcome).await.unwrap_or(Err(Error::OutcomeUnknown))
 }
 
 pub(super) async fn submit_to(
@@ -320,8 +319,39 @@ impl ValidatedRequest {
         ProduceRequest { topic_id, crc, ..self.request.clone() }
     }
 
+    /// Waits for the result of the local replica.
+    pub(super) async fn outcome(
+        &self,
+        context: &Context,
+        appending: PendingAppend,
+    ) -> Result<ProduceResponse, Error> {
+        let appended = appending.outcome().await;
+        if let Ok(Appended { is_duplicate: true, base_offset, .. }) = appended
+            && self.is_from_kafka()
+        {
+            retry::check_local(context, self, base_offset).await?;
+        }
+        self.response(context, appended)
+    }
+
+    /// Like [`Self::outcome`], but returns `None` if the result needs a wait.
+    pub(super) fn try_outcome(
+        &self,
+        context: &Context,
+        appending: &mut PendingAppend,
+    ) -> Option<Result<ProduceResponse, Error>> {
+        if self.is_from_kafka() {
+            return None;
+        }
+        Some(self.response(context, appending.try_outcome()?))
+    }
+
+    fn is_from_kafka(&self) -> bool {
+        self.batch.header.flags & MAY_REPEAT_CHANGED != 0
+    }
+
     /// Creates the response for the result of the local replica. Counts a stored batch.
-    pub(super) fn response(
+    fn response(
         &self,
         context: &Context,
         appended: Result<Appended, RequestError>,

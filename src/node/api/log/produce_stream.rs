@@ -420,9 +420,7 @@ impl InFlightRequest {
     /// Returns the outcome if it is known. Must not be called again after that.
     fn try_outcome(&mut self, context: &Context) -> Option<Produced> {
         match &mut self.state {
-            State::Local(submitted, checked) => {
-                Some(checked.response(context, submitted.try_outcome()?))
-            }
+            State::Local(submitted, checked) => checked.try_outcome(context, submitted),
             State::Remote(outcome) => match outcome.try_recv() {
                 Err(TryRecvError::Empty) => None,
                 received => Some(of_remote(received.ok())),
@@ -435,9 +433,7 @@ impl InFlightRequest {
     async fn outcome(self, context: &Context) -> Produced {
         let outcome = async {
             match self.state {
-                State::Local(submitted, checked) => {
-                    checked.response(context, submitted.outcome().await)
-                }
+                State::Local(submitted, checked) => checked.outcome(context, submitted).await,
                 State::Remote(outcome) => of_remote(outcome.await.ok()),
                 State::Failed(error) => Err(error.unwrap_or(Error::OutcomeUnknown)),
             }

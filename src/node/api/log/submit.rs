@@ -5,22 +5,18 @@ use std::sync::{Mutex, MutexGuard};
 
 use bytes::Bytes;
 use prost::Message as _;
-use quipu_engine::partition::{PendingAppend, Rejection, RequestError};
-use quipu_protocol::batch::kafka;
-use quipu_protocol::batch::{Scratch, plain_bytes};
+use quipu_engine::partition::PendingAppend;
+use quipu_protocol::batch::{Scratch, kafka};
 use quipu_protocol::proto::internal::TransactionRef;
-use quipu_protocol::proto::v1::{
-    Acks, ErrorReason, FetchRequest, KafkaBatch, ProduceRequest, ProducerSequence, StoredBatch,
-};
+use quipu_protocol::proto::v1::{Acks, ErrorReason, KafkaBatch, ProduceRequest, ProducerSequence};
 use tokio::time::timeout_at;
 
-use super::fetch::fetch;
 use super::leader_streams::LeaderStreams;
 use super::produce::{ValidatedRequest, batch_limits, converted_limits, submit_to};
 use super::produce_stream::{Produced, of_remote};
+use super::retry;
 use crate::api::Error;
 use crate::api::context::{Context, PartitionRef, Route};
-use crate::api::read_buffer::Disconnect;
 use crate::peer::{RequestContext, ResponseReceiver};
 
 /// A batch of a Kafka client in this server's format, for its partition.
@@ -150,57 +146,17 @@ async fn outcome_of(
 ) -> Produced {
     let produced = async {
         match appending {
-            Appending::Here(appending) => checked.response(context, appending.outcome().await),
-            Appending::There(outcome) => of_remote(outcome.await.ok()),
+            Appending::Here(appending) => checked.outcome(context, appending).await,
+            Appending::There(outcome) => {
+                let produced = of_remote(outcome.await.ok())?;
+                if produced.is_duplicate {
+                    retry::check_remote(context, checked, produced.base_offset, call).await?;
+                }
+                Ok(produced)
+            }
         }
     };
-    let produced =
-        timeout_at(call.deadline, produced).await.unwrap_or(Err(Error::OutcomeUnknown))?;
-    let base_offset = produced.base_offset;
-    if produced.is_duplicate && !is_stored(context, checked, base_offset, call).await? {
-        let base_sequence = checked.batch.header.base_sequence;
-        let reused = Rejection::SequenceReused { base_sequence, base_offset };
-        return Err(RequestError::Rejected(reused).into());
-    }
-    Ok(produced)
-}
-
-/// Returns true if the batch at `base_offset` is an earlier attempt of this one.
-///
-/// DURABILITY: kafkajs gives the sequence number of a batch with an unknown outcome to the next one. If only the
-/// numbers counted, the server would confirm records that it does not have. The fetch returns no batch of an open or
-/// aborted transaction, so such a batch passes without a comparison: see the known problems in `docs/limits.md`.
-async fn is_stored(
-    context: &Context,
-    checked: &ValidatedRequest,
-    base_offset: u64,
-    call: RequestContext,
-) -> Result<bool, Error> {
-    let ProduceRequest { topic, topic_id, .. } = checked.to_forward();
-    let request = FetchRequest {
-        topic,
-        topic_id,
-        partition: checked.target.partition,
-        offset: base_offset,
-        end_offset: Some(base_offset + 1),
-        max_bytes: 1,
-        leader_only: true,
-        ..FetchRequest::default()
-    };
-    let found = match fetch(context, request, call, &Disconnect::new()).await {
-        // Retention has deleted it.
-        Err(error) if error.reason() == Some(ErrorReason::OffsetOutOfRange) => return Ok(true),
-        found => found?,
-    };
-    // Compaction may also have deleted records. It leaves those alone that clients may still repeat.
-    let is_whole =
-        |stored: &StoredBatch| stored.base_offset == base_offset && stored.compacted.is_empty();
-    let stored = found.batches.into_iter().next().filter(is_whole);
-    let Some(stored) = stored else { return Ok(true) };
-    let payload = checked.batch.payload.clone();
-    let bytes = plain_bytes(&stored.batch) + plain_bytes(&payload);
-    let compare = move |_: &mut Scratch| Ok(kafka::have_same_records(&stored.batch, &payload));
-    context.compute(bytes, compare).await
+    timeout_at(call.deadline, produced).await.unwrap_or(Err(Error::OutcomeUnknown))
 }
 
 impl Submitted {

@@ -1,0 +1,101 @@
+//! Tells a Kafka client's retry from another batch with the same sequence number.
+//!
+//! A partition recognizes the retry of a gRPC client by its checksum. Some Kafka clients give their
+//! records new timestamps before a retry, so for Kafka batches the partition compares only the
+//! sequence numbers. But kafkajs gives the sequence number of a failed batch to its next batch.
+//!
+//! DURABILITY: if the failed batch was stored after all, the node would acknowledge records that it
+//! does not have. So the leader's node compares the records before it acknowledges a duplicate.
+
+use quipu_engine::partition::{FetchError, Handle, Rejection, RequestError};
+use quipu_engine::storage::{self, Access, Entry};
+use quipu_protocol::batch::{Scratch, kafka, plain_bytes};
+use quipu_protocol::proto::v1::{ErrorReason, FetchRequest, ProduceRequest, StoredBatch};
+use quipu_protocol::types::Level;
+
+use super::fetch::fetch;
+use super::produce::ValidatedRequest;
+use crate::api::convert::stored_batch;
+use crate::api::read_buffer::Disconnect;
+use crate::api::{Context, Error};
+use crate::peer::RequestContext;
+
+/// Fails unless the local batch at `base_offset` is an earlier attempt of this request.
+pub(super) async fn check_local(
+    context: &Context,
+    checked: &ValidatedRequest,
+    base_offset: u64,
+) -> Result<(), Error> {
+    let handle = context.node().replica(checked.target.log).ok_or(Error::OutcomeUnknown)?;
+    let stored = match context.read_cold(move || read_batch(&handle, base_offset)).await? {
+        // Retention has deleted the batch, so there is nothing to compare.
+        Err(FetchError::OutOfRange { log_start, .. }) if base_offset < log_start => None,
+        // The client sends the batch again.
+        read => read.map_err(|_| Error::OutcomeUnknown)?,
+    };
+    compare(context, checked, base_offset, stored.map(stored_batch)).await
+}
+
+/// Reads the batch with an offset, also if it is in or behind an open transaction.
+fn read_batch(handle: &Handle, offset: u64) -> Result<Option<Entry>, FetchError> {
+    let reader = handle.reader();
+    let index = match reader.index_of_offset(offset, Access::Blocking) {
+        Err(storage::Error::OffsetOutOfRange { log_start, .. }) if offset < log_start => {
+            let compacted = handle.fetch(offset..offset + 1, 1, Access::Blocking)?;
+            return Ok(compacted.batches.into_iter().next());
+        }
+        index => index?,
+    };
+    let mut entries = Vec::new();
+    reader.read(index, index, 1, Access::Blocking, &mut entries)?;
+    Ok(entries.pop())
+}
+
+/// Like [`check_local`], for a duplicate that another node has reported. Only a node of level 1
+/// leaves the comparison to the node that forwards the batch.
+pub(super) async fn check_remote(
+    context: &Context,
+    checked: &ValidatedRequest,
+    base_offset: u64,
+    call: RequestContext,
+) -> Result<(), Error> {
+    if context.node().state().level() >= Level::SECOND {
+        return Ok(());
+    }
+    let ProduceRequest { topic, topic_id, .. } = checked.to_forward();
+    let request = FetchRequest {
+        topic,
+        topic_id,
+        partition: checked.target.partition,
+        offset: base_offset,
+        end_offset: Some(base_offset + 1),
+        max_bytes: 1,
+        leader_only: true,
+        ..FetchRequest::default()
+    };
+    let stored = match fetch(context, request, call, &Disconnect::new()).await {
+        Err(error) if error.reason() == Some(ErrorReason::OffsetOutOfRange) => None,
+        found => found?.batches.into_iter().next(),
+    };
+    compare(context, checked, base_offset, stored).await
+}
+
+async fn compare(
+    context: &Context,
+    checked: &ValidatedRequest,
+    base_offset: u64,
+    stored: Option<StoredBatch>,
+) -> Result<(), Error> {
+    // Compaction removes records only from batches that are too old for a retry.
+    let is_whole =
+        |stored: &StoredBatch| stored.base_offset == base_offset && stored.compacted.is_empty();
+    let Some(stored) = stored.filter(is_whole) else { return Ok(()) };
+    let payload = checked.batch.payload.clone();
+    let bytes = plain_bytes(&stored.batch) + plain_bytes(&payload);
+    let is_same = move |_: &mut Scratch| Ok(kafka::have_same_records(&stored.batch, &payload));
+    if context.compute(bytes, is_same).await? {
+        return Ok(());
+    }
+    let base_sequence = checked.batch.header.base_sequence;
+    Err(RequestError::Rejected(Rejection::SequenceReused { base_sequence, base_offset }).into())
+}
