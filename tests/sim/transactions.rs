@@ -522,7 +522,7 @@ async fn claim(net: &Net, log: LogId, generation: u64) -> Result<u64, Failure> {
             .open_transactions()
             .find_map(|open| Some((open.id, open.held_offset(&members())?.generation)));
         let Some((transaction, held_in)) = held else {
-            let group = state.progress().get(&members()).expect("the group is fenced");
+            let group = state.groups().get(&members()).expect("the group is fenced");
             return Ok(group.position.as_ref().map_or(0, |position| position.offset));
         };
         net.resolve(log, transaction, 0, held_in < generation).await?;

@@ -9,13 +9,13 @@ use prost::Message;
 use quipu_protocol::types::Id;
 
 use super::command::Compact;
-use super::coordinator::{Coordinator, TransactionalId};
-use super::group_offsets::{GROUPS_MAX, GroupEntry, GroupOffsets};
+use super::groups::{GROUPS_MAX, GroupEntry, Groups};
 use super::message_ids::MessageIds;
+use super::mirror::role::{ContinuedLog, Role};
 use super::mirror::{Mirror, OriginPosition};
 use super::producers::{PRODUCERS_MAX, Producer, Producers};
-use super::role::{ContinuedLog, Role};
 use super::state::{LogTime, State};
+use super::transaction::coordinator::{Coordinator, TransactionalId};
 
 #[derive(Clone, PartialEq, Message)]
 struct Checkpoint {
@@ -66,7 +66,7 @@ impl From<&State> for Checkpoint {
             time: state.time,
             log_start: state.log_start,
             producers: state.producers.by_id().clone(),
-            groups: state.progress.entries(),
+            groups: state.groups.entries(),
             role_version: state.role.version,
             seal: state.role.seal.map(Id::from),
             mirror: state.mirror.as_deref().map(mirror),
@@ -103,7 +103,7 @@ impl TryFrom<Checkpoint> for State {
             time: checkpoint.time,
             log_start: checkpoint.log_start,
             producers: Producers::from_map(checkpoint.producers, messages),
-            progress: GroupOffsets::from_entries(checkpoint.groups)?,
+            groups: Groups::from_entries(checkpoint.groups)?,
             role: Role {
                 version: checkpoint.role_version,
                 seal: checkpoint.seal.map(Id::uuid),

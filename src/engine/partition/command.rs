@@ -5,16 +5,16 @@
 
 use bytes::{Bytes, BytesMut};
 use prost::{Message, Oneof};
-use quipu_protocol::proto::internal::TransactionRef;
+use quipu_protocol::proto::internal::{Coordinated, TransactionRef};
 use quipu_protocol::proto::replicated::{self, DecodeError};
 use quipu_protocol::types::{Id, Level};
 
-use super::coordinator::Coordinate;
 use super::error::CommandError;
-use super::queue_command::{
-    ERROR_BYTES_MAX, LeaseRecords, SETTLED_MAX, SettleRecords, UPCOMING_MAX,
+use super::queue::command::{
+    ERROR_BYTES_MAX, LeaseRecords, Leased, SETTLED_MAX, SettleRecords, Settled, UPCOMING_MAX,
 };
-use super::transactions::{EndTransaction, HoldOffset, HoldRecords};
+use super::transaction::coordinator::Coordinate;
+use super::transaction::{EndTransaction, HoldOffset, HoldRecords};
 use crate::raft::Clock;
 
 /// Maximum length of an offset commit's metadata in bytes.
@@ -103,7 +103,7 @@ pub struct FenceGeneration {
 /// The start of a group whose members choose it themselves, like Kafka clients.
 pub const NO_START: u64 = u64::MAX;
 
-/// Changes the role of a partition: see [`super::role`].
+/// Changes the role of a partition: see [`super::mirror::role`].
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct SetRole {
     /// Version of the role. Older ones are rejected.
@@ -201,6 +201,62 @@ pub enum Command {
 struct Payload {
     #[prost(oneof = "Command", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 16")]
     command: Option<Command>,
+}
+
+/// Result of a command.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Reply {
+    /// The producer can start at sequence number 0.
+    ProducerInitialized {
+        producer_id: u64,
+        /// The producer's new epoch.
+        producer_epoch: u16,
+        /// The next sequence number of the previous producer epoch: no batch from there on is
+        /// stored. `None` for a new producer.
+        ended_sequence: Option<u32>,
+    },
+    OffsetCommitted {
+        /// Next offset to read.
+        offset: u64,
+        /// The group's generation.
+        generation: u64,
+    },
+    /// The group's offset was reset.
+    OffsetsReset {
+        /// Next offset to read.
+        offset: u64,
+        /// The new generation, one above the previous one. Members need it to commit again.
+        generation: u64,
+    },
+    /// The group was deleted.
+    GroupDeleted {
+        /// Its last generation.
+        generation: u64,
+    },
+    /// Records were leased to a worker.
+    Leased(Leased),
+    /// Leases were ended or extended.
+    Settled(Settled),
+    /// The replicas compact the partition.
+    Compacting,
+    /// A transaction has begun or ended in the partition, or holds a command.
+    TransactionChanged,
+    /// The coordinator of a transaction has executed a command.
+    Coordinated(Box<Coordinated>),
+    /// The partition has a new role.
+    RoleSet {
+        /// The version of the role.
+        version: u64,
+    },
+    /// Older generations are fenced.
+    GenerationFenced {
+        /// The new generation.
+        generation: u64,
+        /// The previous generation.
+        previous: u64,
+        /// Next offset to read.
+        offset: u64,
+    },
 }
 
 impl Command {

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use super::outcomes::Outcomes;
+use super::transaction::outcomes::Outcomes;
 use crate::raft::ReplicaStatus;
 use crate::storage::{self, Access, Entry, Kind, LogReader};
 

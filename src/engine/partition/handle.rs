@@ -18,16 +18,16 @@ use quipu_protocol::types::{CLOCK_TOLERANCE_MS, EARLIEST_TIME_MS, Level, LogId, 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot, watch};
 use uuid::Uuid;
 
-use super::command::{Command, Compact, GroupId};
+use super::command::{Command, Compact, GroupId, Reply as CommandResult};
 use super::error::Rejection;
 use super::fetch::{CommittedLog, FetchError, Fetched};
-use super::group_offsets::{Group, Position, QueueCall, QueueRef};
+use super::groups::{Group, Position, QueueCall, QueueRef};
 use super::mirror::{CopyStart, Mirror, OriginPosition};
-use super::outcomes::Outcomes;
 use super::queue::{LeaderTime, QueueCounts};
 use super::replica::{Acks, Replica, Request, Response};
-use super::state::{Reply as CommandResult, State};
-use super::transactions::OpenTransaction;
+use super::state::State;
+use super::transaction::OpenTransaction;
+use super::transaction::outcomes::Outcomes;
 use crate::raft::{
     Durability, ReplicaHandle, ReplicaStatus, Reply, Role, Shard, ShardPool, SubmitError,
 };
@@ -152,7 +152,7 @@ impl Future for CopyFuture {
 /// The role of a partition, and the seal of its origin if it is a mirror.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CurrentRole {
-    pub role: super::role::Role,
+    pub role: super::mirror::role::Role,
     /// Token of the seal that the mirror has copied.
     pub copied_seal: Option<Uuid>,
 }
@@ -376,7 +376,7 @@ impl Handle {
     /// # Errors
     /// [`RequestError`].
     pub async fn group_progress(&self, group: GroupId) -> Result<Option<Group>, RequestError> {
-        self.read(move |state| state.progress().get(&group).cloned()).await
+        self.read(move |state| state.groups().get(&group).cloned()).await
     }
 
     /// Counts the records of a queue. Only the leader knows which leases have ended.
@@ -385,7 +385,7 @@ impl Handle {
     /// [`RequestError`].
     pub async fn queue_counts(&self, queue: QueueRef) -> Result<QueueCounts, RequestError> {
         let counts =
-            move |state: &State, now| state.progress().queue_counts(&queue, state.log_start(), now);
+            move |state: &State, now| state.groups().queue_counts(&queue, state.log_start(), now);
         self.read_at(counts).await
     }
 
@@ -398,7 +398,7 @@ impl Handle {
         queue: GroupId,
         request: ListOpenRequest,
     ) -> Result<Vec<OpenRecord>, RequestError> {
-        self.read_at(move |state, now| state.progress().open_records(&queue, &request, now)).await
+        self.read_at(move |state, now| state.groups().open_records(&queue, &request, now)).await
     }
 
     /// Returns the progress of all consumer groups. Only the leader knows which leases have ended.
@@ -406,7 +406,7 @@ impl Handle {
     /// # Errors
     /// [`RequestError`].
     pub async fn group_positions(&self) -> Result<Vec<Position>, RequestError> {
-        self.read_at(|state, now| state.progress().positions_at(now)).await
+        self.read_at(|state, now| state.groups().positions_at(now)).await
     }
 
     /// Returns the progress of the origin's consumer groups. Empty if the partition is no mirror.
@@ -414,7 +414,7 @@ impl Handle {
     /// # Errors
     /// [`RequestError`].
     pub async fn origin_group_positions(&self) -> Result<Vec<Position>, RequestError> {
-        let positions = |mirror: &Mirror| mirror.state().progress().positions();
+        let positions = |mirror: &Mirror| mirror.state().groups().positions();
         self.read(move |state| state.mirror().map(positions).unwrap_or_default()).await
     }
 

@@ -10,15 +10,14 @@
 //! | state | `state` | the replicated state, and [`State::apply`] |
 //! | producers | `producers` | epochs and last batches of producers, so that a retry is stored once |
 //! | message ids | `message_ids` | ids of recent messages, so that each one is stored once |
-//! | group offsets | `group_offsets` | committed offsets of consumer groups |
-//! | queues | `queue`, `queue_command`, `open_records` | records that were given to single workers |
-//! | transactions | `transactions`, `coordinator` | records of several partitions that become visible together |
-//! | role | `role` | changes of the cluster that accepts the records |
-//! | mirror | `mirror` | copies of partitions in other clusters |
+//! | groups | `groups` | the committed offset of each consumer group, and its queue if it has one |
+//! | queues | `queue/` | leases, retries and dead letters: chooses the records that a worker gets |
+//! | transactions | `transaction/` | records of several partitions that become visible together |
+//! | mirrors | `mirror/` | copies of partitions in other clusters, and moves between clusters |
 //! | command | `command` | control commands and their encoding |
 //! | replica | `replica` | the state machine with its waiting requests |
 //! | handle | `handle` | the interface for the rest of the server |
-//! | readers | `fetch`, `outcomes` | committed records, without those of aborted transactions |
+//! | readers | `fetch` | committed records, without those of aborted transactions |
 //! | compaction | `compaction` | removes the records that later ones with their keys have replaced |
 //! | checkpoint | `checkpoint` | encoding of the state |
 //! | rejection | `error` | reasons for rejecting a batch or command |
@@ -43,63 +42,56 @@
 mod checkpoint;
 mod command;
 mod compaction;
-mod coordinator;
 mod error;
 mod fetch;
-mod group_offsets;
+mod groups;
 mod handle;
 mod message_ids;
 mod mirror;
-mod open_records;
-mod origin;
-mod outcomes;
 mod producers;
 mod queue;
-mod queue_command;
-mod queues;
 mod replica;
-mod role;
 mod state;
 #[cfg(test)]
 mod tests;
-mod transactions;
+mod transaction;
 
 pub use self::command::{
     Command, Compact, FenceGeneration, GroupId, InitProducer, METADATA_BYTES_MAX, NO_START,
-    OffsetCommit, ResetOffsets, SetRole,
+    OffsetCommit, Reply, ResetOffsets, SetRole,
 };
 pub use self::compaction::{
     CompactError, CompactFacts, CompactReport, CompactionConfig, CopiedRecords, Pass, RecordCopy,
     compact, compacted_before, is_compaction_due,
 };
-pub use self::coordinator::{
-    Ask, Confirm, Coordinate, Finish, Join, ProducerEpoch, Sender, Start, Step, TRANSACTIONS_TOPIC,
-    Write,
-};
 pub use self::error::{CommandError, Rejection};
 pub use self::fetch::{CommittedLog, FetchError, Fetched};
-pub use self::group_offsets::{
-    CommittedOffset, GROUPS_MAX, Group, GroupOffsets, Position, QueueCall, QueueRef,
-};
+pub use self::groups::{CommittedOffset, GROUPS_MAX, Group, Groups, Position, QueueCall, QueueRef};
 pub use self::handle::{
     AppendBudget, Appended, CopyFuture, CurrentRole, Handle, PendingAppend, RequestError,
 };
 pub use self::message_ids::{FIRST_MESSAGE_ID, MESSAGE_ID_MS, MESSAGE_IDS_MAX, set_message_id};
+pub use self::mirror::origin::{
+    LogEnd, NextPart, copy_start, copy_start_at, has_position, next_part,
+};
+pub use self::mirror::role::Role;
 pub use self::mirror::{CopyError, CopyStart, Mirror, OriginPosition, decode_entry, encode_header};
-pub use self::origin::{LogEnd, NextPart, copy_start, copy_start_at, has_position, next_part};
-pub use self::outcomes::Outcomes;
 pub use self::producers::{
     AppendResult, PRODUCER_IDLE_MS, PRODUCERS_KEPT, PRODUCERS_MAX, ProducerBatchId, Producers,
     RECENT_BATCHES_MAX, RETRY_WINDOW_MS, SequenceCheck,
 };
 pub use self::producers::{CONTINUES, MAY_REPEAT_CHANGED};
-pub use self::queue::{FAILURES_MAX, KEPT_BYTES_MAX, OPEN_RECORDS_MAX, QueueCounts};
-pub use self::queue_command::{
+pub use self::queue::by_group::TOTAL_OPEN_RECORDS_MAX;
+pub use self::queue::command::{
     Content, DeliveryId, ERROR_BYTES_MAX, LeaseDead, LeaseRecords, Leased, Return, SETTLED_MAX,
     SettleRecords, Settled, Settlement, UPCOMING_MAX, Upcoming, UpcomingRecord,
 };
-pub use self::queues::TOTAL_OPEN_RECORDS_MAX;
+pub use self::queue::{FAILURES_MAX, KEPT_BYTES_MAX, OPEN_RECORDS_MAX, QueueCounts};
 pub use self::replica::{Acks, Replica, Request, Response};
-pub use self::role::Role;
-pub use self::state::{Applied, Effect, Reply, State, StoredBatch};
-pub use self::transactions::{EndTransaction, HoldOffset, HoldRecords, OpenTransaction};
+pub use self::state::{Applied, Effect, State, StoredBatch};
+pub use self::transaction::coordinator::{
+    Ask, Confirm, Coordinate, Finish, Join, ProducerEpoch, Sender, Start, Step, TRANSACTIONS_TOPIC,
+    Write,
+};
+pub use self::transaction::outcomes::Outcomes;
+pub use self::transaction::{EndTransaction, HoldOffset, HoldRecords, OpenTransaction};

@@ -29,11 +29,11 @@ use prost::Message;
 use quipu_protocol::proto::internal::TransactionRef;
 use quipu_protocol::types::{is_sequence_from, sequence_after, sequence_distance};
 
-use super::command::{Command, InitProducer};
+use super::command::{Command, InitProducer, Reply};
 use super::error::Rejection;
 use super::message_ids::{FIRST_MESSAGE_ID, MessageIds};
-use super::state::{Effect, Reply, State};
-use super::transactions::{EndTransaction, OPEN_TRANSACTIONS_MAX, OpenTransaction};
+use super::state::{Effect, State};
+use super::transaction::{EndTransaction, OPEN_TRANSACTIONS_MAX, OpenTransaction};
 use crate::storage::{EntryHeader, Kind};
 
 /// Number of batches kept of each producer, which limits the batches in flight.

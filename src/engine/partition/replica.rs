@@ -9,16 +9,16 @@ use bytes::Bytes;
 use quipu_protocol::proto::internal::Coordinated;
 use quipu_protocol::types::{Level, ReplicaId};
 
-use super::command::{Command, FenceGeneration, GroupId, OffsetCommit};
-use super::coordinator::{Ask, Coordinate, Step};
+use super::command::{Command, FenceGeneration, GroupId, OffsetCommit, Reply};
 use super::error::Rejection;
-use super::group_offsets::{QueueCall, QueueRef};
+use super::groups::{QueueCall, QueueRef};
 use super::mirror::{CopyStart, Mirror, OriginPosition, copy_of, level_of};
 use super::producers::{AppendDecision, AppendResult, ProducerBatchId, UncommittedBatches};
 use super::queue::LeaderTime;
-use super::queue_command::{LeaseRecords, Leased, Upcoming};
-use super::state::{Applied, Effect, Reply, State};
-use super::transactions::EndTransaction;
+use super::queue::command::{LeaseRecords, Leased, Upcoming};
+use super::state::{Applied, Effect, State};
+use super::transaction::EndTransaction;
+use super::transaction::coordinator::{Ask, Coordinate, Step};
 use crate::raft::{
     Clock, Durability, Fault, Group, NotProposed, Pending, Read, Reads, RequestId, Responses, Role,
     StateMachine, Waiter, proposal,
@@ -314,18 +314,18 @@ impl Replica {
         let time = leader_time(group, now);
         let queue = QueueRef { group: lease.group, start: lease.start };
         let call = QueueCall { queue, id: lease.call, is_repeated: false, end: u64::MAX };
-        let cursor = state.progress().cursor(&queue, log.start);
+        let cursor = state.groups().cursor(&queue, log.start);
         let mut empty = Leased::default();
         if lease.is_keyed {
             // New records are leased after a command has named their keys. Workers get only the committed position:
             // the other one can be lost with this leader.
-            let committed = self.state.progress().cursor(&queue, self.state.log_start());
+            let committed = self.state.groups().cursor(&queue, self.state.log_start());
             empty = Leased { cursor: committed, has_more: committed < log.end, ..empty };
             log.end = cursor;
         }
         let is_new = |new: &Upcoming| (new.start..new.end).contains(&cursor);
         let adds_records = lease.upcoming.as_ref().is_some_and(is_new);
-        let wait_ms = state.progress().queue_wait_ms(&call, log, time);
+        let wait_ms = state.groups().queue_wait_ms(&call, log, time);
         (!adds_records && wait_ms != Some(0)).then_some(empty)
     }
 
@@ -335,7 +335,7 @@ impl Replica {
         let log_end = self.readable_end(group, group.committed()).unwrap_or(0);
         let time = leader_time(group, now);
         let wait_ms =
-            |state: &State| state.progress().queue_wait_ms(call, state.log_start()..log_end, time);
+            |state: &State| state.groups().queue_wait_ms(call, state.log_start()..log_end, time);
         match leading(&mut self.leader_state, group) {
             Some(leader_state) => wait_ms(leader_state.uncommitted.tip()),
             None => wait_ms(&self.state),
@@ -376,7 +376,7 @@ impl Replica {
     /// their last commit every few seconds. Storing it again would keep idle partitions busy.
     fn has_offset(&mut self, commit: &OffsetCommit, group: &Group) -> bool {
         let log_end = group.last_tip().end_offset;
-        let has_offset = |state: &State| state.progress().has_offset(commit, log_end);
+        let has_offset = |state: &State| state.groups().has_offset(commit, log_end);
         has_offset(&self.state)
             && leading(&mut self.leader_state, group)
                 .is_some_and(|leader_state| has_offset(leader_state.uncommitted.tip()))
@@ -384,7 +384,7 @@ impl Replica {
 
     /// Returns the response to a fence that changes nothing. Kafka clients send one with each question for their offsets.
     fn is_fenced(&mut self, fence: &FenceGeneration, group: &Group) -> Option<Reply> {
-        let known = |state: &State| state.progress().fenced(fence);
+        let known = |state: &State| state.groups().fenced(fence);
         let reply = known(&self.state)?;
         let leader_state = leading(&mut self.leader_state, group)?;
         (known(leader_state.uncommitted.tip()).as_ref() == Some(&reply)).then_some(reply)
@@ -396,7 +396,7 @@ impl Replica {
     /// then has an entry in the log.
     fn is_needed(&mut self, offset: u64, ignored: &[GroupId], group: &Group) -> bool {
         leading(&mut self.leader_state, group).is_some_and(|leader_state| {
-            leader_state.uncommitted.tip().progress().needs_before(offset, ignored)
+            leader_state.uncommitted.tip().groups().needs_before(offset, ignored)
         })
     }
 

@@ -1,16 +1,15 @@
 //! The state of a partition, and the effect of each entry on it.
 
 use prost::Message;
-use quipu_protocol::proto::internal::Coordinated;
 
-use super::command::{Command, Compact, ResetOffsets, decode_log_start};
-use super::coordinator::Coordinator;
+use super::command::{Command, Compact, Reply, ResetOffsets, decode_log_start};
 use super::error::{CommandError, Rejection};
-use super::group_offsets::{ApplyContext, GroupOffsets};
+use super::groups::{ApplyContext, Groups};
 use super::mirror::Mirror;
+use super::mirror::role::Role;
 use super::producers::{AppendResult, ProducerUpdate, Producers, SequenceCheck};
-use super::queue_command::{Leased, Settled, Settlement};
-use super::role::Role;
+use super::queue::command::Settlement;
+use super::transaction::coordinator::Coordinator;
 use crate::storage::{EntryHeader, Kind};
 
 /// The state of a partition after an entry.
@@ -23,7 +22,7 @@ pub struct State {
     pub(super) time: LogTime,
     pub(super) log_start: u64,
     pub(super) producers: Producers,
-    pub(super) progress: GroupOffsets,
+    pub(super) groups: Groups,
     pub(super) role: Role,
     pub(super) mirror: Option<Box<Mirror>>,
     pub(super) compaction: Compact,
@@ -138,62 +137,6 @@ impl StoredBatch {
     }
 }
 
-/// Result of a command.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Reply {
-    /// The producer can start at sequence number 0.
-    ProducerInitialized {
-        producer_id: u64,
-        /// The producer's new epoch.
-        producer_epoch: u16,
-        /// The next sequence number of the previous producer epoch: no batch from there on is
-        /// stored. `None` for a new producer.
-        ended_sequence: Option<u32>,
-    },
-    OffsetCommitted {
-        /// Next offset to read.
-        offset: u64,
-        /// The group's generation.
-        generation: u64,
-    },
-    /// The group's offset was reset.
-    OffsetsReset {
-        /// Next offset to read.
-        offset: u64,
-        /// The new generation, one above the previous one. Members need it to commit again.
-        generation: u64,
-    },
-    /// The group was deleted.
-    GroupDeleted {
-        /// Its last generation.
-        generation: u64,
-    },
-    /// Records were leased to a worker.
-    Leased(Leased),
-    /// Leases were ended or extended.
-    Settled(Settled),
-    /// The replicas compact the partition.
-    Compacting,
-    /// A transaction has begun or ended in the partition, or holds a command.
-    TransactionChanged,
-    /// The coordinator of a transaction has executed a command.
-    Coordinated(Box<Coordinated>),
-    /// The partition has a new role.
-    RoleSet {
-        /// The version of the role.
-        version: u64,
-    },
-    /// Older generations are fenced.
-    GenerationFenced {
-        /// The new generation.
-        generation: u64,
-        /// The previous generation.
-        previous: u64,
-        /// Next offset to read.
-        offset: u64,
-    },
-}
-
 impl State {
     /// Returns the state before the first entry of a log.
     pub fn new() -> Self {
@@ -202,7 +145,7 @@ impl State {
             time: LogTime::START,
             log_start: 0,
             producers: Producers::default(),
-            progress: GroupOffsets::default(),
+            groups: Groups::default(),
             role: Role::default(),
             mirror: None,
             compaction: Compact::default(),
@@ -230,8 +173,8 @@ impl State {
     }
 
     /// Returns the committed offsets of the groups.
-    pub fn progress(&self) -> &GroupOffsets {
-        &self.progress
+    pub fn groups(&self) -> &Groups {
+        &self.groups
     }
 
     /// Returns the role of the partition.
@@ -302,7 +245,7 @@ impl State {
             readable_end: undecided.map_or(log_end, |first| first.min(log_end)),
             now_ms: self.time.now_ms,
             leader_epoch: header.term,
-            origin: mirror.as_ref().map(|mirror| mirror.state.progress()),
+            origin: mirror.as_ref().map(|mirror| mirror.state.groups()),
         };
         let reply = self.apply_in(&command, context);
         self.mirror = mirror;
@@ -334,7 +277,7 @@ impl State {
                     self.check_not_held(settle, None)?;
                 }
                 let reply = self
-                    .progress
+                    .groups
                     .apply(command, context)
                     .expect("every other command is for a producer or a group")?;
                 if let Command::ResetOffsets(ResetOffsets { group, .. })

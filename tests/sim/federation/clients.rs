@@ -178,7 +178,7 @@ impl World {
 
     /// Checks that the consumer group continues at its last offset.
     fn check_offset(&self, partition: u32, replica: &Replica) {
-        let found = replica.state().progress().get(&group());
+        let found = replica.state().groups().get(&group());
         let offset = found.and_then(|group| group.position.as_ref()).map(|at| at.offset);
         let expected = self.offsets.get(&partition);
         assert!(

@@ -181,7 +181,7 @@ impl World {
                 let found = (machine.state().digest(), chain);
                 let first = *seen.get_or_insert(found);
                 assert_eq!(found, first, "{group}: replica {replica} has a different state or log");
-                let progress = machine.state().progress().get(&consumers());
+                let progress = machine.state().groups().get(&consumers());
                 let committed = progress.and_then(|g| g.position.as_ref()).map(|p| p.offset);
                 if machine.state().mirror().is_none() {
                     self.clients.check_progress(group, committed);

@@ -284,7 +284,7 @@ impl World {
             .map(|log| {
                 let running = self.nodes[&self.leader_of(*log)?].running.as_ref()?;
                 let state = running.shard.machine(*log)?.state();
-                let committed = state.progress().get(&members());
+                let committed = state.groups().get(&members());
                 let committed = committed.and_then(|group| group.position.as_ref());
                 let end = running.disk.reader(*log)?.log_end_offset();
                 Some((end, state.has_open_transactions(), committed.map_or(0, |at| at.offset)))

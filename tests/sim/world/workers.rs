@@ -241,7 +241,7 @@ impl World {
         let log = self.workers.as_ref()?.log;
         let running = self.nodes[&self.leader_of(log)?].running.as_ref()?;
         let state = running.shard.machine(log)?.state();
-        let position = state.progress().positions().into_iter().find(|at| at.group == queue());
+        let position = state.groups().positions().into_iter().find(|at| at.group == queue());
         let counts = position.and_then(|position| position.queue).unwrap_or_default();
         Some((counts, state.log_start()..running.disk.reader(log)?.log_end_offset()))
     }

@@ -27,7 +27,7 @@ fn reset(offset: u64) -> Command {
 }
 
 fn position(replica: &Replica) -> Option<u64> {
-    let group = replica.state.progress().get(&group("g"))?;
+    let group = replica.state.groups().get(&group("g"))?;
     group.position.as_ref().map(|position| position.offset)
 }
 
@@ -36,7 +36,7 @@ fn a_commit_sets_the_position() {
     let mut replica = with_group();
     let committed = Reply::OffsetCommitted { offset: 40, generation: 3 };
     assert_eq!(replica.command(&commit(3, 40)), Ok(committed));
-    let group = replica.state.progress().get(&group("g")).unwrap();
+    let group = replica.state.groups().get(&group("g")).unwrap();
     let position = group.position.as_ref().unwrap();
     assert_eq!((position.offset, position.leader_epoch), (40, 1));
     assert_eq!((position.member.map(|id| id.low), position.metadata.as_str()), (Some(5), "m"));
@@ -96,7 +96,7 @@ fn a_commit_never_decreases_the_offset() {
     let regressed = Err(Rejection::OffsetRegressed { committed: 40 });
     assert_eq!(replica.command(&commit(3, 39)), regressed);
     assert_eq!(replica.command(&commit(9, 39)), regressed, "also in a newer generation");
-    assert_eq!(replica.state.progress().get(&group("g")).unwrap().generation, 3);
+    assert_eq!(replica.state.groups().get(&group("g")).unwrap().generation, 3);
     assert!(replica.command(&commit(3, 40)).is_ok(), "the same offset again");
 }
 
@@ -145,7 +145,7 @@ fn a_late_commit_does_not_restore_a_deleted_group() {
 fn records_that_a_group_needs_are_known_before_its_first_commit() {
     let mut replica = with_group();
     let needs_before =
-        |replica: &Replica, offset| replica.state.progress().needs_before(offset, &[group("old")]);
+        |replica: &Replica, offset| replica.state.groups().needs_before(offset, &[group("old")]);
     replica.command(&commit(3, 40)).unwrap();
     assert_eq!((needs_before(&replica, 40), needs_before(&replica, 41)), (false, true));
     let new = |name, start| FenceGeneration { group: group(name), start, ..register() };
@@ -177,7 +177,7 @@ fn a_group_above_the_maximum_is_rejected_and_none_is_evicted() {
     let too_many = Err(Rejection::TooManyGroups { max: GROUPS_MAX });
     assert_eq!(replica.command(&named(GROUPS_MAX)), too_many);
     assert!(replica.command(&named(0)).is_ok());
-    assert_eq!(replica.state.progress().iter().count(), GROUPS_MAX);
+    assert_eq!(replica.state.groups().iter().count(), GROUPS_MAX);
     let bytes = replica.state.checkpoint();
     assert_eq!(State::from_checkpoint(&bytes), Ok(replica.state), "{} bytes", bytes.len());
 }
@@ -201,13 +201,13 @@ fn a_kafka_client_commits_any_offset_of_its_generation() {
     let at_end = Reply::OffsetCommitted { offset: 100, generation: 3 };
     assert_eq!(replica.command(&set(3, 1_000)), Ok(at_end), "the log ends there");
     let Command::SetOffset(last) = set(3, 100) else { panic!() };
-    assert!(replica.state.progress().has_offset(&last, u64::MAX));
+    assert!(replica.state.groups().has_offset(&last, u64::MAX));
     let others = [
         OffsetCommit { offset: 10, ..last.clone() },
         OffsetCommit { generation: 4, ..last.clone() },
         OffsetCommit { metadata: String::new(), ..last },
     ];
-    assert!(others.iter().all(|other| !replica.state.progress().has_offset(other, u64::MAX)));
+    assert!(others.iter().all(|other| !replica.state.groups().has_offset(other, u64::MAX)));
 }
 
 /// Otherwise the queue would deliver records that are open already.

@@ -299,7 +299,7 @@ fn a_mirror_takes_over_the_producers_and_groups_of_its_origin() {
     let state = &mirror.state;
     assert!(state.mirror().is_none() && state.role().seal.is_none());
     assert_eq!(state.producers(), origin.states[4].producers());
-    assert_eq!(state.progress(), origin.states[4].progress());
+    assert_eq!(state.groups(), origin.states[4].groups());
     let retry = state.producers().check(&batch(0, 4), 0);
     assert_eq!(retry, SequenceCheck::Duplicate { base_offset: 0 });
     assert_eq!(State::from_checkpoint(&state.checkpoint()).as_ref(), Ok(state));
@@ -373,7 +373,7 @@ fn a_group_continues_at_its_copied_offset_on_a_mirror() {
     let expected = Reply::GenerationFenced { generation: 8, previous: 3, offset: 2 };
     assert_eq!(fenced, Effect::Control(Ok(expected)));
     mirror.append(set_role(1, None));
-    let group = mirror.state.progress().get(&group("g")).unwrap();
+    let group = mirror.state.groups().get(&group("g")).unwrap();
     assert_eq!((group.generation, group.position.as_ref().unwrap().offset), (8, 2));
 }
 
@@ -398,7 +398,7 @@ fn a_queue_keeps_its_progress_when_it_moves_back() {
         mirror.append(copy_of(entry.clone()));
     }
     mirror.append(set_role(1, None));
-    let queue = mirror.state.progress().get(&group("g")).unwrap();
+    let queue = mirror.state.groups().get(&group("g")).unwrap();
     assert_eq!(queue.position.as_ref().unwrap().offset, 3);
 }
 

@@ -507,7 +507,7 @@ fn records_whose_time_has_come_count_although_no_worker_asks_for_them() {
         let queue = QueueRef { group: group("q"), start: 0 };
         let wall_ms = now_ms as i64;
         let now = LeaderTime { epoch: 1, monotonic_ms: now_ms, wall_ms };
-        let counts = cluster.replica.state.progress().queue_counts(&queue, 0, now);
+        let counts = cluster.replica.state.groups().queue_counts(&queue, 0, now);
         (counts.leased, counts.retrying, counts.delayed, counts.lag(4, 0))
     };
     assert_eq!(counts(&cluster, 999), (3, 0, 1, 3));
@@ -554,7 +554,7 @@ fn a_command_ends_a_limited_number_of_leases() {
         let Ok(Reply::Leased(leased)) = cluster.apply(&Command::LeaseRecords(lease)) else {
             panic!("no records were leased")
         };
-        let position = cluster.replica.state.progress().positions()[0];
+        let position = cluster.replica.state.groups().positions()[0];
         (leased.count, position.queue.unwrap().dead)
     };
     assert_eq!(receive(0), (2_500, 0));
@@ -580,7 +580,7 @@ fn kept_records_are_delivered_although_the_log_was_deleted() {
             ..SettleRecords::default()
         };
         cluster.apply(&Command::SettleRecords(settle)).unwrap();
-        let position = cluster.replica.state.progress().positions()[0];
+        let position = cluster.replica.state.groups().positions()[0];
         (position.offset, position.queue.unwrap().kept_bytes)
     };
     assert_eq!(keep(&mut cluster, 0, 9), (Some(1), 9));
@@ -595,10 +595,10 @@ fn kept_records_are_delivered_although_the_log_was_deleted() {
     let mut kept = ListOpenRequest { count_max: 9, ..ListOpenRequest::default() };
     kept.set_kind(OpenRecordKind::Kept);
     let kept =
-        cluster.replica.state.progress().open_records(&group("q"), &kept, LeaderTime::default());
+        cluster.replica.state.groups().open_records(&group("q"), &kept, LeaderTime::default());
     assert_eq!(kept[0].record, Some(content(9).record));
     cluster.settle(4, FINISHED);
-    let position = cluster.replica.state.progress().positions()[0];
+    let position = cluster.replica.state.groups().positions()[0];
     assert_eq!(position.queue.unwrap().kept_bytes, KEPT_BYTES_MAX - 9);
 }
 
@@ -660,7 +660,7 @@ fn retention_makes_space_in_a_queue_that_is_full_of_dead_letters() {
         let call = QueueCall { queue, id: 1_000, is_repeated: false, end: u64::MAX };
         let log = cluster.replica.state.log_start()..cluster.replica.end_offset;
         let leader = LeaderTime { epoch: 1, monotonic_ms: cluster.now_ms, wall_ms: 0 };
-        cluster.replica.state.progress().queue_wait_ms(&call, log, leader)
+        cluster.replica.state.groups().queue_wait_ms(&call, log, leader)
     };
     assert_eq!(wait_ms(&cluster), None);
     cluster.delete_log(2_000);
@@ -710,7 +710,7 @@ fn records_that_retention_deletes_are_finished() {
     cluster.now_ms = 2_000;
     assert_eq!(cluster.receive(9, 1_000).offset, 3);
     assert_eq!(cluster.settle(0, FINISHED), Settled::default());
-    let position = cluster.replica.state.progress().positions()[0];
+    let position = cluster.replica.state.groups().positions()[0];
     let counts = position.queue.unwrap();
     assert_eq!((position.offset, counts.cursor, counts.leased), (Some(3), 5, 2));
 }
@@ -729,7 +729,7 @@ fn a_worker_keeps_a_record_that_retention_deletes() {
     cluster.settle(3, FINISHED);
     cluster.settle(4, FINISHED);
     assert_eq!(cluster.receive(9, 60_000).count, 0);
-    let counts = |cluster: &Cluster| cluster.replica.state.progress().positions()[0].queue.unwrap();
+    let counts = |cluster: &Cluster| cluster.replica.state.groups().positions()[0].queue.unwrap();
     assert_eq!((counts(&cluster).leased, counts(&cluster).retrying), (1, 0));
     cluster.settle(0, FINISHED);
     assert_eq!(counts(&cluster).leased, 0);

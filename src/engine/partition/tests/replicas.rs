@@ -254,8 +254,8 @@ proptest! {
             let is_kafka = matches!(Command::decode(&entry.payload), Ok(Command::SetOffset(_)));
             let is_reset =
                 matches!(applied.effect, Effect::Control(Ok(Reply::OffsetsReset { .. })));
-            for (id, was) in before.progress().iter() {
-                let Some(now) = state.progress().get(id) else { continue };
+            for (id, was) in before.groups().iter() {
+                let Some(now) = state.groups().get(id) else { continue };
                 let offset = |group: &crate::partition::Group| {
                     group.position.as_ref().map(|position| position.offset)
                 };

@@ -5,7 +5,7 @@ use quipu_protocol::proto::internal::TransactionRef;
 use quipu_protocol::types::{Id, Level};
 
 use super::{Replica, batch, commit, group};
-use crate::partition::queue_command::{
+use crate::partition::queue::command::{
     DeliveryId, LeaseRecords, Return, SettleRecords, Settlement,
 };
 use crate::partition::{
@@ -45,7 +45,7 @@ fn hold(transaction: TransactionRef, generation: u64, offset: u64) -> Command {
 }
 
 fn offset(state: &State) -> u64 {
-    state.progress().get(&group("g")).unwrap().position.as_ref().unwrap().offset
+    state.groups().get(&group("g")).unwrap().position.as_ref().unwrap().offset
 }
 
 #[test]
@@ -221,7 +221,7 @@ fn records_of_a_queue_are_finished_with_their_transaction() {
         replica.command(&hold).unwrap();
         assert_eq!(replica.command(&hold), Ok(Reply::TransactionChanged), "it can be repeated");
         end(&mut replica, transaction, is_committed).unwrap();
-        let counts = replica.state.progress().positions()[0].queue.unwrap();
+        let counts = replica.state.groups().positions()[0].queue.unwrap();
         assert_eq!(counts.leased, if is_committed { 0 } else { 2 });
         let again = replica.command(&hold);
         assert_eq!(again.is_ok(), !is_committed, "a finished record has no lease: {again:?}");

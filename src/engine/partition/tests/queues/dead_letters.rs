@@ -18,7 +18,7 @@ fn a_service_that_is_down_for_an_hour_leaves_no_dead_letters() {
             cluster.jobs.clear();
         }
     }
-    assert_eq!(cluster.replica.state.progress().positions()[0].queue.unwrap().dead, 0);
+    assert_eq!(cluster.replica.state.groups().positions()[0].queue.unwrap().dead, 0);
 }
 
 #[test]
@@ -42,7 +42,7 @@ fn a_record_that_fails_too_often_waits_for_an_operator() {
     let list = |cluster: &Cluster, error: &str| {
         let request =
             ListOpenRequest { error: error.to_owned(), count_max: 9, ..ListOpenRequest::default() };
-        let failed = cluster.replica.state.progress().open_records(
+        let failed = cluster.replica.state.groups().open_records(
             &group("q"),
             &request,
             LeaderTime::default(),
@@ -52,7 +52,7 @@ fn a_record_that_fails_too_often_waits_for_an_operator() {
     assert_eq!(list(&cluster, ""), [(0, 1), (1, FAILURES_MAX)]);
     assert_eq!(list(&cluster, "fail"), list(&cluster, ""));
     assert_eq!(list(&cluster, "another"), []);
-    let position = cluster.replica.state.progress().positions()[0];
+    let position = cluster.replica.state.groups().positions()[0];
     assert_eq!((position.offset, position.lag(0, 0..2)), (Some(0), (2, 0)));
 
     let last = cluster.jobs.len() - 1;
@@ -134,7 +134,7 @@ fn a_dead_letter_has_one_worker_and_stays_one_after_its_lease() {
         request.set_kind(OpenRecordKind::Leasable);
         let monotonic_ms = cluster.now_ms + cluster.clock_ms + now_ms;
         let now = LeaderTime { epoch: cluster.term, monotonic_ms, wall_ms: 0 };
-        cluster.replica.state.progress().open_records(&group("q"), &request, now).len()
+        cluster.replica.state.groups().open_records(&group("q"), &request, now).len()
     };
     assert_eq!([2_999, 3_000].map(|now_ms| listed(&cluster, now_ms)), [0, 1]);
     assert_eq!(settle(&mut cluster, id, FINISHED), Settled::default());

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use super::command::GroupId;
-use super::queue::{OPEN_RECORDS_MAX, Queue};
+use super::{OPEN_RECORDS_MAX, Queue};
+use crate::partition::command::GroupId;
 
 /// Maximum number of open records of all queues of a partition. A full queue leaves a part to the others.
 pub const TOTAL_OPEN_RECORDS_MAX: usize = OPEN_RECORDS_MAX + OPEN_RECORDS_MAX / 4;
@@ -12,9 +12,9 @@ const TOTAL_TEXT_BYTES_MAX: u64 = 8 << 20;
 
 /// The number of open records, and the size of their errors and contents.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct QueueSize {
-    pub(super) records: usize,
-    pub(super) text_bytes: u64,
+pub(crate) struct QueueSize {
+    pub(crate) records: usize,
+    pub(crate) text_bytes: u64,
 }
 
 impl QueueSize {
@@ -29,13 +29,13 @@ impl QueueSize {
 ///
 /// * `total` is the size of all queues.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Queues {
+pub(crate) struct Queues {
     by_group: BTreeMap<GroupId, Queue>,
     total: QueueSize,
 }
 
 impl Queues {
-    pub(super) fn get(&self, group: &GroupId) -> Option<&Queue> {
+    pub(crate) fn get(&self, group: &GroupId) -> Option<&Queue> {
         self.by_group.get(group)
     }
 
@@ -49,17 +49,17 @@ impl Queues {
     }
 
     /// Returns the size that a queue may have now.
-    pub(super) fn limit(&self, queue: &Queue) -> QueueSize {
+    pub(crate) fn limit(&self, queue: &Queue) -> QueueSize {
         self.others(queue).limit_for_another()
     }
 
-    pub(super) fn remove(&mut self, group: &GroupId) -> Option<Queue> {
+    pub(crate) fn remove(&mut self, group: &GroupId) -> Option<Queue> {
         let queue = self.by_group.remove(group)?;
         self.total = self.others(&queue);
         Some(queue)
     }
 
-    pub(super) fn insert(&mut self, group: GroupId, queue: Queue) {
+    pub(crate) fn insert(&mut self, group: GroupId, queue: Queue) {
         let QueueSize { records, text_bytes } = queue.size();
         self.total.records += records;
         self.total.text_bytes += text_bytes;
@@ -68,7 +68,7 @@ impl Queues {
     }
 
     /// Calls `change` with a queue and the size that it may have.
-    pub(super) fn change<T>(
+    pub(crate) fn change<T>(
         &mut self,
         group: &GroupId,
         change: impl FnOnce(&mut Queue, QueueSize) -> T,

@@ -7,10 +7,10 @@ use bytes::Bytes;
 use quipu_protocol::batch::compact::Merger;
 use quipu_protocol::types::LogId;
 
-use super::compaction::CompactError;
-use super::handle::Handle;
-use super::mirror::{CopyStart, OriginPosition, encode_header};
-use super::state::State;
+use super::{CopyStart, OriginPosition, encode_header};
+use crate::partition::compaction::CompactError;
+use crate::partition::handle::Handle;
+use crate::partition::state::State;
 use crate::raft::{read_base, read_checkpoint};
 use crate::storage::{self, Access, Entry, EntryHeader, Kind, LogReader};
 

@@ -17,8 +17,8 @@ use std::sync::Arc;
 use bytes::{Buf as _, BufMut as _, Bytes};
 use prost::encoding::{decode_varint, encode_varint};
 
-use super::queue::FAILURES_MAX;
-use super::queue_command::Content;
+use super::FAILURES_MAX;
+use super::command::Content;
 
 /// Number of records in a block. More records take less memory, and each command takes longer.
 const BLOCK_RECORDS_MAX: usize = 64;
@@ -57,19 +57,19 @@ pub(super) struct OpenRecord {
     /// Log times of the first and the last failure.
     pub(super) first_failed_ms: i64,
     pub(super) failed_ms: i64,
-    /// See [`super::UpcomingRecord::deliver_at_ms`]. 0 from that time on.
+    /// See [`crate::partition::UpcomingRecord::deliver_at_ms`]. 0 from that time on.
     pub(super) deliver_at_ms: i64,
     /// Hash of the key, in a keyed queue.
     pub(super) key: Option<u32>,
     /// True if another record of its key comes before it.
     pub(super) is_behind: bool,
-    /// See [`super::Leased::is_on_time`].
+    /// See [`crate::partition::Leased::is_on_time`].
     pub(super) is_on_time: bool,
-    /// True if the worker has chosen an earlier end of its lease. See [`super::Settlement::SetLease`].
+    /// True if the worker has chosen an earlier end of its lease. See [`crate::partition::Settlement::SetLease`].
     pub(super) is_shortened: bool,
-    /// Orders the commands that have leased it for the same call: see `repetition_after` in [`super::queue`].
+    /// Orders the commands that have leased it for the same call: see `repetition_after` in [`super`].
     pub(super) repetition: u32,
-    /// See [`super::Settlement::Keep`].
+    /// See [`crate::partition::Settlement::Keep`].
     pub(super) content: Option<Box<Content>>,
 }
 

@@ -20,13 +20,14 @@ use prost::Message;
 use quipu_protocol::proto::internal::{ListOpenRequest, OpenRecord};
 use quipu_protocol::types::Id;
 
-use super::command::{Command, FenceGeneration, GroupId, NO_START, OffsetCommit, ResetOffsets};
+use super::command::{
+    Command, FenceGeneration, GroupId, NO_START, OffsetCommit, Reply, ResetOffsets,
+};
 use super::error::{CommandError, Rejection};
+use super::queue::by_group::Queues;
+use super::queue::command::{LeaseRecords, Leased, SettleRecords, Settlement};
 use super::queue::{LeaderTime, Queue, QueueContext, QueueCounts, QueueState};
-use super::queue_command::{LeaseRecords, Leased, SettleRecords, Settlement};
-use super::queues::Queues;
-use super::state::Reply;
-use super::transactions::HoldOffset;
+use super::transaction::HoldOffset;
 
 /// Maximum number of groups of a partition. A cluster has no more.
 pub const GROUPS_MAX: usize = 10_000;
@@ -80,7 +81,7 @@ pub struct Group {
 
 impl Group {
     /// Returns a value that increases with each commit.
-    fn progress(&self) -> (u64, Option<u64>) {
+    fn groups(&self) -> (u64, Option<u64>) {
         (self.generation, self.position.as_ref().map(|position| position.offset))
     }
 }
@@ -159,7 +160,7 @@ pub(super) struct ApplyContext<'a> {
     pub(super) now_ms: i64,
     pub(super) leader_epoch: u64,
     /// The groups of the origin, if the partition is a mirror.
-    pub(super) origin: Option<&'a GroupOffsets>,
+    pub(super) origin: Option<&'a Groups>,
 }
 
 /// All groups of a partition.
@@ -167,12 +168,12 @@ pub(super) struct ApplyContext<'a> {
 /// * At most [`GROUPS_MAX`].
 /// * `queues` has the open records of groups in `by_id`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct GroupOffsets {
+pub struct Groups {
     by_id: BTreeMap<GroupId, Group>,
     queues: Queues,
 }
 
-impl GroupOffsets {
+impl Groups {
     pub fn get(&self, group: &GroupId) -> Option<&Group> {
         self.by_id.get(group)
     }
@@ -266,7 +267,7 @@ impl GroupOffsets {
     pub(super) fn merge(&mut self, mut origin: Self, is_complete: bool) {
         for (id, copied) in origin.by_id {
             let local = self.by_id.remove(&id);
-            if let Some(local) = local.filter(|local| local.progress() > copied.progress()) {
+            if let Some(local) = local.filter(|local| local.groups() > copied.groups()) {
                 self.put(id, local);
                 continue;
             }
@@ -550,7 +551,7 @@ impl GroupOffsets {
             return Err(Rejection::TooManyGroups { max: GROUPS_MAX });
         }
         let copied = context.origin.and_then(|origin| origin.get(id));
-        Ok(local.into_iter().chain(copied).max_by_key(|group| group.progress()).cloned())
+        Ok(local.into_iter().chain(copied).max_by_key(|group| group.groups()).cloned())
     }
 
     fn put(&mut self, id: GroupId, group: Group) {

@@ -1,10 +1,10 @@
-//! The commands to queues and their results. [`super::queue`] has their effects.
+//! The commands to queues and their results. [`super`] has their effects.
 
 use bytes::Bytes;
 use prost::{Message, Oneof};
 pub use quipu_protocol::proto::internal::{Leased, Settled};
 
-use super::command::GroupId;
+use crate::partition::command::GroupId;
 
 /// Maximum number of deliveries in a [`SettleRecords`].
 pub const SETTLED_MAX: usize = 64;
@@ -100,7 +100,7 @@ pub struct SettleRecords {
     /// The reason of a failure, for operators. At most [`ERROR_BYTES_MAX`] bytes.
     #[prost(string, tag = "7")]
     pub error: String,
-    /// Number of failed deliveries that make a record a dead letter. 0 means [`super::FAILURES_MAX`].
+    /// Number of failed deliveries that make a record a dead letter. 0 means [`crate::partition::FAILURES_MAX`].
     #[prost(uint32, tag = "9")]
     pub failures_max: u32,
     /// The content of each record, for [`Settlement::Keep`].
@@ -146,7 +146,7 @@ pub enum Settlement {
     /// An operator delivers failed records again, at once and with a new count of failures. Always true.
     #[prost(bool, tag = "8")]
     Redrive(bool),
-    /// The queue keeps the content of the records in its state, up to [`super::KEPT_BYTES_MAX`]. So the log can be
+    /// The queue keeps the content of the records in its state, up to [`crate::partition::KEPT_BYTES_MAX`]. So the log can be
     /// deleted before they are finished. Always true.
     #[prost(bool, tag = "10")]
     Keep(bool),

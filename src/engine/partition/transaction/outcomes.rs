@@ -36,7 +36,7 @@ fn is_aborted(end: &EntryHeader) -> bool {
 impl Outcomes {
     /// Removes the record batches of aborted transactions from consecutive entries. All transactions of these have ended
     /// before the entry after `last_index`.
-    pub(super) fn remove_aborted(
+    pub(crate) fn remove_aborted(
         &self,
         entries: &mut Vec<Entry>,
         reader: &LogReader,

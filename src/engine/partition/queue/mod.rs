@@ -22,6 +22,10 @@
 //! difference between two commands of the same leader. While the leader changes, it stands still, so a
 //! lease can become longer but not shorter. Only delivery times depend on the clock of the leader.
 
+pub(super) mod by_group;
+pub(super) mod command;
+mod open_records;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
@@ -29,12 +33,12 @@ use bytes::Bytes;
 use prost::Message;
 use quipu_protocol::proto::internal::{self, ListOpenRequest, OpenRecordKind};
 
-use super::open_records::{OpenRecord, OpenRecords};
-use super::queue_command::{
+use self::by_group::QueueSize;
+use self::command::{
     Content, DeliveryId, LeaseRecords, Leased, SettleRecords, Settled, Settlement, UPCOMING_MAX,
     Upcoming, UpcomingRecord,
 };
-use super::queues::QueueSize;
+use self::open_records::{OpenRecord, OpenRecords};
 
 /// Maximum number of open records of a queue. At the limit, the queue delivers no new records. Tests reach a lower one
 /// faster.

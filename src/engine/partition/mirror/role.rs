@@ -21,10 +21,10 @@ use prost::Message;
 use quipu_protocol::types::{Id, LogId};
 use uuid::Uuid;
 
-use super::command::SetRole;
-use super::error::Rejection;
-use super::mirror::OriginPosition;
-use super::state::{Reply, State};
+use super::OriginPosition;
+use crate::partition::command::{Reply, SetRole};
+use crate::partition::error::Rejection;
+use crate::partition::state::State;
 
 /// The role of a partition. The state of a mirror is separate.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -61,7 +61,7 @@ impl Role {
 
 impl State {
     /// Applies a change of the role.
-    pub(super) fn set_role(&mut self, set: SetRole) -> Result<Reply, Rejection> {
+    pub(crate) fn set_role(&mut self, set: SetRole) -> Result<Reply, Rejection> {
         let SetRole { version, seal } = set;
         let current = self.role.version;
         if version <= current {
@@ -92,6 +92,6 @@ impl State {
         self.time.now_ms = self.time.now_ms.max(copied.time.now_ms);
         self.log_start = self.log_start.max(copied.log_start);
         self.producers = copied.producers;
-        self.progress.merge(copied.progress, is_complete);
+        self.groups.merge(copied.groups, is_complete);
     }
 }

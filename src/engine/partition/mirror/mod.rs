@@ -24,14 +24,17 @@
 //! position: [u8; 16] log id   u64 index   u64 term   u64 end offset   i64 append time, ms   u32 chain
 //! ```
 
+pub(super) mod origin;
+pub(super) mod role;
+
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use quipu_protocol::types::{Level, LogId};
 use uuid::Uuid;
 
+use self::role::Role;
 use super::command::{Command, Compact};
 use super::error::{CommandError, Rejection};
 use super::producers::{Producers, SequenceCheck};
-use super::role::Role;
 use super::state::{Applied, Effect, State, StoredBatch};
 use crate::storage::{
     ABORTED, Entry, EntryHeader, HEADER_BYTES, HeaderError, Kind, PAYLOAD_BYTES_MAX, TRANSACTIONAL,

@@ -8,7 +8,7 @@
 //! 1. [`Start`] gives a client a new epoch. The former client with the id can commit nothing more.
 //! 2. [`Join`] notes the partitions before they get records. So the coordinator knows who must learn the outcome.
 //! 3. [`Finish`] decides.
-//! 4. The partitions get an [`EndTransaction`](super::EndTransaction) each, and [`Confirm`] removes them here.
+//! 4. The partitions get an [`EndTransaction`](crate::partition::EndTransaction) each, and [`Confirm`] removes them here.
 //!
 //! If a node fails in between, the partitions [`Ask`]. A coordinator can forget an id, because a transaction that it does
 //! not know is aborted. It never forgets a committed one that a partition has not confirmed.
@@ -21,8 +21,8 @@ use prost::{Message, Oneof};
 use quipu_protocol::proto::internal::{self, Coordinated, TransactionEnd};
 use quipu_protocol::types::Id;
 
-use super::error::Rejection;
-use super::producers::RETRY_WINDOW_MS;
+use crate::partition::error::Rejection;
+use crate::partition::producers::RETRY_WINDOW_MS;
 
 /// The topic whose partitions coordinate transactions.
 pub const TRANSACTIONS_TOPIC: &str = "__quipu.transactions";
@@ -193,7 +193,7 @@ enum Status {
 
 /// A transactional id.
 #[derive(Clone, PartialEq, Eq, Message)]
-pub(super) struct TransactionalId {
+pub(crate) struct TransactionalId {
     #[prost(string, tag = "1")]
     name: String,
     #[prost(string, tag = "2")]
@@ -318,7 +318,7 @@ impl TransactionalId {
 /// * `by_producer` has the current producer of each id, and that of its last transaction.
 /// * `by_activity` has exactly one (`active_ms`, name) for each id.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Coordinator {
+pub(crate) struct Coordinator {
     by_name: BTreeMap<String, TransactionalId>,
     by_producer: BTreeMap<u64, String>,
     by_activity: BTreeSet<(i64, String)>,
@@ -326,7 +326,7 @@ pub(super) struct Coordinator {
 
 impl Coordinator {
     /// Applies a command at this log time.
-    pub(super) fn apply(
+    pub(crate) fn apply(
         &mut self,
         command: &Coordinate,
         now_ms: i64,
@@ -394,14 +394,14 @@ impl Coordinator {
     }
 
     /// Returns true if the transaction of a question is open and stays so.
-    pub(super) fn stays_open(&self, ask: &Ask) -> bool {
+    pub(crate) fn stays_open(&self, ask: &Ask) -> bool {
         let name = self.by_producer.get(&ask.producer_id);
         let id = name.map(|name| &self.by_name[name]).filter(|id| id.number == ask.number);
         id.is_some_and(|id| id.status() == Status::Open && !is_over(ask, id))
     }
 
     /// Returns the ids that have an open transaction, or one whose end not all partitions have confirmed.
-    pub(super) fn unfinished(&self) -> Vec<internal::TransactionalId> {
+    pub(crate) fn unfinished(&self) -> Vec<internal::TransactionalId> {
         let unfinished = self.by_name.values().filter(|id| !id.is_confirmed());
         let shown = unfinished.map(|id| internal::TransactionalId {
             name: id.name.clone(),
@@ -419,12 +419,12 @@ impl Coordinator {
     }
 
     /// Returns the ids for a checkpoint, by name.
-    pub(super) fn entries(&self) -> Vec<TransactionalId> {
+    pub(crate) fn entries(&self) -> Vec<TransactionalId> {
         self.by_name.values().cloned().collect()
     }
 
     /// Restores the ids of a checkpoint.
-    pub(super) fn from_entries(entries: Vec<TransactionalId>) -> Self {
+    pub(crate) fn from_entries(entries: Vec<TransactionalId>) -> Self {
         let mut coordinator = Self::default();
         entries.into_iter().for_each(|id| coordinator.put(id));
         coordinator

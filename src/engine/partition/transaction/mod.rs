@@ -1,6 +1,6 @@
 //! The transactions in which a partition takes part.
 //!
-//! A [coordinator](super::coordinator) decides whether a transaction is committed. The partition only follows:
+//! A [coordinator](self::coordinator) decides whether a transaction is committed. The partition only follows:
 //!
 //! | command | effect |
 //! |---|---|
@@ -15,15 +15,18 @@
 //! A transaction cannot stay open. The leader of the partition asks the coordinator, and a transaction that the coordinator
 //! does not know is aborted.
 
+pub(super) mod coordinator;
+pub(super) mod outcomes;
+
 use prost::Message;
 use quipu_protocol::proto::internal::{TransactionRef, TransactionalId};
 use quipu_protocol::types::Level;
 
-use super::command::{GroupId, OffsetCommit};
+use super::command::{GroupId, OffsetCommit, Reply};
 use super::error::Rejection;
-use super::group_offsets::{ApplyContext, Held};
-use super::queue_command::{SETTLED_MAX, SettleRecords, Settlement};
-use super::state::{Reply, State};
+use super::groups::{ApplyContext, Held};
+use super::queue::command::{SETTLED_MAX, SettleRecords, Settlement};
+use super::state::State;
 use crate::storage::{ABORTED, EntryHeader, TRANSACTIONAL};
 
 /// Maximum number of open transactions of a partition. Further ones are refused for now.
@@ -173,7 +176,7 @@ impl State {
         if hold.may_rewind && hold.commit.offset < held {
             return Err(Rejection::OffsetRegressed { committed: held });
         }
-        let checked = self.progress.check_held(hold, context)?;
+        let checked = self.groups.check_held(hold, context)?;
         let transaction = self.producers.begin(&hold.transaction, self.time.now_ms);
         if let Some(Held { offset, rewinds }) = checked {
             transaction.drop_offset(&group);
@@ -200,11 +203,11 @@ impl State {
         if held.is_some_and(|held| held.records.len() >= HELD_SETTLEMENTS_MAX) {
             return Err(Rejection::TooManyTransactions { max: HELD_SETTLEMENTS_MAX });
         }
-        if !self.progress.has_leases(&hold.finish) {
+        if !self.groups.has_leases(&hold.finish) {
             return Err(Rejection::LeaseLost);
         }
         self.check_not_held(&hold.finish, Some(hold.transaction.producer_id))?;
-        self.progress.set_leases(&hold.finish, Settlement::Extend(HELD_LEASE_MS), context)?;
+        self.groups.set_leases(&hold.finish, Settlement::Extend(HELD_LEASE_MS), context)?;
         let transaction = self.producers.begin(&hold.transaction, self.time.now_ms);
         transaction.records.push(hold.finish.clone());
         Ok(Reply::TransactionChanged)
@@ -243,10 +246,10 @@ impl State {
                 Settlement::Release(NEXT_LEASE_MS)
             };
             // The queue may have been reset or deleted in the meantime.
-            let _ = self.progress.set_leases(&settle, settlement, context);
+            let _ = self.groups.set_leases(&settle, settlement, context);
         }
         for commit in offsets.into_iter().filter(|_| end.is_committed) {
-            self.progress.commit_held(&commit, rewound.contains(&commit.group));
+            self.groups.commit_held(&commit, rewound.contains(&commit.group));
         }
         Ok(Reply::TransactionChanged)
     }
