@@ -5,7 +5,7 @@ mod recover;
 use std::time::Duration;
 
 use quipu_client::Client;
-use quipu_node::api::Health;
+use quipu_node::problems::Health;
 use quipu_protocol::proto::v1::{
     DescribeClusterResponse, GetMetricsRequest, Node, NodeState, Upgrade,
 };

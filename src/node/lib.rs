@@ -2,18 +2,22 @@
 
 #[doc(hidden)]
 pub mod api;
+mod aws;
 pub mod config;
+mod connection;
 mod control;
-#[doc(hidden)]
-pub mod grpc;
+mod grpc;
 #[doc(hidden)]
 pub mod kafka;
 #[doc(hidden)]
 pub mod link;
 #[doc(hidden)]
 pub mod peer;
+#[doc(hidden)]
+pub mod port;
+#[doc(hidden)]
+pub mod problems;
 pub mod server;
-mod sqs;
 mod tasks;
 #[doc(hidden)]
 pub mod web;

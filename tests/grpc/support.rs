@@ -18,9 +18,9 @@ use quipu::cluster::command::{
 use quipu::cluster::{
     ClusterBootstrap, Identity, InitialNode, Metadata, Node, ReplicaReport, Response,
 };
-use quipu::grpc::Ports;
 use quipu::partition::{AppendBudget, Replica};
 use quipu::peer::{Bootstrap, PeerServer};
+use quipu::port::Ports;
 use quipu::proto::error::reason_of;
 use quipu::proto::v1::log_service_client::LogServiceClient;
 use quipu::proto::v1::offset_spec::Spec;

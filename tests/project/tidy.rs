@@ -7,9 +7,11 @@ use std::path::Path;
 
 /// The layers of `src/node` and `src/engine`, the highest first. A module may use the modules of its own layer and of
 /// those below. The manifests order the crates.
-const LAYERS: [&[&str]; 9] = [
+const LAYERS: [&[&str]; 11] = [
     &["server", "config"],
-    &["control", "grpc", "kafka", "link", "sqs", "web"],
+    &["port"],
+    &["aws", "control", "grpc", "kafka", "link", "problems", "web"],
+    &["connection"],
     &["api"],
     &["peer"],
     &["cluster", "group"],
@@ -23,7 +25,19 @@ const LAYERS: [&[&str]; 9] = [
 const OWNERS: [(&str, &[&str]); 10] = [
     ("quipu_client::", &["cli/", "node/link/"]),
     ("rustls::", &["protocol/tls/"]),
-    ("tonic::", &["node/grpc/", "node/sqs/", "node/web/", "node/peer/", "client/", "protocol/"]),
+    (
+        "tonic::",
+        &[
+            "node/grpc/",
+            "node/aws/",
+            "node/port/",
+            "node/connection/",
+            "node/web/",
+            "node/peer/",
+            "client/",
+            "protocol/",
+        ],
+    ),
     ("::raft::", &["engine/raft/"]),
     (
         "std::fs",

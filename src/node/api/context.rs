@@ -6,10 +6,8 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use futures_util::future::BoxFuture;
-use quipu_engine::cluster::command::{
-    AllocateProducerIds, CommandKind, Id, RoleState, Topic, TopicConfig,
-};
-use quipu_engine::cluster::{CommandResult, Copies, Node, Rejection, State};
+use quipu_engine::cluster::command::{AllocateProducerIds, CommandKind, Id, Topic};
+use quipu_engine::cluster::{CommandResult, Copies, Node, State};
 use quipu_engine::group::Sessions;
 use quipu_engine::partition::Handle;
 use quipu_engine::shutdown::{Shutdown, Stage};
@@ -20,21 +18,15 @@ use quipu_protocol::proto::internal::GetMeasurementsResponse;
 use quipu_protocol::types::{LogId, NodeId, now_ms};
 use tokio::sync::{Mutex, MutexGuard, Semaphore};
 use tokio::time::{Instant, sleep};
-use uuid::Uuid;
 
 use super::call_limit::{CallLimit, CallPermit, Holder};
-use super::cluster::problems::Found;
 use super::compute::{Computation, ThreadBudget};
-use super::convert;
 use super::counters::Counters;
 use super::error::Error;
 use super::limits::Limits;
 use super::measurements::Measurements;
-use super::queue::key_order::KeyOrders;
 use super::read_buffer::ReadBuffer;
 use super::shared::Shared;
-use super::topic::describe::owner_of;
-use super::transaction::Writers;
 use crate::peer::{self, Backoff, Channel, Channels, ProposeError, Proposer, RequestContext};
 
 /// Number of producer ids that a node reserves at once. Few, so that reserved ids are not far ahead of the clock.
@@ -66,8 +58,6 @@ struct Inner {
     limits: Limits,
     counters: Arc<Counters>,
     metrics: Arc<Metrics>,
-    /// The last search for problems.
-    problems: Shared<Found>,
     /// The last measurements of this node.
     own_measurements: ArcSwap<GetMeasurementsResponse>,
     all_measurements: Shared<Measurements>,
@@ -85,47 +75,10 @@ struct Inner {
     placing: Mutex<()>,
     sessions: Arc<Sessions>,
     copies: Arc<Copies>,
-    key_orders: KeyOrders,
-    writers: Writers,
     /// True once the node has applied the metadata up to an index that a quorum confirmed.
     has_caught_up: AtomicBool,
     /// True once the node has asked the other clusters whether they have taken over topics.
     has_checked_owners: AtomicBool,
-}
-
-/// A topic, and the metadata in which it was found.
-#[derive(Debug, Clone)]
-pub struct TopicRef {
-    state: Arc<State>,
-    id: Id,
-}
-
-impl TopicRef {
-    pub fn topic(&self) -> &Topic {
-        self.state.topic(self.id).expect("it was found in this state")
-    }
-
-    /// The topic's id.
-    pub fn id(&self) -> Uuid {
-        self.id.uuid()
-    }
-}
-
-/// A partition of a topic.
-#[derive(Debug, Clone, Copy, PartialEq)]
-pub struct PartitionRef {
-    /// The topic's id.
-    pub topic_id: Uuid,
-    /// The partition's number.
-    pub partition: u32,
-    /// The partition's log.
-    pub log: LogId,
-    /// The topic's configuration.
-    pub config: TopicConfig,
-    /// False if another cluster accepts the records: see [`Context::read_only_error`].
-    pub accepts_records: bool,
-    /// True if the topic is compacted by key.
-    pub needs_keys: bool,
 }
 
 /// The location of a partition's leader.
@@ -154,7 +107,6 @@ impl Context {
             channels,
             counters,
             metrics,
-            problems: Shared::default(),
             own_measurements: ArcSwap::default(),
             all_measurements: Shared::default(),
             shutdown: Shutdown::new(),
@@ -169,8 +121,6 @@ impl Context {
             placing: Mutex::default(),
             sessions: Arc::default(),
             copies: Arc::default(),
-            key_orders: KeyOrders::default(),
-            writers: Writers::default(),
             has_caught_up: AtomicBool::new(false),
             has_checked_owners: AtomicBool::new(false),
             limits,
@@ -179,16 +129,6 @@ impl Context {
 
     pub fn node(&self) -> &Arc<Node> {
         &self.0.node
-    }
-
-    /// Returns the known state of keyed queues whose topics got more partitions.
-    pub(super) fn key_orders(&self) -> &KeyOrders {
-        &self.0.key_orders
-    }
-
-    /// Returns the unused names for transactions of clients without one.
-    pub(super) fn writers(&self) -> &Writers {
-        &self.0.writers
     }
 
     /// Returns the channels to other nodes.
@@ -223,11 +163,6 @@ impl Context {
 
     pub fn counters(&self) -> &Arc<Counters> {
         &self.0.counters
-    }
-
-    /// Returns the result of the last search for problems.
-    pub(super) fn problems(&self) -> &Shared<Found> {
-        &self.0.problems
     }
 
     /// Returns the last measurements of this node.
@@ -360,24 +295,6 @@ impl Context {
         })
     }
 
-    /// Follows the newest metadata, and runs `find` on it.
-    ///
-    /// # Errors
-    /// Those of `find`. [`Error::Starting`] or [`Error::NoLeader`] if something is missing and this node
-    /// cannot follow the newest metadata, which may have it.
-    pub async fn find_newest<T>(
-        &self,
-        find: impl FnOnce() -> Result<T, Error>,
-    ) -> Result<T, Error> {
-        let is_newest = self.refresh().await;
-        match find() {
-            Err(error) if is_missing(&error) && !is_newest => {
-                Err(self.local_state().err().unwrap_or(Error::NoLeader))
-            }
-            found => found,
-        }
-    }
-
     /// Returns the metadata, no older than the start of this node. If no leader of the metadata
     /// answers, returns the state that this node has.
     ///
@@ -492,141 +409,6 @@ impl Context {
         Ok(())
     }
 
-    /// Finds a topic by name, and by id if one is given. Follows the newest metadata if necessary.
-    ///
-    /// # Errors
-    /// [`Error::InvalidName`], [`Error::UnknownTopic`], [`Error::UnknownTopicId`], or those of
-    /// [`Self::find_newest`].
-    pub async fn lookup(&self, topic: &str, topic_id: &str) -> Result<TopicRef, Error> {
-        self.find_or_follow(|| self.find(topic, topic_id)).await
-    }
-
-    /// Like [`Self::lookup`], but also finds internal topics. For calls that neither read nor change records.
-    ///
-    /// # Errors
-    /// As [`Self::lookup`].
-    pub async fn lookup_any(&self, topic: &str, topic_id: &str) -> Result<TopicRef, Error> {
-        self.find_or_follow(|| self.find_any(topic, topic_id)).await
-    }
-
-    /// Like [`Self::target`], but also finds the partitions of internal topics. For calls that manage replicas.
-    ///
-    /// # Errors
-    /// As [`Self::target`].
-    pub async fn any_target(&self, topic: &str, partition: u32) -> Result<PartitionRef, Error> {
-        self.find_or_follow(|| self.partition_of(&self.find_any(topic, "")?, partition)).await
-    }
-
-    /// Runs `find`. If something is missing, runs it again on the newest metadata.
-    async fn find_or_follow<T>(&self, find: impl Fn() -> Result<T, Error>) -> Result<T, Error> {
-        match find() {
-            Err(error) if is_missing(&error) => self.find_newest(find).await,
-            found => found,
-        }
-    }
-
-    /// Finds a partition. Follows the newest metadata if necessary.
-    ///
-    /// # Errors
-    /// As [`Self::lookup`], and [`Error::UnknownPartition`].
-    pub async fn target(
-        &self,
-        topic: &str,
-        topic_id: &str,
-        partition: u32,
-    ) -> Result<PartitionRef, Error> {
-        self.find_or_follow(|| self.find_target(topic, topic_id, partition)).await
-    }
-
-    /// Finds a topic in the metadata of this node.
-    ///
-    /// # Errors
-    /// As [`Self::lookup`].
-    pub fn find(&self, topic: &str, topic_id: &str) -> Result<TopicRef, Error> {
-        if convert::is_internal(topic) {
-            return Err(Error::InvalidName(topic.to_owned()));
-        }
-        self.find_any(topic, topic_id)
-    }
-
-    fn find_any(&self, topic: &str, topic_id: &str) -> Result<TopicRef, Error> {
-        let requested = convert::topic_id(topic_id)?;
-        let state = self.node().state();
-        let Some(named) = state.topic_named(topic) else {
-            convert::check_name(topic)?;
-            return Err(Error::UnknownTopic(topic.to_owned()));
-        };
-        let id = named.id;
-        if requested.is_some_and(|requested| requested != id.uuid()) {
-            return Err(Error::UnknownTopicId(topic_id.to_owned()));
-        }
-        Ok(TopicRef { state, id })
-    }
-
-    /// Finds a partition in the metadata of this node.
-    ///
-    /// # Errors
-    /// As [`Self::target`].
-    pub fn find_target(
-        &self,
-        topic: &str,
-        topic_id: &str,
-        partition: u32,
-    ) -> Result<PartitionRef, Error> {
-        self.partition_of(&self.find(topic, topic_id)?, partition)
-    }
-
-    fn partition_of(&self, found: &TopicRef, partition: u32) -> Result<PartitionRef, Error> {
-        let found_topic = found.topic();
-        let partitions = found_topic.partitions.len();
-        if partition as usize >= partitions {
-            let topic = found_topic.name.clone();
-            return Err(Error::UnknownPartition { topic, partition, partitions });
-        }
-        let log = found_topic.log_id(partition);
-        let config = found_topic.config;
-        let accepts_records = self.accepts_records(&found.state, found_topic);
-        let needs_keys = found_topic.is_compacted();
-        let topic_id = found.id();
-        Ok(PartitionRef { topic_id, partition, log, config, accepts_records, needs_keys })
-    }
-
-    /// Returns the reason why a topic does not accept records.
-    pub fn read_only_error(&self, topic: &str) -> Error {
-        let state = self.node().state();
-        let Some(found) = state.topic_named(topic) else { return Error::NoLeader };
-        if let Some(successor) = found.successor() {
-            let servers = state.cluster(successor).map(|cluster| cluster.servers.join(","));
-            return Error::TopicMoved {
-                topic: topic.to_owned(),
-                cluster_id: successor.uuid().to_string(),
-                addresses: servers.unwrap_or_default(),
-                group_id: None,
-            };
-        }
-        match found.role.state {
-            Some(RoleState::Copy(_)) => {
-                let owner = owner_of(&state, found).unwrap_or_default();
-                let addresses = owner.addresses.join(",");
-                Error::ReadOnlyMirror { topic: topic.to_owned(), addresses }
-            }
-            None if self.accepts_records(&state, found) => {
-                // The partition has not changed its role yet.
-                Error::NoLeader
-            }
-            _ => Error::TopicMoving(topic.to_owned()),
-        }
-    }
-
-    /// Returns the reason why a topic does not accept records. Follows the newest metadata first if the topic is a
-    /// mirror, because clients do not retry then, and another node can have confirmed its promotion already.
-    pub async fn confirmed_read_only_error(&self, topic: &str) -> Error {
-        if let Error::ReadOnlyMirror { .. } = self.read_only_error(topic) {
-            self.refresh_before_refusal().await;
-        }
-        self.read_only_error(topic)
-    }
-
     /// Returns the location of a partition's leader. `hint` is the leader that another node has
     /// named.
     pub fn route(&self, log: LogId, hint: Option<NodeId>) -> Route {
@@ -689,15 +471,4 @@ impl Context {
         let Some(node) = leader else { return Error::NoLeader };
         Error::NotLeader { leader, address: self.node().client_address(node) }
     }
-}
-
-/// Returns true if something is missing in the metadata of this node. Newer metadata may have it.
-pub(super) fn is_missing(error: &Error) -> bool {
-    matches!(
-        error,
-        Error::UnknownTopic(_)
-            | Error::UnknownTopicId(_)
-            | Error::UnknownPartition { .. }
-            | Error::Metadata(Rejection::UnknownGroup(_) | Rejection::UnknownLink(_))
-    )
 }

@@ -8,13 +8,13 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context as TaskContext, Poll, ready};
 
-use futures_util::future::{BoxFuture, FutureExt as _};
+use futures_util::future::{BoxFuture, FutureExt as _, OptionFuture};
 use futures_util::stream::{StreamExt as _, TryStreamExt as _};
 use quipu_engine::telemetry::tracing::request_span;
 use quipu_protocol::proto::access::Guarded;
 use quipu_protocol::proto::limits::{MESSAGE_BYTES_MAX, PEER_MESSAGE_BYTES_MAX};
 use quipu_protocol::proto::stream::{self, BytesList, Client, DecodeMessage, EncodeMessage};
-use quipu_protocol::proto::v1::PullRequest;
+use quipu_protocol::proto::v1::{FindProblemsRequest, PullRequest};
 use quipu_protocol::proto::{Method, UnaryRequest};
 use tokio::time::timeout;
 use tokio_stream::Stream;
@@ -24,55 +24,62 @@ use tonic::codegen::http::{HeaderMap, Request, Response};
 use tonic::{Code, Status, Streaming};
 use tracing::{Instrument as _, Span};
 
-use super::accept::Connection;
 use super::decode::{decode, item_bytes};
-use super::server::Listener;
 use crate::api::access::{Access, Caller};
 use crate::api::call_limit::{CallPermit, Holder};
 use crate::api::lifetime::{Messages, StreamContext};
 use crate::api::limits::PRODUCE_MESSAGE_BYTES_MAX;
 use crate::api::log::{fetch, init_producer, offsets, produce, produce_stream};
-use crate::api::read_buffer::Disconnect;
+use crate::api::shared::Shared;
 use crate::api::{
-    Context, Counters, Error, cluster, consume, group, measurements, queue, topic, transaction,
-    user,
+    Context, Counters, Error, cluster, commands, consume, group, measurements, queue, topic,
+    transaction, user,
 };
-use crate::kafka;
-use crate::link;
+use crate::connection::{Connection, Listener};
 use crate::peer::RequestContext;
+use crate::{kafka, link, problems};
 
 /// The response to a call.
-pub(super) type Answering = BoxFuture<'static, Response<Body>>;
+pub(crate) type Answering = BoxFuture<'static, Response<Body>>;
 
 /// The API of a running node.
 #[derive(Debug, Clone)]
-pub(super) struct ApiService {
+pub(crate) struct ApiService {
     state: Context,
     /// Checks the clients. `None` on a node without TLS, where every client may do everything.
     access: Option<Access>,
-    /// Serves the requests of Kafka clients that other nodes forward. `None` if the protocol is off.
-    kafka: Option<kafka::Server>,
+    features: Arc<Features>,
 }
 
-/// Decodes a request, checks the permissions of its client, and serves it. Returns the encoded response.
-type Serve = Box<
-    dyn FnOnce(
-            Context,
-            BytesList,
-            Option<Arc<Caller>>,
-            RequestContext,
-        ) -> BoxFuture<'static, Result<BytesList, Error>>
-        + Send,
->;
+/// The state that single features keep between their calls.
+#[derive(Debug, Default)]
+struct Features {
+    /// Serves the requests of Kafka clients that other nodes forward. `None` if the protocol is off.
+    kafka: Option<kafka::Server>,
+    key_orders: queue::key_order::KeyOrders,
+    problems: Shared<problems::Found>,
+    writers: transaction::Writers,
+}
 
 /// A call that has arrived.
 struct Call {
     method: Method,
     state: Context,
     gate: Gate,
-    kafka: Option<kafka::Server>,
+    features: Arc<Features>,
     context: RequestContext,
     request: Request<Body>,
+}
+
+/// A unary call that has passed all checks.
+struct Admitted {
+    state: Context,
+    features: Arc<Features>,
+    context: RequestContext,
+    /// `None` on a node without TLS, and for the calls of other nodes.
+    caller: Option<Arc<Caller>>,
+    /// The account for the memory of the client.
+    client: Client,
 }
 
 /// Decides how a call is admitted.
@@ -84,34 +91,34 @@ enum Gate {
 }
 
 impl ApiService {
-    pub(super) fn new(
+    pub(crate) fn new(
         state: Context,
         access: Option<Access>,
         kafka: Option<kafka::Server>,
     ) -> Self {
-        Self { state, access, kafka }
+        Self { state, access, features: Arc::new(Features { kafka, ..Features::default() }) }
     }
 
-    pub(super) fn state(&self) -> &Context {
+    pub(crate) fn state(&self) -> &Context {
         &self.state
     }
 
     /// Admits a request that needs several calls, before its body is received.
-    pub(super) async fn admit(&self, request: &mut Request<Body>) -> Result<CallPermit, Error> {
+    pub(crate) async fn admit(&self, request: &mut Request<Body>) -> Result<CallPermit, Error> {
         let gate = Gate::Client(self.access.clone());
         Ok(admit(&self.state, gate, Method::Receive, request).await?.1)
     }
 
     /// Serves a call.
-    pub(super) fn call(&self, port: Listener, method: Method, request: Request<Body>) -> Answering {
+    pub(crate) fn call(&self, port: Listener, method: Method, request: Request<Body>) -> Answering {
         let context = RequestContext::of(request.headers());
         let gate = match port {
             Listener::Clients => Gate::Client(self.access.clone()),
             Listener::Peers => Gate::Node,
         };
         let state = self.state.clone();
-        let kafka = self.kafka.clone();
-        let call = Call { method, state, gate, kafka, context, request };
+        let features = self.features.clone();
+        let call = Call { method, state, gate, features, context, request };
         let Some(trace) = context.trace else { return dispatch(call) };
         let span = request_span(method.path().trim_start_matches('/'), &trace);
         let answering = span.in_scope(|| dispatch(call));
@@ -127,7 +134,7 @@ impl ApiService {
 /// Calls a function of [`crate::api`] with the state of the node, the request and the context.
 macro_rules! unary {
     ($call:ident, $function:path) => {
-        $call.unary(async |state, request, context| $function(&state, request, context).await)
+        $call.unary(async |call, request| $function(&call.state, request, call.context).await)
     };
 }
 
@@ -137,9 +144,8 @@ fn dispatch(call: Call) -> Answering {
     match call.method {
         Method::DescribeCluster => unary!(call, cluster::describe),
         Method::DescribeNode => unary!(call, cluster::node::describe),
-        Method::FindProblems => call.unary(async |state, request, context| {
-            let links = link::describe::describe_links(&state, context);
-            cluster::problems::find(&state, request, links, context).await
+        Method::FindProblems => call.unary(async |call, _: FindProblemsRequest| {
+            problems::find(&call.state, &call.features.problems, call.context).await
         }),
         Method::GetMetrics => unary!(call, cluster::metrics::get),
         Method::GetTopology => unary!(call, cluster::topology),
@@ -169,13 +175,10 @@ fn dispatch(call: Call) -> Answering {
             let requests = checked(requests(request, PRODUCE_MESSAGE_BYTES_MAX)?, caller, reject);
             produce_stream::produce_stream(state, requests, stream).await
         }),
-        Method::Fetch => {
-            let client = disconnect(&call.request);
-            call.unary(async move |state, request, context| {
-                let context = context.waiting(fetch::wait_of(&request));
-                fetch::fetch(&state, request, context, &client).await
-            })
-        }
+        Method::Fetch => call.unary(async |call, request| {
+            let context = call.context.waiting(fetch::wait_of(&request));
+            fetch::fetch(&call.state, request, context, call.client.disconnect()).await
+        }),
         Method::Consume => call.stream(async |state, request, stream| {
             consume::consume(state, messages(Method::Consume, request)?, stream).await
         }),
@@ -189,31 +192,33 @@ fn dispatch(call: Call) -> Answering {
         Method::CommitOffsets => unary!(call, group::offsets::commit_call),
         Method::FetchOffsets => unary!(call, group::offsets::fetch),
         Method::ResetOffsets => unary!(call, group::offsets::reset),
-        Method::Receive => unary!(call, queue::receive::receive),
+        Method::Receive => call.unary(async |call, request| {
+            let orders = &call.features.key_orders;
+            queue::receive::receive(&call.state, orders, request, call.context).await
+        }),
         Method::Ack => unary!(call, queue::settle::ack),
         Method::Nack => unary!(call, queue::settle::nack),
         Method::Extend => unary!(call, queue::settle::extend),
         Method::ListFailedRecords => unary!(call, queue::failed::list),
         Method::RedriveRecords => unary!(call, queue::failed::redrive),
         Method::DropRecords => unary!(call, queue::failed::drop),
-        Method::Write => call.unary_of_user(async |state, request, user, context| {
-            transaction::write::write(&state, request, user, context).await
+        Method::Write => call.unary(async |call, request| {
+            let user = Caller::user_name(call.caller.as_deref());
+            let writers = call.features.writers.clone();
+            transaction::write::write(&call.state, writers, request, user, call.context).await
         }),
         Method::ListTransactions => unary!(call, transaction::list::list),
         Method::AbortTransaction => unary!(call, transaction::list::abort),
         Method::GetTransactionalIds => unary!(call, transaction::list::serve),
         Method::ListOpen => unary!(call, queue::open::serve),
         Method::FindRecords => unary!(call, queue::search::serve),
-        Method::ApplyCommands => unary!(call, group::commands::serve),
+        Method::ApplyCommands => unary!(call, commands::serve),
         Method::GetGroupOffsets => unary!(call, group::lag::serve),
         Method::GetMeasurements => unary!(call, measurements::serve),
-        Method::ServeKafka => {
-            let kafka = call.kafka.clone();
-            call.unary(async move |_, request, _| match kafka {
-                Some(kafka) => kafka.serve_forwarded(request).await,
-                None => Err(Error::Precondition("kafka.enabled is false on this node".to_owned())),
-            })
-        }
+        Method::ServeKafka => call.unary(async |call, request| match call.features.kafka.clone() {
+            Some(kafka) => kafka.serve_forwarded(request).await,
+            None => Err(Error::Precondition("kafka.enabled is false on this node".to_owned())),
+        }),
         Method::CreateUser => unary!(call, user::create),
         Method::ListUsers => unary!(call, user::list),
         Method::AlterUser => unary!(call, user::alter),
@@ -244,45 +249,13 @@ fn dispatch(call: Call) -> Answering {
 
 impl Call {
     /// Serves a call with one request and one response.
-    fn unary<Q, F>(
-        self,
-        serve: impl FnOnce(Context, Q, RequestContext) -> F + Send + 'static,
-    ) -> Answering
+    fn unary<Q, F>(self, serve: impl FnOnce(Admitted, Q) -> F + Send + 'static) -> Answering
     where
         Q: UnaryRequest,
         F: Future<Output = Result<Q::Response, Error>> + Send + 'static,
     {
-        self.unary_of_user(|state, request, _, context| serve(state, request, context))
-    }
-
-    /// Like [`Self::unary`]. The function also gets the name of the user, which is empty on a cluster without users.
-    fn unary_of_user<Q, F>(
-        self,
-        serve: impl FnOnce(Context, Q, String, RequestContext) -> F + Send + 'static,
-    ) -> Answering
-    where
-        Q: UnaryRequest,
-        F: Future<Output = Result<Q::Response, Error>> + Send + 'static,
-    {
-        assert_eq!(self.method, Q::METHOD, "a call has the function of another one");
-        let client = account(&self.request);
-        self.answer(Box::new(move |state, message, caller, context| {
-            Box::pin(async move {
-                let request: Q = decode(message)?;
-                let mut user = String::new();
-                if let Some(caller) = caller {
-                    caller.check(&request).await?;
-                    user = caller.user().map(|user| user.name().to_owned()).unwrap_or_default();
-                }
-                let response = serve(state, request, user, context).await?;
-                Ok(BytesList::encode(response, Some(client)))
-            })
-        }))
-    }
-
-    /// Receives a request, and answers it with the result of `serve`.
-    fn answer(self, serve: Serve) -> Answering {
-        let Self { method, state, gate, context, mut request, .. } = self;
+        let Self { method, state, gate, features, context, mut request } = self;
+        assert_eq!(method, Q::METHOD, "a call has the function of another one");
         let bytes_max = match method {
             Method::Produce | Method::Write => PRODUCE_MESSAGE_BYTES_MAX,
             _ if method.is_public() => MESSAGE_BYTES_MAX,
@@ -296,16 +269,24 @@ impl Call {
                 let (message, _received) = receive(request, bytes_max, &state).await?;
                 let mut items = client.share();
                 items.set_roughly(item_bytes(method, &message)?);
-                let serving = serve(state.clone(), message, caller.clone(), context);
-                match caller {
-                    Some(caller) if waits(method) => {
-                        tokio::select! {
-                            biased;
-                            response = serving => response,
-                            error = caller.refused() => Err(error),
-                        }
+                let request: Q = decode(message)?;
+                if let Some(caller) = &caller {
+                    caller.check(&request).await?;
+                }
+                let watched = caller.clone().filter(|_| waits(method));
+                let admitted = Admitted {
+                    state: state.clone(),
+                    features,
+                    context,
+                    caller,
+                    client: client.clone(),
+                };
+                tokio::select! {
+                    biased;
+                    response = serve(admitted, request) => {
+                        Ok(BytesList::encode(response?, Some(client.clone())))
                     }
-                    _ => serving.await,
+                    Some(error) = OptionFuture::from(watched.map(Caller::refused)) => Err(error),
                 }
             };
             let outcome: Result<BytesList, Error> = answering.await;
@@ -336,7 +317,7 @@ impl Call {
                     source: context.source(),
                     expires_at: connection(&request).and_then(|connection| connection.expires_at),
                     address: connection(&request).map(|connection| connection.address),
-                    client: disconnect(&request),
+                    client: client.disconnect().clone(),
                     share: client.share(),
                     _counted: Counters::open_stream(&counters, method, permit),
                 };
@@ -470,11 +451,6 @@ fn connection(request: &Request<Body>) -> Option<&Connection> {
 /// Returns the account for the memory of a request and its response.
 fn account(request: &Request<Body>) -> Client {
     connection(request).map(|connection| connection.client.clone()).unwrap_or_default()
-}
-
-/// Returns the handle that closes the connection of a request.
-fn disconnect(request: &Request<Body>) -> Disconnect {
-    account(request).disconnect().clone()
 }
 
 /// Returns the messages of a request stream. It ends with the first one that the client may not send.

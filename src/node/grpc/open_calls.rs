@@ -31,7 +31,7 @@ use tonic_reflection::pb::v1::{
 };
 use tower::Service as _;
 
-use super::accept::Connection;
+use crate::connection::Connection;
 
 /// Maximum size of a request: it contains the name of a service or of a file.
 const REQUEST_BYTES_MAX: usize = 1 << 10;
@@ -41,7 +41,7 @@ const REFLECTION: &str = "/grpc.reflection.v1.ServerReflection/ServerReflectionI
 
 /// The descriptors of all services, for reflection.
 #[derive(Debug, Default)]
-pub(super) struct Descriptors {
+pub(crate) struct Descriptors {
     /// The encoded files, by name.
     files: HashMap<String, Bytes>,
     /// The files of messages, enums and services.
@@ -90,12 +90,12 @@ struct Named {
 }
 
 /// Returns the number of permits that a call takes.
-pub(super) fn permits_of(request: &Request<Body>) -> u32 {
+pub(crate) fn permits_of(request: &Request<Body>) -> u32 {
     if request.uri().path() == REFLECTION { REFLECTION_PERMITS } else { 1 }
 }
 
 /// Serves a call. The request must arrive within `time_max`.
-pub(super) async fn answer(
+pub(crate) async fn answer(
     mut health: HealthServer<HealthService>,
     descriptors: Arc<Descriptors>,
     request: Request<Body>,
@@ -135,7 +135,7 @@ fn share(request: &Request<Body>) -> Option<Share> {
 }
 
 impl Descriptors {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let sets = [
             FILE_DESCRIPTORS,
             tonic_health::pb::FILE_DESCRIPTOR_SET,

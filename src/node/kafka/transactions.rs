@@ -49,8 +49,9 @@ use super::messages::transactions::{
 };
 use super::partition_of;
 use crate::api::Error;
+use crate::api::access::Caller;
+use crate::api::commands::{execute, execute_in_generation};
 use crate::api::counters::add;
-use crate::api::group::commands::{execute, execute_in_generation};
 use crate::api::transaction::coordinator::{
     coordinate, coordinator_of, deliver, deliver_soon, own_call,
 };
@@ -83,8 +84,7 @@ impl Client {
     }
 
     fn user_name(&self) -> String {
-        let user = self.caller.as_ref().and_then(|caller| caller.user());
-        user.map(|user| user.name().to_owned()).unwrap_or_default()
+        Caller::user_name(self.caller.as_deref())
     }
 
     fn sender(&self, id: &str) -> Option<Sender> {

@@ -16,8 +16,8 @@ use quipu_protocol::types::{LogId, now_ms};
 use uuid::Uuid;
 
 use super::check_patterns;
+use crate::api::commands::execute;
 use crate::api::group::admin::hold_records;
-use crate::api::group::commands::execute;
 use crate::api::group::lag;
 use crate::api::limits::NAMED_PARTITIONS_MAX;
 use crate::api::{Context, Error};

@@ -21,9 +21,9 @@ use crate::api::access::Access;
 use crate::api::{Context, Counters};
 use crate::config::ServerConfig;
 use crate::control::IsReady;
-use crate::grpc;
 use crate::kafka;
 use crate::peer::PeerServer;
+use crate::port;
 use crate::tasks::spawn_blocking;
 use crate::web::Web;
 
@@ -78,7 +78,7 @@ fn tokio_listener(
 /// The open ports. Dropping them closes them.
 #[derive(Debug)]
 pub(super) struct Ports {
-    api: grpc::Ports,
+    api: port::Ports,
     pub(super) metrics: Arc<Metrics>,
     pub(super) samples: SampleSource<Snapshot>,
     pub(super) counters: Arc<Counters>,
@@ -108,7 +108,7 @@ impl Ports {
         let is_restarted = opened.bootstrap.identity().cluster.is_some();
         let shutdown = Shutdown::new();
         let probes = Probes { is_ready: is_ready.clone(), shutdown: shutdown.clone() };
-        let api = grpc::Ports::starting(
+        let api = port::Ports::starting(
             peer_server,
             is_ready.clone(),
             is_restarted,
@@ -240,7 +240,7 @@ async fn reload_tls(tls: Arc<NodeTls>, mut stops: watch::Receiver<bool>) {
 /// Serves the connections of Kafka clients until the node stops.
 async fn serve_kafka(
     server: kafka::Server,
-    mut connections: mpsc::Receiver<grpc::KafkaConnection>,
+    mut connections: mpsc::Receiver<port::KafkaConnection>,
     stops: watch::Receiver<bool>,
 ) {
     let mut open = JoinSet::new();
@@ -249,7 +249,7 @@ async fn serve_kafka(
     loop {
         tokio::select! {
             Some(connection) = connections.recv() => {
-                let grpc::KafkaConnection { stream, received, permit } = connection;
+                let port::KafkaConnection { stream, received, permit } = connection;
                 let server = server.clone();
                 let stops = stops.clone();
                 open.spawn(async move {

@@ -2,7 +2,6 @@
 
 pub(crate) mod metrics;
 pub(crate) mod node;
-pub(crate) mod problems;
 mod quarantine;
 pub(crate) mod rebalance;
 pub(crate) mod recover;
@@ -87,7 +86,7 @@ fn nodes(context: &Context, state: &State, health: &HealthTotals) -> Vec<api::No
     state.nodes().map(described).collect()
 }
 
-fn is_alive(context: &Context, id: NodeId) -> bool {
+pub(crate) fn is_alive(context: &Context, id: NodeId) -> bool {
     context.node().liveness().is_alive(id, ALIVE_WITHIN)
 }
 

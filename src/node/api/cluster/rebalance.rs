@@ -44,7 +44,7 @@ async fn set_rebalance(context: &Context, rate_bytes: Option<u64>) -> Result<(),
     context.propose(set).await.map(drop)
 }
 
-pub(super) async fn describe_rebalance(context: &Context) -> Result<api::RebalanceResponse, Error> {
+pub(crate) async fn describe_rebalance(context: &Context) -> Result<api::RebalanceResponse, Error> {
     let state = context.latest_state().await?;
     let slots = context.node().all_replica_slots();
     let planned = state.clone();

@@ -3,11 +3,12 @@
 use quipu_protocol::proto::v1::{Assignment, ConsumeAssign, PartitionOffset};
 
 use super::multi_fetch::Position;
-use crate::api::context::{Context, PartitionRef};
+use crate::api::context::Context;
 use crate::api::convert::{self, OffsetSpec};
 use crate::api::error::Error;
 use crate::api::limits::NAMED_PARTITIONS_MAX;
 use crate::api::log::offsets::resolve_start_offsets;
+use crate::api::lookup::PartitionRef;
 use crate::peer::RequestContext;
 
 /// Looks up the partitions of a request and their start offsets.

@@ -10,8 +10,8 @@ use quipu_engine::group::{Assignment, Group, ReleasedPartition};
 use quipu_protocol::proto::v1::LostReason;
 use tokio::time::Instant;
 
-use crate::api::context::PartitionRef;
 use crate::api::group::partitions;
+use crate::api::lookup::PartitionRef;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum AssignmentPhase {

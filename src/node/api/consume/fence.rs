@@ -14,9 +14,10 @@ use quipu_protocol::proto::v1::{ErrorReason, ResumePosition};
 use tokio::time::sleep;
 
 use crate::api::Error;
-use crate::api::context::{Context, PartitionRef};
-use crate::api::group::commands::{execute_in_generation, fence};
+use crate::api::commands::{execute_in_generation, fence};
+use crate::api::context::Context;
 use crate::api::group::lag;
+use crate::api::lookup::PartitionRef;
 use crate::api::transaction::coordinator::ask_outcome;
 use crate::peer::{CallSource, RequestContext};
 

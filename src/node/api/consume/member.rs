@@ -25,11 +25,12 @@ use super::assignments::{Action, AssignmentPhase, Assignments, left_ms};
 use super::fence::{FencedPartition, fence_and_load};
 use super::join::{Joined, heartbeat_interval};
 use super::multi_fetch::Position;
-use crate::api::context::{Context, PartitionRef};
+use crate::api::context::Context;
 use crate::api::error::Error;
 use crate::api::group::admin::check_cluster;
 use crate::api::group::offsets::{Commit, check_metadata, commit};
 use crate::api::limits::NAMED_PARTITIONS_MAX;
+use crate::api::lookup::PartitionRef;
 use crate::peer::{CallSource, RequestContext};
 
 /// Time between two attempts to release partitions.

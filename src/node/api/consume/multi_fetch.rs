@@ -18,9 +18,10 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::api::Error;
-use crate::api::context::{Context, PartitionRef};
+use crate::api::context::Context;
 use crate::api::counters::add;
 use crate::api::log::fetch;
+use crate::api::lookup::PartitionRef;
 use crate::api::read_buffer::Disconnect;
 use crate::peer::{CallSource, RequestContext};
 

@@ -16,11 +16,12 @@ use quipu_protocol::proto::v1 as api;
 use tokio::time::Instant;
 use uuid::Uuid;
 
-use super::commands::execute;
 use super::{lag, offsets, partitions};
-use crate::api::context::{Context, PartitionRef};
+use crate::api::commands::execute;
+use crate::api::context::Context;
 use crate::api::convert;
 use crate::api::error::Error;
+use crate::api::lookup::PartitionRef;
 use crate::api::measurements;
 use crate::api::page::{Page, page_size, parse_partition_token, partition_token};
 use crate::peer::RequestContext;

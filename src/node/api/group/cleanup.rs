@@ -3,7 +3,7 @@
 use quipu_engine::partition::{Command, GroupId, Handle};
 use quipu_protocol::types::LogId;
 
-use super::commands::execute;
+use crate::api::commands::execute;
 use crate::api::context::Context;
 use crate::api::error::Error;
 use crate::peer::{CallSource, RequestContext};

@@ -9,7 +9,7 @@ use quipu_protocol::proto::internal::{
 };
 use quipu_protocol::types::{LogId, NodeId};
 
-use super::commands::{decode_error, encode_error};
+use crate::api::commands::{decode_error, encode_error};
 use crate::api::context::Context;
 use crate::api::error::Error;
 use crate::api::leaders::{self, Kind};

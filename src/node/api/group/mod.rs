@@ -7,12 +7,11 @@
 //!
 //! `cleanup` deletes the offsets of deleted groups.
 //!
-//! `commands` and `lag` send requests to the leaders of partitions, and `partitions` resolves the
+//! `lag` asks the leaders of partitions for offsets, and `partitions` resolves the
 //! partitions of a request.
 
 pub(crate) mod admin;
 mod cleanup;
-pub(crate) mod commands;
 pub(crate) mod lag;
 pub(crate) mod offsets;
 pub(crate) mod partitions;

@@ -12,12 +12,13 @@ use quipu_protocol::types::{LogId, now_ms};
 use uuid::Uuid;
 
 use super::admin::{check_cluster, find};
-use super::commands::{execute, execute_in_generation, fence, raise_generations};
 use super::partitions::{self, GroupPartition};
 use super::{lag, run_valid};
-use crate::api::context::{Context, PartitionRef};
+use crate::api::commands::{execute, execute_in_generation, fence, raise_generations};
+use crate::api::context::Context;
 use crate::api::error::Error;
 use crate::api::limits::NAMED_PARTITIONS_MAX;
+use crate::api::lookup::PartitionRef;
 use crate::api::page::{Page, page_size, parse_partition_token, partition_token};
 use crate::api::queue::upcoming::count_delayed;
 use crate::peer::RequestContext;

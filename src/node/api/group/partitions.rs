@@ -10,11 +10,12 @@ use quipu_protocol::proto::v1 as api;
 use quipu_protocol::types::LogId;
 
 use super::lag;
-use crate::api::context::{Context, PartitionRef};
+use crate::api::context::Context;
 use crate::api::convert::{self, OffsetSpec};
 use crate::api::error::Error;
 use crate::api::limits::NAMED_PARTITIONS_MAX;
 use crate::api::log::offsets::look_up;
+use crate::api::lookup::PartitionRef;
 use crate::peer::RequestContext;
 
 #[derive(Debug, Clone)]

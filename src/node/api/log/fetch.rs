@@ -20,10 +20,11 @@ use uuid::Uuid;
 
 use super::fit::fit;
 use crate::api::Error;
-use crate::api::context::{Context, PartitionRef, Route};
+use crate::api::context::{Context, Route};
 use crate::api::convert::{encoded_bytes, stored_batch};
 use crate::api::counters::add;
 use crate::api::limits::RESPONSE_BYTES_MAX;
+use crate::api::lookup::PartitionRef;
 use crate::api::read_buffer::{Disconnect, Space};
 use crate::peer::RequestContext;
 

@@ -8,9 +8,10 @@ use quipu_protocol::proto::v1::{InitProducerRequest, InitProducerResponse};
 use quipu_protocol::types::NodeId;
 use tokio::time::timeout_at;
 
-use crate::api::context::{Context, PartitionRef, Route};
+use crate::api::context::{Context, Route};
 use crate::api::error::Error;
 use crate::api::leaders::{Kind, send_to_leader};
+use crate::api::lookup::PartitionRef;
 use crate::peer::RequestContext;
 
 /// Serves an InitProducer request.

@@ -19,10 +19,11 @@ use tokio::time::{Instant, timeout_at};
 
 use super::fetch;
 use crate::api::Error;
-use crate::api::context::{Context, PartitionRef, Route};
+use crate::api::context::{Context, Route};
 use crate::api::convert::{self, OffsetSpec};
 use crate::api::leaders::{Kind, send_to_leader};
 use crate::api::limits::NAMED_PARTITIONS_MAX;
+use crate::api::lookup::PartitionRef;
 use crate::api::read_buffer::Disconnect;
 use crate::peer::RequestContext;
 

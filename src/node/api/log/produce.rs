@@ -24,11 +24,12 @@ use super::by_key::produce_by_key;
 use super::retry;
 use crate::api::Error;
 use crate::api::compute::Computation;
-use crate::api::context::{Context, PartitionRef, Route};
+use crate::api::context::{Context, Route};
 use crate::api::convert;
 use crate::api::counters::{Counters, add};
 use crate::api::leaders::{Kind, send_to_leader};
 use crate::api::limits::{BATCH_BYTES, BATCH_BYTES_MAX, record_bytes_max};
+use crate::api::lookup::PartitionRef;
 use crate::peer::RequestContext;
 
 /// Maximum length of the id of a message.

@@ -35,8 +35,9 @@ use super::leader_streams::LeaderStreams;
 use super::oversized;
 use super::produce::{ValidatedRequest, check, check_for, no_partition};
 use crate::api::Error;
-use crate::api::context::{Context, Route, is_missing};
+use crate::api::context::{Context, Route};
 use crate::api::lifetime::{End, Lifetime, Messages, StreamContext};
+use crate::api::lookup::is_missing;
 use crate::peer::{CallError, CallSource, RequestContext, ResponseReceiver};
 
 /// Serves a ProduceStream call.

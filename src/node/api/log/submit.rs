@@ -16,7 +16,8 @@ use super::produce::{ValidatedRequest, batch_limits, converted_limits, submit_to
 use super::produce_stream::{Produced, of_remote};
 use super::retry;
 use crate::api::Error;
-use crate::api::context::{Context, PartitionRef, Route};
+use crate::api::context::{Context, Route};
+use crate::api::lookup::PartitionRef;
 use crate::peer::{RequestContext, ResponseReceiver};
 
 /// A batch of a Kafka client in this server's format, for its partition.

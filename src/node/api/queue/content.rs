@@ -13,12 +13,13 @@ use quipu_engine::partition::{
 use quipu_protocol::proto::internal::{ListOpenRequest, OpenRecordKind};
 use quipu_protocol::proto::v1 as api;
 
+use crate::api::commands::execute;
 use crate::api::consume::records::select;
-use crate::api::context::{Context, PartitionRef};
+use crate::api::context::Context;
 use crate::api::error::Error;
-use crate::api::group::commands::execute;
 use crate::api::group::partitions::GroupPartition;
 use crate::api::log::fetch::fetch;
+use crate::api::lookup::PartitionRef;
 use crate::api::read_buffer::Disconnect;
 use crate::peer::{CallSource, RequestContext};
 

@@ -10,13 +10,13 @@ use quipu_protocol::proto::internal::{ListOpenRequest, OpenRecord, OpenRecordKin
 use quipu_protocol::proto::v1 as api;
 
 use super::open::{self, COUNT_MAX};
-use super::receipt::Receipt;
 use super::receive::{Demand, queue_named};
 use super::{content, settle};
+use crate::api::commands::execute;
 use crate::api::context::Context;
 use crate::api::error::Error;
-use crate::api::group::commands::execute;
 use crate::api::group::partitions::{self, GroupPartition};
+use crate::api::receipt::Receipt;
 use crate::peer::RequestContext;
 
 /// Size of the records in a page, in bytes. The last one can be larger.

@@ -138,6 +138,7 @@ impl KeyOrders {
 /// Returns the topics of a queue in which records may have to wait for others in another partition.
 pub(super) async fn of_topics(
     context: &Context,
+    orders: &KeyOrders,
     state: &State,
     queue: &Group,
     call: RequestContext,
@@ -150,7 +151,7 @@ pub(super) async fn of_topics(
     let has_order = |topic: &&Topic| !topic.additions.is_empty() && topic.successor().is_none();
     let topics: Vec<&Topic> = topics.filter(has_order).collect();
     for topic in topics {
-        let order = of_topic(context, queue, topic, call).await;
+        let order = of_topic(context, orders, queue, topic, call).await;
         if !order.is_over() {
             found.insert(topic.id, order);
         }
@@ -160,12 +161,13 @@ pub(super) async fn of_topics(
 
 async fn of_topic(
     context: &Context,
+    orders: &KeyOrders,
     queue: &Group,
     topic: &Topic,
     call: RequestContext,
 ) -> Arc<KeyOrder> {
     let id = (queue.id, topic.id);
-    let known = context.key_orders().known().get(&id).cloned();
+    let known = orders.known().get(&id).cloned();
     let known = known
         .filter(|known| known.generation == queue.generation && known.additions == topic.additions);
     if let Some(known) = &known
@@ -183,7 +185,7 @@ async fn of_topic(
         partitions: before.clone(),
     };
     // Other calls do not ask as well.
-    context.key_orders().store(id, Arc::new(order.clone()));
+    orders.store(id, Arc::new(order.clone()));
     let former = before.into_iter().enumerate().map(|(n, before)| async move {
         if before.is_over(ends[n]) {
             before
@@ -193,7 +195,7 @@ async fn of_topic(
         }
     });
     let order = Arc::new(KeyOrder { partitions: buffered(former).await, ..order });
-    context.key_orders().store(id, order.clone());
+    orders.store(id, order.clone());
     order
 }
 

@@ -17,22 +17,7 @@ pub(crate) mod failed;
 mod full;
 pub(crate) mod key_order;
 pub(crate) mod open;
-mod receipt;
 pub(crate) mod receive;
 pub(crate) mod search;
 pub(crate) mod settle;
 pub(crate) mod upcoming;
-
-use quipu_protocol::types::Id;
-
-use self::receipt::Receipt;
-
-/// Returns true if a node can have created this text as the receipt of a delivery.
-pub(crate) fn is_receipt(text: &str) -> bool {
-    Receipt::parse(text).is_some()
-}
-
-/// Returns the group in a receipt. `None` if the text is none.
-pub(super) fn group_of_receipt(receipt: &str) -> Option<Id> {
-    Receipt::parse(receipt).map(|receipt| receipt.group)
-}

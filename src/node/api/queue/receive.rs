@@ -23,17 +23,17 @@ use tokio::time::{Instant, sleep, sleep_until};
 use uuid::Uuid;
 
 use super::content::fetch_from;
-use super::key_order::{self, KeyOrder, KeyOrdersByTopic, POLL};
-use super::receipt::Receipt;
+use super::key_order::{self, KeyOrder, KeyOrders, KeyOrdersByTopic, POLL};
 use super::search::{PAUSE, Search, Searched};
 use super::{failed, full, open, settle, upcoming};
+use crate::api::commands::execute;
 use crate::api::consume::records::select;
 use crate::api::context::Context;
 use crate::api::counters::add;
 use crate::api::error::Error;
 use crate::api::group::admin::{check_cluster, find};
-use crate::api::group::commands::execute;
 use crate::api::group::partitions::{self, GroupPartition};
+use crate::api::receipt::Receipt;
 use crate::peer::RequestContext;
 use crate::tasks::spawn;
 
@@ -76,6 +76,7 @@ pub(super) struct Demand {
 
 pub(crate) async fn receive(
     context: &Context,
+    orders: &KeyOrders,
     request: api::ReceiveRequest,
     call: RequestContext,
 ) -> Result<api::ReceiveResponse, Error> {
@@ -110,7 +111,7 @@ pub(crate) async fn receive(
             let leased = failed::lease(context, &group, partitions, demand, call).await?;
             return Ok(response(leased));
         }
-        let orders = key_order::of_topics(context, &state, &group, call).await;
+        let orders = key_order::of_topics(context, orders, &state, &group, call).await;
         let found =
             find_record(context, &group, &mut partitions, &orders, demand, until, call).await;
         demand.is_repeated = false;

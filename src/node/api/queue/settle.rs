@@ -12,13 +12,13 @@ use quipu_protocol::proto::v1 as api;
 use quipu_protocol::proto::v1::ErrorReason;
 use quipu_protocol::types::{Id, LogId, first_bytes};
 
-use super::receipt::Receipt;
 use super::receive::{LEASE_MS_MAX, lease_ms};
+use crate::api::commands::execute;
 use crate::api::context::Context;
 use crate::api::counters::add;
 use crate::api::error::Error;
 use crate::api::group::admin::check_cluster;
-use crate::api::group::commands::execute;
+use crate::api::receipt::Receipt;
 use crate::peer::RequestContext;
 
 /// Maximum number of receipts in a request.

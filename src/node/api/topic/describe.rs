@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use quipu_engine::cluster::command::{Id, Partition, Topic};
-use quipu_engine::cluster::{PartitionHealth, State, Unavailable};
+use quipu_engine::cluster::{PartitionHealth, Unavailable};
 use quipu_protocol::proto::v1::{self as api, ListOffsetsRequest};
 use quipu_protocol::types::{LogId, NodeId, ReplicaId};
 use tokio::time::{Duration, Instant, timeout_at};
@@ -15,6 +15,7 @@ use crate::api::context::{Context, Route};
 use crate::api::convert::OffsetSpec;
 use crate::api::error::Error;
 use crate::api::log::offsets::list_offsets;
+use crate::api::lookup::owner_of;
 use crate::peer::{self, ReplicaStatus, RequestContext};
 use crate::tasks::join_limited;
 
@@ -57,13 +58,6 @@ pub(super) fn describe_topic(
                 .collect(),
         })
     })
-}
-
-/// Returns the owner of a topic if it is another cluster.
-pub(crate) fn owner_of(state: &State, topic: &Topic) -> Option<api::TopicOwner> {
-    let id = topic.remote_owner()?.cluster;
-    let addresses = state.cluster(id).map(|owner| owner.servers.clone()).unwrap_or_default();
-    Some(api::TopicOwner { cluster_id: id.uuid().to_string(), addresses })
 }
 
 /// Describes a partition. `status` is the state of its leader, if that is known.

@@ -26,6 +26,7 @@ use crate::api::convert;
 use crate::api::error::Error;
 use crate::api::group;
 use crate::api::log::offsets::look_up;
+use crate::api::lookup::owner_of;
 use crate::api::measurements::{self, Size};
 use crate::api::page::page_size;
 use crate::peer::RequestContext;
@@ -194,7 +195,7 @@ pub(crate) async fn list(
             .map(|p| p.desired_replicas().len() as u32)
             .max()
             .unwrap_or(0),
-        owner: describe::owner_of(&state, topic),
+        owner: owner_of(&state, topic),
     });
     let topics = topics.collect();
     let next_page_token = found.next().map(|topic| topic.name.clone()).unwrap_or_default();

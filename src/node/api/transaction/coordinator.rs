@@ -21,9 +21,9 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use crate::api::Error;
+use crate::api::commands::execute;
 use crate::api::context::Context;
 use crate::api::counters::add;
-use crate::api::group::commands::execute;
 use crate::api::topic;
 use crate::peer::{CallSource, RequestContext};
 use crate::tasks::spawn;

@@ -4,7 +4,7 @@
 //! changes in their partitions, decides, and sends the outcome to the partitions.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use quipu_engine::partition::{
     Command, Finish, HoldOffset, HoldRecords, OffsetCommit, ProducerEpoch, SettleRecords, Step,
@@ -19,14 +19,15 @@ use uuid::Uuid;
 
 use super::coordinator::{coordinate, coordinator_of, deliver, deliver_soon};
 use crate::api::Error;
-use crate::api::context::{Context, PartitionRef};
+use crate::api::commands::execute_in_generation;
+use crate::api::context::Context;
 use crate::api::convert::check_name;
 use crate::api::counters::add;
-use crate::api::group::commands::execute_in_generation;
 use crate::api::group::offsets::{CheckedCommits, check_commits};
 use crate::api::limits::NAMED_PARTITIONS_MAX;
 use crate::api::log::by_key::requests_of;
 use crate::api::log::produce::{ValidatedRequest, check_for, no_partition, store};
+use crate::api::lookup::PartitionRef;
 use crate::api::queue::settle::finishing;
 use crate::peer::RequestContext;
 use crate::tasks::join_all;
@@ -34,10 +35,10 @@ use crate::tasks::join_all;
 /// Time after which the transaction of a call is aborted if its node does not answer.
 const TIMEOUT_MS: u64 = 5_000;
 
-/// The names under which a node runs calls without a writer, each with its last number. A call takes one of them, so that
-/// their number is that of the calls at a time.
-#[derive(Debug, Default)]
-pub(crate) struct Writers(Mutex<Vec<(String, u64)>>);
+/// A pool of transactional ids for Write calls without a `writer`, each with its last call number.
+/// Each running call borrows one id. A cheap clone.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Writers(Arc<Mutex<Vec<(String, u64)>>>);
 
 impl Writers {
     fn take(&self) -> (String, u64) {
@@ -69,6 +70,7 @@ struct Changes {
 /// Serves a Write call. `user` is empty on a cluster without users.
 pub(crate) async fn write(
     context: &Context,
+    writers: Writers,
     request: WriteRequest,
     user: String,
     call: RequestContext,
@@ -81,7 +83,7 @@ pub(crate) async fn write(
         check_name(&request.writer)?;
     }
     let (name, number) =
-        if own { context.writers().take() } else { (request.writer.clone(), request.number) };
+        if own { writers.take() } else { (request.writer.clone(), request.number) };
     let user = if own { String::new() } else { user };
     let checked = match Changes::check(context, request, (&name, number), call).await {
         // A call without a writer is never a repetition.
@@ -94,7 +96,7 @@ pub(crate) async fn write(
         let written =
             async { run(&context, checked?, user, (name.clone(), number), call).await }.await;
         if own {
-            context.writers().put((name, number));
+            writers.put((name, number));
         }
         written
     });

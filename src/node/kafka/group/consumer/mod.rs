@@ -34,8 +34,8 @@ use self::request::{is_valid, owned_partitions, subscription};
 use super::commits::Access;
 use super::member::check_topics;
 use super::{IDLE_MS_MAX, TEXT_BYTES_MAX, has_moved, new_group, shown};
+use crate::api::commands;
 use crate::api::convert::check_group_name;
-use crate::api::group::commands;
 use crate::api::{Context, Error};
 use crate::kafka::client::Client;
 use crate::kafka::error::{

@@ -20,9 +20,9 @@ use quipu_protocol::types::{CollectMap as _, DELIVER_AT};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::error::{Fault, FaultKind};
 use super::number;
-use super::query::clean;
+use crate::aws::error::{Fault, FaultKind};
+use crate::aws::query::clean;
 
 const TYPE_PREFIX: &str = "sqs-type:";
 const SYSTEM_PREFIX: &str = "sqs:";

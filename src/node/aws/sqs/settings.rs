@@ -9,8 +9,8 @@ use quipu_protocol::types::CollectMap as _;
 use serde::Deserialize;
 use serde_json::json;
 
-use super::error::{Fault, FaultKind};
 use crate::api::topic::config::{SQS_PREFIX as PREFIX, dead_letter_queue_in};
+use crate::aws::error::{Fault, FaultKind};
 
 /// The key that a topic has if a client of SQS has created it, and which is deleted with its queue. Its value is the time,
 /// in seconds since 1970.

@@ -9,9 +9,9 @@ use quipu_protocol::proto::v1::{ErrorReason, GroupMode, LogBoundary};
 use quipu_protocol::types::{CollectMap as _, now_ms};
 use serde::{Deserialize, Serialize};
 
-use super::error::{Fault, FaultKind};
 use super::settings::{self, CREATED, Changes, Settings, tag_key};
 use super::{Caller, Nothing, name_in, number};
+use crate::aws::error::{Fault, FaultKind};
 
 /// The end of the names of FIFO queues.
 pub(super) const FIFO: &str = ".fifo";

@@ -1,10 +1,23 @@
-//! Ports: the services of each port, before and after the node runs.
+//! The ports of a node: accepts connections, and routes each request to its protocol.
+//!
+//! All clients use one port. The first byte of a connection tells Kafka from HTTP, and the headers
+//! of an HTTP request tell gRPC from AWS and plain HTTP. The other nodes use a second port.
 //!
 //! Both ports are open from the start to the end of a node, so that connections survive the
-//! start-up. Until the node runs, calls that need it fail with "starting". If the node has only been restarted, clients
-//! wait a moment instead.
+//! start-up. Until the node runs, calls fail with "starting". After a restart, calls wait a moment
+//! instead.
 //!
-//! The port for clients passes requests without a gRPC message to [`crate::web`].
+//! | file | purpose |
+//! |---|---|
+//! | `accept` | accepts connections, up to the limits, and detects their protocol |
+//! | `authority` | accepts gRPC clients that name several servers in `:authority` |
+//! | `server` | limits on the streams, bytes and age of a connection |
+//! | `unsent` | counts the responses that clients have not read yet |
+
+mod accept;
+mod authority;
+mod server;
+mod unsent;
 
 use std::convert::Infallible;
 use std::future::ready;
@@ -32,17 +45,18 @@ use tonic_health::server::{HealthReporter, HealthService};
 use tower::Service;
 use tower::util::BoxCloneService;
 
-use super::accept::{self, Connection, KafkaConnection, KafkaReceiver, OtherProtocols};
-use super::calls::{Answering, ApiService};
-use super::open_calls::{self, Descriptors};
-use super::server::{Listener, server_builder};
-use super::{unread, unsent};
+pub use self::accept::KafkaConnection;
+use self::accept::{KafkaReceiver, OtherProtocols};
+use self::server::server_builder;
 use crate::api::access::Access;
 use crate::api::limits::Refusal;
 use crate::api::{Context, Counters, Error, Limits};
+use crate::aws::sqs::{self, Admitted, Signature, Sqs};
+use crate::connection::{Connection, Listener, unread};
+use crate::grpc::calls::{Answering, ApiService};
+use crate::grpc::open_calls::{self, Descriptors};
 use crate::kafka;
 use crate::peer::{PeerServer, Unencrypted, addressee};
-use crate::sqs::{self, Admitted, Signature, Sqs};
 use crate::web::{Source, Web};
 
 /// The services of a node's ports.

@@ -14,14 +14,13 @@ mod summary;
 mod transactions;
 
 use std::collections::BTreeSet;
-use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
 use quipu_engine::cluster::{HealthInputs, State, Unavailable};
 use quipu_engine::group::{Group, Mode, subscription};
 use quipu_protocol::proto::v1::{
-    self as api, DescribeClusterResponse, DescribeLinkResponse, DescribeNodeResponse, Finding,
+    self as api, DescribeClusterResponse, DescribeNodeResponse, Finding,
 };
 use quipu_protocol::types::text::count;
 use quipu_protocol::types::{Id, NodeId, now_ms};
@@ -31,13 +30,13 @@ use tokio::time::{Instant, sleep, timeout};
 use self::queues::Queue;
 use self::silence::Silences;
 pub use self::summary::Health;
-use super::{describe, is_alive, node, rebalance};
-use crate::api::context::Context;
-use crate::api::error::Error;
+use crate::api::cluster::{describe, is_alive, node, rebalance};
 use crate::api::group::offsets;
-use crate::api::measurements;
-use crate::api::topic::describe::{describe_partition, owner_of};
-use crate::api::transaction;
+use crate::api::lookup::owner_of;
+use crate::api::shared::Shared;
+use crate::api::topic::describe::describe_partition;
+use crate::api::{Context, Error, measurements, transaction};
+use crate::link::describe::describe_links;
 use crate::peer::RequestContext;
 use crate::tasks::join_all;
 
@@ -90,27 +89,26 @@ impl NodeReport {
     }
 }
 
-/// Searches for problems, or returns the result of the last search. `links` describes the links of the cluster.
+/// Searches for problems, or returns the result of the last search.
 pub(crate) async fn find(
     context: &Context,
-    _: api::FindProblemsRequest,
-    links: impl Future<Output = Vec<DescribeLinkResponse>>,
+    last: &Shared<Found>,
     call: RequestContext,
 ) -> Result<api::FindProblemsResponse, Error> {
     let search = async {
-        let response = search(context, links, call).await?;
+        let response = search(context, call).await?;
         Ok::<_, Error>(Found { inputs: inputs(context), response })
     };
     let is_current = |found: &Found| found.inputs == inputs(context);
-    Ok(context.problems().get(SHARED_FOR, is_current, search).await?.response.clone())
+    Ok(last.get(SHARED_FOR, is_current, search).await?.response.clone())
 }
 
 async fn search(
     context: &Context,
-    links: impl Future<Output = Vec<DescribeLinkResponse>>,
     call: RequestContext,
 ) -> Result<api::FindProblemsResponse, Error> {
-    let (described, links) = tokio::join!(describe_all(context, call), links);
+    let (described, links) =
+        tokio::join!(describe_all(context, call), describe_links(context, call));
     let (cluster, reports) = described?;
     let state = context.local_state()?;
     let silences = silences(&cluster, &reports).await;

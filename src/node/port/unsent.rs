@@ -15,7 +15,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use tonic::Status;
 use tonic::body::Body;
 
-use super::accept::Connection;
+use crate::connection::Connection;
 use crate::web::SharedContent;
 
 /// The memory that the HTTP library needs for a response, without its content.

@@ -12,14 +12,14 @@ use tonic::{Code, Status};
 use tonic_types::pb;
 use uuid::Uuid;
 
-use super::error::{FailedEntry, Fault, FaultKind};
 use super::message::{
     Message, NewMessage, Selection, md5_of, md5_of_attributes, message_id, sequence_number,
 };
 use super::queues::{FIFO, missing};
 use super::settings::Settings;
 use super::{Caller, Nothing, name_in, number};
-use crate::api::queue::is_receipt;
+use crate::api::receipt::Receipt;
+use crate::aws::error::{FailedEntry, Fault, FaultKind};
 use crate::tasks::join_all;
 
 /// Number of entries in a batch, and of messages in a response.
@@ -509,7 +509,7 @@ async fn finish(
 impl Handle {
     fn check(&self) -> Result<(), Fault> {
         let message = || format!("the receipt handle {:?} is invalid", self.receipt_handle);
-        if is_receipt(&self.receipt_handle) {
+        if Receipt::parse(&self.receipt_handle).is_some() {
             Ok(())
         } else {
             Err(Fault::new(FaultKind::ReceiptHandleIsInvalid, message()))

@@ -27,7 +27,7 @@ use uuid::Uuid;
 use super::call_limit::Holder;
 use super::context::Context;
 use super::error::Error;
-use super::queue::group_of_receipt;
+use super::receipt::Receipt;
 use super::topic::config::dead_letter_queue_in;
 
 /// Interval at which open streams are checked if the metadata does not change: tokens expire, and
@@ -212,7 +212,7 @@ fn name_of<'a>(state: &'a State, need: &'a Need<'_>) -> Option<Cow<'a, str>> {
     Some(match need.object {
         Object::Name => (&*need.name).into(),
         Object::TopicId => (&*state.topic(id()?.into())?.name).into(),
-        Object::Receipt => (&*state.groups().get(group_of_receipt(&need.name)?)?.name).into(),
+        Object::Receipt => (&*state.groups().get(Receipt::parse(&need.name)?.group)?.name).into(),
         // Otherwise, any user could let this cluster delete records that the other one needs.
         Object::Cluster => link_group_name(id()?, false).into(),
         Object::RedrivePolicy => dead_letter_queue_in(&need.name)?.into(),
@@ -287,6 +287,11 @@ impl Caller {
     /// Returns the user. `None` for clients without a valid token, while the cluster changes to TLS.
     pub(crate) fn user(&self) -> Option<&User> {
         self.user.as_ref()
+    }
+
+    /// Returns the name of a client's user. The name is empty in a cluster without users.
+    pub(crate) fn user_name(caller: Option<&Self>) -> String {
+        caller.and_then(Self::user).map(|user| user.name().to_owned()).unwrap_or_default()
     }
 
     /// Returns the party for which the calls of the client count.

@@ -14,12 +14,12 @@ use quipu_protocol::proto::v1::{
 use quipu_protocol::types::now_ms;
 use serde::{Deserialize, Serialize};
 
-use super::error::{Fault, FaultKind};
 use super::messages::produce;
 use super::queues::{OfQueue, describe};
 use super::settings::{LAST_MOVE_TASK, Settings, name_in_arn};
 use super::{Caller, name_in};
 use crate::api::topic;
+use crate::aws::error::{Fault, FaultKind};
 use crate::peer::{CallSource, RequestContext};
 use crate::tasks::join_limited;
 

@@ -17,11 +17,11 @@ use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::http::{Request, Version};
 
-use super::accept::Connection;
+use super::Connection;
 
 /// The bytes of one connection that no call has read yet.
 #[derive(Debug)]
-pub(super) struct Unread {
+pub(crate) struct Unread {
     client: Client,
     bytes: AtomicUsize,
     /// Requests that have begun and whose body is not dropped. Without them, the library discards what it receives.
@@ -30,13 +30,13 @@ pub(super) struct Unread {
 
 impl Unread {
     /// In HTTP/1.1, nothing tells where a request begins. So its connection counts as one that never ends.
-    pub(super) fn new(client: Client, is_http2: bool) -> Self {
+    pub(crate) fn new(client: Client, is_http2: bool) -> Self {
         let requests = usize::from(!is_http2).into();
         Self { client, bytes: AtomicUsize::new(0), requests }
     }
 
     /// Counts what the connection has received: the beginnings of requests, and bytes of their bodies.
-    pub(super) fn receive(&self, requests: usize, bytes: usize) {
+    pub(crate) fn receive(&self, requests: usize, bytes: usize) {
         let open = self.requests.fetch_add(requests, SeqCst) + requests;
         // The window limits what is unread. The rest belonged to requests that were refused.
         let room = (CONNECTION_WINDOW_BYTES as usize).saturating_sub(self.bytes.load(SeqCst));
@@ -67,7 +67,7 @@ struct RequestBody {
 }
 
 /// Counts what is read from the body of a request. A second call has no effect.
-pub(super) fn count(mut request: Request<Body>) -> Request<Body> {
+pub(crate) fn count(mut request: Request<Body>) -> Request<Body> {
     let connection: Option<&mut Connection> = request.extensions_mut().get_mut();
     let Some(unread) = connection.and_then(|connection| connection.unread.take()) else {
         return request;

@@ -19,10 +19,8 @@
 //! * There is no state here, and no task.
 
 mod dead_letters;
-mod error;
 mod message;
 mod messages;
-mod query;
 mod queues;
 mod settings;
 
@@ -45,7 +43,8 @@ use tonic::body::Body;
 use uuid::Uuid;
 
 use self::dead_letters::Sources;
-use self::error::{Fault, FaultKind};
+use super::error::{Fault, FaultKind};
+use super::query;
 use crate::api::call_limit::CallPermit;
 use crate::api::{Context, access};
 use crate::web::{self, Port};

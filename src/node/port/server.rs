@@ -11,6 +11,7 @@ use quipu_protocol::proto::limits::{
 use tonic::transport::Server;
 
 use crate::api::Limits;
+use crate::connection::Listener;
 
 /// Maximum number of refused streams of one connection that the client has not closed.
 const REFUSED_STREAMS_MAX: usize = 1024;
@@ -19,15 +20,6 @@ const REFUSED_STREAMS_MAX: usize = 1024;
 const RESET_STREAMS_MAX: usize = 1024;
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(20);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// The port that accepted a connection.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Listener {
-    /// The port for clients.
-    Clients,
-    /// The port for other nodes of the cluster.
-    Peers,
-}
 
 /// Creates a server for a port, with all limits set. With `http1`, it also accepts HTTP/1.1.
 ///

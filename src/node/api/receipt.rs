@@ -10,11 +10,11 @@ use uuid::Uuid;
 ///
 /// It names the topic and not its id, so that it stays valid if the topic moves to another cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Receipt {
-    pub(super) group: Id,
-    pub(super) topic: String,
-    pub(super) partition: u32,
-    pub(super) id: DeliveryId,
+pub(crate) struct Receipt {
+    pub(crate) group: Id,
+    pub(crate) topic: String,
+    pub(crate) partition: u32,
+    pub(crate) id: DeliveryId,
 }
 
 impl fmt::Display for Receipt {
@@ -29,7 +29,7 @@ impl fmt::Display for Receipt {
 
 impl Receipt {
     /// Decodes the text form. Returns `None` if this node cannot have created it.
-    pub(super) fn parse(text: &str) -> Option<Self> {
+    pub(crate) fn parse(text: &str) -> Option<Self> {
         let mut parts = text.splitn(6, '.');
         let group = Uuid::try_parse(parts.next()?).ok()?.into();
         let partition = parts.next()?.parse().ok()?;

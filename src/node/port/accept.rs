@@ -38,10 +38,10 @@ use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tonic::transport::server::Connected;
 
 use super::authority::{AuthorityFilter, Found};
-use super::server::Listener;
-use super::unread::Unread;
 use crate::api::counters::{Counters, add};
 use crate::api::limits::{Limits, Refusal, Scope, TooManyConnections};
+use crate::connection::unread::Unread;
+use crate::connection::{Connection, Listener};
 use crate::tasks::spawn;
 
 /// The first bytes of every HTTP/2 connection.
@@ -144,37 +144,6 @@ pub(super) fn incoming(
         acceptor.take_waiting(listener);
     });
     ReceiverStream::new(connections)
-}
-
-/// The properties of a connection that its requests see.
-#[derive(Debug, Clone)]
-pub(super) struct Connection {
-    /// The reason why all calls fail, if the connection is above a limit or must use TLS.
-    pub admission: Result<(), Refusal>,
-    /// When the streams of the connection end. `None` for never.
-    pub expires_at: Option<tokio::time::Instant>,
-    /// The account of the client.
-    pub client: Client,
-    /// Counts the bytes that no call has read. `None` for connections of nodes.
-    pub unread: Option<Arc<Unread>>,
-    /// The address of the client.
-    pub address: IpAddr,
-    pub is_encrypted: bool,
-    /// The permits for calls that need no token, until the client has shown one.
-    pub open_calls: Arc<Semaphore>,
-    /// The permits for unread responses, until the client has shown a token.
-    pub open_responses: Arc<Semaphore>,
-    is_long_distance: Arc<AtomicBool>,
-}
-
-impl Connection {
-    /// Prepares the connection for large amounts of data to another data center.
-    ///
-    /// The usual congestion control of TCP takes each lost packet for congestion. With a round trip of
-    /// 100 ms and 1 % lost packets, it sends 1 Mbit/s. BBR measures the line instead.
-    pub(super) fn set_long_distance(&self) {
-        self.is_long_distance.store(true, Ordering::Relaxed);
-    }
 }
 
 /// A connection whose first bytes have arrived.

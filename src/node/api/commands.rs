@@ -84,7 +84,7 @@ fn missed_reset(group: &Group, log: LogId, log_generation: u64) -> Option<Raised
 }
 
 /// Raises the generations of partitions in the metadata above those in their logs. Their members start again.
-pub(super) async fn raise_generations(
+pub(crate) async fn raise_generations(
     context: &Context,
     group: Id,
     raised: Vec<RaisedGeneration>,

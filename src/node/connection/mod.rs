@@ -1,0 +1,56 @@
+//! The connection on which an HTTP or gRPC request has arrived.
+//!
+//! [`crate::port`] accepts a connection and adds a [`Connection`] to the extensions of each of its
+//! requests. The protocols read the client's address, memory account and limits from there.
+
+pub(crate) mod unread;
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use quipu_protocol::proto::stream::Client;
+use tokio::sync::Semaphore;
+
+use self::unread::Unread;
+use crate::api::limits::Refusal;
+
+/// The port that accepted a connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Listener {
+    /// The port for clients.
+    Clients,
+    /// The port for other nodes of the cluster.
+    Peers,
+}
+
+/// The properties of a connection that its requests see.
+#[derive(Debug, Clone)]
+pub(crate) struct Connection {
+    /// The reason why all calls fail, if the connection is above a limit or must use TLS.
+    pub admission: Result<(), Refusal>,
+    /// When the streams of the connection end. `None` for never.
+    pub expires_at: Option<tokio::time::Instant>,
+    /// The account of the client.
+    pub client: Client,
+    /// Counts the bytes that no call has read. `None` for connections of nodes.
+    pub unread: Option<Arc<Unread>>,
+    /// The address of the client.
+    pub address: IpAddr,
+    pub is_encrypted: bool,
+    /// The permits for calls that need no token, until the client has shown one.
+    pub open_calls: Arc<Semaphore>,
+    /// The permits for unread responses, until the client has shown a token.
+    pub open_responses: Arc<Semaphore>,
+    pub is_long_distance: Arc<AtomicBool>,
+}
+
+impl Connection {
+    /// Prepares the connection for large amounts of data to another data center.
+    ///
+    /// The usual congestion control of TCP takes each lost packet for congestion. With a round trip of
+    /// 100 ms and 1 % lost packets, it sends 1 Mbit/s. BBR measures the line instead.
+    pub(crate) fn set_long_distance(&self) {
+        self.is_long_distance.store(true, Ordering::Relaxed);
+    }
+}
