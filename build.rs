@@ -35,8 +35,6 @@ const LARGE_MESSAGES: [&str; 5] = [
 const PEER_SERVICE: &str = "PeerService";
 /// The option of a call with the permissions that it needs. Calls between nodes need none.
 const ACCESS_OPTION: &str = "quipu.v1.access";
-/// The field of this option with the fields that only administrators may set, and nodes.
-const ADMIN_FOR: &str = "AdminFor";
 const PUBLIC_PACKAGE: &str = "quipu.v1";
 const REASONS: &str = "quipu.v1.ErrorReason";
 /// The option of a reason with its consequences.
@@ -156,76 +154,45 @@ fn needs_of(pool: &DescriptorPool, service: &str, name: &str) -> Result<String, 
     let access = access.as_message().ok_or("the option is no message")?;
     let mut code = String::new();
     for (permission, value) in access.fields() {
-        let permission = camel_case(permission.name());
-        match value.as_str() {
-            Some(paths) => {
-                for path in paths.split(' ') {
-                    let path: Vec<_> = path.split('.').collect();
-                    code += &visit_names(&method.input(), &path, "self", &permission)?;
-                    code += "\n";
-                }
-            }
-            None if permission == "Any" => {}
-            None => {
-                write!(code, "visit(Need::new(Permission::{permission}, Object::Name, \"\"));")?;
-            }
+        let permission = permission.name();
+        if permission == "admin" {
+            code += "kinds::name(Permission::Admin, \"\", visit);";
+        }
+        for field in value.as_str().unwrap_or_default().split_whitespace() {
+            let (kind, path) =
+                field.trim_end_matches(')').split_once('(').unwrap_or(("name", field));
+            let (kind, permission) = match permission {
+                "admin_for" => ("if_set", "admin"),
+                _ => (kind, permission),
+            };
+            // The compiler rejects an unknown kind, and a kind that does not fit the field's type.
+            let permission = camel_case(permission);
+            let check =
+                |field: &str| format!("kinds::{kind}(Permission::{permission}, &{field}, visit);");
+            code += &for_each_value(&method.input(), "self", path, &check)?;
+            code += "\n";
         }
     }
     Ok(code)
 }
 
-/// Returns the code that visits the names in a field of `message`, which is in the variable `value`.
-fn visit_names(
+/// Returns the code that runs `check` for each value at a path like `records.topic`. The path
+/// begins in `message`, which is in the variable `value`.
+fn for_each_value(
     message: &MessageDescriptor,
-    path: &[&str],
     value: &str,
-    permission: &str,
+    path: &str,
+    check: &impl Fn(&str) -> String,
 ) -> Result<String, Box<dyn Error>> {
-    let name = path[0];
+    let Some((name, rest)) = path.split_once('.') else {
+        return Ok(check(&format!("{value}.{path}")));
+    };
     let field = message.get_field_by_name(name);
     let field = field.ok_or_else(|| format!("{} has no field {name}", message.full_name()))?;
-    if field.is_map() {
-        // It is the configuration of a topic.
-        return Ok(format!(
-            "if let Some(policy) = {value}.{name}.get(super::access::REDRIVE_POLICY_KEY) {{ \
-             visit(Need::new(Permission::{permission}, Object::RedrivePolicy, policy)); }}"
-        ));
-    }
     let Kind::Message(inner) = field.kind() else {
-        let object = match name {
-            "topic_id" => "TopicId",
-            "cluster_id" => "Cluster",
-            "receipts" => "Receipt",
-            _ => "Name",
-        };
-        let visit = |name: &str| {
-            format!("visit(Need::new(Permission::{permission}, Object::{object}, {name}));")
-        };
-        let names = format!("{value}.{name}");
-        if permission == ADMIN_FOR {
-            let is_set = match field.kind() {
-                Kind::Enum(_) => format!("{names} != 0"),
-                _ => format!("!{names}.is_empty()"),
-            };
-            return Ok(format!(
-                "let is_set = {is_set}; if is_set {{ visit(Need::new(Permission::Admin, Object::Name, \"\")); }}"
-            ));
-        }
-        return Ok(match field.is_list() {
-            // Without names, the user needs the permission for anything.
-            true => format!(
-                "if {names}.is_empty() {{ {} }} for name in &{names} {{ {} }}",
-                visit("\"\""),
-                visit("name")
-            ),
-            // Without the id, the request is not about another cluster.
-            false if object == "Cluster" => {
-                format!("if !{names}.is_empty() {{ {} }}", visit(&format!("&{names}")))
-            }
-            false => visit(&format!("&{names}")),
-        });
+        return Err(format!("{} is not a message", field.full_name()).into());
     };
-    let code = visit_names(&inner, &path[1..], "inner", permission)?;
+    let code = for_each_value(&inner, "inner", rest, check)?;
     let oneof = field.containing_oneof().filter(|oneof| !oneof.is_synthetic());
     Ok(match oneof {
         Some(oneof) => {

@@ -21,11 +21,11 @@ RUN apk add --no-cache gcc musl-dev
 WORKDIR /src
 COPY . .
 # The build fails if the binary is not static.
-RUN cargo build --profile dist --locked --bin quipu \
-    && ! ldd target/dist/quipu 2>/dev/null | grep -q '=>' \
+RUN CARGO_PROFILE_RELEASE_DEBUG=line-tables-only cargo build --release --locked --bin quipu \
+    && ! ldd target/release/quipu 2>/dev/null | grep -q '=>' \
     && mkdir -p /root-fs/tmp /root-fs/var/lib/quipu /root-fs/etc/quipu/tls \
-    && objcopy --only-keep-debug target/dist/quipu /quipu.debug \
-    && objcopy --strip-all --add-gnu-debuglink=/quipu.debug target/dist/quipu /root-fs/quipu
+    && objcopy --only-keep-debug target/release/quipu /quipu.debug \
+    && objcopy --strip-all --add-gnu-debuglink=/quipu.debug target/release/quipu /root-fs/quipu
 
 FROM scratch AS symbols
 COPY --from=build /quipu.debug /

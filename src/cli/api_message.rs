@@ -2,11 +2,12 @@
 //!
 //! A field that is not set is null. Values of enums have no prefix: `ACTIVE`, not `NODE_STATE_ACTIVE`.
 
+use std::collections::BTreeMap;
+
 use prost::{Message, Name};
 use prost_reflect::{DynamicMessage, Kind, ReflectMessage as _, Value};
 use quipu_protocol::batch::HexOrText;
 use quipu_protocol::proto::DESCRIPTORS;
-use quipu_protocol::types::CollectMap as _;
 use serde::{Serialize, Serializer};
 
 /// A message that is printed as JSON.
@@ -65,7 +66,7 @@ impl Serialize for Field {
             // All maps of the API are from text to text.
             Value::Map(entries) => {
                 let texts = entries.iter().filter_map(|(k, v)| Some((k.as_str()?, v.as_str()?)));
-                texts.collect_map().serialize(serializer)
+                texts.collect::<BTreeMap<_, _>>().serialize(serializer)
             }
         }
     }

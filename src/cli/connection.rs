@@ -8,7 +8,6 @@ use std::time::Duration;
 use anyhow::Context as _;
 use clap::CommandFactory as _;
 use clap::error::ErrorKind;
-use futures_util::future::LocalBoxFuture;
 use quipu_client::{
     Client, ClientConfig, Error, ErrorReason, FailureSource, Tls, Token, TraceContext,
     check_address,
@@ -35,8 +34,6 @@ pub(super) const SYSTEM_AUTHORITIES: &str = "system";
 /// The beginning of a token. Any other value of --token is the path of a file.
 const TOKEN_PREFIX: &str = "quipu_";
 const DEFAULT_SERVER: &str = "127.0.0.1:7401";
-
-type BoxedCommand<'a> = Box<dyn FnOnce(Client) -> LocalBoxFuture<'a, anyhow::Result<()>> + 'a>;
 
 /// The options of all commands that call a cluster.
 #[derive(Debug, Clone, clap::Args)]
@@ -135,16 +132,6 @@ impl Args {
         &self,
         command: impl AsyncFnOnce(Client) -> anyhow::Result<T>,
     ) -> anyhow::Result<T> {
-        let mut output = None;
-        let slot = &mut output;
-        self.run_boxed(Box::new(|client| {
-            Box::pin(async move { command(client).await.map(|done| *slot = Some(done)) })
-        }))?;
-        Ok(output.expect("the command has succeeded"))
-    }
-
-    /// The part of [`Self::run`] that is compiled once for all commands.
-    fn run_boxed(&self, command: BoxedCommand<'_>) -> anyhow::Result<()> {
         let config = self.config()?;
         let used = config.clone();
         let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
@@ -160,7 +147,7 @@ impl Args {
             };
             stop.abort();
             match done {
-                Ok(()) => Ok(()),
+                Ok(output) => Ok(output),
                 Err(error) => Err(explain_failure(&used, error).await),
             }
         });

@@ -7,7 +7,6 @@ use quipu_protocol::proto::v1::{
     DropRecordsRequest, FailedRecord, FailedRecordFilter, ListFailedRecordsRequest,
     RedriveRecordsRequest, RedriveRecordsResponse,
 };
-use quipu_protocol::types::OrderBy as _;
 use serde_json::json;
 
 use super::api_message::ApiMessage;
@@ -199,7 +198,7 @@ fn print(failed: &[FailedRecord], each: bool, output: &mut Output) -> anyhow::Re
         by_error.entry(&record.error).or_default().push(record);
     }
     let mut by_error: Vec<_> = by_error.into_iter().collect();
-    by_error.order_by_key(|(_, records)| std::cmp::Reverse(records.len()));
+    by_error.sort_by_key(|(_, records)| std::cmp::Reverse(records.len()));
     let mut table = Table::new(&["RECORDS", "ERROR", "FIRST", "LAST", "EXAMPLE"]);
     for (error, records) in by_error {
         let first = records.iter().map(|record| record.first_failed_ms).min();

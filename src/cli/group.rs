@@ -7,7 +7,6 @@ use quipu_client::{Client, GroupStart};
 use quipu_protocol::proto::v1::{
     AlterGroupRequest, CreateGroupRequest, GroupMode, GroupOffset, TopicPartitions,
 };
-use quipu_protocol::types::OrderBy as _;
 use serde_json::json;
 
 use super::confirmation::Confirmation;
@@ -185,7 +184,7 @@ pub(super) async fn run(
         Subcommand::List { prefix, sort } => {
             let mut groups = client.list_groups(prefix).await?;
             if *sort == Order::Lag {
-                groups.order_by_key(|group| Reverse(group.lag));
+                groups.sort_by_key(|group| Reverse(group.lag));
             }
             print::list(&groups, output)?;
         }

@@ -8,11 +8,11 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
 
 use quipu_client::{Client, ErrorReason};
+use quipu_node::api::topic_settings::{SETTINGS, Settings};
 use quipu_protocol::proto::v1::{
     CreateTopicRequest, HandOverRequest, HandOverStep, MovingTopic, Partition, Topic, TopicOwner,
     TopicSummary, UnavailableReason, UnavailableReplica,
 };
-use quipu_protocol::types::OrderBy as _;
 use serde_json::json;
 
 use super::api_message::ApiMessage;
@@ -22,7 +22,7 @@ use super::connection::with_topic_hint;
 use super::output::{Format, Output, Table, bytes, count, optional, or_dash};
 
 #[derive(Debug, clap::Args)]
-#[command(arg_required_else_help = true, after_help = AFTER_HELP)]
+#[command(arg_required_else_help = true, after_help = after_help())]
 pub(super) struct Args {
     #[command(subcommand)]
     command: Subcommand,
@@ -170,13 +170,19 @@ impl Create {
     }
 }
 
-const AFTER_HELP: &str = "\
-Configuration keys:
-  durability         fsync (default) or memory; cannot be changed later
-  retention_ms       how long records are kept, like 7days, or unlimited
-  retention_bytes    size limit of a partition, like 10GiB, or unlimited
-  record_bytes_max   size limit of a record, like 64KiB (default: 1MiB, or batch_bytes_max if that is larger)
-  batch_bytes_max    size limit of a batch, up to 16MiB (default: 3.5MiB)
+fn after_help() -> String {
+    let mut help = "Settings for --config, with dots or underscores in their names:\n".to_owned();
+    for row in SETTINGS {
+        let alias = row.kafka_name.filter(|alias| *alias != row.name);
+        let alias = alias.map(|alias| format!(", {alias}")).unwrap_or_default();
+        let default = row.value(&Settings::default());
+        help += &format!("  {}{alias} [default: {default}]\n", row.name);
+        help += &format!("      {}\n      Values: {}\n", row.help, row.allowed);
+    }
+    help + EXAMPLES
+}
+
+const EXAMPLES: &str = "\
 The server's keys topics.partitions, topics.retention_time and topics.retention_size set the defaults.
 
 Examples:
@@ -205,7 +211,7 @@ pub(super) async fn run(args: &Args, client: &Client, output: &mut Output) -> an
         Subcommand::List { prefix, sort } => {
             let mut topics = client.list_topics(prefix).await?;
             if *sort == Order::Size {
-                topics.order_by_key(|topic| Reverse(topic.size_bytes));
+                topics.sort_by_key(|topic| Reverse(topic.size_bytes));
             }
             print_list(&topics, output)
         }

@@ -4,7 +4,6 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use futures_util::future::BoxFuture;
 use quipu_protocol::proto::error::Effect;
 use quipu_protocol::proto::stream::BytesList;
 use quipu_protocol::proto::v1::{ErrorReason, GetTopologyRequest};
@@ -53,19 +52,8 @@ impl Client {
         request: Q,
     ) -> Result<Q::Response, Error> {
         let request = BytesList::encode(request, None);
-        let response = self.call_encoded(target, idempotency, Q::METHOD, request).await?;
+        let response = self.call_with_retries(target, idempotency, Q::METHOD, request).await?;
         response.decode().map_err(|status| Error::from(ErrorDetail::from(status)))
-    }
-
-    /// The future has a box, so that the crates of callers need not compile it again.
-    fn call_encoded<'a>(
-        &'a self,
-        target: Target<'a>,
-        idempotency: Idempotency,
-        method: Method,
-        request: BytesList,
-    ) -> BoxFuture<'a, Result<BytesList, Error>> {
-        Box::pin(self.call_with_retries(target, idempotency, method, request))
     }
 
     async fn call_with_retries(

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
 use futures_util::stream::{BoxStream, StreamExt as _};
 use quipu_protocol::proto::Method;
 use quipu_protocol::proto::v1 as api;
@@ -126,28 +125,26 @@ impl Client {
     /// # Errors
     /// [`Error::Unavailable`].
     #[doc(hidden)]
-    pub fn describe_origin(
+    pub async fn describe_origin(
         &self,
         first: api::DescribeOriginRequest,
-    ) -> BoxFuture<'_, Result<api::DescribeOriginResponse, Error>> {
-        Box::pin(async move {
-            let mut all = api::DescribeOriginResponse::default();
-            loop {
-                let page_token = all.next_page_token.clone();
-                let request = api::DescribeOriginRequest { page_token, ..first.clone() };
-                let page = self.call(request).await?;
-                all.complete = page.complete && (all.complete || all.next_page_token.is_empty());
-                all.cluster_id = page.cluster_id;
-                all.topics.extend(page.topics);
-                all.groups.extend(page.groups);
-                all.servers.extend(page.servers);
-                all.partners.extend(page.partners);
-                all.next_page_token = page.next_page_token;
-                if all.next_page_token.is_empty() {
-                    return Ok(all);
-                }
+    ) -> Result<api::DescribeOriginResponse, Error> {
+        let mut all = api::DescribeOriginResponse::default();
+        loop {
+            let page_token = all.next_page_token.clone();
+            let request = api::DescribeOriginRequest { page_token, ..first.clone() };
+            let page = self.call(request).await?;
+            all.complete = page.complete && (all.complete || all.next_page_token.is_empty());
+            all.cluster_id = page.cluster_id;
+            all.topics.extend(page.topics);
+            all.groups.extend(page.groups);
+            all.servers.extend(page.servers);
+            all.partners.extend(page.partners);
+            all.next_page_token = page.next_page_token;
+            if all.next_page_token.is_empty() {
+                return Ok(all);
             }
-        })
+        }
     }
 
     /// Reads the log of a partition from its leader. Makes one attempt.
@@ -156,34 +153,32 @@ impl Client {
     /// [`Error::Unavailable`], [`Error::NotFound`], [`Error::FailedPrecondition`] if the log has
     /// diverged. The stream ends with an error if the leader changes.
     #[doc(hidden)]
-    pub fn pull(
+    pub async fn pull(
         &self,
         request: api::PullRequest,
-    ) -> BoxFuture<'_, Result<BoxStream<'static, Result<api::PullResponse, Error>>, Error>> {
-        Box::pin(async move {
-            let topic = request.topic.clone();
-            let partition = request.partition;
-            let topology = self.nodes().topology(&topic);
-            // Another node would forward the stream, which is slower.
-            if topology.is_none_or(|topology| !topology.has_leader(partition)) {
-                self.fetch_topology(&topic, Some(partition)).await?;
-            }
-            let route = self.nodes().reachable(self.nodes().leader(&topic, partition)).await;
-            let opened = route.open(Method::Pull, tokio_stream::once(request));
-            let opened = match tokio::time::timeout(OPEN_TIMEOUT, opened).await {
-                Ok(opened) => opened.map_err(ErrorDetail::from),
-                Err(_) => Err(ErrorDetail::silent(OPEN_TIMEOUT)),
-            };
-            let client = self.clone();
-            let fail = move |failure: ErrorDetail| {
-                let failure = failure.requested_from(&route.address);
-                client.note_failure(Target::Leader { topic: &topic, partition }, &route, &failure);
-                Error::of_read(failure)
-            };
-            match opened {
-                Ok(responses) => Ok(responses.map(move |r| r.map_err(|s| fail(s.into()))).boxed()),
-                Err(failure) => Err(fail(failure)),
-            }
-        })
+    ) -> Result<BoxStream<'static, Result<api::PullResponse, Error>>, Error> {
+        let topic = request.topic.clone();
+        let partition = request.partition;
+        let topology = self.nodes().topology(&topic);
+        // Another node would forward the stream, which is slower.
+        if topology.is_none_or(|topology| !topology.has_leader(partition)) {
+            self.fetch_topology(&topic, Some(partition)).await?;
+        }
+        let route = self.nodes().reachable(self.nodes().leader(&topic, partition)).await;
+        let opened = route.open(Method::Pull, tokio_stream::once(request));
+        let opened = match tokio::time::timeout(OPEN_TIMEOUT, opened).await {
+            Ok(opened) => opened.map_err(ErrorDetail::from),
+            Err(_) => Err(ErrorDetail::silent(OPEN_TIMEOUT)),
+        };
+        let client = self.clone();
+        let fail = move |failure: ErrorDetail| {
+            let failure = failure.requested_from(&route.address);
+            client.note_failure(Target::Leader { topic: &topic, partition }, &route, &failure);
+            Error::of_read(failure)
+        };
+        match opened {
+            Ok(responses) => Ok(responses.map(move |r| r.map_err(|s| fail(s.into()))).boxed()),
+            Err(failure) => Err(fail(failure)),
+        }
     }
 }

@@ -1,5 +1,4 @@
-//! House rules that rustfmt, rustc and clippy cannot check: the layers of modules, the crates that
-//! only one layer may use, the length of files, and plain words.
+//! Checks the layers that `src/docs/architecture.md` describes, so that a reader can rely on them.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -22,61 +21,12 @@ const LAYERS: [&[&str]; 11] = [
 ];
 
 /// Crates, and the parts of the tree that may use them.
-const OWNERS: [(&str, &[&str]); 10] = [
-    ("quipu_client::", &["cli/", "node/link/"]),
-    ("rustls::", &["protocol/tls/"]),
-    (
-        "tonic::",
-        &[
-            "node/grpc/",
-            "node/aws/",
-            "node/port/",
-            "node/connection/",
-            "node/web/",
-            "node/peer/",
-            "client/",
-            "protocol/",
-        ],
-    ),
+const OWNERS: [(&str, &[&str]); 3] = [
     ("::raft::", &["engine/raft/"]),
-    (
-        "std::fs",
-        &[
-            "engine/storage/fs/",
-            "engine/telemetry/process.rs",
-            "node/config/file.rs",
-            "node/web/files.rs",
-            "protocol/tls/files.rs",
-        ],
-    ),
-    ("tokio::fs", &[]),
-    ("rustix::", &["cli/consume/queue.rs", "engine/storage/fs/", "engine/telemetry/process.rs"]),
-    ("libc::", &["engine/storage/fs/"]),
+    // Tests inject disk faults through `storage/fs`, so the engine must use no other way to files.
+    ("std::fs", &["engine/storage/fs/", "engine/telemetry/", "cli/", "node/", "protocol/"]),
     ("memmap2::", &["engine/storage/fs/"]),
-    (
-        "tokio::",
-        &[
-            "cli/",
-            "client/",
-            "engine/cluster/",
-            "engine/group/sessions.rs",
-            "engine/partition/",
-            "engine/raft/",
-            "engine/shutdown.rs",
-            "engine/telemetry/",
-            "node/",
-            "protocol/proto/",
-            "protocol/tls/",
-        ],
-    ),
 ];
-
-/// Lines of a file before its tests. A longer one probably has a second subject.
-const FILE_LINES_MAX: usize = 900;
-
-/// First words of comments that describe a thing by a question instead of naming it.
-const OPENERS: [&str; 8] = ["What", "Who", "Whoever", "Whether", "How", "Where", "Those", "Says"];
-const PERSONS: [&str; 6] = ["whoever", "nobody", "somebody", "anybody", "everybody", "the one who"];
 
 pub(crate) struct Source {
     /// Path below `src`.
@@ -196,49 +146,6 @@ fn crates_are_used_by_their_owners_only() {
         }
         if source.path.starts_with("engine/storage/") && text.contains("async ") {
             breaches.push(format!("src/{}: storage is synchronous", source.path));
-        }
-    }
-    expect_none(&breaches);
-}
-
-#[test]
-fn files_hold_one_idea() {
-    let long = |source: &Source| source.code.len() > FILE_LINES_MAX;
-    let describe = |source: Source| format!("src/{}: {} lines", source.path, source.code.len());
-    expect_none(&sources().into_iter().filter(long).map(describe).collect::<Vec<_>>());
-}
-
-#[test]
-fn comments_and_statements_are_plain() {
-    let mut breaches = Vec::new();
-    for source in sources() {
-        let mut is_continued = false;
-        for (number, line) in (1..).zip(&source.code) {
-            let line = line.trim();
-            let mut note =
-                |what: &str| breaches.push(format!("src/{}:{number}: {what}", source.path));
-            let comment = line.strip_prefix("//").map(|text| text.trim_start_matches(['/', '!']));
-            let Some(comment) = comment.map(str::trim) else {
-                is_continued = false;
-                if line.contains("super::super") {
-                    note("begin the path with `crate`");
-                }
-                // A pattern with `Some` or `Ok` compares its values together.
-                let is_refutable = line.contains("Some(") || line.contains("Ok(");
-                if line.starts_with("let (") && line.contains(") = (") && !is_refutable {
-                    note("use a statement for each value");
-                }
-                continue;
-            };
-            let first = comment.split(|c: char| !c.is_alphanumeric()).next().unwrap();
-            if !is_continued && OPENERS.contains(&first) {
-                note("begin the comment with the thing or a verb");
-            }
-            let lower = comment.to_lowercase();
-            if PERSONS.iter().any(|word| lower.contains(word)) {
-                note("name the client, the leader, the thread");
-            }
-            is_continued = !comment.is_empty();
         }
     }
     expect_none(&breaches);

@@ -8,7 +8,6 @@ use quipu_client::{
     Client, Consumer, ConsumerConfig, Event, GroupConsumerConfig, GroupEvent, OffsetSpec,
 };
 use quipu_protocol::proto::v1::CreateGroupRequest;
-use quipu_protocol::types::CollectMap as _;
 use tokio::task::JoinHandle;
 
 use super::Plan;
@@ -22,7 +21,7 @@ const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Reads a topic from its beginning to its current end.
 pub(super) async fn read_all(client: &Client, topic: &str) -> anyhow::Result<Report> {
     let ends = client.list_offsets(topic, Vec::new(), OffsetSpec::Latest).await?;
-    let ends: BTreeMap<u32, u64> = ends.iter().map(|end| (end.partition, end.offset)).collect_map();
+    let ends: BTreeMap<u32, u64> = ends.iter().map(|end| (end.partition, end.offset)).collect();
     let mut consumer = client.consumer(ConsumerConfig::new(topic, OffsetSpec::Earliest));
     let mut records = 0;
     let mut bytes = 0;

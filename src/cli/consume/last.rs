@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use quipu_client::{Client, ConsumerConfig, Event, OffsetSpec, Record};
 use quipu_protocol::proto::v1::PartitionOffset;
-use quipu_protocol::types::CollectMap as _;
 
 use super::{Args, Filter, Printer, Reader};
 use crate::connection::with_topic_hint;
@@ -31,7 +30,7 @@ pub(super) async fn print(
         return Ok(());
     }
     let config = ConsumerConfig { partitions, ..ConsumerConfig::new(topic, OffsetSpec::Earliest) };
-    let ends = ends.iter().filter(is_filled).map(|end| (end.partition, end.offset)).collect_map();
+    let ends = ends.iter().filter(is_filled).map(|end| (end.partition, end.offset)).collect();
     let consumer = client.consumer(config);
     let filter = Filter::default();
     let mut reader = Reader { consumer, ends: Some(ends), left: u64::MAX, filter };

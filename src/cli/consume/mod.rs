@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use indicatif::ProgressBar;
 use quipu_client::{Client, Consumer, ConsumerConfig, Event, Gap, OffsetSpec, Record};
-use quipu_protocol::types::CollectMap as _;
 
 use self::template::Template;
 use super::connection::{self, add_hint, usage_error, with_topic_hint};
@@ -157,7 +156,7 @@ async fn consume(
         Some(end) => {
             let call = client.list_offsets(topic, args.partitions.clone(), end);
             let ends = with_topic_hint(client, topic, call).await?.into_iter();
-            Some(ends.map(|end| (end.partition, end.offset)).collect_map())
+            Some(ends.map(|end| (end.partition, end.offset)).collect())
         }
         None => None,
     };

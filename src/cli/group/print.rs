@@ -6,7 +6,7 @@ use quipu_protocol::proto::v1::{
     ErrorDetail, Group, GroupMember, GroupMode, GroupOffset, GroupPartition, GroupSummary,
     OffsetReset,
 };
-use quipu_protocol::types::{OrderBy as _, now_ms};
+use quipu_protocol::types::now_ms;
 use serde::Serialize;
 
 use crate::ExitStatus;
@@ -79,7 +79,7 @@ pub(super) fn described(group: &Group, output: &mut Output) -> anyhow::Result<()
 /// Returns a table of the members. The one with the most unread records comes first.
 fn member_table(members: &[GroupMember]) -> Table {
     let mut members: Vec<_> = members.iter().collect();
-    members.order_by_key(|member| Reverse(member.lag));
+    members.sort_by_key(|member| Reverse(member.lag));
     let has_names = members.iter().any(|member| !member.instance_id.is_empty());
     let has_racks = members.iter().any(|member| !member.rack.is_empty());
     let mut headings = vec!["MEMBER", "CLIENT"];

@@ -3,6 +3,7 @@
 use quipu_client::{Client, OffsetSpec};
 use quipu_engine::cluster::command::{CLEANUP_POLICY, is_compacted, keeps_all};
 use quipu_engine::group::subscription;
+use quipu_node::api::topic_settings::canonical_name;
 use quipu_protocol::proto::v1::Partition;
 use quipu_protocol::types::{Unit, now_ms};
 
@@ -61,9 +62,11 @@ pub(super) async fn of_retention(
     reset: &[String],
 ) -> anyhow::Result<Option<String>> {
     let topic = with_topic_hint(client, name, client.describe_topic(name)).await?;
-    let new = |key: &str| config.iter().rev().find(|(name, _)| name == key).map(|(_, value)| value);
+    let new = |key: &str| {
+        config.iter().rev().find(|(name, _)| canonical_name(name) == key).map(|(_, value)| value)
+    };
     let policy = topic.config.get(CLEANUP_POLICY);
-    let is_removed = reset.iter().any(|key| key == CLEANUP_POLICY);
+    let is_removed = reset.iter().any(|key| canonical_name(key) == CLEANUP_POLICY);
     let new_policy = new(CLEANUP_POLICY).or(policy.filter(|_| !is_removed));
     let mut losses = Vec::new();
     if is_compacted(new_policy) && !is_compacted(policy) {

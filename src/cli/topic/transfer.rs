@@ -8,7 +8,6 @@ use anyhow::{Context as _, bail};
 use quipu_client::{Client, ConsumerConfig, Event, OffsetSpec, ProducerConfig};
 use quipu_engine::storage::fs::os::OsFs;
 use quipu_engine::storage::fs::{File, Fs as _, OpenMode};
-use quipu_protocol::types::CollectMap as _;
 use serde::Serialize;
 
 use crate::completions;
@@ -68,7 +67,7 @@ pub(super) async fn export(
     let disk = OsFs::new();
     let created = disk.open(&partial, OpenMode::Create);
     let created = created.with_context(|| format!("cannot create {}", partial.display()))?;
-    let ends = ends.iter().map(|end| (end.partition, end.offset)).collect_map();
+    let ends = ends.iter().map(|end| (end.partition, end.offset)).collect();
     let consumer = client.consumer(ConsumerConfig::new(&args.name, OffsetSpec::Earliest));
     let filter = Filter::default();
     let reader = Reader { consumer, ends: Some(ends), left: u64::MAX, filter };

@@ -14,7 +14,6 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Instant;
 
-use futures_util::future::BoxFuture;
 use futures_util::stream::{self, Stream};
 use quipu_protocol::proto::error::Effect;
 use quipu_protocol::proto::v1::consume_response::Message;
@@ -22,7 +21,6 @@ use quipu_protocol::proto::v1::offset_spec::Spec;
 use quipu_protocol::proto::v1::{
     self as api, Assignment, ConsumeAssign, ConsumeData, ErrorReason, LogBoundary, PartitionStart,
 };
-use quipu_protocol::types::CollectMap as _;
 use tonic::Code;
 
 use self::subscription::Subscription;
@@ -186,23 +184,19 @@ impl Consumer {
     }
 
     /// Receives and handles one message, or recovers from a lost connection.
-    ///
-    /// The future has a box, so that the crates of callers need not compile it again.
-    fn advance(&mut self) -> BoxFuture<'_, Result<(), Error>> {
-        Box::pin(async {
-            if let Some(subscription) = &mut self.subscription {
-                subscription.give_back(std::mem::take(&mut self.message_bytes));
-            }
-            match self.on_message().await {
-                Ok(message) => {
-                    if self.failures.clear() {
-                        self.client.note_recovery();
-                    }
-                    self.take(message)
+    async fn advance(&mut self) -> Result<(), Error> {
+        if let Some(subscription) = &mut self.subscription {
+            subscription.give_back(std::mem::take(&mut self.message_bytes));
+        }
+        match self.on_message().await {
+            Ok(message) => {
+                if self.failures.clear() {
+                    self.client.note_recovery();
                 }
-                Err(failure) => self.recover(failure).await,
+                self.take(message)
             }
-        })
+            Err(failure) => self.recover(failure).await,
+        }
     }
 
     async fn on_message(&mut self) -> Result<Message, ErrorDetail> {
@@ -270,7 +264,7 @@ impl Consumer {
             high_watermark: assignment.high_watermark,
             log_start_offset: assignment.log_start_offset,
         };
-        self.positions = assignments.iter().map(|a| (a.partition, position(a))).collect_map();
+        self.positions = assignments.iter().map(|a| (a.partition, position(a))).collect();
         if let Some(first) = assignments.into_iter().next() {
             self.topic_id = first.topic_id;
         }

@@ -6,7 +6,7 @@
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use quipu_protocol::types::{CollectMap as _, OrderBy as _, ReplicaId};
+use quipu_protocol::types::ReplicaId;
 
 use super::command::{Id, NodeState, Topic};
 use super::placement::{Counts, Slots, racks};
@@ -71,7 +71,7 @@ impl TopicPlan {
         Self {
             id: topic.id,
             counts: Counts::of(&topic.partitions),
-            resting: resting.map(|(n, partition)| (n, nodes(&partition.replicas))).collect_map(),
+            resting: resting.map(|(n, partition)| (n, nodes(&partition.replicas))).collect(),
         }
     }
 }
@@ -85,7 +85,7 @@ impl<'a> Plan<'a> {
         let free = |node: u64| slots.get(&node).copied().unwrap_or_default().free;
         Self {
             state,
-            nodes: active.map(|node| (node.id, free(node.id))).collect_map(),
+            nodes: active.map(|node| (node.id, free(node.id))).collect(),
             all: Counts::of(state.topics().flat_map(|topic| &topic.partitions)),
             topics: state.topics().map(TopicPlan::of).collect(),
         }
@@ -125,7 +125,7 @@ impl<'a> Plan<'a> {
     /// one has least and the first one has most.
     fn uneven_pairs<K: Ord>(&self, load: impl Fn(u64) -> K) -> Vec<(u64, u64)> {
         let mut nodes: Vec<u64> = self.nodes.keys().copied().collect();
-        nodes.order_by_key(|node| (load(*node), *node));
+        nodes.sort_by_key(|node| (load(*node), *node));
         let receivers = nodes.iter().filter(|node| self.nodes[node] > 0);
         let pairs = |to: &u64| {
             let to = *to;

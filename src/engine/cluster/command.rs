@@ -221,9 +221,9 @@ pub struct CreateTopic {
     /// Nodes of its partitions.
     #[prost(message, repeated, tag = "4")]
     pub partitions: Vec<Placement>,
-    /// See [`Topic::kafka_config`].
+    /// See [`Topic::settings`].
     #[prost(btree_map = "string, string", tag = "5")]
-    pub kafka_config: BTreeMap<String, String>,
+    pub settings: BTreeMap<String, String>,
 }
 
 /// Changes the configuration of a topic.
@@ -237,12 +237,12 @@ pub struct AlterTopic {
     /// The current configuration, as known by the caller.
     #[prost(message, required, tag = "3")]
     pub previous: TopicConfig,
-    /// The complete new [`Topic::kafka_config`].
+    /// The complete new [`Topic::settings`].
     #[prost(btree_map = "string, string", tag = "4")]
-    pub kafka_config: BTreeMap<String, String>,
+    pub settings: BTreeMap<String, String>,
     /// The current one, as known by the caller.
     #[prost(btree_map = "string, string", tag = "5")]
-    pub previous_kafka_config: BTreeMap<String, String>,
+    pub previous_settings: BTreeMap<String, String>,
 }
 
 /// Adds partitions to a topic.
@@ -389,9 +389,9 @@ pub struct AlterMirror {
     /// The new configuration in the other cluster.
     #[prost(message, required, tag = "2")]
     pub config: TopicConfig,
-    /// See [`Topic::kafka_config`].
+    /// See [`Topic::settings`].
     #[prost(btree_map = "string, string", tag = "3")]
-    pub kafka_config: BTreeMap<String, String>,
+    pub settings: BTreeMap<String, String>,
 }
 
 /// Replaces the hand-over of a link, if it is still in the expected phase.

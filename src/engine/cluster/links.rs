@@ -5,7 +5,6 @@ use std::fmt;
 use std::sync::Arc;
 
 use prost::Message;
-use quipu_protocol::types::CollectMap as _;
 
 use super::command::{
     AlterMirror, ChangeRoles, CreateMirror, HandOver, HandOverPhase, Id, OpenMirrors, OriginTopic,
@@ -216,7 +215,7 @@ impl State {
         let result = self.create_topic(&create.topic)?;
         let topic = self.topics.get_mut(&create.topic.id).expect("the topic was just created");
         topic.role = TopicRole::of_copy(create.origin, create.owner_epoch);
-        topic.origin_kafka_config.clone_from(&create.topic.kafka_config);
+        topic.origin_settings.clone_from(&create.topic.settings);
         topic.root = Some(create.root);
         topic.additions.clone_from(&create.additions);
         Ok(result)
@@ -261,9 +260,9 @@ impl State {
             origin.config = alter.config;
             topic.config = TopicConfig { is_memory: topic.config.is_memory, ..alter.config };
         }
-        if topic.origin_kafka_config != alter.kafka_config {
-            topic.origin_kafka_config.clone_from(&alter.kafka_config);
-            topic.kafka_config.clone_from(&alter.kafka_config);
+        if topic.origin_settings != alter.settings {
+            topic.origin_settings.clone_from(&alter.settings);
+            topic.settings.clone_from(&alter.settings);
         }
         Ok(0)
     }
@@ -349,7 +348,7 @@ impl State {
             .iter()
             .filter(|topic| self.link_of(topic) == Some(link))
             .filter_map(|topic| Some((topic.origin()?.remote.topic, topic.id)))
-            .collect_map();
+            .collect();
         self.links.remove(name);
         self.adopt_groups(groups, &copies, time_ms);
         Ok(())

@@ -6,8 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use quipu_protocol::proto::stream::BytesList;
-use quipu_protocol::types::{ClusterId, CollectMap as _, LogId, NodeId, ReplicaId};
+use quipu_protocol::types::{ClusterId, LogId, NodeId, ReplicaId};
 use tokio::sync::{oneshot, watch};
 
 use super::addresses::Addresses;
@@ -24,8 +23,8 @@ use super::reports::{Leader, ReplicaReport, ReplicaReports};
 use super::state::State;
 use crate::partition::{AppendBudget, Handle, Replica};
 use crate::raft::{
-    Durability, FrameError, ReplicaHandle, ReplicaStats, ReplicaView, Reply, Role, ShardPool,
-    ShardPoolConfig, open_replica,
+    Durability, ReplicaHandle, ReplicaStats, ReplicaView, Reply, Role, ShardPool, ShardPoolConfig,
+    open_replica,
 };
 use crate::storage::{self, DataDir};
 
@@ -161,23 +160,6 @@ impl Node {
 
     pub fn metadata_log(&self) -> LogId {
         self.metadata_log
-    }
-
-    /// Gives a frame of another node to the shards of the metadata. This function is not generic, so only this crate
-    /// compiles the shards.
-    ///
-    /// # Errors
-    /// As [`ShardPool::deliver`].
-    pub fn deliver_to_metadata(&self, from: NodeId, frame: BytesList) -> Result<(), FrameError> {
-        self.metadata.deliver(from, frame)
-    }
-
-    /// Like [`Self::deliver_to_metadata`], for the shards of the partitions.
-    ///
-    /// # Errors
-    /// As [`ShardPool::deliver`].
-    pub fn deliver_to_partitions(&self, from: NodeId, frame: BytesList) -> Result<(), FrameError> {
-        self.partitions.deliver(from, frame)
     }
 
     /// Returns the shards that run the metadata.
@@ -522,7 +504,7 @@ impl Node {
             let slots = self.liveness.replica_slots(other.node_id())?;
             Some((other.id, slots))
         });
-        others.chain([(self.id().0, self.replica_slots())]).collect_map()
+        others.chain([(self.id().0, self.replica_slots())]).collect()
     }
 
     /// Returns the last known states of the other nodes' data directories.

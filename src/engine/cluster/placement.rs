@@ -12,7 +12,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quipu_protocol::proto::internal::Resource;
-use quipu_protocol::types::{CollectMap as _, NodeId, OrderBy as _, ReplicaId};
+use quipu_protocol::types::{NodeId, ReplicaId};
 
 use super::command::{Node, NodeState, Partition, Placement};
 use super::state::State;
@@ -135,7 +135,7 @@ impl Loads {
             (node.id, Receiver { rack: node.rack.clone(), slots })
         };
         let all = Counts::of(state.topics().flat_map(|topic| &topic.partitions));
-        Self { nodes: nodes.map(receiver).collect_map(), all }
+        Self { nodes: nodes.map(receiver).collect(), all }
     }
 
     /// Adds nodes to `chosen` until it has `replicas` elements. `topic` has the other partitions of the topic.
@@ -200,7 +200,7 @@ pub fn place(
     for _ in 0..partitions {
         let mut nodes = Vec::with_capacity(replicas);
         loads.choose(&topic, &mut nodes, replicas)?;
-        nodes.order_by_key(|node| (topic.on(*node).leaders, loads.all.on(*node).leaders, *node));
+        nodes.sort_by_key(|node| (topic.on(*node).leaders, loads.all.on(*node).leaders, *node));
         topic.add(&nodes);
         loads.all.add(&nodes);
         placements.push(Placement { nodes });

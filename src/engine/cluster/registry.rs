@@ -20,7 +20,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::mem;
 use std::sync::{Arc, RwLock};
 
-use quipu_protocol::types::{CollectMap as _, LogId, NodeId, ReplicaId};
+use quipu_protocol::types::{LogId, NodeId, ReplicaId};
 
 use super::command::{Id, Partition, Recovery, Topic, topic_of};
 use super::identity::{forget_replica, note_replica, quarantine_replica, replica_here};
@@ -403,7 +403,7 @@ impl Registry {
         };
         let all = || state.topics().flat_map(Topic::logs).map(|(log, _)| log).collect();
         let logs: Vec<_> = scope.map_or_else(all, |logs| logs.iter().copied().collect());
-        logs.into_iter().filter_map(replica_of).collect_map()
+        logs.into_iter().filter_map(replica_of).collect()
     }
 
     /// Removes replicas of deleted topics, and replicas that are no longer in their groups.

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use prost::Message as _;
 use quipu_protocol::proto::replicated;
-use quipu_protocol::types::{CollectMap as _, Level, LogId, NodeId, ReplicaId};
+use quipu_protocol::types::{Level, LogId, NodeId, ReplicaId};
 use uuid::Uuid;
 
 use super::command::{
@@ -535,8 +535,8 @@ impl State {
             return Err(Rejection::Invalid(text));
         }
         let partitions = self.new_partitions(&create.partitions)?;
-        let CreateTopic { id, name, config, kafka_config, .. } = create.clone();
-        let topic = Topic { id, name, config, partitions, kafka_config, ..Topic::default() };
+        let CreateTopic { id, name, config, settings, .. } = create.clone();
+        let topic = Topic { id, name, config, partitions, settings, ..Topic::default() };
         self.topics.insert(topic);
         Ok(0)
     }
@@ -547,11 +547,11 @@ impl State {
             return Err(Rejection::Invalid("the durability of a topic cannot be changed".into()));
         }
         // Otherwise, the caller would undo a change that another one has just made.
-        if topic.config != alter.previous || topic.kafka_config != alter.previous_kafka_config {
+        if topic.config != alter.previous || topic.settings != alter.previous_settings {
             return Err(Rejection::Stale);
         }
         topic.config = alter.config;
-        topic.kafka_config.clone_from(&alter.kafka_config);
+        topic.settings.clone_from(&alter.settings);
         Ok(0)
     }
 
@@ -699,17 +699,17 @@ impl State {
         let users = checkpoint.users.into_iter().map(|user| (user.name.clone(), user));
         Ok(Self {
             applied_index: checkpoint.applied_index,
-            nodes: checkpoint.nodes.into_iter().map(|node| (node.id, node)).collect_map(),
+            nodes: checkpoint.nodes.into_iter().map(|node| (node.id, node)).collect(),
             topics: Topics::of(checkpoint.topics, checkpoint.deleted_below),
             gone: checkpoint.gone.into_iter().collect(),
             groups: Groups::of(checkpoint.groups),
-            links: checkpoint.links.into_iter().map(|link| (link.name.clone(), link)).collect_map(),
+            links: checkpoint.links.into_iter().map(|link| (link.name.clone(), link)).collect(),
             gaps: checkpoint
                 .gaps
                 .into_iter()
                 .map(|gap| ((gap.topic, gap.partition), gap))
-                .collect_map(),
-            clusters: checkpoint.clusters.into_iter().map(|other| (other.id, other)).collect_map(),
+                .collect(),
+            clusters: checkpoint.clusters.into_iter().map(|other| (other.id, other)).collect(),
             next_incarnation: checkpoint.next_incarnation,
             next_producer_id: checkpoint.next_producer_id,
             level: Level(checkpoint.level),

@@ -130,10 +130,10 @@ fn a_change_of_a_topic_undoes_no_other_change() {
     assert_eq!(log.follow(CommandKind::AlterTopic(late)), Err(Rejection::Stale));
     assert_eq!(log.topic(id).config, config);
 
-    let kafka_config = BTreeMap::from([("segment.ms".to_owned(), "1".to_owned())]);
-    let alter = AlterTopic { id, config, previous: config, kafka_config, ..Default::default() };
+    let settings = BTreeMap::from([("segment.ms".to_owned(), "1".to_owned())]);
+    let alter = AlterTopic { id, config, previous: config, settings, ..Default::default() };
     log.follow(CommandKind::AlterTopic(alter.clone())).unwrap();
-    assert_eq!(log.topic(id).kafka_config, alter.kafka_config);
+    assert_eq!(log.topic(id).settings, alter.settings);
     assert_eq!(log.follow(CommandKind::AlterTopic(alter)), Err(Rejection::Stale));
 }
 
@@ -296,8 +296,8 @@ fn a_topic_with_compaction_alone_keeps_all_records() {
     let config =
         TopicConfig { retention_ms: Some(7), retention_bytes: Some(8), ..Default::default() };
     let retention = |policy: &str| {
-        let kafka_config = [(CLEANUP_POLICY.to_owned(), policy.to_owned())].into();
-        Topic { config, kafka_config, ..Topic::default() }.retention()
+        let settings = [(CLEANUP_POLICY.to_owned(), policy.to_owned())].into();
+        Topic { config, settings, ..Topic::default() }.retention()
     };
     assert_eq!(retention("compact"), Retention::default());
     let limited = Retention { ms: Some(7), bytes: Some(8), is_until_consumed: false };

@@ -145,12 +145,13 @@ pub struct Topic {
     /// Id of the topic from which this one and all copies descend. Missing if it is this one.
     #[prost(message, optional, tag = "6")]
     pub root: Option<Id>,
-    /// Configuration under the names of Kafka: the rules of compaction, and keys that only Kafka's tools read.
+    /// The settings that are stored as text: those of compaction, the attributes of SQS queues, and
+    /// those that only Kafka's tools read. [`Self::config`] has the others.
     #[prost(btree_map = "string, string", tag = "7")]
-    pub kafka_config: BTreeMap<String, String>,
-    /// If this topic is a copy, the last known [`Self::kafka_config`] in the other cluster.
+    pub settings: BTreeMap<String, String>,
+    /// If this topic is a copy, the last known [`Self::settings`] in the other cluster.
     #[prost(btree_map = "string, string", tag = "8")]
-    pub origin_kafka_config: BTreeMap<String, String>,
+    pub origin_settings: BTreeMap<String, String>,
     /// The last additions of partitions, the latest one last. At most [`ADDITIONS_MAX`].
     #[prost(message, repeated, tag = "9")]
     pub additions: Vec<PartitionAddition>,
@@ -219,12 +220,12 @@ impl Topic {
 
     /// Returns true if the topic keeps only the latest record of each key.
     pub fn is_compacted(&self) -> bool {
-        is_compacted(self.kafka_config.get(CLEANUP_POLICY))
+        is_compacted(self.settings.get(CLEANUP_POLICY))
     }
 
     /// Returns the rules of retention. Like in Kafka, a topic with compaction alone has none.
     pub fn retention(&self) -> Retention {
-        if keeps_all(self.kafka_config.get(CLEANUP_POLICY)) {
+        if keeps_all(self.settings.get(CLEANUP_POLICY)) {
             Retention::default()
         } else {
             Retention {

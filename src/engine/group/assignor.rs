@@ -10,8 +10,6 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use quipu_protocol::types::{CollectMap as _, OrderBy as _};
-
 /// A member of the group.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member<M> {
@@ -47,11 +45,10 @@ pub fn assign<M: Copy + Ord, P: Copy + Ord>(
         return BTreeMap::new();
     }
     let racks: BTreeMap<M, &str> =
-        members.iter().map(|member| (member.id, member.rack.as_str())).collect_map();
+        members.iter().map(|member| (member.id, member.rack.as_str())).collect();
     let shares: BTreeMap<P, &Quota<P>> =
-        shares.iter().map(|share| (share.partition, share)).collect_map();
-    let mut owned: BTreeMap<M, Vec<P>> =
-        racks.keys().map(|member| (*member, Vec::new())).collect_map();
+        shares.iter().map(|share| (share.partition, share)).collect();
+    let mut owned: BTreeMap<M, Vec<P>> = racks.keys().map(|member| (*member, Vec::new())).collect();
     let mut loose = Vec::new();
     for partition in shares.keys() {
         match owners.get(partition).and_then(|owner| owned.get_mut(owner)) {
@@ -66,13 +63,13 @@ pub fn assign<M: Copy + Ord, P: Copy + Ord>(
         let mut owned = owned.remove(&member).unwrap_or_default();
         if owned.len() > quota {
             // A stable sort: of partitions with equal distance, the first ones are kept.
-            owned.order_by_key(|partition| !shares[partition].is_near(rack));
+            owned.sort_by_key(|partition| !shares[partition].is_near(rack));
             loose.extend(owned.drain(quota..));
         }
         capacity.add(member, rack, quota - owned.len());
         assigned.extend(owned.into_iter().map(|partition| (partition, member)));
     }
-    loose.order_by(Ord::cmp);
+    loose.sort();
     // Partitions that can stay near a replica are assigned first, before others use up that
     // capacity.
     let (near, far): (Vec<P>, Vec<P>) =
@@ -90,7 +87,7 @@ fn quotas<M: Copy + Ord, P>(owned: &BTreeMap<M, Vec<P>>, shares: usize) -> Vec<(
     let left_over = shares % owned.len();
     let mut members: Vec<_> =
         owned.iter().map(|(member, owned)| (Reverse(owned.len()), *member)).collect();
-    members.order_by(Ord::cmp);
+    members.sort();
     let quota = |n: usize| each + usize::from(n < left_over);
     members.into_iter().enumerate().map(|(n, (_, member))| (member, quota(n))).collect()
 }

@@ -4,7 +4,6 @@
 //! such a group is shown like any other. `quipu_node::kafka` is the coordinator.
 
 use prost::Message;
-use quipu_protocol::types::OrderBy as _;
 
 use super::command::{Assignment, Group, Member, Mode};
 use super::state::{Groups, add_topics};
@@ -97,11 +96,11 @@ impl Groups {
             return Err(Rejection::Stale);
         }
         let mut members = set.members.clone();
-        members.order_by_key(|member| member.id);
+        members.sort_by_key(|member| member.id);
         members.dedup_by_key(|member| member.id);
         let mut assignments = set.assignments.clone();
         assignments.retain(|assigned| members.iter().any(|member| member.id == assigned.member));
-        assignments.order_by_key(Assignment::partition_id);
+        assignments.sort_by_key(Assignment::partition_id);
         assignments.dedup_by_key(|assignment| assignment.partition_id());
         if members.is_empty() {
             group.idle_since_ms = time_ms;

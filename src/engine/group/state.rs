@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 
-use quipu_protocol::types::{CollectMap as _, EARLIEST_TIME_MS};
+use quipu_protocol::types::EARLIEST_TIME_MS;
 
 use super::classic::KAFKA_TOPICS_MAX;
 use super::command::{
@@ -55,8 +55,8 @@ impl Groups {
 
     /// Restores the groups of a checkpoint.
     pub(crate) fn of(groups: Vec<Group>) -> Self {
-        let by_name = groups.iter().map(|group| (group.name.clone(), group.id)).collect_map();
-        let by_id = groups.into_iter().map(|group| (group.id, Arc::new(group))).collect_map();
+        let by_name = groups.iter().map(|group| (group.name.clone(), group.id)).collect();
+        let by_id = groups.into_iter().map(|group| (group.id, Arc::new(group))).collect();
         Self { by_id, by_name }
     }
 

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quipu_protocol::types::{CollectMap as _, ReplicaId};
+use quipu_protocol::types::ReplicaId;
 
 use super::assignor::{self, Quota};
 use super::subscription;
@@ -70,7 +70,7 @@ fn owners(group: &Group) -> BTreeMap<PartitionId, Id> {
     let assignments = group.assignments.iter().filter(|assignment| !assignment.revoking);
     assignments
         .map(|assignment| (assignment.partition_id(), assignment.next.unwrap_or(assignment.member)))
-        .collect_map()
+        .collect()
 }
 
 /// Returns the partitions that a group reads, by the members that read their topics. Members can have

@@ -363,8 +363,8 @@ fn another_cluster_needs_only_topics_that_keep_records_for_it() {
     assert_eq!(needs(topic(false, None)), (false, false));
     assert_eq!(needs(topic(true, None)), (true, true));
     assert_eq!(needs(topic(true, Some(OriginTopic::default()))), (false, true));
-    let kafka_config = [("cleanup.policy".to_owned(), "compact".to_owned())].into();
-    assert_eq!(needs(Topic { kafka_config, ..topic(false, None) }), (true, true));
+    let settings = [("cleanup.policy".to_owned(), "compact".to_owned())].into();
+    assert_eq!(needs(Topic { settings, ..topic(false, None) }), (true, true));
 }
 
 /// If the new owner does not list a group that has moved there, the group is deleted when its topics return.

@@ -50,7 +50,8 @@ pub struct CommittedLog<'a> {
 }
 
 impl CommittedLog<'_> {
-    /// Returns the first readable offset.
+    /// Returns the first readable offset. An entry in the log advances it on all replicas, and a
+    /// size limit deletes segments on each replica by itself.
     pub fn log_start(&self) -> u64 {
         self.status.log_start.max(self.reader.log_start_offset())
     }

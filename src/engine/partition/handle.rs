@@ -562,6 +562,11 @@ impl Handle {
         CommittedLog { reader: self.reader(), status: self.status(), outcomes: &self.outcomes }
     }
 
+    /// Returns the first offset that clients can read.
+    pub fn log_start(&self) -> u64 {
+        self.committed().log_start()
+    }
+
     /// Returns true if the disk hangs and blocks the replica. Its status is then outdated.
     pub fn is_blocked(&self) -> bool {
         self.shard_pool.is_blocked(self.group)

@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use quipu_protocol::types::{CollectMap as _, LogId, NodeId};
+use quipu_protocol::types::{LogId, NodeId};
 use rustc_hash::FxHashMap;
 
 use super::config::Config;
@@ -178,7 +178,7 @@ impl<M: StateMachine> Shard<M> {
             let reason = "its log is corrupt, and other replicas must repair it first".to_owned();
             (group, Impairment { stopped: Some(reason), ..Impairment::default() })
         });
-        impaired.chain(waiting).collect_map()
+        impaired.chain(waiting).collect()
     }
 
     fn slot(&self, id: LogId) -> Option<&Slot<M>> {

@@ -3,7 +3,7 @@
 use std::ops::{ControlFlow, Range};
 use std::path::{Path, PathBuf};
 
-use quipu_protocol::types::{LogId, OrderBy as _};
+use quipu_protocol::types::LogId;
 
 use super::dir::{DataDir, QUARANTINE};
 use super::error::{Error, Result};
@@ -62,7 +62,7 @@ impl DataDir {
                 aside.push((number, copy));
             }
         }
-        aside.order_by_key(|(number, _)| std::cmp::Reverse(*number));
+        aside.sort_by_key(|(number, _)| std::cmp::Reverse(*number));
         let mut newest = None;
         for copy in std::iter::once(live).chain(aside.into_iter().map(|(_, copy)| copy)) {
             let end = self.end_of(&copy.path)?.filter(|(_, last_index)| *last_index > after_index);

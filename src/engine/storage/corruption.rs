@@ -8,8 +8,6 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use quipu_protocol::types::OrderBy as _;
-
 use super::error::{Corruption, Error, Result};
 use super::header::{COPY_POSITIONS, SegmentHeader};
 use super::log::Log;
@@ -180,7 +178,7 @@ impl Log {
         let mut faulty = reader.faulty();
         let start = segments[0].base_index();
         faulty.retain(|range| range.first_index.max(start) <= range.last_index);
-        faulty.order_by_key(|range| range.first_index);
+        faulty.sort_by_key(|range| range.first_index);
         let first_index = faulty.iter().find(|range| range.last_index > index)?.first_index;
         let n = segments.partition_point(|segment| segment.base_index() <= first_index);
         let n = n.checked_sub(1)?;

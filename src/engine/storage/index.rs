@@ -12,8 +12,6 @@
 
 use std::io::{self, IoSlice};
 
-use quipu_protocol::types::OrderBy as _;
-
 use super::entry::{EntryHeader, u32_at, u64_at};
 use super::fs::{File, read_exact_at};
 
@@ -88,7 +86,7 @@ impl SparseIndex {
     pub(super) fn merge(&mut self, scanned: Self) {
         self.record_bytes = self.record_bytes.max(scanned.record_bytes);
         self.rows.extend_from_slice(&scanned.rows);
-        self.rows.order_by_key(|row| row.index);
+        self.rows.sort_by_key(|row| row.index);
         self.rows.dedup_by_key(|row| row.index);
         if !self.rows.is_sorted_by(follows) {
             self.rows.clear();

@@ -4,7 +4,7 @@
 
 use std::path::{Path, PathBuf};
 
-use quipu_protocol::types::{LogId, OrderBy as _};
+use quipu_protocol::types::LogId;
 
 use super::error::{Corruption, Error, IoContext as _, Result};
 use super::fs::{Fs, OpenMode};
@@ -85,7 +85,7 @@ impl Files {
         let unreadable: Vec<_> =
             std::mem::take(&mut self.unreadable).into_iter().filter(is_new).collect();
         all.extend(unreadable);
-        all.order_by_key(|file| file.base_index);
+        all.sort_by_key(|file| file.base_index);
         all
     }
 
@@ -101,7 +101,7 @@ impl Files {
         let is_reset =
             |file: &&SegmentFile| file.header.as_ref().is_ok_and(|h| h.origin == Origin::Reset);
         let last_reset = readable.iter().filter(is_reset).map(created).max().unwrap_or(0);
-        readable.order_by_key(|file| (file.base_index, u64::MAX - file.generation));
+        readable.sort_by_key(|file| (file.base_index, u64::MAX - file.generation));
         let mut last_created = 0;
         let mut taken = None;
         for file in readable {

@@ -1,7 +1,7 @@
-//! Applies commands about groups in the logs of partitions, through their leaders.
+//! Applies commands in the logs of partitions, through their leaders. Groups, queues, transactions
+//! and links change the state of a partition in this way.
 
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
 use prost::Message as _;
 use quipu_engine::cluster::Rejection as MetadataRejection;
 use quipu_engine::cluster::command::{CommandKind, topic_of};
@@ -25,17 +25,25 @@ use crate::peer::{CallError, RequestContext};
 /// commands.
 ///
 /// A command with an unknown outcome is sent again. All commands to groups can be applied twice.
-pub(crate) fn execute(
+pub(crate) async fn execute(
     context: &Context,
     commands: Vec<(LogId, Command)>,
     call: RequestContext,
-) -> BoxFuture<'_, Vec<Result<CommandApplied, Error>>> {
-    Box::pin(async move {
-        let here =
-            |handle: Handle, command| async move { apply_local(context, &handle, command).await };
-        let there = |node, commands| apply_remote(context, node, commands, call);
-        leaders::send_to_leaders(context, Kind::Command, commands, call, here, there).await
-    })
+) -> Vec<Result<CommandApplied, Error>> {
+    let here =
+        |handle: Handle, command| async move { apply_local(context, &handle, command).await };
+    let there = |node, commands| apply_remote(context, node, commands, call);
+    leaders::send_to_leaders(context, Kind::Command, commands, call, here, there).await
+}
+
+/// Like [`execute`], for one command.
+pub(crate) async fn execute_one(
+    context: &Context,
+    log: LogId,
+    command: Command,
+    call: RequestContext,
+) -> Result<CommandApplied, Error> {
+    execute(context, vec![(log, command)], call).await.pop().expect("each command has a result")
 }
 
 /// Executes commands that belong to a generation of a group: offset commits, and the fences of its members.
@@ -45,34 +53,29 @@ pub(crate) fn execute(
 /// again from the new offsets.
 ///
 /// An error with a later generation means that the metadata has a later one, too.
-pub(crate) fn execute_in_generation(
+pub(crate) async fn execute_in_generation(
     context: &Context,
     group: Id,
     commands: Vec<(LogId, Command)>,
     call: RequestContext,
-) -> BoxFuture<'_, Vec<Result<CommandApplied, Error>>> {
-    Box::pin(async move {
-        let logs: Vec<LogId> = commands.iter().map(|(log, _)| *log).collect();
-        let mut outcomes = execute(context, commands, call).await;
-        let state = context.node().state();
-        let Some(group) = state.groups().get(group) else { return outcomes };
-        let missed = logs.into_iter().zip(&outcomes).filter_map(|(log, outcome)| {
-            let log_generation = outcome.as_ref().err()?.generation()?;
-            missed_reset(group, log, log_generation)
-        });
-        if let Err(error) = raise_generations(context, group.id, missed.collect()).await {
-            tracing::info!(%error, group = group.name, "cannot complete a reset of offsets now");
-            let is_rejected = |outcome: &&mut Result<_, Error>| {
-                outcome.as_ref().is_err_and(|error| error.generation().is_some())
-            };
-            // The caller tries again.
-            outcomes
-                .iter_mut()
-                .filter(is_rejected)
-                .for_each(|outcome| *outcome = Err(Error::NoLeader));
-        }
-        outcomes
-    })
+) -> Vec<Result<CommandApplied, Error>> {
+    let logs: Vec<LogId> = commands.iter().map(|(log, _)| *log).collect();
+    let mut outcomes = execute(context, commands, call).await;
+    let state = context.node().state();
+    let Some(group) = state.groups().get(group) else { return outcomes };
+    let missed = logs.into_iter().zip(&outcomes).filter_map(|(log, outcome)| {
+        let log_generation = outcome.as_ref().err()?.generation()?;
+        missed_reset(group, log, log_generation)
+    });
+    if let Err(error) = raise_generations(context, group.id, missed.collect()).await {
+        tracing::info!(%error, group = group.name, "cannot complete a reset of offsets now");
+        let is_rejected = |outcome: &&mut Result<_, Error>| {
+            outcome.as_ref().is_err_and(|error| error.generation().is_some())
+        };
+        // The caller tries again.
+        outcomes.iter_mut().filter(is_rejected).for_each(|outcome| *outcome = Err(Error::NoLeader));
+    }
+    outcomes
 }
 
 /// Returns the partition of a log if its generation is later than the metadata knows.

@@ -7,9 +7,9 @@ use std::sync::Arc;
 use futures_util::future::{BoxFuture, Either};
 use quipu_protocol::batch::Scratch;
 use tokio::sync::Semaphore;
+use tokio::task::spawn_blocking;
 
 use super::Error;
-use crate::tasks::spawn_blocking;
 
 /// Computations that decompress or copy more bytes run on other threads. That many take less than a millisecond.
 const COMPUTED_HERE_MAX: usize = 256 << 10;

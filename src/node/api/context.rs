@@ -5,7 +5,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use futures_util::future::BoxFuture;
 use quipu_engine::cluster::command::{AllocateProducerIds, CommandKind, Id, Topic};
 use quipu_engine::cluster::{CommandResult, Copies, Node, State};
 use quipu_engine::group::Sessions;
@@ -269,30 +268,26 @@ impl Context {
     }
 
     /// Applies the metadata up to the newest committed index. Returns false if that takes too long.
-    pub fn refresh(&self) -> BoxFuture<'_, bool> {
-        Box::pin(async move {
-            self.0.proposer.refresh(Instant::now() + REFRESH_TIMEOUT).await == Ok(true)
-        })
+    pub async fn refresh(&self) -> bool {
+        self.0.proposer.refresh(Instant::now() + REFRESH_TIMEOUT).await == Ok(true)
     }
 
     /// Like [`Self::refresh`], for a call that would be refused. Calls that wait at the same time share one request.
     /// After a failure, further calls do not wait for a while, so that they cannot hold up others while the metadata
     /// has no leader.
-    pub(crate) fn refresh_before_refusal(&self) -> BoxFuture<'_, bool> {
-        Box::pin(async move {
-            let Ok(_waiting) = self.0.waiting_refusals.try_acquire() else { return false };
-            let arrived = Instant::now();
-            let mut refreshed = self.0.refreshed.lock().await;
-            if let Some((began, is_newest)) = *refreshed
-                && (began >= arrived || (!is_newest && began.elapsed() < REFRESH_PAUSE))
-            {
-                return is_newest;
-            }
-            let began = Instant::now();
-            let is_newest = self.refresh().await;
-            *refreshed = Some((began, is_newest));
-            is_newest
-        })
+    pub(crate) async fn refresh_before_refusal(&self) -> bool {
+        let Ok(_waiting) = self.0.waiting_refusals.try_acquire() else { return false };
+        let arrived = Instant::now();
+        let mut refreshed = self.0.refreshed.lock().await;
+        if let Some((began, is_newest)) = *refreshed
+            && (began >= arrived || (!is_newest && began.elapsed() < REFRESH_PAUSE))
+        {
+            return is_newest;
+        }
+        let began = Instant::now();
+        let is_newest = self.refresh().await;
+        *refreshed = Some((began, is_newest));
+        is_newest
     }
 
     /// Returns the metadata, no older than the start of this node. If no leader of the metadata
@@ -340,11 +335,9 @@ impl Context {
     /// # Errors
     /// [`Error::NoLeader`], [`Error::OutcomeUnknown`], or the reason for which the command was
     /// rejected.
-    pub fn propose(&self, kind: CommandKind) -> BoxFuture<'_, Result<CommandResult, Error>> {
-        Box::pin(async move {
-            let proposed = self.0.proposer.propose(kind, Instant::now() + PROPOSE_TIMEOUT).await;
-            Ok(proposed?.result)
-        })
+    pub async fn propose(&self, kind: CommandKind) -> Result<CommandResult, Error> {
+        let proposed = self.0.proposer.propose(kind, Instant::now() + PROPOSE_TIMEOUT).await;
+        Ok(proposed?.result)
     }
 
     /// Like [`Self::propose`], but repeats a command whose outcome is unknown until `deadline`. So a client does not

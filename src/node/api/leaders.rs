@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::future::Future;
 
+use futures_util::future::join_all;
 use quipu_engine::partition::{Handle, RequestError};
 use quipu_engine::raft::SubmitError;
 use quipu_protocol::proto::error::Effect;
@@ -12,7 +13,6 @@ use tokio::time::timeout_at;
 use crate::api::Error;
 use crate::api::context::{Context, Route};
 use crate::peer::{Backoff, CallError, RequestContext};
-use crate::tasks::join_all;
 
 /// The kind of a request to a partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -110,9 +110,8 @@ pub(super) async fn send_to_leaders<Q, A, H, T>(
 ) -> Vec<Result<A, Error>>
 where
     Q: Clone,
-    A: Send,
-    H: Future<Output = Result<A, Error>> + Send,
-    T: Future<Output = Result<Vec<Result<A, Error>>, Error>> + Send,
+    H: Future<Output = Result<A, Error>>,
+    T: Future<Output = Result<Vec<Result<A, Error>>, Error>>,
 {
     let open = |(log, question)| PendingQuery {
         question,
@@ -131,7 +130,7 @@ where
             break;
         }
     }
-    all.into_iter().map(|open| open.result.unwrap_or(Err(Error::NoLeader))).collect()
+    all.into_iter().map(|open| open.result.expect("each request had an attempt")).collect()
 }
 
 async fn attempt<Q, A, H, T>(
@@ -142,9 +141,8 @@ async fn attempt<Q, A, H, T>(
     there: &impl Fn(NodeId, Vec<(LogId, Q)>) -> T,
 ) where
     Q: Clone,
-    A: Send,
-    H: Future<Output = Result<A, Error>> + Send,
-    T: Future<Output = Result<Vec<Result<A, Error>>, Error>> + Send,
+    H: Future<Output = Result<A, Error>>,
+    T: Future<Output = Result<Vec<Result<A, Error>>, Error>>,
 {
     let mut local = Vec::new();
     let mut remote: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();

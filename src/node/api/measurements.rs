@@ -5,6 +5,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use quipu_engine::cluster::command::Node;
 use quipu_protocol::proto::internal::{
     GetMeasurementsRequest, GetMeasurementsResponse, GroupLag, ReplicaSize, Stall,
@@ -15,7 +16,6 @@ use tokio::time::timeout;
 use super::context::Context;
 use super::error::Error;
 use crate::peer::{CallSource, RequestContext};
-use crate::tasks::join_all;
 
 /// Time for which callers share the measurements of all nodes.
 const SHARED_FOR: Duration = Duration::from_secs(1);

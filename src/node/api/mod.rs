@@ -4,18 +4,28 @@
 //! This module knows the messages in `proto/quipu/v1`, but not how they arrive: `grpc` serves them.
 //! [`quipu_engine::cluster`] and [`quipu_engine::partition`] store the records and know the leaders.
 //!
-//! | file | purpose |
+//! Each feature has a folder:
+//!
+//! | folder | purpose |
 //! |---|---|
-//! | `context` | the state that all requests share: the node, its connections, look-ups |
 //! | `log` | stores and reads records |
 //! | `consume` | streams of records for groups and single clients |
 //! | `group` | consumer groups and their offsets |
 //! | `queue` | records for single workers |
 //! | `transaction` | changes in several partitions that become visible together |
-//! | `measurements` | the sizes of partitions and the lags of groups on all nodes |
-//! | `topic`, `cluster`, `user` | administration of them |
+//! | `topic`, `cluster`, `user.rs` | administration |
+//!
+//! The other modules serve all features, and import from none of them:
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `context` | the state that all requests share: the node, its limits, routing to leaders |
+//! | `lookup` | finds the topic or partition that a request names |
+//! | `commands` | applies commands in the logs of partitions |
 //! | `leaders` | repeats requests until the leaders of partitions have answered |
-//! | `access` | tokens and permissions of clients |
+//! | `access` | logins and permissions of clients |
+//! | `receipt` | the text by which a worker names a delivery |
+//! | `measurements` | the sizes of partitions and the lags of groups on all nodes |
 //! | `refused` | the calls that clients may not make |
 //! | `error`, `error_detail` | the errors of requests, and their messages for clients |
 //! | `limits` | limits for clients and peers |
@@ -71,3 +81,4 @@ pub use self::error::Error;
 pub use self::group::delete_orphaned_offsets;
 pub use self::limits::Limits;
 pub use self::lookup::{PartitionRef, TopicRef};
+pub use self::topic::settings as topic_settings;

@@ -5,7 +5,7 @@ use quipu_engine::cluster::command::{CommandKind, Grant, SetUser, User, UserToke
 use quipu_protocol::proto::access::Permission;
 use quipu_protocol::proto::v1 as api;
 use quipu_protocol::tls::{ADMIN, token_id};
-use quipu_protocol::types::{OrderBy as _, now_ms};
+use quipu_protocol::types::now_ms;
 use tokio::time::Instant;
 
 use super::access::AccessError;
@@ -144,7 +144,7 @@ fn grants(grants: Vec<api::Grant>) -> Result<Vec<Grant>, Error> {
         }
     };
     let mut grants = grants.into_iter().map(grant).collect::<Result<Vec<_>, _>>()?;
-    grants.order_by(|a, b| (a.permission, &a.name).cmp(&(b.permission, &b.name)));
+    grants.sort_by(|a, b| (a.permission, &a.name).cmp(&(b.permission, &b.name)));
     grants.dedup();
     Ok(grants)
 }

@@ -1,11 +1,9 @@
-//! Errors in the form of SQS.
+//! Errors, with the names that AWS clients know.
 
 use http::StatusCode;
 use quipu_protocol::proto::error::{Effect, reason_of};
 use serde::Serialize;
 use tonic::{Code, Status};
-
-use super::query;
 
 /// The beginning of most codes.
 const PREFIX: &str = "AWS.SimpleQueueService.";
@@ -41,8 +39,8 @@ pub(super) enum FaultKind {
 }
 
 impl FaultKind {
-    /// Returns the name of the error, and its code in the older protocol, which boto3 shows.
-    fn names(self) -> (&'static str, String) {
+    /// Returns the name of the error, and its code in the AWS Query protocol, which boto3 shows.
+    pub(super) fn names(self) -> (&'static str, String) {
         let own = |name: &'static str| (name, format!("{PREFIX}{name}"));
         let plain = |name: &'static str, code: &str| (name, code.to_owned());
         match self {
@@ -74,7 +72,7 @@ impl FaultKind {
         }
     }
 
-    fn status(self) -> StatusCode {
+    pub(super) fn status(self) -> StatusCode {
         match self {
             Self::ServiceUnavailable => StatusCode::SERVICE_UNAVAILABLE,
             Self::AccessDenied | Self::UnrecognizedClient => StatusCode::FORBIDDEN,
@@ -90,14 +88,6 @@ pub(super) struct FailedEntry {
     id: String,
     sender_fault: bool,
     code: String,
-    message: String,
-}
-
-/// The body of a response to a request that failed, in JSON.
-#[derive(Debug, Serialize)]
-struct ErrorBody {
-    #[serde(rename = "__type")]
-    name: String,
     message: String,
 }
 
@@ -127,24 +117,17 @@ impl Fault {
         let sender_fault = self.kind.status() != StatusCode::SERVICE_UNAVAILABLE;
         FailedEntry { id, sender_fault, code, message: self.message }
     }
+}
 
-    /// Returns the status, the header `x-amzn-query-error` and the body of the response.
-    pub(super) fn into_response(
-        self,
-        is_xml: bool,
-        request_id: &str,
-    ) -> (StatusCode, String, Vec<u8>) {
-        let (name, code) = self.kind.names();
-        let status = self.kind.status();
-        let culprit = if status.is_server_error() { "Receiver" } else { "Sender" };
-        let body = if is_xml {
-            query::fail(culprit, &code, &self.message, request_id).into_bytes()
+impl From<serde_json::Error> for Fault {
+    /// The request lacks a parameter, or has one of the wrong type.
+    fn from(error: serde_json::Error) -> Self {
+        let kind = if error.to_string().starts_with("missing field") {
+            FaultKind::MissingParameter
         } else {
-            let name = format!("com.amazonaws.sqs#{name}");
-            let body = ErrorBody { name, message: self.message };
-            serde_json::to_vec(&body).expect("it has only text")
+            FaultKind::InvalidParameterValue
         };
-        (status, format!("{code};{culprit}"), body)
+        Self::new(kind, format!("the request is invalid: {error}"))
     }
 }
 

@@ -1,5 +1,240 @@
-//! The APIs of Amazon Web Services.
+//! The parts that the APIs of Amazon Web Services share. Each service has a folder.
+//!
+//! | file | purpose |
+//! |---|---|
+//! | `envelope` | the two encodings of requests and responses: AWS JSON and AWS Query |
+//! | `query` | converts the AWS Query protocol from and to JSON |
+//! | `error` | errors, with their names in both protocols |
+//! | `sqs/` | Amazon SQS |
+//!
+//! # Invariants
+//! * **Every access to records is a gRPC call** that [`Caller::call`] makes for the client. So the
+//!   client's permissions and all limits apply.
 
+mod envelope;
 mod error;
 mod query;
-pub(crate) mod sqs;
+mod sqs;
+
+use std::sync::{Arc, Mutex};
+
+use http::header::{AUTHORIZATION, HOST, HeaderMap, HeaderValue};
+use http::request::Parts;
+use http::{Request, Response};
+use quipu_engine::cluster::State;
+use quipu_protocol::proto::UnaryRequest;
+use quipu_protocol::proto::access::Guarded;
+use quipu_protocol::proto::stream::Client;
+use serde::de::{DeserializeOwned, Error as _};
+use serde::{Deserialize as _, Deserializer, Serialize};
+use serde_json::Value;
+use tokio::time::timeout;
+use tonic::Status;
+use tonic::body::Body;
+use uuid::Uuid;
+
+use self::envelope::Envelope;
+use self::error::Fault;
+use crate::api::call_limit::CallPermit;
+use crate::api::{Context, access};
+use crate::web::{self, Port};
+
+/// The prefix of the `Authorization` header. Other websites cannot make a browser send it.
+const ALGORITHM: &str = "AWS4-HMAC-SHA256";
+const TOKEN: &str = "x-amz-security-token";
+/// Maximum size of a request. The messages of a batch have 1 MiB, before they are encoded as JSON.
+const REQUEST_BYTES_MAX: usize = 8 << 20;
+/// The account in URLs and ARNs. There is only one.
+const ACCOUNT: &str = "000000000000";
+
+/// The names by which a service differs from the others in requests and responses.
+#[derive(Debug)]
+struct Service {
+    /// The name in signatures and ARNs.
+    name: &'static str,
+    collections: &'static [query::Collection],
+}
+
+/// The signature of a request. Nodes store only the hashes of tokens, so they cannot verify it.
+#[derive(Debug)]
+pub(crate) struct Signature {
+    service: &'static Service,
+    region: String,
+}
+
+impl Signature {
+    /// Removes the signature from the request of an AWS client, and puts a bearer token in its place.
+    ///
+    /// The token is the session token. Some clients cannot set one, so the access key id counts, too.
+    pub(crate) fn take(header: &mut HeaderMap) -> Option<Self> {
+        let signature = header.get(AUTHORIZATION)?.to_str().ok()?.strip_prefix(ALGORITHM)?;
+        let credential = signature.split_once("Credential=")?.1.split([',', ' ']).next()?;
+        // KEY/DATE/REGION/SERVICE/aws4_request
+        let mut parts = credential.rsplit('/').skip(1);
+        let service =
+            parts.next().filter(|name| *name == sqs::SERVICE.name).map(|_| &sqs::SERVICE)?;
+        let region = parts.next()?.to_owned();
+        let key = credential.split('/').next()?;
+        let token = header.get(TOKEN).and_then(|token| token.to_str().ok()).unwrap_or(key);
+        let mut bearer = HeaderValue::try_from(format!("Bearer {token}")).ok()?;
+        bearer.set_sensitive(true);
+        header.remove(TOKEN);
+        header.insert(AUTHORIZATION, bearer);
+        Some(Self { service, region })
+    }
+
+    /// Returns the response to a request that is not admitted.
+    pub(crate) fn reject(&self, header: &HeaderMap, status: Status) -> Response<Body> {
+        Envelope::of(self.service, header).fail(status.into())
+    }
+}
+
+/// Answers the requests of AWS clients. A cheap clone.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Aws {
+    sqs: sqs::Sources,
+}
+
+/// A request whose token was checked.
+pub(crate) struct Admitted {
+    pub signature: Signature,
+    pub request: Request<Body>,
+    /// Serves gRPC calls.
+    pub port: Port,
+    pub context: Context,
+    /// The account of the client.
+    pub client: Client,
+    pub is_encrypted: bool,
+    /// Counts the request as a call until its body has arrived.
+    pub permit: CallPermit,
+}
+
+impl Aws {
+    pub(crate) async fn answer(self, admitted: Admitted) -> Response<Body> {
+        let envelope = Envelope::of(admitted.signature.service, admitted.request.headers());
+        self.try_answer(admitted, envelope).await.unwrap_or_else(|fault| envelope.fail(fault))
+    }
+
+    async fn try_answer(
+        self,
+        admitted: Admitted,
+        envelope: Envelope,
+    ) -> Result<Response<Body>, Fault> {
+        let Admitted { signature, request, port, context, client, is_encrypted, permit } = admitted;
+        let (head, body) = request.into_parts();
+        let receiving = web::receive(body, &client, REQUEST_BYTES_MAX);
+        let late = |_| Status::deadline_exceeded("the request did not arrive in time");
+        let received = timeout(context.limits().body_timeout, receiving).await.map_err(late)?;
+        let (body, _held) = received.map_err(Status::from)?;
+        drop(permit);
+        let (operation, request) = envelope.parse(&head, &body)?;
+        let host = head
+            .headers
+            .get(HOST)
+            .and_then(|host| host.to_str().ok())
+            .or_else(|| Some(head.uri.authority()?.as_str()))
+            .unwrap_or("localhost");
+        let scheme = if is_encrypted { "https" } else { "http" };
+        let address = format!("{scheme}://{host}/{ACCOUNT}/");
+        let port = Mutex::new(port);
+        let caller =
+            Caller { port, head, context, service: self.sqs, address, signature, envelope };
+        let response = sqs::execute(&caller, &operation, request).await?;
+        Ok(envelope.respond(&operation, &response))
+    }
+}
+
+/// The response to a request that only changes something.
+#[derive(Debug, Serialize)]
+struct Nothing {}
+
+/// The client that sends a request.
+struct Caller<S> {
+    /// Serves gRPC calls. The lock lets several of them run at a time.
+    port: Mutex<Port>,
+    /// The header of the request, with the token for gRPC calls.
+    head: Parts,
+    context: Context,
+    /// The state of the service.
+    service: S,
+    /// The scheme and host that the client has used, and the account: the prefix of URLs.
+    address: String,
+    signature: Signature,
+    envelope: Envelope,
+}
+
+impl<S> Caller<S> {
+    /// Makes a gRPC call for the client.
+    async fn call<Q: UnaryRequest>(&self, request: Q) -> Result<Q::Response, Status> {
+        let port = self.port.lock().expect("a clone does not panic").clone();
+        web::unary(port, &self.head, request).await
+    }
+
+    /// Returns true if the user has the permissions for a call, as far as this node knows.
+    fn may(&self, request: &dyn Guarded) -> bool {
+        let Some(user) = self.user() else { return true };
+        let mut has_all = true;
+        request.needs(&mut |need| has_all &= user.may(&need));
+        has_all
+    }
+
+    /// Fails unless the user may make a call. A request that makes several changes checks the later calls before the
+    /// first one, so that a refused request changes nothing.
+    async fn check(&self, request: &dyn Guarded) -> Result<(), Status> {
+        match self.user() {
+            Some(user) if !self.may(request) => Ok(user.check(request).await?),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns the user, unless the cluster has no users.
+    fn user(&self) -> Option<&Arc<access::Caller>> {
+        self.head.extensions.get()
+    }
+
+    fn metadata(&self) -> Arc<State> {
+        self.context.node().state()
+    }
+
+    fn arn(&self, name: &str) -> String {
+        let Signature { service, region } = &self.signature;
+        format!("arn:aws:{}:{region}:{ACCOUNT}:{name}", service.name)
+    }
+
+    /// Returns a number that identifies the request when the client repeats it, and the number of earlier attempts.
+    fn attempt(&self) -> (Option<u64>, u32) {
+        let header = |name: &str| self.head.headers.get(name)?.to_str().ok();
+        let id = header("amz-sdk-invocation-id").and_then(|id| Uuid::try_parse(id).ok());
+        let attempt = header("amz-sdk-request").and_then(|request| {
+            let attempt = request.split(';').find_map(|part| part.trim().strip_prefix("attempt="));
+            attempt?.parse::<u32>().ok()
+        });
+        let repetition = attempt.unwrap_or(1).saturating_sub(1);
+        (id.map(|id| id.as_u64_pair().1), repetition)
+    }
+}
+
+/// Parses the request, calls the function for it, and encodes the result.
+async fn run<S, Q: DeserializeOwned, R: Serialize>(
+    caller: &Caller<S>,
+    request: Value,
+    function: impl AsyncFnOnce(&Caller<S>, Q) -> Result<R, Fault>,
+) -> Result<Value, Fault> {
+    let response = function(caller, serde_json::from_value(request)?).await?;
+    Ok(serde_json::to_value(&response).expect("the keys are text"))
+}
+
+/// Reads a number. The AWS Query protocol has only text.
+fn number<'de, D, T>(deserializer: D) -> Result<Option<T>, D::Error>
+where
+    D: Deserializer<'de>,
+    T: TryFrom<u64>,
+{
+    let value = match Value::deserialize(deserializer)? {
+        Value::Null => return Ok(None),
+        Value::String(text) => text.parse().ok(),
+        other => other.as_u64(),
+    };
+    let number = value.and_then(|value| T::try_from(value).ok());
+    number.map(Some).ok_or_else(|| D::Error::custom("a number is negative, too large or no number"))
+}

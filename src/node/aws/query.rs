@@ -1,19 +1,34 @@
-//! The protocol of clients from before November 2023: parameters as in an address, and responses in XML.
+//! The AWS Query protocol: requests are query strings, and responses are XML. SQS clients from
+//! before November 2023 use it.
+//!
+//! For example, `Tag.1.Key=team&Tag.1.Value=shop` is `{"Tags": {"team": "shop"}}` in JSON.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use http::Uri;
 use percent_encoding::percent_decode_str;
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 
-/// The parameter with the name of the operation.
-const ACTION: &str = "Action";
-const QUEUE_URL: &str = "QueueUrl";
+/// A list or map of a service: its name in JSON, the name of each item in this protocol, and its
+/// shape. `{operation}` stands for the name of the operation.
+pub(super) type Collection = (&'static str, &'static str, Shape);
 
-/// Parses a request: the name of its operation, and its content as in the newer protocol. The parameters are in the address
-/// or in the body.
-pub(super) fn parse(uri: &Uri, body: &[u8]) -> (String, Value) {
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Shape {
+    /// A list of texts.
+    List,
+    /// A list of objects.
+    Entries,
+    /// A map. Each item has this field with its key, and `Value`.
+    Map(&'static str),
+}
+
+/// Parameters by their names.
+type Parameters = BTreeMap<String, String>;
+
+/// Returns the operation of a request, and its parameters from the query string and the body.
+pub(super) fn parse(collections: &[Collection], uri: &Uri, body: &[u8]) -> (String, Value) {
     let body = String::from_utf8_lossy(body);
     let parameters = uri.query().into_iter().chain([&*body]).flat_map(|text| text.split('&'));
     let decode =
@@ -22,69 +37,60 @@ pub(super) fn parse(uri: &Uri, body: &[u8]) -> (String, Value) {
         let (name, value) = parameter.split_once('=').unwrap_or((parameter, ""));
         (decode(name), decode(value))
     });
-    let mut content = object(parameters.collect(), true);
-    let operation = match content.remove(ACTION) {
-        Some(Value::String(operation)) => operation,
-        _ => String::new(),
-    };
-    // Some clients name the queue only in the path.
-    content.entry(QUEUE_URL).or_insert_with(|| uri.path().into());
-    (operation, Value::Object(content))
+    let mut parameters: Parameters = parameters.collect();
+    let operation = parameters.remove("Action").unwrap_or_default();
+    let request = object(collections, Some(&operation), parameters);
+    (operation, request)
 }
 
-/// Returns the object with these parameters. Lists and maps are numbered, like `Tag.1.Key`. Only the request itself
-/// has entries, so the depth of the recursion does not depend on the client.
-fn object(parameters: Vec<(String, String)>, is_request: bool) -> Map<String, Value> {
+/// Converts the parameters of a request, or those of an entry if there is no `operation`. Entries
+/// have no entries, so a client cannot choose the depth of the recursion.
+fn object(collections: &[Collection], operation: Option<&str>, parameters: Parameters) -> Value {
     let mut object = Map::new();
-    let mut numbered: BTreeMap<(String, u32), Vec<(String, String)>> = BTreeMap::new();
+    let mut numbered: BTreeMap<String, BTreeMap<u32, Parameters>> = BTreeMap::new();
     for (name, value) in parameters {
-        match name.split_once('.') {
-            None => drop(object.insert(name, value.into())),
-            Some((list, rest)) => {
-                let (number, field) = rest.split_once('.').unwrap_or((rest, ""));
-                let item = numbered.entry((list.to_owned(), number.parse().unwrap_or(0)));
-                item.or_default().push((field.to_owned(), value));
-            }
-        }
-    }
-    for ((list, _), fields) in numbered {
-        if is_request && list.ends_with("BatchRequestEntry") {
-            let entries = object.entry("Entries").or_insert_with(|| Value::Array(Vec::new()));
-            if let Some(entries) = entries.as_array_mut() {
-                entries.push(self::object(fields, false).into());
-            }
+        let Some((item_name, rest)) = name.split_once('.') else {
+            object.insert(name, value.into());
             continue;
-        }
-        let target = object.entry(format!("{list}s"));
-        let is_name = |(field, _): &&(String, String)| field == "Name" || field == "Key";
-        match fields.iter().find(is_name) {
-            Some((_, name)) => {
-                let values = fields.iter().filter_map(|(field, value)| {
-                    Some((field.strip_prefix("Value")?.trim_start_matches('.'), value))
-                });
-                let mut values: Map<String, Value> = values
-                    .map(|(field, value)| (field.to_owned(), value.as_str().into()))
-                    .collect();
-                let value = values.remove("").unwrap_or(Value::Object(values));
-                let map = target.or_insert_with(|| Value::Object(Map::new()));
-                map.as_object_mut()
-                    .into_iter()
-                    .for_each(|map| drop(map.insert(name.clone(), value.clone())));
-            }
-            None => {
-                let items = target.or_insert_with(|| Value::Array(Vec::new()));
-                let values = fields.into_iter().map(|(_, value)| Value::String(value));
-                items.as_array_mut().into_iter().for_each(|items| items.extend(values.clone()));
-            }
-        }
+        };
+        let (number, field) = rest.split_once('.').unwrap_or((rest, ""));
+        let items = numbered.entry(item_name.to_owned()).or_default();
+        items.entry(number.parse().unwrap_or(0)).or_default().insert(field.to_owned(), value);
     }
-    object
+    for (name, item_name, shape) in collections {
+        let item_name = item_name.replace("{operation}", operation.unwrap_or_default());
+        let Some(items) = numbered.remove(&item_name).map(BTreeMap::into_values) else { continue };
+        let value = match shape {
+            Shape::List => items.flat_map(Parameters::into_values).collect(),
+            Shape::Entries if operation.is_none() => continue,
+            Shape::Entries => items.map(|entry| self::object(collections, None, entry)).collect(),
+            Shape::Map(key) => items.map(|item| map_entry(key, item)).collect(),
+        };
+        object.insert((*name).to_owned(), value);
+    }
+    object.into()
+}
+
+/// Returns the key and the value of an item. The value is `Value`, or the fields `Value.*`.
+fn map_entry(key: &str, mut item: Parameters) -> (String, Value) {
+    let key = item.remove(key).unwrap_or_default();
+    let field =
+        |(name, value): (String, String)| Some((name.strip_prefix("Value.")?.to_owned(), value));
+    match item.remove("Value") {
+        Some(text) => (key, text.into()),
+        None => (key, item.into_iter().filter_map(field).collect()),
+    }
 }
 
 /// Returns the response to an operation.
-pub(super) fn respond(operation: &str, content: &Value, request_id: &str) -> String {
+pub(super) fn respond(
+    collections: &[Collection],
+    operation: &str,
+    content: &Value,
+    request_id: &str,
+) -> String {
     let mut result = String::new();
-    write(&mut result, content, operation);
+    write(&mut result, content, collections, operation);
     format!(
         "<{operation}Response><{operation}Result>{result}</{operation}Result>\
          <ResponseMetadata><RequestId>{request_id}</RequestId></ResponseMetadata></{operation}Response>"
@@ -100,39 +106,27 @@ pub(super) fn fail(culprit: &str, code: &str, message: &str, request_id: &str) -
     )
 }
 
-fn write(xml: &mut String, value: &Value, operation: &str) {
+fn write(xml: &mut String, value: &Value, collections: &[Collection], operation: &str) {
     let object = match value {
         Value::Object(object) => object,
         Value::String(text) => return xml.push_str(&escape(text)),
         other => return xml.push_str(&other.to_string()),
     };
     for (name, value) in object {
-        let mut add = |tag: &str, value: &Value| {
+        let collection = collections.iter().find(|(known, ..)| known == name);
+        let tag =
+            collection.map_or(name.as_str(), |found| found.1).replace("{operation}", operation);
+        let mut add = |value: &Value| {
             xml.push_str(&format!("<{tag}>"));
-            write(xml, value, operation);
+            write(xml, value, collections, operation);
             xml.push_str(&format!("</{tag}>"));
         };
-        match (name.as_str(), value) {
-            ("Successful", Value::Array(items)) => {
-                items.iter().for_each(|item| add(&format!("{operation}ResultEntry"), item));
+        match (collection, value) {
+            (Some(&(.., Shape::Map(key))), Value::Object(entries)) => {
+                entries.iter().for_each(|(name, value)| add(&json!({key: name, "Value": value})));
             }
-            ("Failed", Value::Array(items)) => {
-                items.iter().for_each(|item| add("BatchResultErrorEntry", item));
-            }
-            ("queueUrls", Value::Array(items)) => {
-                items.iter().for_each(|item| add(QUEUE_URL, item));
-            }
-            (name, Value::Array(items)) => {
-                items.iter().for_each(|item| add(name.trim_end_matches('s'), item));
-            }
-            ("Attributes" | "MessageAttributes" | "Tags", Value::Object(entries)) => {
-                let key = if name == "Tags" { "Key" } else { "Name" };
-                for (name_of_entry, value) in entries {
-                    let entry = serde_json::json!({ key: name_of_entry, "Value": value });
-                    add(name.trim_end_matches('s'), &entry);
-                }
-            }
-            (name, value) => add(name, value),
+            (_, Value::Array(items)) => items.iter().for_each(add),
+            (_, value) => add(value),
         }
     }
 }

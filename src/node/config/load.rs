@@ -5,8 +5,6 @@ use std::ffi::{OsStr, OsString};
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-use quipu_protocol::types::OrderBy as _;
-
 use super::args::Args;
 use super::check;
 use super::error::{ConfigError, Error};
@@ -76,7 +74,7 @@ pub fn load(
 ) -> Result<Loaded, Error> {
     let mut layers = ConfigBuilder::defaults();
     let mut variables: Vec<_> = variables.into_iter().filter_map(own_variable).collect();
-    variables.order_by(Ord::cmp);
+    variables.sort();
     let from_variable = variables.iter().find(|(name, _)| name == FILE_VARIABLE);
     let path = args.config.clone().or_else(|| from_variable.map(|(_, path)| path.into()));
     if let Some(path) = path {

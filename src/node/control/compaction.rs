@@ -14,7 +14,8 @@ use quipu_engine::partition::{
     compacted_before, is_compaction_due,
 };
 use quipu_engine::storage::{self, LogReader};
-use quipu_protocol::types::{CollectMap as _, LogId, NodeId};
+use quipu_protocol::types::{LogId, NodeId};
+use tokio::task::spawn_blocking;
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
@@ -24,7 +25,6 @@ use super::retention::offset_before;
 use crate::api::Context;
 use crate::api::counters::{Cause, Obstacle, add};
 use crate::peer;
-use crate::tasks::spawn_blocking;
 
 /// A node that has not answered for this time is not asked.
 const SILENT: Duration = Duration::from_secs(3);
@@ -48,7 +48,7 @@ pub(crate) async fn compact(context: Context, config: CompactionConfig) {
         }
         compaction.start_pass().await;
         let failures = compaction.failures.lasting(config.delay);
-        let problems = failures.chain(compaction.obstacles.lasting(config.delay)).collect_map();
+        let problems = failures.chain(compaction.obstacles.lasting(config.delay)).collect();
         compaction.context.counters().not_compacted.store(Arc::new(problems));
     }
 }

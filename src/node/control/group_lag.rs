@@ -11,10 +11,9 @@ use quipu_engine::group::{Group, link_group_name};
 use quipu_engine::partition::{Handle, Position, QueueCounts};
 use quipu_engine::storage::{self, Access, LogReader};
 use quipu_protocol::proto::internal::{GroupLag, QueueTotals, Stall};
-use quipu_protocol::types::{Id, LogId, OrderBy as _, now_ms};
+use quipu_protocol::types::{Id, LogId, now_ms};
+use tokio::task::spawn_blocking;
 use tokio::task::yield_now;
-
-use crate::tasks::spawn_blocking;
 
 /// Time without a commit that is reported. Members commit at least every few seconds, unless a record takes longer.
 const STALLED_MIN: Duration = Duration::from_secs(10);
@@ -60,8 +59,8 @@ pub(crate) async fn measure(node: &Node, progress: &mut Progress) -> (Vec<GroupL
             readers.iter().filter_map(|group| offset_of(group, topic, partition, &positions));
         for GroupOffset { group, position, offset } in offsets {
             let lag = lags.entry(group.id).or_default();
+            let log_start = handle.log_start();
             let status = handle.status();
-            let log_start = status.log_start.max(handle.reader().log_start_offset());
             let (first, records) = position.lag(offset, log_start..status.high_watermark);
             if records > 0 {
                 lag.records += records;
@@ -86,7 +85,7 @@ pub(crate) async fn measure(node: &Node, progress: &mut Progress) -> (Vec<GroupL
     }
     let mut lags: Vec<_> =
         lags.into_iter().map(|(id, lag)| GroupLag { group_id: Some(id), ..lag }).collect();
-    lags.order_by_key(|lag| (std::cmp::Reverse(lag.records), lag.group_id));
+    lags.sort_by_key(|lag| (std::cmp::Reverse(lag.records), lag.group_id));
     (lags, stalls)
 }
 

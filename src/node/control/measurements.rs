@@ -5,10 +5,10 @@ use std::time::Duration;
 use quipu_engine::cluster::{Rounds, tick};
 use quipu_engine::partition::Handle;
 use quipu_protocol::proto::internal::{GetMeasurementsResponse, GroupLag, ReplicaSize};
+use tokio::task::spawn_blocking;
 
 use super::group_lag::{self, Progress};
 use crate::api::Context;
-use crate::tasks::spawn_blocking;
 
 const INTERVAL: Duration = Duration::from_secs(5);
 /// The longest interval of an idle node.

@@ -11,11 +11,11 @@ use quipu_engine::cluster::{
 };
 use quipu_engine::storage;
 use tokio::sync::watch;
+use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::Readiness;
 use crate::peer::{Channels, ProposeError, Proposer};
-use crate::tasks::spawn_blocking;
 
 const DEADLINE: Duration = Duration::from_secs(5);
 const PAUSE: Duration = Duration::from_millis(200);

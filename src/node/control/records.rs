@@ -11,11 +11,11 @@ use quipu_engine::partition::{CompactError, CopiedRecords, Handle, RecordCopy};
 use quipu_protocol::types::LogId;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
+use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use crate::api::Context;
 use crate::peer;
-use crate::tasks::spawn_blocking;
 
 const INTERVAL: Duration = Duration::from_millis(500);
 /// Pause after a failed copy.

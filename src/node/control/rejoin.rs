@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use quipu_engine::cluster::command::{self, CommandKind, RegisterNode, ReplaceMetadata};
 use quipu_engine::cluster::{Identity, NextStart, Node, Outdated, Rejection};
+use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
 use crate::api::Context;
 use crate::peer::{self, ProposeError};
-use crate::tasks::spawn_blocking;
 
 const PAUSE: Duration = Duration::from_secs(1);
 /// Time after which the former metadata has lost its majority. With slow disks, an election takes several seconds.

@@ -13,6 +13,7 @@ use quipu_engine::group::Mode;
 use quipu_engine::partition::{GroupId, Handle};
 use quipu_engine::storage::{self, Access};
 use quipu_protocol::types::{CLOCK_TOLERANCE_MS, EARLIEST_TIME_MS, LogId};
+use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 
 use super::clock::{self, ClockError, ReliableTime};
@@ -20,7 +21,6 @@ use super::group_lag::{GroupOffset, offsets_at};
 use crate::api::Context;
 use crate::api::group::partitions::{GroupPartition, target};
 use crate::api::queue::content;
-use crate::tasks::spawn_blocking;
 
 /// Number of logs to which the shards apply retention at once. Each call wakes them, but appends must not wait for long.
 const RETAINED_TOGETHER: usize = 32;
@@ -212,7 +212,7 @@ fn first_needed(offsets: &[GroupOffset<'_>]) -> u64 {
 /// Returns the offset after the last record older than `age_ms`, once some records have been
 /// expired for long enough.
 async fn expired_offset(handle: &Handle, age_ms: u64, time: &ReliableTime) -> Option<u64> {
-    let log_start = handle.status().log_start.max(handle.reader().log_start_offset());
+    let log_start = handle.log_start();
     // Each deletion is an entry in the log, so many records are deleted at once.
     let delay_ms = DELAY_MS_MIN.max(age_ms / 10) / 2;
     let overdue_ms = time.before(age_ms.saturating_add(delay_ms));

@@ -5,9 +5,8 @@ use std::time::Duration;
 
 use quipu_engine::cluster::Node;
 use quipu_engine::storage::{self, LogReader};
+use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
-
-use crate::tasks::spawn_blocking;
 
 /// Pause when there is nothing to read.
 const PAUSE: Duration = Duration::from_secs(60);

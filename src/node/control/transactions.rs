@@ -8,6 +8,7 @@ use std::collections::HashMap;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use quipu_engine::cluster::{IDLE_PAUSE_MAX, Rounds, tick};
 use quipu_engine::partition::Handle;
 use quipu_protocol::proto::internal::TransactionRef;
@@ -16,7 +17,6 @@ use tokio::time::Instant;
 
 use crate::api::Context;
 use crate::api::transaction::coordinator::{ask_outcome, coordinators, finish_old};
-use crate::tasks::join_all;
 
 /// Interval between two questions. The first one follows in the round after a transaction was found.
 const INTERVAL: Duration = Duration::from_secs(1);

@@ -29,7 +29,7 @@ use super::messages::apis::{
 };
 use super::{Server, call};
 use crate::api::Error;
-use crate::api::access::{Access, AccessError, Caller, User};
+use crate::api::access::{Access, AccessError, Caller, Principal};
 use crate::api::call_limit::Holder;
 use crate::api::log::submit::Leaders;
 use crate::peer::RequestContext;
@@ -115,7 +115,7 @@ enum Login {
     Chosen {
         is_bare: bool,
     },
-    Done(User),
+    Done(Principal),
 }
 
 /// Lets the client of a connection log in, and admits its requests.
@@ -191,7 +191,7 @@ impl Admission {
     /// Admits a request, and returns the client for the function that serves it.
     ///
     /// # Errors
-    /// [`Error::TlsRequired`], or those of [`Access::authenticate`].
+    /// [`Error::TlsRequired`], or those of [`Access::authorize`].
     pub(super) async fn admit(
         &self,
         api: Api,
@@ -216,7 +216,11 @@ impl Admission {
     }
 
     /// Checks the token of a client. Returns `None` on a node without TLS.
-    async fn caller(&self, api: Api, user: Option<User>) -> Result<Option<Arc<Caller>>, Error> {
+    async fn caller(
+        &self,
+        api: Api,
+        user: Option<Principal>,
+    ) -> Result<Option<Arc<Caller>>, Error> {
         let Some(access) = self.access.clone() else { return Ok(None) };
         let user = if self.is_encrypted { Ok(user) } else { Err(Error::TlsRequired) };
         Caller::admit_kafka(access, api.name(), self.address, user).await.map(Some)
@@ -263,7 +267,7 @@ impl Admission {
         self.login = Login::Missing;
         let (name, token) = credentials(&request.auth_bytes);
         self.user_name = name.chars().take(NAME_CHARS_MAX).collect();
-        let user = User::new(name, token);
+        let user = Principal::plain(name, token);
         match self.caller(Api::SaslAuthenticate, Some(user.clone())).await {
             Ok(caller) => {
                 self.login = Login::Done(user);

@@ -1,13 +1,10 @@
-//! DescribeConfigs, AlterConfigs and IncrementalAlterConfigs: the configuration of topics under Kafka's names.
-//!
-//! Keys that have no effect in Quipu are stored as they are: see [`crate::api::topic::config`]. So tools find what
-//! they have set.
+//! DescribeConfigs, AlterConfigs and IncrementalAlterConfigs: the settings of
+//! [`crate::api::topic::settings`] under Kafka's names.
 
 use std::collections::HashMap;
 
 use quipu_engine::cluster::command::{Topic, TopicConfig};
 use quipu_protocol::proto::v1::AlterTopicRequest;
-use quipu_protocol::types::OrderBy as _;
 
 use super::client::Client;
 use super::error;
@@ -19,7 +16,7 @@ use super::messages::admin::{
 };
 use super::{call, remove_repeated};
 use crate::api::limits::{BATCH_BYTES, BATCH_BYTES_MAX};
-use crate::api::topic::config::COMPACTION_KEYS;
+use crate::api::topic::settings::{SETTINGS, Setting, Settings, UNLIMITED, canonical_name};
 use crate::api::{Context, Error, topic};
 
 const TIMEOUT_MS: i32 = 10_000;
@@ -39,20 +36,6 @@ const DELETE: i8 = 1;
 const APPEND: i8 = 2;
 const SUBTRACT: i8 = 3;
 
-const UNLIMITED: &str = "unlimited";
-
-/// Kafka's names of keys that Quipu follows.
-const TRANSLATED: [(&str, &str); 3] = [
-    ("retention.ms", "retention_ms"),
-    ("retention.bytes", "retention_bytes"),
-    ("max.message.bytes", "batch_bytes_max"),
-];
-
-/// Returns Quipu's name of a key.
-fn own_name(name: &str) -> &str {
-    TRANSLATED.iter().find(|(known, _)| *known == name).map_or(name, |(_, own)| own)
-}
-
 /// Translates the configuration of a topic. Keys without a value keep their defaults.
 ///
 /// # Errors
@@ -64,23 +47,22 @@ pub(super) fn translate(
     for (name, value) in configs {
         let Some(value) = value else { continue };
         let value = match name.as_str() {
-            "retention.ms" | "retention.bytes" if value == "-1" => UNLIMITED.to_owned(),
-            "max.message.bytes" => {
-                let given: u32 = value.parse().unwrap_or(0);
-                given.min(BATCH_BYTES_MAX).to_string()
+            // MirrorMaker copies this setting from clusters with a higher limit.
+            "max.message.bytes" if value.parse().is_ok_and(|max: u32| max > BATCH_BYTES_MAX) => {
+                BATCH_BYTES_MAX.to_string()
             }
             "message.timestamp.type" if value != "CreateTime" => {
                 let expected = "CreateTime: records keep the time of their producer".to_owned();
                 return Err(Error::InvalidConfig { key: name, expected });
             }
-            // Quipu's own names are no names of Kafka.
-            _ if !name.contains('.') && name != "preallocate" => {
+            // DescribeConfigs would not show the setting.
+            _ if Setting::named(&name).is_some_and(|row| row.kafka_name.is_none()) => {
                 let expected = "a topic configuration of Kafka, like retention.ms".to_owned();
                 return Err(Error::InvalidConfig { key: name, expected });
             }
             _ => value,
         };
-        translated.insert(own_name(&name).to_owned(), value);
+        translated.insert(name, value);
     }
     Ok(translated)
 }
@@ -143,27 +125,24 @@ fn entry(name: &str, value: String, config_source: i8) -> DescribeConfigsResourc
 
 /// Returns the configuration of a topic: what Quipu follows, and what tools have set.
 fn of_topic(topic: &Topic, defaults: &TopicConfig) -> Vec<DescribeConfigsResourceResult> {
-    let limit = |name, limit: Option<u64>, default| {
-        let value = limit.map_or_else(|| "-1".to_owned(), |limit| limit.to_string());
-        entry(name, value, if limit == default { DEFAULT } else { SET_FOR_TOPIC })
-    };
-    let bytes_max = topic.config.batch_bytes_max.unwrap_or(BATCH_BYTES);
-    let source = if bytes_max == BATCH_BYTES { DEFAULT } else { SET_FOR_TOPIC };
     let replicas =
         topic.partitions.iter().map(|partition| partition.desired_replicas().len()).max();
     let majority = replicas.unwrap_or(1) / 2 + 1;
     let mut configs = vec![
-        limit("retention.ms", topic.config.retention_ms, defaults.retention_ms),
-        limit("retention.bytes", topic.config.retention_bytes, defaults.retention_bytes),
-        entry("max.message.bytes", bytes_max.to_string(), source),
         entry("min.insync.replicas", majority.to_string(), DEFAULT),
         entry("message.timestamp.type", "CreateTime".to_owned(), DEFAULT),
     ];
-    configs.extend(COMPACTION_KEYS.map(|key| entry(key.name, key.default.to_owned(), DEFAULT)));
-    configs.retain(|config| !topic.kafka_config.contains_key(&config.name));
-    let set = topic.kafka_config.iter();
+    let settings = Settings::of(topic);
+    let defaults = Settings::new(*defaults);
+    configs.extend(SETTINGS.iter().filter_map(|row| {
+        let value = row.value(&settings);
+        let source = if value == row.value(&defaults) { DEFAULT } else { SET_FOR_TOPIC };
+        Some(entry(row.kafka_name?, value.replace(UNLIMITED, "-1"), source))
+    }));
+    configs.retain(|config| !topic.settings.contains_key(&config.name));
+    let set = topic.settings.iter();
     configs.extend(set.map(|(name, value)| entry(name, value.clone(), SET_FOR_TOPIC)));
-    configs.order_by(|a, b| a.name.cmp(&b.name));
+    configs.sort_by(|a, b| a.name.cmp(&b.name));
     configs
 }
 
@@ -189,8 +168,8 @@ pub(super) async fn replace(client: Client, request: AlterConfigsRequest) -> Alt
     let mut responses = Vec::with_capacity(request.resources.len());
     for ReplacedConfigs { resource_type, resource_name, configs } in request.resources {
         let changes = |topic: &Topic| {
-            let own = TRANSLATED.iter().map(|(_, own)| (*own).to_owned());
-            let reset = own.chain(topic.kafka_config.keys().cloned()).collect();
+            let own = SETTINGS.iter().filter_map(|row| row.kafka_name).map(str::to_owned);
+            let reset = own.chain(topic.settings.keys().cloned()).collect();
             let set = configs.into_iter().map(|config| (config.name, config.value));
             Ok(AlterTopicRequest { name: topic.name.clone(), set: translate(set)?, reset })
         };
@@ -252,13 +231,14 @@ fn changes(topic: &Topic, configs: Vec<AlterableConfig>) -> Result<AlterTopicReq
         match config_operation {
             SET => set.push((name, value)),
             // MirrorMaker deletes all keys that have their defaults in its source.
-            DELETE if TRANSLATED.iter().any(|(known, _)| *known == name) => {
-                reset.push(own_name(&name).to_owned());
+            DELETE if Setting::named(&name).is_some_and(|row| row.kafka_name.is_some()) => {
+                reset.push(name);
             }
-            DELETE if topic.kafka_config.contains_key(&name) => reset.push(name),
+            DELETE if topic.settings.contains_key(&name) => reset.push(name),
             DELETE => {}
             APPEND | SUBTRACT => {
-                let known = topic.kafka_config.get(&name).map_or("delete", String::as_str);
+                let known =
+                    topic.settings.get(canonical_name(&name)).map_or("delete", String::as_str);
                 let changed = changed_list(known, &value.unwrap_or_default(), config_operation);
                 set.push((name, Some(changed)));
             }
@@ -286,17 +266,10 @@ mod tests {
 
     #[test]
     fn the_configuration_of_a_topic_is_translated() {
-        let expected = |key: &str, value: &str| HashMap::from([(key.to_owned(), value.to_owned())]);
-        let cases = [
-            ("retention.ms", "60000", "retention_ms", "60000"),
-            ("retention.bytes", "-1", "retention_bytes", UNLIMITED),
-            ("max.message.bytes", "99000000", "batch_bytes_max", "16777216"),
-            ("cleanup.policy", "compact", "cleanup.policy", "compact"),
-        ];
-        for (name, value, key, translation) in cases {
-            assert_eq!(translated(name, value).unwrap(), expected(key, translation));
-        }
-        for (name, value) in [("retention_ms", "1"), ("message.timestamp.type", "LogAppendTime")] {
+        let limited = translated("max.message.bytes", "99000000").unwrap();
+        assert_eq!(limited["max.message.bytes"], "16777216");
+        for (name, value) in [("durability", "memory"), ("message.timestamp.type", "LogAppendTime")]
+        {
             assert!(matches!(translated(name, value), Err(Error::InvalidConfig { .. })));
         }
     }

@@ -17,7 +17,7 @@ use super::codec::{Bytes, Malformed, Reader, Value, Writer};
 use super::connection::{Answering, Head, dispatch, numbers};
 use super::messages::apis::Api;
 use crate::api::Error;
-use crate::api::access::{AccessError, Caller, User};
+use crate::api::access::{AccessError, Caller, Principal};
 use crate::peer::{CallSource, RequestContext};
 
 /// Time limit for an answer of the coordinator. Members wait for the others of their group, usually up to five minutes.
@@ -54,7 +54,7 @@ impl Client {
             request,
             address: self.address.to_string(),
             user: user.map(|user| user.name().to_owned()).unwrap_or_default(),
-            token_sha256: user.map(|user| user.token_sha256().to_vec().into()).unwrap_or_default(),
+            token_sha256: user.map(|user| user.credential().to_vec().into()).unwrap_or_default(),
             connection: Some(self.connection),
         };
         let deadline = Instant::now() + timeout;
@@ -123,7 +123,7 @@ impl Server {
         let (client_id, content) = head.split(request).map_err(|_| malformed())?;
         let caller = match self.access.clone() {
             Some(access) => {
-                let user = User::forwarded(user, &token_sha256);
+                let user = Principal::forwarded(user, &token_sha256);
                 Some(Caller::admit_kafka(access, head.api.name(), address, Ok(user)).await?)
             }
             None => None,

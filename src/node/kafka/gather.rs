@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use quipu_protocol::types::NodeId;
 use tokio::time::Instant;
@@ -22,7 +23,6 @@ use super::metadata::name_of;
 use super::partition_of;
 use crate::api::Route;
 use crate::api::read_buffer::Space;
-use crate::tasks::join_all;
 
 /// Maximum size of a response that was waited for. Many clients wait, and only what arrives is counted.
 const AWAITED_BYTES_MAX: usize = 64 << 10;

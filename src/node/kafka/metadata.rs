@@ -7,7 +7,7 @@ use quipu_engine::cluster::command::{Id, Node, Partition, Topic};
 use quipu_engine::cluster::{State, Unavailable};
 use quipu_protocol::proto::error::Effect;
 use quipu_protocol::proto::v1::CreateTopicRequest;
-use quipu_protocol::types::{CollectMap as _, LogId, NodeId, ReplicaId};
+use quipu_protocol::types::{LogId, NodeId, ReplicaId};
 
 use super::client::Client;
 use super::codec::Uuid;
@@ -299,7 +299,7 @@ fn brokers(
         state.nodes().map(Node::node_id).filter(|id| is_cut_off || is_live(context, *id)).collect();
     let is_known = |node: &&Node| live.contains(&node.node_id()) || was_seen(node.node_id());
     let known: BTreeMap<_, _> =
-        state.nodes().filter(is_known).map(|node| (ids.get(node.node_id()), node)).collect_map();
+        state.nodes().filter(is_known).map(|node| (ids.get(node.node_id()), node)).collect();
     let brokers = known.into_iter().map(|(node_id, node)| {
         let (host, port) = host_and_port(&node.address);
         let rack = Some(node.rack.clone()).filter(|rack| !rack.is_empty());

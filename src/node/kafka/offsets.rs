@@ -140,8 +140,8 @@ async fn find_offset(
         && let Route::Local(handle) = context.route(target.log, None)
     {
         // No majority is asked: if the records there are deleted by now, the client asks again.
+        let offset = handle.log_start() as i64;
         let status = handle.status();
-        let offset = status.log_start.max(handle.reader().log_start_offset()) as i64;
         let acknowledged_end = status.committed_end as i64;
         return Ok(Found {
             offset,

@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use futures_util::FutureExt as _;
 use futures_util::stream::{BoxStream, FuturesOrdered, StreamExt as _};
 use quipu_client::{self as client, Client};
 use quipu_engine::cluster::command::{CommandKind, Gap, Link, Topic, log_of, topic_of};
@@ -20,6 +19,7 @@ use quipu_protocol::proto::v1::{
     self as api, ErrorDetail, ErrorReason, MirrorState, PullRequest, PullResponse, PullStart,
 };
 use quipu_protocol::types::LogId;
+use tokio::task::spawn_blocking;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep, timeout};
 use uuid::Uuid;
@@ -29,7 +29,6 @@ use super::rate_limit::RateLimit;
 use super::wait_for_change;
 use crate::api::{Context, Error};
 use crate::peer::Backoff;
-use crate::tasks::spawn_blocking;
 
 /// Pauses after failed attempts. Each is twice as long as the one before.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
@@ -122,7 +121,7 @@ impl CopyTasks {
             let topic_id = job.topic_id;
             let role_version = job.role_version;
             let copy = Copy { context: self.context.clone(), client: client.clone(), job, limit };
-            let task = self.set.spawn(copy.run().boxed());
+            let task = self.set.spawn(copy.run());
             self.running.insert(log, RunningCopy { link, topic_id, role_version, client, task });
         }
     }

@@ -3,12 +3,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
+use futures_util::future::join_all;
 use quipu_engine::cluster::State;
 use quipu_engine::cluster::command::{Link, Topic, topic_of};
 use quipu_engine::partition::{Handle, Position};
 use quipu_protocol::proto::v1::{self as api, ErrorReason, MirrorState};
-use quipu_protocol::types::OrderBy as _;
 use tokio::time::timeout;
 
 use super::follow::{existing_topics, other_topics};
@@ -18,7 +17,6 @@ use super::{find, shown};
 use crate::api::page::{Page, parse_partition_token, partition_token};
 use crate::api::{Context, Error};
 use crate::peer::{CallSource, RequestContext};
-use crate::tasks::join_all;
 
 /// Time limit for the response of another node.
 const NODE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -65,42 +63,40 @@ fn page(
 }
 
 /// Describes a link with the copies of all nodes, on one page.
-pub(super) fn describe_all(
+pub(super) async fn describe_all(
     context: &Context,
     request: api::DescribeLinkRequest,
     call: RequestContext,
-) -> BoxFuture<'_, Result<api::DescribeLinkResponse, Error>> {
-    Box::pin(async move {
-        if context.latest_state().await?.link(&request.name).is_none() {
-            // It may have been created a moment ago.
-            context.refresh().await;
+) -> Result<api::DescribeLinkResponse, Error> {
+    if context.latest_state().await?.link(&request.name).is_none() {
+        // It may have been created a moment ago.
+        context.refresh().await;
+    }
+    let state = context.local_state()?;
+    let link = find(&state, &request.name)?;
+    let mut response = describe_own(context, &state, &link).await;
+    if !call.may_forward {
+        return Ok(response);
+    }
+    let (others, origin) =
+        tokio::join!(others(context, &request, call), describe_origin(&link, &response));
+    for other in others {
+        response.partitions.extend(other.partitions);
+        response.groups.extend(other.groups);
+    }
+    response.partitions.sort_by(|a, b| (&a.topic, a.partition).cmp(&(&b.topic, b.partition)));
+    match origin.and_then(|origin| origin.check(&link).map(|()| origin)) {
+        Ok(origin) => {
+            response.existing_topics = existing_topics(&state, &link, &origin);
+            response.other_topics = other_topics(&link, &origin);
+            response.groups = total(response.groups, &origin);
         }
-        let state = context.local_state()?;
-        let link = find(&state, &request.name)?;
-        let mut response = describe_own(context, &state, &link).await;
-        if !call.may_forward {
-            return Ok(response);
+        Err(error) => {
+            response.groups = total(response.groups, &Origin::default());
+            response.origin_error = Some(error.detail());
         }
-        let (others, origin) =
-            tokio::join!(others(context, &request, call), describe_origin(&link, &response));
-        for other in others {
-            response.partitions.extend(other.partitions);
-            response.groups.extend(other.groups);
-        }
-        response.partitions.order_by(|a, b| (&a.topic, a.partition).cmp(&(&b.topic, b.partition)));
-        match origin.and_then(|origin| origin.check(&link).map(|()| origin)) {
-            Ok(origin) => {
-                response.existing_topics = existing_topics(&state, &link, &origin);
-                response.other_topics = other_topics(&link, &origin);
-                response.groups = total(response.groups, &origin);
-            }
-            Err(error) => {
-                response.groups = total(response.groups, &Origin::default());
-                response.origin_error = Some(error.detail());
-            }
-        }
-        Ok(response)
-    })
+    }
+    Ok(response)
 }
 
 /// Describes all links, each on one page.
@@ -172,7 +168,7 @@ fn total(parts: Vec<api::OriginGroup>, origin: &Origin) -> Vec<api::OriginGroup>
         lag_records,
     });
     let mut groups: Vec<_> = groups.collect();
-    groups.order_by(|a, b| (&a.name, &a.id).cmp(&(&b.name, &b.id)));
+    groups.sort_by(|a, b| (&a.name, &a.id).cmp(&(&b.name, &b.id)));
     groups
 }
 
@@ -193,53 +189,46 @@ fn damaged_here(link: &Link, topic: &str) -> api::ErrorDetail {
     }
 }
 
-fn describe_own<'a>(
-    context: &'a Context,
-    state: &'a State,
-    link: &'a Link,
-) -> BoxFuture<'a, api::DescribeLinkResponse> {
-    Box::pin(async move {
-        let mut response =
-            api::DescribeLinkResponse { link: Some(shown(link)), ..Default::default() };
-        for (log, status) in context.copies().all() {
-            let found = topic_of(log).and_then(|(topic, n)| Some((state.topic(topic)?, n)));
-            let is_copied = |(topic, _): &(&Topic, u32)| state.link_of(topic) == Some(link);
-            let Some((topic, partition)) = found.filter(is_copied) else { continue };
-            let Some(handle) = context.node().replica(log).filter(Handle::is_leader) else {
-                continue;
-            };
-            let seal = handle.role().await.ok().and_then(|role| role.copied_seal);
-            let positions = handle.origin_group_positions().await.unwrap_or_default();
-            let log_start = handle.status().log_start.max(handle.reader().log_start_offset());
-            let skipped = skipped_records(link, topic, partition, &positions, log_start);
-            let is_damaged = !handle.reader().is_whole();
-            let gap = state.gap(topic.id, partition);
-            let (state, error) = match status.failure.clone() {
-                None if is_damaged => (MirrorState::Damaged, Some(damaged_here(link, &topic.name))),
-                failure => (status.state(), failure.map(|(_, error)| error)),
-            };
-            response.partitions.push(api::MirroredPartition {
-                topic: topic.name.clone(),
-                partition,
-                state: state.into(),
-                end_offset: status.end_offset,
-                origin_high_watermark: status.high_watermark,
-                lag_ms: status.lag_ms(),
-                last_contact_ms: status
-                    .has_contact
-                    .then(|| status.contact.elapsed().as_millis() as u64),
-                received_bytes: status.received_bytes,
-                error,
-                seal: seal.map(|seal| seal.to_string()).unwrap_or_default(),
-                missed_records: gap.map_or(0, |gap| gap.records),
-                missed_offset: gap.map_or(0, |gap| gap.first_offset),
-                missed_time_ms: gap.map_or(0, |gap| gap.time_ms),
-                skipped,
-            });
-            response.groups.extend(groups(&handle, positions));
-        }
-        response
-    })
+async fn describe_own(context: &Context, state: &State, link: &Link) -> api::DescribeLinkResponse {
+    let mut response = api::DescribeLinkResponse { link: Some(shown(link)), ..Default::default() };
+    for (log, status) in context.copies().all() {
+        let found = topic_of(log).and_then(|(topic, n)| Some((state.topic(topic)?, n)));
+        let is_copied = |(topic, _): &(&Topic, u32)| state.link_of(topic) == Some(link);
+        let Some((topic, partition)) = found.filter(is_copied) else { continue };
+        let Some(handle) = context.node().replica(log).filter(Handle::is_leader) else {
+            continue;
+        };
+        let seal = handle.role().await.ok().and_then(|role| role.copied_seal);
+        let positions = handle.origin_group_positions().await.unwrap_or_default();
+        let log_start = handle.log_start();
+        let skipped = skipped_records(link, topic, partition, &positions, log_start);
+        let is_damaged = !handle.reader().is_whole();
+        let gap = state.gap(topic.id, partition);
+        let (state, error) = match status.failure.clone() {
+            None if is_damaged => (MirrorState::Damaged, Some(damaged_here(link, &topic.name))),
+            failure => (status.state(), failure.map(|(_, error)| error)),
+        };
+        response.partitions.push(api::MirroredPartition {
+            topic: topic.name.clone(),
+            partition,
+            state: state.into(),
+            end_offset: status.end_offset,
+            origin_high_watermark: status.high_watermark,
+            lag_ms: status.lag_ms(),
+            last_contact_ms: status
+                .has_contact
+                .then(|| status.contact.elapsed().as_millis() as u64),
+            received_bytes: status.received_bytes,
+            error,
+            seal: seal.map(|seal| seal.to_string()).unwrap_or_default(),
+            missed_records: gap.map_or(0, |gap| gap.records),
+            missed_offset: gap.map_or(0, |gap| gap.first_offset),
+            missed_time_ms: gap.map_or(0, |gap| gap.time_ms),
+            skipped,
+        });
+        response.groups.extend(groups(&handle, positions));
+    }
+    response
 }
 
 /// Returns the progress of the origin's groups in a partition.

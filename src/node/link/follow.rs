@@ -4,13 +4,12 @@
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
-use futures_util::FutureExt as _;
-use futures_util::future::BoxFuture;
+use futures_util::future::join_all;
 use prost::Message as _;
 use quipu_client::Client;
 use quipu_engine::cluster::command::{
     ADDITIONS_MAX, AddPartitions, AlterMirror, ChangeRoles, CommandKind, CreateMirror, CreateTopic,
-    Id, Link, PartitionAddition, RemoteCluster, RoleChange, SetOriginGroups, Topic, TopicConfig,
+    Id, Link, PartitionAddition, RemoteCluster, RoleChange, SetOriginGroups, Topic,
 };
 use quipu_engine::cluster::{State, placement, tick};
 use quipu_engine::group::subscription::{is_linked, reads_name};
@@ -23,9 +22,9 @@ use uuid::Uuid;
 use super::partner::{Origin, Partner, own_cluster, partners, unreachable};
 use super::rules::{Counterpart, counterpart, origin_of, selected, yields};
 use super::{CHECK_INTERVAL, change};
-use crate::api::topic::{self, config};
+use crate::api::topic::settings::Settings;
+use crate::api::topic::{self};
 use crate::api::{Context, Error, convert};
-use crate::tasks::join_all;
 
 /// Interval at which the topics of an origin are compared with the local ones.
 const FOLLOW_INTERVAL: Duration = Duration::from_secs(2);
@@ -60,7 +59,7 @@ pub(crate) async fn follow_clusters(context: Context) {
         for partner in current {
             // A cluster that does not answer must not delay the others.
             running.entry(partner).or_insert_with_key(|partner| {
-                tasks.spawn(follow_cluster(context.clone(), partner.clone()).boxed())
+                tasks.spawn(follow_cluster(context.clone(), partner.clone()))
             });
         }
         tick(CHECK_INTERVAL).await;
@@ -161,22 +160,17 @@ pub(super) fn other_topics(link: &Link, origin: &Origin) -> Vec<String> {
 ///
 /// # Errors
 /// The first error. The other topics are given up nevertheless.
-pub(super) fn yield_topics<'a>(
-    context: &'a Context,
-    origin: &'a Origin,
-) -> BoxFuture<'a, Result<(), Error>> {
-    Box::pin(async move {
-        let state = context.local_state()?;
-        let own = context.node().cluster().0.into();
-        let mut result = Ok(());
-        for change in yields(&state, own, origin.cluster.into(), &origin.topics) {
-            let topic = state.topic(change.topic).map(|topic| &topic.name);
-            tracing::warn!(topic, from = %origin.cluster, "another cluster has taken over a topic");
-            result = result.and(change_role(context, change, origin).await);
-            context.refresh().await;
-        }
-        result
-    })
+pub(super) async fn yield_topics(context: &Context, origin: &Origin) -> Result<(), Error> {
+    let state = context.local_state()?;
+    let own = context.node().cluster().0.into();
+    let mut result = Ok(());
+    for change in yields(&state, own, origin.cluster.into(), &origin.topics) {
+        let topic = state.topic(change.topic).map(|topic| &topic.name);
+        tracing::warn!(topic, from = %origin.cluster, "another cluster has taken over a topic");
+        result = result.and(change_role(context, change, origin).await);
+        context.refresh().await;
+    }
+    result
 }
 
 /// Remembers the current addresses of another cluster, and the clusters that share topics with it: both may
@@ -255,10 +249,10 @@ async fn follow_topic(
     origin: &Origin,
 ) -> Result<(), Error> {
     let state = context.local_state()?;
-    let config = config::parse(&topic.config, TopicConfig::default())?;
+    let settings = Settings::default().with(&topic.config)?;
     match counterpart(&state, link, topic) {
-        Counterpart::None => create(context, &state, link, topic, config).await,
-        Counterpart::Copy(known) => adapt(context, &state, known, topic, config).await,
+        Counterpart::None => create(context, &state, link, topic, settings).await,
+        Counterpart::Copy(known) => adapt(context, &state, known, topic, settings).await,
         Counterpart::Follower(change) => {
             tracing::info!(link = link.name, topic = topic.name, "following the owner of a topic");
             change_role(context, change, origin).await
@@ -367,7 +361,7 @@ async fn create(
     state: &State,
     link: &Link,
     topic: &api::OriginTopic,
-    config: TopicConfig,
+    Settings { config, texts: settings }: Settings,
 ) -> Result<(), Error> {
     let origin = origin_of(link, topic, config);
     let replicas = topic::replicas_of(0, state)?;
@@ -380,13 +374,7 @@ async fn create(
     tracing::info!(link = link.name, topic = topic.name, "copying a topic of another cluster");
     let root = Uuid::try_parse(&topic.root_id).map(Id::from);
     let create = CreateMirror {
-        topic: CreateTopic {
-            id,
-            name,
-            config,
-            partitions,
-            kafka_config: config::stored_keys(&topic.config),
-        },
+        topic: CreateTopic { id, name, config, partitions, settings },
         origin,
         owner_epoch: topic.owner_epoch,
         root: root.map_err(|_| Error::Unexpected("the origin sent an invalid topic id"))?,
@@ -411,7 +399,7 @@ async fn adapt(
     state: &State,
     known: &Topic,
     topic: &api::OriginTopic,
-    config: TopicConfig,
+    Settings { config, texts: settings }: Settings,
 ) -> Result<(), Error> {
     let from = known.partitions.len();
     let missing = (topic.partition_count as usize).saturating_sub(from);
@@ -424,10 +412,9 @@ async fn adapt(
         let add = AddPartitions { id: known.id, from: from as u32, partitions, additions };
         context.propose(CommandKind::AddPartitions(add)).await?;
     }
-    let kafka_config = config::stored_keys(&topic.config);
-    let is_adapted = known.origin_kafka_config == kafka_config;
+    let is_adapted = known.origin_settings == settings;
     if known.origin().is_some_and(|origin| origin.config != config || !is_adapted) {
-        let alter = AlterMirror { id: known.id, config, kafka_config };
+        let alter = AlterMirror { id: known.id, config, settings };
         context.propose(CommandKind::AlterMirror(alter)).await?;
     }
     Ok(())

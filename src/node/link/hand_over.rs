@@ -17,6 +17,7 @@
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use quipu_client::{Client, ClientConfig, OffsetSpec};
 use quipu_engine::cluster::command::{HandOver, HandOverPhase, Id, Link, MovingTopic};
 use quipu_engine::cluster::{Rejection, State};
@@ -33,7 +34,6 @@ use super::rules::{
 use super::{describe, wait_for_change};
 use crate::api::{Context, Error};
 use crate::peer::RequestContext;
-use crate::tasks::join_all;
 
 /// Time after which the origin accepts records again if the other cluster has not taken over.
 const SEAL_TIMEOUT: Duration = Duration::from_secs(8);

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
 use quipu_client::{self as client, Client, ClientConfig, Tls, Token};
 use quipu_engine::cluster::command::{Id, Link, LinkAccess, RemoteCluster};
 use quipu_protocol::proto::v1::{self as api, ErrorReason};
@@ -112,16 +111,14 @@ impl Origin {
     }
 
     /// Like [`Self::describe`], with another time limit.
-    pub(super) fn describe_within<'a>(
+    pub(super) async fn describe_within(
         timeout: Duration,
-        servers: &'a [String],
-        access: Option<&'a LinkAccess>,
-    ) -> BoxFuture<'a, Result<Self, Error>> {
-        Box::pin(async move {
-            let config = ClientConfig { timeout, ..client_config(servers, access) };
-            let client = Client::new(config).map_err(|error| unreachable(servers, &error))?;
-            Self::of(&client).await.map_err(|error| unreachable(servers, &error))
-        })
+        servers: &[String],
+        access: Option<&LinkAccess>,
+    ) -> Result<Self, Error> {
+        let config = ClientConfig { timeout, ..client_config(servers, access) };
+        let client = Client::new(config).map_err(|error| unreachable(servers, &error))?;
+        Self::of(&client).await.map_err(|error| unreachable(servers, &error))
     }
 
     /// Queries the cluster of `client`.

@@ -91,7 +91,7 @@ pub(crate) async fn report(
     let mut lags = Vec::with_capacity(copies.len());
     for copy in &copies {
         lags.push(match copy {
-            Ok(_) => lag_of(measured.next().unwrap_or(Err(Error::NoLeader))),
+            Ok(_) => lag_of(measured.next().expect("each log has a result")),
             Err(error) => api::CopyLag { error: Some(error.detail()), ..Default::default() },
         });
     }

@@ -10,7 +10,6 @@
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
-use futures_util::FutureExt as _;
 use quipu_client::{Client, ClientConfig};
 use quipu_engine::cluster::State;
 use quipu_engine::cluster::command::{Link, Topic, topic_of};
@@ -59,7 +58,7 @@ pub(crate) async fn report_copies(context: Context) {
                 let context = context.clone();
                 let name = link.name.clone();
                 let reporter = Reporter { context, link: name, client, reported: HashMap::new() };
-                let task = tasks.spawn(reporter.run().boxed());
+                let task = tasks.spawn(reporter.run());
                 running.insert(link.name.clone(), (partner, task));
             }
         }

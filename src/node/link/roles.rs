@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use quipu_engine::cluster::command::topic_of;
 use quipu_engine::partition::{Command, Handle, Rejection, RequestError, SetRole};
 use quipu_protocol::types::LogId;
@@ -11,7 +12,7 @@ use super::rules::role_of;
 use super::wait_for_change;
 use crate::api::Context;
 use crate::api::transaction::coordinator::ask_outcome;
-use crate::tasks::{join_all, join_limited};
+use crate::tasks::join_limited;
 
 /// Maximum number of partitions that are changed at the same time.
 const CHANGES_MAX: usize = 64;

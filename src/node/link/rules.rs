@@ -17,7 +17,7 @@ use quipu_protocol::types::LogId;
 use uuid::Uuid;
 
 use crate::api::Error;
-use crate::api::topic::config;
+use crate::api::topic::settings::Settings;
 
 /// Describes a topic of this cluster for other clusters.
 pub fn describe_topic(topic: &Topic) -> api::OriginTopic {
@@ -38,7 +38,7 @@ pub fn describe_topic(topic: &Topic) -> api::OriginTopic {
         name: topic.name.clone(),
         id: text(topic.id),
         partition_count: topic.partitions.len() as u32,
-        config: config::show(topic),
+        config: Settings::of(topic).show(),
         role: role.into(),
         role_version: topic.role.version,
         owner_epoch: topic.role.owner_epoch,

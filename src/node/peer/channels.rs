@@ -4,7 +4,6 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
 use quipu_protocol::proto::limits::{
     CONNECTION_WINDOW_BYTES, FRAME_BYTES_MAX, HEADER_BYTES_MAX, PEER_MESSAGE_BYTES_MAX,
     STREAM_WINDOW_BYTES,
@@ -63,22 +62,20 @@ impl Channels {
     }
 
     /// Connects to another node.
-    pub(super) fn connect<'a>(
-        &'a self,
-        endpoint: &'a Endpoint,
-    ) -> BoxFuture<'a, Result<Channel, tonic::transport::Error>> {
-        Box::pin(async move {
-            let connected = tls::connect(endpoint, self.to_peers()).await;
-            let error = connected
-                .as_ref()
-                .err()
-                .and_then(|error| HandshakeError::below(error))
-                .filter(|error| error.is_distrusted);
-            if connected.is_ok() || error.is_some() {
-                *self.other_key.lock().expect("no thread panics with the lock") = error;
-            }
-            connected
-        })
+    pub(super) async fn connect(
+        &self,
+        endpoint: &Endpoint,
+    ) -> Result<Channel, tonic::transport::Error> {
+        let connected = tls::connect(endpoint, self.to_peers()).await;
+        let error = connected
+            .as_ref()
+            .err()
+            .and_then(|error| HandshakeError::below(error))
+            .filter(|error| error.is_distrusted);
+        if connected.is_ok() || error.is_some() {
+            *self.other_key.lock().expect("no thread panics with the lock") = error;
+        }
+        connected
     }
 
     /// Returns an error if the last node that answered has another cluster key.
@@ -149,24 +146,13 @@ pub fn addressee(uri: &Uri) -> Option<NodeId> {
 /// # Errors
 /// The error of the other node, or of the connection to it.
 pub async fn forward<Q: UnaryRequest>(
-    channel: Channel,
+    mut channel: Channel,
     request: Q,
     call: RequestContext,
 ) -> Result<Q::Response, CallError> {
-    let request = BytesList::encode(request, None);
-    Ok(forward_encoded(channel, Q::METHOD, request, call).await?.decode()?)
-}
-
-fn forward_encoded(
-    mut channel: Channel,
-    method: Method,
-    request: BytesList,
-    call: RequestContext,
-) -> BoxFuture<'static, Result<BytesList, tonic::Status>> {
-    let request = call.forwarded(request);
-    Box::pin(async move {
-        stream::call_encoded(&mut channel, method.path(), request, PEER_MESSAGE_BYTES_MAX).await
-    })
+    let request = call.forwarded(BytesList::encode(request, None));
+    let path = Q::METHOD.path();
+    Ok(stream::call_encoded(&mut channel, path, request, PEER_MESSAGE_BYTES_MAX).await?.decode()?)
 }
 
 /// Opens a stream of responses from another node on behalf of a call.

@@ -3,7 +3,6 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
 use quipu_engine::cluster::command::{Command, CommandKind};
 use quipu_engine::cluster::{self, Identity, Node, ReplicaReport, ReplicaSlots};
 use quipu_engine::partition::CopiedRecords;
@@ -114,50 +113,33 @@ async fn connect(channels: &Channels, address: &str) -> Result<Channel, PeerErro
 
 /// Makes a call of `PeerService`, which fails after `timeout`.
 pub(super) async fn call<Q: PeerRequest>(
-    channel: Channel,
+    mut channel: Channel,
     request: Q,
     timeout: Duration,
 ) -> Result<Q::Response, Status> {
-    call_encoded(channel, Q::PATH, BytesList::encode(request, None), timeout).await?.decode()
-}
-
-fn call_encoded(
-    mut channel: Channel,
-    path: &'static str,
-    message: BytesList,
-    timeout: Duration,
-) -> BoxFuture<'static, Result<BytesList, Status>> {
-    let mut request = Request::new(message);
+    let mut request = Request::new(BytesList::encode(request, None));
     request.set_timeout(timeout);
-    Box::pin(async move {
-        stream::call_encoded(&mut channel, path, request, PEER_MESSAGE_BYTES_MAX).await
-    })
+    stream::call_encoded(&mut channel, Q::PATH, request, PEER_MESSAGE_BYTES_MAX).await?.decode()
 }
 
 /// Returns the identity of the node at `address`, on behalf of the node behind `bootstrap`.
 ///
 /// # Errors
 /// [`PeerError`].
-pub fn identify<'a>(
-    address: &'a str,
-    bootstrap: &'a Bootstrap,
-) -> BoxFuture<'a, Result<NodeIdentity, PeerError>> {
-    Box::pin(async move {
-        let own = bootstrap.identity();
-        let directory_id = Some(own.directory);
-        let request = GetIdentityRequest { node: own.node, directory_id, process: own.process() };
-        let channel = connect(bootstrap.channels(), address).await?;
-        let identity = call(channel, request, CALL_TIMEOUT).await?;
-        let directory = identity.directory_id;
-        let directory =
-            directory.ok_or(PeerError("its response has no directory id".to_owned()))?;
-        Ok(NodeIdentity {
-            node: NodeId(identity.node),
-            directory,
-            cluster: identity.bootstrap.as_ref().and_then(bootstrap_from),
-            peers: identity.peers.into_iter().map(|peer| peer.address).collect(),
-            runs_already: identity.is_running,
-        })
+pub async fn identify(address: &str, bootstrap: &Bootstrap) -> Result<NodeIdentity, PeerError> {
+    let own = bootstrap.identity();
+    let directory_id = Some(own.directory);
+    let request = GetIdentityRequest { node: own.node, directory_id, process: own.process() };
+    let channel = connect(bootstrap.channels(), address).await?;
+    let identity = call(channel, request, CALL_TIMEOUT).await?;
+    let directory = identity.directory_id;
+    let directory = directory.ok_or(PeerError("its response has no directory id".to_owned()))?;
+    Ok(NodeIdentity {
+        node: NodeId(identity.node),
+        directory,
+        cluster: identity.bootstrap.as_ref().and_then(bootstrap_from),
+        peers: identity.peers.into_iter().map(|peer| peer.address).collect(),
+        runs_already: identity.is_running,
     })
 }
 

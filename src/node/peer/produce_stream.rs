@@ -21,7 +21,6 @@ use tonic::{Request, Status};
 
 use super::error::CallError;
 use super::request_context::mark_forwarded;
-use crate::tasks::spawn;
 
 /// Maximum number of requests that wait to be sent to one node.
 const QUEUE_MAX: usize = 256;
@@ -61,7 +60,7 @@ impl ForwardStream {
     /// Opens a stream of requests over `channel`.
     pub fn open(channel: Channel, trace: Option<TraceContext>) -> Self {
         let (requests, queue) = mpsc::channel(QUEUE_MAX);
-        spawn(run(channel, queue, trace));
+        tokio::spawn(run(channel, queue, trace));
         Self { requests }
     }
 

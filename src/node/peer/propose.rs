@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
 use quipu_engine::cluster::command::{Command, CommandKind, Node as Registered};
 use quipu_engine::cluster::{CommandResult, Node, Rejection, Request, Response};
 use quipu_protocol::proto::internal::{ProposeRequest, ProposeResponse, propose_response::Outcome};
@@ -102,29 +101,27 @@ impl Proposer {
         timeout_at(deadline, self.node.wait_for_state(index)).await.is_ok()
     }
 
-    pub(super) fn retry_until_leader<'a>(
-        &'a self,
+    pub(super) async fn retry_until_leader(
+        &self,
         deadline: Instant,
-        command: Option<&'a Command>,
-    ) -> BoxFuture<'a, Result<Proposed, ProposeError>> {
-        Box::pin(async move {
-            let mut backoff = Backoff::new(PAUSE_MIN, PAUSE_MAX);
-            loop {
-                let attempt = match self.next_receiver() {
-                    Some(leader) if leader == self.node.id() => self.run_local(command).await,
-                    Some(leader) => {
-                        let end = deadline.min(Instant::now() + ATTEMPT);
-                        let there = timeout_at(end, self.run_remote(leader, command)).await;
-                        there.unwrap_or_else(|_| Err(unless_read(command)))
-                    }
-                    None => Err(ProposeError::NoLeader),
-                };
-                match attempt {
-                    Err(ProposeError::NoLeader) if backoff.wait(deadline).await => {}
-                    done => return done,
+        command: Option<&Command>,
+    ) -> Result<Proposed, ProposeError> {
+        let mut backoff = Backoff::new(PAUSE_MIN, PAUSE_MAX);
+        loop {
+            let attempt = match self.next_receiver() {
+                Some(leader) if leader == self.node.id() => self.run_local(command).await,
+                Some(leader) => {
+                    let end = deadline.min(Instant::now() + ATTEMPT);
+                    let there = timeout_at(end, self.run_remote(leader, command)).await;
+                    there.unwrap_or_else(|_| Err(unless_read(command)))
                 }
+                None => Err(ProposeError::NoLeader),
+            };
+            match attempt {
+                Err(ProposeError::NoLeader) if backoff.wait(deadline).await => {}
+                done => return done,
             }
-        })
+        }
     }
 
     /// Returns the leader of the metadata. While the disk hangs, this node does not know it: then

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use futures_util::future::BoxFuture;
 use prost::Message as _;
 use quipu_engine::cluster::command::{Command, CommandKind, Id, RegisterNode};
 use quipu_engine::cluster::{
@@ -22,6 +21,7 @@ use quipu_protocol::proto::stream::{self, BytesList, EncodeMessage};
 use quipu_protocol::proto::v1::{ErrorDetail, ErrorReason};
 use quipu_protocol::proto::{PeerRequest, internal};
 use quipu_protocol::types::{Level, LogId, NodeId, ReplicaId};
+use tokio::task::spawn_blocking;
 use tokio::time::{Duration, Instant};
 use tokio_stream::{empty, once};
 use tonic::body::Body;
@@ -37,7 +37,6 @@ use super::transport::{
     ADDRESS_HEADER, CLUSTER_HEADER, EXCHANGE, IDENTITY_HEADER, OUTDATED_DIRECTORY,
     OUTDATED_METADATA, POOL_HEADER, PoolKind,
 };
-use crate::tasks::spawn_blocking;
 
 /// Time for which a forwarded command may wait for a leader.
 const PROPOSE_DEADLINE: Duration = Duration::from_secs(5);
@@ -67,18 +66,16 @@ impl PeerServer {
     }
 
     /// Serves a call of `PeerService`, or a stream of Raft messages.
-    pub fn answer(self, request: http::Request<Body>) -> BoxFuture<'static, http::Response<Body>> {
-        Box::pin(async move {
-            let is_encrypted = request.extensions().get::<Unencrypted>().is_none();
-            let response = if request.uri().path() == EXCHANGE {
-                let ended = self.exchange(request, is_encrypted).await;
-                ended.map(|()| stream::response(empty::<Result<Frame, _>>(), None))
-            } else {
-                let message = self.dispatch(request, is_encrypted).await;
-                message.map(|message| stream::response(once(Ok(message)), None))
-            };
-            response.unwrap_or_else(Status::into_http)
-        })
+    pub async fn answer(self, request: http::Request<Body>) -> http::Response<Body> {
+        let is_encrypted = request.extensions().get::<Unencrypted>().is_none();
+        let response = if request.uri().path() == EXCHANGE {
+            let ended = self.exchange(request, is_encrypted).await;
+            ended.map(|()| stream::response(empty::<Result<Frame, _>>(), None))
+        } else {
+            let message = self.dispatch(request, is_encrypted).await;
+            message.map(|message| stream::response(once(Ok(message)), None))
+        };
+        response.unwrap_or_else(Status::into_http)
     }
 
     /// Calls the function that serves a call. Returns the encoded response.
@@ -227,8 +224,8 @@ impl PeerServer {
             let Some(frame) = frame else { break };
             connection.note_frame();
             let delivered = match pool {
-                PoolKind::Metadata => node.deliver_to_metadata(from, frame),
-                PoolKind::Partitions => node.deliver_to_partitions(from, frame),
+                PoolKind::Metadata => node.metadata_shards().deliver(from, frame),
+                PoolKind::Partitions => node.partition_shards().deliver(from, frame),
             };
             if let Err(error) = delivered {
                 tracing::warn!(%from, %error, "closing a stream from another node");
@@ -481,14 +478,12 @@ impl PeerServer {
 }
 
 /// Receives the only message of a request.
-fn receive(request: http::Request<Body>) -> BoxFuture<'static, Result<BytesList, Status>> {
-    Box::pin(async {
-        let mut messages = stream::requests(request, PEER_MESSAGE_BYTES_MAX, None)?.into_inner();
-        let message = messages.message().await?;
-        // HTTP/2 would reset a stream whose request was not read to its end.
-        messages.trailers().await?;
-        message.ok_or_else(|| Status::invalid_argument("there is no request"))
-    })
+async fn receive(request: http::Request<Body>) -> Result<BytesList, Status> {
+    let mut messages = stream::requests(request, PEER_MESSAGE_BYTES_MAX, None)?.into_inner();
+    let message = messages.message().await?;
+    // HTTP/2 would reset a stream whose request was not read to its end.
+    messages.trailers().await?;
+    message.ok_or_else(|| Status::invalid_argument("there is no request"))
 }
 
 fn encode(response: impl EncodeMessage) -> BytesList {

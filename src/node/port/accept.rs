@@ -42,7 +42,6 @@ use crate::api::counters::{Counters, add};
 use crate::api::limits::{Limits, Refusal, Scope, TooManyConnections};
 use crate::connection::unread::Unread;
 use crate::connection::{Connection, Listener};
-use crate::tasks::spawn;
 
 /// The first bytes of every HTTP/2 connection.
 const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
@@ -136,7 +135,7 @@ pub(super) fn incoming(
         refused: Arc::new(Semaphore::new(REFUSED_MAX)),
         log: Arc::default(),
     };
-    spawn(async move {
+    tokio::spawn(async move {
         tokio::select! {
             () = acceptor.run(&listener) => {}
             () = shutdown => {}
@@ -361,7 +360,7 @@ impl Acceptor {
             }
         };
         let acceptor = self.clone();
-        spawn(async move {
+        tokio::spawn(async move {
             let opened = tokio::time::timeout(timeout, acceptor.open(stream));
             let opened = tokio::select! {
                 opened = opened => opened,

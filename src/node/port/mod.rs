@@ -21,14 +21,12 @@ mod unsent;
 
 use std::convert::Infallible;
 use std::future::ready;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context as TaskContext, Poll};
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures_util::future::{FutureExt as _, NeverError};
-use http_body::Frame;
+use http_body_util::BodyExt as _;
 use quipu_protocol::proto::Method;
 use quipu_protocol::tls::NodeTls;
 use quipu_protocol::types::NodeId;
@@ -51,7 +49,7 @@ use self::server::server_builder;
 use crate::api::access::Access;
 use crate::api::limits::Refusal;
 use crate::api::{Context, Counters, Error, Limits};
-use crate::aws::sqs::{self, Admitted, Signature, Sqs};
+use crate::aws::{Admitted, Aws, Signature};
 use crate::connection::{Connection, Listener, unread};
 use crate::grpc::calls::{Answering, ApiService};
 use crate::grpc::open_calls::{self, Descriptors};
@@ -117,7 +115,7 @@ impl Ports {
                 descriptors,
                 time_max,
                 web,
-                sqs: Sqs::default(),
+                aws: Aws::default(),
             }
         };
         Self {
@@ -258,7 +256,7 @@ struct PortService {
     time_max: Duration,
     /// Answers requests that are no gRPC calls.
     web: Option<Web>,
-    sqs: Sqs,
+    aws: Aws,
 }
 
 impl PortService {
@@ -272,9 +270,10 @@ impl PortService {
         };
         match web.refusal(&source, &request) {
             Some(reason) => {
-                ready(sqs::reject(Status::permission_denied(reason), !is_json(&request))).boxed()
+                ready(signature.reject(request.headers(), Status::permission_denied(reason)))
+                    .boxed()
             }
-            None => self.clone().call_sqs(signature, request).boxed(),
+            None => self.clone().call_aws(signature, request).boxed(),
         }
     }
 
@@ -298,7 +297,7 @@ impl PortService {
             (Some(method), None) => self.call_later(method, request),
             (None, _) => match self.port {
                 Listener::Clients => self.call_open(request),
-                Listener::Peers => self.peers.clone().answer(request),
+                Listener::Peers => self.peers.clone().answer(request).boxed(),
             },
         }
     }
@@ -321,13 +320,12 @@ impl PortService {
         })
     }
 
-    /// Serves a request of a client of SQS.
-    async fn call_sqs(self, signature: Signature, mut request: Request<Body>) -> Response<Body> {
+    /// Serves a request of an AWS client.
+    async fn call_aws(self, signature: Signature, mut request: Request<Body>) -> Response<Body> {
         let connection: Option<&Connection> = request.extensions().get();
         let client = connection.map(|from| from.client.clone()).unwrap_or_default();
         let is_encrypted = connection.is_some_and(|from| from.is_encrypted);
         let refusal = connection.and_then(|from| from.admission.err());
-        let is_json = is_json(&request);
         let api = self.api.get().cloned();
         let admitted = match (refusal, api) {
             (Some(refusal), _) => Err(refusal.into()),
@@ -338,13 +336,13 @@ impl PortService {
         };
         match admitted {
             Ok((context, permit)) => {
-                let sqs = self.sqs.clone();
+                let aws = self.aws.clone();
                 let port = BoxCloneService::new(self);
                 let admitted =
                     Admitted { signature, request, port, context, client, is_encrypted, permit };
-                sqs.answer(admitted).await
+                aws.answer(admitted).await
             }
-            Err(error) => sqs::reject(error.into(), !is_json),
+            Err(error) => signature.reject(request.headers(), error.into()),
         }
     }
 
@@ -359,7 +357,12 @@ impl PortService {
             open_calls::answer(health, self.descriptors.clone(), request, self.time_max);
         Box::pin(async move {
             let response = answering.await;
-            response.map(|body| Body::new(HeldBody { body, _permit: permit }))
+            // The closure owns the permit, so the call counts until its response is dropped.
+            let hold = move |status: Status| {
+                let _ = &permit;
+                status
+            };
+            response.map(|body| Body::new(body.map_err(hold)))
         })
     }
 
@@ -415,36 +418,9 @@ fn admit_open(
     permit.map_err(overloaded)
 }
 
-/// Returns true if a client of SQS wants JSON.
-fn is_json(request: &Request<Body>) -> bool {
-    request.headers().contains_key(sqs::TARGET)
-}
-
 /// Returns true for a gRPC call. With HTTP/1.1, another website could make a browser send one.
 fn is_grpc(request: &Request<Body>) -> bool {
     let media_type = request.headers().get(CONTENT_TYPE);
     request.version() == Version::HTTP_2
         && media_type.is_some_and(|found| found.as_bytes().starts_with(b"application/grpc"))
-}
-
-/// A response that keeps a permit until its end.
-struct HeldBody {
-    body: Body,
-    _permit: Option<OwnedSemaphorePermit>,
-}
-
-impl http_body::Body for HeldBody {
-    type Data = Bytes;
-    type Error = Status;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        cx: &mut TaskContext<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        Pin::new(&mut self.body).poll_frame(cx)
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
-    }
 }

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use quipu_protocol::proto::v1::{DescribeClusterResponse, Finding, Node, NodeState};
-use quipu_protocol::types::OrderBy as _;
 use quipu_protocol::types::text::{count, node_names};
 
 use super::NodeReport;
@@ -57,7 +56,7 @@ fn of_leader(cluster: &DescribeClusterResponse, silences: &Silences) -> Option<F
 
 fn of_versions(nodes: &[Node]) -> Option<Finding> {
     let mut versions: Vec<&str> = nodes.iter().map(|node| node.version.as_str()).collect();
-    versions.order_by(Ord::cmp);
+    versions.sort();
     versions.dedup();
     let what = format!("different versions: {}", versions.join(", "));
     (versions.len() > 1).then(|| Finding::note("cluster", what, "finish the upgrade"))

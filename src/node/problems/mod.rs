@@ -17,6 +17,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use quipu_engine::cluster::{HealthInputs, State, Unavailable};
 use quipu_engine::group::{Group, Mode, subscription};
 use quipu_protocol::proto::v1::{
@@ -38,7 +39,6 @@ use crate::api::topic::describe::describe_partition;
 use crate::api::{Context, Error, measurements, transaction};
 use crate::link::describe::describe_links;
 use crate::peer::RequestContext;
-use crate::tasks::join_all;
 
 /// Time for which all callers share a result, unless something changes that it depends on.
 const SHARED_FOR: Duration = Duration::from_secs(5);

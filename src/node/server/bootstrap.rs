@@ -15,14 +15,14 @@ use quipu_engine::cluster::{
 };
 use quipu_engine::raft::{Membership, OpenError, create_replica, recover_replica};
 use quipu_engine::storage::{self, DataDir};
-use quipu_protocol::types::{NodeId, OrderBy as _, ReplicaId};
+use quipu_protocol::types::{NodeId, ReplicaId};
+use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 use uuid::Uuid;
 
 use crate::config::ServerConfig;
 use crate::control::Readiness;
 use crate::peer::{self, Bootstrap, NodeIdentity, ProposeError};
-use crate::tasks::spawn_blocking;
 
 const PAUSE: Duration = Duration::from_millis(200);
 /// Interval of the log lines of a waiting node.
@@ -227,7 +227,7 @@ async fn create_cluster(
         directory_of(node).map(|directory| InitialNode { node: node.0, directory, peer_address })
     };
     let mut initial_nodes: Vec<InitialNode> = seeds.iter().filter_map(initial_node).collect();
-    initial_nodes.order_by_key(|node| node.node);
+    initial_nodes.sort_by_key(|node| node.node);
     let cluster = ClusterBootstrap { id: Uuid::new_v4().into(), initial_nodes };
     let cluster = bootstrap.join_cluster(&cluster)?;
     tracing::info!(cluster = %cluster.id.uuid(), nodes = cluster.initial_nodes.len(), "created the cluster");

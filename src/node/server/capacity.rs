@@ -12,9 +12,9 @@ use std::time::Duration;
 use quipu_engine::cluster::{Node, ReplicaSlots, Resource, tick};
 use quipu_engine::storage::{self, DataDir};
 use quipu_engine::telemetry;
+use tokio::task::spawn_blocking;
 
 use crate::api;
-use crate::tasks::spawn_blocking;
 
 /// Files that a new replica creates: a directory, a segment, its index, and the next segment.
 const FILES_PER_REPLICA: u64 = 4;

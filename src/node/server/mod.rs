@@ -22,7 +22,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
 use quipu_engine::cluster::{self, Identity, IdentityError, Node, StartError};
 use quipu_engine::partition::AppendBudget;
 use quipu_engine::raft::{AgreedClock, OnFatal, ShardPoolConfig};
@@ -32,6 +31,7 @@ use quipu_protocol::tls::{NodeTls, TlsError};
 use quipu_protocol::types::Level;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
+use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout};
 
 pub use self::bootstrap::{BootstrapError, Seed};
@@ -48,7 +48,6 @@ use crate::control::{
 };
 use crate::link;
 use crate::peer::{Bootstrap, Channels, PoolKind, Transport};
-use crate::tasks::spawn_blocking;
 
 /// Time for which running calls may continue when a node stops.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(2);
@@ -139,12 +138,7 @@ impl Server {
     ///
     /// # Errors
     /// [`ServeError`].
-    pub fn start(config: ServerConfig) -> BoxFuture<'static, Result<Self, ServeError>> {
-        // Without the box, the crate of the caller would compile much of the server again.
-        Box::pin(Self::start_parts(config))
-    }
-
-    async fn start_parts(mut config: ServerConfig) -> Result<Self, ServeError> {
+    pub async fn start(mut config: ServerConfig) -> Result<Self, ServeError> {
         let capacity = Capacity::of_process();
         capacity.fit_storage(&mut config.storage);
         capacity.fit_connections(&mut config.limits);
@@ -230,11 +224,7 @@ impl Server {
 
     /// Stops the node: waits for replicas on other nodes that have to catch up, transfers leaderships, lets
     /// the clients go to other nodes, and closes all logs. No call fails, unless it takes too long.
-    pub fn stop(self) -> BoxFuture<'static, ()> {
-        Box::pin(self.stop_parts())
-    }
-
-    async fn stop_parts(mut self) {
+    pub async fn stop(mut self) {
         let deadline = Instant::now() + self.drain_timeout;
         self.ports.drain();
         readiness::wait_for_others(&self.node, deadline).await;
@@ -462,11 +452,6 @@ struct Tasks {
 
 impl Tasks {
     fn spawn(&mut self, task: impl Future<Output = ()> + Send + 'static) {
-        // With one type for all tasks, the code of the runtime is compiled once.
-        self.spawn_boxed(Box::pin(task));
-    }
-
-    fn spawn_boxed(&mut self, task: BoxFuture<'static, ()>) {
         let alarm = StopOnPanic(self.fatal.clone());
         self.set.spawn(async move {
             task.await;

@@ -4,7 +4,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
-use futures_util::FutureExt as _;
 use quipu_engine::shutdown::Shutdown;
 use quipu_engine::telemetry::http::Probes;
 use quipu_engine::telemetry::{self, Metrics, SampleSource};
@@ -13,6 +12,7 @@ use quipu_protocol::types::now_ms;
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
+use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::metrics::Snapshot;
@@ -24,7 +24,6 @@ use crate::control::IsReady;
 use crate::kafka;
 use crate::peer::PeerServer;
 use crate::port;
-use crate::tasks::spawn_blocking;
 use crate::web::Web;
 
 /// Interval at which a node that stops checks whether calls are in progress.
@@ -121,23 +120,21 @@ impl Ports {
         let (stop, stops) = watch::channel(false);
         let mut tasks = JoinSet::new();
         if let Some(tls) = opened.tls.clone() {
-            tasks.spawn(reload_tls(tls, stops.clone()).boxed());
+            tasks.spawn(reload_tls(tls, stops.clone()));
         }
-        tasks.spawn(api.serve_peers(peers, stops).boxed());
+        tasks.spawn(api.serve_peers(peers, stops));
         let (release, released) = watch::channel(false);
         let mut open = JoinSet::new();
-        open.spawn(api.serve_clients(clients, released).boxed());
+        open.spawn(api.serve_clients(clients, released));
         let bootstrap = opened.bootstrap.clone();
         let state = is_ready.clone();
         let drain_timeout = config.drain_timeout;
-        tasks.spawn(
-            service_manager::report(bootstrap, state, shutdown.clone(), drain_timeout).boxed(),
-        );
+        tasks.spawn(service_manager::report(bootstrap, state, shutdown.clone(), drain_timeout));
         if let (Some(listener), Some(address)) = (listeners.http, addresses.http) {
             let listener = tokio_listener(listener, address)?;
             let connections_max = config.http_connections_max;
             let limits = telemetry::http::Limits { connections_max, ..Default::default() };
-            tasks.spawn(telemetry::http::serve(listener, limits, metrics.clone(), probes).boxed());
+            tasks.spawn(telemetry::http::serve(listener, limits, metrics.clone(), probes));
         }
         let tls = opened.tls.clone();
         Ok(Self {
@@ -162,9 +159,9 @@ impl Ports {
         self.api.open(context, access, server.clone());
         if let Some(server) = server {
             let connections = self.api.accept_kafka();
-            self.tasks.spawn(serve_kafka(server, connections, self.stop.subscribe()).boxed());
+            self.tasks.spawn(serve_kafka(server, connections, self.stop.subscribe()));
         }
-        self.tasks.spawn(self.api.report_health(context.clone(), is_ready).boxed());
+        self.tasks.spawn(self.api.report_health(context.clone(), is_ready));
     }
 
     /// Reports on the HTTP port that the node is about to stop.

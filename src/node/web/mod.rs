@@ -7,7 +7,7 @@
 //! | `json` | messages as JSON |
 //! | `records` | stores and reads records |
 //! | `reader` | writes records as lines, or as events for browsers |
-//! | `query` | the parameters in an address |
+//! | `query` | the query string |
 //! | `files` | the files of the console |
 //! | `origin` | refuses requests of other websites |
 //!

@@ -20,7 +20,6 @@ use quipu_protocol::proto::v1::{
     Assignment, ConsumeAssign, ConsumeData, ConsumeGap, ConsumeRequest, ConsumeResponse,
     ErrorReason, StoredBatch, consume_request,
 };
-use quipu_protocol::types::CollectMap as _;
 use quipu_protocol::types::text::time;
 use serde_json::{Value, json};
 use tokio::time::{Instant, timeout_at};
@@ -197,8 +196,8 @@ impl Reader {
             client,
             threads,
             unwritten: None,
-            ends: assigned.iter().map(|a| (a.partition, a.high_watermark)).collect_map(),
-            next: Position(assigned.iter().map(|a| (a.partition, a.next_offset)).collect_map()),
+            ends: assigned.iter().map(|a| (a.partition, a.high_watermark)).collect(),
+            next: Position(assigned.iter().map(|a| (a.partition, a.next_offset)).collect()),
             unmarked: 0,
             mark_at: None,
             out: Vec::new(),

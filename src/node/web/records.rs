@@ -1,5 +1,7 @@
 //! The records of a topic: `POST /topics/NAME` stores one, and `GET /topics/NAME` reads them.
 
+use std::collections::BTreeMap;
+
 use futures_util::stream;
 use http::header::{ACCEPT, CACHE_CONTROL, CONTENT_TYPE, HeaderMap, HeaderValue};
 use http::request::Parts;
@@ -15,7 +17,7 @@ use quipu_protocol::proto::v1::{
     ConsumeAssign, ListOffsetsRequest, LogBoundary, OffsetSpec, PartitionOffset, PartitionStart,
     ProduceRequest, ProduceResponse,
 };
-use quipu_protocol::types::{CollectMap as _, parse_time};
+use quipu_protocol::types::parse_time;
 use serde::Serialize;
 use tonic::Status;
 use tonic::body::Body;
@@ -246,7 +248,7 @@ async fn assign(
             // The topic can have new partitions, and retention can have deleted the next records.
             let starts = look_up(partitions, LogBoundary::Earliest).await?;
             let starts = starts.iter().map(|start| (start.partition, start.offset));
-            let mut first = starts.collect_map();
+            let mut first: BTreeMap<_, _> = starts.collect();
             for (partition, offset) in next {
                 let start = first.entry(partition).or_default();
                 *start = offset.max(*start);

@@ -1,6 +1,7 @@
 //! The permissions that requests need, as the `.proto` files declare them with the option `access`.
 //!
-//! The build script implements [`Guarded`] for the requests of all calls.
+//! The build script implements [`Guarded`] for the requests of all calls. The generated code only
+//! finds the fields. The functions in `kinds` decide what a field needs.
 
 use std::borrow::Cow;
 
@@ -58,5 +59,66 @@ impl Guarded for &[Need<'_>] {
         for need in *self {
             visit(Need::new(need.permission, need.object, &need.name));
         }
+    }
+}
+
+/// One function for each kind of field that the option `access` can name.
+pub(super) mod kinds {
+    use std::collections::HashMap;
+
+    use super::{Need, Object, Permission, REDRIVE_POLICY_KEY};
+
+    type Visit<'a> = &'a mut dyn FnMut(Need<'_>);
+
+    pub(crate) fn name(permission: Permission, name: &str, visit: Visit<'_>) {
+        visit(Need::new(permission, Object::Name, name));
+    }
+
+    pub(crate) fn names(permission: Permission, names: &[String], visit: Visit<'_>) {
+        each(permission, Object::Name, names, visit);
+    }
+
+    pub(crate) fn topic_id(permission: Permission, id: &str, visit: Visit<'_>) {
+        visit(Need::new(permission, Object::TopicId, id));
+    }
+
+    pub(crate) fn receipts(permission: Permission, receipts: &[String], visit: Visit<'_>) {
+        each(permission, Object::Receipt, receipts, visit);
+    }
+
+    /// A request without the id is not about another cluster.
+    pub(crate) fn cluster_id(permission: Permission, id: &str, visit: Visit<'_>) {
+        if !id.is_empty() {
+            visit(Need::new(permission, Object::Cluster, id));
+        }
+    }
+
+    /// A redrive policy sends messages to the dead-letter queue that it names.
+    pub(crate) fn topic_settings(
+        permission: Permission,
+        settings: &HashMap<String, String>,
+        visit: Visit<'_>,
+    ) {
+        if let Some(policy) = settings.get(REDRIVE_POLICY_KEY) {
+            visit(Need::new(permission, Object::RedrivePolicy, policy));
+        }
+    }
+
+    pub(crate) fn if_set<T: Default + PartialEq>(
+        permission: Permission,
+        field: &T,
+        visit: Visit<'_>,
+    ) {
+        if *field != T::default() {
+            name(permission, "", visit);
+        }
+    }
+
+    fn each(permission: Permission, object: Object, names: &[String], visit: Visit<'_>) {
+        // An empty list must not let a user without any permission make the call.
+        if names.is_empty() {
+            visit(Need::new(permission, object, ""));
+        }
+        names.iter().for_each(|name| visit(Need::new(permission, object, name)));
     }
 }

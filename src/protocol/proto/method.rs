@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use super::access::{Guarded, Need, Object};
+use super::access::{Guarded, Need, kinds};
 use super::stream::{DecodeMessage, EncodeMessage, SmallMessage};
 use super::v1::Permission;
 use super::{internal, v1};

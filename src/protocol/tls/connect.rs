@@ -8,7 +8,6 @@ use std::sync::{Arc, RwLock};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
 use http::Uri;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioIo;
@@ -223,15 +222,13 @@ impl Service<Uri> for Connector {
 ///
 /// # Errors
 /// That of the first connection.
-pub fn connect<'a>(
-    endpoint: &'a Endpoint,
-    tls: Option<&'a Tls>,
-) -> BoxFuture<'a, Result<Channel, tonic::transport::Error>> {
-    Box::pin(async move {
-        let Some(tls) = tls else { return endpoint.connect().await };
-        let (connector, endpoint) = connector(endpoint, tls);
-        endpoint.connect_with_connector(connector).await
-    })
+pub async fn connect(
+    endpoint: &Endpoint,
+    tls: Option<&Tls>,
+) -> Result<Channel, tonic::transport::Error> {
+    let Some(tls) = tls else { return endpoint.connect().await };
+    let (connector, endpoint) = connector(endpoint, tls);
+    endpoint.connect_with_connector(connector).await
 }
 
 /// Creates a gRPC channel that connects at its first use, with TLS if `tls` is given.

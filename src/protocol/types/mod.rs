@@ -3,9 +3,7 @@
 //! Offsets, indices, terms and positions are plain `u64`. The name of a variable specifies the
 //! kind, for example `base_offset`, `last_index` or `position`.
 
-mod collect;
 mod level;
-mod order;
 pub mod text;
 mod time;
 mod trace_context;
@@ -17,9 +15,7 @@ use std::time::SystemTime;
 use prost::Message;
 use uuid::Uuid;
 
-pub use self::collect::CollectMap;
 pub use self::level::Level;
-pub use self::order::OrderBy;
 pub use self::time::parse_time;
 pub use self::trace_context::{InvalidTraceparent, TRACEPARENT, TraceContext};
 pub use self::unit::Unit;

@@ -6,11 +6,11 @@ exec 2>&1
 ip link set lo up
 mount -t tmpfs none /var/lib
 export HOME=$EXAMPLES/home XDG_CONFIG_HOME=$EXAMPLES/home/.config PYTHONPATH=$BUILD PYTHONUNBUFFERED=1
-export PATH=$HOME/target/release:$PATH
+export PATH=$HOME/target/quick:$PATH
 unset "${!QUIPU_@}" http_proxy https_proxy HTTP_PROXY HTTPS_PROXY
-mkdir -p "$HOME/target/release"
+mkdir -p "$HOME/target/quick"
 cd "$HOME"
-ln -s "$QUIPU" target/release/quipu
+ln -s "$QUIPU" target/quick/quipu
 echo '127.0.0.1 localhost log-1 log-2 log-3 hq-1 hq-2 oslo-1' >hosts
 mount --bind hosts /etc/hosts
 
@@ -68,7 +68,7 @@ stop_nodes() {
 }
 
 readme() {
-    cargo() { quipu "${@:4}"; }
+    cargo() { quipu "${@:5}"; }
     commands 'cargo run'
     commands 'quipu dev'
     commands 'create billing' '1 pot'

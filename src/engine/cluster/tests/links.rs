@@ -81,21 +81,21 @@ fn a_copy_keeps_its_own_settings_until_they_change_in_the_origin() {
     let alter = AlterTopic { id, config: own, ..AlterTopic::default() };
     log.follow(CommandKind::AlterTopic(alter)).unwrap();
     let adopt = |config, policy: &str| {
-        let kafka_config = BTreeMap::from([(CLEANUP_POLICY.to_owned(), policy.to_owned())]);
-        CommandKind::AlterMirror(AlterMirror { id, config, kafka_config })
+        let settings = BTreeMap::from([(CLEANUP_POLICY.to_owned(), policy.to_owned())]);
+        CommandKind::AlterMirror(AlterMirror { id, config, settings })
     };
     log.follow(adopt(TopicConfig::default(), "compact")).unwrap();
     let topic = log.topic(id);
-    assert_eq!((topic.config, &*topic.kafka_config[CLEANUP_POLICY]), (own, "compact"));
+    assert_eq!((topic.config, &*topic.settings[CLEANUP_POLICY]), (own, "compact"));
 
-    let kafka_config = BTreeMap::from([(CLEANUP_POLICY.to_owned(), "delete".to_owned())]);
-    let previous_kafka_config = topic.kafka_config.clone();
-    let alter = AlterTopic { id, config: own, previous: own, kafka_config, previous_kafka_config };
+    let settings = BTreeMap::from([(CLEANUP_POLICY.to_owned(), "delete".to_owned())]);
+    let previous_settings = topic.settings.clone();
+    let alter = AlterTopic { id, config: own, previous: own, settings, previous_settings };
     log.follow(CommandKind::AlterTopic(alter)).unwrap();
     let limited = TopicConfig { retention_ms: Some(7), ..TopicConfig::default() };
     log.follow(adopt(limited, "compact")).unwrap();
     let topic = log.topic(id);
-    assert_eq!((topic.config, &*topic.kafka_config[CLEANUP_POLICY]), (limited, "delete"));
+    assert_eq!((topic.config, &*topic.settings[CLEANUP_POLICY]), (limited, "delete"));
 }
 
 #[test]

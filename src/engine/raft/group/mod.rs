@@ -33,7 +33,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use ::raft::{GetEntriesContext, Progress, ProgressState, RawNode, StateRole};
 use bytes::Bytes;
-use quipu_protocol::types::{LogId, OrderBy as _, ReplicaId};
+use quipu_protocol::types::{LogId, ReplicaId};
 
 use self::elections::Candidacy;
 pub use self::progress::Impairment;
@@ -635,7 +635,7 @@ impl Group {
         );
         let others = self.node.raft.prs().iter().filter(|(id, _)| **id != self.replica.0);
         let mut followers: Vec<_> = others.filter(|_| is_leader).map(follower).collect();
-        followers.order_by_key(|follower| follower.replica);
+        followers.sort_by_key(|follower| follower.replica);
         ReplicaStats {
             replica: self.replica,
             role: self.role(),

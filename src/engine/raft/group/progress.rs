@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use ::raft::Progress;
-use quipu_protocol::types::{CollectMap as _, ReplicaId};
+use quipu_protocol::types::ReplicaId;
 
 use super::{Group, Role};
 use crate::raft::hard_state::LostTailVote;
@@ -52,7 +52,7 @@ impl Group {
         if self.watch.term != term {
             // A new leader does not know yet which entries the others have.
             let others = self.membership.all().filter(|id| *id != self.replica);
-            let returning = others.map(|id| (id, Some(committed))).collect_map();
+            let returning = others.map(|id| (id, Some(committed))).collect();
             let uncommitted = (self.last_index(), 0);
             let expected = committed;
             self.watch = ProgressWatch { term, committed, expected, uncommitted, returning };

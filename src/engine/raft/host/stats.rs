@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard};
 
-use quipu_protocol::types::{CollectMap as _, LogId};
+use quipu_protocol::types::LogId;
 use tokio::sync::watch;
 
 use super::copy_rate::CopyRate;
@@ -129,7 +129,7 @@ impl Counters {
     /// Returns the groups that are not healthy, as far as this node knows.
     pub fn impairments(&self) -> Impairments {
         let impairments = lock(&self.impairments);
-        impairments.values().flatten().map(|(group, found)| (*group, found.clone())).collect_map()
+        impairments.values().flatten().map(|(group, found)| (*group, found.clone())).collect()
     }
 
     /// Returns the state of all shards together.

@@ -4,8 +4,6 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-use quipu_protocol::types::OrderBy as _;
-
 use crate::storage::entry::{Entry, EntryHeader, crc_from, u32_at, u64_at};
 use crate::storage::error::{IoContext as _, Result};
 use crate::storage::fs::{File, Fs, OpenMode, read_exact_at};
@@ -218,7 +216,7 @@ impl StoredFiles {
         mut found: Vec<SegmentFile>,
         start: u64,
     ) -> Result<Self> {
-        found.order_by_key(|file| std::cmp::Reverse(file.generation));
+        found.sort_by_key(|file| std::cmp::Reverse(file.generation));
         let generation = found.first().map_or(0, |file| file.generation);
         let mut files = Self { generation, ..Self::default() };
         for file in found {
@@ -238,7 +236,7 @@ impl StoredFiles {
                 files.live.push(file);
             }
         }
-        files.live.order_by_key(|file| file.offsets().start);
+        files.live.sort_by_key(|file| file.offsets().start);
         Ok(files)
     }
 }

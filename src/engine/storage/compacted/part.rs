@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use arc_swap::ArcSwap;
-use quipu_protocol::types::{LogId, OrderBy as _};
+use quipu_protocol::types::LogId;
 
 use super::file::{Compacted, CompactedFile, StoredFile};
 use super::writer::CompactedWriter;
@@ -114,7 +114,7 @@ impl CompactedPart {
             self.generation
         );
         files.push(file);
-        files.order_by_key(|file| file.offsets().start);
+        files.sort_by_key(|file| file.offsets().start);
         (Self { files, offsets, generation }, replaced)
     }
 }

@@ -11,7 +11,6 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use quipu_protocol::types::OrderBy as _;
 use rustix::fs::{Advice, AtFlags, FlockOperation, OFlags, StatxFlags};
 
 use super::map::FileMap;
@@ -77,7 +76,7 @@ impl Fs for OsFs {
                 kind => names.push(DirEntry { name, is_dir: kind?.is_dir() }),
             }
         }
-        names.order_by(Ord::cmp);
+        names.sort();
         Ok(names)
     }
 

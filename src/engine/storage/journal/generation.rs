@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quipu_protocol::types::{LogId, OrderBy as _};
+use quipu_protocol::types::LogId;
 
 use super::format::{self, Change, Head, JournalCopy, Merged, RecordKind};
 use super::{COPIES, GROWTH_BYTES, State};
@@ -26,7 +26,7 @@ pub(super) fn list_generations(fs: &dyn Fs, dir: &Path) -> Result<Vec<u64>> {
         COPIES.contains(&copy).then(|| generation.parse().ok())?
     };
     let mut generations: Vec<u64> = names.iter().filter_map(|entry| parse(&entry.name)).collect();
-    generations.order_by(Ord::cmp);
+    generations.sort();
     generations.dedup();
     Ok(generations)
 }

@@ -2,12 +2,12 @@
 
 use quipu_protocol::proto::v1 as api;
 use quipu_protocol::types::NodeId;
+use tokio::task::spawn_blocking;
 
 use crate::api::context::Context;
 use crate::api::error::Error;
 use crate::api::limits::RESPONSE_BYTES_MAX;
 use crate::peer::RequestContext;
-use crate::tasks::spawn_blocking;
 
 /// Maximum number of names in a request.
 const NAMES_MAX: usize = 100;

@@ -10,6 +10,7 @@ pub(crate) mod upgrade;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use quipu_engine::cluster::command::{self, CommandKind, MovePartition, NodeState, SetNodeState};
 use quipu_engine::cluster::placement::{self, Counts, Departure};
 use quipu_engine::cluster::{HealthTotals, State};
@@ -22,7 +23,6 @@ use crate::api::error::Error;
 use crate::api::limits::NAMED_PARTITIONS_MAX;
 use crate::api::page::Page;
 use crate::peer::{self, RequestContext};
-use crate::tasks::join_all;
 
 /// A node that has not answered for this long counts as dead.
 const ALIVE_WITHIN: Duration = Duration::from_secs(3);

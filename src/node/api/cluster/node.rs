@@ -2,7 +2,6 @@
 
 use std::collections::HashMap;
 
-use futures_util::future::BoxFuture;
 use quipu_engine::cluster::command::{self, topic_of};
 use quipu_engine::cluster::{Node, StoppedReplica};
 use quipu_engine::telemetry::Process;
@@ -20,42 +19,40 @@ use crate::peer::RequestContext;
 const REPLICAS_MAX: usize = 100;
 
 /// Describes the node of `context`.
-pub(crate) fn describe(
+pub(crate) async fn describe(
     context: &Context,
     _: api::DescribeNodeRequest,
     _: RequestContext,
-) -> BoxFuture<'_, Result<api::DescribeNodeResponse, Error>> {
-    Box::pin(async move {
-        let node = context.node();
-        let dir = node.dir();
-        let shards = node.partition_shards().counters().state();
-        let process = Process::now();
-        let number = |count: u64| u32::try_from(count).unwrap_or(u32::MAX);
-        let tls = context.channels().tls();
-        let tls_error = tls.and_then(NodeTls::reload_error).map(|error| error.to_string());
-        Ok(api::DescribeNodeResponse {
-            node_id: node.id().0,
-            version: env!("CARGO_PKG_VERSION").to_owned(),
-            clock_ms: now_ms(),
-            disk_free_bytes: dir.free_bytes().unwrap_or(0),
-            disk_free_limit_bytes: dir.disk_free_limit_bytes(),
-            disk_failed: dir.check().is_err(),
-            disk_hanging: node.is_disk_hanging(node.id()),
-            replica_count: number(node.registry().len() as u64),
-            replicas_blocked_by_disk_space: number(shards.stalled.len() as u64),
-            corrupt_logs: number(shards.corrupt_logs),
-            open_files: process.open_files,
-            open_files_max: process.open_files_max,
-            memory_maps: process.mappings,
-            memory_maps_max: process.mappings_max,
-            stopped_replicas: stopped(context),
-            quarantined_logs: quarantine::describe(context).await,
-            silent_nodes: silent(context.node()),
-            refused_calls: context.counters().refused.list(),
-            tls_error: tls_error.unwrap_or_default(),
-            certificate_expires_ms: tls.and_then(NodeTls::certificate_expires_ms).unwrap_or(0),
-            uncompacted_partitions: uncompacted(context),
-        })
+) -> Result<api::DescribeNodeResponse, Error> {
+    let node = context.node();
+    let dir = node.dir();
+    let shards = node.partition_shards().counters().state();
+    let process = Process::now();
+    let number = |count: u64| u32::try_from(count).unwrap_or(u32::MAX);
+    let tls = context.channels().tls();
+    let tls_error = tls.and_then(NodeTls::reload_error).map(|error| error.to_string());
+    Ok(api::DescribeNodeResponse {
+        node_id: node.id().0,
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        clock_ms: now_ms(),
+        disk_free_bytes: dir.free_bytes().unwrap_or(0),
+        disk_free_limit_bytes: dir.disk_free_limit_bytes(),
+        disk_failed: dir.check().is_err(),
+        disk_hanging: node.is_disk_hanging(node.id()),
+        replica_count: number(node.registry().len() as u64),
+        replicas_blocked_by_disk_space: number(shards.stalled.len() as u64),
+        corrupt_logs: number(shards.corrupt_logs),
+        open_files: process.open_files,
+        open_files_max: process.open_files_max,
+        memory_maps: process.mappings,
+        memory_maps_max: process.mappings_max,
+        stopped_replicas: stopped(context),
+        quarantined_logs: quarantine::describe(context).await,
+        silent_nodes: silent(context.node()),
+        refused_calls: context.counters().refused.list(),
+        tls_error: tls_error.unwrap_or_default(),
+        certificate_expires_ms: tls.and_then(NodeTls::certificate_expires_ms).unwrap_or(0),
+        uncompacted_partitions: uncompacted(context),
     })
 }
 

@@ -5,12 +5,12 @@ use quipu_engine::cluster::State;
 use quipu_engine::cluster::balance::{ReplicaMove, balance};
 use quipu_engine::cluster::command::{CommandKind, Node, SetRebalance};
 use quipu_protocol::proto::v1::{self as api, RebalanceAction};
+use tokio::task::spawn_blocking;
 
 use super::is_alive;
 use crate::api::context::Context;
 use crate::api::error::Error;
 use crate::peer::RequestContext;
-use crate::tasks::spawn_blocking;
 
 /// Maximum number of moves in a response.
 const MOVES_MAX: usize = 1_000;

@@ -6,6 +6,7 @@ use std::time::Duration;
 use quipu_engine::cluster::{Identity, MetadataReport, NextStart, Node};
 use quipu_protocol::proto::v1 as api;
 use quipu_protocol::types::{NodeId, ReplicaId, now_ms};
+use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 use uuid::Uuid;
 
@@ -13,7 +14,6 @@ use super::{check_tls_settings, is_alive};
 use crate::api::context::Context;
 use crate::api::error::Error;
 use crate::peer::RequestContext;
-use crate::tasks::spawn_blocking;
 
 /// Time that the metadata has to elect a leader.
 const ELECTION: Duration = Duration::from_secs(3);

@@ -104,7 +104,7 @@ async fn repeat<T, F: Future<Output = Vec<Result<T, Error>>>>(
     request: impl Fn() -> F,
 ) -> Result<T, Error> {
     loop {
-        match request().await.pop().unwrap_or(Err(Error::NoLeader)) {
+        match request().await.pop().expect("the request has a result") {
             // Until this cluster copies the topic back, or the member continues in the other one.
             Err(error) if error.reason() == Some(ErrorReason::TopicMoved) => {}
             Err(error) if error.effect() != Effect::Final => {}

@@ -2,11 +2,10 @@
 //! processes.
 
 use std::collections::{BTreeSet, VecDeque};
-use std::future::Future;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use prost::Message as _;
 use quipu_engine::cluster::Rejection;
@@ -40,9 +39,9 @@ const COMMITS_MAX: usize = 64;
 /// Size of the unanswered commits above which further requests are not read, in bytes.
 const COMMITS_BYTES_MAX: usize = 1 << 20;
 
-type Fencing = Pin<Box<dyn Future<Output = (u64, Result<FencedPartition, Error>)> + Send>>;
-type Committing = Pin<Box<dyn Future<Output = api::ConsumeCommitted> + Send>>;
-type Releasing = Pin<Box<dyn Future<Output = ()> + Send>>;
+type Fencing = BoxFuture<'static, (u64, Result<FencedPartition, Error>)>;
+type Committing = BoxFuture<'static, api::ConsumeCommitted>;
+type Releasing = BoxFuture<'static, ()>;
 
 /// An instruction from the member to its stream.
 pub(super) enum Output {

@@ -47,7 +47,6 @@ use super::context::Context;
 use super::error::Error;
 use super::lifetime::{Messages, StreamContext};
 use crate::peer::CallSource;
-use crate::tasks::spawn;
 
 /// Maximum number of responses that wait for the connection.
 const RESPONSES_MAX: usize = 2;
@@ -72,7 +71,7 @@ pub(crate) async fn consume(
             let _ = end.send(Err(error));
         }
     };
-    spawn(work.in_current_span());
+    tokio::spawn(work.in_current_span());
     // The error needs no space in the queue, so a client that has stopped reading still gets it.
     let error = once(error).filter_map(|error| ready(error.ok()));
     Ok(ReceiverStream::new(queue).chain(error).boxed())

@@ -5,10 +5,9 @@
 //! records are sent.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::future::Future;
-use std::pin::Pin;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use futures_util::future::FutureExt as _;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use quipu_engine::partition::Handle;
@@ -108,10 +107,10 @@ struct PartitionReader {
 }
 
 /// A running read: the partition's key, its part of the credit, and the result.
-type Read = Pin<Box<dyn Future<Output = (u64, u32, Result<FetchResponse, Error>)> + Send>>;
+type Read = BoxFuture<'static, (u64, u32, Result<FetchResponse, Error>)>;
 /// A running wait for new records. The partition may have some when it ends. The last value is the new
 /// one of `reads_leader`.
-type Wait = Pin<Box<dyn Future<Output = (u64, bool)> + Send>>;
+type Wait = BoxFuture<'static, (u64, bool)>;
 
 /// Reads partitions. Each has a key that the owner chose and never uses again.
 ///

@@ -1,6 +1,5 @@
 //! Reads the offsets and the lag of groups from the leaders of partitions.
 
-use futures_util::future::BoxFuture;
 use quipu_engine::partition::{GroupId, Handle, QueueRef};
 use quipu_protocol::proto::internal::group_offset_outcome::Outcome;
 use quipu_protocol::proto::internal::{
@@ -46,20 +45,18 @@ pub(crate) async fn measure(
     inspect_with(Confirmation::Leader, context, group, logs, call).await
 }
 
-fn inspect_with(
+async fn inspect_with(
     confirmation: Confirmation,
     context: &Context,
     group: GroupId,
     logs: Vec<(LogId, u64)>,
     call: RequestContext,
-) -> BoxFuture<'_, Vec<Result<GroupOffset, Error>>> {
-    Box::pin(async move {
-        let here = |handle: Handle, start| async move {
-            inspect_local(context, &handle, group, start, confirmation).await
-        };
-        let there = |node, logs| inspect_remote(context, node, group, logs, confirmation, call);
-        leaders::send_to_leaders(context, Kind::Query, logs, call, here, there).await
-    })
+) -> Vec<Result<GroupOffset, Error>> {
+    let here = |handle: Handle, start| async move {
+        inspect_local(context, &handle, group, start, confirmation).await
+    };
+    let there = |node, logs| inspect_remote(context, node, group, logs, confirmation, call);
+    leaders::send_to_leaders(context, Kind::Query, logs, call, here, there).await
 }
 
 /// Returns the number of records before the offset of a queue that are not finished.
@@ -84,8 +81,7 @@ async fn inspect_local(
     let queue = handle.queue_counts(QueueRef { group, start }).await?;
     let held =
         if handle.status().has_open_transactions { handle.held_offset(group).await? } else { None };
-    let status = handle.status();
-    let log_start_offset = status.log_start.max(handle.reader().log_start_offset());
+    let log_start_offset = handle.log_start();
     let generation = progress.as_ref().map_or(0, |progress| progress.generation);
     let reset_id = progress.as_ref().map_or(0, |progress| progress.reset_id);
     let position = progress.and_then(|progress| progress.position);

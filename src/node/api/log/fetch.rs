@@ -9,7 +9,6 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
 use quipu_engine::partition::{FetchError, Fetched, Handle};
 use quipu_engine::storage::{self, Access};
 use quipu_protocol::proto::error::Effect;
@@ -51,46 +50,44 @@ struct ReadParams {
 }
 
 /// Serves a fetch request. `client` is the connection of the client that reads the response.
-pub(crate) fn fetch<'a>(
-    context: &'a Context,
+pub(crate) async fn fetch(
+    context: &Context,
     request: FetchRequest,
     call: RequestContext,
-    client: &'a Disconnect,
-) -> BoxFuture<'a, Result<FetchResponse, Error>> {
-    Box::pin(async move {
-        let target = context.target(&request.topic, &request.topic_id, request.partition).await?;
-        let params = ReadParams {
-            target,
-            offset: request.offset,
-            end_offset: request.end_offset.unwrap_or(u64::MAX),
-            bytes_max: bytes_max(request.max_bytes),
-            wait_until: wait_until(wait_of(&request), call),
-        };
-        let error = match fetch_local(context, &params, request.leader_only).await {
-            Ok(response) => return fit(context, response, params.offset, call, client).await,
-            Err(error) => error,
-        };
-        if !call.may_forward || !can_try_other_replica(&error) {
-            return Err(error);
-        }
-        let others = others(context, &target, request.leader_only);
-        let request = FetchRequest { topic_id: target.topic_id.to_string(), ..request };
-        // A call that waits for records takes no memory before it gets them.
-        let reserved = if params.wait_until > Instant::now() {
-            None
-        } else {
-            Some(reserve(context, RESPONSE_BYTES_MAX, call).await?)
-        };
-        let mut response = fetch_remote(context, &params, &request, call, others, error).await?;
-        let bytes = response.batches.iter().map(|batch| batch.payload().len()).sum();
-        let mut reserved = match reserved {
-            Some(reserved) => reserved,
-            None => reserve(context, bytes, call).await?,
-        };
-        let records = response.batches.iter_mut().map(StoredBatch::payload_mut);
-        reserved.split(bytes).hold(records, client);
-        Ok(response)
-    })
+    client: &Disconnect,
+) -> Result<FetchResponse, Error> {
+    let target = context.target(&request.topic, &request.topic_id, request.partition).await?;
+    let params = ReadParams {
+        target,
+        offset: request.offset,
+        end_offset: request.end_offset.unwrap_or(u64::MAX),
+        bytes_max: bytes_max(request.max_bytes),
+        wait_until: wait_until(wait_of(&request), call),
+    };
+    let error = match fetch_local(context, &params, request.leader_only).await {
+        Ok(response) => return fit(context, response, params.offset, call, client).await,
+        Err(error) => error,
+    };
+    if !call.may_forward || !can_try_other_replica(&error) {
+        return Err(error);
+    }
+    let others = others(context, &target, request.leader_only);
+    let request = FetchRequest { topic_id: target.topic_id.to_string(), ..request };
+    // A call that waits for records takes no memory before it gets them.
+    let reserved = if params.wait_until > Instant::now() {
+        None
+    } else {
+        Some(reserve(context, RESPONSE_BYTES_MAX, call).await?)
+    };
+    let mut response = fetch_remote(context, &params, &request, call, others, error).await?;
+    let bytes = response.batches.iter().map(|batch| batch.payload().len()).sum();
+    let mut reserved = match reserved {
+        Some(reserved) => reserved,
+        None => reserve(context, bytes, call).await?,
+    };
+    let records = response.batches.iter_mut().map(StoredBatch::payload_mut);
+    reserved.split(bytes).hold(records, client);
+    Ok(response)
 }
 
 async fn reserve(context: &Context, bytes: usize, call: RequestContext) -> Result<Space, Error> {

@@ -6,7 +6,6 @@
 use std::collections::HashSet;
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use quipu_engine::partition::{FetchError, Handle, RequestError};
 use quipu_engine::storage::{self, Access};
@@ -61,16 +60,14 @@ pub(crate) async fn list_offsets(
 }
 
 /// Looks up one position per partition. Returns the results in the order of the partitions.
-pub(crate) fn look_up<'a>(
-    context: &'a Context,
-    topic: &'a str,
+pub(crate) async fn look_up(
+    context: &Context,
+    topic: &str,
     targets: Vec<(OffsetSpec, PartitionRef)>,
     call: RequestContext,
-) -> BoxFuture<'a, Result<Vec<PartitionOffset>, Error>> {
-    Box::pin(async move {
-        let one = |(spec, target)| look_up_one(context, topic, target, spec, call);
-        stream::iter(targets.into_iter().map(one)).buffered(AT_ONCE_MAX).try_collect().await
-    })
+) -> Result<Vec<PartitionOffset>, Error> {
+    let one = |(spec, target)| look_up_one(context, topic, target, spec, call);
+    stream::iter(targets.into_iter().map(one)).buffered(AT_ONCE_MAX).try_collect().await
 }
 
 /// Looks up the start offsets of a reader. If the leader of a partition does not answer soon, any
@@ -184,8 +181,8 @@ async fn look_up_local(
         RequestError::NotLeader { .. } => context.not_leader(target.log),
         error => error.into(),
     })?;
+    let log_start = handle.log_start();
     let status = handle.status();
-    let log_start = status.log_start.max(handle.reader().log_start_offset());
     let acknowledged_end = status.committed_end.max(high_watermark);
     let offset = match spec {
         OffsetSpec::Earliest => log_start,

@@ -3,7 +3,6 @@
 //! A batch without a producer id is retried only if it was certainly not proposed. A batch with a
 //! producer or message id can be retried until its deadline, because it is stored only once.
 
-use futures_util::future::BoxFuture;
 use futures_util::future::Either;
 use prost::Message as _;
 use quipu_engine::cluster::command::TopicConfig;
@@ -59,15 +58,13 @@ pub(super) async fn produce_to_partition(
 }
 
 /// Sends a batch to the leader of its partition until it is stored, rejected, or out of time.
-pub(in crate::api) fn store<'a>(
-    context: &'a Context,
-    checked: &'a ValidatedRequest,
+pub(in crate::api) async fn store(
+    context: &Context,
+    checked: &ValidatedRequest,
     call: RequestContext,
-) -> BoxFuture<'a, Result<ProduceResponse, Error>> {
-    Box::pin(async move {
-        let kind = if checked.is_idempotent() { Kind::Command } else { Kind::Once };
-        send_to_leader(kind, call, |hint| attempt(context, checked, call, hint)).await
-    })
+) -> Result<ProduceResponse, Error> {
+    let kind = if checked.is_idempotent() { Kind::Command } else { Kind::Once };
+    send_to_leader(kind, call, |hint| attempt(context, checked, call, hint)).await
 }
 
 async fn attempt(

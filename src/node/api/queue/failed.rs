@@ -9,10 +9,11 @@ use quipu_engine::partition::{Content, DeliveryId, LeaseDead, SETTLED_MAX, Settl
 use quipu_protocol::proto::internal::{ListOpenRequest, OpenRecord, OpenRecordKind};
 use quipu_protocol::proto::v1 as api;
 
+use super::lease::Demand;
 use super::open::{self, COUNT_MAX};
-use super::receive::{Demand, queue_named};
+use super::receive::queue_named;
 use super::{content, settle};
-use crate::api::commands::execute;
+use crate::api::commands::{execute, execute_one};
 use crate::api::context::Context;
 use crate::api::error::Error;
 use crate::api::group::partitions::{self, GroupPartition};
@@ -269,9 +270,9 @@ pub(super) async fn lease(
             delivery: letter.delivery,
         };
         let lease = Settlement::LeaseDead(LeaseDead { call: call_id, lease_ms });
-        let command = (target.log, settle::command(queue, letters.iter().map(id), lease, ""));
-        let applied = execute(context, vec![command], call).await.pop();
-        let settled = applied.unwrap_or(Err(Error::NoLeader))?.settled.unwrap_or_default();
+        let command = settle::command(queue, letters.iter().map(id), lease, "");
+        let settled =
+            execute_one(context, target.log, command, call).await?.settled.unwrap_or_default();
         for (n, (letter, content)) in letters.into_iter().zip(contents).enumerate() {
             if settled.leased >> n & 1 == 0 {
                 continue;

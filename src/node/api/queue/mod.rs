@@ -1,23 +1,26 @@
 //! Queues: give records to workers, and take the outcomes.
 //!
-//! | method | file |
-//! |---|---|
-//! | Receive | `receive` |
-//! | Ack, Nack, Extend | `settle` |
-//! | ListFailedRecords, RedriveRecords, DropRecords | `failed` |
+//! The state of a queue is in the log of each partition: see `engine/partition/queue`.
 //!
-//! `key_order` keeps the order of keys when a topic gets more partitions.
-//! `search` finds partitions with records to deliver, `upcoming` reads records whose content decides when
-//! they are delivered, `open` lists the records that are not finished, `content` reads and keeps them, `full`
-//! explains why there are no new ones, and `receipt` encodes the identity of a delivery.
-//! The rules are in the state of the partitions: see [`quipu_engine::partition`], `queue`.
+//! | file | purpose |
+//! |---|---|
+//! | `receive`, `search` | Receive: waits for a partition with a record to deliver |
+//! | `lease`, `verdict` | leases and reads records, and decides which of them the worker gets |
+//! | `settle` | Ack, Nack and Extend |
+//! | `failed` | dead letters: ListFailedRecords, RedriveRecords and DropRecords |
+//! | `upcoming` | reads the keys and delivery times of the next records |
+//! | `key_order` | keeps the order of each key when a topic gets more partitions |
+//! | `open`, `content` | lists unfinished records, and keeps their content |
+//! | `full` | tells a worker why a full queue delivers nothing |
 
 pub(crate) mod content;
 pub(crate) mod failed;
 mod full;
 pub(crate) mod key_order;
+mod lease;
 pub(crate) mod open;
 pub(crate) mod receive;
 pub(crate) mod search;
 pub(crate) mod settle;
 pub(crate) mod upcoming;
+mod verdict;

@@ -1,7 +1,6 @@
 //! Open records: those that a queue has passed and that are not finished. The leader of their partition
 //! lists them.
 
-use futures_util::future::BoxFuture;
 use quipu_engine::partition::{GroupId, Handle, QueueRef};
 use quipu_protocol::proto::internal::{ListOpenRequest, ListOpenResponse, OpenRecord};
 use quipu_protocol::types::LogId;
@@ -26,30 +25,27 @@ pub(super) async fn list(
 }
 
 /// Like [`list`], but also returns the position of the queue.
-pub(super) fn ask(
+pub(super) async fn ask(
     context: &Context,
     queue: GroupId,
     log: LogId,
     request: ListOpenRequest,
     call: RequestContext,
-) -> BoxFuture<'_, Result<ListOpenResponse, Error>> {
-    Box::pin(async move {
-        let request =
-            ListOpenRequest { group_id: Some(queue), log_id: Some(log.into()), ..request };
-        let attempt = |hint| {
-            let request = request.clone();
-            async move {
-                match context.route(log, hint) {
-                    Route::Local(handle) => list_here(&handle, queue, request).await,
-                    Route::Remote(node) if call.may_forward => {
-                        Ok(forward(context.channel(node)?, request, call).await?)
-                    }
-                    Route::Remote(_) | Route::Unknown => Err(context.not_leader(log)),
+) -> Result<ListOpenResponse, Error> {
+    let request = ListOpenRequest { group_id: Some(queue), log_id: Some(log.into()), ..request };
+    let attempt = |hint| {
+        let request = request.clone();
+        async move {
+            match context.route(log, hint) {
+                Route::Local(handle) => list_here(&handle, queue, request).await,
+                Route::Remote(node) if call.may_forward => {
+                    Ok(forward(context.channel(node)?, request, call).await?)
                 }
+                Route::Remote(_) | Route::Unknown => Err(context.not_leader(log)),
             }
-        };
-        send_to_leader(Kind::Query, call, attempt).await
-    })
+        }
+    };
+    send_to_leader(Kind::Query, call, attempt).await
 }
 
 async fn list_here(
@@ -63,7 +59,7 @@ async fn list_here(
     let queue_ref = QueueRef { group: queue, start: request.start };
     let cursor = handle.queue_counts(queue_ref).await?.cursor;
     let mut records = handle.open_records(queue, ListOpenRequest { count_max, ..request }).await?;
-    let log_start = handle.status().log_start.max(handle.reader().log_start_offset());
+    let log_start = handle.log_start();
     for record in &mut records {
         record.is_deleted = record.offset < log_start && record.record.is_none();
     }

@@ -1,41 +1,27 @@
 //! Receive: gives records to a worker.
 //!
-//! 1. The node finds a partition with a record to deliver, and waits if there is none.
-//! 2. The leader of the partition leases records. This is an entry in the log of the partition.
-//! 3. The node reads the records, from any replica.
+//! This file waits until a partition of the queue has a record to deliver. [`super::lease`] then
+//! leases and reads the records.
 
-use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use prost::Message as _;
 use quipu_engine::cluster::{Rejection, State};
 use quipu_engine::group::{Group, Mode, subscription};
-use quipu_engine::partition::{
-    Command, DeliveryId, LeaseRecords, Leased, Return, SETTLED_MAX, Settlement, Upcoming,
-};
-use quipu_protocol::proto::internal::{ListOpenRequest, OpenRecordKind};
-use quipu_protocol::proto::v1 as api;
-use quipu_protocol::proto::v1::ErrorReason;
-use quipu_protocol::types::{Id, LogId, now_ms};
-use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep, sleep_until};
+use quipu_protocol::proto::v1::{self as api, ErrorReason};
+use quipu_protocol::types::Id;
+use tokio::time::{Instant, sleep, timeout_at};
 use uuid::Uuid;
 
-use super::content::fetch_from;
-use super::key_order::{self, KeyOrder, KeyOrders, KeyOrdersByTopic, POLL};
+use super::key_order::{self, KeyOrders, KeyOrdersByTopic, POLL};
+use super::lease::{Demand, deliver};
 use super::search::{PAUSE, Search, Searched};
-use super::{failed, full, open, settle, upcoming};
-use crate::api::commands::execute;
-use crate::api::consume::records::select;
-use crate::api::context::Context;
+use super::{failed, full};
 use crate::api::counters::add;
-use crate::api::error::Error;
 use crate::api::group::admin::{check_cluster, find};
 use crate::api::group::partitions::{self, GroupPartition};
-use crate::api::receipt::Receipt;
+use crate::api::{Context, Error};
 use crate::peer::RequestContext;
-use crate::tasks::spawn;
 
 /// Longest lease and delay: twelve hours.
 pub(super) const LEASE_MS_MAX: u64 = 12 * 60 * 60 * 1000;
@@ -50,30 +36,8 @@ const PAUSED_POLL: Duration = Duration::from_millis(500);
 const ELECTION_TIME: Duration = Duration::from_secs(5);
 /// Part of a call's time that is reserved for the lease and the response.
 const LEASE_TIME: Duration = Duration::from_millis(500);
-/// Time in which a call passes records of a partition that are not due. There can be a million delayed ones, and the
-/// worker expects an answer at the end of its wait.
-const PASS_TIME: Duration = Duration::from_secs(1);
-/// Error of records that the worker cannot get.
-const UNREADABLE: &str =
-    "the record cannot be read, or is larger than the messages that the worker accepts";
-/// Size of the records in a response, in bytes. One record can be larger.
-const BYTES_MAX: usize = 3 << 20;
-/// Space for the other fields of a response.
-const RESPONSE_HEAD_BYTES: usize = 1 << 10;
 
-/// The records that a worker requests.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Demand {
-    pub(super) count_max: u32,
-    pub(super) lease_ms: u64,
-    /// See [`LeaseRecords::call`].
-    pub(super) call_id: u64,
-    /// The number of earlier calls with this id that may have leased records.
-    repetition: u32,
-    /// True until the records of earlier calls were looked for.
-    is_repeated: bool,
-}
-
+/// Serves a Receive call.
 pub(crate) async fn receive(
     context: &Context,
     orders: &KeyOrders,
@@ -91,61 +55,62 @@ pub(crate) async fn receive(
         if !request.group_id.is_empty() && request.group_id != group_id {
             return Err(Rejection::UnknownGroup(request.group).into());
         }
-        let response = |deliveries| api::ReceiveResponse { deliveries, group_id, queue_full: None };
         check_cluster(context, &group)?;
+        let mut response = api::ReceiveResponse { group_id, ..Default::default() };
         if group.is_paused {
             let next = until.min(Instant::now() + PAUSED_POLL);
-            tokio::select! {
-                () = sleep_until(next) => {}
-                () = context.draining() => {}
-            }
-            if next < until && !context.is_draining() {
-                continue;
-            } else {
-                return Ok(response(Vec::new()));
-            }
+            let _ = timeout_at(next, context.draining()).await;
+        } else if request.dead_letters {
+            let partitions = own_partitions(&*context.local_state()?, &group);
+            response.deliveries = failed::lease(context, &group, partitions, demand, call).await?;
+            return Ok(response);
+        } else {
+            response.deliveries = attempt(context, orders, &group, demand, until, call).await?;
+            add(&context.counters().queue_deliveries, response.deliveries.len() as u64);
+            demand.is_repeated = false;
         }
-        let state = context.local_state()?;
-        let mut partitions = own_partitions(&state, &group);
-        if request.dead_letters {
-            let leased = failed::lease(context, &group, partitions, demand, call).await?;
-            return Ok(response(leased));
-        }
-        let orders = key_order::of_topics(context, orders, &state, &group, call).await;
-        let found =
-            find_record(context, &group, &mut partitions, &orders, demand, until, call).await;
-        demand.is_repeated = false;
-        if queue_named(context, &request.group).await?.is_paused {
-            continue;
-        }
-        if let Some(n) = found {
-            let partition = partitions.swap_remove(n);
-            let topic = partition.topic.clone();
-            let order = orders.get(&Id::from(partition.target.topic_id)).cloned();
-            let deliveries = match deliver(context, group, partition, order, demand, call).await {
-                Err(error) if error.reason() == Some(ErrorReason::TopicMoved) => {
-                    // The other topics of the queue may stay here.
-                    if partitions.iter().all(|other| other.topic == topic) {
-                        return Err(context.read_only_error(&topic));
-                    }
-                    context.refresh().await;
-                    sleep(PAUSE).await;
-                    Vec::new()
-                }
-                delivered => delivered?,
-            };
-            if !deliveries.is_empty() {
-                add(&context.counters().queue_deliveries, deliveries.len() as u64);
-                return Ok(response(deliveries));
-            }
-        }
-        if context.is_draining() {
-            return Ok(response(Vec::new()));
+        if !response.deliveries.is_empty() || context.is_draining() {
+            return Ok(response);
         }
         if Instant::now() >= until {
-            let queue_full = full::explain(context, &request.group, wait, call).await;
-            return Ok(api::ReceiveResponse { queue_full, ..response(Vec::new()) });
+            if !group.is_paused {
+                response.queue_full = full::explain(context, &request.group, wait, call).await;
+            }
+            return Ok(response);
         }
+    }
+}
+
+/// Waits for a partition with records, and leases them. Returns no records if another worker was
+/// faster, or if the queue has changed during the wait.
+async fn attempt(
+    context: &Context,
+    orders: &KeyOrders,
+    group: &Arc<Group>,
+    demand: Demand,
+    until: Instant,
+    call: RequestContext,
+) -> Result<Vec<api::Delivery>, Error> {
+    let state = context.local_state()?;
+    let mut partitions = own_partitions(&state, group);
+    let orders = key_order::of_topics(context, orders, &state, group, call).await;
+    let found = find_record(context, group, &mut partitions, &orders, demand, until, call).await;
+    let is_paused = queue_named(context, &group.name).await?.is_paused;
+    let Some(n) = found.filter(|_| !is_paused) else { return Ok(Vec::new()) };
+    let partition = partitions.swap_remove(n);
+    let topic = partition.topic.clone();
+    let order = orders.get(&Id::from(partition.target.topic_id)).cloned();
+    match deliver(context, group.clone(), partition, order, demand, call).await {
+        Err(error) if error.reason() == Some(ErrorReason::TopicMoved) => {
+            // The worker follows the topic only if no other topic of the queue stays here.
+            if partitions.iter().all(|other| other.topic == topic) {
+                return Err(context.read_only_error(&topic));
+            }
+            context.refresh().await;
+            sleep(PAUSE).await;
+            Ok(Vec::new())
+        }
+        delivered => delivered,
     }
 }
 
@@ -264,303 +229,5 @@ async fn find_record(
         Some(n) => Some(n),
         None if orders.is_empty() => search.any(until).await,
         None => search.any(until.min(Instant::now() + POLL)).await,
-    }
-}
-
-/// Leases records of a partition and reads them.
-///
-/// Runs to its end even if the worker ends its call. Then the records return to the queue at once.
-async fn deliver(
-    context: &Context,
-    group: Arc<Group>,
-    partition: GroupPartition,
-    order: Option<Arc<KeyOrder>>,
-    demand: Demand,
-    call: RequestContext,
-) -> Result<Vec<api::Delivery>, Error> {
-    let (sender, receiver) = oneshot::channel();
-    let context = context.clone();
-    spawn(async move {
-        match lease(&context, &group, partition, order.as_deref(), demand, call).await {
-            Ok((lease, deliveries)) => {
-                if sender.send(Ok(deliveries)).is_err() {
-                    // The time of the call may be over.
-                    let call = RequestContext::for_stream_item(call.source());
-                    lease.settle(&context, lease.offsets(), lease.returned(), call).await;
-                }
-            }
-            Err(error) => drop(sender.send(Err(error))),
-        }
-    });
-    receiver.await.unwrap_or(Err(Error::OutcomeUnknown))
-}
-
-/// Leases records until some can be delivered, or there are no more.
-async fn lease(
-    context: &Context,
-    group: &Arc<Group>,
-    partition: GroupPartition,
-    order: Option<&KeyOrder>,
-    demand: Demand,
-    call: RequestContext,
-) -> Result<(Lease, Vec<api::Delivery>), Error> {
-    let is_keyed = group.mode() == Mode::KeyedQueue;
-    let end = order.map_or(u64::MAX, |order| order.end(partition.target.partition));
-    let mut upcoming = None;
-    let mut last_cursor = None;
-    let until = Instant::now() + PASS_TIME;
-    loop {
-        let lease = Lease::take(context, group, &partition, demand, upcoming, call).await?;
-        let read = lease.read(context, call).await?;
-        let deliveries = lease.delay(context, order, read, call).await;
-        let Leased { cursor, has_more, .. } = lease.leased;
-        let has_advanced = last_cursor.replace(cursor) != Some(cursor);
-        let is_over = !has_more || !has_advanced || cursor >= end || Instant::now() >= until;
-        if !deliveries.is_empty() || is_over {
-            return Ok((lease, deliveries));
-        }
-        upcoming = Some(upcoming::read(context, &partition, is_keyed, cursor..end, call).await?);
-    }
-}
-
-/// Consecutive records that were leased to a worker.
-struct Lease {
-    group: Arc<Group>,
-    partition: GroupPartition,
-    leased: Leased,
-}
-
-impl Lease {
-    /// Returns the settlement of records that are not delivered. They can be delivered at once.
-    fn returned(&self) -> Settlement {
-        Settlement::Return(Return { delay_ms: Some(0), ..self.undelivered() })
-    }
-
-    fn undelivered(&self) -> Return {
-        Return { repetition: Some(self.leased.repetition), ..Return::default() }
-    }
-
-    /// Leases records, maybe none.
-    async fn take(
-        context: &Context,
-        group: &Arc<Group>,
-        partition: &GroupPartition,
-        Demand { count_max, lease_ms, call_id, repetition, .. }: Demand,
-        upcoming: Option<Upcoming>,
-        call: RequestContext,
-    ) -> Result<Self, Error> {
-        let target = partition.target;
-        let lease = LeaseRecords {
-            group: group.id,
-            start: group.start_offset(target.topic_id.into(), target.partition).unwrap_or(0),
-            count_max,
-            lease_ms,
-            upcoming,
-            is_keyed: group.mode() == Mode::KeyedQueue,
-            failures_max: group.failures_max,
-            call: call_id,
-            repetition,
-            generation: group.first_generation(),
-            ..LeaseRecords::default()
-        };
-        let command = (target.log, Command::LeaseRecords(lease));
-        let applied = execute(context, vec![command], call).await.pop();
-        let leased = applied.unwrap_or(Err(Error::NoLeader))?.leased.unwrap_or_default();
-        if leased.is_late {
-            let text = "a later repetition of this call has its records: see `repetition`";
-            return Err(Error::Precondition(text.to_owned()));
-        }
-        add(&context.counters().records_missed, leased.skipped);
-        Ok(Self { group: group.clone(), partition: partition.clone(), leased })
-    }
-
-    /// Returns records to the queue until their delivery time, or for a while if earlier ones of their keys are not
-    /// finished. Returns the other ones.
-    async fn delay(
-        &self,
-        context: &Context,
-        order: Option<&KeyOrder>,
-        deliveries: Vec<api::Delivery>,
-        call: RequestContext,
-    ) -> Vec<api::Delivery> {
-        if self.leased.is_on_time && order.is_none() {
-            return deliveries;
-        }
-        let mut commands = Vec::new();
-        let mut due = deliveries;
-        due.retain(|delivery| {
-            let record = delivery.record.as_ref().filter(|_| !self.leased.is_on_time);
-            let held_until = order.and_then(|order| order.held_until(delivery, now_ms()));
-            let deliver_at_ms = record.and_then(upcoming::delivery_time).max(held_until);
-            commands.extend(deliver_at_ms.map(|deliver_at_ms| {
-                let returned = Return { deliver_at_ms, delay_ms: Some(0), ..self.undelivered() };
-                self.command(&[self.id(delivery.offset)], Settlement::Return(returned))
-            }));
-            deliver_at_ms.is_none()
-        });
-        execute(context, commands, call).await;
-        due
-    }
-
-    fn offsets(&self) -> Range<u64> {
-        let Leased { offset, count, .. } = self.leased;
-        offset..offset + u64::from(count)
-    }
-
-    /// Reads the records. If some do not fit into a response, they return to the queue.
-    async fn read(
-        &self,
-        context: &Context,
-        call: RequestContext,
-    ) -> Result<Vec<api::Delivery>, Error> {
-        let Range { start, end } = self.offsets();
-        let mut deliveries: Vec<api::Delivery> = Vec::new();
-        let mut next = start;
-        let mut bytes = 0;
-        let mut error = None;
-        while next < end && bytes < BYTES_MAX && error.is_none() {
-            let mut fetched = self.fetch(context, next, call).await;
-            if let Some(log_start) = fetched.as_ref().err().and_then(Error::log_start) {
-                fetched = self.fetch_kept(context, next..log_start.min(end), call).await;
-                if let Ok((kept, kept_end)) = &fetched {
-                    let deleted = (kept_end - next).saturating_sub(kept.len() as u64);
-                    add(&context.counters().records_missed, deleted);
-                }
-            }
-            let (found, read_end) = match fetched {
-                Ok(found) => found,
-                Err(failure) => {
-                    error = Some(failure);
-                    break;
-                }
-            };
-            next = read_end;
-            for delivery in found {
-                let len = delivery.encoded_len();
-                if len + RESPONSE_HEAD_BYTES > call.accepted_bytes {
-                    next = delivery.offset;
-                    let max = call.accepted_bytes as u64;
-                    error = Some(Error::MessageTooLarge { offset: next, max });
-                    break;
-                }
-                bytes += len;
-                if bytes > BYTES_MAX && !deliveries.is_empty() {
-                    next = delivery.offset;
-                    break;
-                }
-                deliveries.push(delivery);
-            }
-        }
-        // Retention has deleted these records, or the origin of a copy had deleted them before, or a later one has the
-        // same key, or their transaction was aborted.
-        let is_missing =
-            |offset: &u64| deliveries.binary_search_by_key(offset, |d| d.offset).is_err();
-        let missing: Vec<u64> = (start..next).filter(is_missing).collect();
-        self.settle(context, missing.into_iter(), Settlement::Finish(true), call).await;
-        // An unreadable record comes again later, when it may have been repaired. One that is too large for this worker can
-        // go to another one.
-        let is_unreadable =
-            |error: &Error| error.is_damage() || matches!(error, Error::MessageTooLarge { .. });
-        let is_failed = error.as_ref().is_some_and(is_unreadable);
-        let failed = if is_failed { next..(next + 1).min(end) } else { next..next };
-        let rest = failed.end..end;
-        let has_failed = Settlement::Return(Return { has_failed: true, ..self.undelivered() });
-        self.settle(context, failed, has_failed, call).await;
-        self.settle(context, rest, self.returned(), call).await;
-        match error {
-            Some(error) if deliveries.is_empty() => Err(error),
-            _ => Ok(deliveries),
-        }
-    }
-
-    /// Reads some records from offset `next` on. Also returns the offset after them.
-    async fn fetch(
-        &self,
-        context: &Context,
-        next: u64,
-        call: RequestContext,
-    ) -> Result<(Vec<api::Delivery>, u64), Error> {
-        let end = self.offsets().end;
-        let GroupPartition { topic, target } = &self.partition;
-        let response = fetch_from(context, topic, target, next..end, call).await?;
-        if response.next_offset <= next {
-            return Err(Error::NoLeader);
-        }
-        let mut deliveries = Vec::new();
-        for stored in response.batches {
-            let append_time_ms = stored.append_time_ms;
-            for (offset, record) in select(context, stored, next..end).await? {
-                let record = api::LogRecord::decode(record);
-                let record = record.map_err(|_| Error::Unexpected("a record is invalid"))?;
-                deliveries.push(self.delivery(offset, append_time_ms, record));
-            }
-        }
-        Ok((deliveries, response.next_offset.min(end)))
-    }
-
-    /// Reads records that were deleted from the log, but whose content the queue keeps. Also returns the
-    /// offset after them.
-    async fn fetch_kept(
-        &self,
-        context: &Context,
-        Range { start, end }: Range<u64>,
-        call: RequestContext,
-    ) -> Result<(Vec<api::Delivery>, u64), Error> {
-        let count_max = (end - start) as u32;
-        let mut request =
-            ListOpenRequest { from_offset: start, count_max, ..ListOpenRequest::default() };
-        request.set_kind(OpenRecordKind::Kept);
-        let log = self.partition.target.log;
-        let mut deliveries = Vec::new();
-        for open in open::list(context, self.group.id, log, request, call).await? {
-            if let Some(record) = open.record.filter(|_| open.offset < end) {
-                let record = api::LogRecord::decode(record);
-                let record = record.map_err(|_| Error::Unexpected("a record is invalid"))?;
-                deliveries.push(self.delivery(open.offset, open.append_time_ms, record));
-            }
-        }
-        Ok((deliveries, end))
-    }
-
-    fn delivery(&self, offset: u64, append_time_ms: i64, record: api::LogRecord) -> api::Delivery {
-        let GroupPartition { topic, target } = &self.partition;
-        let receipt = Receipt {
-            group: self.group.id,
-            topic: topic.clone(),
-            partition: target.partition,
-            id: self.id(offset),
-        };
-        api::Delivery {
-            receipt: receipt.to_string(),
-            record: Some(record),
-            attempt: self.leased.failures + 1,
-            topic: topic.clone(),
-            partition: target.partition,
-            offset,
-            append_time_ms,
-        }
-    }
-
-    fn id(&self, offset: u64) -> DeliveryId {
-        let Leased { epoch, delivery, .. } = self.leased;
-        DeliveryId { epoch, offset, delivery }
-    }
-
-    /// Settles some of the records. If that fails, their leases end by themselves.
-    async fn settle(
-        &self,
-        context: &Context,
-        offsets: impl Iterator<Item = u64>,
-        settlement: Settlement,
-        call: RequestContext,
-    ) {
-        let ids: Vec<DeliveryId> = offsets.map(|offset| self.id(offset)).collect();
-        let commands = ids.chunks(SETTLED_MAX).map(|ids| self.command(ids, settlement));
-        execute(context, commands.collect(), call).await;
-    }
-
-    fn command(&self, ids: &[DeliveryId], settlement: Settlement) -> (LogId, Command) {
-        let command = settle::command(&self.group, ids.iter().copied(), settlement, UNREADABLE);
-        (self.partition.target.log, command)
     }
 }

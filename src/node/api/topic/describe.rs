@@ -2,7 +2,6 @@
 
 use std::collections::HashMap;
 
-use futures_util::future::BoxFuture;
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use quipu_engine::cluster::command::{Id, Partition, Topic};
 use quipu_engine::cluster::{PartitionHealth, Unavailable};
@@ -10,12 +9,13 @@ use quipu_protocol::proto::v1::{self as api, ListOffsetsRequest};
 use quipu_protocol::types::{LogId, NodeId, ReplicaId};
 use tokio::time::{Duration, Instant, timeout_at};
 
-use super::{BEFORE_OFFSET, config};
+use super::BEFORE_OFFSET;
 use crate::api::context::{Context, Route};
 use crate::api::convert::OffsetSpec;
 use crate::api::error::Error;
 use crate::api::log::offsets::list_offsets;
 use crate::api::lookup::owner_of;
+use crate::api::topic::settings::Settings;
 use crate::peer::{self, ReplicaStatus, RequestContext};
 use crate::tasks::join_limited;
 
@@ -28,35 +28,29 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 ///
 /// # Errors
 /// [`Error::UnknownTopicId`] if the topic was deleted in the meantime.
-pub(super) fn describe_topic(
-    context: &Context,
-    id: Id,
-) -> BoxFuture<'_, Result<api::Topic, Error>> {
-    Box::pin(async move {
-        let state = context.node().state();
-        let topic = state.topic(id).ok_or_else(|| Error::UnknownTopicId(id.uuid().to_string()))?;
-        let logs: Vec<LogId> =
-            (0..topic.partitions.len() as u32).map(|n| topic.log_id(n)).collect();
-        let deadline = Instant::now() + RESPONSE_TIMEOUT;
-        let statuses = logs.iter().copied().map(|log| async move {
-            let status = timeout_at(deadline, status_of(context, log)).await;
-            (log, status.ok().flatten())
-        });
-        let statuses_by_log: HashMap<LogId, Option<ReplicaStatus>> =
-            join_limited(CONCURRENT_REQUESTS, statuses).await.into_iter().collect();
-        let partitions = topic.partitions.iter().enumerate();
-        Ok(api::Topic {
-            name: topic.name.clone(),
-            id: topic.id.uuid().to_string(),
-            config: config::show(topic),
-            owner: owner_of(&state, topic),
-            partitions: partitions
-                .map(|(n, partition)| {
-                    let status = statuses_by_log.get(&logs[n]).copied().flatten();
-                    describe_partition(context, topic, (n as u32, partition), status)
-                })
-                .collect(),
-        })
+pub(super) async fn describe_topic(context: &Context, id: Id) -> Result<api::Topic, Error> {
+    let state = context.node().state();
+    let topic = state.topic(id).ok_or_else(|| Error::UnknownTopicId(id.uuid().to_string()))?;
+    let logs: Vec<LogId> = (0..topic.partitions.len() as u32).map(|n| topic.log_id(n)).collect();
+    let deadline = Instant::now() + RESPONSE_TIMEOUT;
+    let statuses = logs.iter().copied().map(|log| async move {
+        let status = timeout_at(deadline, status_of(context, log)).await;
+        (log, status.ok().flatten())
+    });
+    let statuses_by_log: HashMap<LogId, Option<ReplicaStatus>> =
+        join_limited(CONCURRENT_REQUESTS, statuses).await.into_iter().collect();
+    let partitions = topic.partitions.iter().enumerate();
+    Ok(api::Topic {
+        name: topic.name.clone(),
+        id: topic.id.uuid().to_string(),
+        config: Settings::of(topic).show(),
+        owner: owner_of(&state, topic),
+        partitions: partitions
+            .map(|(n, partition)| {
+                let status = statuses_by_log.get(&logs[n]).copied().flatten();
+                describe_partition(context, topic, (n as u32, partition), status)
+            })
+            .collect(),
     })
 }
 
@@ -98,8 +92,8 @@ fn unavailable_replica((node, reason): (NodeId, Unavailable)) -> api::Unavailabl
 async fn status_of(context: &Context, log: LogId) -> Option<ReplicaStatus> {
     match context.route(log, None) {
         Route::Local(handle) => {
+            let log_start = handle.log_start();
             let status = handle.status();
-            let log_start = status.log_start.max(handle.reader().log_start_offset());
             let high_watermark = status.high_watermark;
             let replica = context.node().registry().replica(log)?;
             Some(ReplicaStatus {
@@ -156,28 +150,26 @@ pub(crate) async fn delete_all_records(
 ///
 /// # Errors
 /// The records cannot be deleted.
-pub(crate) fn delete_records(
+pub(crate) async fn delete_records(
     context: &Context,
     request: api::DeleteRecordsRequest,
     call: RequestContext,
-) -> BoxFuture<'_, Result<api::DeleteRecordsResponse, Error>> {
-    Box::pin(async move {
-        let target = context.target(&request.name, "", request.partition).await?;
-        if !target.accepts_records {
-            return Err(context.confirmed_read_only_error(&request.name).await);
-        }
-        match context.route(target.log, None) {
-            Route::Local(handle) => {
-                let high_watermark = handle.read_index().await?;
-                if request.before_offset > high_watermark {
-                    let expected = format!("at most the high watermark, {high_watermark}");
-                    return Err(Error::field(BEFORE_OFFSET, expected));
-                }
-                let log_start_offset = handle.delete_records(request.before_offset).await?;
-                Ok(api::DeleteRecordsResponse { log_start_offset })
+) -> Result<api::DeleteRecordsResponse, Error> {
+    let target = context.target(&request.name, "", request.partition).await?;
+    if !target.accepts_records {
+        return Err(context.confirmed_read_only_error(&request.name).await);
+    }
+    match context.route(target.log, None) {
+        Route::Local(handle) => {
+            let high_watermark = handle.read_index().await?;
+            if request.before_offset > high_watermark {
+                let expected = format!("at most the high watermark, {high_watermark}");
+                return Err(Error::field(BEFORE_OFFSET, expected));
             }
-            Route::Remote(node) if call.may_forward => context.forward(node, request, call).await,
-            Route::Remote(_) | Route::Unknown => Err(context.not_leader(target.log)),
+            let log_start_offset = handle.delete_records(request.before_offset).await?;
+            Ok(api::DeleteRecordsResponse { log_start_offset })
         }
-    })
+        Route::Remote(node) if call.may_forward => context.forward(node, request, call).await,
+        Route::Remote(_) | Route::Unknown => Err(context.not_leader(target.log)),
+    }
 }

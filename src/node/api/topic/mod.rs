@@ -1,14 +1,12 @@
 //! Creates, describes, alters and deletes topics.
 
-pub(crate) mod config;
 pub(crate) mod describe;
 pub(crate) mod recover;
+pub mod settings;
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
 use quipu_engine::cluster::command::{
     ADDITIONS_MAX, AddPartitions, AlterTopic, CommandKind, CreateTopic, DeleteTopic, Id,
     PartitionAddition, Topic, log_of,
@@ -21,6 +19,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use uuid::Uuid;
 
 use self::describe::describe_topic;
+use self::settings::Settings;
 use crate::api::context::Context;
 use crate::api::convert;
 use crate::api::error::Error;
@@ -79,49 +78,44 @@ struct Created {
     topic: api::Topic,
 }
 
-fn create_named(
+async fn create_named(
     context: &Context,
     request: api::CreateTopicRequest,
     call: RequestContext,
-) -> BoxFuture<'_, Result<Created, Error>> {
-    Box::pin(async move {
-        let config = config::parse(&request.config, context.limits().topic_defaults)?;
-        let placing = context.lock_placement().await;
-        context.refresh().await;
-        wait_for_seeds(context, call.deadline).await;
-        let state = context.local_state()?;
-        let partitions = partitions_of(match request.partition_count {
-            0 => context.limits().topic_partitions,
-            requested => requested,
-        })?;
-        let replicas = replicas_of(request.replication_factor, &state)?;
-        if state.topic_named(&request.name).is_some() {
-            return Err(quipu_engine::cluster::Rejection::TopicExists(request.name).into());
-        }
-        let slots = context.node().all_replica_slots();
-        let placed = placement::place(&state, &slots, &[], partitions, replicas)?;
-        let kafka_config = config::stored_keys(&request.config);
-        config::check_stored(&kafka_config)?;
-        if request.validate_only {
-            let topic = Topic { config, kafka_config, ..Topic::default() };
-            let config = config::show(&topic);
-            let topic = api::Topic { name: request.name, config, ..api::Topic::default() };
-            return Ok(Created { id: None, topic });
-        }
-        let id = Id::default();
-        let create =
-            CreateTopic { id, name: request.name, config, partitions: placed, kafka_config };
-        let id = propose(context, create, call.deadline).await?;
-        drop(placing);
-        // A slow node applies the command late. It must not answer that the topic does not exist.
-        let mut states = context.node().watch_state();
-        let is_applied = |state: &Arc<State>| state.topic(id).is_some() || state.is_deleted(id);
-        if timeout_at(call.deadline, states.wait_for(is_applied)).await.is_err() {
-            return Err(Error::OutcomeUnknown);
-        }
-        wait_for_leaders(context, id, 0, call.deadline).await;
-        Ok(Created { id: Some(id), topic: api::Topic::default() })
-    })
+) -> Result<Created, Error> {
+    let settings = Settings::new(context.limits().topic_defaults).with(&request.config)?;
+    let placing = context.lock_placement().await;
+    context.refresh().await;
+    wait_for_seeds(context, call.deadline).await;
+    let state = context.local_state()?;
+    let partitions = partitions_of(match request.partition_count {
+        0 => context.limits().topic_partitions,
+        requested => requested,
+    })?;
+    let replicas = replicas_of(request.replication_factor, &state)?;
+    if state.topic_named(&request.name).is_some() {
+        return Err(quipu_engine::cluster::Rejection::TopicExists(request.name).into());
+    }
+    let slots = context.node().all_replica_slots();
+    let placed = placement::place(&state, &slots, &[], partitions, replicas)?;
+    if request.validate_only {
+        let config = settings.show();
+        let topic = api::Topic { name: request.name, config, ..api::Topic::default() };
+        return Ok(Created { id: None, topic });
+    }
+    let id = Id::default();
+    let Settings { config, texts: settings } = settings;
+    let create = CreateTopic { id, name: request.name, config, partitions: placed, settings };
+    let id = propose(context, create, call.deadline).await?;
+    drop(placing);
+    // A slow node applies the command late. It must not answer that the topic does not exist.
+    let mut states = context.node().watch_state();
+    let is_applied = |state: &Arc<State>| state.topic(id).is_some() || state.is_deleted(id);
+    if timeout_at(call.deadline, states.wait_for(is_applied)).await.is_err() {
+        return Err(Error::OutcomeUnknown);
+    }
+    wait_for_leaders(context, id, 0, call.deadline).await;
+    Ok(Created { id: Some(id), topic: api::Topic::default() })
 }
 
 /// Waits until the metadata has all nodes with which a new cluster has begun, for a limited time.
@@ -227,24 +221,20 @@ pub(crate) async fn alter(
 /// Returns the command for a new configuration.
 async fn altered(context: &Context, request: &api::AlterTopicRequest) -> Result<AlterTopic, Error> {
     let found = context.lookup(&request.name, "").await?;
-    let Topic { id, config: previous, kafka_config: previous_kafka_config, .. } = found.topic();
+    let Topic { id, config: previous, settings: previous_settings, .. } = found.topic();
     let defaults = &context.limits().topic_defaults;
-    let config = config::reset(*previous, &request.reset, defaults)?;
-    let config = config::parse(&request.set, config)?;
+    let Settings { config, texts: settings } =
+        Settings::of(found.topic()).without(&request.reset, defaults)?.with(&request.set)?;
     if config.is_memory != previous.is_memory {
         let expected = "unchanged: durability is fixed when a topic is created".to_owned();
         return Err(Error::InvalidConfig { key: "durability".to_owned(), expected });
     }
-    let mut kafka_config = previous_kafka_config.clone();
-    kafka_config.retain(|key, _| !request.reset.contains(key));
-    kafka_config.extend(config::stored_keys(&request.set));
-    config::check_stored(&kafka_config)?;
     Ok(AlterTopic {
         id: *id,
         config,
         previous: *previous,
-        kafka_config,
-        previous_kafka_config: previous_kafka_config.clone(),
+        settings,
+        previous_settings: previous_settings.clone(),
     })
 }
 
@@ -388,6 +378,3 @@ pub(crate) fn replicas_of(requested: u32, state: &State) -> Result<usize, Error>
         _ => Err(Error::field(REPLICAS, format!("1 to {REPLICAS_MAX}"))),
     }
 }
-
-/// The configuration of a topic in requests and responses.
-type Config = HashMap<String, String>;

@@ -6,7 +6,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
 use futures_util::future::join;
 use quipu_engine::cluster::command::topic_of;
 use quipu_engine::partition::{
@@ -14,19 +13,18 @@ use quipu_engine::partition::{
 };
 use quipu_protocol::batch::key;
 use quipu_protocol::proto::internal::{
-    CommandApplied, Coordinated, TransactionEnd, TransactionRef, TransactionalId,
+    Coordinated, TransactionEnd, TransactionRef, TransactionalId,
 };
 use quipu_protocol::types::LogId;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use crate::api::Error;
-use crate::api::commands::execute;
+use crate::api::commands::{execute, execute_one};
 use crate::api::context::Context;
 use crate::api::counters::add;
 use crate::api::topic;
 use crate::peer::{CallSource, RequestContext};
-use crate::tasks::spawn;
 
 /// Number of coordinators. It never changes, because it decides which one an id has.
 const COORDINATORS: u32 = 16;
@@ -72,22 +70,19 @@ pub(crate) async fn coordinate(
     call: RequestContext,
 ) -> Result<Coordinated, Error> {
     let command = Command::Coordinate(Coordinate { step: Some(step), ..Coordinate::default() });
-    let done = execute(context, vec![(coordinator, command)], call).await.pop();
-    let CommandApplied { coordinated, .. } = done.unwrap_or(Err(Error::NoLeader))?;
-    coordinated.ok_or(Error::Unexpected("a coordinator returned another response"))
+    let applied = execute_one(context, coordinator, command, call).await?;
+    applied.coordinated.ok_or(Error::Unexpected("a coordinator returned another response"))
 }
 
 /// Sends the outcome of a transaction to the partitions that lack it. Returns true if all have it.
-pub(crate) fn deliver(
+pub(crate) async fn deliver(
     context: &Context,
     coordinator: LogId,
     end: TransactionEnd,
     call: RequestContext,
-) -> BoxFuture<'_, bool> {
-    Box::pin(async move {
-        let (confirm, is_complete) = end_in_partitions(context, &end, call).await;
-        confirm_end(context, coordinator, confirm, call).await && is_complete
-    })
+) -> bool {
+    let (confirm, is_complete) = end_in_partitions(context, &end, call).await;
+    confirm_end(context, coordinator, confirm, call).await && is_complete
 }
 
 /// Ends a transaction in the partitions that lack its outcome. Returns those that have it, and true if these are all.
@@ -142,7 +137,7 @@ pub(crate) async fn deliver_soon(context: &Context, coordinator: LogId, end: Tra
     }
     let context = context.clone();
     let (delivering, delivered) = oneshot::channel::<()>();
-    spawn(async move {
+    tokio::spawn(async move {
         let (confirm, _) = end_in_partitions(&context, &end, own_call()).await;
         // The coordinator gets this before the next request of the client, which would have to wait for it otherwise.
         let confirmed = confirm_end(&context, coordinator, confirm, own_call());
@@ -217,8 +212,7 @@ pub(crate) async fn ask_outcome(
         Some(unknown)
     };
     let Some(end) = end else { return Ok(false) };
-    let ended = execute(context, vec![(log, command_of(&end))], own_call()).await.pop();
-    ended.unwrap_or(Err(Error::NoLeader))?;
+    execute_one(context, log, command_of(&end), own_call()).await?;
     add(&context.counters().transactions_resolved, 1);
     if is_known {
         let confirm = Confirm { producer_id, number, log_ids: vec![log.into()] };

@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 
+use futures_util::future::join_all;
 use quipu_engine::cluster::command::topic_of;
 use quipu_engine::partition::{Start, Step};
 use quipu_protocol::proto::internal::{
     GetTransactionalIdsRequest, GetTransactionalIdsResponse, TransactionalId,
 };
 use quipu_protocol::proto::v1::{self as api, TopicPartitions};
-use quipu_protocol::types::{LogId, OrderBy as _, now_ms};
+use quipu_protocol::types::{LogId, now_ms};
 
 use super::coordinator::{coordinate, coordinator_of, coordinators, deliver_soon};
 use crate::api::Error;
@@ -16,7 +17,6 @@ use crate::api::context::{Context, Route};
 use crate::api::leaders::{Kind, send_to_leader};
 use crate::api::page::{Page, page_size};
 use crate::peer::{RequestContext, forward};
-use crate::tasks::join_all;
 
 /// Serves a ListTransactions call.
 pub(crate) async fn list(
@@ -25,7 +25,7 @@ pub(crate) async fn list(
     call: RequestContext,
 ) -> Result<api::ListTransactionsResponse, Error> {
     let mut ids = unfinished(context, call).await?;
-    ids.order_by(|a, b| a.name.cmp(&b.name));
+    ids.sort_by(|a, b| a.name.cmp(&b.name));
     ids.retain(|id| id.name >= request.page_token);
     let now_ms = now_ms();
     let shown = ids.into_iter().map(|id| show(context, id, now_ms));

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
+use futures_util::future::join_all;
 use quipu_engine::partition::{
     Command, Finish, HoldOffset, HoldRecords, OffsetCommit, ProducerEpoch, SettleRecords, Step,
     Write,
@@ -30,7 +31,6 @@ use crate::api::log::produce::{ValidatedRequest, check_for, no_partition, store}
 use crate::api::lookup::PartitionRef;
 use crate::api::queue::settle::finishing;
 use crate::peer::RequestContext;
-use crate::tasks::join_all;
 
 /// Time after which the transaction of a call is aborted if its node does not answer.
 const TIMEOUT_MS: u64 = 5_000;

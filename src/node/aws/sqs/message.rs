@@ -16,7 +16,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use md5::Digest;
 use quipu_protocol::proto::v1::{Delivery, Header, LogRecord};
-use quipu_protocol::types::{CollectMap as _, DELIVER_AT};
+use quipu_protocol::types::DELIVER_AT;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
@@ -248,7 +248,7 @@ impl Message {
         let attribute = |(name, value): (&str, &[u8])| {
             (text(name.as_bytes()), Attribute::of(value, types.get(name).map(String::as_str)))
         };
-        let mut own: Attributes = own.into_iter().map(attribute).collect_map();
+        let mut own: Attributes = own.into_iter().map(attribute).collect();
         let value = value.unwrap_or_default();
         let body = String::from_utf8(value.into()).unwrap_or_else(|error| {
             own.insert(ENCODING.to_owned(), Attribute::string("base64"));

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use aws_lc_rs::digest::{SHA256, digest};
+use futures_util::future::join_all;
 use prost::Message as _;
 use quipu_protocol::proto::v1 as api;
 use quipu_protocol::types::now_ms;
@@ -20,7 +21,6 @@ use super::settings::Settings;
 use super::{Caller, Nothing, name_in, number};
 use crate::api::receipt::Receipt;
 use crate::aws::error::{FailedEntry, Fault, FaultKind};
-use crate::tasks::join_all;
 
 /// Number of entries in a batch, and of messages in a response.
 const ENTRIES_MAX: usize = 10;
@@ -367,7 +367,7 @@ pub(super) async fn receive(caller: &Caller, request: ReceiveMessage) -> Result<
         let topic = state.topic_named(&delivery.topic).map(|topic| topic.id.uuid());
         let id = message_id(topic.unwrap_or_default(), delivery.partition, delivery.offset);
         let source = source.map(|source| caller.arn(&source));
-        Message::new(delivery, id, now_ms, source, &request.selection, caller.is_xml)
+        Message::new(delivery, id, now_ms, source, &request.selection, caller.envelope.is_query)
     };
     Ok(Received { messages: received.into_iter().map(message).collect() })
 }

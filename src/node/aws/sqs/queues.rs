@@ -6,7 +6,7 @@ use quipu_engine::group::subscription::reads_name;
 use quipu_protocol::proto::error::reason_of;
 use quipu_protocol::proto::v1 as api;
 use quipu_protocol::proto::v1::{ErrorReason, GroupMode, LogBoundary};
-use quipu_protocol::types::{CollectMap as _, now_ms};
+use quipu_protocol::types::now_ms;
 use serde::{Deserialize, Serialize};
 
 use super::settings::{self, CREATED, Changes, Settings, tag_key};
@@ -294,7 +294,7 @@ async fn count(caller: &Caller, name: &str) -> Result<BTreeMap<String, String>, 
         }
     }
     let named = COUNTS.into_iter().zip(counts);
-    Ok(named.map(|(name, count)| (name.to_owned(), count.to_string())).collect_map())
+    Ok(named.map(|(name, count)| (name.to_owned(), count.to_string())).collect())
 }
 
 /// Counts the messages that have failed too often in a queue.

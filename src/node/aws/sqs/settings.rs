@@ -5,11 +5,11 @@ use std::ops::RangeInclusive;
 
 use quipu_engine::cluster::command::Topic;
 use quipu_protocol::proto::access::REDRIVE_POLICY_KEY;
-use quipu_protocol::types::CollectMap as _;
 use serde::Deserialize;
 use serde_json::json;
 
-use crate::api::topic::config::{SQS_PREFIX as PREFIX, dead_letter_queue_in};
+use crate::api::access::dead_letter_queue_in;
+use crate::api::topic::settings::SQS_PREFIX as PREFIX;
 use crate::aws::error::{Fault, FaultKind};
 
 /// The key that a topic has if a client of SQS has created it, and which is deleted with its queue. Its value is the time,
@@ -218,7 +218,7 @@ pub(super) struct Settings<'a>(pub(super) Option<&'a Topic>);
 
 impl Settings<'_> {
     pub(super) fn get(&self, key: &str) -> Option<&str> {
-        self.0?.kafka_config.get(key).map(String::as_str)
+        self.0?.settings.get(key).map(String::as_str)
     }
 
     /// Returns an attribute that is a number.
@@ -258,8 +258,8 @@ impl Settings<'_> {
         let numbers = NUMBERS.iter().map(|number| (number.name, number.default.to_string()));
         let defaults = numbers.chain([(ENCRYPTION, false.to_string())]);
         let mut shown: BTreeMap<String, String> =
-            defaults.map(|(name, value)| (name.to_owned(), value)).collect_map();
-        let config = self.0.into_iter().flat_map(|topic| &topic.kafka_config);
+            defaults.map(|(name, value)| (name.to_owned(), value)).collect();
+        let config = self.0.into_iter().flat_map(|topic| &topic.settings);
         for (key, value) in
             config.filter(|(key, _)| !key.starts_with(TAG_PREFIX) && *key != LAST_MOVE_TASK)
         {
@@ -272,16 +272,16 @@ impl Settings<'_> {
 
     /// Returns the keys of all attributes and tags in the configuration of the topic.
     pub(super) fn keys(&self) -> Vec<String> {
-        let keys = self.0.into_iter().flat_map(|topic| topic.kafka_config.keys());
+        let keys = self.0.into_iter().flat_map(|topic| topic.settings.keys());
         keys.filter(|key| key.starts_with(PREFIX)).cloned().collect()
     }
 
     pub(super) fn tags(&self) -> BTreeMap<String, String> {
-        let config = self.0.into_iter().flat_map(|topic| &topic.kafka_config);
+        let config = self.0.into_iter().flat_map(|topic| &topic.settings);
         let tag = |(key, value): (&String, &String)| {
             Some((key.strip_prefix(TAG_PREFIX)?.to_owned(), value.clone()))
         };
-        config.filter_map(tag).collect_map()
+        config.filter_map(tag).collect()
     }
 
     /// Returns the name of the queue that shows the dead letters of this one.

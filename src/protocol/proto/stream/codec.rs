@@ -102,8 +102,7 @@ impl BytesList {
     }
 }
 
-/// Messages as bytes. Code that handles all kinds of messages in the same way works with them, so that it is compiled
-/// once and not for each message.
+/// Encoded messages, for code that treats all kinds of messages alike.
 impl BytesList {
     /// Encodes a message. `client` will read it, if its memory is limited.
     pub fn encode<M: EncodeMessage>(message: M, client: Option<Client>) -> Self {

@@ -16,7 +16,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quipu_engine::group::{self, Assignment, ClassicMember, ClassicProtocol, Group};
-use quipu_protocol::types::CollectMap as _;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -214,7 +213,7 @@ impl Classic {
             };
             Some((client.id, loaded))
         };
-        let mut members = group.members.iter().filter_map(member).collect_map();
+        let mut members: BTreeMap<_, _> = group.members.iter().filter_map(member).collect();
         let mut ended = BTreeMap::new();
         // Only a reset of offsets changes the generations of assignments without a rebalance.
         let was_reset = |assigned: &Assignment| {
@@ -222,7 +221,7 @@ impl Classic {
         };
         if group.assignments.iter().any(was_reset) {
             let ids = std::mem::take(&mut members).into_iter();
-            ended = ids.map(|(id, member)| (id, member.expires_at)).collect_map();
+            ended = ids.map(|(id, member)| (id, member.expires_at)).collect();
         }
         let mut loaded = Self {
             stored: group.generation,

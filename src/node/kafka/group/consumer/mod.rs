@@ -24,7 +24,6 @@ use quipu_engine::group::{
 };
 use quipu_protocol::proto::access::Permission;
 use quipu_protocol::proto::internal::CommandApplied;
-use quipu_protocol::types::CollectMap as _;
 use tokio::time::{Instant, timeout};
 use uuid::Uuid;
 
@@ -482,7 +481,7 @@ impl Consumers {
         assigned.retain(|partition, _| returning.may_have(partition));
         let fenced = self.fence(group, assigned.clone()).await;
         let logged = fenced.into_iter().map(|(partition, fenced)| (partition, fenced.previous));
-        returning.resume(assigned, &logged.collect_map()).ok_or(FENCED_MEMBER_EPOCH)
+        returning.resume(assigned, &logged.collect()).ok_or(FENCED_MEMBER_EPOCH)
     }
 
     /// Waits until the metadata fulfils a condition, for a limited time.
@@ -521,7 +520,7 @@ impl Consumers {
             let _ = self.context.propose(CommandKind::ReleaseAssignments(release)).await;
         }
         let fenced = self.fence(group, new).await.into_iter();
-        let new = fenced.map(|(partition, fenced)| (partition, fenced.generation)).collect_map();
+        let new = fenced.map(|(partition, fenced)| (partition, fenced.generation)).collect();
         self.with(group.id, member, |served| ConsumerGroupHeartbeatResponse {
             member_id: Some(request.member_id.clone()),
             member_epoch: shown(served.session),
@@ -546,7 +545,7 @@ impl Consumers {
         let fenced = commands::execute_in_generation(&self.context, group.id, fences, call).await;
         // The next heartbeat tries again.
         let ready = partitions.into_keys().zip(fenced);
-        ready.filter_map(|(partition, fenced)| Some((partition, fenced.ok()?))).collect_map()
+        ready.filter_map(|(partition, fenced)| Some((partition, fenced.ok()?))).collect()
     }
 
     /// Serves the last heartbeat of a member.
@@ -575,7 +574,7 @@ impl Consumers {
 /// Returns the assignments of a member.
 fn generations_of(group: &Group, member: Id) -> Generations {
     let generation = |assigned: &Assignment| (assigned.partition_id(), assigned.generation);
-    group.assignments_of(member).map(generation).collect_map()
+    group.assignments_of(member).map(generation).collect()
 }
 
 fn timeout_of(group: &Group) -> Duration {

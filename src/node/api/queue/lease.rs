@@ -1,0 +1,296 @@
+//! Leases records of one partition, and settles those that the worker does not get.
+//!
+//! The log of the partition chooses the offsets of a lease without reading their records: see
+//! `engine/partition/queue`. So this node reads the records afterwards, and [`super::verdict`]
+//! decides which of them the worker gets.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use prost::Message as _;
+use quipu_engine::group::{Group, Mode};
+use quipu_engine::partition::{
+    Command, DeliveryId, LeaseRecords, Leased, Return, SETTLED_MAX, Settlement, Upcoming,
+};
+use quipu_protocol::proto::internal::{ListOpenRequest, OpenRecordKind};
+use quipu_protocol::proto::v1 as api;
+use quipu_protocol::types::now_ms;
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+
+use super::content::fetch_from;
+use super::key_order::KeyOrder;
+use super::verdict::{self, BYTES_MAX, Contents, Verdict, Verdicts};
+use super::{open, settle, upcoming};
+use crate::api::commands::{execute, execute_one};
+use crate::api::consume::records::select;
+use crate::api::counters::add;
+use crate::api::group::partitions::GroupPartition;
+use crate::api::receipt::Receipt;
+use crate::api::{Context, Error};
+use crate::peer::RequestContext;
+
+/// Time in which a call passes records of a partition that are not due. There can be a million delayed ones, and the
+/// worker expects an answer at the end of its wait.
+const PASS_TIME: Duration = Duration::from_secs(1);
+/// Error of records that the worker cannot get.
+const UNREADABLE: &str =
+    "the record cannot be read, or is larger than the messages that the worker accepts";
+
+/// The records that a worker requests.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Demand {
+    pub(super) count_max: u32,
+    pub(super) lease_ms: u64,
+    /// See [`LeaseRecords::call`].
+    pub(super) call_id: u64,
+    /// The number of earlier calls with this id that may have leased records.
+    pub(super) repetition: u32,
+    /// True until the records of earlier calls were looked for.
+    pub(super) is_repeated: bool,
+}
+
+/// Leases records of a partition and reads them.
+///
+/// Runs to its end even if the worker ends its call. Then the records return to the queue at once.
+pub(super) async fn deliver(
+    context: &Context,
+    group: Arc<Group>,
+    partition: GroupPartition,
+    order: Option<Arc<KeyOrder>>,
+    demand: Demand,
+    call: RequestContext,
+) -> Result<Vec<api::Delivery>, Error> {
+    let (sender, receiver) = oneshot::channel();
+    let context = context.clone();
+    tokio::spawn(async move {
+        match lease(&context, &group, partition, order.as_deref(), demand, call).await {
+            Ok((lease, deliveries)) => {
+                if sender.send(Ok(deliveries)).is_err() {
+                    // The time of the call may be over.
+                    let call = RequestContext::for_stream_item(call.source());
+                    let returned = lease.offsets().map(|offset| (offset, Verdict::Return));
+                    lease.settle(&context, returned.collect(), call).await;
+                }
+            }
+            Err(error) => drop(sender.send(Err(error))),
+        }
+    });
+    receiver.await.unwrap_or(Err(Error::OutcomeUnknown))
+}
+
+/// Leases records until some can be delivered, or there are no more.
+async fn lease(
+    context: &Context,
+    group: &Arc<Group>,
+    partition: GroupPartition,
+    order: Option<&KeyOrder>,
+    demand: Demand,
+    call: RequestContext,
+) -> Result<(Lease, Vec<api::Delivery>), Error> {
+    let is_keyed = group.mode() == Mode::KeyedQueue;
+    let end = order.map_or(u64::MAX, |order| order.end(partition.target.partition));
+    let mut upcoming = None;
+    let mut last_cursor = None;
+    let until = Instant::now() + PASS_TIME;
+    loop {
+        let lease = Lease::take(context, group, &partition, demand, upcoming, call).await?;
+        let contents = lease.read(context, call).await;
+        let due_at = |delivery: &api::Delivery| lease.due_at(delivery, order);
+        let (verdicts, deliveries) =
+            verdict::decide(lease.offsets(), contents, call.accepted_bytes, due_at);
+        lease.settle(context, verdicts, call).await;
+        let deliveries = deliveries?;
+        let Leased { cursor, has_more, .. } = lease.leased;
+        let has_advanced = last_cursor.replace(cursor) != Some(cursor);
+        let is_over = !has_more || !has_advanced || cursor >= end || Instant::now() >= until;
+        if !deliveries.is_empty() || is_over {
+            return Ok((lease, deliveries));
+        }
+        upcoming = Some(upcoming::read(context, &partition, is_keyed, cursor..end, call).await?);
+    }
+}
+
+/// Consecutive records that were leased to a worker.
+struct Lease {
+    group: Arc<Group>,
+    partition: GroupPartition,
+    leased: Leased,
+}
+
+impl Lease {
+    /// Leases records, maybe none.
+    async fn take(
+        context: &Context,
+        group: &Arc<Group>,
+        partition: &GroupPartition,
+        Demand { count_max, lease_ms, call_id, repetition, .. }: Demand,
+        upcoming: Option<Upcoming>,
+        call: RequestContext,
+    ) -> Result<Self, Error> {
+        let target = partition.target;
+        let lease = LeaseRecords {
+            group: group.id,
+            start: group.start_offset(target.topic_id.into(), target.partition).unwrap_or(0),
+            count_max,
+            lease_ms,
+            upcoming,
+            is_keyed: group.mode() == Mode::KeyedQueue,
+            failures_max: group.failures_max,
+            call: call_id,
+            repetition,
+            generation: group.first_generation(),
+            ..LeaseRecords::default()
+        };
+        let applied = execute_one(context, target.log, Command::LeaseRecords(lease), call).await?;
+        let leased = applied.leased.unwrap_or_default();
+        if leased.is_late {
+            let text = "a later repetition of this call has its records: see `repetition`";
+            return Err(Error::Precondition(text.to_owned()));
+        }
+        add(&context.counters().records_missed, leased.skipped);
+        Ok(Self { group: group.clone(), partition: partition.clone(), leased })
+    }
+
+    /// Returns the time until which a record waits: for its delivery time, or for an earlier record
+    /// of its key in another partition. `None` if the record is due.
+    fn due_at(&self, delivery: &api::Delivery, order: Option<&KeyOrder>) -> Option<i64> {
+        let record = delivery.record.as_ref().filter(|_| !self.leased.is_on_time);
+        let held_until = order.and_then(|order| order.held_until(delivery, now_ms()));
+        record.and_then(upcoming::delivery_time).max(held_until)
+    }
+
+    fn offsets(&self) -> Range<u64> {
+        let Leased { offset, count, .. } = self.leased;
+        offset..offset + u64::from(count)
+    }
+
+    /// Reads the records until they fill a response, or until a read fails.
+    async fn read(&self, context: &Context, call: RequestContext) -> Contents {
+        let Range { start, end } = self.offsets();
+        let mut contents = Contents { records: Vec::new(), end: start, error: None };
+        let mut bytes = 0;
+        while contents.end < end && bytes < BYTES_MAX && contents.error.is_none() {
+            let mut fetched = self.fetch(context, contents.end, call).await;
+            if let Some(log_start) = fetched.as_ref().err().and_then(Error::log_start) {
+                fetched = self.fetch_kept(context, contents.end..log_start.min(end), call).await;
+            }
+            match fetched {
+                Ok((records, read_end)) => {
+                    bytes += records.iter().map(api::Delivery::encoded_len).sum::<usize>();
+                    contents.records.extend(records);
+                    contents.end = read_end;
+                }
+                Err(error) => contents.error = Some(error),
+            }
+        }
+        contents
+    }
+
+    /// Reads some records from offset `next` on. Also returns the offset after them.
+    async fn fetch(
+        &self,
+        context: &Context,
+        next: u64,
+        call: RequestContext,
+    ) -> Result<(Vec<api::Delivery>, u64), Error> {
+        let end = self.offsets().end;
+        let GroupPartition { topic, target } = &self.partition;
+        let response = fetch_from(context, topic, target, next..end, call).await?;
+        if response.next_offset <= next {
+            return Err(Error::NoLeader);
+        }
+        let mut deliveries = Vec::new();
+        for stored in response.batches {
+            let append_time_ms = stored.append_time_ms;
+            for (offset, record) in select(context, stored, next..end).await? {
+                let record = api::LogRecord::decode(record);
+                let record = record.map_err(|_| Error::Unexpected("a record is invalid"))?;
+                deliveries.push(self.delivery(offset, append_time_ms, record));
+            }
+        }
+        Ok((deliveries, response.next_offset.min(end)))
+    }
+
+    /// Reads records that were deleted from the log, but whose content the queue keeps. Also returns the
+    /// offset after them.
+    async fn fetch_kept(
+        &self,
+        context: &Context,
+        Range { start, end }: Range<u64>,
+        call: RequestContext,
+    ) -> Result<(Vec<api::Delivery>, u64), Error> {
+        let count_max = (end - start) as u32;
+        let mut request =
+            ListOpenRequest { from_offset: start, count_max, ..ListOpenRequest::default() };
+        request.set_kind(OpenRecordKind::Kept);
+        let log = self.partition.target.log;
+        let mut deliveries = Vec::new();
+        for open in open::list(context, self.group.id, log, request, call).await? {
+            if let Some(record) = open.record.filter(|_| open.offset < end) {
+                let record = api::LogRecord::decode(record);
+                let record = record.map_err(|_| Error::Unexpected("a record is invalid"))?;
+                deliveries.push(self.delivery(open.offset, open.append_time_ms, record));
+            }
+        }
+        add(
+            &context.counters().records_missed,
+            (end - start).saturating_sub(deliveries.len() as u64),
+        );
+        Ok((deliveries, end))
+    }
+
+    fn delivery(&self, offset: u64, append_time_ms: i64, record: api::LogRecord) -> api::Delivery {
+        let GroupPartition { topic, target } = &self.partition;
+        let receipt = Receipt {
+            group: self.group.id,
+            topic: topic.clone(),
+            partition: target.partition,
+            id: self.id(offset),
+        };
+        api::Delivery {
+            receipt: receipt.to_string(),
+            record: Some(record),
+            attempt: self.leased.failures + 1,
+            topic: topic.clone(),
+            partition: target.partition,
+            offset,
+            append_time_ms,
+        }
+    }
+
+    fn id(&self, offset: u64) -> DeliveryId {
+        let Leased { epoch, delivery, .. } = self.leased;
+        DeliveryId { epoch, offset, delivery }
+    }
+
+    /// Turns verdicts into commands, and executes them. If a command fails, its records come again
+    /// at the end of their lease.
+    async fn settle(&self, context: &Context, mut verdicts: Verdicts, call: RequestContext) {
+        verdicts.sort_by_key(|(_, verdict)| *verdict);
+        let alike = verdicts.chunk_by(|a, b| a.1 == b.1).flat_map(|all| all.chunks(SETTLED_MAX));
+        let commands = alike.filter_map(|alike| {
+            let ids = alike.iter().map(|(offset, _)| self.id(*offset));
+            let command =
+                settle::command(&self.group, ids, self.settlement(alike[0].1)?, UNREADABLE);
+            Some((self.partition.target.log, command))
+        });
+        let commands = commands.collect();
+        execute(context, commands, call).await;
+    }
+
+    fn settlement(&self, verdict: Verdict) -> Option<Settlement> {
+        let undelivered = Return { repetition: Some(self.leased.repetition), ..Return::default() };
+        let at_once = Return { delay_ms: Some(0), ..undelivered };
+        Some(match verdict {
+            Verdict::Deliver => return None,
+            Verdict::Finish => Settlement::Finish(true),
+            Verdict::Fail => Settlement::Return(Return { has_failed: true, ..undelivered }),
+            Verdict::Return => Settlement::Return(at_once),
+            Verdict::Delay { deliver_at_ms } => {
+                Settlement::Return(Return { deliver_at_ms, ..at_once })
+            }
+        })
+    }
+}
