@@ -1,7 +1,6 @@
 //! The connection of commands to a cluster, and hints for its errors.
 
 use std::fmt;
-use std::future::Future;
 use std::path::Path;
 use std::time::Duration;
 

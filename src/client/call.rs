@@ -1,6 +1,5 @@
 //! Unary requests with their retries, and requests for the leaders of a topic.
 
-use std::future::Future;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 

@@ -7,7 +7,6 @@
 //! * At most [`IN_FLIGHT_MAX`] requests are unanswered.
 
 use std::collections::BTreeMap;
-use std::future::Future;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Instant;

@@ -4,7 +4,6 @@
 //! current offsets. So the application does not get records twice.
 
 use std::collections::VecDeque;
-use std::future::Future;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 

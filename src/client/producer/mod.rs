@@ -15,7 +15,6 @@ mod partitioner;
 mod sender;
 mod stream;
 
-use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};

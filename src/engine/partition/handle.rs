@@ -4,7 +4,6 @@
 //! the total size of waiting appends are limited. Reads do not use the shard: they read the log up
 //! to the published high watermark.
 
-use std::future::Future;
 use std::ops::Range;
 use std::pin::Pin;
 use std::sync::Arc;

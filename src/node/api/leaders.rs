@@ -1,7 +1,6 @@
 //! Sends requests to the leaders of partitions, and repeats them until the leaders have answered.
 
 use std::collections::BTreeMap;
-use std::future::Future;
 
 use futures_util::future::join_all;
 use quipu_engine::partition::{Handle, RequestError};

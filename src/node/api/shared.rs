@@ -1,6 +1,5 @@
 //! Results that their callers share, so that frequent calls cost little.
 
-use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -10,7 +10,6 @@
 //! responses have the order of the requests.
 
 use std::fmt::Display;
-use std::future::Future;
 use std::io::{self, Cursor};
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;

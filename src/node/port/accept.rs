@@ -14,7 +14,6 @@
 //! Connections whose clients have not shown a valid token make room for others. So idle ones cannot occupy a node.
 
 use std::collections::{BTreeMap, HashMap};
-use std::future::Future;
 use std::io::{self, IoSlice};
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;

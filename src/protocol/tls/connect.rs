@@ -1,7 +1,6 @@
 //! The side of a connection that opens it.
 
 use std::fmt;
-use std::future::Future;
 use std::io;
 use std::pin::Pin;
 use std::sync::{Arc, RwLock};

@@ -3,7 +3,6 @@
 //! The fence comes first. All earlier commits are then in the response, and the former owner can
 //! commit nothing more. So the offset that is read cannot change any more.
 
-use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 

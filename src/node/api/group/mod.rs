@@ -16,8 +16,6 @@ pub(crate) mod lag;
 pub(crate) mod offsets;
 pub(crate) mod partitions;
 
-use std::future::Future;
-
 use crate::tasks::join_limited;
 
 pub use self::cleanup::delete_orphaned_offsets;
