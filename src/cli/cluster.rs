@@ -125,7 +125,8 @@ pub(super) async fn run(
         Subcommand::Status => return print_status(&client.describe_cluster().await?, output),
         Subcommand::Nodes => print_nodes(&client.describe_cluster().await?.nodes, output)?,
         Subcommand::Metrics { names, node } => {
-            let request = GetMetricsRequest { node_id: *node, names: names.clone() };
+            let request =
+                GetMetricsRequest { node_id: *node, names: names.clone(), history_of_group: None };
             let metrics = client.call(request).await?;
             output.result(&ApiMessage::of(&metrics), metrics.text.trim_end())?;
         }

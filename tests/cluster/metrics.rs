@@ -223,7 +223,11 @@ async fn expect_same_metrics_from_every_node(cluster: &Servers) {
         let expected = http.lines().find(|line| line.starts_with(name)).unwrap();
         for address in cluster.addresses() {
             let client = Client::new(client_config([address.to_string()])).unwrap();
-            let request = GetMetricsRequest { node_id: of as u64 + 1, names: names.clone() };
+            let request = GetMetricsRequest {
+                node_id: of as u64 + 1,
+                names: names.clone(),
+                history_of_group: None,
+            };
             let text = client.call(request).await.unwrap().text;
             assert!(text.contains(expected) && !text.contains("quipu_"), "{expected}: {text}");
             let unknown = GetMetricsRequest { node_id: 9, ..Default::default() };

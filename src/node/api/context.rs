@@ -22,6 +22,7 @@ use super::call_limit::{CallLimit, CallPermit, Holder};
 use super::compute::{Computation, ThreadBudget};
 use super::counters::Counters;
 use super::error::Error;
+use super::history::History;
 use super::limits::Limits;
 use super::measurements::Measurements;
 use super::read_buffer::ReadBuffer;
@@ -60,6 +61,7 @@ struct Inner {
     /// The last measurements of this node.
     own_measurements: ArcSwap<GetMeasurementsResponse>,
     all_measurements: Shared<Measurements>,
+    history: std::sync::Mutex<History>,
     shutdown: Shutdown,
     calls: CallLimit,
     read_buffer: ReadBuffer,
@@ -108,6 +110,7 @@ impl Context {
             metrics,
             own_measurements: ArcSwap::default(),
             all_measurements: Shared::default(),
+            history: std::sync::Mutex::default(),
             shutdown: Shutdown::new(),
             calls: CallLimit::new(limits.requests_in_flight_max),
             read_buffer: ReadBuffer::new(limits.client_memory_bytes / 2),
@@ -171,7 +174,12 @@ impl Context {
 
     /// Stores the measurements of this node.
     pub(crate) fn set_measurements(&self, measured: GetMeasurementsResponse) {
+        self.history().add(Instant::now(), self.counters(), &measured.groups);
         self.0.own_measurements.store(Arc::new(measured));
+    }
+
+    pub(super) fn history(&self) -> std::sync::MutexGuard<'_, History> {
+        self.0.history.lock().expect("no thread panics with the lock")
     }
 
     /// Returns the last measurements of all nodes.

@@ -26,6 +26,7 @@
 //! | `access` | logins and permissions of clients |
 //! | `receipt` | the text by which a worker names a delivery |
 //! | `measurements` | the sizes of partitions and the lags of groups on all nodes |
+//! | `history` | the load of this node in the last hour |
 //! | `refused` | the calls that clients may not make |
 //! | `error`, `error_detail` | the errors of requests, and their messages for clients |
 //! | `limits` | limits for clients and peers |
@@ -59,6 +60,7 @@ pub mod counters;
 mod error;
 mod error_detail;
 pub(crate) mod group;
+mod history;
 mod leaders;
 pub(crate) mod lifetime;
 pub mod limits;

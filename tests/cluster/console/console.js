@@ -84,6 +84,14 @@ async function work(page) {
   await page.locator('tbody tr', { hasText: 'anna' }).waitFor({ state: 'detached' })
   await page.getByLabel('Name of a topic or group').fill('')
 
+  console.log('go to another topic, whose search field is empty')
+  await call(page, 'TopicService/CreateTopic', { name: 'other' })
+  await page.goto(`${NODE}/#topic/orders`)
+  await page.getByLabel('Text', { exact: true }).fill('anna')
+  await page.goto(`${NODE}/#topic/other`)
+  await heading('other')
+  assert.equal(await page.getByLabel('Text', { exact: true }).inputValue(), '')
+
   console.log('read records again with a group')
   const topics = ['orders']
   await call(page, 'GroupService/CreateGroup', { name: 'billing', topics, start: { boundary: 'LOG_BOUNDARY_LATEST' } })
@@ -137,6 +145,11 @@ async function work(page) {
   await button('Revoke read payments…').click()
   await button('Revoke').click()
   await page.locator('.tag', { hasText: 'payments' }).waitFor({ state: 'detached' })
+
+  console.log('see in a new page the records that were stored before')
+  await page.goto(`${NODE}/#cluster`)
+  await page.reload()
+  await page.getByLabel('Stored in the last hour').locator('title', { hasText: /: (?!0$)/ }).first().waitFor({ state: 'attached' })
 
   console.log('look at each screen on a phone')
   await page.setViewportSize(PHONE)

@@ -90,7 +90,7 @@ async fn the_largest_topic_and_the_slowest_member_are_found() {
     let names = vec!["quipu_group_member_stalled_seconds{".to_owned()];
     let mut metrics = String::new();
     for node_id in 1..=3 {
-        let request = GetMetricsRequest { node_id, names: names.clone() };
+        let request = GetMetricsRequest { node_id, names: names.clone(), history_of_group: None };
         metrics += &client.call(request).await.unwrap().text;
     }
     assert!(

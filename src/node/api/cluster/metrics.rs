@@ -3,9 +3,11 @@
 use quipu_protocol::proto::v1 as api;
 use quipu_protocol::types::NodeId;
 use tokio::task::spawn_blocking;
+use tokio::time::Instant;
 
 use crate::api::context::Context;
 use crate::api::error::Error;
+use crate::api::group::admin::find;
 use crate::api::limits::RESPONSE_BYTES_MAX;
 use crate::peer::RequestContext;
 
@@ -17,7 +19,7 @@ pub(crate) async fn get(
     request: api::GetMetricsRequest,
     call: RequestContext,
 ) -> Result<api::GetMetricsResponse, Error> {
-    let api::GetMetricsRequest { node_id, names } = &request;
+    let api::GetMetricsRequest { node_id, names, history_of_group } = &request;
     if names.len() > NAMES_MAX {
         return Err(Error::field("names", format!("at most {NAMES_MAX} names")));
     }
@@ -28,6 +30,11 @@ pub(crate) async fn get(
         }
         return context.forward(node, request, call).await;
     }
+    if let Some(name) = history_of_group {
+        let group = if name.is_empty() { None } else { Some(find(context, name).await?.1.id) };
+        let history = context.history().samples(Instant::now(), group);
+        return Ok(api::GetMetricsResponse { text: String::new(), history });
+    }
     let metrics = context.metrics().clone();
     let names = names.clone();
     // With many groups and topics, this takes long.
@@ -37,5 +44,5 @@ pub(crate) async fn get(
         let expected = format!("fewer metrics: these have {} bytes", text.len());
         return Err(Error::field("names", expected));
     }
-    Ok(api::GetMetricsResponse { text })
+    Ok(api::GetMetricsResponse { text, history: Vec::new() })
 }

@@ -3,7 +3,8 @@
 import { call, callPages } from './calls.js'
 import { button, figures, h, table, terminal } from './elements.js'
 import { groupTable, needsAttention } from './groups.js'
-import { growth, history, rateOf, slowest, sumOf } from './metrics.js'
+import { lastHour } from './history.js'
+import { rateOf, slowest, sumOf } from './metrics.js'
 import { page } from './page.js'
 import { count, duration, rate, size } from './text.js'
 import { createTopic } from './topics.js'
@@ -38,17 +39,15 @@ const note = ({ is_problem, about, what, remedy }) => h(`div.note${is_problem ? 
 export async function cluster() {
   const found = problems(), { groups } = await callPages('GroupService/ListGroups')
   if (page.cluster.topic_count === 0 && found.ok) return welcome()
-  const unread = history('quipu_group_lag_records')
+  const { produced, fetched, unread } = lastHour()
   const slowestWrite = Math.max(...PRODUCE.map(method => slowest('quipu_rpc_request_duration_seconds', { method })))
   return [
     h('h1', {}, h('span', {}, h(found.ok ? 'span.ok' : 'span.bad', {}, '● '), found.summary)),
     found.findings.map(note),
     figures(
-      { label: 'Stored', value: rate(rateOf('quipu_topic_produced_records_total')), unit: 'records/s',
-        line: growth('quipu_topic_produced_records_total') },
-      { label: 'Read', value: rate(rateOf('quipu_topic_fetched_records_total')), unit: 'records/s',
-        line: growth('quipu_topic_fetched_records_total') },
-      { label: 'Unread by groups', value: count(unread.at(-1) ?? 0), unit: 'records', line: unread },
+      { label: 'Stored', value: rate(rateOf('quipu_topic_produced_records_total')), unit: 'records/s', line: produced },
+      { label: 'Read', value: rate(rateOf('quipu_topic_fetched_records_total')), unit: 'records/s', line: fetched },
+      { label: 'Unread by groups', value: count(sumOf('quipu_group_lag_records')), unit: 'records', line: unread },
       { label: 'Slowest 1 % of writes', value: slowestWrite ? duration(slowestWrite) : '–' }),
     table([['Node'], ['State'], ['Leads', 'n'], ['Stores', 'n x'], ['Sends', 'n x'], ['Slowest 1 % of syncs', 'n x'],
       ['Disk free', 'n'], ['Clients', 'n x'], ['Version', 'n x']], page.cluster.nodes.map(node)),

@@ -53,7 +53,8 @@ function show(content) {
     h('nav', {}, Object.entries(SECTIONS).map(([name, screens]) => h('a', {
       href: `#${name}`, 'aria-current': screens.includes(screen) && 'page',
     }, name[0].toUpperCase() + name.slice(1), badge(name)))),
-    h('main', {}, [content].flat(Infinity).filter(Boolean))))
+    // The fields of one screen must not keep what was typed on another one.
+    h('main', { 'data-key': location.hash }, [content].flat(Infinity).filter(Boolean))))
 }
 
 const logo = () => h('svg', { viewBox: '0 0 16 16', 'aria-hidden': 'true' },

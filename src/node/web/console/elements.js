@@ -1,6 +1,7 @@
 // Elements, and the parts that all screens share.
 
-import { time as timeText } from './text.js'
+import { HOUR_MS } from './history.js'
+import { minute, short, time as timeText } from './text.js'
 
 const SVG = new Set(['svg', 'path', 'rect', 'title'])
 const HANDLERS = ['onclick', 'oninput', 'onsubmit', 'onchange']
@@ -18,9 +19,10 @@ export function h(name, attributes = {}, ...children) {
   return element
 }
 
-// Changes `from` to look like `to`. The focus, the selection and the text in fields stay.
+// Changes `from` to look like `to`. The focus, the selection and the text in fields stay, unless the elements have
+// different values of `data-key`.
 export function morph(from, to) {
-  if (from.nodeName !== to.nodeName) return from.replaceWith(to)
+  if (from.nodeName !== to.nodeName || from.dataset?.key !== to.dataset?.key) return from.replaceWith(to)
   if (from.nodeType === Node.TEXT_NODE) {
     if (from.data !== to.data) from.data = to.data
     return
@@ -52,15 +54,30 @@ export const table = (columns, rows, empty = 'None') => rows.length === 0 ? h('p
     h('tr', attributes, cells.map((cell, n) => h('td', { class: columns[n][1] }, cell))))))
 
 // Returns the most important numbers of a screen. `line` has the values of a graph.
-export const figures = (...all) => h('div.figures', {}, all.map(({ label, value, unit, line, kind }) => h('div', {},
-  h('span', {}, label), h('strong', { class: kind }, value, unit && h('small', {}, ` ${unit}`)), line && graph(line))))
+export const figures = (...all) => h('div.figures', {}, all.map(({ label, value, unit, line, kind }) => h(line ? 'div.wide' : 'div', {},
+  h('span', {}, label), h('strong', { class: kind }, value, unit && h('small', {}, ` ${unit}`)), line && graph(label, line))))
 
-function graph(values) {
-  const most = Math.max(...values, 1e-9)
-  const point = (value, n) => `${(n * 100 / (values.length - 1)).toFixed(1)},${(25 - value / most * 23).toFixed(1)}`
-  const line = values.map(point).join(' L')
-  return h('svg', { viewBox: '0 0 100 26', preserveAspectRatio: 'none', 'aria-hidden': 'true' },
-    values.length > 1 && [h('path.area', { d: `M0,26 L${line} L100,26 Z` }), h('path.line', { d: `M${line}` })])
+// Returns the end of an axis: the next round number, such as 200, 500 or 1,000.
+export function axisEnd(values) {
+  const most = Math.max(1, ...values), power = 10 ** Math.floor(Math.log10(most))
+  return [1, 2, 5, 10].find(factor => factor * power >= most) * power
+}
+
+// Puts axes around a graph of the last hour, whose values go from 0 to `end`.
+export const withAxes = (svg, end) => h('div.graph', {},
+  h('div.values', {}, h('span', {}, short(end)), h('span', {}, '0')), svg,
+  h('div.times', {}, [3, 2, 1].map(thirds => h('span', {}, minute(Date.now() - thirds * HOUR_MS / 3))), h('span', {}, 'now')))
+
+function graph(label, values) {
+  const end = axisEnd(values), last = values.length - 1, first = values.findIndex(value => value !== null)
+  const line = values.flatMap((value, n) => value === null ? [] : `${n},${(100 - value / end * 100).toFixed(1)}`).join(' L')
+  // The pointer shows the highest value of each minute.
+  const steps = last / 60, tip = n => h('rect.tip', { x: n * steps, width: steps, height: 100 }, h('title', {},
+    `${minute(Date.now() - HOUR_MS + n * 6e4)}: ${short(Math.max(...values.slice(n * steps, (n + 1) * steps)))}`))
+  const minutes = [...Array(60).keys()].filter(n => (n + 1) * steps > first)
+  const attributes = { viewBox: `0 0 ${last} 100`, preserveAspectRatio: 'none', role: 'img', 'aria-label': `${label} in the last hour` }
+  return withAxes(h('svg', attributes, first >= 0 &&
+    [h('path.area', { d: `M${first},100 L${line} V100 Z` }), h('path.line', { d: `M${line}` }), minutes.map(tip)]), end)
 }
 
 // Returns the last line of a screen: the command that shows the same.

@@ -2,7 +2,8 @@
 
 import { call, callPages } from './calls.js'
 import { ask, button, figures, h, link, table, terminal, time } from './elements.js'
-import { history, sumOf, trend } from './metrics.js'
+import { lastHour } from './history.js'
+import { sumOf, trend } from './metrics.js'
 import { page } from './page.js'
 import { queue } from './queue.js'
 import { count, duration, rate, some, sum } from './text.js'
@@ -102,7 +103,7 @@ function stream({ name, members }, offsets) {
   return [
     members.filter(({ stalled_since_ms }) => Number(stalled_since_ms) > 0).map(stalled),
     figures(
-      { label: 'Unread', value: count(unread), unit: 'records', line: history('quipu_group_lag_records', { group: name }) },
+      { label: 'Unread', value: count(unread), unit: 'records', line: lastHour(name).unread },
       { label: 'Oldest unread', value: unread > 0 ? duration(oldest) : '–', kind: oldest > LATE_MS && 'warn' },
       { label: 'Trend', value: progress(name, unread) || (unread > 0 ? '–' : 'up to date') },
       { label: 'Members', value: count(members.length), kind: members.length === 0 && 'bad' }),

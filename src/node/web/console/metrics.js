@@ -54,7 +54,7 @@ export const sumOf = (name, labels = {}, node = undefined) => total(values(sampl
 export const maxOf = (name, labels = {}) => Math.max(0, ...values(samples.at(-1), name, labels))
 
 // Returns the sum of a metric in each sample.
-export const history = (name, labels = {}) => samples.map(sample => total(values(sample, name, labels)))
+const history = (name, labels = {}) => samples.map(sample => total(values(sample, name, labels)))
 
 // Returns the growth of a counter between two samples, added up for the nodes that both have. The sum over all nodes
 // would fall when a node stops, which looks like a pause of the cluster.
@@ -63,10 +63,6 @@ function growthBetween(before, now, name, labels, node) {
   return total(nodes.map(id =>
     Math.max(0, total(values(now, name, labels, id)) - total(values(before, name, labels, id)))))
 }
-
-// Returns the growth of a counter per second, between each two samples.
-export const growth = (name, labels = {}, node = undefined) => samples.slice(1).map((now, n) =>
-  growthBetween(samples[n], now, name, labels, node) / (now.time - samples[n].time) * 1000)
 
 // Returns the growth of a counter per second, as the mean of the last ten seconds.
 export function rateOf(name, labels = {}, node = undefined) {

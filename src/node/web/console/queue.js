@@ -2,7 +2,7 @@
 
 import { call } from './calls.js'
 import { ask, button, figures, h, table, terminal, time } from './elements.js'
-import { history } from './metrics.js'
+import { lastHour } from './history.js'
 import { opens, page } from './page.js'
 import { count, quote, some, sum } from './text.js'
 
@@ -24,7 +24,7 @@ export async function queue({ name, paused }, offsets) {
     idle > 0 && total('leased') === 0 && oldest > IDLE_MS && !paused && h('div.note', {},
       `${some(idle, 'record')} ${idle === 1 ? 'waits' : 'wait'}, but no worker has any. See whether the workers run.`),
     figures(
-      { label: 'Waiting', value: count(waiting), line: history('quipu_group_lag_records', { group: name }) },
+      { label: 'Waiting', value: count(waiting), line: lastHour(name).unread },
       { label: 'With workers', value: count(total('leased')) },
       { label: 'Wait for a retry', value: count(total('retrying')) },
       { label: 'Delayed', value: count(total('delayed')) },

@@ -1,6 +1,7 @@
 // Numbers, times and sizes as people read them.
 
 export const count = number => Math.round(number).toLocaleString('en')
+export const short = new Intl.NumberFormat('en', { notation: 'compact' }).format
 export const some = (number, thing) => `${count(number)} ${thing}${number === 1 ? '' : 's'}`
 export const rate = number => number >= 10 ? count(number) : number >= 0.05 ? number.toFixed(1) : '0'
 export const sum = (items, of) => items.reduce((total, item) => total + of(item), 0)
@@ -22,6 +23,8 @@ export function duration(ms) {
 }
 
 export const date = ms => new Date(ms).toLocaleDateString('en-GB', { day: 'numeric', month: 'short', year: 'numeric' })
+
+export const minute = new Intl.DateTimeFormat('en-GB', { hour: '2-digit', minute: '2-digit' }).format
 
 const CLOCK = { hour: '2-digit', minute: '2-digit', second: '2-digit' }
 

@@ -1,10 +1,10 @@
 // The screen of a topic: its records, live.
 
 import { call, produce, readLines } from './calls.js'
-import { ask, button, copyButton, h, link, table, terminal, time } from './elements.js'
+import { ask, axisEnd, button, copyButton, h, link, table, terminal, time, withAxes } from './elements.js'
 import { rateOf } from './metrics.js'
 import { opens, page } from './page.js'
-import { count, duration, indent, quote, rate, some, sum } from './text.js'
+import { count, duration, indent, minute, quote, rate, some, sum } from './text.js'
 import { longTransactions } from './transactions.js'
 
 const SHOWN_MAX = 100
@@ -85,16 +85,14 @@ async function countMinutes(topic, minutes) {
 }
 
 function graph(topic, bars) {
-  const most = Math.max(1, ...bars.map(({ records }) => records))
-  const minute = at => new Date(at).toLocaleTimeString('en-GB', { hour: '2-digit', minute: '2-digit' })
+  const most = axisEnd(bars.map(({ records }) => records))
   const bar = ({ at, records }, n) => h('rect.bar', {
     x: n * 10, width: 8.4, y: 54 - records / most * 52, height: records / most * 52 + 2,
     onclick: () => read(topic, { from: new Date(at).toISOString() }),
   }, h('title', {}, `${minute(at)}: ${some(records, 'record')}`))
   const attributes = { viewBox: `0 0 ${MINUTES * 10 - 1.6} 56`, preserveAspectRatio: 'none', role: 'img',
     'aria-label': 'Records per minute in the last hour' }
-  const axis = bars.filter((_, n) => n % 15 === 0).map(({ at }) => h('span', {}, minute(at)))
-  return [h('svg.time', attributes, bars.map(bar)), h('div.axis', {}, axis, h('span', {}, 'now'))]
+  return withAxes(h('svg', attributes, bars.map(bar)), most)
 }
 
 // Asks for a record, and stores it. `like` is one to begin with.

@@ -1,0 +1,44 @@
+// The last hour, for graphs. Each node remembers its own part, so a graph is complete as soon as the page opens.
+
+import { call } from './calls.js'
+import { page } from './page.js'
+
+export const HOUR_MS = 36e5
+const STEP_MS = 10_000
+
+// The graphs of the current screen, and the time at which they were requested.
+let known = { group: null }
+
+// Returns the graphs `produced` and `fetched` in records per second, and `unread` for one group or for all groups. Each
+// graph has a value for every ten seconds, the oldest first, and null where no node has a sample. A screen does not wait for
+// the nodes: it is drawn again when they have answered.
+export function lastHour(group = '') {
+  if (known.group !== group) known = { group, asked: -Infinity, graphs: addUp([]) }
+  if (performance.now() - known.asked > STEP_MS) load(known)
+  return known.graphs
+}
+
+async function load(current) {
+  current.asked = performance.now()
+  const answers = await Promise.allSettled(page.cluster.nodes.filter(node => node.alive).map(({ id }) =>
+    call('ClusterService/GetMetrics', { node_id: id, history_of_group: current.group })))
+  current.graphs = addUp(answers.map(({ value }) => value?.history ?? []))
+  page.draw()
+}
+
+// Adds up the histories of nodes. A sample stands for the time since the sample before it, and the newest one lasts until now.
+export function addUp(histories) {
+  const steps = HOUR_MS / STEP_MS, empty = () => Array(steps + 1).fill(null)
+  const stepOf = ({ age_ms }) => Math.max(0, steps - Math.round(age_ms / STEP_MS))
+  const graphs = { produced: empty(), fetched: empty(), unread: empty() }
+  for (const samples of histories) samples.slice(1).forEach((sample, n) => {
+    const before = samples[n], seconds = (before.age_ms - sample.age_ms) / 1000
+    const end = sample === samples.at(-1) ? steps + 1 : stepOf(sample)
+    for (let step = stepOf(before); step < end; step++) {
+      graphs.produced[step] += (sample.produced_records - before.produced_records) / seconds
+      graphs.fetched[step] += (sample.fetched_records - before.fetched_records) / seconds
+      graphs.unread[step] += Number(sample.unread_records)
+    }
+  })
+  return graphs
+}
