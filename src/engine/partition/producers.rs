@@ -195,7 +195,7 @@ impl Producer {
         if !batch_id.is_transactional || matches!(checked, SequenceCheck::Rejected(_)) {
             return checked;
         }
-        let Some(open) = &self.transaction else {
+        let Some(open) = self.transaction.as_ref().filter(|open| !open.refuses_records) else {
             return SequenceCheck::Rejected(Rejection::NoTransaction);
         };
         if open.id.producer_epoch != u32::from(batch_id.producer_epoch) {

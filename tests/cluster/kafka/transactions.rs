@@ -386,6 +386,19 @@ async fn a_batch_of_an_aborted_transaction_does_not_pass_for_a_new_one() {
     assert_eq!(producer.produce("payment").await, OUT_OF_ORDER_SEQUENCE);
 }
 
+/// The next transaction reads the partition, so none of its batches has the same sequence number.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_late_batch_does_not_join_a_transaction_that_has_only_an_offset() {
+    let (_cluster, nodes) = start_servers().await;
+    let mut producer = Producer::start(&nodes, TIMEOUT_MS).await;
+    assert_eq!((producer.add_partition().await, producer.end(false).await), (0, 0));
+    assert_eq!((producer.add_offsets().await, producer.hold_offset().await), (0, 0));
+    assert_eq!(producer.produce("aborted").await, 48);
+    producer.write("committed").await;
+    assert_eq!(producer.end(true).await, 0);
+    assert_eq!(read(&nodes, 1).await, ["committed"]);
+}
+
 /// No fetch returns these batches yet. Two of the three nodes forward them to the leader.
 #[tokio::test(flavor = "multi_thread")]
 async fn retries_are_compared_with_their_batch_while_a_transaction_is_open() {

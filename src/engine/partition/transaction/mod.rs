@@ -105,6 +105,10 @@ pub struct OpenTransaction {
     /// The groups whose held offset moves them back.
     #[prost(message, repeated, tag = "5")]
     rewound: Vec<GroupId>,
+    /// True if a Kafka client has sent only offsets, and has not added the partition for records.
+    /// A batch that arrives then is a delayed one of an earlier transaction.
+    #[prost(bool, tag = "6")]
+    pub(super) refuses_records: bool,
 }
 
 impl OpenTransaction {
@@ -147,7 +151,7 @@ impl State {
 
     pub(super) fn begin_transaction(&mut self, id: &TransactionRef) -> Result<Reply, Rejection> {
         self.producers.check_begin(id)?;
-        self.producers.begin(id, self.time.now_ms);
+        self.producers.begin(id, self.time.now_ms).refuses_records = false;
         Ok(Reply::TransactionChanged)
     }
 
@@ -172,6 +176,7 @@ impl State {
         }
         let group = hold.commit.group;
         let open = self.producers.transaction(hold.transaction.producer_id);
+        let is_new = open.is_none();
         let held = open.and_then(|open| open.held_offset(&group)).map_or(0, |held| held.offset);
         if hold.may_rewind && hold.commit.offset < held {
             return Err(Rejection::OffsetRegressed { committed: held });
@@ -184,7 +189,9 @@ impl State {
             transaction.offsets.push(OffsetCommit { offset, ..hold.commit.clone() });
             transaction.rewound.extend(rewinds.then_some(group));
         }
+        // Only a command of level 2 may set the fields of that level.
         if hold.may_rewind {
+            transaction.refuses_records |= is_new;
             self.producers.note_offset(&hold.transaction);
         }
         Ok(Reply::TransactionChanged)
