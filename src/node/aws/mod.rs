@@ -102,7 +102,7 @@ pub(crate) struct Admitted {
     /// Serves gRPC calls.
     pub port: Port,
     pub context: Context,
-    /// The account of the client.
+    /// Counts the memory that the client's connection uses.
     pub client: Client,
     pub is_encrypted: bool,
     /// Counts the request as a call until its body has arrived.
@@ -150,7 +150,7 @@ struct Nothing {}
 
 /// The client that sends a request.
 struct Caller<S> {
-    /// Serves gRPC calls. The lock lets several of them run at a time.
+    /// Serves gRPC calls. Each call clones the port, so calls can run concurrently.
     port: Mutex<Port>,
     /// The header of the request, with the token for gRPC calls.
     head: Parts,

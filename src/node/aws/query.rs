@@ -64,7 +64,7 @@ fn object(collections: &[Collection], operation: Option<&str>, parameters: Param
             Shape::List => items.flat_map(Parameters::into_values).collect(),
             Shape::Entries if operation.is_none() => continue,
             Shape::Entries => items.map(|entry| self::object(collections, None, entry)).collect(),
-            Shape::Map(key) => items.map(|item| map_entry(key, item)).collect(),
+            Shape::Map(_) => items.map(map_entry).collect(),
         };
         object.insert((*name).to_owned(), value);
     }
@@ -72,8 +72,8 @@ fn object(collections: &[Collection], operation: Option<&str>, parameters: Param
 }
 
 /// Returns the key and the value of an item. The value is `Value`, or the fields `Value.*`.
-fn map_entry(key: &str, mut item: Parameters) -> (String, Value) {
-    let key = item.remove(key).unwrap_or_default();
+fn map_entry(mut item: Parameters) -> (String, Value) {
+    let key = item.remove("Name").or(item.remove("Key")).unwrap_or_default();
     let field =
         |(name, value): (String, String)| Some((name.strip_prefix("Value.")?.to_owned(), value));
     match item.remove("Value") {
@@ -131,7 +131,7 @@ fn write(xml: &mut String, value: &Value, collections: &[Collection], operation:
     }
 }
 
-/// Replaces the characters that XML cannot have. Checksums are those of the result.
+/// Replaces the characters that XML cannot have. Callers compute checksums from the result.
 pub(super) fn clean(text: String) -> String {
     let is_allowed = |c: char| !matches!(c, '\0'..='\x08' | '\x0b' | '\x0c' | '\x0e'..='\x1f' | '\u{fffe}' | '\u{ffff}');
     if text.chars().all(is_allowed) {

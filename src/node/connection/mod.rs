@@ -31,7 +31,7 @@ pub(crate) struct Connection {
     pub admission: Result<(), Refusal>,
     /// When the streams of the connection end. `None` for never.
     pub expires_at: Option<tokio::time::Instant>,
-    /// The account of the client.
+    /// Counts the memory that the connection uses.
     pub client: Client,
     /// Counts the bytes that no call has read. `None` for connections of nodes.
     pub unread: Option<Arc<Unread>>,

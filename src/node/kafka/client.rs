@@ -170,7 +170,7 @@ impl Admission {
         is_required && !matches!(self.login, Login::Done(_))
     }
 
-    /// Returns the party for which the requests of the client count.
+    /// Returns the user or IP address whose call limit applies.
     pub(super) fn holder(&self) -> Holder {
         match &self.login {
             Login::Done(user) => user.holder(),

@@ -66,7 +66,7 @@ impl Access {
         Self { state, tls }
     }
 
-    /// Returns true unless the cluster still changes to TLS, and refuses no client.
+    /// Returns false during the migration to TLS, in which clients need no token.
     pub(crate) fn is_required(&self) -> bool {
         !self.tls.is_optional()
     }
@@ -177,7 +177,7 @@ impl Caller {
         caller.and_then(Self::user).map(|user| user.name().to_owned()).unwrap_or_default()
     }
 
-    /// Returns the party for which the calls of the client count.
+    /// Returns the user or IP address whose call limit applies.
     pub(crate) fn holder(&self) -> Holder {
         self.user.as_ref().map_or(Holder::Address(self.address), Principal::holder)
     }
@@ -234,7 +234,7 @@ impl Caller {
             {
                 return error;
             }
-            // The node lives as long as this call.
+            // `changed` cannot fail, because this call keeps the node alive.
             let _ = timeout(CHECK_INTERVAL, states.changed()).await;
         }
     }
@@ -243,7 +243,7 @@ impl Caller {
     /// fail: otherwise any client could make itself an administrator.
     fn refuse(&self, error: Error) -> Result<(), Error> {
         let is_accepted = self.access.tls.is_optional() && !self.is_about_users;
-        // A node that has just started refuses calls, too. Their clients need no other permissions.
+        // A starting node refuses calls, too. No permission is missing then, so nothing is noted.
         if matches!(error, Error::Access(_) | Error::TlsRequired) {
             let name = self.user.as_ref().map(|user| user.name().to_owned());
             let client = name.unwrap_or_else(|| self.address.to_string());

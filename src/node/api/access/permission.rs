@@ -73,7 +73,7 @@ fn name_of<'a>(state: &'a State, need: &'a Need<'_>) -> Option<Cow<'a, str>> {
         Object::Name => (&*need.name).into(),
         Object::TopicId => (&*state.topic(id()?.into())?.name).into(),
         Object::Receipt => (&*state.groups().get(Receipt::parse(&need.name)?.group)?.name).into(),
-        // Otherwise, any user could let this cluster delete records that the other one needs.
+        // Otherwise, any user could let this cluster delete records that a link still needs.
         Object::Cluster => link_group_name(id()?, false).into(),
         Object::RedrivePolicy => dead_letter_queue_in(&need.name)?.into(),
     })

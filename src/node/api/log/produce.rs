@@ -97,7 +97,7 @@ pub(super) async fn submit_to(
     call: RequestContext,
 ) -> Result<PendingAppend, Error> {
     if let Some(begin) = checked.transaction.filter(|transaction| transaction.number > 0) {
-        // If it fails, the batch does, too.
+        // If the partition rejects this command, it also rejects the batch.
         handle.submit_command(Command::BeginTransaction(begin))?;
     }
     let submitted = handle.submit(checked.batch.clone(), checked.acks);
@@ -302,7 +302,7 @@ impl ValidatedRequest {
         self.batch.header.producer_id != 0
     }
 
-    /// Lets the batch follow missing ones.
+    /// Lets the partition accept this batch after a gap in the sequence numbers.
     ///
     /// DURABILITY: see [`CONTINUES`].
     pub(super) fn continue_after_gap(&mut self) {

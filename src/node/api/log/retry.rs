@@ -30,7 +30,7 @@ pub(super) async fn check_local(
     let stored = match context.read_cold(move || read_batch(&handle, base_offset)).await? {
         // Retention has deleted the batch, so there is nothing to compare.
         Err(FetchError::OutOfRange { log_start, .. }) if base_offset < log_start => None,
-        // The client sends the batch again.
+        // After a failed read, this error makes the client retry.
         read => read.map_err(|_| Error::OutcomeUnknown)?,
     };
     compare(context, checked, base_offset, stored.map(stored_batch)).await
@@ -86,7 +86,7 @@ async fn compare(
     base_offset: u64,
     stored: Option<StoredBatch>,
 ) -> Result<(), Error> {
-    // Compaction removes records only from batches that are too old for a retry.
+    // A batch that is deleted or compacted passes, because a refusal would fail correct retries.
     let is_whole =
         |stored: &StoredBatch| stored.base_offset == base_offset && stored.compacted.is_empty();
     let Some(stored) = stored.filter(is_whole) else { return Ok(()) };

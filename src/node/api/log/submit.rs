@@ -1,4 +1,4 @@
-//! Stores batches of Kafka clients. These send them to the leaders themselves, if they can choose a node. Otherwise the
+//! Stores batches of Kafka clients. A client that can reach each node sends its batches to the leaders. Otherwise the
 //! batches of a connection take the same streams to other nodes as those of a gRPC client.
 
 use std::sync::{Mutex, MutexGuard};

@@ -31,7 +31,7 @@ use crate::api::receipt::Receipt;
 use crate::api::{Context, Error};
 use crate::peer::RequestContext;
 
-/// Time in which a call passes records of a partition that are not due. There can be a million delayed ones, and the
+/// Maximum time that a call spends skipping records that are not due. There can be a million delayed ones, and the
 /// worker expects an answer at the end of its wait.
 const PASS_TIME: Duration = Duration::from_secs(1);
 /// Error of records that the worker cannot get.
@@ -68,7 +68,7 @@ pub(super) async fn deliver(
         match lease(&context, &group, partition, order.as_deref(), demand, call).await {
             Ok((lease, deliveries)) => {
                 if sender.send(Ok(deliveries)).is_err() {
-                    // The time of the call may be over.
+                    // The call's deadline may have passed, so this command gets a new one.
                     let call = RequestContext::for_stream_item(call.source());
                     let returned = lease.offsets().map(|offset| (offset, Verdict::Return));
                     lease.settle(&context, returned.collect(), call).await;

@@ -187,7 +187,7 @@ pub(super) async fn queue_named(context: &Context, name: &str) -> Result<Arc<Gro
     }
 }
 
-/// Waits until a partition has a record to deliver, and returns its number. A repeated call first looks for the
+/// Waits until a partition has a record to deliver, and returns its index. A repeated call first looks for the
 /// records that it has already. Sorts the partitions by the priority of their topics.
 async fn find_record(
     context: &Context,
@@ -212,7 +212,7 @@ async fn find_record(
     let searched: Vec<_> = searched.collect();
     let mut search =
         Search { context, queue: group.id, call_id, is_repeated, partitions: &searched, call };
-    // A call that does not wait for new records must find its own ones, too.
+    // Even with `wait_ms = 0`, a retry must find the records that an earlier attempt has leased.
     let repeated_until = last_start_of_lease(call).min(Instant::now() + ELECTION_TIME);
     while search.is_repeated {
         let (found, is_complete) = search.first().await;

@@ -1,7 +1,7 @@
 //! The settings of a topic. A new setting is one more row in [`SETTINGS`].
 //!
 //! All protocols, the help of `quipu topic` and the manual use this table. A request can spell a
-//! name with dots or underscores, or use Kafka's name. Responses always have [`Setting::name`].
+//! row with dots or underscores, or use Kafka's name. Responses always have [`Setting::name`].
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -26,7 +26,7 @@ pub struct Setting {
     storage: Storage,
 }
 
-/// The place of a setting in the metadata.
+/// The place of a setting in the metadata. Prefer `Text`, unless each request reads the setting.
 #[derive(Debug)]
 enum Storage {
     /// A field of [`TopicConfig`]. `set` returns false if the value is invalid.
@@ -38,7 +38,8 @@ enum Storage {
 /// All settings that have an effect.
 ///
 /// Nodes of an earlier version would ignore a new setting, and their links would refuse it. So a
-/// new setting needs a level: see `docs/storage-format.md`.
+/// new setting may be set only after an upgrade is finalized: see "Versions" in
+/// `docs/storage-format.md`.
 pub const SETTINGS: &[Setting] = &[
     Setting {
         name: "durability",
@@ -69,7 +70,7 @@ pub const SETTINGS: &[Setting] = &[
     Setting {
         name: "retention_ms",
         kafka_name: Some("retention.ms"),
-        help: "Time for which records are kept",
+        help: "Time for which records are kept. With retention=consumed, the minimum time",
         allowed: "milliseconds, at least 1, or a time like 12h or 7days, or unlimited",
         storage: Storage::Field {
             set: |config, value| set_limit(&mut config.retention_ms, Unit::Milliseconds, value),
@@ -308,7 +309,7 @@ fn invalid(name: &str, expected: String) -> Error {
 
 fn set_limit(limit: &mut Option<u64>, unit: Unit, value: &str) -> bool {
     *limit = unit.parse(value).filter(|number| *number > 0);
-    // Kafka writes -1.
+    // Kafka clients send -1 for "unlimited".
     limit.is_some() || matches!(value, UNLIMITED | "-1")
 }
 

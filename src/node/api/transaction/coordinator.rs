@@ -26,7 +26,7 @@ use crate::api::counters::add;
 use crate::api::topic;
 use crate::peer::{CallSource, RequestContext};
 
-/// Number of coordinators. It never changes, because it decides which one an id has.
+/// Number of coordinators. It never changes, because it determines the coordinator of each id.
 const COORDINATORS: u32 = 16;
 /// Time for which a client waits until all partitions have the outcome. Then the others get it in the background.
 const DELIVERY_WAIT_MAX: Duration = Duration::from_secs(1);
