@@ -3,16 +3,8 @@
 //! A topic has partitions. Each partition is one log, which Raft replicates. The log contains everything
 //! about the partition: records, sequence numbers of producers, and committed offsets of consumer groups.
 //!
-//! | You want to | Start with |
-//! |---|---|
-//! | write an application | [`client`] and [`docs::clients`] |
-//! | run a cluster | [`docs::operations`] and [`docs::guarantees`] |
-//! | change the server | [`docs::architecture`] and [`docs::storage_format`] |
-//! | run a server in your process, for example in tests | [`server::Server`] |
-//!
-//! [`docs::architecture`] describes the modules. Only those above are documented here.
-
-pub mod docs;
+//! To write an application, start with [`client`]. To run a node in your own process, for example
+//! in tests, start with [`server::Server`]. The manual is in `src/docs`.
 
 #[cfg(feature = "server")]
 #[doc(inline)]
@@ -47,7 +39,7 @@ pub use quipu_protocol::tls;
 #[doc(inline)]
 pub use quipu_protocol::{batch, proto, types};
 
-/// Compiles the Rust code in the README.
+/// Compiles the Rust programs of the manual.
 #[cfg(doctest)]
-#[doc = include_str!("../README.md")]
-mod readme {}
+#[doc = include_str!("docs/clients/rust.md")]
+mod manual {}

@@ -26,7 +26,7 @@ fn no_field_changes_its_number_or_type() {
     assert!(
         found == known,
         "before: {:#?}\nnow: {:#?}\nA number must keep its type and its meaning. A new field of a command or a \
-         checkpoint needs a level: see src/docs/storage-format.md. Then copy {} to tests/project.",
+         checkpoint needs a level: see src/docs/internals/storage-format.md. Then copy {} to tests/project.",
         Vec::from_iter(known.difference(&found)),
         Vec::from_iter(found.difference(&known)),
         path.display(),

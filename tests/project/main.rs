@@ -8,4 +8,5 @@ mod corpus;
 mod deploy;
 mod docs;
 mod fields;
+mod reference;
 mod tidy;

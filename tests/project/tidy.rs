@@ -1,4 +1,4 @@
-//! Checks the layers that `src/docs/architecture.md` describes, so that a reader can rely on them.
+//! Checks the layers that `src/docs/internals/architecture.md` describes, so that a reader can rely on them.
 
 use std::collections::BTreeSet;
 use std::fs;

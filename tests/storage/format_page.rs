@@ -1,4 +1,4 @@
-//! Compares the tables of `src/docs/storage-format.md` with the files of a replica.
+//! Compares the tables of `src/docs/internals/storage-format.md` with the files of a replica.
 
 use std::fs;
 use std::path::Path;
@@ -16,7 +16,7 @@ use quipu::types::{LogId, NodeId, ReplicaId};
 use quipu_testing::logs::append;
 use uuid::Uuid;
 
-const PAGE: &str = include_str!("../../src/docs/storage-format.md");
+const PAGE: &str = include_str!("../../src/docs/internals/storage-format.md");
 const LOG: LogId = LogId(Uuid::from_u128(7));
 const TIME_MS: i64 = 1_700_000_000_000;
 

@@ -10,7 +10,7 @@
 //! | random numbers | [`Rng`] with [`seed`] |
 //! | a disk that fails | [`sim_fs`], [`image`], [`preload`] |
 //!
-//! `src/docs/testing.md` explains the test suites and the rules for a new test.
+//! `src/docs/internals/testing.md` explains the test suites and the rules for a new test.
 
 #![allow(missing_docs, reason = "only tests use this crate")]
 #![allow(clippy::unwrap_used, reason = "tests may panic")]

@@ -505,7 +505,7 @@ macro_rules! commands {
 type SetCluster = RemoteCluster;
 type NoteGap = Gap;
 
-// `docs/storage-format.md` has the next tag.
+// `docs/internals/storage-format.md` has the next tag.
 commands! {
     Level::FIRST => {
         1 RegisterNode,

@@ -4,7 +4,7 @@
 //! change of the owner increases the owner epoch. If two clusters own a topic, because an operator has
 //! used force, the one with the lower epoch yields as soon as it can reach the other one.
 //!
-//! [`TopicRole::next`] has all transitions. `docs/links.md` prints them as a table, and a test compares
+//! [`TopicRole::next`] has all transitions. `docs/internals/walkthrough-move.md` prints them as a table, and a test compares
 //! the two.
 
 use prost::Message;
@@ -277,7 +277,7 @@ mod tests {
 
     #[test]
     fn the_documentation_has_all_transitions() {
-        let docs = include_str!("../../docs/links.md");
+        let docs = include_str!("../../docs/internals/walkthrough-move.md");
         for (event, change) in events() {
             let next = roles().map(|role| match role.next(&change) {
                 Ok(next) if next != role => name(next.state),
@@ -285,7 +285,10 @@ mod tests {
             });
             let row = format!("| {event} | {} |", next.join(" | ")).replace("|  |", "| |");
             let row = row.replace("|  |", "| |");
-            assert!(docs.contains(&row), "`docs/links.md` lacks this row of the table:\n{row}");
+            assert!(
+                docs.contains(&row),
+                "`docs/internals/walkthrough-move.md` lacks this row of the table:\n{row}"
+            );
         }
     }
 

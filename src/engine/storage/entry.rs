@@ -1,6 +1,6 @@
 //! Entries: the unit that Raft replicates and a segment stores.
 //!
-//! `docs/storage-format.md` has the layout.
+//! `docs/internals/storage-format.md` has the layout.
 //!
 //! A version refuses entries with a kind, format, codec, flag or reserved byte that it does not know. Otherwise, it
 //! would serve the records of a newer version wrongly, or take them for damage.

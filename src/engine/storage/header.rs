@@ -4,7 +4,7 @@
 //! of the segment could be verified, so one bad sector must not destroy it. The checkpoint of the
 //! partition's state follows, then the entries.
 //!
-//! `docs/storage-format.md` has the layout.
+//! `docs/internals/storage-format.md` has the layout.
 
 use quipu_protocol::types::LogId;
 use uuid::Uuid;

@@ -8,7 +8,7 @@
 //! The table of a full segment is written to a file, so that opening the segment need not read it.
 //! The file has a checksum and the segment's seed, and is rebuilt if it does not match.
 //!
-//! `docs/storage-format.md` has the layout.
+//! `docs/internals/storage-format.md` has the layout.
 
 use std::io::{self, IoSlice};
 

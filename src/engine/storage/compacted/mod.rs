@@ -12,7 +12,7 @@
 //!   be deleted are recognized after a crash.
 //! * The journal has the range of the part. So lost files are noticed and copied from another replica.
 //!
-//! `docs/storage-format.md` has the layout.
+//! `docs/internals/storage-format.md` has the layout.
 //!
 //! Read next: `file.rs` for one file, `part.rs` for all files of a log, `writer.rs` for a new file.
 

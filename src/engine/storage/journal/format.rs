@@ -1,6 +1,6 @@
 //! Format of the meta journal, and the merge of its two copies. No I/O.
 //!
-//! `docs/storage-format.md` has the layout.
+//! `docs/internals/storage-format.md` has the layout.
 
 use std::collections::BTreeMap;
 

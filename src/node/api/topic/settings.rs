@@ -39,7 +39,7 @@ enum Storage {
 ///
 /// Nodes of an earlier version would ignore a new setting, and their links would refuse it. So a
 /// new setting may be set only after an upgrade is finalized: see "Versions" in
-/// `docs/storage-format.md`.
+/// `src/docs/internals/storage-format.md`.
 pub const SETTINGS: &[Setting] = &[
     Setting {
         name: "durability",
