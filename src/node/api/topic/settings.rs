@@ -90,7 +90,7 @@ pub const SETTINGS: &[Setting] = &[
     Setting {
         name: "record_bytes_max",
         kafka_name: None,
-        help: "Maximum size of a record. A larger batch_bytes_max raises the default",
+        help: "Maximum size of a record. If unset, it grows with a batch_bytes_max above 1MiB",
         allowed: "bytes, 1 to 16777216, or KiB or MiB like 64KiB",
         storage: Storage::Field {
             set: |config, value| set_size(&mut config.record_bytes_max, value, RECORD_BYTES_MAX),
@@ -133,9 +133,11 @@ pub const SETTINGS: &[Setting] = &[
             default: || CompactionRules::DEFAULT.dirty_ratio.to_string(),
         },
     },
-    Setting::time(CompactionRules::LAG_MIN, "Compaction removes no record that is younger", || {
-        CompactionRules::DEFAULT.lag_min_ms.to_string()
-    }),
+    Setting::time(
+        CompactionRules::LAG_MIN,
+        "Minimum age of a record before compaction removes it",
+        || CompactionRules::DEFAULT.lag_min_ms.to_string(),
+    ),
     Setting::time(CompactionRules::LAG_MAX, "Compaction begins when a record has this age", || {
         CompactionRules::DEFAULT.lag_max_ms.to_string()
     }),
