@@ -64,8 +64,8 @@ export function axisEnd(values) {
 }
 
 // Puts axes around a graph of the last hour, whose values go from 0 to `end`.
-export const withAxes = (svg, end) => h('div.graph', {},
-  h('div.values', {}, h('span', {}, short(end)), h('span', {}, '0')), svg,
+export const withAxes = (svg, end, unit = '') => h('div.graph', {},
+  h('div.values', {}, h('span', {}, short(end) + unit), h('span', {}, '0')), svg,
   h('div.times', {}, [3, 2, 1].map(thirds => h('span', {}, minute(Date.now() - thirds * HOUR_MS / 3))), h('span', {}, 'now')))
 
 function graph(label, values) {

@@ -27,7 +27,7 @@ async function load(current) {
 }
 
 // Adds up the histories of nodes. A sample stands for the time since the sample before it, and the newest one lasts until now.
-export function addUp(histories) {
+function addUp(histories) {
   const steps = HOUR_MS / STEP_MS, empty = () => Array(steps + 1).fill(null)
   const stepOf = ({ age_ms }) => Math.max(0, steps - Math.round(age_ms / STEP_MS))
   const graphs = { produced: empty(), fetched: empty(), unread: empty() }

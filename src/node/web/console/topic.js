@@ -92,7 +92,7 @@ function graph(topic, bars) {
   }, h('title', {}, `${minute(at)}: ${some(records, 'record')}`))
   const attributes = { viewBox: `0 0 ${MINUTES * 10 - 1.6} 56`, preserveAspectRatio: 'none', role: 'img',
     'aria-label': 'Records per minute in the last hour' }
-  return withAxes(h('svg', attributes, bars.map(bar)), most)
+  return withAxes(h('svg', attributes, bars.map(bar)), most, '/min')
 }
 
 // Asks for a record, and stores it. `like` is one to begin with.
