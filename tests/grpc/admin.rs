@@ -208,7 +208,7 @@ async fn invalid_topics_are_not_created() {
     let cases = [
         ("unknown key", with(config("retained", "1")), BAD_CONFIG),
         ("not a number", with(config("retention_ms", "long")), BAD_CONFIG),
-        ("negative number", with(config("retention_bytes", "-1")), BAD_CONFIG),
+        ("negative number", with(config("retention_bytes", "-2")), BAD_CONFIG),
         ("record limit too high", with(config("record_bytes_max", "999999999999")), BAD_CONFIG),
         ("batch limit too high", with(config("batch_bytes_max", "16777217")), BAD_CONFIG),
         ("unknown durability", with(config("durability", "none")), BAD_CONFIG),
