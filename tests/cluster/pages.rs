@@ -26,7 +26,7 @@ macro_rules! pages {
 
 pages! {
     readme: "README.md",
-    #[ignore = "needs Podman, and the files that `deploy/release` builds"]
+    #[ignore = "needs Podman, runc, and the files that `deploy/release` builds"]
     install: "src/docs/start/install.md",
     tutorial: "src/docs/start/tutorial.md",
     topics: "src/docs/concepts/topics.md",

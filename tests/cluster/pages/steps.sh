@@ -83,7 +83,8 @@ prepare() {
             mount -t overlay none -o lowerdir=/$directory,upperdir=/run/$directory/upper,workdir=/run/$directory/work /$directory
         done
         sudo() { "$@"; }
-        docker() { podman --root /run/images --storage-driver vfs --cgroup-manager cgroupfs --events-backend none "$@"; }
+        # Podman's default runtime, crun, refuses machines that mix both versions of cgroups.
+        docker() { podman --runtime runc --root /run/images --storage-driver vfs --cgroup-manager cgroupfs --events-backend none "$@"; }
         ;;
     rust) cd "$ROOT" && export CARGO_NET_OFFLINE=true CARGO_TARGET_DIR=$ROOT/target/tmp/pages ;;
     patterns) generate_client; serve 1; ready 1 ;;
