@@ -20,8 +20,10 @@ export function lastHour(group = '') {
 
 async function load(current) {
   current.asked = performance.now()
+  // During an upgrade, an older node ignores `history_of_group`. Without `names`, that node would send all of its metrics.
+  const request = { history_of_group: current.group, names: ['quipu_storage_disk_free'] }
   const answers = await Promise.allSettled(page.cluster.nodes.filter(node => node.alive).map(({ id }) =>
-    call('ClusterService/GetMetrics', { node_id: id, history_of_group: current.group })))
+    call('ClusterService/GetMetrics', { ...request, node_id: id })))
   current.graphs = addUp(answers.map(({ value }) => value?.history ?? []))
   page.draw()
 }
