@@ -106,7 +106,9 @@ pub struct OpenTransaction {
     #[prost(message, repeated, tag = "5")]
     rewound: Vec<GroupId>,
     /// True if a Kafka client has sent only offsets, and has not added the partition for records.
-    /// A batch that arrives then is a delayed one of an earlier transaction.
+    ///
+    /// DURABILITY: a batch that arrives in this state is a delayed batch of an earlier transaction.
+    /// If the partition stored the batch, this transaction could commit aborted records.
     #[prost(bool, tag = "6")]
     pub(super) refuses_records: bool,
 }
