@@ -260,8 +260,12 @@ impl Cluster {
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        for node in self.iter().filter(|_| std::thread::panicking()) {
+        for node in self.iter_mut().filter(|_| std::thread::panicking()) {
             println!("log of node {} at {}:\n{}", node.id, node.addresses.clients, node.log());
+            // A signal leaves no line in the log.
+            if let Some(status) = node.take_exit_status() {
+                println!("node {} has ended by itself: {status}", node.id);
+            }
         }
     }
 }

@@ -129,8 +129,9 @@ impl Disk {
     /// Adds an open log.
     pub fn add_log(&mut self, log: Log) {
         self.damage_seen = 0;
-        let other = self.logs.insert(log.id(), log);
-        assert!(other.is_none(), "the log of a group was already added: {other:?}");
+        let group = log.id();
+        let other = self.logs.insert(group, log);
+        assert!(other.is_none(), "the log of group {group} was already added");
     }
 
     /// Truncates a group's log at entry `index`, although it was committed. With

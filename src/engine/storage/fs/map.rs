@@ -12,6 +12,7 @@
 //! permissions prevent it.
 #![allow(unsafe_code)]
 
+use std::fmt;
 use std::fs;
 use std::io;
 use std::sync::Arc;
@@ -24,7 +25,6 @@ use super::Map;
 const PAGE_BYTES: usize = 4096;
 
 /// A mapping of a whole segment file.
-#[derive(Debug)]
 pub(super) struct FileMap {
     /// Owns the mapping. All slices share it.
     whole: Bytes,
@@ -49,6 +49,13 @@ impl FileMap {
         );
         let aligned = start & !(PAGE_BYTES - 1);
         (aligned, start + len - aligned)
+    }
+}
+
+/// Shows no bytes. The mapping is longer than the file, and a read after the end raises SIGBUS.
+impl fmt::Debug for FileMap {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("FileMap").field("len", &self.whole.len()).finish()
     }
 }
 
@@ -106,5 +113,16 @@ struct Owner {
 impl AsRef<[u8]> for Owner {
     fn as_ref(&self) -> &[u8] {
         &self.map
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_message_of_a_panic_can_show_a_mapping() {
+        let map = FileMap::new(&tempfile::tempfile().unwrap(), 8192, Arc::new(())).unwrap();
+        assert_eq!(format!("{map:?}"), "FileMap { len: 8192 }");
     }
 }
