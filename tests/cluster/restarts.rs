@@ -105,3 +105,16 @@ async fn no_call_fails_while_the_nodes_restart_one_by_one() {
     }
     timeout(Duration::from_millis(200), consumer.next()).await.expect_err("there are more records");
 }
+
+/// The reconciler's thread can outlive its task. It must not open or move the logs of a node that stops.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_that_stops_reconciles_no_replicas() {
+    let mut cluster = quipu_testing::Servers::start(1).await;
+    crate::queues::create_topic(&cluster.client(), 1, 1).await;
+    let node = cluster.server(0).node().clone();
+    let logs = node.dir().logs().unwrap();
+    cluster.stop(0).await;
+    let without_topic = quipu::cluster::State::starting_after(0);
+    let reconciled = node.registry().reconcile(&without_topic, true, None);
+    assert_eq!(node.dir().logs().unwrap(), logs, "{reconciled:?}");
+}

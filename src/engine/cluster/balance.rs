@@ -86,7 +86,7 @@ impl<'a> Plan<'a> {
         Self {
             state,
             nodes: active.map(|node| (node.id, free(node.id))).collect(),
-            all: Counts::of(state.topics().flat_map(|topic| &topic.partitions)),
+            all: state.topics.replicas().clone(),
             topics: state.topics().map(TopicPlan::of).collect(),
         }
     }

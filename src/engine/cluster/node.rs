@@ -1,6 +1,6 @@
 //! A node: its replicas, its view of the cluster, and its access to the metadata.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -18,7 +18,7 @@ use super::identity::Identity;
 use super::liveness::Liveness;
 use super::metadata::{Metadata, Request, Response};
 use super::placement::{ReplicaSlots, Slots};
-use super::registry::{Registry, StoppedReplica};
+use super::registry::{CHANGED_LOGS_MAX, Registry, StoppedReplica};
 use super::reports::{Leader, ReplicaReport, ReplicaReports};
 use super::state::State;
 use crate::partition::{AppendBudget, Handle, Replica};
@@ -241,8 +241,12 @@ impl Node {
                     beyond = state.applied_index();
                     self.state.send_modify(|known| {
                         // With the lock, so that a reader of the new state also finds the new number.
-                        if !state.has_same_replicas(known) {
-                            self.partitions.counters().note_change();
+                        let counters = self.partitions.counters();
+                        match state.changed_logs(known, CHANGED_LOGS_MAX) {
+                            Some(logs) => {
+                                logs.iter().for_each(|log| counters.note_change(Some(*log)));
+                            }
+                            None => counters.note_change(None),
                         }
                         *known = state;
                     });
@@ -380,8 +384,9 @@ impl Node {
         totals
     }
 
-    /// Returns the reports about the replicas on this node, for all nodes.
-    pub fn report(&self) -> HashMap<LogId, ReplicaReport> {
+    /// Returns the reports about the replicas on this node, for all nodes. `logs` selects the
+    /// running replicas; `None` selects all.
+    pub fn report(&self, logs: Option<&BTreeSet<LogId>>) -> HashMap<LogId, ReplicaReport> {
         let mut impairments = self.partitions.counters().impairments();
         let report = |handle: Handle| {
             let status = handle.status();
@@ -394,7 +399,7 @@ impl Node {
             };
             (status.group, report)
         };
-        let running = self.registry.handles().into_iter().map(report);
+        let running = self.registry.handles_of(logs).into_iter().map(report);
         let stopped = self.registry.stopped().into_iter().map(|replica| {
             (replica.log, ReplicaReport { is_stopped: true, ..ReplicaReport::default() })
         });

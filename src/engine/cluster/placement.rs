@@ -72,10 +72,10 @@ fn reason(resource: Resource) -> &'static str {
 }
 
 /// The number of replicas and of preferred leaders on each node, for a topic or for all topics.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Counts(BTreeMap<u64, Count>);
 
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Count {
     pub(super) replicas: usize,
     pub(super) leaders: usize,
@@ -108,6 +108,9 @@ impl Counts {
             let count = self.0.get_mut(node).expect("the partition was counted");
             count.replicas -= 1;
             count.leaders -= usize::from(n == 0);
+            if count.replicas == 0 {
+                self.0.remove(node);
+            }
         }
     }
 }
@@ -134,7 +137,7 @@ impl Loads {
             let slots = slots.get(&node.id).copied().unwrap_or_default();
             (node.id, Receiver { rack: node.rack.clone(), slots })
         };
-        let all = Counts::of(state.topics().flat_map(|topic| &topic.partitions));
+        let all = state.topics.replicas().clone();
         Self { nodes: nodes.map(receiver).collect(), all }
     }
 
@@ -294,7 +297,7 @@ pub fn check_move(
 }
 
 /// Returns the nodes of a partition after its current move, the preferred leader first.
-fn desired_nodes(partition: &Partition) -> Vec<u64> {
+pub(super) fn desired_nodes(partition: &Partition) -> Vec<u64> {
     partition.desired_replicas().iter().map(|id| ReplicaId(*id).node().0).collect()
 }
 

@@ -18,7 +18,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::mem;
-use std::sync::{Arc, RwLock};
+use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
 use quipu_protocol::types::{LogId, NodeId, ReplicaId};
 
@@ -38,7 +38,7 @@ const CREATED_TOGETHER_MAX: usize = 256;
 /// otherwise fill the disk with them.
 const COPIES_MAX: usize = 3;
 /// Maximum number of changed logs that are reconciled alone. For more, one listing of all logs is faster.
-const CHANGED_LOGS_MAX: usize = 256;
+pub(super) const CHANGED_LOGS_MAX: usize = 256;
 
 /// The logs that are reconciled, or `None` for all.
 type Scope<'a> = Option<&'a BTreeSet<LogId>>;
@@ -148,6 +148,8 @@ pub struct Registry {
     append_budget: AppendBudget,
     running: RwLock<HashMap<LogId, RunningReplica>>,
     stopped: RwLock<Vec<StoppedReplica>>,
+    /// Locked during [`Self::reconcile`].
+    is_closed: Mutex<bool>,
 }
 
 impl Registry {
@@ -167,6 +169,7 @@ impl Registry {
             append_budget,
             running: RwLock::default(),
             stopped: RwLock::default(),
+            is_closed: Mutex::new(false),
         }
     }
 
@@ -185,6 +188,14 @@ impl Registry {
     /// Returns all replicas that run on this node.
     pub fn handles(&self) -> Vec<Handle> {
         self.select(|_| true)
+    }
+
+    /// Returns the running replicas of some logs, or with `None` of all logs.
+    pub fn handles_of(&self, logs: Option<&BTreeSet<LogId>>) -> Vec<Handle> {
+        match logs {
+            Some(logs) => logs.iter().filter_map(|log| self.get(*log)).collect(),
+            None => self.handles(),
+        }
     }
 
     /// Returns the running replicas that meet a condition. Clones only their handles, which is most of the work with many
@@ -227,7 +238,11 @@ impl Registry {
     }
 
     /// Removes all replicas before their shards stop.
+    ///
+    /// DURABILITY: waits for [`Self::reconcile`], whose thread outlives its task. That thread would
+    /// otherwise open the running replicas a second time, or change logs during the next start.
     pub(super) fn clear(&self) {
+        *self.is_closed.lock().unwrap_or_else(PoisonError::into_inner) = true;
         self.running.write().expect("no thread panics while it holds the lock").clear();
     }
 
@@ -248,6 +263,10 @@ impl Registry {
         is_current: bool,
         matched: Option<&State>,
     ) -> Result<Vec<StoppedReplica>, ReconcileError> {
+        let is_closed = self.is_closed.lock().unwrap_or_else(PoisonError::into_inner);
+        if *is_closed {
+            return Err(SubmitError::Stopped.into());
+        }
         if let Err(error) = self.dir.raise_level(state.level()) {
             // The deletions below can free space.
             tracing::warn!(%error, "cannot finalize the upgrade on this node yet; trying again");
@@ -310,7 +329,7 @@ impl Registry {
             stopped.clone(),
         );
         if before != stopped {
-            self.shards.counters().note_change();
+            self.shards.counters().note_change(None);
         }
         stopped.extend(diverged);
         Ok(stopped)
@@ -554,7 +573,7 @@ impl Registry {
         if removed.is_none() {
             return Ok(());
         }
-        self.shards.counters().note_change();
+        self.shards.counters().note_change(Some(log));
         let closed = self.shards.close(log)?;
         closed.blocking_recv().map_err(|_| SubmitError::Stopped)??;
         Ok(())
@@ -600,7 +619,7 @@ impl Registry {
                     self.running.write().expect("no thread panics while it holds the lock");
                 running.insert(log, RunningReplica { replica, handle, kept_bytes: None });
                 drop(running);
-                self.shards.counters().note_change();
+                self.shards.counters().note_change(Some(log));
                 return Ok(None);
             }
             Err(OpenError::Storage(error @ storage::Error::Failed { .. })) => {

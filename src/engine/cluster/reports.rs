@@ -71,22 +71,32 @@ impl ReplicaReports {
         reports: impl IntoIterator<Item = (LogId, ReplicaReport)>,
         is_complete: bool,
     ) {
-        let reports: HashMap<_, _> = reports.into_iter().collect();
-        if reports.is_empty() && !is_complete {
+        let mut reports: HashMap<_, _> = reports.into_iter().collect();
+        if is_complete {
+            self.keep_differences(node, &mut reports);
+        }
+        if reports.is_empty() {
             return;
         }
         let mut by_log = self.write();
         let mut has_changed = false;
-        if is_complete {
-            for (_, of_log) in by_log.iter_mut().filter(|(log, _)| !reports.contains_key(log)) {
-                has_changed |= replace(of_log, node, ReplicaReport::default());
-            }
-        }
         for (log, report) in reports {
             has_changed |= replace(by_log.entry(log).or_default(), node, report);
         }
         // With the lock, so that a reader that knows the new number also finds the reports.
         self.updates.fetch_add(has_changed.into(), Ordering::Release);
+    }
+
+    /// Turns all reports of a node into those that have changed. Requests are routed meanwhile,
+    /// because this only reads.
+    fn keep_differences(&self, node: NodeId, reports: &mut HashMap<LogId, ReplicaReport>) {
+        for (log, of_log) in self.read().iter() {
+            if let Some((_, known)) = of_log.iter().find(|(from, _)| *from == node)
+                && reports.entry(*log).or_default() == known
+            {
+                reports.remove(log);
+            }
+        }
     }
 
     /// Removes the logs for which `is_there` returns false.

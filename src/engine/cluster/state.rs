@@ -102,13 +102,15 @@ impl State {
     /// Returns true if the nodes, the topics and all else that decides about replicas are the same as in an `earlier`
     /// state. May return false although they are.
     pub fn has_same_replicas(&self, earlier: &Self) -> bool {
-        self.topics.is_clone_of(&earlier.topics) && self.has_same_nodes(earlier)
+        self.changed_logs(earlier, 0).is_some()
     }
 
     /// Returns the logs of the topics that were created, changed or deleted since an `earlier` state. Returns `None` if there
     /// are more than `count_max`, or if something has changed that concerns all logs.
     pub fn changed_logs(&self, earlier: &Self, count_max: usize) -> Option<BTreeSet<LogId>> {
-        let topics = self.topics.not_in(&earlier.topics).chain(earlier.topics.not_in(&self.topics));
+        let changed = self.topics.changed_since(&earlier.topics)?.into_iter();
+        // A topic never loses partitions, unless it is deleted.
+        let topics = changed.filter_map(|id| self.topic(id).or_else(|| earlier.topic(id)));
         let mut logs = BTreeSet::new();
         for (log, _) in topics.flat_map(Topic::logs) {
             logs.insert(log);
@@ -140,6 +142,11 @@ impl State {
 
     pub fn topic(&self, id: Id) -> Option<&Topic> {
         self.topics.get(&id)
+    }
+
+    /// Returns the topics that have or had a role in a link, by id.
+    pub fn linked_topics(&self) -> impl Iterator<Item = &Topic> {
+        self.topics.linked()
     }
 
     pub fn topic_named(&self, name: &str) -> Option<&Topic> {
@@ -244,6 +251,7 @@ impl State {
             return None;
         }
         self.skip(index);
+        let earlier = self.topics.clone();
         let result = match kind {
             CommandKind::SetLevel(set) => self.set_level(*set),
             CommandKind::RegisterNode(register) => self.register(register),
@@ -297,6 +305,7 @@ impl State {
             CommandKind::ReleaseAssignments(release) => self.groups.release(release),
             CommandKind::RaiseGenerations(raise) => self.groups.raise(raise),
         };
+        self.topics.update_totals(&earlier);
         if result.is_ok() {
             self.level = level;
         }
@@ -397,16 +406,14 @@ impl State {
 
     /// Assigns new replica ids for all replicas on a node, because its disk is lost.
     fn replace_all_on(&mut self, node: NodeId) {
-        for topic in self.topics.iter_mut() {
-            for partition in &mut topic.partitions {
-                let is_there = |id: &u64| ReplicaId(*id).node() == node;
-                if partition.replicas.iter().chain(&partition.target_replicas).any(is_there) {
-                    let new = ReplicaId::new(node, self.next_incarnation);
-                    self.next_incarnation += 1;
-                    retarget(partition, node, new);
-                }
+        self.topics.change_partitions(|partition| {
+            let is_there = |id: &u64| ReplicaId(*id).node() == node;
+            if partition.replicas.iter().chain(&partition.target_replicas).any(is_there) {
+                let new = ReplicaId::new(node, self.next_incarnation);
+                self.next_incarnation += 1;
+                retarget(partition, node, new);
             }
-        }
+        });
     }
 
     /// Returns true if this metadata has created `replica`, not another one or a part that was lost.
@@ -441,9 +448,7 @@ impl State {
             self.next_incarnation += 1;
         }
         self.next_producer_id += PRODUCER_IDS_SKIPPED;
-        for partition in self.topics.iter_mut().flat_map(|topic| &mut topic.partitions) {
-            partition.epoch += PARTITION_EPOCHS_SKIPPED;
-        }
+        self.topics.change_partitions(|partition| partition.epoch += PARTITION_EPOCHS_SKIPPED);
         self.groups.recover();
         Ok(0)
     }
@@ -569,8 +574,8 @@ impl State {
             return Err(Rejection::LimitReached(TOPIC_PARTITIONS_MAX as u64));
         }
         let partitions = self.new_partitions(&add.partitions)?;
-        self.topics.extend(&add.id, partitions);
         let topic = self.topics.get_mut(&add.id).expect("the topic exists");
+        topic.partitions.extend(partitions);
         topic.additions.clone_from(&add.additions);
         Ok(0)
     }

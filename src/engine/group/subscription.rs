@@ -79,7 +79,20 @@ pub fn may_need(group: &Group, topic: &Topic) -> bool {
 
 /// Returns the topics that a group reads, by id.
 pub fn topics<'a>(state: &'a State, group: &'a Group) -> impl Iterator<Item = &'a Topic> {
-    state.topics().filter(|topic| reads(group, topic))
+    // Each Receive call gets here, so only the topics that can match are visited.
+    let mut topics = Vec::new();
+    for pattern in &group.topics {
+        match pattern.split_once(WILDCARD) {
+            Some((prefix, _)) => {
+                let later = state.topics_from(prefix);
+                topics.extend(later.take_while(|topic| topic.name.starts_with(prefix)));
+            }
+            None => topics.extend(state.topic_named(pattern)),
+        }
+    }
+    topics.sort_unstable_by_key(|topic| topic.id);
+    topics.dedup_by_key(|topic| topic.id);
+    topics.into_iter().filter(|topic| reads(group, topic))
 }
 
 /// Returns a topic of a group whose topics have all moved to the same other cluster. Groups that were

@@ -53,8 +53,8 @@ pub use self::group::{
 pub use self::hard_state::{Checkpoint, HardState, LostTailVote};
 pub(crate) use self::host::monotonic_start;
 pub use self::host::{
-    AgreedClock, Counters, Impairments, OnFatal, ReplicaHandle, Reply, SendFrame, ShardPool,
-    ShardPoolConfig, ShardState, SubmitError,
+    AgreedClock, ChangedLogs, Counters, Impairments, OnFatal, ReplicaHandle, Reply, SendFrame,
+    ShardPool, ShardPoolConfig, ShardState, SubmitError,
 };
 pub use self::input::Input;
 pub use self::log_view::{LogConflict, SnapshotBase, TermStart};

@@ -13,7 +13,9 @@ use std::time::Duration;
 
 use quipu_engine::cluster::command::{self, CommandKind, Id};
 use quipu_engine::cluster::{IDLE_PAUSE_MAX, Node, Rejection, Rounds, State, next_tick, tick};
-use quipu_engine::group::{DeleteGroup, Group, LeaveGroups, LeavingMember, Member, Mode};
+use quipu_engine::group::{
+    DeleteGroup, Group, LeaveGroups, LeavingMember, Member, Mode, subscription,
+};
 use quipu_engine::group::{disconnect_grace, plan};
 use quipu_protocol::types::NodeId;
 use tokio::sync::watch;
@@ -125,6 +127,8 @@ struct Coordinator {
     context: Context,
     /// The state of each group for which partitions were last assigned.
     seen: HashMap<Id, (u64, u64)>,
+    /// The metadata of the last call of [`Self::plan`].
+    planned_with: Option<Arc<State>>,
     /// The time of the last assignment of each group.
     assigned_at: HashMap<Id, Instant>,
     /// The time since which nodes are silent or stopping.
@@ -134,27 +138,37 @@ struct Coordinator {
 impl Coordinator {
     fn new(context: Context) -> Self {
         let seen = HashMap::new();
-        Self { context, seen, assigned_at: HashMap::new(), gone: HashMap::new() }
+        Self {
+            context,
+            seen,
+            planned_with: None,
+            assigned_at: HashMap::new(),
+            gone: HashMap::new(),
+        }
     }
 
     /// Assigns the partitions of the groups that have changed, or whose topics may have changed.
     /// Returns the time at which the next group can be assigned that has to wait.
-    async fn plan(&mut self, state: &State) -> Instant {
-        let topics = LazyLock::new(|| digest_of_topics(state));
+    async fn plan(&mut self, state: &Arc<State>) -> Instant {
+        let earlier = self.planned_with.replace(state.clone());
+        let has_same_topics = earlier.is_some_and(|earlier| state.has_same_replicas(&earlier));
         let mut next_plan = Instant::now() + ASSIGN_INTERVAL;
         self.seen.retain(|id, _| state.groups().get(*id).is_some());
         self.assigned_at.retain(|_, at| at.elapsed() < ASSIGN_INTERVAL);
         // Queues and idle groups have no members.
         for group in state.groups().iter().filter(|group| !group.members.is_empty()) {
-            let now = (group.generation, *topics);
-            if self.seen.get(&group.id) == Some(&now) {
+            let digest = LazyLock::new(|| digest_of_topics(state, group));
+            if self.seen.get(&group.id).is_some_and(|(generation, topics)| {
+                *generation == group.generation && (has_same_topics || *topics == *digest)
+            }) {
                 continue;
             }
+            self.seen.remove(&group.id);
             if let Some(at) = self.assigned_at.get(&group.id) {
                 next_plan = next_plan.min(*at + ASSIGN_INTERVAL);
                 continue;
             }
-            self.seen.insert(group.id, now);
+            self.seen.insert(group.id, (group.generation, *digest));
             let Some(planned) = plan(state, group) else { continue };
             self.assigned_at.insert(group.id, Instant::now());
             let deadline = Instant::now() + DEADLINE;
@@ -248,10 +262,10 @@ fn gone_since(node: &Node, other: &command::Node) -> Option<Instant> {
     Some(if was_alive { now.checked_sub(silence).unwrap_or(now) } else { now })
 }
 
-/// Returns a number that changes when a topic is created, deleted or gets partitions.
-fn digest_of_topics(state: &State) -> u64 {
+/// Returns a number that changes when a topic of a group is created, deleted or gets partitions.
+fn digest_of_topics(state: &State, group: &Group) -> u64 {
     let mut hasher = DefaultHasher::new();
-    for topic in state.topics() {
+    for topic in subscription::topics(state, group) {
         (topic.id, topic.partitions.len()).hash(&mut hasher);
     }
     hasher.finish()

@@ -1,12 +1,11 @@
 //! Sends heartbeats to the other nodes, with reports about the replicas of this node.
 
 use std::collections::{HashMap, HashSet};
-use std::sync::Arc;
 use std::time::Duration;
 
-use quipu_engine::cluster::{Outdated, ReplicaReport, next_tick, tick};
+use quipu_engine::cluster::{Node, Outdated, ReplicaReport, next_tick, tick};
+use quipu_engine::raft::ChangedLogs;
 use quipu_protocol::types::{LogId, NodeId};
-use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout, timeout_at};
 
 use crate::api::Context;
@@ -19,29 +18,59 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval of heartbeats with all reports.
 const FULL_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(30);
 
-/// The reports of a node about its replicas.
-type Reports = Arc<HashMap<LogId, ReplicaReport>>;
+/// The reports about this node's replicas that one receiver has got.
+struct Reporter<'a> {
+    node: &'a Node,
+    changed: ChangedLogs,
+    sent: HashMap<LogId, ReplicaReport>,
+}
+
+impl<'a> Reporter<'a> {
+    fn new(node: &'a Node) -> Self {
+        let changed = node.partition_shards().counters().changed_logs();
+        Self { node, changed, sent: HashMap::new() }
+    }
+
+    fn all(&mut self) -> Vec<(LogId, ReplicaReport)> {
+        self.changed.take();
+        self.sent = self.node.report(None);
+        self.sent.clone().into_iter().collect()
+    }
+
+    /// Returns the reports that have changed since the last call. An empty report replaces one that
+    /// is no longer needed.
+    fn changes(&mut self) -> Vec<(LogId, ReplicaReport)> {
+        let logs = self.changed.take();
+        let mut reports = self.node.report(logs.as_ref());
+        let logs =
+            logs.unwrap_or_else(|| reports.keys().chain(self.sent.keys()).copied().collect());
+        let change = |log| {
+            let report = reports.remove(&log);
+            let before = match &report {
+                Some(report) => self.sent.insert(log, report.clone()),
+                None => self.sent.remove(&log),
+            };
+            (report != before).then(|| (log, report.unwrap_or_default()))
+        };
+        logs.into_iter().filter_map(change).collect()
+    }
+}
 
 /// Sends heartbeats forever, with one task for each other node.
 pub(crate) async fn announce(context: Context) {
     let node = context.node().clone();
     let mut changes = node.partition_shards().counters().watch_changes();
-    let now = watch::Sender::new(Reports::default());
+    let mut own = Reporter::new(&node);
     let mut listeners: HashSet<NodeId> = HashSet::new();
     let mut speakers = tokio::task::JoinSet::new();
     loop {
         changes.mark_unchanged();
-        let reports = node.report();
-        if **now.borrow() != reports {
-            node.reports().update(node.id(), reports.clone(), true);
-            now.send_replace(Arc::new(reports));
-        }
+        node.reports().update(node.id(), own.changes(), false);
         for to in node.state().nodes().map(quipu_engine::cluster::command::Node::node_id) {
             if to != node.id() && listeners.insert(to) {
                 let context = context.clone();
-                let updates = now.subscribe();
                 speakers.spawn(async move {
-                    send_heartbeat(&context, to, updates).await;
+                    send_heartbeat(&context, to).await;
                     to
                 });
             }
@@ -72,44 +101,29 @@ pub(crate) async fn announce_shutdown(context: &Context) {
     }
 }
 
-/// Returns the reports that differ from the ones before. An empty report replaces one that is no
-/// longer needed.
-fn changes(reports: &Reports, before: &Reports) -> Vec<(LogId, ReplicaReport)> {
-    let is_new = |(log, report): &(&LogId, &ReplicaReport)| before.get(log) != Some(report);
-    let new = reports.iter().filter(is_new).map(|(log, report)| (*log, report.clone()));
-    let is_gone = |log: &&LogId| !reports.contains_key(log);
-    let gone = before.keys().filter(is_gone).map(|log| (*log, ReplicaReport::default()));
-    new.chain(gone).collect()
-}
-
 /// Sends heartbeats to one node while that node is part of the cluster.
-async fn send_heartbeat(context: &Context, to: NodeId, mut now: watch::Receiver<Reports>) {
+async fn send_heartbeat(context: &Context, to: NodeId) {
     let node = context.node();
     let mut ticks = interval(CHECK_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut sent = Reports::default();
+    let mut changes = node.partition_shards().counters().watch_changes();
+    let mut reporter = Reporter::new(node);
     let mut due = Instant::now();
     let mut all_at: Option<Instant> = None;
     while node.state().node(to).is_some() {
-        if all_at.is_some() && Arc::ptr_eq(&now.borrow_and_update(), &sent) {
-            let _ = timeout_at(due, now.changed()).await;
+        if all_at.is_some() {
+            let _ = timeout_at(due, changes.changed()).await;
         }
         ticks.tick().await;
-        let reports = now.borrow_and_update().clone();
-        let is_full = all_at.is_none_or(|at| at.elapsed() >= FULL_HEARTBEAT_INTERVAL);
-        let changed = if is_full {
-            changes(&reports, &Reports::default())
-        } else if Arc::ptr_eq(&reports, &sent) {
-            Vec::new()
-        } else {
-            changes(&reports, &sent)
-        };
-        if changed.is_empty() && Instant::now() < due && !is_full {
-            sent = reports;
-            continue;
-        }
         if node.outdated() == Some(Outdated::Directory) {
             // Another data directory can replace this one once the node is silent.
+            continue;
+        }
+        let Ok(channel) = context.channel(to) else { continue };
+        changes.mark_unchanged();
+        let is_full = all_at.is_none_or(|at| at.elapsed() >= FULL_HEARTBEAT_INTERVAL);
+        let changed = if is_full { reporter.all() } else { reporter.changes() };
+        if changed.is_empty() && Instant::now() < due && !is_full {
             continue;
         }
         let message = Heartbeat {
@@ -122,13 +136,11 @@ async fn send_heartbeat(context: &Context, to: NodeId, mut now: watch::Receiver<
             replica_slots: node.replica_slots(),
             is_disk_hanging: node.is_disk_hanging(node.id()),
         };
-        let Ok(channel) = context.channel(to) else { continue };
         let called_at = Instant::now();
         due = next_tick(HEARTBEAT_INTERVAL);
         match peer::announce(channel, node, message).await {
             Ok(needs_full) => {
                 node.liveness().on_response(to);
-                sent = reports;
                 let last_full = if is_full { Some(called_at) } else { all_at };
                 all_at = last_full.filter(|_| !needs_full);
             }

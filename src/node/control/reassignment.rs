@@ -57,6 +57,8 @@ enum Step {
 #[derive(Debug, Default)]
 struct Ongoing {
     leaderships: HashMap<LogId, Leadership>,
+    /// The partitions that did not match the metadata in the last step.
+    unfinished: BTreeSet<LogId>,
     transfers: Transfers,
     verifications: Verifications,
 }
@@ -76,32 +78,42 @@ impl ReassignmentTask {
     /// Runs forever.
     pub(crate) async fn run(self) {
         let mut ongoing = Ongoing::default();
-        let mut has_work = true;
-        let mut seen = None;
+        let mut changed = self.node.partition_shards().counters().changed_logs();
+        let mut may_keep = true;
         loop {
             tick(STEP_EVERY).await;
-            let changes = self.node.partition_shards().counters().changes();
-            let now = Some((changes, may_lead(&self.node, self.node.id())));
-            if !has_work && now == seen {
-                continue;
+            let before = mem::replace(&mut may_keep, may_lead(&self.node, self.node.id()));
+            let mut logs = changed.take().filter(|_| may_keep == before);
+            let mut unfinished = mem::take(&mut ongoing.unfinished);
+            if let Some(logs) = &mut logs {
+                logs.append(&mut unfinished);
+                if logs.is_empty() {
+                    continue;
+                }
             }
-            seen = now;
-            let state = self.node.state();
-            let rate_bytes = state.rebalance().map_or(0, |rebalance| rebalance.rate_bytes);
-            self.node.partition_shards().counters().copy_rate.set(rate_bytes);
-            has_work = self.step_all(&state, &mut ongoing).await;
+            self.step_all(logs.as_ref(), may_keep, &mut ongoing).await;
         }
     }
 
-    /// Moves the partitions that this node leads a step further. Returns true if some did not match the
-    /// metadata.
-    async fn step_all(&self, state: &State, ongoing: &mut Ongoing) -> bool {
-        let may_keep = may_lead(&self.node, self.node.id());
-        let mut has_work = false;
+    /// Moves the partitions that this node leads a step further: those of `logs`, or all.
+    async fn step_all(
+        &self,
+        logs: Option<&BTreeSet<LogId>>,
+        may_keep: bool,
+        ongoing: &mut Ongoing,
+    ) {
+        let state = &self.node.state();
+        let rate_bytes = state.rebalance().map_or(0, |rebalance| rebalance.rate_bytes);
+        self.node.partition_shards().counters().copy_rate.set(rate_bytes);
         let mut balanced = 0;
         let mut needs_metadata = false;
-        let earlier = mem::take(&mut ongoing.leaderships);
-        for handle in self.node.registry().handles() {
+        let earlier = match logs {
+            Some(logs) => {
+                logs.iter().filter_map(|log| ongoing.leaderships.remove_entry(log)).collect()
+            }
+            None => mem::take(&mut ongoing.leaderships),
+        };
+        for handle in self.node.registry().handles_of(logs) {
             let status = handle.status();
             if status.role != Role::Leader || !status.is_writable {
                 continue;
@@ -115,7 +127,7 @@ impl ReassignmentTask {
             if self.is_reconciled(state, log, may_keep, true) {
                 continue;
             }
-            has_work = true;
+            ongoing.unfinished.insert(log);
             needs_metadata |= !leadership.has_metadata
                 && partition_of(state, log)
                     .is_some_and(|(partition, ..)| !partition.target_replicas.is_empty());
@@ -129,7 +141,6 @@ impl ReassignmentTask {
         if needs_metadata && self.context.refresh().await {
             ongoing.leaderships.values_mut().for_each(|leadership| leadership.has_metadata = true);
         }
-        has_work
     }
 
     /// Returns true if a partition that this node leads matches the metadata. `may_keep` is false

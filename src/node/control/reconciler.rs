@@ -71,6 +71,10 @@ pub(crate) async fn reconcile(
             matched.take().filter(|_| diverged.is_empty() && Instant::now() < visit_all_at);
         if earlier.is_none() {
             visit_all_at = Instant::now() + IDLE_PAUSE_MAX;
+            // Other nodes may name leaders before this node knows their topics, and do not repeat that
+            // soon. So only the leaders of deleted topics are removed.
+            node.reports()
+                .retain(|log| topic_of(log).is_some_and(|(topic, _)| !state.is_deleted(topic)));
         }
         let done = spawn_blocking(move || {
             at.registry().reconcile(&target, is_current, earlier.as_deref())
@@ -99,10 +103,6 @@ pub(crate) async fn reconcile(
                 readiness.wait_for(error.to_string());
             }
         }
-        // Other nodes may name leaders before this node knows their topics, and do not repeat that
-        // soon. So only the leaders of deleted topics are removed.
-        node.reports()
-            .retain(|log| topic_of(log).is_some_and(|(topic, _)| !state.is_deleted(topic)));
         if is_current && !is_blocked && state.node(node.id()).is_some() {
             readiness.finish_start();
         }
@@ -119,7 +119,8 @@ pub(crate) async fn reconcile(
                 _ = states.wait_for(is_news) => {
                     matched = (is_current && is_whole).then(|| state.clone());
                 }
-                _ = present.changed(), if !is_current => {}
+                // After its only value the channel is closed, and `changed` would return at once.
+                _ = present.changed(), if current_index.is_none() => {}
                 () = wait_for_diverged(&node, &diverged) => {}
             }
         };

@@ -132,7 +132,8 @@ impl CopyTasks {
         self.limits.retain(|link, _| state.link(link).is_some());
         for link in state.links() {
             let is_copied = |topic: &&Topic| state.link_of(topic) == Some(link);
-            let all: usize = state.topics().filter(is_copied).map(|t| t.partitions.len()).sum();
+            let all: usize =
+                state.linked_topics().filter(is_copied).map(|t| t.partitions.len()).sum();
             let own = jobs.values().filter(|job| job.link.name == link.name).count();
             let share = link.rate_bytes.saturating_mul(own as u64) / all.max(1) as u64;
             let share = share.max(u64::from(link.rate_bytes > 0));
@@ -145,7 +146,8 @@ impl CopyTasks {
         if state.links().len() == 0 {
             return HashMap::new();
         }
-        let handles = self.context.node().registry().select(Handle::is_leader).into_iter();
+        let logs = state.linked_topics().flat_map(Topic::logs);
+        let handles = logs.filter_map(|(log, _)| self.context.node().replica(log));
         let job = |handle: Handle| {
             let (id, partition) = topic_of(handle.group())?;
             let topic = state.topic(id)?;
@@ -160,7 +162,7 @@ impl CopyTasks {
             };
             Some((job.handle.group(), job))
         };
-        handles.filter_map(job).collect()
+        handles.filter(Handle::is_leader).filter_map(job).collect()
     }
 
     /// Returns a client with a free stream.

@@ -365,5 +365,5 @@ async fn wait_for_change(states: &mut watch::Receiver<Arc<State>>) {
 }
 
 fn shares_topics(state: &State) -> bool {
-    state.links().next().is_some() || state.topics().any(|topic| topic.role.version > 0)
+    state.links().next().is_some() || state.linked_topics().next().is_some()
 }

@@ -4,7 +4,6 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use quipu_engine::cluster::command::topic_of;
 use quipu_engine::partition::{Command, Handle, Rejection, RequestError, SetRole};
 use quipu_protocol::types::LogId;
 
@@ -28,14 +27,11 @@ pub(crate) async fn follow_roles(context: Context) {
         let state = states.borrow_and_update().clone();
         done.retain(|log, _| context.node().replica(*log).is_some());
         let mut due = Vec::new();
-        if state.topics().any(|topic| topic.role.version > 0) {
-            for handle in context.node().registry().handles() {
-                let topic = topic_of(handle.group()).and_then(|(id, _)| state.topic(id));
-                let Some(topic) = topic.filter(|topic| topic.role.version > 0) else { continue };
+        for topic in state.linked_topics() {
+            for handle in topic.logs().filter_map(|(log, _)| context.node().replica(log)) {
                 let key = (handle.status().term, topic.role.version);
-                let set = role_of(topic);
                 if handle.is_leader() && done.get(&handle.group()) != Some(&key) {
-                    due.push((handle, key, set));
+                    due.push((handle, key, role_of(topic)));
                 }
             }
         }

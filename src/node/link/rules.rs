@@ -446,7 +446,7 @@ pub fn is_own_group(state: &State, group: &Group) -> bool {
 
 /// Returns the topics that are sealed for another cluster, with the tokens of their hand-overs.
 pub fn sealed_topics(state: &State) -> impl Iterator<Item = (Id, Id)> {
-    state.topics().filter_map(|topic| match topic.role.state {
+    state.linked_topics().filter_map(|topic| match topic.role.state {
         Some(RoleState::Sealed(seal)) => Some((topic.id, seal.token)),
         _ => None,
     })

@@ -12,6 +12,7 @@
 //! other nodes are dropped, because Raft repeats them. Completed syncs must not be lost, so sync
 //! threads wait until there is space.
 
+mod changes;
 mod clock;
 mod copy_rate;
 mod event_loop;
@@ -27,6 +28,7 @@ use bytes::Buf;
 use quipu_protocol::types::{ClusterId, LogId, NodeId, ReplicaId};
 use tokio::sync::{OwnedSemaphorePermit, oneshot, watch};
 
+pub use self::changes::ChangedLogs;
 pub use self::clock::AgreedClock;
 pub(crate) use self::clock::monotonic_start;
 use self::event_loop::{ColdJob, EventLoop, InlineExecution, Mailbox};

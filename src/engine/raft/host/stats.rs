@@ -7,6 +7,7 @@ use std::sync::{Mutex, MutexGuard};
 use quipu_protocol::types::LogId;
 use tokio::sync::watch;
 
+use super::changes::{ChangeFeed, ChangedLogs};
 use super::copy_rate::CopyRate;
 use crate::raft::error::Dropped;
 use crate::raft::group::{Impairment, Role};
@@ -35,6 +36,7 @@ pub struct Counters {
     pub leader_changes: AtomicU64,
     /// See [`Self::changes`].
     changes: watch::Sender<u64>,
+    feed: ChangeFeed,
     /// See [`Self::statuses`].
     statuses: AtomicU64,
     /// Behind a lock, because drops are rare.
@@ -80,12 +82,13 @@ impl Counters {
         }
         let role_of = |of: &ReplicaStatus| (of.role, of.is_writable, of.term, of.leader);
         if role_of(now) != role_of(before) {
-            self.note_change();
+            self.note_change(Some(now.group));
         }
     }
 
-    /// Counts a change. Called after the change can be seen.
-    pub fn note_change(&self) {
+    /// Counts a change of a replica, or with `None` of any replicas. Called after the change can be seen.
+    pub fn note_change(&self, log: Option<LogId>) {
+        self.feed.send(log);
         self.changes.send_modify(|changes| *changes += 1);
     }
 
@@ -93,6 +96,11 @@ impl Counters {
     /// Changes of the replicas in the metadata count, too.
     pub fn changes(&self) -> u64 {
         *self.changes.borrow()
+    }
+
+    /// Follows the logs of [`Self::changes`].
+    pub fn changed_logs(&self) -> ChangedLogs {
+        self.feed.subscribe()
     }
 
     /// Watches [`Self::changes`].
@@ -119,10 +127,10 @@ impl Counters {
     /// Replaces the groups of a shard that are not healthy.
     pub(super) fn note_impairments(&self, shard: usize, impairments: Impairments) {
         let mut known = lock(&self.impairments);
-        let before = known.entry(shard).or_default();
-        if *before != impairments {
-            *before = impairments;
-            self.note_change();
+        let before = known.insert(shard, impairments).unwrap_or_default();
+        let now = &known[&shard];
+        for log in before.keys().chain(now.keys()).filter(|log| before.get(log) != now.get(log)) {
+            self.note_change(Some(*log));
         }
     }
 

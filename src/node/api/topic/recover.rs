@@ -58,7 +58,7 @@ pub(crate) async fn describe_copy(
         ReplicaView::WaitsForRepair(_) | ReplicaView::Nothing => None,
     };
     // The leader that a stopped replica knows is outdated.
-    let is_stopped = context.node().report().get(&log).is_some_and(|report| report.is_stopped);
+    let is_stopped = context.node().report(None).get(&log).is_some_and(|report| report.is_stopped);
     let leader = replica.and_then(|replica| replica.leader).filter(|_| !is_stopped);
     let range =
         |range: std::ops::Range<u64>| api::OffsetRange { start: range.start, end: range.end };
