@@ -305,7 +305,12 @@ impl MultiFetcher {
         let position = part.position;
         let topic = part.topic.clone();
         let partition = part.target.partition;
-        self.enqueue(key);
+        // At the end of the log, another read would find nothing.
+        if found.next_offset >= found.high_watermark {
+            self.wait_for_more(key);
+        } else {
+            self.enqueue(key);
+        }
         let batches = found.batches;
         Some(FetchEvent::Data { topic, partition, batches, from_offset, position })
     }
