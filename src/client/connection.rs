@@ -26,7 +26,7 @@ use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::{Channel, Endpoint, Uri};
 use tonic::{Code, Request, Status, Streaming};
 
-use super::retry::Breaker;
+use super::retry::{Breaker, random_number};
 use super::{ClientConfig, Error, ErrorDetail};
 
 /// Size limit of a message.
@@ -255,6 +255,12 @@ impl Nodes {
     /// Returns a node for a request that any node can answer, in round-robin order.
     pub(super) fn any(&self) -> Route {
         self.any_but("")
+    }
+
+    /// Like [`Self::any`], but begins at a random node, so that the streams of many clients spread.
+    pub(super) fn random(&self) -> Route {
+        self.state().next = random_number() as usize;
+        self.any()
     }
 
     /// Like [`Self::any`], but avoids the node with an address if there is another one.

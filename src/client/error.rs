@@ -60,8 +60,8 @@ pub enum Error {
         /// The reason.
         source: batch::Error,
     },
-    /// The producer was closed before the record was sent.
-    #[error("the producer is closed")]
+    /// The producer was closed before the record was sent, or the worker is closed.
+    #[error("the producer or worker is closed")]
     Closed,
 }
 

@@ -57,7 +57,7 @@ pub use group::{
 pub use producer::{
     BATCHES_IN_FLIGHT_MAX, DeliveryFuture, Producer, ProducerConfig, RecordMetadata,
 };
-pub use queue::{Failure, Job, JobOutcome, Worker, WorkerConfig};
+pub use queue::{Failure, Job, JobOutcome, OutcomeFuture, Worker, WorkerConfig};
 pub use quipu_protocol::batch::{Codec, Record as ProducerRecord};
 pub use quipu_protocol::proto::v1::{Acks, ErrorReason, LostReason};
 pub use quipu_protocol::tls::{Tls, TlsError, Token};

@@ -380,7 +380,7 @@ impl WorkerThread {
 /// Processes records. Some take longer than a lease, and some fail or are rejected.
 async fn work(
     worker: &quipu::client::Worker,
-    ledger: &Ledger,
+    ledger: &Arc<Ledger>,
     is_suspended: &Arc<AtomicBool>,
     mut rng: Rng,
 ) {
@@ -411,8 +411,13 @@ async fn work(
             ledger.settle(record, false);
             Ok(())
         });
-        if matches!(done.await, Ok(JobOutcome::Done)) {
-            ledger.settle(record, true);
-        }
+        let outcome = done.await;
+        let ledger = ledger.clone();
+        // The next job begins before the cluster has confirmed this one.
+        tokio::spawn(async move {
+            if matches!(outcome.await, Ok(JobOutcome::Done)) {
+                ledger.settle(record, true);
+            }
+        });
     }
 }

@@ -19,6 +19,7 @@ use quipu::proto::internal::ProposeRequest;
 use quipu::proto::internal::peer_service_client::PeerServiceClient;
 use quipu::proto::v1::consume_request::Message as Consume;
 use quipu::proto::v1::produce_stream_response::Outcome;
+use quipu::proto::v1::work_request::Call;
 use quipu::proto::v1::{self as api, ErrorReason, Permission};
 use quipu::server::Server;
 use quipu::tls::{TlsConfig, TlsMode, connect_lazy};
@@ -111,6 +112,12 @@ fn rows(method: Method, ids: &Ids) -> Rows {
         Method::Ack => one(&[Group], &api::AckRequest { receipts: receipts() }),
         Method::Nack => one(&[Group], &api::NackRequest { receipts: receipts(), ..Default::default() }),
         Method::Extend => one(&[Group], &api::ExtendRequest { receipts: receipts(), ..Default::default() }),
+        Method::Work => [
+            Call::Receive(api::ReceiveRequest { group: g(), wait_ms: Some(1), ..Default::default() }),
+            Call::Ack(api::AckRequest { receipts: receipts() }),
+            Call::Nack(api::NackRequest { receipts: receipts(), ..Default::default() }),
+            Call::Extend(api::ExtendRequest { receipts: receipts(), ..Default::default() }),
+        ].map(|call| one(&[Group], &api::WorkRequest { request_id: 1, call: Some(call) })).concat(),
         Method::ListFailedRecords => one(&[Group], &api::ListFailedRecordsRequest { filter: filter(), ..Default::default() }),
         Method::RedriveRecords => one(&[Group], &api::RedriveRecordsRequest { filter: filter(), ..Default::default() }),
         Method::DropRecords => one(&[Group], &api::DropRecordsRequest { filter: filter(), ..Default::default() }),

@@ -79,8 +79,9 @@ const QUEUES: &str = r#"
     quipu() { "$QUIPU" "$@"; }
     programs=$PROTO/examples/python
     # The first lines of the programs have the commands that they need.
-    eval "$(grep -hE '^(printf .*)?quipu ' "$programs"/{reply,saga}.py)" >&2
+    eval "$(grep -hE '^(printf .*)?quipu ' "$programs"/{reply,saga,stream_worker}.py)" >&2
     python "$programs/worker.py" "$SERVERS"
+    python "$programs/stream_worker.py" "$SERVERS"
     python "$programs/reply.py" "$SERVERS" &
     trap "kill $!" EXIT
     python "$programs/request.py" "$SERVERS" cup pot
@@ -88,6 +89,7 @@ const QUEUES: &str = r#"
 "#;
 const QUEUES_EXPECTED: &str = "\
 charged 20 orders
+sent 1000 emails
 a cup costs 3 EUR
 a pot costs 12 EUR
 order 1: reserve, charge, ship

@@ -316,7 +316,7 @@ async fn a_queue_moves_with_its_topic_while_workers_run() {
                     sleep(Duration::from_millis(20)).await;
                     Ok::<(), String>(())
                 };
-                if matches!(worker.process(&job, work).await, Ok(JobOutcome::Done)) {
+                if matches!(worker.process(&job, work).await.await, Ok(JobOutcome::Done)) {
                     *processed.lock().unwrap().entry(job.record.offset).or_default() += 1;
                 }
             }
@@ -349,10 +349,10 @@ async fn a_queue_moves_with_its_topic_while_workers_run() {
 async fn a_worker_finds_its_queue_after_the_loss_of_its_cluster() {
     let mut nodes = start_with_queue().await;
     let clients = nodes.each_ref().map(Cluster::client);
-    let worker = clients[0].worker(WorkerConfig::new("billing"));
+    let worker = clients[0].worker(WorkerConfig { prefetch: 0, ..WorkerConfig::new("billing") });
     let process = async || {
         let job = worker.next().await.unwrap();
-        worker.process(&job, async { Ok::<(), String>(()) }).await.unwrap();
+        worker.process(&job, async { Ok::<(), String>(()) }).await.await.unwrap();
         job.record.offset
     };
     assert_eq!(process().await, 0);

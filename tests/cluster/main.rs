@@ -40,4 +40,5 @@ mod tls_changes;
 mod tls_tools;
 mod transactions;
 mod web;
+mod work_streams;
 mod worker_calls;

@@ -129,7 +129,7 @@ fn work(client: &Client, ledger: &Arc<Mutex<Ledger>>) -> JoinHandle<()> {
                 tokio::time::sleep(Duration::from_millis(slow)).await;
                 if job.attempt == 1 && id.1 % 10 == 0 { Err("failed at first") } else { Ok(()) }
             };
-            let outcome = worker.process(&job, process).await;
+            let outcome = worker.process(&job, process).await.await;
             if matches!(outcome, Ok(JobOutcome::Done)) {
                 assert!(ledger.lock().unwrap().done.insert(id), "{id:?} was finished twice");
             }
@@ -430,7 +430,7 @@ async fn a_worker_keeps_a_record_that_it_has_held_for_most_of_the_lease() {
         tokio::time::sleep(lease / 2).await;
         Ok::<_, &str>(())
     };
-    assert_eq!(worker.process(&job, work).await.unwrap(), JobOutcome::Done);
+    assert_eq!(worker.process(&job, work).await.await.unwrap(), JobOutcome::Done);
 }
 
 /// The operator has seen and confirmed the former ones.
@@ -764,7 +764,7 @@ async fn answer(client: Client, group: &'static str) {
             let record = batch::Record { value, headers: &headers, ..Default::default() };
             replies.send_to(to.partition, &record).await?.await.map(drop)
         };
-        worker.process(&job, reply).await.unwrap();
+        worker.process(&job, reply).await.await.unwrap();
     }
 }
 

@@ -163,7 +163,7 @@ async fn a_queue_delivers_a_record_again_after_its_worker_has_failed() {
     for (attempt, result) in [(1, Err("no answer from the bank".to_owned())), (2, Ok(()))] {
         let job = timeout(TIMEOUT, worker.next()).await.expect("the record arrives").unwrap();
         assert_eq!((job.record.offset, job.attempt), (0, attempt));
-        let outcome = worker.process(&job, async { result }).await.unwrap();
+        let outcome = worker.process(&job, async { result }).await.await.unwrap();
         assert_eq!(matches!(outcome, JobOutcome::Done), attempt == 2, "{outcome:?}");
     }
 }

@@ -8,11 +8,12 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, ensure};
 use futures_util::future::try_join_all;
-use quipu_client::{Client, Error, Failure, Job, JobOutcome, Worker, WorkerConfig};
+use quipu_client::{Client, Error, Failure, Job, JobOutcome, OutcomeFuture, Worker, WorkerConfig};
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::process::{ChildStderr, Command};
 use tokio::sync::watch;
+use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::{Args, Printer};
@@ -41,14 +42,19 @@ pub(super) struct Work {
     #[arg(long, value_name = "N", default_value_t = 1, requires = "exec",
         value_parser = clap::value_parser!(u16).range(1..))]
     concurrency: u16,
+    /// Lease at most this many records of a queue ahead, if they are processed quickly [default: 256]
+    #[arg(long, value_name = "N", requires = "group",
+        value_parser = clap::value_parser!(u16).range(..=1_000))]
+    prefetch: Option<u16>,
 }
 
 impl Work {
     /// Exits if an option needs a queue.
     pub(super) fn check_stream(&self, group: &str) {
-        if self.exec.is_some() {
+        if self.exec.is_some() || self.prefetch.is_some() {
+            let option = if self.exec.is_some() { "--exec" } else { "--prefetch" };
             usage_error(&format!(
-                "--exec needs a queue, and {group} is a stream. Create one with `quipu group create \
+                "{option} needs a queue, and {group} is a stream. Create one with `quipu group create \
                  --mode queue`"
             ));
         }
@@ -68,13 +74,20 @@ pub(super) async fn work(
     if args.until_end {
         usage_error("--until-end cannot be used with a queue, whose records can come again");
     }
-    let worker = client.worker(WorkerConfig { lease: LEASE, ..WorkerConfig::new(group) });
+    let mut config = WorkerConfig { lease: LEASE, ..WorkerConfig::new(group) };
+    let further = args.max_records.map_or(usize::MAX, |max| max.saturating_sub(1) as usize);
+    config.prefetch = args.work.prefetch.map_or(config.prefetch, usize::from).min(further);
+    let worker = client.worker(config);
     let work = async {
-        let Some(command) = &args.work.exec else {
-            return print(args, &worker, printer, output, stop.clone()).await;
+        let done = match &args.work.exec {
+            Some(command) => {
+                let one = |_| run_commands(&worker, command, stop.clone(), end.clone());
+                try_join_all((0..args.work.concurrency).map(one)).await.map(drop)
+            }
+            None => print(args, &worker, printer, output, stop.clone()).await,
         };
-        let one = |_| run_commands(&worker, command, stop.clone(), end.clone());
-        try_join_all((0..args.work.concurrency).map(one)).await.map(drop)
+        let closed = worker.close().await;
+        done.and(closed.context("some records may come again"))
     };
     let interrupted = async {
         let _ = stop.clone().changed().await;
@@ -105,7 +118,7 @@ async fn print(
         let Some(job) = next(worker, &mut stop).await? else { break };
         printer.print(&job.record, output)?;
         output.flush()?;
-        worker.process(&job, ready(Ok::<(), Infallible>(()))).await?;
+        worker.process(&job, ready(Ok::<(), Infallible>(()))).await;
         left -= 1;
     }
     Ok(())
@@ -118,6 +131,7 @@ async fn run_commands(
     mut stop: watch::Receiver<bool>,
     mut end: watch::Receiver<bool>,
 ) -> anyhow::Result<()> {
+    let mut reports = JoinSet::new();
     while let Some(job) = next(worker, &mut stop).await? {
         let mut is_found = true;
         let name = format!("{}/{}@{}", job.record.topic, job.record.partition, job.record.offset);
@@ -145,17 +159,25 @@ async fn run_commands(
                 }
             }
         };
-        match worker.process(&job, run).await {
-            Ok(JobOutcome::Done | JobOutcome::Failed) => {}
-            Ok(JobOutcome::Lost) => {
-                eprintln!("{name}: the lease has ended, or the queue was reset or deleted");
-            }
-            Err(error) => eprintln!("{name}: {error}; the record comes again"),
-        }
+        let outcome = worker.process(&job, run).await;
+        reports.spawn(report(name, outcome));
+        while reports.try_join_next().is_some() {}
         // All records would become dead letters.
         ensure!(is_found, "the shell cannot run a command of `{command}`: correct --exec");
     }
+    reports.join_all().await;
     Ok(())
+}
+
+/// Tells the user if the cluster does not store the outcome of a record.
+async fn report(name: String, outcome: OutcomeFuture) {
+    match outcome.await {
+        Ok(JobOutcome::Done | JobOutcome::Failed) => {}
+        Ok(JobOutcome::Lost) => {
+            eprintln!("{name}: the lease has ended, or the queue was reset or deleted");
+        }
+        Err(error) => eprintln!("{name}: {error}; the record comes again"),
+    }
 }
 
 /// Returns the next record, or `None` after a signal.

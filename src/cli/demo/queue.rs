@@ -96,7 +96,7 @@ async fn charge_orders(worker: Worker, work: Shared) -> anyhow::Result<()> {
                 Ok(())
             })
         };
-        match worker.process(&job, charge).await {
+        match worker.process(&job, charge).await.await {
             Ok(JobOutcome::Done) => {
                 with(&work, |work| *work.processed.entry(order).or_default() += 1);
             }

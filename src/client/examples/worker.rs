@@ -14,6 +14,6 @@ async fn main() -> Result<(), Error> {
     loop {
         let job = worker.next().await?;
         // A failed order comes again after a delay.
-        worker.process(&job, charge(&job.record)).await?;
+        worker.process(&job, charge(&job.record)).await;
     }
 }

@@ -68,6 +68,12 @@ impl CallLimit {
     }
 }
 
+impl CallPermit {
+    pub(crate) fn holder(&self) -> &Holder {
+        &self.holder
+    }
+}
+
 impl Drop for CallPermit {
     fn drop(&mut self) {
         let mut calls = self.limit.lock();

@@ -8,6 +8,7 @@ use futures_util::stream::BoxStream;
 use quipu_protocol::proto::stream::Share;
 use tokio::time::{Instant, sleep_until};
 
+use super::call_limit::Holder;
 use super::context::Context;
 use super::counters::OpenStream;
 use super::error::Error;
@@ -32,6 +33,8 @@ pub(crate) struct StreamContext {
     pub(crate) client: Disconnect,
     /// Counts what the call holds for the client.
     pub(crate) share: Share,
+    /// The user or address whose limit of calls applies.
+    pub(crate) holder: Holder,
     pub(crate) _counted: OpenStream,
 }
 

@@ -30,6 +30,8 @@ use crate::api::call_limit::{CallPermit, Holder};
 use crate::api::lifetime::{Messages, StreamContext};
 use crate::api::limits::PRODUCE_MESSAGE_BYTES_MAX;
 use crate::api::log::{fetch, init_producer, offsets, produce, produce_stream};
+use crate::api::queue::session::Session;
+use crate::api::queue::work::WorkStream;
 use crate::api::shared::Shared;
 use crate::api::{
     Context, Counters, Error, cluster, commands, consume, group, measurements, queue, topic,
@@ -56,7 +58,7 @@ pub(crate) struct ApiService {
 struct Features {
     /// Serves the requests of Kafka clients that other nodes forward. `None` if the protocol is off.
     kafka: Option<kafka::Server>,
-    key_orders: queue::key_order::KeyOrders,
+    key_orders: Arc<queue::key_order::KeyOrders>,
     problems: Shared<problems::Found>,
     writers: transaction::Writers,
 }
@@ -194,11 +196,21 @@ fn dispatch(call: Call) -> Answering {
         Method::ResetOffsets => unary!(call, group::offsets::reset),
         Method::Receive => call.unary(async |call, request| {
             let orders = &call.features.key_orders;
-            queue::receive::receive(&call.state, orders, request, call.context).await
+            let session = Session::default();
+            queue::receive::receive(&call.state, orders, &session, &request, call.context).await
         }),
         Method::Ack => unary!(call, queue::settle::ack),
         Method::Nack => unary!(call, queue::settle::nack),
         Method::Extend => unary!(call, queue::settle::extend),
+        Method::Work => {
+            let orders = call.features.key_orders.clone();
+            call.stream(async |context, request, stream| {
+                let caller = caller(&request);
+                let work =
+                    WorkStream { context, orders, stream, caller, client: account(&request) };
+                Ok(work.serve(messages(Method::Work, request)?))
+            })
+        }
         Method::ListFailedRecords => unary!(call, queue::failed::list),
         Method::RedriveRecords => unary!(call, queue::failed::redrive),
         Method::DropRecords => unary!(call, queue::failed::drop),
@@ -319,6 +331,7 @@ impl Call {
                     address: connection(&request).map(|connection| connection.address),
                     client: client.disconnect().clone(),
                     share: client.share(),
+                    holder: permit.holder().clone(),
                     _counted: Counters::open_stream(&counters, method, permit),
                 };
                 Ok((caller, open(state, request, stream).await?))

@@ -7,6 +7,8 @@
 //! | `receive`, `search` | Receive: waits for a partition with a record to deliver |
 //! | `lease`, `verdict` | leases and reads records, and decides which of them the worker gets |
 //! | `settle` | Ack, Nack and Extend |
+//! | `work` | Work: these four calls over one stream |
+//! | `session` | what a stream remembers from one Receive to the next one |
 //! | `failed` | dead letters: ListFailedRecords, RedriveRecords and DropRecords |
 //! | `upcoming` | reads the keys and delivery times of the next records |
 //! | `key_order` | keeps the order of each key when a topic gets more partitions |
@@ -21,6 +23,8 @@ mod lease;
 pub(crate) mod open;
 pub(crate) mod receive;
 pub(crate) mod search;
+pub(crate) mod session;
 pub(crate) mod settle;
 pub(crate) mod upcoming;
 mod verdict;
+pub(crate) mod work;

@@ -16,6 +16,7 @@ use uuid::Uuid;
 use super::key_order::{self, KeyOrders, KeyOrdersByTopic, POLL};
 use super::lease::{Demand, deliver};
 use super::search::{PAUSE, Search, Searched};
+use super::session::Session;
 use super::{failed, full};
 use crate::api::counters::add;
 use crate::api::group::admin::{check_cluster, find};
@@ -41,10 +42,11 @@ const LEASE_TIME: Duration = Duration::from_millis(500);
 pub(crate) async fn receive(
     context: &Context,
     orders: &KeyOrders,
-    request: api::ReceiveRequest,
+    session: &Session,
+    request: &api::ReceiveRequest,
     call: RequestContext,
 ) -> Result<api::ReceiveResponse, Error> {
-    let mut demand = demand(&request)?;
+    let mut demand = demand(request)?;
     let wait_ms = request.wait_ms.unwrap_or(WAIT_MS);
     let wait = Duration::from_millis(wait_ms.into()).min(WAIT_MAX);
     let call = call.waiting(wait);
@@ -53,7 +55,7 @@ pub(crate) async fn receive(
         let group = queue_named(context, &request.group).await?;
         let group_id = group.id.uuid().to_string();
         if !request.group_id.is_empty() && request.group_id != group_id {
-            return Err(Rejection::UnknownGroup(request.group).into());
+            return Err(Rejection::UnknownGroup(request.group.clone()).into());
         }
         check_cluster(context, &group)?;
         let mut response = api::ReceiveResponse { group_id, ..Default::default() };
@@ -65,11 +67,13 @@ pub(crate) async fn receive(
             response.deliveries = failed::lease(context, &group, partitions, demand, call).await?;
             return Ok(response);
         } else {
-            response.deliveries = attempt(context, orders, &group, demand, until, call).await?;
+            let attempt = Attempt { context, session, group: &group, demand, until, call };
+            response.deliveries = attempt.run(orders).await?;
             add(&context.counters().queue_deliveries, response.deliveries.len() as u64);
             demand.is_repeated = false;
         }
-        if !response.deliveries.is_empty() || context.is_draining() {
+        let is_ending = context.is_draining() || session.ending.is_cancelled();
+        if !response.deliveries.is_empty() || is_ending {
             return Ok(response);
         }
         if Instant::now() >= until {
@@ -81,36 +85,131 @@ pub(crate) async fn receive(
     }
 }
 
-/// Waits for a partition with records, and leases them. Returns no records if another worker was
-/// faster, or if the queue has changed during the wait.
-async fn attempt(
-    context: &Context,
-    orders: &KeyOrders,
-    group: &Arc<Group>,
+/// An attempt of a call to get records, with one version of its queue.
+struct Attempt<'a> {
+    context: &'a Context,
+    session: &'a Session,
+    group: &'a Arc<Group>,
     demand: Demand,
+    /// The end of the wait.
     until: Instant,
     call: RequestContext,
-) -> Result<Vec<api::Delivery>, Error> {
-    let state = context.local_state()?;
-    let mut partitions = own_partitions(&state, group);
-    let orders = key_order::of_topics(context, orders, &state, group, call).await;
-    let found = find_record(context, group, &mut partitions, &orders, demand, until, call).await;
-    let is_paused = queue_named(context, &group.name).await?.is_paused;
-    let Some(n) = found.filter(|_| !is_paused) else { return Ok(Vec::new()) };
-    let partition = partitions.swap_remove(n);
-    let topic = partition.topic.clone();
-    let order = orders.get(&Id::from(partition.target.topic_id)).cloned();
-    match deliver(context, group.clone(), partition, order, demand, call).await {
-        Err(error) if error.reason() == Some(ErrorReason::TopicMoved) => {
-            // The worker follows the topic only if no other topic of the queue stays here.
-            if partitions.iter().all(|other| other.topic == topic) {
-                return Err(context.read_only_error(&topic));
+}
+
+impl Attempt<'_> {
+    /// Waits for a partition with records, and leases them. Returns no records if another worker
+    /// was faster, or if the queue has changed during the wait.
+    async fn run(&self, orders: &KeyOrders) -> Result<Vec<api::Delivery>, Error> {
+        let Self { context, group, call, .. } = *self;
+        let state = context.local_state()?;
+        let mut partitions = own_partitions(&state, group);
+        partitions.sort_by_key(|partition| self.priority(partition));
+        let orders = key_order::of_topics(context, orders, &state, group, call).await;
+        if let Some(n) = self.partition_in_turn(&partitions).filter(|_| orders.is_empty()) {
+            let deliveries = self.lease(&partitions, n, &orders).await?;
+            if !deliveries.is_empty() {
+                return Ok(deliveries);
             }
-            context.refresh().await;
-            sleep(PAUSE).await;
-            Ok(Vec::new())
         }
-        delivered => delivered,
+        let found = self.find_record(&partitions, &orders).await;
+        let is_paused = queue_named(context, &group.name).await?.is_paused;
+        let Some(n) = found.filter(|_| !is_paused) else { return Ok(Vec::new()) };
+        let log = partitions[n].target.log;
+        self.session.begin_turn(group.id, log, partitions.len() as u32, Instant::now());
+        self.lease(&partitions, n, &orders).await
+    }
+
+    /// Returns the position of a partition's topic in the queue. Earlier topics are more urgent.
+    fn priority(&self, partition: &GroupPartition) -> Option<usize> {
+        let mut topics = self.group.topics.iter();
+        topics.position(|pattern| subscription::matches(pattern, &partition.topic))
+    }
+
+    /// Returns the index of the partition that needs no search: see [`super::session`].
+    fn partition_in_turn(&self, partitions: &[GroupPartition]) -> Option<usize> {
+        // A repeated call can have its records in any partition.
+        let turn = self.session.turn(self.group.id, Instant::now());
+        let turn = turn.filter(|_| !self.demand.is_repeated)?;
+        let n = partitions.iter().position(|partition| partition.target.log == turn.log)?;
+        let is_most_urgent = self.priority(&partitions[n]) == self.priority(&partitions[0]);
+        let node = self.context.node();
+        let has_more = node.replica(turn.log)?.status().high_watermark > turn.next_offset?;
+        // A lease would wait for the next leader, while other partitions have records.
+        let has_leader = node.live_leader_of(turn.log).is_some();
+        (is_most_urgent && has_more && has_leader).then_some(n)
+    }
+
+    /// Leases records of the partition with index `n`.
+    async fn lease(
+        &self,
+        partitions: &[GroupPartition],
+        n: usize,
+        orders: &KeyOrdersByTopic,
+    ) -> Result<Vec<api::Delivery>, Error> {
+        let Self { context, session, group, demand, call, .. } = *self;
+        let partition @ GroupPartition { topic, target } = &partitions[n];
+        let order = orders.get(&Id::from(target.topic_id)).cloned();
+        let leased = deliver(context, group.clone(), partition.clone(), order, demand, call).await;
+        let last = leased.as_ref().ok().and_then(|all| all.last()).map(|last| last.offset);
+        session.on_lease(target.log, last);
+        match leased {
+            Err(error) if error.reason() == Some(ErrorReason::TopicMoved) => {
+                // The worker follows the topic only if no other topic of the queue stays here.
+                if partitions.iter().all(|other| other.topic == *topic) {
+                    return Err(context.read_only_error(topic));
+                }
+                context.refresh().await;
+                sleep(PAUSE).await;
+                Ok(Vec::new())
+            }
+            leased => leased,
+        }
+    }
+
+    /// Waits until a partition has a record to deliver, and returns its index. A repeated call
+    /// first looks for the records that it has already.
+    async fn find_record(
+        &self,
+        partitions: &[GroupPartition],
+        orders: &KeyOrdersByTopic,
+    ) -> Option<usize> {
+        let Self { context, session, group, demand, until, call } = *self;
+        let Demand { call_id, is_repeated, .. } = demand;
+        let starts = partitions::starts(group, partitions).into_iter().zip(partitions);
+        let searched = starts.map(|((log, start), GroupPartition { target, .. })| {
+            let order = orders.get(&Id::from(target.topic_id));
+            Searched {
+                log,
+                start,
+                end: order.map_or(u64::MAX, |order| order.end(target.partition)),
+            }
+        });
+        let searched: Vec<_> = searched.collect();
+        let mut search =
+            Search { context, queue: group.id, call_id, is_repeated, partitions: &searched, call };
+        // Even with `wait_ms = 0`, a retry must find the records that an earlier attempt has leased.
+        let repeated_until = last_start_of_lease(call).min(Instant::now() + ELECTION_TIME);
+        while search.is_repeated {
+            let (found, is_complete) = search.first().await;
+            if found.is_some() {
+                return found;
+            }
+            search.is_repeated = !is_complete && Instant::now() < repeated_until;
+            if search.is_repeated {
+                sleep(PAUSE).await;
+            }
+        }
+        let priority = |partition| self.priority(partition);
+        let has_priorities = partitions.first().map(priority) != partitions.last().map(priority);
+        if has_priorities && let (Some(n), _) = search.first().await {
+            return Some(n);
+        }
+        let until = if orders.is_empty() { until } else { until.min(Instant::now() + POLL) };
+        tokio::select! {
+            found = search.any(until) => found,
+            // A client like grpcurl closes its side at once, and expects the records that are there.
+            () = session.ending.cancelled() => search.first().await.0,
+        }
     }
 }
 
@@ -184,50 +283,5 @@ pub(super) async fn queue_named(context: &Context, name: &str) -> Result<Arc<Gro
         Mode::Stream | Mode::Classic | Mode::Link => Err(Error::WrongGroupMode(format!(
             "group {name:?} is no queue: read it with Consume, or create a group with the mode queue"
         ))),
-    }
-}
-
-/// Waits until a partition has a record to deliver, and returns its index. A repeated call first looks for the
-/// records that it has already. Sorts the partitions by the priority of their topics.
-async fn find_record(
-    context: &Context,
-    group: &Group,
-    partitions: &mut [GroupPartition],
-    orders: &KeyOrdersByTopic,
-    Demand { call_id, is_repeated, .. }: Demand,
-    until: Instant,
-    call: RequestContext,
-) -> Option<usize> {
-    let priority = |partition: &GroupPartition| {
-        let mut topics = group.topics.iter();
-        topics.position(|pattern| subscription::matches(pattern, &partition.topic))
-    };
-    partitions.sort_by_key(priority);
-    let has_priorities = partitions.first().map(priority) != partitions.last().map(priority);
-    let starts = partitions::starts(group, partitions).into_iter().zip(&*partitions);
-    let searched = starts.map(|((log, start), GroupPartition { target, .. })| {
-        let order = orders.get(&Id::from(target.topic_id));
-        Searched { log, start, end: order.map_or(u64::MAX, |order| order.end(target.partition)) }
-    });
-    let searched: Vec<_> = searched.collect();
-    let mut search =
-        Search { context, queue: group.id, call_id, is_repeated, partitions: &searched, call };
-    // Even with `wait_ms = 0`, a retry must find the records that an earlier attempt has leased.
-    let repeated_until = last_start_of_lease(call).min(Instant::now() + ELECTION_TIME);
-    while search.is_repeated {
-        let (found, is_complete) = search.first().await;
-        if found.is_some() {
-            return found;
-        }
-        search.is_repeated = !is_complete && Instant::now() < repeated_until;
-        if search.is_repeated {
-            sleep(PAUSE).await;
-        }
-    }
-    let first = if has_priorities { search.first().await.0 } else { None };
-    match first {
-        Some(n) => Some(n),
-        None if orders.is_empty() => search.any(until).await,
-        None => search.any(until.min(Instant::now() + POLL)).await,
     }
 }

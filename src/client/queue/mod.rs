@@ -1,0 +1,307 @@
+//! Workers of queues: receive records, and acknowledge them after their work.
+//!
+//! A worker has a record during a *lease*. [`Worker::process`] extends the lease until the work is done. If
+//! that fails, another worker may get the record, so the work is stopped before the lease ends.
+//!
+//! | file | purpose |
+//! |---|---|
+//! | `task` | the background task, and the records that wait for the application |
+//! | `prefetch` | decides how many records to request |
+//! | `outbox` | collects the outcomes of jobs in batches |
+//! | `calls` | repeats calls, and follows the queue to another cluster |
+//! | `stream` | the Work stream to a node |
+
+mod calls;
+mod outbox;
+mod prefetch;
+mod stream;
+mod task;
+
+use std::future::{Future, poll_fn};
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use quipu_protocol::proto::v1 as api;
+use tokio::sync::oneshot;
+use tokio::task::coop::consume_budget;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use self::calls::Calls;
+use self::outbox::Settlement;
+use self::task::{Shared, Stage};
+use super::{Client, Error, Header, Record};
+
+/// Pause before a failed call is repeated.
+const PAUSE: Duration = Duration::from_millis(100);
+
+/// The configuration of a [`Worker`].
+#[derive(Debug, Clone)]
+pub struct WorkerConfig {
+    /// The name of the queue.
+    pub group: String,
+    /// The time after which another worker gets a record if this one has stopped. Default: 30 s.
+    pub lease: Duration,
+    /// The maximum number of records that the worker leases before a task asks for them, at most
+    /// 1,000. Default: 256.
+    ///
+    /// The worker leases only as many as it will process in about 0.2 s, and returns a record that
+    /// has waited for a second. If the process crashes, each waiting record counts a failure. Use 0
+    /// if that matters, for example in a queue that allows only one attempt.
+    pub prefetch: usize,
+}
+
+impl WorkerConfig {
+    /// Creates the default configuration for a queue.
+    pub fn new(group: impl Into<String>) -> Self {
+        Self { group: group.into(), lease: Duration::from_secs(30), prefetch: 256 }
+    }
+
+    /// Returns the part of a lease in which the worker may rely on it.
+    fn usable_lease(&self) -> Duration {
+        self.lease * 9 / 10
+    }
+}
+
+/// A worker of a queue. To process several records at the same time, call its methods from several tasks.
+///
+/// When the topics of the queue move to another cluster, the worker continues there. It also looks for the queue in other
+/// clusters if its own one does not respond.
+///
+/// Call [`Worker::close`] before the program ends. Otherwise, the last records may come again.
+#[derive(Debug, Clone)]
+pub struct Worker(Arc<Handle>);
+
+/// Closes the worker when its last clone is dropped.
+#[derive(Debug)]
+struct Handle {
+    shared: Arc<Shared>,
+}
+
+impl Drop for Handle {
+    fn drop(&mut self) {
+        self.shared.enter(Stage::Dropped);
+    }
+}
+
+/// A record that was given to this worker.
+#[derive(Debug, Clone)]
+pub struct Job {
+    /// The record. Its leader epoch is unknown.
+    pub record: Record,
+    /// The number of the delivery. 1 for the first one.
+    pub attempt: u32,
+    receipt: String,
+    /// The client of the cluster that has the topic.
+    client: Client,
+    /// The work must end before this time, unless the lease is extended.
+    end: Instant,
+    /// The time when the application got the record.
+    started: Instant,
+}
+
+/// The reason why a [`Job`] was not done. Any error that can be printed converts to it.
+///
+/// It does not implement `Display`, which would conflict with this conversion.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Failure {
+    /// The reason, for operators.
+    pub error: String,
+    /// True if no worker can process the record. It becomes a dead letter at once.
+    pub is_rejected: bool,
+}
+
+impl<E: std::fmt::Display> From<E> for Failure {
+    fn from(error: E) -> Self {
+        Self { error: error.to_string(), is_rejected: false }
+    }
+}
+
+/// The outcome of a [`Job`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum JobOutcome {
+    /// The record is finished.
+    Done,
+    /// The work has failed. The record comes again later.
+    Failed,
+    /// The lease has ended, and another worker may get the record.
+    Lost,
+}
+
+/// Resolves when the cluster has stored the outcome of a job. If it is dropped, the worker still
+/// sends the outcome.
+///
+/// After [`Error::Unavailable`], the record may come again.
+#[derive(Debug)]
+pub struct OutcomeFuture {
+    /// `None` if the lease was lost during the work.
+    result: Option<oneshot::Receiver<Result<JobOutcome, Error>>>,
+}
+
+impl Future for OutcomeFuture {
+    type Output = Result<JobOutcome, Error>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        let Some(result) = &mut self.result else { return Poll::Ready(Ok(JobOutcome::Lost)) };
+        Pin::new(result).poll(cx).map(|result| result.unwrap_or(Err(Error::Closed)))
+    }
+}
+
+impl Client {
+    /// Creates a worker of a queue.
+    ///
+    /// # Panics
+    /// Panics if it is called outside of a Tokio runtime.
+    pub fn worker(&self, config: WorkerConfig) -> Worker {
+        Worker(Arc::new(Handle { shared: Shared::start(Calls::new(self, config)) }))
+    }
+}
+
+impl Worker {
+    /// Waits for a record.
+    ///
+    /// Cancel safe: the next call gets the record, or the worker returns it to the queue.
+    ///
+    /// # Errors
+    /// [`Error::NotFound`] if there is no such group, [`Error::FailedPrecondition`] if it is no queue,
+    /// [`Error::CorruptBatch`] or [`Error::Unavailable`] if a record cannot be read, and
+    /// [`Error::Closed`] after [`Self::close`].
+    pub async fn next(&self) -> Result<Job, Error> {
+        // Jobs that never wait would keep the background task from sending their outcomes.
+        consume_budget().await;
+        self.0.shared.next().await
+    }
+
+    /// Runs `work` and acknowledges the record if it succeeds. If it fails, the record comes again after a
+    /// delay, or is a dead letter after 20 failures. If the lease is lost, `work` is dropped.
+    ///
+    /// Returns as soon as the work has ended, so that the next job need not wait for the cluster. To
+    /// learn that the cluster has stored the outcome, await the result, too.
+    pub async fn process<E: Into<Failure>>(
+        &self,
+        job: &Job,
+        work: impl Future<Output = Result<(), E>>,
+    ) -> OutcomeFuture {
+        let done = tokio::select! {
+            biased;
+            () = self.keep(job) => return OutcomeFuture { result: None },
+            done = work => done,
+        };
+        let settlement = match done {
+            Ok(()) => Settlement::Done,
+            Err(failure) => Settlement::Failed(failure.into()),
+        };
+        OutcomeFuture { result: Some(self.0.shared.settle(job, settlement)) }
+    }
+
+    /// Stops this worker and its clones from getting records. Returns the records that were leased
+    /// ahead, which counts as no failure, and waits until the cluster has stored all outcomes so far.
+    /// If a node does not answer for 3 s, the records that it was about to deliver come again after
+    /// their lease.
+    ///
+    /// # Errors
+    /// The first error of an outcome whose [`OutcomeFuture`] was dropped. Its record may come again.
+    pub async fn close(&self) -> Result<(), Error> {
+        self.0.shared.enter(Stage::Closed);
+        self.0.shared.emptied().await
+    }
+
+    /// Extends the lease of a record. Returns when it is lost.
+    async fn keep(&self, job: &Job) {
+        let calls = &self.0.shared.calls;
+        let mut end = job.end;
+        // The application may have held the record for a while.
+        let left = end.saturating_duration_since(Instant::now());
+        let mut pause = (calls.config.lease / 3).min(left / 2);
+        loop {
+            if before(end, sleep(pause)).await.is_none() {
+                return;
+            }
+            let sent = Instant::now();
+            let receipts = vec![job.receipt.clone()];
+            let lease_ms = calls.config.lease.as_millis() as u64;
+            let extend = api::ExtendRequest { receipts, lease_ms, may_shorten: false };
+            // The call is large and rare. In a box, it is not copied for each job.
+            match before(end, Box::pin(calls.unary(&job.client, extend))).await {
+                Some(Ok(response)) if response.lost.is_empty() => {
+                    end = sent + calls.config.usable_lease();
+                    pause = calls.config.lease / 3;
+                }
+                Some(Err(_)) => pause = PAUSE,
+                Some(Ok(_)) | None => return,
+            }
+        }
+    }
+}
+
+/// Waits for a future until `end`. Unlike [`timeout_at`], it also ends at the first poll after `end` if the timer has
+/// not fired yet: the process can have been suspended, and another worker can have the record.
+async fn before<T>(end: Instant, future: impl Future<Output = T>) -> Option<T> {
+    let mut future = pin!(timeout_at(end, future));
+    poll_fn(|context| {
+        if Instant::now() < end {
+            future.as_mut().poll(context).map(Result::ok)
+        } else {
+            Poll::Ready(None)
+        }
+    })
+    .await
+}
+
+impl Job {
+    fn new(delivery: api::Delivery, client: &Client, end: Instant) -> Self {
+        let api::Delivery { receipt, record, attempt, topic, partition, offset, append_time_ms } =
+            delivery;
+        let record = record.unwrap_or_default();
+        let header = |header: api::Header| Header {
+            name: header.name,
+            value: header.value.unwrap_or_default(),
+        };
+        let record = Record {
+            topic: topic.into(),
+            partition,
+            offset,
+            append_time_ms,
+            key: record.key,
+            value: record.value,
+            headers: record.headers.into_iter().map(header).collect(),
+            event_time_ms: record.event_time_ms,
+            ..Record::default()
+        };
+        Self { record, attempt, receipt, client: client.clone(), end, started: Instant::now() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::future::join;
+
+    use super::*;
+    use crate::ClientConfig;
+
+    #[tokio::test]
+    async fn work_does_not_continue_if_the_lease_ended_while_the_process_was_suspended() {
+        let client = Client::new(ClientConfig::new(["127.0.0.1:1"])).unwrap();
+        let lease = Duration::from_millis(200);
+        let worker = client.worker(WorkerConfig { lease, ..WorkerConfig::new("jobs") });
+        let job = Job::new(api::Delivery::default(), &client, Instant::now() + lease);
+        let mut polls = 0;
+        let work = poll_fn(|_| {
+            polls += 1;
+            Poll::<Result<(), Failure>>::Pending
+        });
+        // The work is polled again before the runtime looks at its timers.
+        let mut is_first = true;
+        let suspend = poll_fn(|context| {
+            context.waker().wake_by_ref();
+            if std::mem::take(&mut is_first) {
+                return Poll::Pending;
+            }
+            std::thread::sleep(lease);
+            Poll::Ready(())
+        });
+        let ((), outcome) = join(suspend, worker.process(&job, work)).await;
+        assert_eq!((outcome.await.unwrap(), polls), (JobOutcome::Lost, 1));
+    }
+}

@@ -1,0 +1,148 @@
+//! Work: the calls of a worker over one stream.
+//!
+//! Each request runs the function of its unary call, so both forms have the same guarantees. Each
+//! request also counts like a unary call: for the limit of calls, the memory and the metrics.
+
+use std::sync::Arc;
+
+use futures_util::future::{OptionFuture, ready};
+use futures_util::stream::{FuturesUnordered, StreamExt as _, TryStreamExt as _, once};
+use prost::Message as _;
+use quipu_protocol::proto::Method;
+use quipu_protocol::proto::stream::{Client, Share};
+use quipu_protocol::proto::v1::work_request::Call;
+use quipu_protocol::proto::v1::work_response::Outcome;
+use quipu_protocol::proto::v1::{ReceiveRequest, ReceiveResponse, WorkRequest, WorkResponse};
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tracing::Instrument as _;
+
+use super::key_order::KeyOrders;
+use super::session::Session;
+use super::{receive, settle};
+use crate::api::access::Caller;
+use crate::api::lifetime::{Messages, StreamContext};
+use crate::api::{Context, Error};
+use crate::peer::RequestContext;
+
+/// Maximum number of requests that run, or whose responses wait for the connection.
+const REQUESTS_MAX: usize = 256;
+
+/// A response, with the account of its memory.
+type Counted = (WorkResponse, Share);
+
+/// The node's side of a Work call.
+pub(crate) struct WorkStream {
+    pub(crate) context: Context,
+    pub(crate) orders: Arc<KeyOrders>,
+    pub(crate) stream: StreamContext,
+    /// `None` on a node without TLS.
+    pub(crate) caller: Option<Arc<Caller>>,
+    /// The account for the memory of the client.
+    pub(crate) client: Client,
+}
+
+impl WorkStream {
+    /// Serves the requests in a task, and returns the responses.
+    pub(crate) fn serve(self, requests: Messages<WorkRequest>) -> Messages<WorkResponse> {
+        let (responses, queue) = mpsc::channel(REQUESTS_MAX);
+        let task = tokio::spawn(self.run(requests, responses).in_current_span());
+        let error = once(task)
+            .filter_map(|ended| ready(ended.unwrap_or(Err(Error::OutcomeUnknown)).err().map(Err)));
+        ReceiverStream::new(queue).map(|(response, _)| Ok(response)).chain(error).boxed()
+    }
+
+    /// Answers each request that it has read, and then returns the reason for the end.
+    async fn run(
+        self,
+        mut requests: Messages<WorkRequest>,
+        responses: mpsc::Sender<Counted>,
+    ) -> Result<(), Error> {
+        let session = Session::default();
+        let mut lifetime = self.stream.lifetime(&self.context);
+        let answer = async |request, place: mpsc::Permit<'_, Counted>| {
+            place.send(self.answer(&session, request).await);
+        };
+        let answer_all = async {
+            let mut running = FuturesUnordered::new();
+            let ended = loop {
+                // A client that reads no responses leaves no place, and its requests are not read.
+                let next = async { (responses.reserve().await, requests.try_next().await) };
+                tokio::select! {
+                    biased;
+                    end = &mut lifetime => break Err(end.into()),
+                    next = next => match next {
+                        (Ok(place), Ok(Some(request))) => running.push(answer(request, place)),
+                        (_, ended) => break ended.map(drop),
+                    },
+                    Some(()) = running.next() => {}
+                }
+            };
+            session.ending.cancel();
+            running.collect::<()>().await;
+            ended
+        };
+        tokio::select! {
+            biased;
+            // As after a cancelled unary call, a lease in progress returns its records.
+            () = responses.closed() => Ok(()),
+            ended = answer_all => ended,
+        }
+    }
+
+    async fn answer(&self, session: &Session, request: WorkRequest) -> Counted {
+        let mut share = self.client.share();
+        share.set_roughly(request.encoded_len());
+        let outcome = match request.call {
+            Some(call) => {
+                let measured = self.context.counters().begin(method_of(&call));
+                let outcome = self.call(session, call).await;
+                measured.end(outcome.as_ref().err());
+                outcome
+            }
+            None => Err(Error::field("call", "one of `receive`, `ack`, `nack` and `extend`")),
+        };
+        let outcome = outcome.unwrap_or_else(|error| Outcome::Error(error.detail()));
+        let response = WorkResponse { request_id: request.request_id, outcome: Some(outcome) };
+        share.set_roughly(response.encoded_len());
+        (response, share)
+    }
+
+    async fn call(&self, session: &Session, request: Call) -> Result<Outcome, Error> {
+        let context = &self.context;
+        let _permit = context.admit(&self.stream.holder)?;
+        let call = RequestContext::for_stream_item(self.stream.source);
+        Ok(match request {
+            Call::Receive(request) => Outcome::Receive(self.receive(session, request, call).await?),
+            Call::Ack(request) => Outcome::Ack(settle::ack(context, request, call).await?),
+            Call::Nack(request) => Outcome::Nack(settle::nack(context, request, call).await?),
+            Call::Extend(request) => Outcome::Extend(settle::extend(context, request, call).await?),
+        })
+    }
+
+    /// Waits for records while the user may have them. Each request can name another queue.
+    async fn receive(
+        &self,
+        session: &Session,
+        request: ReceiveRequest,
+        call: RequestContext,
+    ) -> Result<ReceiveResponse, Error> {
+        let refused = self.caller.as_ref().map(|caller| caller.loses(&request));
+        tokio::select! {
+            biased;
+            received = receive::receive(&self.context, &self.orders, session, &request, call) => {
+                received
+            }
+            Some(error) = OptionFuture::from(refused) => Err(error),
+        }
+    }
+}
+
+fn method_of(call: &Call) -> Method {
+    match call {
+        Call::Receive(_) => Method::Receive,
+        Call::Ack(_) => Method::Ack,
+        Call::Nack(_) => Method::Nack,
+        Call::Extend(_) => Method::Extend,
+    }
+}
