@@ -173,6 +173,15 @@ impl Scoreboard {
         }
     }
 
+    /// Returns the operations per second of each side of a race like `keys/partitions=256`.
+    #[allow(dead_code, reason = "one bench draws a chart")]
+    pub(crate) fn rates(&self, race: &str) -> Vec<(&str, f64)> {
+        let sides = self.lines.iter().filter_map(|line| {
+            Some((line.id.strip_prefix(race)?.strip_prefix('/')?, 1e9 / line.nanos?))
+        });
+        sides.collect()
+    }
+
     /// Records a single measured value and its limit.
     #[allow(dead_code, reason = "most benches have a floor for everything")]
     pub(crate) fn note_figure(

@@ -41,7 +41,6 @@ pub(crate) fn start_brokers(root: &Path, settings: &str) -> Option<(Vec<String>,
              listeners=PLAINTEXT://{client},CONTROLLER://{controller}\n\
              listener.security.protocol.map=PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT\n\
              log.dirs={}\n\
-             log.retention.check.interval.ms=10000\n\
              {settings}\n",
             voters.join(","),
             dir.display(),
@@ -70,9 +69,20 @@ pub(crate) fn drive(
     root: &Path,
     load: Load,
 ) -> Option<Driver> {
+    drive_as("kafka", servers, processes, root, load)
+}
+
+/// Like [`drive`], with any driver for Kafka of `peers/src/main.rs`.
+pub(crate) fn drive_as(
+    kind: &str,
+    servers: &[String],
+    processes: Vec<Process>,
+    root: &Path,
+    load: Load,
+) -> Option<Driver> {
     let [driver] = installed("Kafka", ["release/quipu-peers"])?;
     let numbers = [load.streams, load.connections, load.record_bytes, load.in_flight];
-    Driver::start(&driver, "kafka", &numbers, &servers.join(","), processes, root)
+    Driver::start(&driver, kind, &numbers, &servers.join(","), processes, root)
 }
 
 fn start_broker(libraries: &Path, path: &PathBuf, config: &str) -> Option<Process> {

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use quipu::batch::Record;
-use quipu::client::{DeliveryFuture, Producer};
+use quipu::client::{Consumer, DeliveryFuture, Producer};
 use tokio::task::JoinSet;
 
 use crate::comparison::Work;
@@ -73,19 +73,13 @@ impl Driver {
     /// Publishes for `time`, and waits until all records are acknowledged. Returns `None` and
     /// prints the reason if the driver ended, for example because a server timed out.
     pub(crate) fn publish(&mut self, time: Duration) -> Option<Work> {
-        self.run("lap", time)
+        self.run("lap", time.as_millis())
     }
 
-    /// Lets workers store, receive and acknowledge records for `time`. Returns the number of acknowledged
-    /// ones, or `None` as [`Self::publish`] does.
-    #[allow(dead_code, reason = "another bench compares queues")]
-    pub(crate) fn work(&mut self, time: Duration) -> Option<Work> {
-        self.run("work", time)
-    }
-
-    fn run(&mut self, command: &str, time: Duration) -> Option<Work> {
+    /// Like [`Self::publish`], for any command of `peers/src/main.rs`.
+    pub(crate) fn run(&mut self, command: &str, number: u128) -> Option<Work> {
         self.suspend(false);
-        self.driver.write_line(&format!("{command} {}", time.as_millis()));
+        self.driver.write_line(&format!("{command} {number}"));
         let work = self.hear_work();
         self.suspend(true);
         work
@@ -117,12 +111,45 @@ impl Driver {
 /// Records have no keys. A producer distributes them as by default, one batch to each partition in
 /// turn.
 pub(crate) async fn send(producers: &[Producer], load: Load, time: Duration) -> Work {
+    send_with(producers, load, time, false).await
+}
+
+/// Like [`send`]. If `has_keys`, each record has its number as its key.
+pub(crate) async fn send_with(
+    producers: &[Producer],
+    load: Load,
+    time: Duration,
+    has_keys: bool,
+) -> Work {
     let started = Instant::now();
-    let tasks: JoinSet<u64> = producers
-        .iter()
-        .map(|producer| send_until(producer.clone(), load, started + time))
+    let tasks: JoinSet<u64> = (0..)
+        .zip(producers)
+        .map(|(n, producer)| {
+            send_until(producer.clone(), load, started + time, has_keys.then_some(n << 32))
+        })
         .collect();
     let operations = tasks.join_all().await.into_iter().sum();
+    Work { operations, took: started.elapsed() }
+}
+
+/// Sends one record at a time, and waits until each consumer has it. Counts the deliveries.
+pub(crate) async fn fan_out(
+    producer: &Producer,
+    consumers: &mut [Consumer],
+    time: Duration,
+) -> Work {
+    let started = Instant::now();
+    let value = noise(1024);
+    let record = Record { value: Some(&value), ..Record::default() };
+    let mut operations = 0;
+    while started.elapsed() < time {
+        let stored = producer.send(&record).await.expect("a record is accepted");
+        for consumer in &mut *consumers {
+            consumer.next().await.expect("a record is delivered");
+            operations += 1;
+        }
+        stored.await.expect("a record is acknowledged");
+    }
     Work { operations, took: started.elapsed() }
 }
 
@@ -143,9 +170,8 @@ pub(crate) async fn longest_pause(producer: Producer, partition: u32, end: Insta
 }
 
 /// Sends records until `end`. Returns their number.
-async fn send_until(producer: Producer, load: Load, end: Instant) -> u64 {
+async fn send_until(producer: Producer, load: Load, end: Instant, first_key: Option<u64>) -> u64 {
     let value = noise(load.record_bytes);
-    let record = Record { value: Some(&value), ..Record::default() };
     let in_flight = load.in_flight / load.connections;
     let mut waiting: VecDeque<DeliveryFuture> = VecDeque::with_capacity(in_flight);
     let mut sent = 0;
@@ -153,6 +179,9 @@ async fn send_until(producer: Producer, load: Load, end: Instant) -> u64 {
         if waiting.len() == in_flight {
             acknowledged(&mut waiting).await;
         }
+        let key = first_key.map(|first| u64::to_be_bytes(first + sent));
+        let key = key.as_ref().map(|key| &key[..]);
+        let record = Record { key, value: Some(&value), ..Record::default() };
         waiting.push_back(producer.send(&record).await.expect("a record is accepted"));
         sent += 1;
     }

@@ -15,7 +15,6 @@ use std::time::{Duration, Instant};
 use quipu::client::Client;
 use quipu_testing::{Addresses, Cluster, Node, command, free_address};
 use rustix::process::{Signal, set_parent_process_death_signal};
-use tempfile::TempDir;
 use tokio::runtime::Runtime;
 
 /// The first argument of this executable when it has to execute another program.
@@ -196,13 +195,6 @@ impl Nodes {
         }
         runtime.block_on(nodes.start_all());
         Self { addresses: nodes.servers(), nodes }
-    }
-
-    /// Starts three nodes whose files are in memory. They show what the processor allows.
-    #[allow(dead_code, reason = "some benches compare with them")]
-    pub(crate) fn start_in_memory(runtime: &Runtime) -> (Self, TempDir) {
-        let files = tempfile::tempdir_in("/dev/shm").expect("Linux has this directory");
-        (Self::start(runtime, files.path(), 3), files)
     }
 
     /// Creates a client of all nodes.

@@ -1,25 +1,23 @@
-//! Queues, compared with those of other servers. Workers store records, receive and acknowledge them. The
-//! bench also measures queues without workers.
+//! Queues: the protocol of SQS compared with unary gRPC calls, the time until a queue with many
+//! unfinished records continues after the death of its leader, and queues without workers. The bench
+//! `rivals` compares queues with other servers.
 //!
-//! `cargo bench --bench queues` starts all servers that it needs. Other servers are included if
-//! `benches/peers/setup.sh` has installed them. `-- alone` measures only queues without workers, and the time until
-//! a queue with many unfinished records continues after the death of its leader. `-- sqs` only compares the two protocols.
+//! `cargo bench --bench queues` starts all servers that it needs. `-- sqs` only compares the two
+//! protocols, and `-- alone` leaves that out.
 
 #![allow(clippy::unwrap_used, reason = "a bench that cannot continue fails")]
 
 mod comparison;
 mod directory;
-#[allow(dead_code, reason = "another bench publishes only")]
-mod nats;
-#[allow(dead_code, reason = "another bench publishes only")]
+#[allow(dead_code, reason = "another bench compares with other servers")]
 mod peers;
 #[allow(dead_code, reason = "another bench measures nodes alone")]
 mod processes;
-mod rabbitmq;
-mod redis;
 mod sqs;
 #[allow(dead_code, reason = "other benches measure streams")]
 mod stream;
+#[allow(dead_code, reason = "another bench compares with other servers")]
+mod workers;
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -27,23 +25,19 @@ use std::time::{Duration, Instant};
 use comparison::{Comparison, Scoreboard, TimedLap, Work};
 use directory::BenchDirectory;
 use futures_util::StreamExt as _;
-use nats::Setup;
-use peers::{Driver, Load};
+use peers::Load;
 use processes::Nodes;
 use quipu::batch::Record;
 use quipu::client::{Client, NewTopic, OffsetSpec, ProducerConfig};
-use quipu::proto::v1::{
-    AckRequest, CreateGroupRequest, CreateTopicRequest, GroupMode, ReceiveRequest,
-};
+use quipu::proto::v1::{AckRequest, CreateGroupRequest, GroupMode, ReceiveRequest};
 use stream::noise::random_bytes;
 use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
+use workers::{QUEUE, TOPIC, Workers};
 
-/// Number of records that a worker stores, receives and acknowledges at once.
-const BATCH: usize = 16;
 const WORKERS: usize = 16;
 const LOAD: Load =
-    Load { streams: 4, connections: WORKERS, record_bytes: 1024, in_flight: WORKERS * BATCH };
+    Load { streams: 4, connections: WORKERS, record_bytes: 1024, in_flight: WORKERS * sqs::BATCH };
 const LAP: Duration = Duration::from_secs(3);
 const ROUNDS: usize = 5;
 /// Number of queues without workers, and the time for which their processor time is measured. A topic has at most
@@ -53,8 +47,6 @@ const IDLE_TOPICS: usize = 4;
 const IDLE: Duration = Duration::from_secs(30);
 /// Number of unfinished records when a leader is killed.
 const OPEN_RECORDS: usize = 98_000;
-const TOPIC: &str = "jobs";
-const QUEUE: &str = "workers";
 
 fn main() {
     processes::run_role(&[]);
@@ -68,7 +60,6 @@ fn main() {
         if has("sqs") {
             return board.print();
         }
-        compare_with_others(&mut board, root, &runtime);
     }
     let mut nodes = Nodes::start(&runtime, &root.join("leader"), 3);
     measure_change_of_leader(&mut board, &runtime, &mut nodes);
@@ -78,31 +69,10 @@ fn main() {
     board.print();
 }
 
-fn compare_with_others(board: &mut Scoreboard, root: &Path, runtime: &Runtime) {
-    let nodes = Nodes::start(runtime, &root.join("quipu-3"), 3);
-    let clients = workers(runtime, &nodes, LOAD, 3, "fsync");
-    let nats = |is_synced| nats::start(root, Setup { replicas: 3, is_synced }, LOAD);
-    let others = [
-        ("nats-r3-synced", nats(true)),
-        ("rabbitmq-r3", rabbitmq::start(root, LOAD)),
-        ("nats-r3-default", nats(false)),
-    ];
-    let in_memory = Nodes::start_in_memory(runtime);
-    let memory_clients = workers(runtime, &in_memory.0, LOAD, 3, "fsync");
-    let own = [("files-in-memory-r3", memory_clients), ("quipu-r3-synced", clients)];
-    race(board, runtime, "replicas=3", 2.0, others, &own);
-    drop((own, nodes, in_memory));
-
-    let nodes = Nodes::start(runtime, &root.join("quipu-1"), 1);
-    let clients = workers(runtime, &nodes, LOAD, 1, "memory");
-    let others = [("redis-everysec", redis::start(root, false, LOAD))];
-    race(board, runtime, "replicas=1", 0.5, others, &[("quipu-r1-memory", clients)]);
-}
-
 /// Compares workers of SQS with those of gRPC. Both have as many messages at a time as SQS allows.
 fn compare_protocols(board: &mut Scoreboard, root: &Path, runtime: &Runtime) {
     let nodes = Nodes::start(runtime, &root.join("protocols"), 3);
-    let clients = workers(runtime, &nodes, LOAD, 3, "fsync");
+    let clients = Workers::create(runtime, &nodes, LOAD).clients;
     let of_sqs = |end| {
         let addresses = nodes.addresses.iter().cycle().take(WORKERS);
         addresses.map(|address| sqs::work_until(address.clone(), LOAD.record_bytes, end)).collect()
@@ -120,7 +90,7 @@ fn compare_protocols(board: &mut Scoreboard, root: &Path, runtime: &Runtime) {
 
 /// Measures the time from the death of the leader to the next delivery.
 fn measure_change_of_leader(board: &mut Scoreboard, runtime: &Runtime, nodes: &mut Nodes) {
-    let client = &workers(runtime, nodes, Load { streams: 1, ..LOAD }, 3, "fsync")[0];
+    let client = &Workers::create(runtime, nodes, Load { streams: 1, ..LOAD }).clients[0];
     let receive = async |max_records, lease: Duration| {
         let lease_ms = lease.as_millis() as u64;
         let group = QUEUE.to_owned();
@@ -186,65 +156,6 @@ async fn use_queue(client: &Client, n: usize) {
     let jobs = client.call(receive).await.unwrap().deliveries;
     let receipts = jobs.into_iter().map(|job| job.receipt).collect();
     client.call(AckRequest { receipts }).await.unwrap();
-}
-
-/// Creates a queue, and a client for each worker.
-fn workers(
-    runtime: &Runtime,
-    nodes: &Nodes,
-    load: Load,
-    replicas: u32,
-    durability: &str,
-) -> Vec<Client> {
-    let client = nodes.client(runtime);
-    let topic = CreateTopicRequest {
-        name: TOPIC.to_owned(),
-        partition_count: load.streams as u32,
-        replication_factor: replicas,
-        config: [
-            ("durability".to_owned(), durability.to_owned()),
-            ("retention_bytes".to_owned(), (64 << 20).to_string()),
-        ]
-        .into(),
-        ..CreateTopicRequest::default()
-    };
-    runtime.block_on(client.create_topic(topic)).unwrap();
-    let group = CreateGroupRequest {
-        name: QUEUE.to_owned(),
-        mode: GroupMode::Queue.into(),
-        topics: vec![TOPIC.to_owned()],
-        start: Some(OffsetSpec::Earliest.into()),
-        ..CreateGroupRequest::default()
-    };
-    runtime.block_on(client.create_group(group)).unwrap();
-    (0..WORKERS).map(|_| nodes.client(runtime)).collect()
-}
-
-fn race<const N: usize>(
-    board: &mut Scoreboard,
-    runtime: &Runtime,
-    parameters: &str,
-    target: f64,
-    mut others: [(&str, Option<Driver>); N],
-    own: &[(&str, Vec<Client>)],
-) {
-    let others = others.iter_mut().filter_map(|(name, driver)| Some((*name, driver.as_mut()?)));
-    let lap_of = |driver: &mut Driver| driver.work(LAP);
-    let mut laps: Vec<_> = others.map(|(name, driver)| (name, || lap_of(driver))).collect();
-    let own =
-        own.iter().map(|(name, clients)| (*name, || Some(runtime.block_on(work(clients, BATCH)))));
-    let mut own_laps: Vec<_> = own.collect();
-    let mut sides: Vec<(&str, TimedLap<'_>)> = Vec::new();
-    for (name, lap) in &mut laps {
-        sides.push((name, lap));
-    }
-    for (name, lap) in &mut own_laps {
-        sides.push((name, lap));
-    }
-    let parameters = format!("{parameters}/workers={WORKERS}/batch={BATCH}/size=1KiB");
-    let bytes = LOAD.record_bytes as u64;
-    let comparison = Comparison { group: "queues", parameters, operations: 1, bytes, target };
-    board.race(&comparison, &mut sides, ROUNDS);
 }
 
 /// Lets all workers work for a lap.

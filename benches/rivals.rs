@@ -1,15 +1,14 @@
-//! Three nodes that sync before they acknowledge, compared with other servers in all their
-//! settings. Many connections send small records to many partitions. The bench also compares the
-//! nodes with themselves with many more partitions. At last, it kills one of three servers and
-//! measures the longest pause.
+//! Three nodes that sync before they acknowledge, compared with other servers.
 //!
-//! `cargo bench --bench rivals` starts all servers that it needs. `-- servers`, `-- partitions`,
-//! `-- kafka-client`, `-- transactions`, `-- compaction` and `-- pauses` run one part. It ends with a
-//! table of ratios to NATS JetStream with three replicas that sync like Quipu's, and to Kafka where
-//! both have the same client. Other servers are included if `benches/peers/setup.sh` has installed them.
+//! `cargo bench --bench rivals` starts all servers that it needs, and runs all [`PARTS`]. Names
+//! select parts: `-- streams queues`. The bench ends with a table of ratios to the first side of each
+//! race, and draws the races in `target/rivals.svg`. Other servers are included if
+//! `benches/peers/setup.sh` has installed them. All servers keep their records during a part, which
+//! needs up to 50 GB of disk space.
 
 #![allow(clippy::unwrap_used, reason = "a bench that cannot continue fails")]
 
+mod chart;
 mod comparison;
 mod directory;
 mod kafka;
@@ -17,9 +16,11 @@ mod nats;
 mod peers;
 #[allow(dead_code, reason = "another bench measures nodes alone")]
 mod processes;
+mod rabbitmq;
 mod redis;
 #[allow(dead_code, reason = "other benches measure streams")]
 mod stream;
+mod workers;
 
 use std::cell::Cell;
 use std::os::unix::fs::MetadataExt as _;
@@ -28,24 +29,27 @@ use std::time::{Duration, Instant};
 
 use comparison::{Comparison, Scoreboard, TimedLap, Work};
 use directory::BenchDirectory;
+use futures_util::StreamExt as _;
 use nats::Setup;
-use peers::{Driver, KILL_AFTER, Load, PAUSE_LAP, longest_pause, send};
+use peers::{Driver, KILL_AFTER, Load, PAUSE_LAP, longest_pause, send, send_with};
 use processes::Nodes;
 use quipu::batch::Record;
-use quipu::client::{Producer, ProducerConfig};
+use quipu::client::{ConsumerConfig, NewTopic, OffsetSpec, Producer, ProducerConfig};
 use quipu::proto::v1::CreateTopicRequest;
 use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
+use workers::Workers;
 
 /// Retention size of each of the sixteen partitions.
 const FEW_KEPT_BYTES: usize = 16 << 20;
 const LOAD: Load = Load { streams: 16, connections: 32, record_bytes: 1024, in_flight: 4_096 };
+const QUEUE_LOAD: Load = Load { streams: 4, connections: 16, in_flight: 16 * 16, ..LOAD };
 const LAP: Duration = Duration::from_secs(3);
 /// Kafka is slow for some seconds after a pause.
 const LONG_LAP: Duration = Duration::from_secs(10);
-const ROUNDS: usize = 7;
+const ROUNDS: usize = 5;
 /// Time for which Kafka works before the race, because the JVM compiles code while it runs.
-const WARM_UP: Duration = Duration::from_secs(30);
+const WARM_UP: Duration = Duration::from_secs(60);
 /// The load while a server is killed: a connection for each partition.
 const PAUSED_LOAD: Load = Load { connections: 16, in_flight: 16, ..LOAD };
 const PAUSE_ROUNDS: usize = 2;
@@ -55,14 +59,18 @@ const MANY: u32 = 1_000;
 /// measurement, like the sixteen, because new files are slower to write than recycled ones.
 const MANY_KEPT_BYTES: usize = 1 << 20;
 
-/// The name of Quipu with files in memory. It has no target.
-const IN_MEMORY: &str = "files-in-memory-r3";
-
 /// Measures a part of the bench.
 type Part = fn(&mut Scoreboard, &BenchDirectory, &Runtime);
 
-const PARTS: [(&str, Part); 6] = [
-    ("servers", throughput),
+const PARTS: [(&str, Part); 13] = [
+    ("streams", streams),
+    ("keys-256", |board, directory, runtime| keys(board, directory, runtime, 256)),
+    ("keys-1000", |board, directory, runtime| keys(board, directory, runtime, 1_000)),
+    ("fan-out", fan_out),
+    ("queues", queues),
+    ("backlog", backlog),
+    ("topics", topics),
+    ("settings", other_settings),
     ("partitions", partition_counts),
     ("kafka-client", with_kafka_client),
     ("transactions", transactions),
@@ -73,22 +81,176 @@ const PARTS: [(&str, Part); 6] = [
 fn main() {
     processes::run_role(&[]);
     let mut board = Scoreboard::default();
-    let directory = BenchDirectory::new();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
-    let mut arguments = std::env::args();
-    let only = arguments.find(|argument| PARTS.iter().any(|(name, _)| name == argument));
+    let is_named = |name| std::env::args().any(|argument| argument == name);
+    let runs_all = !PARTS.iter().any(|(name, _)| is_named(*name));
     for (name, measure) in PARTS {
-        if only.as_ref().is_none_or(|only| only == name) {
-            measure(&mut board, &directory, &runtime);
+        if runs_all || is_named(name) {
+            measure(&mut board, &BenchDirectory::new(), &runtime);
         }
     }
     board.print();
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/rivals.svg");
+    std::fs::write(&path, chart::draw(&board)).unwrap();
+    println!("the chart is in {}", path.display());
 }
 
-fn throughput(board: &mut Scoreboard, directory: &BenchDirectory, runtime: &Runtime) {
+/// Races Quipu against the other servers that have started, each with a command of its driver.
+fn race(
+    board: &mut Scoreboard,
+    comparison: &Comparison,
+    others: &mut [(&str, Option<Driver>)],
+    (command, number): (&str, u128),
+    mut quipu: impl FnMut() -> Work,
+) {
+    let others = others.iter_mut().filter_map(|(name, driver)| Some((*name, driver.as_mut()?)));
+    let mut laps: Vec<_> =
+        others.map(|(name, driver)| (name, move || driver.run(command, number))).collect();
+    let mut sides: Vec<_> =
+        laps.iter_mut().map(|(name, lap)| (*name, lap as TimedLap<'_>)).collect();
+    let quipu = &mut || Some(quipu());
+    sides.push(("quipu-r3-synced", quipu));
+    board.race(comparison, &mut sides, ROUNDS);
+}
+
+/// Compares records without keys, which make large batches.
+fn streams(board: &mut Scoreboard, directory: &BenchDirectory, runtime: &Runtime) {
+    let root = directory.path();
+    let nats = |is_synced| nats::start(root, Setup { replicas: 3, is_synced }, LOAD);
+    let others = &mut [
+        ("kafka-r3-default", warm_up(kafka::start(root, false, LOAD))),
+        ("nats-r3-default", nats(false)),
+        ("nats-r3-synced", nats(true)),
+    ];
+    race_streams(board, &comparison("streams", "partitions=16", 2.0), others, root, runtime);
+}
+
+/// Like [`streams`], with less common settings of the other servers.
+fn other_settings(board: &mut Scoreboard, directory: &BenchDirectory, runtime: &Runtime) {
+    let root = directory.path();
+    let nats = |is_synced| nats::start(root, Setup { replicas: 1, is_synced }, LOAD);
+    let others = &mut [
+        ("kafka-r3-synced", warm_up(kafka::start(root, true, LOAD))),
+        ("nats-r1-synced", nats(true)),
+        ("nats-r1-default", nats(false)),
+        ("redis-synced", redis::start(root, true, LOAD)),
+        ("redis-everysec", redis::start(root, false, LOAD)),
+    ];
+    race_streams(board, &comparison("settings", "partitions=16", 2.0), others, root, runtime);
+}
+
+fn race_streams(
+    board: &mut Scoreboard,
+    comparison: &Comparison,
+    others: &mut [(&str, Option<Driver>)],
+    root: &Path,
+    runtime: &Runtime,
+) {
+    let nodes = Nodes::start(runtime, root, 3);
+    let producers = producers(runtime, &nodes, "few", LOAD.streams as u32, None);
+    let quipu = || runtime.block_on(send(&producers, LOAD, LAP));
+    race(board, comparison, others, ("lap", LAP.as_millis()), quipu);
+}
+
+/// Compares records with keys. They spread over all partitions, so batches are small.
+fn keys(board: &mut Scoreboard, directory: &BenchDirectory, runtime: &Runtime, partitions: u32) {
+    let load = Load { streams: partitions as usize, connections: 4, ..LOAD };
+    let kafka = warm_kafka("kafka-keys", directory, load);
     let nodes = Nodes::start(runtime, directory.path(), 3);
-    let few = producers(runtime, &nodes, "few", LOAD.streams as u32, Some(FEW_KEPT_BYTES));
-    compare_with_others(board, directory, runtime, &few);
+    let mut producers = producers(runtime, &nodes, "keyed", partitions, None);
+    producers.truncate(load.connections);
+    let quipu = || runtime.block_on(send_with(&producers, load, LAP, true));
+    let comparison = comparison("keys", format!("partitions={partitions}"), 2.0);
+    race(board, &comparison, &mut [kafka], ("lap", LAP.as_millis()), quipu);
+}
+
+/// Compares deliveries to consumers that wait at the end of one partition.
+fn fan_out(board: &mut Scoreboard, directory: &BenchDirectory, runtime: &Runtime) {
+    let load = Load { streams: 1, connections: 50, in_flight: 1, ..LOAD };
+    let kafka = warm_kafka("kafka-fan-out", directory, load);
+    let nodes = Nodes::start(runtime, directory.path(), 3);
+    let client = nodes.client(runtime);
+    runtime.block_on(client.create_topic(NewTopic::new("news").partitions(1))).unwrap();
+    let config = ProducerConfig { linger: Duration::ZERO, ..ProducerConfig::new("news") };
+    let producer = runtime.block_on(client.producer(config)).unwrap();
+    let consumer = |_| {
+        let _inside = runtime.enter();
+        nodes.client(runtime).consumer(ConsumerConfig::new("news", OffsetSpec::Earliest))
+    };
+    let mut consumers: Vec<_> = (0..load.connections).map(consumer).collect();
+    let quipu = || runtime.block_on(peers::fan_out(&producer, &mut consumers, LAP));
+    let comparison = comparison("fan-out", "consumers=50", 2.0);
+    race(board, &comparison, &mut [kafka], ("lap", LAP.as_millis()), quipu);
+}
+
+/// Starts Kafka with its defaults and a kind of driver, and warms it up.
+fn warm_kafka(
+    kind: &str,
+    directory: &BenchDirectory,
+    load: Load,
+) -> (&'static str, Option<Driver>) {
+    let root = directory.path().join(kind);
+    let started = kafka::start_brokers(&root, "");
+    let drive =
+        |(servers, brokers): (Vec<_>, _)| kafka::drive_as(kind, &servers, brokers, &root, load);
+    ("kafka-r3-default", warm_up(started.and_then(drive)))
+}
+
+/// Compares workers that store 16 records, receive 16 and acknowledge them, again and again.
+fn queues(board: &mut Scoreboard, directory: &BenchDirectory, runtime: &Runtime) {
+    let root = directory.path();
+    let nats = |is_synced| nats::start(root, Setup { replicas: 3, is_synced }, QUEUE_LOAD);
+    let others = &mut [
+        ("nats-r3-synced", nats(true)),
+        ("nats-r3-default", nats(false)),
+        // RabbitMQ sends records without a request, so its workers always ask ahead.
+        ("rabbitmq-r3-synced", rabbitmq::start(root, QUEUE_LOAD)),
+    ];
+    let nodes = Nodes::start(runtime, root, 3);
+    let workers = Workers::create(runtime, &nodes, QUEUE_LOAD);
+    let lap = |asks_ahead| runtime.block_on(workers.work(LAP, asks_ahead));
+    let in_turn = comparison("queues", "in-turn", 2.0);
+    race(board, &in_turn, &mut others[..2], ("work", LAP.as_millis()), || lap(false));
+    let ahead = comparison("queues", "ahead", 3.0);
+    race(board, &ahead, others, ("work-ahead", LAP.as_millis()), || lap(true));
+}
+
+/// Compares the default `Worker` with workers of NATS that fetch 100 records at a time.
+fn backlog(board: &mut Scoreboard, directory: &BenchDirectory, runtime: &Runtime) {
+    const RECORDS: u64 = 160_000;
+    let load = Load { record_bytes: 100, in_flight: 100 * QUEUE_LOAD.connections, ..QUEUE_LOAD };
+    let nats = nats::start(directory.path(), Setup { replicas: 3, is_synced: true }, load);
+    let nodes = Nodes::start(runtime, directory.path(), 3);
+    let workers = Workers::create(runtime, &nodes, load);
+    let quipu = || runtime.block_on(workers.drain(RECORDS));
+    let comparison = Comparison { bytes: 100, ..comparison("queues", "backlog", 1.0) };
+    race(board, &comparison, &mut [("nats-r3-synced", nats)], ("drain", RECORDS.into()), quipu);
+}
+
+/// Compares the processor time for topics around number 10,000 with that around number 100.
+fn topics(board: &mut Scoreboard, directory: &BenchDirectory, runtime: &Runtime) {
+    let nodes = Nodes::start(runtime, directory.path(), 3);
+    let client = &nodes.client(runtime);
+    let create = |n: usize| async move {
+        client.create_topic(NewTopic::new(format!("topic-{n}")).partitions(1)).await.unwrap();
+    };
+    let mut costs_ms = Vec::new();
+    for first in (0..10_000).step_by(250) {
+        let started = Instant::now();
+        let before = nodes.processor_time();
+        let numbers = futures_util::stream::iter(first..first + 250);
+        runtime.block_on(numbers.for_each_concurrent(32, create));
+        let cost_ms = (nodes.processor_time() - before).as_secs_f64() * 1e3 / 250.0;
+        let rate = 250.0 / started.elapsed().as_secs_f64();
+        eprintln!("topics from {first}: {rate:.0}/s, {cost_ms:.1} ms of processor time each");
+        costs_ms.push(cost_ms);
+    }
+    board.note_figure(
+        "topics/number=10,000",
+        "ms",
+        costs_ms[costs_ms.len() - 1],
+        2.0 * costs_ms[0],
+    );
 }
 
 /// Compares few partitions with many: with the default retention, and with small partitions that delete records.
@@ -162,63 +324,20 @@ fn fill(runtime: &Runtime, producers: &[Producer]) {
     }
 }
 
-fn compare_with_others(
-    board: &mut Scoreboard,
-    directory: &BenchDirectory,
-    runtime: &Runtime,
-    producers: &[Producer],
-) {
-    let root = directory.path();
-    let nats = |replicas, is_synced| nats::start(root, Setup { replicas, is_synced }, LOAD);
-    let mut others = [
-        ("nats-r3-synced", nats(3, true)),
-        ("nats-r3-default", nats(3, false)),
-        ("nats-r1-synced", nats(1, true)),
-        ("nats-r1-default", nats(1, false)),
-        ("kafka-r3-synced", warm_up(kafka::start(root, true, LOAD))),
-        ("kafka-r3-default", warm_up(kafka::start(root, false, LOAD))),
-        ("redis-synced", redis::start(root, true, LOAD)),
-        ("redis-everysec", redis::start(root, false, LOAD)),
-    ];
-    let others = others.iter_mut().filter_map(|(name, driver)| Some((*name, driver.as_mut()?)));
-    let lap_of = |driver: &mut Driver| driver.publish(LAP);
-    let mut laps: Vec<_> = others.map(|(name, driver)| (name, || lap_of(driver))).collect();
-    let (nodes, _files) = Nodes::start_in_memory(runtime);
-    let in_memory =
-        self::producers(runtime, &nodes, "few", LOAD.streams as u32, Some(FEW_KEPT_BYTES));
-    let memory_lap = &mut || Some(runtime.block_on(send(&in_memory, LOAD, LAP)));
-    let quipu_lap = &mut || Some(runtime.block_on(send(producers, LOAD, LAP)));
-    let mut sides: Vec<(&str, TimedLap<'_>)> = Vec::new();
-    for (name, lap) in &mut laps {
-        sides.push((name, lap));
-    }
-    sides.push((IN_MEMORY, memory_lap));
-    sides.push(("quipu-r3-synced", quipu_lap));
-    let Load { streams, connections, in_flight, .. } = LOAD;
-    let parameters =
-        format!("partitions={streams}/connections={connections}/in-flight={in_flight}/size=1KiB");
-    board.race(&comparison("rivals", parameters, 8.0), &mut sides, ROUNDS);
-}
-
 /// Compares Quipu, which syncs, with Kafka's default, which does not. Both get their records from librdkafka.
 fn with_kafka_client(board: &mut Scoreboard, directory: &BenchDirectory, runtime: &Runtime) {
     let root = directory.path().join("kafka-client");
     std::fs::create_dir_all(&root).unwrap();
     let nodes = Nodes::start(runtime, &root, 3);
-    let quipu = warm_up(kafka::drive(&nodes.addresses, Vec::new(), &root, LOAD));
+    let quipu = kafka::drive(&nodes.addresses, Vec::new(), &root, LOAD);
     let kafka = warm_up(kafka::start(&root, false, LOAD));
-    let (in_memory, files) = Nodes::start_in_memory(runtime);
-    let memory = kafka::drive(&in_memory.addresses, Vec::new(), files.path(), LOAD);
-    let (Some(mut quipu), Some(mut kafka), Some(mut memory)) = (quipu, kafka, memory) else {
-        return;
-    };
+    let (Some(mut quipu), Some(mut kafka)) = (quipu, kafka) else { return };
     let sides: &mut [(&str, TimedLap<'_>)] = &mut [
         ("kafka-r3-default", &mut || kafka.publish(LONG_LAP)),
-        (IN_MEMORY, &mut || memory.publish(LONG_LAP)),
         ("quipu-r3-synced", &mut || quipu.publish(LONG_LAP)),
     ];
     let parameters = format!("partitions={}/connections={}", LOAD.streams, LOAD.connections);
-    board.race(&comparison("kafka-client", parameters, 3.0), sides, ROUNDS);
+    board.race(&comparison("kafka-client", parameters, 3.0), sides, 3);
 }
 
 /// Compares the transactions of eight producers of the Java client. Each has 100 records in two partitions.
@@ -245,7 +364,7 @@ fn compaction(board: &mut Scoreboard, directory: &BenchDirectory, runtime: &Runt
         let mut driver =
             kafka::drive_java(servers, processes, root, ("table", [100_000, 3_000_000]))?;
         let took = driver.publish(LAP)?.took;
-        std::thread::sleep(WARM_UP);
+        std::thread::sleep(Duration::from_secs(30));
         let bytes = driver.publish(Duration::ZERO)?.operations;
         Some([took.as_secs_f64(), bytes as f64 / 1e6, disk_bytes(root) as f64 / 1e6])
     };
@@ -318,6 +437,7 @@ fn pause_of_quipu(root: &Path, runtime: &Runtime) -> Work {
     Work { operations: 1, took: pauses.into_iter().max().expect("there are partitions") }
 }
 
-fn comparison(group: &'static str, parameters: String, target: f64) -> Comparison {
+fn comparison(group: &'static str, parameters: impl Into<String>, target: f64) -> Comparison {
+    let parameters = parameters.into();
     Comparison { group, parameters, operations: 1, bytes: LOAD.record_bytes as u64, target }
 }

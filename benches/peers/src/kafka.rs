@@ -9,20 +9,21 @@ use rdkafka::admin::{AdminClient, AdminOptions, NewTopic, TopicReplication};
 use rdkafka::client::DefaultClientContext;
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::producer::{DeliveryFuture, FutureProducer, FutureRecord, Producer as _};
-use rdkafka::{ClientConfig, ClientContext};
+use rdkafka::{ClientConfig, ClientContext, Offset, TopicPartitionList};
+use rdkafka::consumer::{Consumer as _, StreamConsumer};
 
-use super::{KEPT_BYTES, LOOK_EVERY, TIMEOUT, Publisher};
+use super::{LOOK_EVERY, TIMEOUT, Publisher};
 
 const TOPIC: &str = "bench";
 const REPLICAS: i32 = 3;
-/// The smallest segments that Kafka accepts.
-const SEGMENT_BYTES: usize = 1 << 20;
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A producer, and the partition that it sends to.
 pub(crate) struct Kafka {
     producer: FutureProducer,
     partition: i32,
+    /// If it is set, each record has the next number as its key, and the key chooses the partition.
+    first_key: Option<u64>,
 }
 
 /// Creates the topic and the producers. A record is acknowledged by all replicas that are in sync,
@@ -31,33 +32,38 @@ pub(crate) async fn connect(
     servers: &str,
     streams: usize,
     connections: usize,
+    has_keys: bool,
 ) -> anyhow::Result<Vec<Kafka>> {
-    let mut config = ClientConfig::new();
-    config.set("bootstrap.servers", servers).set("log_level", "0");
+    let config = config(servers);
     let started = Instant::now();
     while let Err(error) = create_topic(&config, streams).await {
         anyhow::ensure!(started.elapsed() < TIMEOUT, "cannot create the topic: {error:#}");
         tokio::time::sleep(LOOK_EVERY).await;
     }
-    let producer = |connection| {
+    let producer = |connection: usize| {
         let producer: FutureProducer = config.create().context("cannot create a producer")?;
-        anyhow::Ok(Kafka { producer, partition: (connection % streams) as i32 })
+        let first_key = has_keys.then_some((connection as u64) << 32);
+        anyhow::Ok(Kafka { producer, partition: (connection % streams) as i32, first_key })
     };
     let producers: Vec<Kafka> = (0..connections).map(producer).collect::<anyhow::Result<_>>()?;
-    while !all_in_sync(producers[0].producer.client(), streams)? {
+    while !all_in_sync(producers[0].producer.client(), streams).unwrap_or(false) {
         anyhow::ensure!(started.elapsed() < TIMEOUT, "not all replicas are in sync");
         tokio::time::sleep(LOOK_EVERY).await;
     }
     Ok(producers)
 }
 
+fn config(servers: &str) -> ClientConfig {
+    let mut config = ClientConfig::new();
+    config.set("bootstrap.servers", servers).set("log_level", "0");
+    // The same hash of keys as Quipu and the Java client.
+    config.set("partitioner", "murmur2_random");
+    config
+}
+
 async fn create_topic(config: &ClientConfig, partitions: usize) -> anyhow::Result<()> {
     let admin: AdminClient<DefaultClientContext> = config.create()?;
-    let retention = (KEPT_BYTES / partitions).to_string();
-    let segment = SEGMENT_BYTES.to_string();
-    let topic = NewTopic::new(TOPIC, partitions as i32, TopicReplication::Fixed(REPLICAS))
-        .set("retention.bytes", &retention)
-        .set("segment.bytes", &segment);
+    let topic = NewTopic::new(TOPIC, partitions as i32, TopicReplication::Fixed(REPLICAS));
     let options = AdminOptions::new().request_timeout(Some(CALL_TIMEOUT));
     match admin.create_topics([&topic], &options).await?.remove(0) {
         Ok(_) | Err((_, RDKafkaErrorCode::TopicAlreadyExists)) => Ok(()),
@@ -85,13 +91,55 @@ impl Publisher for Kafka {
             if waiting.len() == in_flight {
                 acknowledged(&mut waiting).await?;
             }
-            let next = FutureRecord::<(), [u8]>::to(TOPIC).partition(self.partition);
+            let key = self.first_key.map(|first| u64::to_be_bytes(first + count));
+            let next = match &key {
+                Some(key) => FutureRecord::to(TOPIC).key(&key[..]),
+                None => FutureRecord::to(TOPIC).partition(self.partition),
+            };
             let delivery = self.producer.send_result(next.payload(&record[..]));
             waiting.push_back(delivery.map_err(|(error, _)| error)?);
             count += 1;
         }
         while !waiting.is_empty() {
             acknowledged(&mut waiting).await?;
+        }
+        Ok(count)
+    }
+}
+
+/// A producer, and consumers that all read its partition.
+pub(crate) struct FanOut {
+    producer: FutureProducer,
+    consumers: Vec<StreamConsumer>,
+}
+
+impl FanOut {
+    pub(crate) async fn connect(servers: &str, consumers: usize) -> anyhow::Result<Self> {
+        connect(servers, 1, 1, false).await?;
+        let mut partitions = TopicPartitionList::new();
+        partitions.add_partition_offset(TOPIC, 0, Offset::Beginning)?;
+        let consumer = |_| {
+            let consumer: StreamConsumer =
+                config(servers).set("group.id", "bench").set("enable.auto.commit", "false").create()?;
+            consumer.assign(&partitions)?;
+            anyhow::Ok(consumer)
+        };
+        let consumers = (0..consumers).map(consumer).collect::<anyhow::Result<_>>()?;
+        Ok(Self { producer: config(servers).set("linger.ms", "0").create()?, consumers })
+    }
+}
+
+impl Publisher for FanOut {
+    async fn publish(&self, record: Bytes, end: Instant, _: usize) -> anyhow::Result<u64> {
+        let mut count = 0;
+        while Instant::now() < end {
+            let next = FutureRecord::<(), [u8]>::to(TOPIC).payload(&record[..]);
+            let stored = self.producer.send_result(next).map_err(|(error, _)| error)?;
+            for consumer in &self.consumers {
+                consumer.recv().await?;
+                count += 1;
+            }
+            stored.await?.map_err(|(error, _)| error)?;
         }
         Ok(count)
     }

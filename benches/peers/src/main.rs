@@ -11,11 +11,15 @@
 //!   records and the nanoseconds until the last acknowledgement.
 //! * `work MILLISECONDS` uses the streams as queues. Over each connection, a worker stores its share of
 //!   `IN_FLIGHT` records, receives as many, and acknowledges them. It prints the number of acknowledged
-//!   records and the time in nanoseconds.
+//!   records and the time in nanoseconds. No worker waits for the confirmation of an acknowledgement.
+//! * `work-ahead MILLISECONDS` does the same, but a worker receives while it stores.
+//! * `drain RECORDS` stores a backlog, and then measures how long the workers need for it.
 //! * `pause MILLISECONDS` publishes one record after another over each connection. It prints 1 and
 //!   the longest time in nanoseconds in which a connection received no acknowledgement.
 //!
-//! They end with stdin.
+//! They end with stdin. Instead of `kafka`, `kafka-keys` publishes records with keys. With
+//! `kafka-fan-out`, the connections are consumers: a lap publishes one record at a time, waits until
+//! each consumer has it, and counts the deliveries.
 
 #[cfg(feature = "kafka")]
 mod kafka;
@@ -31,10 +35,8 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use bytes::Bytes;
 
-/// Retention size of all streams together, so that a long bench does not fill the disk.
-const KEPT_BYTES: usize = 256 << 20;
 /// Time limit for the start of the servers.
-const TIMEOUT: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(90);
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 /// The precision of a measured pause.
 const STEP: Duration = Duration::from_millis(5);
@@ -56,8 +58,19 @@ trait Publisher: Send + Sync + 'static {
         _record: Bytes,
         _end: Instant,
         _batch: usize,
+        _asks_ahead: bool,
     ) -> impl Future<Output = anyhow::Result<u64>> + Send {
         async { anyhow::bail!("the server has no queues") }
+    }
+
+    /// Stores `count` records at once.
+    fn store(&self, _record: &Bytes, _count: usize) -> impl Future<Output = anyhow::Result<()>> + Send {
+        async { anyhow::bail!("no backlog is compared for this server") }
+    }
+
+    /// Receives and acknowledges `batch` records at a time, until there are none. Returns their number.
+    fn drain(&self, _batch: usize) -> impl Future<Output = anyhow::Result<u64>> + Send {
+        async { anyhow::bail!("no backlog is compared for this server") }
     }
 }
 
@@ -84,8 +97,12 @@ async fn main() -> anyhow::Result<()> {
             serve(workers, *record_bytes, *in_flight).await
         }
         #[cfg(feature = "kafka")]
-        ("kafka", [streams, connections, record_bytes, in_flight]) => {
-            let publishers = kafka::connect(addresses, *streams, *connections).await?;
+        ("kafka-fan-out", [1, consumers, record_bytes, 1]) => {
+            serve(vec![kafka::FanOut::connect(addresses, *consumers).await?], *record_bytes, 1).await
+        }
+        #[cfg(feature = "kafka")]
+        (kind @ ("kafka" | "kafka-keys"), [streams, connections, record_bytes, in_flight]) => {
+            let publishers = kafka::connect(addresses, *streams, *connections, kind == "kafka-keys").await?;
             serve(publishers, *record_bytes, *in_flight).await
         }
         ("redis", [streams, connections, record_bytes, in_flight]) => {
@@ -112,13 +129,24 @@ async fn serve<P: Publisher>(
         let started = Instant::now();
         let end = started + Duration::from_millis(time.parse()?);
         let publishers = publishers.iter().cloned();
-        if command != "pause" {
-            let is_work = command == "work";
+        if command == "drain" {
+            let batches = time.parse::<usize>()? / publishers.len() / in_flight;
+            for _ in 0..batches {
+                let record = &record;
+                let store = |to: std::sync::Arc<P>| async move { to.store(record, in_flight).await };
+                futures_util::future::try_join_all(publishers.clone().map(store)).await?;
+            }
+            let started = Instant::now();
+            let counts = join(publishers.map(|worker| async move { worker.drain(in_flight).await })).await?;
+            println!("{} {}", counts.iter().sum::<u64>(), started.elapsed().as_nanos());
+        } else if command != "pause" {
+            let is_work = command.starts_with("work");
+            let asks_ahead = command == "work-ahead";
             let publish = |publisher: std::sync::Arc<P>| {
                 let record = record.clone();
                 async move {
                     match is_work {
-                        true => publisher.work(record, end, in_flight).await,
+                        true => publisher.work(record, end, in_flight, asks_ahead).await,
                         false => publisher.publish(record, end, in_flight).await,
                     }
                 }

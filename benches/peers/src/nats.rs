@@ -8,12 +8,12 @@ use anyhow::Context as _;
 use async_nats::jetstream;
 use async_nats::jetstream::context::PublishAckFuture;
 use async_nats::jetstream::consumer::{AckPolicy, PullConsumer, pull};
-use async_nats::jetstream::stream::{Config, DiscardPolicy, StorageType};
+use async_nats::jetstream::stream::{Config, StorageType};
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use futures_util::future::try_join_all;
 
-use super::{KEPT_BYTES, LOOK_EVERY, TIMEOUT, Publisher};
+use super::{LOOK_EVERY, TIMEOUT, Publisher};
 
 /// A connection to the server that leads its stream. Other servers would forward the records over
 /// one more hop, but the client connects to one of them if the leader is down.
@@ -33,7 +33,7 @@ pub(crate) async fn connect(
     let context = patiently(async || open(&servers, 0).await).await?;
     let mut leaders = Vec::new();
     for stream in 0..streams {
-        let made = patiently(async || make_stream(&context, stream, streams, replicas).await);
+        let made = patiently(async || make_stream(&context, stream, replicas).await);
         leaders.push(made.await?);
     }
     let mut publishers = Vec::new();
@@ -70,7 +70,6 @@ async fn patiently<T>(attempt: impl AsyncFn() -> anyhow::Result<T>) -> anyhow::R
 async fn make_stream(
     context: &jetstream::Context,
     stream: usize,
-    streams: usize,
     replicas: usize,
 ) -> anyhow::Result<usize> {
     let config = Config {
@@ -78,8 +77,6 @@ async fn make_stream(
         subjects: vec![subject(stream).into()],
         num_replicas: replicas,
         storage: StorageType::File,
-        max_bytes: (KEPT_BYTES / streams) as i64,
-        discard: DiscardPolicy::Old,
         ..Config::default()
     };
     let made = context.get_or_create_stream(config).await.context("cannot create the stream")?;
@@ -118,32 +115,62 @@ impl Publisher for Nats {
         Ok(count)
     }
 
-    /// The server does not confirm the acknowledgements of workers.
-    async fn work(&self, record: Bytes, end: Instant, batch: usize) -> anyhow::Result<u64> {
+    async fn work(&self, record: Bytes, end: Instant, batch: usize, asks_ahead: bool) -> anyhow::Result<u64> {
+        let consumer = self.consumer().await?;
+        let mut count = 0;
+        while Instant::now() < end {
+            count += if asks_ahead {
+                tokio::try_join!(self.store(&record, batch), process(&consumer, batch))?.1
+            } else {
+                self.store(&record, batch).await?;
+                process(&consumer, batch).await?
+            };
+        }
+        Ok(count)
+    }
+
+    async fn store(&self, record: &Bytes, count: usize) -> anyhow::Result<()> {
+        let store = |_| async {
+            let stored = self.context.publish(self.subject.clone(), record.clone()).await?;
+            stored.await.context("a record was not acknowledged")
+        };
+        try_join_all((0..count).map(store)).await.map(drop)
+    }
+
+    async fn drain(&self, batch: usize) -> anyhow::Result<u64> {
+        let consumer = self.consumer().await?;
+        let mut count = 0;
+        while let more @ 1.. = process(&consumer, batch).await? {
+            count += more;
+        }
+        Ok(count)
+    }
+}
+
+impl Nats {
+    async fn consumer(&self) -> anyhow::Result<PullConsumer> {
         let stream = self.context.get_stream(&self.stream).await?;
         let config = pull::Config {
             durable_name: Some("workers".to_owned()),
             ack_policy: AckPolicy::Explicit,
+            // With the default limit, a fetch can be empty although there is a backlog.
+            max_ack_pending: -1,
             ..pull::Config::default()
         };
-        let consumer: PullConsumer = stream.get_or_create_consumer("workers", config).await?;
-        let mut count = 0;
-        while Instant::now() < end {
-            let store = |_| async {
-                let stored = self.context.publish(self.subject.clone(), record.clone()).await?;
-                stored.await.context("a record was not acknowledged")
-            };
-            try_join_all((0..batch).map(store)).await?;
-            let mut jobs = consumer.fetch().max_messages(batch).messages().await?;
-            while let Some(job) = jobs.next().await {
-                // The consumer has no leader yet.
-                let Ok(job) = job else { break };
-                job.ack().await.map_err(anyhow::Error::from_boxed)?;
-                count += 1;
-            }
-        }
-        Ok(count)
+        Ok(stream.get_or_create_consumer("workers", config).await?)
     }
+}
+
+/// Receives and acknowledges up to `batch` records. Returns their number.
+async fn process(consumer: &PullConsumer, batch: usize) -> anyhow::Result<u64> {
+    let mut jobs = consumer.fetch().max_messages(batch).messages().await?;
+    let mut count = 0;
+    // An error means that the consumer has no leader yet.
+    while let Some(Ok(job)) = jobs.next().await {
+        job.ack().await.map_err(anyhow::Error::from_boxed)?;
+        count += 1;
+    }
+    Ok(count)
 }
 
 async fn acknowledged(waiting: &mut VecDeque<PublishAckFuture>) -> anyhow::Result<()> {

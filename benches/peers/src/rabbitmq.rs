@@ -44,7 +44,7 @@ pub(crate) async fn connect(
         loop {
             match open(server, &queue, batch as u16).await {
                 Ok(worker) => break workers.push(worker),
-                Err(error) if started.elapsed() > 4 * TIMEOUT => return Err(error),
+                Err(error) if started.elapsed() > 2 * TIMEOUT => return Err(error),
                 Err(_) => tokio::time::sleep(LOOK_EVERY).await,
             }
         }
@@ -84,7 +84,7 @@ impl Publisher for Rabbitmq {
         anyhow::bail!("only queues are compared")
     }
 
-    async fn work(&self, record: Bytes, end: Instant, batch: usize) -> anyhow::Result<u64> {
+    async fn work(&self, record: Bytes, end: Instant, batch: usize, _: bool) -> anyhow::Result<u64> {
         let mut consumer = self.consumer.lock().await;
         let mut count = 0;
         while Instant::now() < end {

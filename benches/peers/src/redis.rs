@@ -5,13 +5,12 @@ use std::time::Instant;
 use anyhow::Context as _;
 use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
-use redis::AsyncCommands as _;
 use redis::aio::MultiplexedConnection;
-use redis::streams::{StreamReadOptions, StreamReadReply};
 
-use super::{KEPT_BYTES, LOOK_EVERY, TIMEOUT, Publisher};
+use super::{LOOK_EVERY, TIMEOUT, Publisher};
 
-const GROUP: &str = "workers";
+/// Size of all streams together. Redis has all records in memory.
+const KEPT_BYTES: usize = 256 << 20;
 /// Approximate overhead of an entry in bytes.
 const ENTRY_BYTES: usize = 32;
 
@@ -20,8 +19,6 @@ pub(crate) struct Redis {
     connection: MultiplexedConnection,
     key: String,
     streams: usize,
-    /// The name of the worker in its group.
-    worker: String,
 }
 
 /// Opens the connections. The first append to a stream creates it.
@@ -40,8 +37,7 @@ pub(crate) async fn connect(
     for connection in 0..connections {
         let key = format!("bench-{}", connection % streams);
         let connection = client.get_multiplexed_async_connection().await?;
-        let worker = publishers.len().to_string();
-        publishers.push(Redis { connection, key, streams, worker });
+        publishers.push(Redis { connection, key, streams });
     }
     Ok(publishers)
 }
@@ -68,32 +64,6 @@ impl Publisher for Redis {
         }
         while let Some(done) = waiting.next().await {
             done.context("a record was not acknowledged")?;
-        }
-        Ok(count)
-    }
-
-    async fn work(&self, record: Bytes, end: Instant, batch: usize) -> anyhow::Result<u64> {
-        let kept = KEPT_BYTES / self.streams / (record.len() + ENTRY_BYTES);
-        let mut connection = self.connection.clone();
-        let group = connection.xgroup_create_mkstream::<_, _, _, ()>(&self.key, GROUP, "0").await;
-        // Another worker may have created it.
-        let _ = group;
-        let options = StreamReadOptions::default().group(GROUP, &self.worker).count(batch);
-        let mut count = 0;
-        while Instant::now() < end {
-            let mut store = redis::pipe();
-            for _ in 0..batch {
-                store.cmd("XADD").arg(&self.key).arg("MAXLEN").arg("~").arg(kept);
-                store.arg("*").arg("v").arg(&record[..]).ignore();
-            }
-            store.query_async::<()>(&mut connection).await?;
-            let jobs: StreamReadReply =
-                connection.xread_options(&[&self.key], &[">"], &options).await?;
-            let ids: Vec<String> =
-                jobs.keys.into_iter().flat_map(|key| key.ids).map(|job| job.id).collect();
-            if !ids.is_empty() {
-                count += connection.xack::<_, _, _, u64>(&self.key, GROUP, &ids).await?;
-            }
         }
         Ok(count)
     }
