@@ -4,7 +4,7 @@ quipu topic create emails
 quipu group create mailing --topic emails --from earliest --mode queue
 printf 'customer-%d\n' $(seq 1000) | quipu produce emails
 
-It gets 100 records at a time over one stream, and ends when the queue is empty. All 100 jobs must be
+It gets 100 records at a time over one stream, and ends after 10 idle seconds. All 100 jobs must be
 done within their lease of 30 seconds. For long jobs, see worker.py.
 """
 import queue
@@ -36,7 +36,7 @@ class Worker:
 
     def ask(self):
         self.send(receive=q.ReceiveRequest(
-            group=self.group, max_records=100, wait_ms=2000, call_id=secrets.randbits(64)))
+            group=self.group, max_records=100, wait_ms=10_000, call_id=secrets.randbits(64)))
 
     def handle(self, jobs):
         done = []
