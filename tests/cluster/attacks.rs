@@ -16,6 +16,7 @@ use quipu::kafka::codec::Value;
 use quipu::kafka::messages::admin::{DescribeConfigsRequest, DescribeConfigsResource};
 use quipu::kafka::messages::apis::{Api, SaslAuthenticateRequest, SaslHandshakeRequest};
 use quipu::kafka::messages::records::{FetchPartition, FetchRequest, FetchTopic};
+use quipu::proto::v1::work_request::Call;
 use quipu::proto::v1::{self as api, Permission};
 use quipu::tls::TlsConfig;
 use quipu_testing::http2::{self, ACK, DATA, END_HEADERS, END_STREAM, HEADERS, PREFACE, SETTINGS};
@@ -131,6 +132,19 @@ fn protocols(token: &str) -> Vec<Protocol> {
         grpc(write, &empty_items),
         grpc("/quipu.v1.LogService/Consume", &consume.encode_to_vec()),
     ];
+    let work = |call: Option<Call>, count| {
+        let message = api::WorkRequest { request_id: 1, call }.encode_to_vec();
+        let one = grpc("/quipu.v1.QueueService/Work", &message);
+        Request { body: one.body.repeat(count), ..one }
+    };
+    let receive = api::ReceiveRequest { group: QUEUE.to_owned(), ..Default::default() };
+    let ack = api::AckRequest { receipts: vec![String::new(); BODY_BYTES / 20] };
+    let work_streams = [
+        work(None, 10),
+        work(None, 1),
+        work(Some(Call::Ack(ack)), 10),
+        work(Some(Call::Receive(receive)), 300),
+    ];
     let open_calls = [
         grpc(health, b""),
         grpc(reflection, b""),
@@ -168,6 +182,7 @@ fn protocols(token: &str) -> Vec<Protocol> {
     vec![
         row("gRPC", Port::Clients, Framing::Http2, calls.clone()),
         row("gRPC on the port for peers", Port::Peers, Framing::Http2, calls),
+        row("streams of workers", Port::Clients, Framing::Http2, work_streams),
         row("health and reflection", Port::Clients, Framing::Http2, open_calls),
         row("Connect", Port::Clients, Framing::Http2, connect.clone()),
         row("Connect over HTTP/1.1", Port::Clients, Framing::Http1, connect),

@@ -148,7 +148,7 @@ mod tests {
         };
         let adds = [
             "Add", "Consume", "Create", "Delete", "Drop", "Produce", "Promote", "Recover",
-            "Redrive", "Reset", "Write",
+            "Redrive", "Reset", "Work", "Write",
         ];
         for name in of(Idempotency::Once) {
             assert!(adds.iter().any(|verb| name.starts_with(verb)), "{name} can be repeated");

@@ -71,11 +71,13 @@ impl WorkStream {
                 tokio::select! {
                     biased;
                     end = &mut lifetime => break Err(end.into()),
+                    // A request counts for the memory budget from its first poll on, so each
+                    // request is polled before the next one is read.
+                    Some(()) = running.next() => {}
                     next = next => match next {
                         (Ok(place), Ok(Some(request))) => running.push(answer(request, place)),
                         (_, ended) => break ended.map(drop),
                     },
-                    Some(()) = running.next() => {}
                 }
             };
             session.ending.cancel();
@@ -92,7 +94,7 @@ impl WorkStream {
 
     async fn answer(&self, session: &Session, request: WorkRequest) -> Counted {
         let mut share = self.client.share();
-        share.set_roughly(request.encoded_len());
+        share.set_roughly(decoded_bytes(&request));
         let outcome = match request.call {
             Some(call) => {
                 let measured = self.context.counters().begin(method_of(&call));
@@ -136,6 +138,18 @@ impl WorkStream {
             Some(error) = OptionFuture::from(refused) => Err(error),
         }
     }
+}
+
+/// Returns about the number of bytes that a request takes in memory. A short receipt takes much
+/// more than on the wire.
+fn decoded_bytes(request: &WorkRequest) -> usize {
+    let receipts = match &request.call {
+        Some(Call::Ack(request)) => request.receipts.len(),
+        Some(Call::Nack(request)) => request.receipts.len(),
+        Some(Call::Extend(request)) => request.receipts.len(),
+        Some(Call::Receive(_)) | None => 0,
+    };
+    request.encoded_len() + receipts * size_of::<String>()
 }
 
 fn method_of(call: &Call) -> Method {
