@@ -55,10 +55,10 @@ pub(crate) fn drive_java(
     servers: &[String],
     processes: Vec<Process>,
     root: &Path,
-    (load, numbers): (&str, [usize; 2]),
+    (load, numbers): (&str, &[usize]),
 ) -> Option<Driver> {
     let driver = Path::new(env!("CARGO_MANIFEST_DIR")).join("benches/peers/java-clients");
-    Driver::start(&driver, load, &numbers, &servers.join(","), processes, root)
+    Driver::start(&driver, load, numbers, &servers.join(","), processes, root)
 }
 
 /// Starts a driver that publishes through librdkafka to servers that speak Kafka's protocol. It ends the processes of

@@ -29,13 +29,13 @@ use std::time::{Duration, Instant};
 
 use comparison::{Comparison, Scoreboard, TimedLap, Work};
 use directory::BenchDirectory;
-use futures_util::StreamExt as _;
+use futures_util::{StreamExt as _, TryStreamExt as _};
 use nats::Setup;
 use peers::{Driver, KILL_AFTER, Load, PAUSE_LAP, longest_pause, send, send_with};
-use processes::Nodes;
+use processes::{Nodes, Process};
 use quipu::batch::Record;
 use quipu::client::{ConsumerConfig, NewTopic, OffsetSpec, Producer, ProducerConfig};
-use quipu::proto::v1::CreateTopicRequest;
+use quipu::proto::v1::{CreateTopicRequest, ErrorReason};
 use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
 use workers::Workers;
@@ -155,7 +155,10 @@ fn race_streams(
 /// Compares records with keys. They spread over all partitions, so batches are small.
 fn keys(board: &mut Scoreboard, directory: &BenchDirectory, runtime: &Runtime, partitions: u32) {
     let load = Load { streams: partitions as usize, connections: 4, ..LOAD };
-    let kafka = warm_kafka("kafka-keys", directory, load);
+    let numbers = [load.streams, load.connections, load.record_bytes, load.in_flight];
+    let kafka = warm_kafka(directory, |servers, brokers, root| {
+        kafka::drive_java(servers, brokers, root, ("keys", &numbers))
+    });
     let nodes = Nodes::start(runtime, directory.path(), 3);
     let mut producers = producers(runtime, &nodes, "keyed", partitions, None);
     producers.truncate(load.connections);
@@ -167,7 +170,9 @@ fn keys(board: &mut Scoreboard, directory: &BenchDirectory, runtime: &Runtime, p
 /// Compares deliveries to consumers that wait at the end of one partition.
 fn fan_out(board: &mut Scoreboard, directory: &BenchDirectory, runtime: &Runtime) {
     let load = Load { streams: 1, connections: 50, in_flight: 1, ..LOAD };
-    let kafka = warm_kafka("kafka-fan-out", directory, load);
+    let kafka = warm_kafka(directory, |servers, brokers, root| {
+        kafka::drive_as("kafka-fan-out", servers, brokers, root, load)
+    });
     let nodes = Nodes::start(runtime, directory.path(), 3);
     let client = nodes.client(runtime);
     runtime.block_on(client.create_topic(NewTopic::new("news").partitions(1))).unwrap();
@@ -183,17 +188,15 @@ fn fan_out(board: &mut Scoreboard, directory: &BenchDirectory, runtime: &Runtime
     race(board, &comparison, &mut [kafka], ("lap", LAP.as_millis()), quipu);
 }
 
-/// Starts Kafka with its defaults and a kind of driver, and warms it up.
+/// Starts Kafka with its defaults and a driver, and warms Kafka up.
 fn warm_kafka(
-    kind: &str,
     directory: &BenchDirectory,
-    load: Load,
+    drive: impl FnOnce(&[String], Vec<Process>, &Path) -> Option<Driver>,
 ) -> (&'static str, Option<Driver>) {
-    let root = directory.path().join(kind);
+    let root = directory.path().join("kafka");
     let started = kafka::start_brokers(&root, "");
-    let drive =
-        |(servers, brokers): (Vec<_>, _)| kafka::drive_as(kind, &servers, brokers, &root, load);
-    ("kafka-r3-default", warm_up(started.and_then(drive)))
+    let driver = started.and_then(|(servers, brokers)| drive(&servers, brokers, &root));
+    ("kafka-r3-default", warm_up(driver))
 }
 
 /// Compares workers that store 16 records, receive 16 and acknowledge them, again and again.
@@ -227,30 +230,30 @@ fn backlog(board: &mut Scoreboard, directory: &BenchDirectory, runtime: &Runtime
     race(board, &comparison, &mut [("nats-r3-synced", nats)], ("drain", RECORDS.into()), quipu);
 }
 
-/// Compares the processor time for topics around number 10,000 with that around number 100.
+/// Compares the processor time for topics around number 10,000 with that around number 100. If
+/// the nodes may not open enough files for 10,000 topics, the last topics that fit count instead.
 fn topics(board: &mut Scoreboard, directory: &BenchDirectory, runtime: &Runtime) {
     let nodes = Nodes::start(runtime, directory.path(), 3);
     let client = &nodes.client(runtime);
     let create = |n: usize| async move {
-        client.create_topic(NewTopic::new(format!("topic-{n}")).partitions(1)).await.unwrap();
+        client.create_topic(NewTopic::new(format!("topic-{n}")).partitions(1)).await.map(drop)
     };
     let mut costs_ms = Vec::new();
     for first in (0..10_000).step_by(250) {
         let started = Instant::now();
         let before = nodes.processor_time();
         let numbers = futures_util::stream::iter(first..first + 250);
-        runtime.block_on(numbers.for_each_concurrent(32, create));
+        if let Err(error) = runtime.block_on(numbers.map(Ok).try_for_each_concurrent(32, create)) {
+            assert_eq!(error.reason(), ErrorReason::LimitReached, "{error}");
+            println!("ONLY {first} topics were measured: {error}");
+            break;
+        }
         let cost_ms = (nodes.processor_time() - before).as_secs_f64() * 1e3 / 250.0;
         let rate = 250.0 / started.elapsed().as_secs_f64();
         eprintln!("topics from {first}: {rate:.0}/s, {cost_ms:.1} ms of processor time each");
         costs_ms.push(cost_ms);
     }
-    board.note_figure(
-        "topics/number=10,000",
-        "ms",
-        costs_ms[costs_ms.len() - 1],
-        2.0 * costs_ms[0],
-    );
+    board.note_figure("topics/last", "ms", costs_ms[costs_ms.len() - 1], 2.0 * costs_ms[0]);
 }
 
 /// Compares few partitions with many: with the default retention, and with small partitions that delete records.
@@ -342,7 +345,7 @@ fn with_kafka_client(board: &mut Scoreboard, directory: &BenchDirectory, runtime
 
 /// Compares the transactions of eight producers of the Java client. Each has 100 records in two partitions.
 fn transactions(board: &mut Scoreboard, directory: &BenchDirectory, runtime: &Runtime) {
-    let load = ("transactions", [8, 100]);
+    let load = ("transactions", &[8, 100][..]);
     let root = directory.path().join(load.0);
     let Some((servers, brokers)) = kafka::start_brokers(&root.join("kafka"), "") else { return };
     let kafka = warm_up(kafka::drive_java(&servers, brokers, &root, load));
@@ -362,7 +365,7 @@ fn transactions(board: &mut Scoreboard, directory: &BenchDirectory, runtime: &Ru
 fn compaction(board: &mut Scoreboard, directory: &BenchDirectory, runtime: &Runtime) {
     let measure = |servers: &[String], processes, root: &Path| {
         let mut driver =
-            kafka::drive_java(servers, processes, root, ("table", [100_000, 3_000_000]))?;
+            kafka::drive_java(servers, processes, root, ("table", &[100_000, 3_000_000]))?;
         let took = driver.publish(LAP)?.took;
         std::thread::sleep(Duration::from_secs(30));
         let bytes = driver.publish(Duration::ZERO)?.operations;

@@ -1,56 +1,86 @@
 import java.io.BufferedReader;
 import java.io.InputStreamReader;
 import java.time.Duration;
+import java.util.ArrayDeque;
 import java.util.ArrayList;
+import java.util.Arrays;
 import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
 import java.util.Random;
 import java.util.concurrent.Callable;
 import java.util.concurrent.Executors;
+import java.util.concurrent.Future;
 import org.apache.kafka.clients.admin.Admin;
 import org.apache.kafka.clients.admin.NewTopic;
 import org.apache.kafka.clients.consumer.KafkaConsumer;
 import org.apache.kafka.clients.producer.KafkaProducer;
 import org.apache.kafka.clients.producer.ProducerRecord;
 import org.apache.kafka.common.TopicPartition;
+import org.apache.kafka.common.serialization.ByteArraySerializer;
+import org.apache.kafka.common.serialization.LongSerializer;
 import org.apache.kafka.common.serialization.StringDeserializer;
 import org.apache.kafka.common.serialization.StringSerializer;
 
 /**
- * Loads of Kafka's Java client: `Clients transactions PRODUCERS RECORDS SERVERS` or `Clients table KEYS UPDATES SERVERS`.
+ * Loads of Kafka's Java client:
+ *
+ * <pre>
+ * Clients transactions PRODUCERS RECORDS SERVERS
+ * Clients table KEYS UPDATES SERVERS
+ * Clients keys PARTITIONS PRODUCERS RECORD_BYTES IN_FLIGHT SERVERS
+ * </pre>
+ *
  * For each line `lap MILLISECONDS`, it prints a number of operations and their nanoseconds. For a table, `lap 0` prints
  * the size of a replica.
  */
 public class Clients {
     static String servers;
 
+    /** Works until `end`, a value of `System.nanoTime`. Returns the number of operations. */
+    interface Lap {
+        long run(long start, long end) throws Exception;
+    }
+
     public static void main(String[] arguments) throws Exception {
-        int first = Integer.parseInt(arguments[1]);
-        int second = Integer.parseInt(arguments[2]);
-        servers = arguments[3];
-        boolean isTable = arguments[0].equals("table");
-        Map<String, String> compacted = Map.of("cleanup.policy", "compact", "max.compaction.lag.ms", "1000");
-        try (Admin admin = Admin.create(config())) {
-            while (admin.describeCluster().nodes().get().size() < 3) {
-                Thread.sleep(200);
-            }
-            NewTopic topic = new NewTopic("load", isTable ? 1 : 2, (short) 3).configs(isTable ? compacted : Map.of());
-            admin.createTopics(List.of(topic)).all().get();
-        }
-        List<KafkaProducer<String, String>> producers = new ArrayList<>();
-        for (int n = 0; n < first && !isTable; n++) {
-            producers.add(producer("transactional.id", "load-" + n));
-            producers.get(n).initTransactions();
-        }
+        int last = arguments.length - 1;
+        int[] numbers = Arrays.stream(arguments, 1, last).mapToInt(Integer::parseInt).toArray();
+        servers = arguments[last];
+        Lap lap = switch (arguments[0]) {
+            case "transactions" -> transactions(numbers[0], numbers[1]);
+            case "table" -> table(numbers[0], numbers[1]);
+            case "keys" -> keys(numbers[0], numbers[1], numbers[2], numbers[3]);
+            default -> throw new IllegalArgumentException("unknown load " + arguments[0]);
+        };
         System.out.println("ready");
         BufferedReader input = new BufferedReader(new InputStreamReader(System.in));
         for (String line; (line = input.readLine()) != null; ) {
             long start = System.nanoTime();
-            long end = start + 1_000_000 * Long.parseLong(line.split(" ")[1]);
-            long operations = !isTable ? commit(producers, second, end) : end == start ? size() : compact(first, second);
+            long operations = lap.run(start, start + 1_000_000 * Long.parseLong(line.split(" ")[1]));
             System.out.println(operations + " " + (System.nanoTime() - start));
         }
+    }
+
+    static void createTopic(int partitions, Map<String, String> settings) throws Exception {
+        try (Admin admin = Admin.create(config())) {
+            while (admin.describeCluster().nodes().get().size() < 3) {
+                Thread.sleep(200);
+            }
+            admin.createTopics(List.of(new NewTopic("load", partitions, (short) 3).configs(settings))).all().get();
+        }
+    }
+
+    /** Runs each lap in a thread of its own, and adds their operations. */
+    static Lap together(List<Lap> laps) {
+        return (start, end) -> {
+            var threads = Executors.newCachedThreadPool();
+            long count = 0;
+            for (var task : threads.invokeAll(laps.stream().map(lap -> (Callable<Long>) () -> lap.run(start, end)).toList())) {
+                count += task.get();
+            }
+            threads.shutdown();
+            return count;
+        };
     }
 
     static Map<String, Object> config() {
@@ -63,27 +93,67 @@ public class Clients {
         return new KafkaProducer<>(config, new StringSerializer(), new StringSerializer());
     }
 
-    /** Commits transactions with records in two partitions until `end`. Returns their number. */
-    static long commit(List<KafkaProducer<String, String>> producers, int records, long end) throws Exception {
+    /** Commits transactions with records in two partitions, and counts the transactions. */
+    static Lap transactions(int producers, int records) throws Exception {
+        createTopic(2, Map.of());
         String value = "x".repeat(100);
-        List<Callable<Long>> tasks = producers.stream().map(producer -> (Callable<Long>) () -> {
-            long count = 0;
-            for (; System.nanoTime() < end; count++) {
-                producer.beginTransaction();
-                for (int n = 0; n < records; n++) {
-                    producer.send(new ProducerRecord<>("load", n % 2, null, value));
+        List<Lap> laps = new ArrayList<>();
+        while (laps.size() < producers) {
+            var producer = producer("transactional.id", "load-" + laps.size());
+            producer.initTransactions();
+            laps.add((start, end) -> {
+                long count = 0;
+                for (; System.nanoTime() < end; count++) {
+                    producer.beginTransaction();
+                    for (int n = 0; n < records; n++) {
+                        producer.send(new ProducerRecord<>("load", n % 2, null, value));
+                    }
+                    producer.commitTransaction();
                 }
-                producer.commitTransaction();
-            }
-            return count;
-        }).toList();
-        var threads = Executors.newCachedThreadPool();
-        long count = 0;
-        for (var task : threads.invokeAll(tasks)) {
-            count += task.get();
+                return count;
+            });
         }
-        threads.shutdown();
-        return count;
+        return together(laps);
+    }
+
+    /**
+     * Sends records that each have their number as their key. librdkafka would be unfair to Kafka here: it sends a request
+     * for each partition, and a broker serves the requests of a connection one after the other.
+     */
+    static Lap keys(int partitions, int producers, int recordBytes, int inFlight) throws Exception {
+        createTopic(partitions, Map.of());
+        byte[] value = new byte[recordBytes];
+        new Random(1).nextBytes(value);
+        List<Lap> laps = new ArrayList<>();
+        while (laps.size() < producers) {
+            long firstKey = (long) laps.size() << 32;
+            var producer = new KafkaProducer<>(config(), new LongSerializer(), new ByteArraySerializer());
+            // If a later batch overtakes the first batch of a producer in a new partition, Kafka refuses the first one for ever.
+            for (int partition = 0; partition < partitions; partition++) {
+                producer.send(new ProducerRecord<>("load", partition, null, value));
+            }
+            producer.flush();
+            laps.add((start, end) -> {
+                var waiting = new ArrayDeque<Future<?>>();
+                long count = 0;
+                for (; System.nanoTime() < end; count++) {
+                    if (waiting.size() == inFlight / producers) {
+                        waiting.remove().get();
+                    }
+                    waiting.add(producer.send(new ProducerRecord<>("load", firstKey + count, value)));
+                }
+                while (!waiting.isEmpty()) {
+                    waiting.remove().get();
+                }
+                return count;
+            });
+        }
+        return together(laps);
+    }
+
+    static Lap table(int keys, int updates) throws Exception {
+        createTopic(1, Map.of("cleanup.policy", "compact", "max.compaction.lag.ms", "1000"));
+        return (start, end) -> end == start ? size() : compact(keys, updates);
     }
 
     /** Updates random keys, and waits until the topic has few other records. */

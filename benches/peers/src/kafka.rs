@@ -22,8 +22,6 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) struct Kafka {
     producer: FutureProducer,
     partition: i32,
-    /// If it is set, each record has the next number as its key, and the key chooses the partition.
-    first_key: Option<u64>,
 }
 
 /// Creates the topic and the producers. A record is acknowledged by all replicas that are in sync,
@@ -32,7 +30,6 @@ pub(crate) async fn connect(
     servers: &str,
     streams: usize,
     connections: usize,
-    has_keys: bool,
 ) -> anyhow::Result<Vec<Kafka>> {
     let config = config(servers);
     let started = Instant::now();
@@ -42,8 +39,7 @@ pub(crate) async fn connect(
     }
     let producer = |connection: usize| {
         let producer: FutureProducer = config.create().context("cannot create a producer")?;
-        let first_key = has_keys.then_some((connection as u64) << 32);
-        anyhow::Ok(Kafka { producer, partition: (connection % streams) as i32, first_key })
+        anyhow::Ok(Kafka { producer, partition: (connection % streams) as i32 })
     };
     let producers: Vec<Kafka> = (0..connections).map(producer).collect::<anyhow::Result<_>>()?;
     while !all_in_sync(producers[0].producer.client(), streams).unwrap_or(false) {
@@ -56,8 +52,6 @@ pub(crate) async fn connect(
 fn config(servers: &str) -> ClientConfig {
     let mut config = ClientConfig::new();
     config.set("bootstrap.servers", servers).set("log_level", "0");
-    // The same hash of keys as Quipu and the Java client.
-    config.set("partitioner", "murmur2_random");
     config
 }
 
@@ -91,11 +85,7 @@ impl Publisher for Kafka {
             if waiting.len() == in_flight {
                 acknowledged(&mut waiting).await?;
             }
-            let key = self.first_key.map(|first| u64::to_be_bytes(first + count));
-            let next = match &key {
-                Some(key) => FutureRecord::to(TOPIC).key(&key[..]),
-                None => FutureRecord::to(TOPIC).partition(self.partition),
-            };
+            let next = FutureRecord::<(), [u8]>::to(TOPIC).partition(self.partition);
             let delivery = self.producer.send_result(next.payload(&record[..]));
             waiting.push_back(delivery.map_err(|(error, _)| error)?);
             count += 1;
@@ -115,7 +105,7 @@ pub(crate) struct FanOut {
 
 impl FanOut {
     pub(crate) async fn connect(servers: &str, consumers: usize) -> anyhow::Result<Self> {
-        connect(servers, 1, 1, false).await?;
+        connect(servers, 1, 1).await?;
         let mut partitions = TopicPartitionList::new();
         partitions.add_partition_offset(TOPIC, 0, Offset::Beginning)?;
         let consumer = |_| {

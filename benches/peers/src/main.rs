@@ -17,9 +17,8 @@
 //! * `pause MILLISECONDS` publishes one record after another over each connection. It prints 1 and
 //!   the longest time in nanoseconds in which a connection received no acknowledgement.
 //!
-//! They end with stdin. Instead of `kafka`, `kafka-keys` publishes records with keys. With
-//! `kafka-fan-out`, the connections are consumers: a lap publishes one record at a time, waits until
-//! each consumer has it, and counts the deliveries.
+//! They end with stdin. With `kafka-fan-out` instead of `kafka`, the connections are consumers: a lap
+//! publishes one record at a time, waits until each consumer has it, and counts the deliveries.
 
 #[cfg(feature = "kafka")]
 mod kafka;
@@ -101,8 +100,8 @@ async fn main() -> anyhow::Result<()> {
             serve(vec![kafka::FanOut::connect(addresses, *consumers).await?], *record_bytes, 1).await
         }
         #[cfg(feature = "kafka")]
-        (kind @ ("kafka" | "kafka-keys"), [streams, connections, record_bytes, in_flight]) => {
-            let publishers = kafka::connect(addresses, *streams, *connections, kind == "kafka-keys").await?;
+        ("kafka", [streams, connections, record_bytes, in_flight]) => {
+            let publishers = kafka::connect(addresses, *streams, *connections).await?;
             serve(publishers, *record_bytes, *in_flight).await
         }
         ("redis", [streams, connections, record_bytes, in_flight]) => {
