@@ -137,13 +137,14 @@ fn protocols(token: &str) -> Vec<Protocol> {
         let one = grpc("/quipu.v1.QueueService/Work", &message);
         Request { body: one.body.repeat(count), ..one }
     };
-    let receive = api::ReceiveRequest { group: QUEUE.to_owned(), ..Default::default() };
-    let ack = api::AckRequest { receipts: vec![String::new(); BODY_BYTES / 20] };
+    let ack = |receipts| Some(Call::Ack(api::AckRequest { receipts }));
+    // The response repeats the receipt of a queue that does not exist.
+    let lost = format!("{}.0.0.0.0.{}", uuid::Uuid::from_u128(1), "t".repeat(BODY_BYTES / 16));
     let work_streams = [
         work(None, 10),
         work(None, 1),
-        work(Some(Call::Ack(ack)), 10),
-        work(Some(Call::Receive(receive)), 300),
+        work(ack(vec![String::new(); BODY_BYTES / 20]), 10),
+        work(ack(vec![lost]), 16),
     ];
     let open_calls = [
         grpc(health, b""),

@@ -5,11 +5,12 @@
 
 use std::sync::Arc;
 
+use bytes::Buf as _;
 use futures_util::future::{OptionFuture, ready};
 use futures_util::stream::{FuturesUnordered, StreamExt as _, TryStreamExt as _, once};
 use prost::Message as _;
 use quipu_protocol::proto::Method;
-use quipu_protocol::proto::stream::{Client, Share};
+use quipu_protocol::proto::stream::{BytesList, Client, Share};
 use quipu_protocol::proto::v1::work_request::Call;
 use quipu_protocol::proto::v1::work_response::Outcome;
 use quipu_protocol::proto::v1::{ReceiveRequest, ReceiveResponse, WorkRequest, WorkResponse};
@@ -27,9 +28,11 @@ use crate::peer::RequestContext;
 
 /// Maximum number of requests that run, or whose responses wait for the connection.
 const REQUESTS_MAX: usize = 256;
+/// The memory of a waiting response, without its content.
+const RESPONSE_BYTES: usize = 256;
 
-/// A response, with the account of its memory.
-type Counted = (WorkResponse, Share);
+/// An encoded [`WorkResponse`], with the account of its memory.
+type Counted = (BytesList, Share);
 
 /// The node's side of a Work call.
 pub(crate) struct WorkStream {
@@ -43,8 +46,8 @@ pub(crate) struct WorkStream {
 }
 
 impl WorkStream {
-    /// Serves the requests in a task, and returns the responses.
-    pub(crate) fn serve(self, requests: Messages<WorkRequest>) -> Messages<WorkResponse> {
+    /// Serves the requests in a task, and returns the encoded responses.
+    pub(crate) fn serve(self, requests: Messages<WorkRequest>) -> Messages<BytesList> {
         let (responses, queue) = mpsc::channel(REQUESTS_MAX);
         let task = tokio::spawn(self.run(requests, responses).in_current_span());
         let error = once(task)
@@ -94,7 +97,8 @@ impl WorkStream {
 
     async fn answer(&self, session: &Session, request: WorkRequest) -> Counted {
         let mut share = self.client.share();
-        share.set_roughly(decoded_bytes(&request));
+        // Small messages count, too: a connection can have 1,000 streams with 256 of them each.
+        share.set(decoded_bytes(&request));
         let outcome = match request.call {
             Some(call) => {
                 let measured = self.context.counters().begin(method_of(&call));
@@ -106,7 +110,8 @@ impl WorkStream {
         };
         let outcome = outcome.unwrap_or_else(|error| Outcome::Error(error.detail()));
         let response = WorkResponse { request_id: request.request_id, outcome: Some(outcome) };
-        share.set_roughly(response.encoded_len());
+        let response = BytesList::encode(response, None);
+        share.set(RESPONSE_BYTES + response.remaining());
         (response, share)
     }
 
