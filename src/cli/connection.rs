@@ -284,8 +284,9 @@ pub(super) async fn with_group_hint<T>(
             Some(name) => format!("did you mean `{name}`? "),
             None => String::new(),
         };
-    let hint =
-        format!("{hint}create it with `quipu group create {group} --topic TOPIC --from earliest`");
+    let hint = format!(
+        "{hint}create it with `quipu group create {group} --topic TOPIC --from earliest`, and add `--mode queue` for a queue"
+    );
     Err(with_hint(error.into(), hint))
 }
 

@@ -406,7 +406,8 @@ async fn work(
                 if is_rejected {
                     ledger.settle(record, false);
                 }
-                return Err(Failure { error: "failed".to_owned(), is_rejected });
+                let failure = if is_rejected { Failure::DeadLetter } else { Failure::Retry };
+                return Err(failure("failed".to_owned()));
             }
             ledger.settle(record, false);
             Ok(())

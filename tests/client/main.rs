@@ -13,3 +13,4 @@ mod groups;
 mod produce;
 mod services;
 mod subscribe;
+mod worker;

@@ -24,6 +24,7 @@ macro_rules! not_served {
         )*
     };
 }
+pub(crate) use not_served;
 
 impl Node {
     fn topic(&self) -> api::Topic {

@@ -174,13 +174,6 @@ async fn every_record_is_processed_although_a_leader_and_a_worker_die() {
 async fn a_command_processes_the_records_of_a_queue() {
     let (nodes, client) = start(1, 2).await;
     send(&client, 0..10).await;
-    // A misspelled command stops the worker, not the records.
-    let mut wrong = command(program());
-    wrong.args(["consume", "--group", QUEUE, "--exec", "./missing", "--server"]);
-    let wrong = wrong.arg(&nodes.servers()[0]).output().unwrap();
-    assert!(!wrong.status.success(), "{wrong:?}");
-    assert!(String::from_utf8_lossy(&wrong.stderr).contains("correct --exec"), "{wrong:?}");
-
     let done = nodes.root().join("done");
     // One write for each line: the commands run at the same time.
     let script = format!("test $QUIPU_ATTEMPT -gt 1 && echo \"$(cat)\" >> {}", done.display());
@@ -197,6 +190,37 @@ async fn a_command_processes_the_records_of_a_queue() {
     wait_for("their acks", async || (open(&client).await == (0, 0, 0)).then_some(())).await;
     worker.signal(rustix::process::Signal::TERM);
     assert!(worker.wait(TIMEOUT).unwrap().success());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_mistake_in_the_shell_costs_no_record_an_attempt() {
+    const RECORDS: u64 = 20;
+    let (nodes, client) = start(1, 1).await;
+    send(&client, 0..RECORDS).await;
+    let consume = |options: &[&str]| {
+        let mut command = command(program());
+        command.args(["consume", "--group", QUEUE, "--server", &nodes.servers()[0]]).args(options);
+        command
+    };
+    for options in [&[][..], &["--exec", "echo warning >&2; cat", "--concurrency", "3"]] {
+        // The reader of all output has ended, as `head` does.
+        let (_, pipe) = std::io::pipe().unwrap();
+        let mut worker =
+            Process::start(consume(options).stdout(pipe.try_clone().unwrap()).stderr(pipe));
+        assert!(worker.wait(TIMEOUT).unwrap().success(), "{options:?}");
+    }
+    for (options, error) in [
+        (&["--exec", "./missing", "--concurrency", "3"][..], "correct --exec"),
+        (&["--no-commit", "--max-records", "1"], "--no-commit needs a stream"),
+    ] {
+        let ended = consume(options).output().unwrap();
+        assert!(!ended.status.success(), "{ended:?}");
+        assert!(String::from_utf8_lossy(&ended.stderr).contains(error), "{ended:?}");
+    }
+    let all = ["--exec", "echo $QUIPU_ATTEMPT", "--concurrency", "3", "--max-records"];
+    assert_eq!(open(&client).await.1, 0, "no record is leased");
+    let attempts = consume(&all).arg(RECORDS.to_string()).output().unwrap();
+    assert_eq!(String::from_utf8_lossy(&attempts.stdout), "1\n".repeat(RECORDS as usize));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -256,6 +280,9 @@ async fn requests_that_do_not_fit_a_queue_change_nothing() {
     let invalid = vec![receipts[0].clone(), "receipt".to_owned()];
     let invalid = client.call(AckRequest { receipts: invalid }).await;
     assert!(matches!(invalid, Err(Error::InvalidRequest(_))), "{invalid:?}");
+    let both = NackRequest { postpone: true, dead_letter: true, ..Default::default() };
+    let both = client.call(NackRequest { receipts: receipts.clone(), ..both }).await;
+    assert!(matches!(both, Err(Error::InvalidRequest(_))), "{both:?}");
     assert_eq!(open(&client).await, (1, 2, 0));
 
     // The response of the first call was lost.

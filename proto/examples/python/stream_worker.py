@@ -18,6 +18,7 @@ from quipu.v1 import queue_pb2 as q
 from quipu.v1.queue_pb2_grpc import QueueServiceStub
 
 FAILURES_MAX = 30
+UNAVAILABLE = grpc.StatusCode.UNAVAILABLE.value[0]
 
 
 class Worker:
@@ -46,14 +47,18 @@ class Worker:
                 done.append(job.receipt)
             except Exception as error:
                 self.send(nack=q.NackRequest(receipts=[job.receipt], error=str(error)))
-        # The worker does not wait between these two requests, so they can share one commit.
+        # The worker does not wait between these two requests, so they can share one disk write.
         self.send(ack=q.AckRequest(receipts=done))
         self.ask()
 
     def use_stream(self):
         for response in self.stub.Work(iter(self.requests.get, None)):
             if response.HasField("error"):
-                raise grpc.RpcError(response.error.message)
+                error = response.error
+                if error.code != UNAVAILABLE and not error.HasField("retry_after_ms"):
+                    sys.exit(error.message)  # A retry cannot help.
+                # This stream would continue, but a new one may reach a node in a better state.
+                raise grpc.RpcError(error.message)
             self.failures = 0
             del self.unanswered[response.request_id]
             if response.receive.deliveries:

@@ -16,7 +16,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 
 use super::{END_CHECK_INTERVAL, Printer, announce_gap, queue};
-use crate::connection::with_group_hint;
+use crate::connection::{usage_error, with_group_hint};
 use crate::output::Output;
 
 /// The options of a group member.
@@ -25,10 +25,10 @@ pub(super) struct Membership {
     /// Static name of this member, which keeps its partitions during a restart
     #[arg(long, value_name = "NAME", requires = "group")]
     instance_id: Option<String>,
-    /// Time between two offset commits
-    #[arg(long, value_name = "DURATION", default_value = "1s", requires = "group",
+    /// Time between two offset commits [default: 1s]
+    #[arg(long, value_name = "DURATION", requires = "group",
         value_parser = humantime::parse_duration)]
-    auto_commit: Duration,
+    auto_commit: Option<Duration>,
     /// Commit no offsets, so that the records are read again
     #[arg(long, requires = "group", conflicts_with = "auto_commit")]
     no_commit: bool,
@@ -79,7 +79,7 @@ async fn consume_until(
         printer,
         output,
         group: named.group,
-        commit_interval: (!args.member.no_commit).then_some(args.member.auto_commit),
+        commit_interval: args.member.commit_interval(),
         committed: Instant::now(),
         ends: args.until_end.then(BTreeMap::new),
         assigned: 0,
@@ -136,6 +136,26 @@ fn interruptions() -> anyhow::Result<(watch::Receiver<bool>, watch::Receiver<boo
 }
 
 impl Membership {
+    /// Exits if an option needs a stream. A queue has no members and no offset commits.
+    pub(super) fn check_queue(&self, queue: &str) {
+        let options = [
+            ("--no-commit", self.no_commit),
+            ("--auto-commit", self.auto_commit.is_some()),
+            ("--instance-id", self.instance_id.is_some()),
+            ("--rack", self.rack.is_some()),
+        ];
+        if let Some((option, _)) = options.iter().find(|(_, is_given)| *is_given) {
+            usage_error(&format!(
+                "{option} needs a stream, and {queue} is a queue, whose records are finished one \
+                 by one. To look at records without finishing them, use `quipu consume TOPIC`"
+            ));
+        }
+    }
+
+    fn commit_interval(&self) -> Option<Duration> {
+        (!self.no_commit).then(|| self.auto_commit.unwrap_or(Duration::from_secs(1)))
+    }
+
     /// Returns the configuration of the consumer. It commits nothing by itself, because it does not
     /// know which records were written.
     fn config(&self, group: &str) -> GroupConsumerConfig {

@@ -93,7 +93,9 @@ end. After a crash some records are read again.
 If the group is a queue, each record goes to one consumer. With --exec, a command
 processes the records. If it fails, the record comes again after a delay. With
 exit status 65, it becomes a dead letter: see `quipu dlq`. The command gets
-QUIPU_TOPIC, QUIPU_PARTITION, QUIPU_OFFSET and QUIPU_ATTEMPT.
+QUIPU_TOPIC, QUIPU_PARTITION, QUIPU_OFFSET and QUIPU_ATTEMPT. Without --exec, a
+record is finished as soon as it is written. A queue has no end, so stop with
+--max-records or Ctrl-C.
 
 Output, -o:
   raw       the value and a newline; the default
@@ -136,6 +138,7 @@ pub(super) fn run(
         }
         None => {
             let topic = args.topic();
+            args.work.check_stream(topic);
             remote.run(async |client| match args.last {
                 Some(last) => last::print(args, topic, last, &client, &printer, output).await,
                 None => consume(args, topic, &client, printer, output).await,

@@ -1,16 +1,21 @@
 //! `quipu consume --group` for queues: gives each record to a command, or prints it.
 
-use std::convert::Infallible;
+use std::cell::Cell;
+use std::fmt::Display;
 use std::future::ready;
+use std::io::{self, Write as _};
+use std::os::fd::AsFd as _;
 use std::pin::pin;
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, ensure};
-use futures_util::future::try_join_all;
+use clap::builder::NonEmptyStringValueParser;
+use futures_util::future::{FutureExt as _, join_all};
 use quipu_client::{Client, Error, Failure, Job, JobOutcome, OutcomeFuture, Worker, WorkerConfig};
 use rustix::process::{Pid, Signal, kill_process_group};
-use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Interest};
+use tokio::net::unix::pipe;
 use tokio::process::{ChildStderr, Command};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -36,26 +41,27 @@ const RETURN_WAIT: Duration = Duration::from_secs(2);
 #[derive(Debug, clap::Args)]
 pub(super) struct Work {
     /// Run this shell command for each record of a queue, with the value as its input
-    #[arg(long, value_name = "COMMAND", requires = "group", conflicts_with = "max_records")]
+    #[arg(long, value_name = "COMMAND", requires = "group",
+        value_parser = NonEmptyStringValueParser::new())]
     exec: Option<String>,
     /// Number of commands that run at the same time
     #[arg(long, value_name = "N", default_value_t = 1, requires = "exec",
         value_parser = clap::value_parser!(u16).range(1..))]
     concurrency: u16,
-    /// Lease at most this many records of a queue ahead, if they are processed quickly [default: 256]
-    #[arg(long, value_name = "N", requires = "group",
+    /// Lease at most this many records of a queue ahead, from 0 (off) to 1000 [default: 256]
+    #[arg(long, value_name = "N", requires = "group", allow_negative_numbers = true,
         value_parser = clap::value_parser!(u16).range(..=1_000))]
     prefetch: Option<u16>,
 }
 
 impl Work {
-    /// Exits if an option needs a queue.
-    pub(super) fn check_stream(&self, group: &str) {
+    /// Exits if an option needs a queue. `stream` names what the command reads instead.
+    pub(super) fn check_stream(&self, stream: &str) {
         if self.exec.is_some() || self.prefetch.is_some() {
             let option = if self.exec.is_some() { "--exec" } else { "--prefetch" };
             usage_error(&format!(
-                "{option} needs a queue, and {group} is a stream. Create one with `quipu group create \
-                 --mode queue`"
+                "{option} needs a queue, and {stream} is a stream. Create a queue with `quipu group \
+                 create --mode queue`, and name it with --group"
             ));
         }
     }
@@ -72,27 +78,33 @@ pub(super) async fn work(
     end: watch::Receiver<bool>,
 ) -> anyhow::Result<()> {
     if args.until_end {
-        usage_error("--until-end cannot be used with a queue, whose records can come again");
+        usage_error(
+            "--until-end cannot be used with a queue, whose records can come again: stop with \
+             --max-records or Ctrl-C",
+        );
     }
+    args.member.check_queue(group);
     let mut config = WorkerConfig { lease: LEASE, ..WorkerConfig::new(group) };
-    let further = args.max_records.map_or(usize::MAX, |max| max.saturating_sub(1) as usize);
+    let left = args.max_records.unwrap_or(u64::MAX);
+    let further = left.saturating_sub(1) as usize;
     config.prefetch = args.work.prefetch.map_or(config.prefetch, usize::from).min(further);
-    let worker = client.worker(config);
+    let jobs = Jobs { worker: client.worker(config), left: Cell::new(left), stop: stop.clone() };
     let work = async {
         let done = match &args.work.exec {
             Some(command) => {
-                let one = |_| run_commands(&worker, command, stop.clone(), end.clone());
-                try_join_all((0..args.work.concurrency).map(one)).await.map(drop)
+                let pipe = OutputPipe::new();
+                let one = |_| run_commands(&jobs, command, &pipe, end.clone());
+                join_all((0..args.work.concurrency).map(one)).await.into_iter().collect()
             }
-            None => print(args, &worker, printer, output, stop.clone()).await,
+            None => print(&jobs, printer, output).await,
         };
-        let closed = worker.close().await;
+        let closed = jobs.worker.close().await;
         done.and(closed.context("some records may come again"))
     };
     let interrupted = async {
         let _ = stop.clone().changed().await;
         if args.work.exec.is_some() {
-            eprintln!("waiting for the running commands; to stop them, press Ctrl-C again");
+            tell("waiting for the running commands; to stop them, press Ctrl-C again");
         }
         let _ = end.clone().changed().await;
         sleep(RETURN_WAIT).await;
@@ -105,65 +117,96 @@ pub(super) async fn work(
     Ok(())
 }
 
+/// The records of the queue, until the user wants no more.
+struct Jobs {
+    worker: Worker,
+    /// The number of jobs that may still begin.
+    left: Cell<u64>,
+    stop: watch::Receiver<bool>,
+}
+
+impl Jobs {
+    /// Returns the next job. Returns `None` after the last one, a signal, or [`Self::give_up`].
+    async fn next(&self) -> anyhow::Result<Option<Job>> {
+        let Some(left) = self.left.get().checked_sub(1) else { return Ok(None) };
+        self.left.set(left);
+        let mut stop = self.stop.clone();
+        loop {
+            let next = tokio::select! {
+                biased;
+                _ = stop.wait_for(|is_stopped| *is_stopped) => return Ok(None),
+                next = self.worker.next() => next,
+            };
+            match next {
+                Ok(job) => return Ok(Some(job)),
+                Err(Error::Closed) => return Ok(None),
+                // The queue has other records, and this one becomes a dead letter.
+                Err(error @ Error::DataLoss(_)) => tell(error),
+                Err(error) => return Err(self.give_up(error.into()).await),
+            }
+        }
+    }
+
+    /// Lets no further job begin, and returns the cause. Running commands continue to their end,
+    /// because their records would otherwise count a failure.
+    async fn give_up(&self, cause: anyhow::Error) -> anyhow::Error {
+        // The cause matters more than an error that follows from it.
+        let _ = self.worker.close().await;
+        cause
+    }
+}
+
 /// Prints records. A record is finished when it is written.
-async fn print(
-    args: &Args,
-    worker: &Worker,
-    printer: &Printer,
-    output: &mut Output,
-    mut stop: watch::Receiver<bool>,
-) -> anyhow::Result<()> {
-    let mut left = args.max_records.unwrap_or(u64::MAX);
-    while left > 0 {
-        let Some(job) = next(worker, &mut stop).await? else { break };
-        printer.print(&job.record, output)?;
-        output.flush()?;
-        worker.process(&job, ready(Ok::<(), Infallible>(()))).await;
-        left -= 1;
+async fn print(jobs: &Jobs, printer: &Printer, output: &mut Output) -> anyhow::Result<()> {
+    while let Some(job) = jobs.next().await? {
+        let printed = printer.print(&job.record, output).and_then(|()| output.flush());
+        let outcome = if printed.is_ok() { Ok(()) } else { Err(Failure::Postpone) };
+        jobs.worker.process(&job, ready(outcome)).await;
+        printed?;
     }
     Ok(())
 }
 
 /// Runs the command for one record after the other. A record whose outcome cannot be stored comes again.
 async fn run_commands(
-    worker: &Worker,
+    jobs: &Jobs,
     command: &str,
-    mut stop: watch::Receiver<bool>,
+    pipe: &OutputPipe,
     mut end: watch::Receiver<bool>,
 ) -> anyhow::Result<()> {
     let mut reports = JoinSet::new();
-    while let Some(job) = next(worker, &mut stop).await? {
-        let mut is_found = true;
+    while let Some(job) = jobs.next().await? {
         let name = format!("{}/{}@{}", job.record.topic, job.record.partition, job.record.offset);
+        // A cause that would make all records fail, and so turn them into dead letters.
+        let mut fatal = None;
         let run = async {
             let ended = tokio::select! {
                 ended = run_command(command, &job) => ended,
                 _ = end.changed() => Err(anyhow!("the worker was interrupted")),
             };
-            match ended {
-                Ok((status, _)) if status.success() => Ok(()),
-                Ok((status, error)) => {
-                    eprintln!("{name}: {status}");
-                    is_found = !matches!(status.code(), Some(EXIT_NOT_EXECUTABLE | EXIT_NOT_FOUND));
-                    let is_rejected = status.code() == Some(EXIT_REJECTED);
-                    let error = if error.is_empty() {
-                        status.to_string()
-                    } else {
-                        format!("{error} ({status})")
-                    };
-                    Err(Failure { error, is_rejected })
-                }
-                Err(error) => {
-                    eprintln!("{name}: {error:#}");
-                    Err(error.into())
-                }
+            let (status, error) = ended.inspect_err(|error| tell(format!("{name}: {error:#}")))?;
+            if status.success() {
+                return Ok(());
             }
+            tell(format!("{name}: {status}"));
+            let error =
+                if error.is_empty() { status.to_string() } else { format!("{error} ({status})") };
+            fatal = Some(match status.code() {
+                Some(EXIT_REJECTED) => return Err(Failure::DeadLetter(error)),
+                Some(EXIT_NOT_EXECUTABLE | EXIT_NOT_FOUND) => {
+                    anyhow!("the shell cannot run a command of `{command}`: correct --exec")
+                }
+                _ if pipe.is_closed() => io::Error::from(io::ErrorKind::BrokenPipe).into(),
+                _ => return Err(Failure::Retry(error)),
+            });
+            Err(Failure::Postpone)
         };
-        let outcome = worker.process(&job, run).await;
+        let outcome = jobs.worker.process(&job, run).await;
         reports.spawn(report(name, outcome));
         while reports.try_join_next().is_some() {}
-        // All records would become dead letters.
-        ensure!(is_found, "the shell cannot run a command of `{command}`: correct --exec");
+        if let Some(cause) = fatal {
+            return Err(jobs.give_up(cause).await);
+        }
     }
     reports.join_all().await;
     Ok(())
@@ -174,27 +217,32 @@ async fn report(name: String, outcome: OutcomeFuture) {
     match outcome.await {
         Ok(JobOutcome::Done | JobOutcome::Failed) => {}
         Ok(JobOutcome::Lost) => {
-            eprintln!("{name}: the lease has ended, or the queue was reset or deleted");
+            tell(format!("{name}: the lease has ended, or the queue was reset or deleted"));
         }
-        Err(error) => eprintln!("{name}: {error}; the record comes again"),
+        Err(error) => tell(format!("{name}: {error}; the record comes again")),
     }
 }
 
-/// Returns the next record, or `None` after a signal.
-async fn next(worker: &Worker, stop: &mut watch::Receiver<bool>) -> anyhow::Result<Option<Job>> {
-    if *stop.borrow() {
-        return Ok(None);
+/// Writes a line to standard error. `eprintln!` would panic if that is a closed pipe, and the
+/// worker would not return its records.
+fn tell(line: impl Display) {
+    let _ = writeln!(io::stderr(), "{line}");
+}
+
+/// The standard output that the commands inherit. `None` if it is a file, which has no reader.
+struct OutputPipe(Option<pipe::Sender>);
+
+impl OutputPipe {
+    fn new() -> Self {
+        // The checked constructor would make the pipe non-blocking, also for the commands.
+        let output = io::stdout().as_fd().try_clone_to_owned();
+        Self(output.and_then(pipe::Sender::from_owned_fd_unchecked).ok())
     }
-    loop {
-        let next = tokio::select! {
-            next = worker.next() => next,
-            _ = stop.changed() => return Ok(None),
-        };
-        match next {
-            // The queue has other records, and this one becomes a dead letter.
-            Err(error @ Error::DataLoss(_)) => eprintln!("{error}"),
-            next => return Ok(Some(next?)),
-        }
+
+    /// Returns true if the reader has ended, as `head` does after its last line.
+    fn is_closed(&self) -> bool {
+        let state = self.0.as_ref().and_then(|pipe| pipe.ready(Interest::WRITABLE).now_or_never());
+        matches!(state, Some(Ok(state)) if state.is_write_closed())
     }
 }
 
@@ -255,7 +303,7 @@ async fn print_lines(from: ChildStderr, last: &mut String) {
     let mut lines = BufReader::new(from).split(b'\n');
     while let Ok(Some(line)) = lines.next_segment().await {
         let line = String::from_utf8_lossy(&line);
-        eprintln!("{line}");
+        tell(&line);
         if !line.trim().is_empty() {
             line.trim().clone_into(last);
         }

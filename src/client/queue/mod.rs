@@ -29,7 +29,6 @@ use tokio::task::coop::consume_budget;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use self::calls::Calls;
-use self::outbox::Settlement;
 use self::task::{Shared, Stage};
 use super::{Client, Error, Header, Record};
 
@@ -101,20 +100,24 @@ pub struct Job {
     started: Instant,
 }
 
-/// The reason why a [`Job`] was not done. Any error that can be printed converts to it.
+/// The reason why a [`Job`] was not done. Any error that can be printed converts to
+/// [`Failure::Retry`].
 ///
-/// It does not implement `Display`, which would conflict with this conversion.
+/// This type does not implement `Display`, which would conflict with that conversion.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Failure {
-    /// The reason, for operators.
-    pub error: String,
-    /// True if no worker can process the record. It becomes a dead letter at once.
-    pub is_rejected: bool,
+pub enum Failure {
+    /// The attempt has failed with this error. The record comes again after a backoff.
+    Retry(String),
+    /// No retry can help. The record becomes a dead letter with this error at once.
+    DeadLetter(String),
+    /// The cause is the worker and not the record, for example because the worker has to stop. The
+    /// record returns to the queue at once, and the attempt does not count.
+    Postpone,
 }
 
 impl<E: std::fmt::Display> From<E> for Failure {
     fn from(error: E) -> Self {
-        Self { error: error.to_string(), is_rejected: false }
+        Self::Retry(error.to_string())
     }
 }
 
@@ -173,8 +176,8 @@ impl Worker {
         self.0.shared.next().await
     }
 
-    /// Runs `work` and acknowledges the record if it succeeds. If it fails, the record comes again after a
-    /// delay, or is a dead letter after 20 failures. If the lease is lost, `work` is dropped.
+    /// Runs `work` and acknowledges the record if it succeeds. If it fails, the [`Failure`] decides
+    /// what happens to the record. If the lease is lost, `work` is dropped.
     ///
     /// Returns as soon as the work has ended, so that the next job need not wait for the cluster. To
     /// learn that the cluster has stored the outcome, await the result, too.
@@ -188,11 +191,7 @@ impl Worker {
             () = self.keep(job) => return OutcomeFuture { result: None },
             done = work => done,
         };
-        let settlement = match done {
-            Ok(()) => Settlement::Done,
-            Err(failure) => Settlement::Failed(failure.into()),
-        };
-        OutcomeFuture { result: Some(self.0.shared.settle(job, settlement)) }
+        OutcomeFuture { result: Some(self.0.shared.settle(job, done.map_err(Into::into))) }
     }
 
     /// Stops this worker and its clones from getting records. Returns the records that were leased

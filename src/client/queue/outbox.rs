@@ -13,18 +13,13 @@ use super::prefetch::RECORDS_MAX;
 use super::{Failure, Job, JobOutcome};
 use crate::{Client, Error};
 
-/// Maximum number of calls at a time, in total and for one partition.
+/// Maximum number of calls at a time.
 const CALLS_MAX: usize = 48;
+/// Number of running calls of a partition at which further calls with an error text have to wait.
 const PARTITION_CALLS_MAX: usize = 4;
 
 /// The end of a lease.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Settlement {
-    Done,
-    Failed(Failure),
-    /// The record has only waited in this worker. That counts as no failure.
-    Unused,
-}
+pub(super) type Settlement = Result<(), Failure>;
 
 /// The properties that all outcomes of a call share. Each partition has its own calls, so that a
 /// partition without a leader holds up no other one.
@@ -60,6 +55,14 @@ impl Outbox {
         self.len
     }
 
+    /// Returns true if so many calls wait that the worker must begin no further job.
+    ///
+    /// Each error text needs a call of its own. Jobs that fail quickly with different texts would
+    /// otherwise pile up here until their leases end.
+    pub(super) fn is_congested(&self) -> bool {
+        self.unsent.len() >= CALLS_MAX
+    }
+
     /// Adds an outcome. The channel gets the result.
     pub(super) fn push(
         &mut self,
@@ -89,7 +92,8 @@ impl Outbox {
             let is_beside =
                 |other: &&Kind| other.partition == kind.partition && other.topic == kind.topic;
             let calls = self.running.iter().filter(is_beside).count();
-            calls < PARTITION_CALLS_MAX && !self.running.contains(kind)
+            let has_text = !matches!(kind.settlement, Ok(()) | Err(Failure::Postpone));
+            !(has_text && calls >= PARTITION_CALLS_MAX || self.running.contains(kind))
         })?;
         let batch = self.unsent.remove(n);
         self.running.push(batch.kind.clone());
@@ -103,7 +107,7 @@ impl Outbox {
         for (receipt, sender) in batch.jobs {
             let result = match lost {
                 Ok(lost) if lost.contains(&receipt) => Ok(JobOutcome::Lost),
-                Ok(_) if batch.kind.settlement == Settlement::Done => Ok(JobOutcome::Done),
+                Ok(_) if batch.kind.settlement.is_ok() => Ok(JobOutcome::Done),
                 Ok(_) => Ok(JobOutcome::Failed),
                 Err(error) => Err(error.clone()),
             };
@@ -118,15 +122,14 @@ impl Batch {
     /// Makes the call. Returns the receipts that were lost.
     pub(super) async fn send(&self, calls: &Calls) -> Result<Vec<String>, Error> {
         let receipts = self.jobs.iter().map(|(receipt, _)| receipt.clone()).collect();
-        let nack = match self.kind.settlement.clone() {
-            Settlement::Done => return calls.ack(&self.client, AckRequest { receipts }).await,
-            Settlement::Failed(Failure { error, is_rejected }) => {
-                NackRequest { receipts, error, dead_letter: is_rejected, ..NackRequest::default() }
-            }
-            Settlement::Unused => {
-                let retry_after_ms = Some(0);
-                NackRequest { receipts, postpone: true, retry_after_ms, ..NackRequest::default() }
-            }
+        let Err(failure) = self.kind.settlement.clone() else {
+            return calls.ack(&self.client, AckRequest { receipts }).await;
+        };
+        let nack = NackRequest { receipts, ..NackRequest::default() };
+        let nack = match failure {
+            Failure::Retry(error) => NackRequest { error, ..nack },
+            Failure::DeadLetter(error) => NackRequest { error, dead_letter: true, ..nack },
+            Failure::Postpone => NackRequest { postpone: true, retry_after_ms: Some(0), ..nack },
         };
         Ok(calls.unary(&self.client, nack).await?.lost)
     }

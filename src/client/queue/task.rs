@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::calls::Calls;
 use super::outbox::{Batch, Outbox, Settlement};
 use super::prefetch::{Demand, Prefetch, RECORDS_MAX};
-use super::{Job, JobOutcome};
+use super::{Failure, Job, JobOutcome};
 use crate::Error;
 
 /// Time after which a record that still waits for a task returns to the queue. So a long job keeps
@@ -128,8 +128,12 @@ impl Shared {
                 let mut state = self.state();
                 let now = Instant::now();
                 state.return_unused(now);
+                let was_congested = state.outbox.is_congested();
                 while let Some(batch) = state.outbox.next() {
                     settling.push(self.send(batch));
+                }
+                if was_congested {
+                    self.changed.notify_waiters();
                 }
                 while let Some(demand) = state.next_demand(now) {
                     receiving.push(self.receive(demand));
@@ -216,6 +220,9 @@ impl State {
         }
         // The process may have been suspended, and the background task has not run since.
         self.return_unused(now);
+        if self.outbox.is_congested() {
+            return None;
+        }
         let job = self.held.pop_front().map(|(_, job)| Ok(Job { started: now, ..job }));
         job.or_else(|| self.error.take().map(Err))
     }
@@ -223,13 +230,14 @@ impl State {
     fn return_unused(&mut self, now: Instant) {
         let is_closed = self.stage > Stage::Open;
         while let Some((_, job)) = self.held.pop_front_if(|(at, _)| is_closed || *at <= now) {
-            drop(self.outbox.push(&job, Settlement::Unused));
+            drop(self.outbox.push(&job, Err(Failure::Postpone)));
         }
     }
 
     fn next_demand(&mut self, now: Instant) -> Option<Demand> {
         // Each unconfirmed outcome is a job that may have to be done again.
-        if self.stage > Stage::Open || self.error.is_some() || self.outbox.len() >= RECORDS_MAX {
+        let is_behind = self.outbox.len() >= RECORDS_MAX || self.outbox.is_congested();
+        if self.stage > Stage::Open || self.error.is_some() || is_behind {
             return None;
         }
         self.prefetch.next(self.idle, self.held.len(), now)
@@ -237,5 +245,31 @@ impl State {
 
     fn is_empty(&self) -> bool {
         self.has_last_records && self.outbox.len() == 0
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quipu_protocol::proto::v1::Delivery;
+
+    use super::*;
+    use crate::{Client, ClientConfig};
+
+    #[tokio::test]
+    async fn failures_with_different_texts_do_not_pile_up_or_delay_an_acknowledgement() {
+        let client = Client::new(ClientConfig::new(["127.0.0.1:1"])).unwrap();
+        let now = Instant::now();
+        let job = Job::new(Delivery::default(), &client, now + HOLD_MAX);
+        let mut state = State::default();
+        state.held.extend(vec![(now + HOLD_MAX, job.clone()); RECORDS_MAX]);
+        let mut begun = 0;
+        while let Some(Ok(job)) = state.take(now) {
+            begun += 1;
+            drop(state.outbox.push(&job, Err(Failure::Retry(format!("error {begun}")))));
+            while state.outbox.next().is_some() {}
+        }
+        assert!(begun < 100, "{begun} jobs have begun, although no call was answered");
+        drop(state.outbox.push(&job, Ok(())));
+        assert!(state.outbox.next().is_some(), "the acknowledgement has to wait");
     }
 }

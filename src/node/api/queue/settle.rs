@@ -55,6 +55,9 @@ pub(crate) async fn nack(
     if request.retry_after_ms.is_some_and(|delay_ms| delay_ms > LEASE_MS_MAX) {
         return Err(Error::field("retry_after_ms", format!("at most {LEASE_MS_MAX}")));
     }
+    if request.postpone && request.dead_letter {
+        return Err(Error::field("postpone", "false if `dead_letter` is true"));
+    }
     let returned = Return {
         has_failed: !request.postpone,
         delay_ms: request.retry_after_ms,
@@ -103,7 +106,7 @@ fn parse(receipts: &[String]) -> Result<Vec<Receipt>, Error> {
         return Err(Error::field("receipts", format!("at most {RECEIPTS_MAX}")));
     }
     let parsed: Option<Vec<Receipt>> = receipts.iter().map(|text| Receipt::parse(text)).collect();
-    parsed.ok_or_else(|| Error::field("receipts", "those of Receive"))
+    parsed.ok_or_else(|| Error::field("receipts", "receipts that Receive has returned"))
 }
 
 /// Sends the outcome of deliveries to the leaders of their partitions.
