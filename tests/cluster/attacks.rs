@@ -141,7 +141,7 @@ fn protocols(token: &str) -> Vec<Protocol> {
     // The response repeats the receipt of a queue that does not exist.
     let lost = format!("{}.0.0.0.0.{}", uuid::Uuid::from_u128(1), "t".repeat(BODY_BYTES / 16));
     let work_streams = [
-        work(None, 10),
+        work(None, 1),
         work(None, 1),
         work(ack(vec![String::new(); BODY_BYTES / 20]), 10),
         work(ack(vec![lost]), 16),

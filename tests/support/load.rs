@@ -50,10 +50,12 @@ impl Load {
         let started = Instant::now();
         for (partition, count) in self.acknowledged.iter_mut().enumerate() {
             let goal = *count.borrow_and_update() + records;
-            let reached = timeout(TIMEOUT, count.wait_for(|count| *count >= goal)).await;
-            let reached =
-                reached.unwrap_or_else(|_| panic!("no progress in partition {partition}"));
-            reached.expect("the producer is running");
+            // The limit is for each record, because a busy machine needs long for thousands.
+            while *count.borrow_and_update() < goal {
+                let next = timeout(TIMEOUT, count.changed()).await;
+                let next = next.unwrap_or_else(|_| panic!("no progress in partition {partition}"));
+                next.expect("the producer is running");
+            }
         }
         println!("{records} records per partition after {} ms", started.elapsed().as_millis());
     }

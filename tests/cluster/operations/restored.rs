@@ -429,24 +429,31 @@ async fn a_majority_continues_although_the_metadata_was_recovered_on_another_nod
         cluster.node(id).resume();
     }
     wait_for("the notice of the recovery", async || {
-        cluster.iter().nth(1)?.log().contains("keeping it").then_some(())
+        cluster.iter().skip(1).all(|node| node.log().contains("keeping it"))
     })
     .await;
-    let client = cluster.node(2).client();
-    client.create_topic(NewTopic::new("later").partitions(1).replicas(2)).await.unwrap();
+    let later = NewTopic::new("later").partitions(1).replicas(2);
+    cluster.node(2).client().create_topic(later).await.unwrap();
     wait_for("a ready node", async || cluster.node(2).is_ready().then_some(())).await;
 
-    // The other node has no majority while one of its machines starts again.
-    cluster.node(3).kill();
+    // The majority is lost while one of its machines starts again. That must be the leader: a
+    // leader stays in office while it gets the heartbeats of node 1.
+    let leader = wait_for("the metadata leader", async || {
+        Some(cluster.seen_by(2).await?.metadata_leader_id).filter(|id| *id > 1)
+    })
+    .await;
+    let follower = if leader == 2 { 3 } else { 2 };
+    cluster.node(leader).kill();
     wait_for("the loss of the metadata leader", async || {
-        cluster.seen_by(2).await.is_none_or(|seen| seen.metadata_leader_id == 0)
+        cluster.seen_by(follower).await.is_none_or(|seen| seen.metadata_leader_id == 0)
     })
     .await;
     // A node that has never seen a leader since the recovery gives its metadata up after 15 s.
     tokio::time::sleep(Duration::from_secs(17)).await;
-    cluster.node(3).start();
+    cluster.node(leader).start();
+    let client = cluster.node(follower).client();
     wait_for("the topic", async || client.describe_topic("later").await.ok()).await;
-    let quarantine = cluster.node(2).data_dir.join("quarantine");
+    let quarantine = cluster.node(follower).data_dir.join("quarantine");
     assert_eq!(fs::read_dir(quarantine).unwrap().count(), 0);
     client.create_topic(NewTopic::new("last").partitions(1).replicas(2)).await.unwrap();
 }
