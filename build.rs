@@ -57,8 +57,8 @@ fn main() -> Result<(), Box<dyn Error>> {
         file.message_type.iter_mut().for_each(make_batches_opaque);
     }
     let mut config = prost_build::Config::new();
-    // It contains a token.
-    config.skip_debug([".quipu.v1.OriginAccess"]);
+    // These messages contain secrets.
+    config.skip_debug([".quipu.v1.OriginAccess", ".quipu.v1.Push"]);
     config.bytes(["."]);
     config.extern_path(".quipu.internal.v1.Id", "crate::types::Id");
     // The command line finds the fields of a message by its name.

@@ -256,6 +256,15 @@ groups:
         annotations:
           summary: "Queue {{ $labels.group }} delivers no new records in {{ $value }} partitions: too many are unfinished."
           runbook_url: runbooks/QuipuQueueFull.md
+      - alert: QuipuCircuitBreakerOpen
+        expr: >-
+          sum by (group) (quipu_queue_open_breakers) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The service behind queue {{ $labels.group }} fails, so its records wait."
+          runbook_url: runbooks/QuipuCircuitBreakerOpen.md
       - alert: QuipuQueueFailing
         expr: >-
           sum by (group) (quipu_queue_retrying) > 100

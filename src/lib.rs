@@ -34,6 +34,9 @@ pub use quipu_node::{api, kafka, link, peer, port, web};
 #[cfg(feature = "server")]
 #[doc(inline)]
 pub use quipu_node::{config, server};
+#[cfg(feature = "server")]
+#[doc(inline)]
+pub use quipu_protocol::filter;
 #[doc(hidden)]
 pub use quipu_protocol::tls;
 #[doc(inline)]

@@ -222,7 +222,12 @@ fn node_configs(
                 ..storage::Config::default()
             },
             kafka: kafka::Config { creates_topics: true, ..kafka::Config::default() },
-            limits: api::Limits { connections_max: CONNECTIONS_MAX, ..api::Limits::default() },
+            limits: api::Limits {
+                connections_max: CONNECTIONS_MAX,
+                push_allow: api::endpoint::AllowList::parse("loopback,private,public")
+                    .expect("the list is valid"),
+                ..api::Limits::default()
+            },
             ..ServerConfig::default()
         }
     };

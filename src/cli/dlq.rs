@@ -86,7 +86,8 @@ struct Filter {
 
 const AFTER_HELP: &str = "\
 A record that has failed 20 times, or that a worker rejected, is a dead letter. It
-waits for a decision. `-o json` shows its content, too.
+waits for a decision. `-o json` shows its content, too. If you redrive a record after
+its time to live, the queue drops the record.
 
 Examples:
   quipu dlq list billing
@@ -228,7 +229,7 @@ fn print_change(
     let mut text = if dry_run {
         format!("dry run: {selected} selected")
     } else if records == 0 && gone == 0 {
-        format!("no record was selected: see `quipu dlq list {}`", filter.group)
+        format!("no record was selected: see `quipu dlq list {} --retrying`", filter.group)
     } else {
         format!("{verb} {selected}")
     };

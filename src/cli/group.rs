@@ -9,13 +9,16 @@ use quipu_protocol::proto::v1::{
 };
 use serde_json::json;
 
+use self::settings::{QueueSettings, new_secret};
 use super::confirmation::Confirmation;
 use super::connection::{self, with_group_hint, with_topic_hint};
 use super::offset_spec::{Consent, parse_group_start};
-use super::output::{Format, Output, count};
+use super::output::{Output, count};
 use super::{ExitStatus, completions};
 
 mod print;
+mod settings;
+mod subscribe;
 
 #[derive(Debug, clap::Args)]
 #[command(arg_required_else_help = true, after_help = AFTER_HELP)]
@@ -72,21 +75,12 @@ enum Subcommand {
         #[command(flatten)]
         confirmation: Confirmation,
     },
-    /// Change a queue, or pause it
-    Alter {
-        /// The queue
-        #[arg(add = completions::groups())]
-        group: String,
-        /// Failures after which a record waits for an operator
-        #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
-        max_attempts: Option<u32>,
-        /// Deliver no records until --resume. Workers can finish the records that they have
-        #[arg(long)]
-        pause: bool,
-        /// Deliver records again
-        #[arg(long, conflicts_with = "pause")]
-        resume: bool,
-    },
+    /// Change the settings of a queue, or pause it
+    Alter(Alter),
+    /// Change the filter for a topic of a group, or add a topic to a queue
+    Subscribe(subscribe::Subscribe),
+    /// Remove a topic from a queue, after the queue has finished the records stored so far
+    Unsubscribe(subscribe::Unsubscribe),
     /// Delete a group and its committed offsets
     Delete {
         /// The group
@@ -124,9 +118,11 @@ struct Create {
     /// Assignment of records to members
     #[arg(long, value_enum, default_value = "stream")]
     mode: Mode,
-    /// Failures after which a record of a queue waits for an operator [default: 20]
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
-    max_attempts: Option<u32>,
+    /// Deliver only the records that meet this condition: see `quipu consume --help`
+    #[arg(long, value_name = "CONDITION")]
+    filter: Option<String>,
+    #[command(flatten)]
+    queue: QueueSettings,
     /// Time without a heartbeat after which a member loses its partitions
     #[arg(long, value_name = "DURATION", default_value = "30s",
         value_parser = humantime::parse_duration)]
@@ -137,6 +133,25 @@ struct Create {
     /// Check the request only
     #[arg(long)]
     dry_run: bool,
+}
+
+/// The options of `quipu group alter`.
+#[derive(Debug, clap::Args)]
+#[command(
+    after_help = "Other settings keep their values. `quipu group subscribe` changes filters."
+)]
+struct Alter {
+    /// The queue
+    #[arg(add = completions::groups())]
+    group: String,
+    #[command(flatten)]
+    queue: QueueSettings,
+    /// Deliver no records until --resume. Workers can finish the records that they have
+    #[arg(long)]
+    pause: bool,
+    /// Deliver records again
+    #[arg(long, conflicts_with = "pause")]
+    resume: bool,
 }
 
 #[derive(Debug, Clone, Copy, clap::ValueEnum)]
@@ -161,6 +176,9 @@ Examples:
   quipu group lag billing
   quipu group create payments --topic orders --from earliest --mode queue
   quipu group alter payments --pause
+  quipu group alter payments --push https://example.org/payments --ttl 1h
+  quipu group subscribe payments --topic orders --filter \"region = 'eu'\"
+  quipu group subscribe payments --topic refunds --from latest
   quipu group reset payments --from latest    empty the queue, also its dead letters
   quipu -o json group lag billing | jq '[.partitions[].lag] | add'
   quipu group reset billing --from 1h --topic orders:0,3 --dry-run
@@ -168,7 +186,8 @@ Examples:
 
 JSON:
   list       [GroupSummary]
-  create, describe, alter    Group
+  describe, subscribe, unsubscribe    Group
+  create, alter    Group, and `secret` if the command has generated one
   lag        {group, partitions: [GroupOffset]}
   reset      {group, dry_run, partitions: [OffsetReset]}
   delete     {group, id}
@@ -206,20 +225,9 @@ pub(super) async fn run(
             let resets = with_group_hint(client, group, call).await?;
             return print::resets(group, *dry_run, &resets, output);
         }
-        Subcommand::Alter { group, max_attempts, pause, resume } => {
-            if max_attempts.is_none() && !pause && !resume {
-                connection::usage_error(
-                    "nothing to change: use --max-attempts, --pause or --resume",
-                );
-            }
-            let request = AlterGroupRequest {
-                group: group.clone(),
-                max_attempts: *max_attempts,
-                paused: (*pause || *resume).then_some(*pause),
-            };
-            let call = client.alter_group(request);
-            print::described(&with_group_hint(client, group, call).await?, output)?;
-        }
+        Subcommand::Alter(alter) => alter.run(client, output).await?,
+        Subcommand::Subscribe(subscribe) => subscribe.run(client, output).await?,
+        Subcommand::Unsubscribe(unsubscribe) => unsubscribe.run(client, output).await?,
         Subcommand::Delete { group, force, confirmation } => {
             confirmation.request(async || loss_of_group(client, group).await).await?;
             let call = client.delete_group(group, *force);
@@ -280,16 +288,43 @@ async fn loss_of_reset(
     }))
 }
 
+impl Alter {
+    async fn run(&self, client: &Client, output: &mut Output) -> anyhow::Result<()> {
+        let Self { group, queue, pause, resume } = self;
+        if *queue == QueueSettings::default() && !pause && !resume {
+            connection::usage_error(
+                "nothing to change: use --max-attempts, --ttl, --breaker, --push, --pause or --resume",
+            );
+        }
+        let mut secret = None;
+        if queue.lacks_secret() {
+            let known = with_group_hint(client, group, client.describe_group(group)).await?;
+            secret = known.push.is_none_or(|push| push.secret_count == 0).then(new_secret);
+        }
+        let request = AlterGroupRequest {
+            group: group.clone(),
+            max_attempts: queue.max_attempts,
+            paused: (*pause || *resume).then_some(*pause),
+            ttl_ms: queue.ttl.map(milliseconds),
+            breaker_failures: queue.breaker,
+            push: queue.push(secret.clone())?,
+        };
+        let altered = with_group_hint(client, group, client.alter_group(request)).await?;
+        print::changed(&altered, secret, output, |output| print::described(&altered, output))
+    }
+}
+
 impl Create {
     async fn run(&self, client: &Client, output: &mut Output) -> anyhow::Result<()> {
-        let request = self.request();
+        let secret = self.queue.lacks_secret().then(new_secret);
+        let request =
+            CreateGroupRequest { push: self.queue.push(secret.clone())?, ..self.request() };
         let topic = self.topics.first().map_or("", String::as_str);
         let group = with_topic_hint(client, topic, client.create_group(request)).await?;
-        if output.format == Format::Table {
-            let done = if self.dry_run { "valid" } else { "created" };
-            return output.line(&format!("{done}: {}", self.group));
-        }
-        print::described(&group, output)
+        let done = if self.dry_run { "valid" } else { "created" };
+        print::changed(&group, secret.filter(|_| !self.dry_run), output, |output| {
+            output.line(&format!("{done}: {}", self.group))
+        })
     }
 
     fn request(&self) -> CreateGroupRequest {
@@ -305,7 +340,11 @@ impl Create {
             session_timeout_ms: u32::try_from(self.session_timeout.as_millis()).unwrap_or(u32::MAX),
             idle_expiry_ms: self.idle_expiry.map_or(0, milliseconds),
             validate_only: self.dry_run,
-            max_attempts: self.max_attempts.unwrap_or(0),
+            max_attempts: self.queue.max_attempts.unwrap_or(0),
+            filter: self.filter.clone().unwrap_or_default(),
+            ttl_ms: self.queue.ttl.map_or(0, milliseconds),
+            breaker_failures: self.queue.breaker,
+            push: None,
         }
     }
 

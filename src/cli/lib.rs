@@ -54,6 +54,7 @@ mod serve;
 #[cfg(test)]
 mod tests;
 mod topic;
+mod trace;
 mod transaction;
 mod user;
 
@@ -91,6 +92,8 @@ enum Command {
     Group(group::Args),
     /// Show, redrive and drop the dead letters of a queue
     Dlq(dlq::Args),
+    /// Show what has happened to a record
+    Trace(trace::Args),
     /// Show the open transactions, and abort one
     Transaction(transaction::Args),
     /// Copy topics of other clusters
@@ -184,6 +187,9 @@ impl Cli {
             }
             Command::Group(args) => {
                 self.call(async |client| group::run(args, &client, output).await)
+            }
+            Command::Trace(args) => {
+                self.call(async |client| trace::run(args, &client, output).await)
             }
             Command::Dlq(args) => self.call(async |client| dlq::run(args, &client, output).await),
             Command::Transaction(args) => {

@@ -90,6 +90,9 @@ struct Create {
     /// Give the copies another name: 'east.*' for east.orders, which always stays a copy
     #[arg(long, value_name = "NAME")]
     rename: Option<String>,
+    /// Also copy the URLs and secrets of webhooks; needs the token of an administrator
+    #[arg(long, conflicts_with = "rename")]
+    with_push: bool,
     /// Maximum data per second of the whole cluster, like 20MiB
     #[arg(long, value_name = "SIZE", value_parser = parse_rate)]
     rate: Option<u64>,
@@ -273,6 +276,7 @@ impl Create {
             validate_only: self.dry_run,
             rename: self.rename.clone().unwrap_or_default(),
             rate_bytes: self.rate.unwrap_or(0),
+            with_push: self.with_push,
             access: self.access.read()?,
         };
         let created = client.create_link(request).await?;
@@ -309,6 +313,9 @@ impl Promote {
             output.json(&ApiMessage::of(&promoted))?;
         } else {
             output.line(&self.text(&promoted))?;
+            for queue in &promoted.queues_without_push {
+                output.line(&format!("the records of {queue} wait for `quipu group alter {queue} --push URL --secret FILE`"))?;
+            }
             if !promoted.existing_groups.is_empty() {
                 let groups = promoted.existing_groups.join(", ");
                 output.line(&format!(

@@ -34,6 +34,13 @@ pub(super) fn seconds(total: u64) -> ProgressBar {
     bar
 }
 
+/// Returns a clock for work of unknown length.
+pub(super) fn waiting(message: &'static str) -> ProgressBar {
+    let spinner = spinner("{spinner} {msg}, {elapsed}").with_message(message);
+    spinner.enable_steady_tick(TICK);
+    spinner
+}
+
 fn bar(total: u64, template: &str) -> ProgressBar {
     ProgressBar::new(total).with_style(style(template))
 }

@@ -62,7 +62,7 @@ pub use quipu_protocol::batch::{Codec, Record as ProducerRecord};
 pub use quipu_protocol::proto::v1::{Acks, ErrorReason, LostReason};
 pub use quipu_protocol::tls::{Tls, TlsError, Token};
 pub use quipu_protocol::types::TraceContext;
-pub use record::{Gap, Header, Record, deliver_at};
+pub use record::{Gap, Header, Record, deliver_at, expires_at};
 pub use request::{ReplyTo, Requester};
 use retry::{Budget, random_fraction};
 use tokio::sync::watch;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use bytes::Bytes;
-use quipu_protocol::types::{DELIVER_AT, unix_ms};
+use quipu_protocol::types::{DELIVER_AT, EXPIRES_AT, unix_ms};
 
 /// A record from a partition.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -56,6 +56,11 @@ pub struct Header {
 /// ```
 pub fn deliver_at(time: SystemTime) -> (&'static str, String) {
     (DELIVER_AT, unix_ms(time).to_string())
+}
+
+/// Returns a header that makes queues drop the record from this time on. Use it like [`deliver_at`].
+pub fn expires_at(time: SystemTime) -> (&'static str, String) {
+    (EXPIRES_AT, unix_ms(time).to_string())
 }
 
 /// A range of records that were removed before the consumer read them.

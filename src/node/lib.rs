@@ -17,6 +17,7 @@ pub mod peer;
 pub mod port;
 #[doc(hidden)]
 pub mod problems;
+mod push;
 pub mod server;
 mod tasks;
 #[doc(hidden)]

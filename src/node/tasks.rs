@@ -1,7 +1,12 @@
-//! Runs a limited number of futures concurrently.
+//! Runs futures concurrently: a limited number at a time, or one task for each key of a changing set.
+
+use std::collections::{HashMap, HashSet};
+use std::hash::Hash;
 
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
+use tokio::task::JoinSet;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 /// Like [`futures_util::future::join_all`], but runs at most `limit` futures at a time.
 ///
@@ -25,6 +30,40 @@ pub(crate) fn join_limited<F: Future<Output: Send> + Send>(
         }
         outputs.sort_unstable_by_key(|(n, _)| *n);
         outputs.into_iter().map(|(_, output)| output).collect()
+    }
+}
+
+/// One task for each key of a changing set. All tasks are aborted when this value is dropped.
+#[derive(Debug)]
+pub(crate) struct TasksByKey<K> {
+    running: HashMap<K, DropGuard>,
+    tasks: JoinSet<()>,
+}
+
+impl<K: Clone + Eq + Hash> TasksByKey<K> {
+    pub(crate) fn new() -> Self {
+        Self { running: HashMap::new(), tasks: JoinSet::new() }
+    }
+
+    /// Starts a task for each new key, and cancels the token of each task whose key is gone.
+    ///
+    /// # Panics
+    /// If a task has panicked.
+    pub(crate) fn update<F>(&mut self, keys: HashSet<K>, start: impl Fn(K, CancellationToken) -> F)
+    where
+        F: Future<Output: Send> + Send + 'static,
+    {
+        while let Some(ended) = self.tasks.try_join_next() {
+            assert!(!ended.is_err_and(|error| error.is_panic()), "a task has panicked");
+        }
+        self.running.retain(|key, _| keys.contains(key));
+        for key in keys {
+            self.running.entry(key).or_insert_with_key(|key| {
+                let stop = CancellationToken::new();
+                self.tasks.spawn(start(key.clone(), stop.clone()).map(drop));
+                stop.drop_guard()
+            });
+        }
     }
 }
 

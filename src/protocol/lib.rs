@@ -1,6 +1,8 @@
 //! The parts that clients and nodes share: the messages of the API, record batches, TLS and ids.
 
 pub mod batch;
+#[cfg(feature = "server")]
+pub mod filter;
 pub mod proto;
 pub mod tls;
 pub mod types;

@@ -331,6 +331,27 @@ impl GroupService for Node {
         Ok(api::AlterGroupResponse { group: Some(group()) }.into())
     }
 
+    async fn subscribe(
+        &self,
+        _: Request<api::SubscribeRequest>,
+    ) -> GrpcResult<api::SubscribeResponse> {
+        Err(tonic::Status::unimplemented("Subscribe"))
+    }
+
+    async fn unsubscribe(
+        &self,
+        _: Request<api::UnsubscribeRequest>,
+    ) -> GrpcResult<api::UnsubscribeResponse> {
+        Err(tonic::Status::unimplemented("Unsubscribe"))
+    }
+
+    async fn trace_record(
+        &self,
+        _: Request<api::TraceRecordRequest>,
+    ) -> GrpcResult<api::TraceRecordResponse> {
+        Err(tonic::Status::unimplemented("TraceRecord"))
+    }
+
     async fn delete_group(
         &self,
         request: Request<api::DeleteGroupRequest>,

@@ -100,10 +100,19 @@ fn rows(method: Method, ids: &Ids) -> Rows {
         }
         Method::ListOffsets => one(&[], &api::ListOffsetsRequest { topic: t(), spec: earliest(), ..Default::default() }),
         Method::InitProducer => one(&[Write], &api::InitProducerRequest { topic: t(), ..Default::default() }),
-        Method::CreateGroup => one(&[Group, Read], &api::CreateGroupRequest { name: g(), topics: vec![t(), "t*".to_owned()], ..Default::default() }),
+        Method::CreateGroup => {
+            let request = api::CreateGroupRequest { name: g(), topics: vec![t(), "t*".to_owned()], ..Default::default() };
+            [one(&[Group, Read], &request), one(&[Admin], &api::CreateGroupRequest { push: Some(api::Push::default()), ..request })].concat()
+        }
         Method::DescribeGroup => one(&[], &api::DescribeGroupRequest { group: g(), ..Default::default() }),
         Method::ListGroups => one(&[], &api::ListGroupsRequest::default()),
-        Method::AlterGroup => one(&[Group], &api::AlterGroupRequest { group: "g-unknown".to_owned(), ..Default::default() }),
+        Method::AlterGroup => {
+            let request = api::AlterGroupRequest { group: "g-unknown".to_owned(), ..Default::default() };
+            [one(&[Group], &request), one(&[Admin], &api::AlterGroupRequest { push: Some(api::Push::default()), ..request })].concat()
+        }
+        Method::Subscribe => one(&[Group, Read], &api::SubscribeRequest { group: "g-unknown".to_owned(), topic: t(), ..Default::default() }),
+        Method::Unsubscribe => one(&[Group], &api::UnsubscribeRequest { group: "g-unknown".to_owned(), topic: t(), force: false }),
+        Method::TraceRecord => one(&[Read, Manage], &api::TraceRecordRequest { topic: t(), ..Default::default() }),
         Method::DeleteGroup => one(&[Group], &api::DeleteGroupRequest { group: "g-unknown".to_owned(), force: false }),
         Method::CommitOffsets => one(&[Group], &api::CommitOffsetsRequest { group: g(), ..Default::default() }),
         Method::FetchOffsets => one(&[], &api::FetchOffsetsRequest { group: g(), ..Default::default() }),
@@ -129,7 +138,8 @@ fn rows(method: Method, ids: &Ids) -> Rows {
         Method::DeleteLink => one(&[Admin], &api::DeleteLinkRequest { name: "l".to_owned(), forget: false }),
         Method::DescribeOrigin => {
             let another = api::DescribeOriginRequest { cluster_id: "x".to_owned(), ..Default::default() };
-            [one(&[], &api::DescribeOriginRequest::default()), one(&[Group], &another)].concat()
+            let secrets = api::DescribeOriginRequest { with_push: true, ..Default::default() };
+            [one(&[], &api::DescribeOriginRequest::default()), one(&[Group], &another), one(&[Admin], &secrets)].concat()
         }
         Method::HandOver => one(&[Manage, Group], &api::HandOverRequest {
             topics: vec![api::MovingTopic { topic_id: ids.topic.clone(), ..Default::default() }],

@@ -192,8 +192,28 @@ fn protocols(token: &str) -> Vec<Protocol> {
         row("console", Port::Clients, Framing::Http2, console),
         row("SQS", Port::Clients, Framing::Http2, queues.clone()),
         row("SQS over HTTP/1.1", Port::Clients, Framing::Http1, queues),
+        row("SNS", Port::Clients, Framing::Http1, sns_requests(token)),
         row("Kafka", Port::Clients, Framing::Kafka, kafka_requests()),
         row("metrics", Port::Metrics, Framing::Http1, pages),
+    ]
+}
+
+fn sns_requests(token: &str) -> [Request; 4] {
+    let sns = |body: String| {
+        let signature = format!("AWS4-HMAC-SHA256 Credential={token}/1/eu-1/sns/aws4_request");
+        Request {
+            header: vec![("authorization", signature)],
+            method: "POST",
+            path: "/".to_owned(),
+            body: body.into(),
+        }
+    };
+    let entries = "&PublishBatchRequestEntries.member.1.Id=a".repeat(BODY_BYTES / 50);
+    [
+        sns(format!("Action={}", "x".repeat(10_000))),
+        sns("Action=Publish".to_owned()),
+        sns(format!("Action=PublishBatch{entries}")),
+        sns("Action=ListSubscriptions".to_owned()),
     ]
 }
 

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use quipu::batch::{self, BatchBuilder, Codec};
 use quipu::client::{
     Client, Commit, ConsumerConfig, GroupConsumer, GroupConsumerConfig, GroupEvent, NewTopic,
-    OffsetSpec, ProducerConfig, deliver_at,
+    OffsetSpec, ProducerConfig, deliver_at, expires_at,
 };
 use quipu::kafka::messages::apis::{Api, ApiVersionsRequest, ApiVersionsResponse};
 use quipu::proto::v1::log_service_client::LogServiceClient;
@@ -16,7 +16,7 @@ use quipu::proto::v1::offset_spec::Spec;
 use quipu::proto::v1::{
     CreateGroupRequest, CreateLinkRequest, CreateTopicRequest, FetchRequest, GetMetricsRequest,
     GroupMode, InitProducerRequest, ListOffsetsRequest, LogBoundary, NackRequest, ProduceRequest,
-    ProducerSequence, ReceiveRequest, WriteRequest,
+    ProducerSequence, Push, ReceiveRequest, WriteRequest,
 };
 use quipu::server::metrics_catalog;
 use quipu_testing::kafka;
@@ -135,6 +135,7 @@ async fn start() -> Servers {
         settings.http_listen = Some("127.0.0.1:0".parse().unwrap());
         // The Kafka client has no token.
         settings.tls = optional();
+        settings.limits.push_allow = quipu::api::endpoint::AllowList::parse("loopback").unwrap();
     });
     start.await
 }
@@ -185,6 +186,7 @@ async fn every_metric_changes() {
     let member = read_in_group(&client).await;
     use_queue(&client).await;
     delay_record(&client).await;
+    push_to_closed_port(&cluster).await;
     write_in_transaction(&client).await;
     let mut kafka = kafka::Client::connect(addresses[0].clients).await.unwrap();
     let versions = ApiVersionsRequest {
@@ -320,4 +322,37 @@ async fn delay_record(client: &Client) {
     let receive =
         ReceiveRequest { group: "reminders".into(), wait_ms: Some(0), ..ReceiveRequest::default() };
     assert_eq!(client.call(receive).await.unwrap().deliveries, []);
+}
+
+/// Lets a filtered queue drop an expired record, and open its circuit breaker at the next record.
+async fn push_to_closed_port(cluster: &Servers) {
+    let client = cluster.client();
+    wait_for("a reliable time", async || cluster.server(0).node().state().timeline().last_ms).await;
+    client.create_topic(NewTopic::new("pushed")).await.unwrap();
+    let producer = client.producer(ProducerConfig::new("pushed")).await.unwrap();
+    let (name, value) = expires_at(SystemTime::now());
+    for headers in [&[(name, value.as_bytes())][..], &[]] {
+        producer
+            .send(&batch::Record { headers, ..Default::default() })
+            .await
+            .unwrap()
+            .await
+            .unwrap();
+    }
+    let push = Push {
+        url: Some("http://127.0.0.1:1".into()),
+        secrets: vec![format!("whsec_{}", "A".repeat(32))],
+        ..Push::default()
+    };
+    let queue = CreateGroupRequest {
+        name: "pushed".into(),
+        mode: GroupMode::Queue.into(),
+        topics: vec!["pushed".into()],
+        start: Some(OffsetSpec::Earliest.into()),
+        filter: "TRUE".into(),
+        breaker_failures: Some(1),
+        push: Some(push),
+        ..CreateGroupRequest::default()
+    };
+    client.create_group(queue).await.unwrap();
 }

@@ -17,7 +17,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::programs::{self, expect_success};
 
-const TIMEOUT: Duration = Duration::from_secs(150);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(150);
 const SOURCES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cluster/sqs");
 const QUEUE: &str = "jobs";
 const MESSAGES: usize = 300;
@@ -34,14 +34,14 @@ const PIP_INSTALL: &str = r#"
     }
 "#;
 
-async fn start(tls: &TlsConfig) -> (Cluster, Client) {
+pub(crate) async fn start(tls: &TlsConfig) -> (Cluster, Client) {
     let nodes = Cluster::start_with(3, |node| node.set_tls(tls)).await;
     let client = nodes.client();
     (nodes, client)
 }
 
 /// Adds the settings of the clients. They connect to the first node.
-fn prepare(shell: &mut Command, nodes: &Cluster, tls: &TlsConfig) {
+pub(crate) fn prepare(shell: &mut Command, nodes: &Cluster, tls: &TlsConfig) {
     shell.env("SOURCES", SOURCES);
     let mut scheme = "http";
     if let Some(dir) = &tls.dir {
@@ -57,7 +57,7 @@ fn prepare(shell: &mut Command, nodes: &Cluster, tls: &TlsConfig) {
 }
 
 /// Installs what a client needs. The script can call `pip_install PACKAGES`.
-async fn build(name: &str, script: &str) {
+pub(crate) async fn build(name: &str, script: &str) {
     let built = programs::shell(name, &format!("{PIP_INSTALL}\n{script}"), TIMEOUT, |shell| {
         shell.env("SOURCES", SOURCES).env("CA", optional().dir.unwrap().join("ca.crt"));
     })
@@ -242,11 +242,16 @@ async fn workers_in_all_languages_process_each_message_while_nodes_are_killed() 
     }
 }
 
-/// `moto` is a server for tests of AWS clients. Many of its tests were checked with AWS itself.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes minutes"]
 async fn the_tests_of_moto_pass_except_those_with_a_reason() {
-    let name = "sqs-moto";
+    run_moto("sqs", include_str!("sqs/moto.txt")).await;
+}
+
+/// Runs the tests of a service. Exactly the `accepted` tests must fail. `moto` is a server for tests of AWS clients, and
+/// many of its tests were checked with AWS itself.
+pub(crate) async fn run_moto(service: &str, accepted: &str) {
+    let name = &format!("{service}-moto");
     let install = r#"
         test -e tests || {
             pip_install 'moto[sqs,server]==5.2.7' freezegun pytest pytest-timeout
@@ -260,19 +265,19 @@ async fn the_tests_of_moto_pass_except_those_with_a_reason() {
     let run = r#"
         export PYTHONPATH="$SOURCES:." TEST_SERVER_MODE=true TEST_SERVER_MODE_ENDPOINT="$AWS_ENDPOINT_URL"
         unset AWS_ENDPOINT_URL
-        bin/python -m pytest -p moto_reset -p no:cacheprovider --color=no --quiet --timeout 60 tests/test_sqs
+        bin/python -m pytest -p moto_reset -p no:cacheprovider --color=no --quiet --timeout 60 "tests/test_$1"
     "#;
     let mut tests = programs::script(name, run);
-    prepare(&mut tests, &nodes, &tls);
-    let output = timeout(2 * TIMEOUT, tests.output()).await.unwrap().unwrap();
+    prepare(tests.arg(service), &nodes, &tls);
+    let output = timeout(6 * TIMEOUT, tests.output()).await.unwrap().unwrap();
     let output = String::from_utf8_lossy(&output.stdout);
     let failed = output.lines().filter_map(|line| {
         let test = line.strip_prefix("FAILED ").or_else(|| line.strip_prefix("ERROR "))?;
         test.split([' ', '[']).next()?.rsplit("::").next()
     });
     let failed: BTreeSet<_> = failed.collect();
-    let accepted = include_str!("sqs/moto.txt").lines();
-    let accepted = accepted.filter(|line| !line.is_empty() && !line.starts_with('#')).collect();
+    let accepted =
+        accepted.lines().filter(|line| !line.is_empty() && !line.starts_with('#')).collect();
     println!("{}", output.lines().last().unwrap_or_default());
     assert_eq!(failed, accepted);
 }

@@ -191,6 +191,7 @@ async fn only_calls_that_change_nothing_accept_get() {
         "Find",
         "Get",
         "List",
+        "Trace",
     ];
     for (method, _) in unary_calls() {
         let response = get(address, &format!("{}{message}", method.path())).await;

@@ -273,3 +273,20 @@ async fn the_text_of_a_batch_can_be_larger_than_the_memory_for_clients() {
     let offsets = lines.iter().filter_map(|line| line["offset"].as_u64());
     assert!(offsets.eq(0..RECORDS as u64));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_filter_selects_records_by_the_headers_of_their_requests() {
+    let cluster = Cluster::single_node().await;
+    cluster.topic("t", 1).await;
+    let address = cluster.nodes[0].address;
+    for kind in ["text/csv", "application/x-www-form-urlencoded"] {
+        let header = format!("Content-Type: {kind}\r\n");
+        assert_eq!(
+            send(address, &request("POST", "/topics/t", &header, kind.as_bytes())).await.status,
+            200
+        );
+    }
+    assert_eq!(values(address, "filter=content-type%20IS%20NOT%20NULL").await, ["text/csv"]);
+    let refused = get(address, "/topics/t?filter=a=b").await;
+    assert!(refused.status == 400 && refused.body.contains("position 3"), "{refused:?}");
+}

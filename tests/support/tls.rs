@@ -20,7 +20,7 @@ use tonic::transport::{self, Endpoint};
 use tonic::{Request, Status};
 
 /// Part of every token in tests. No log, metric or error may contain it.
-const SECRET: &str = "5ec4e75ec4e75ec4";
+pub const SECRET: &str = "5ec4e75ec4e75ec4";
 
 /// Creates a token with a known part.
 pub fn token(user: &str) -> Token {

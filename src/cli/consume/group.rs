@@ -93,10 +93,17 @@ async fn consume_until(
     read.and(committed).and(closed.context("leaving the group"))
 }
 
-/// Returns the mode of the group, or an error if it does not read one of the topics.
+/// Returns the mode of the group, or an error if it has a webhook or does not read one of the topics.
 async fn check_topics(client: &Client, named: Named<'_>) -> anyhow::Result<GroupMode> {
     let call = client.describe_group(named.group);
     let group = with_group_hint(client, named.group, call).await?;
+    if group.push.is_some() {
+        bail!(
+            "queue {0} has a webhook, which would miss the records that this command finishes; read the topic \
+             without --group, or remove the webhook with `quipu group alter {0} --push ''`",
+            named.group
+        );
+    }
     if group.paused == Some(true) {
         eprintln!("{0} is paused: `quipu group alter {0} --resume` continues", named.group);
     }

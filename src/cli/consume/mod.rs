@@ -44,7 +44,7 @@ pub(super) struct Args {
     filter: Filter,
     /// Print the last N records of the topic, then stop
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..),
-        conflicts_with_all = ["from", "until_end", "until", "key", "contains", "max_records", "group"])]
+        conflicts_with_all = ["from", "until_end", "until", "key", "contains", "condition", "max_records", "group"])]
     last: Option<u32>,
     /// Stop after N records
     #[arg(long, value_name = "N")]
@@ -67,6 +67,9 @@ pub(super) struct Filter {
     /// Print only records with this text in the key, the value or a header
     #[arg(long, value_name = "TEXT", conflicts_with = "group")]
     contains: Option<String>,
+    /// Print only records that meet this condition, like "region = 'eu'"
+    #[arg(long = "filter", value_name = "CONDITION", conflicts_with = "group")]
+    condition: Option<quipu_protocol::filter::Filter>,
 }
 
 impl Filter {
@@ -79,7 +82,11 @@ impl Filter {
                 |part: &[u8]| part.windows(text.len()).any(|found| found == text.as_bytes());
             text.is_empty() || parts.chain(headers).any(finds)
         };
-        self.key.as_ref().is_none_or(has_key) && self.contains.as_ref().is_none_or(has_text)
+        let headers = record.headers.iter().map(|header| (&*header.name, &*header.value));
+        self.condition.as_ref().is_none_or(|condition| {
+            condition.matches_parts(record.key.as_deref(), record.value.as_deref(), headers)
+        }) && self.key.as_ref().is_none_or(has_key)
+            && self.contains.as_ref().is_none_or(has_text)
     }
 }
 
@@ -97,6 +104,11 @@ QUIPU_TOPIC, QUIPU_PARTITION, QUIPU_OFFSET and QUIPU_ATTEMPT. Without --exec, a
 record is finished as soon as it is written. A queue has no end, so stop with
 --max-records or Ctrl-C.
 
+A condition of --filter is like WHERE in SQL. `key` is the key, `value.a.b` is a field
+of a JSON value, and other names are headers. Text is in single quotes. The tests are
+=, <>, <, <=, >, >=, IN, BETWEEN, LIKE, ILIKE, MATCHES and IS NULL, joined by AND, OR
+and NOT. A group gets its filter from `quipu group create` or `quipu group subscribe`.
+
 Output, -o:
   raw       the value and a newline; the default
   json      one object per line, which `quipu produce --input json` reads
@@ -111,6 +123,7 @@ Examples:
   quipu consume orders --from 15m -o json | jq -r .value
   quipu consume orders --from 2026-11-20T10:00:00+01:00 --until 2026-11-20T11:00:00+01:00
   quipu consume orders --key alice --until-end
+  quipu consume orders --filter \"region = 'eu' AND value.total >= 100\" --until-end
   quipu consume orders -o '%p %o %k %v\\n'
   quipu consume orders --group billing --until-end -o json
   quipu consume --group payments --exec ./charge.sh --concurrency 8

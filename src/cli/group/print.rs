@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 
 use quipu_protocol::proto::v1::{
     ErrorDetail, Group, GroupMember, GroupMode, GroupOffset, GroupPartition, GroupSummary,
-    OffsetReset,
+    OffsetReset, PushSummary, Subscription,
 };
 use quipu_protocol::types::now_ms;
 use serde::Serialize;
@@ -24,6 +24,28 @@ struct Resets<'a> {
     group: &'a str,
     dry_run: bool,
     partitions: Vec<ApiMessage>,
+}
+
+#[derive(Serialize)]
+struct Changed {
+    #[serde(flatten)]
+    group: ApiMessage,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    secret: Option<String>,
+}
+
+/// Prints a group after a change, as JSON or with `as_text`. Adds the secret that the command has generated.
+pub(super) fn changed(
+    group: &Group,
+    secret: Option<String>,
+    output: &mut Output,
+    as_text: impl FnOnce(&mut Output) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    if output.format == Format::Json {
+        return output.json(&Changed { group: ApiMessage::of(group), secret });
+    }
+    as_text(output)?;
+    secret.map_or(Ok(()), |secret| output.line(&format!("secret: {secret}  (shown only once)")))
 }
 
 pub(super) fn list(groups: &[GroupSummary], output: &mut Output) -> anyhow::Result<()> {
@@ -55,12 +77,16 @@ pub(super) fn described(group: &Group, output: &mut Output) -> anyhow::Result<()
     match group.max_attempts {
         Some(max) => {
             let paused = if group.paused == Some(true) { ", paused" } else { "" };
-            output.line(&format!("  mode = {}, {max} attempts{paused}", mode(group.mode())))?;
+            let attempts = count(max.into(), "attempt");
+            output.line(&format!("  mode = {}, {attempts}{paused}", mode(group.mode())))?;
         }
         None => {
             let timeout = duration(group.session_timeout_ms.into());
             output.line(&format!("  session timeout = {timeout}"))?;
         }
+    }
+    for setting in delivery_settings(group) {
+        output.line(&format!("  {setting}"))?;
     }
     if group.idle_expiry_ms > 0 {
         output.line(&format!("  idle expiry = {}", duration(group.idle_expiry_ms)))?;
@@ -74,6 +100,37 @@ pub(super) fn described(group: &Group, output: &mut Output) -> anyhow::Result<()
         partition_table(&group.partitions).print(output, 0)?;
     }
     Ok(())
+}
+
+/// Describes the filters, the time to live, the circuit breaker and the webhook of a group.
+fn delivery_settings(group: &Group) -> Vec<String> {
+    let mut lines = Vec::new();
+    for Subscription { topic, filter, ending, .. } in &group.subscriptions {
+        if !filter.is_empty() {
+            lines.push(format!("filter for {topic}: {}", filter.replace(char::is_control, " ")));
+        }
+        if *ending {
+            lines.push(format!(
+                "unsubscribed from {topic}; its earlier records are still delivered"
+            ));
+        }
+    }
+    if group.ttl_ms() > 0 {
+        lines.push(format!("time to live = {}", duration(group.ttl_ms())));
+    }
+    if group.breaker_failures() > 0 {
+        lines.push(format!(
+            "circuit breaker = after {}",
+            count(group.breaker_failures().into(), "failed record")
+        ));
+    }
+    if let Some(PushSummary { host, secret_count, concurrency, timeout_ms }) = &group.push {
+        let host = if host.is_empty() { "no URL in this cluster" } else { host };
+        let timeout = duration((*timeout_ms).into());
+        let secrets = count((*secret_count).into(), "secret");
+        lines.push(format!("push = {host}, {concurrency} at a time, timeout {timeout}, {secrets}"));
+    }
+    lines
 }
 
 /// Returns a table of the members. The one with the most unread records comes first.
@@ -129,6 +186,9 @@ pub(super) fn lag(
         output.json(&Lag { group, partitions: ApiMessage::all(offsets) })?;
     } else {
         lag_table(offsets).print(output, 0)?;
+        for GroupOffset { topic, partition, .. } in offsets.iter().filter(|at| at.breaker_open()) {
+            output.line(&format!("the circuit breaker is open in {topic}/{partition}"))?;
+        }
         offsets.iter().for_each(|at| warn(&at.topic, at.partition, at.error.as_ref()));
     }
     Ok(exit_status(offsets.iter().any(|offset| offset.error.is_some())))

@@ -45,6 +45,9 @@ pub(super) struct Args {
     /// Queues deliver the records after this time; streams ignore it
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     delay: Option<Duration>,
+    /// Queues drop the records that they have not delivered within this time; streams ignore it
+    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    ttl: Option<Duration>,
     #[command(flatten)]
     sending: Sending,
 }
@@ -137,6 +140,11 @@ pub(super) fn run(
     let headers =
         args.headers.iter().map(|(name, value)| (name.as_str(), value.as_bytes())).collect();
     let placement = args.partition.map_or(Placement::ByKey, Placement::Fixed);
+    if args.ttl.is_some_and(|ttl| ttl <= args.delay.unwrap_or_default()) {
+        connection::usage_error(
+            "--ttl must be longer than 0 and than --delay, or no queue delivers the records",
+        );
+    }
     let started = Instant::now();
     let config =
         ProducerConfig { delivery_timeout: remote.timeout(), ..args.sending.config(&args.topic) };
@@ -147,7 +155,7 @@ pub(super) fn run(
         }
         let progress = progress::records(None);
         let sender = Sender::new(producer, format, placement, headers, progress);
-        sender.with_delay(args.delay).run(lines).await
+        sender.with_times(args.delay, args.ttl).run(lines).await
     })?;
     print_summary(&Summary::of(&args.topic, sent, started.elapsed()), output)?;
     Ok(ExitStatus::Good)

@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, bail};
 use indicatif::ProgressBar;
-use quipu_client::{DeliveryFuture, Producer, deliver_at};
+use quipu_client::{DeliveryFuture, Producer, deliver_at, expires_at};
 use quipu_protocol::batch::Record;
 
 use super::lines::{Lines, split};
@@ -51,6 +51,8 @@ pub(crate) struct Sender<'a> {
     headers: Vec<(&'a str, &'a [u8])>,
     /// Time after which queues deliver the records.
     delay: Option<Duration>,
+    /// Time after which queues drop the records.
+    ttl: Option<Duration>,
     /// Records without an acknowledgment, with the number and the length of their lines.
     deliveries: VecDeque<(DeliveryFuture, u64, usize)>,
     stored: Sent,
@@ -67,11 +69,21 @@ impl<'a> Sender<'a> {
     ) -> Self {
         let deliveries = VecDeque::new();
         let stored = Sent::default();
-        Self { producer, format, placement, headers, delay: None, deliveries, stored, progress }
+        Self {
+            producer,
+            format,
+            placement,
+            headers,
+            delay: None,
+            ttl: None,
+            deliveries,
+            stored,
+            progress,
+        }
     }
 
-    pub(super) fn with_delay(self, delay: Option<Duration>) -> Self {
-        Self { delay, ..self }
+    pub(super) fn with_times(self, delay: Option<Duration>, ttl: Option<Duration>) -> Self {
+        Self { delay, ttl, ..self }
     }
 
     /// Sends all lines and waits until they are stored.
@@ -102,8 +114,11 @@ impl<'a> Sender<'a> {
 
     async fn send_line(&mut self, lines: &Lines) -> anyhow::Result<()> {
         let deliver_at = self.delay.map(|delay| deliver_at(SystemTime::now() + delay));
-        let delay = deliver_at.iter().map(|(name, value)| (*name, value.as_bytes()));
-        let common = self.headers.iter().copied().chain(delay);
+        let expires_at =
+            self.ttl.and_then(|ttl| SystemTime::now().checked_add(ttl)).map(expires_at);
+        let times =
+            deliver_at.iter().chain(&expires_at).map(|(name, value)| (*name, value.as_bytes()));
+        let common = self.headers.iter().copied().chain(times);
         let delivery = match self.format {
             LineFormat::Text { key_separator } => {
                 let (key, value) = split(&lines.line, key_separator)?;

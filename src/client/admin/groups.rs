@@ -40,6 +40,12 @@ impl Client {
         &self,
         request: api::CreateGroupRequest,
     ) -> Result<api::Group, Error> {
+        let has_queue_settings =
+            request.ttl_ms > 0 || request.breaker_failures() > 0 || request.push.is_some();
+        if has_queue_settings || !request.filter.is_empty() {
+            let trial = api::CreateGroupRequest { validate_only: true, ..request.clone() };
+            check_version(&self.call(trial).await?.group.unwrap_or_default())?;
+        }
         Ok(self.call(request).await?.group.unwrap_or_default())
     }
 
@@ -89,7 +95,68 @@ impl Client {
     /// [`Error::NotFound`], [`Error::FailedPrecondition`] if it is no queue, [`Error::InvalidRequest`],
     /// [`Error::Unavailable`].
     pub async fn alter_group(&self, request: api::AlterGroupRequest) -> Result<api::Group, Error> {
+        let needs_new_version = request.ttl_ms.is_some()
+            || request.breaker_failures.is_some()
+            || request.push.is_some();
+        let group = self.call(request).await?.group.unwrap_or_default();
+        if needs_new_version {
+            check_version(&group)?;
+        }
+        Ok(group)
+    }
+
+    /// Replaces the filter for a topic of a group, or adds a topic to a queue. Returns the group.
+    ///
+    /// # Errors
+    /// [`Error::NotFound`], [`Error::InvalidRequest`] for an invalid filter, [`Error::FailedPrecondition`] for a
+    /// further topic of a stream, [`Error::Unavailable`].
+    pub async fn subscribe_group(
+        &self,
+        request: api::SubscribeRequest,
+    ) -> Result<api::Group, Error> {
         Ok(self.call(request).await?.group.unwrap_or_default())
+    }
+
+    /// Removes a topic from a queue, after the queue has finished the records that are stored now. Returns the queue.
+    ///
+    /// # Errors
+    /// [`Error::NotFound`], [`Error::InvalidRequest`] for the last topic, [`Error::FailedPrecondition`] for a stream,
+    /// [`Error::Unavailable`].
+    pub async fn unsubscribe_group(
+        &self,
+        request: api::UnsubscribeRequest,
+    ) -> Result<api::Group, Error> {
+        Ok(self.call(request).await?.group.unwrap_or_default())
+    }
+
+    /// Returns all events in the history of a record, and its present state in each group. The time of the call grows
+    /// with the length of the log after the record.
+    ///
+    /// # Errors
+    /// [`Error::NotFound`], [`Error::InvalidRequest`] if the offset is not stored, [`Error::Unavailable`].
+    pub async fn trace_record(
+        &self,
+        topic: &str,
+        partition: u32,
+        offset: u64,
+    ) -> Result<api::TraceRecordResponse, Error> {
+        let mut events = Vec::new();
+        let mut page_token = String::new();
+        loop {
+            let page = self
+                .call(api::TraceRecordRequest {
+                    topic: topic.to_owned(),
+                    partition,
+                    offset,
+                    page_token,
+                })
+                .await?;
+            events.extend(page.events);
+            if page.next_page_token.is_empty() {
+                return Ok(api::TraceRecordResponse { events, ..page });
+            }
+            page_token = page.next_page_token;
+        }
     }
 
     /// Deletes a group with its committed offsets. With `force`, deletes it even if it has members.
@@ -177,6 +244,22 @@ impl Client {
     ) -> Result<Vec<Result<u64, Error>>, Error> {
         Ok(self.call(request).await?.outcomes.into_iter().map(outcome).collect())
     }
+}
+
+/// Fails if the description of a queue or a filtered group comes from a node of version 0.1.0. Such a node ignores
+/// the fields that it does not know, and would create the group without its filter.
+fn check_version(group: &api::Group) -> Result<(), Error> {
+    if group.ttl_ms.is_some() || !group.subscriptions.is_empty() {
+        return Ok(());
+    }
+    let message = "the node does not know these settings; upgrade all nodes, and run `quipu cluster finalize`";
+    let detail = api::ErrorDetail {
+        code: tonic::Code::FailedPrecondition.into(),
+        reason: api::ErrorReason::FailedPrecondition.into(),
+        message: message.to_owned(),
+        ..api::ErrorDetail::default()
+    };
+    Err(ErrorDetail::from(detail).into())
 }
 
 fn outcome(response: api::OffsetCommitOutcome) -> Result<u64, Error> {

@@ -20,13 +20,14 @@ pub use super::role::{
 pub use super::timeline::RecordTime;
 use super::timeline::Timeline;
 pub use super::topic::{
-    ADDITIONS_MAX, CLEANUP_POLICY, Partition, PartitionAddition, Recovery, Retention, Topic,
-    TopicConfig, is_compacted, keeps_all, log_of, topic_id, topic_number, topic_of,
+    ADDITIONS_MAX, CLEANUP_POLICY, Partition, PartitionAddition, RETIRED, Recovery, Retention,
+    Topic, TopicConfig, is_compacted, keeps_all, log_of, topic_id, topic_number, topic_of,
 };
 pub use super::users::{Grant, SetUser, User, UserToken};
 use crate::group::{
     AlterGroup, CreateGroup, DeleteGroup, Group, JoinGroup, LeaveGroups, LeavePartitions,
-    RaiseGenerations, ReleaseAssignments, SetClassicMembers, SetLinkGroup, SetTargetAssignment,
+    RaiseGenerations, ReleaseAssignments, SetClassicMembers, SetLinkGroup, SetSubscription,
+    SetTargetAssignment,
 };
 
 /// Administrative state of a node.
@@ -493,6 +494,7 @@ macro_rules! commands {
             /// Returns the level to which the command belongs. A new field belongs to a new level if it is set.
             pub fn level(&self) -> Level {
                 match self.kind {
+                    Some(ref kind) if kind.has_field_of_second_level() => Level::SECOND,
                     $(Some($(CommandKind::$name(_))|+) => $level,)+
                     None => Level::FIRST,
                 }
@@ -504,6 +506,8 @@ macro_rules! commands {
 /// Its addresses are stored, because this cluster shares topics with it.
 type SetCluster = RemoteCluster;
 type NoteGap = Gap;
+/// Deletes a [retired](Topic::is_retired) topic, unless it was taken back or has a group.
+type DeleteRetiredTopic = DeleteTopic;
 
 // `docs/internals/storage-format.md` has the next tag.
 commands! {
@@ -547,6 +551,29 @@ commands! {
         44 LeavePartitions,
         45 ReplaceMetadata,
         46 SetLevel,
+    }
+    Level::SECOND => {
+        47 SetSubscription,
+        48 DeleteRetiredTopic,
+    }
+}
+
+impl CommandKind {
+    /// Returns true if a command of the first level sets a field that only the second level has.
+    fn has_field_of_second_level(&self) -> bool {
+        let follows_new_config = |change: &RoleChange| matches!(change.event, Some(RoleEvent::Follow(follow)) if follow.origin.config.needs_subscribers);
+        match self {
+            Self::CreateGroup(create) => create.group.needs_second_level(),
+            Self::SetOriginGroups(set) => set.groups.iter().any(Group::needs_second_level),
+            Self::AlterGroup(alter) => alter.needs_second_level(),
+            Self::SetLink(set) => set.link.with_push,
+            Self::CreateTopic(CreateTopic { config, .. })
+            | Self::CreateMirror(CreateMirror { topic: CreateTopic { config, .. }, .. })
+            | Self::AlterTopic(AlterTopic { config, .. })
+            | Self::AlterMirror(AlterMirror { config, .. }) => config.needs_subscribers,
+            Self::ChangeRoles(roles) => roles.changes.iter().any(follows_new_config),
+            _ => false,
+        }
     }
 }
 

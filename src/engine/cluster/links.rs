@@ -62,6 +62,9 @@ pub struct Link {
     /// Missing for an origin without TLS.
     #[prost(message, optional, tag = "13")]
     pub access: Option<LinkAccess>,
+    /// True if `groups` has the URLs and secrets of webhooks.
+    #[prost(bool, tag = "14")]
+    pub with_push: bool,
 }
 
 /// The access to an origin with TLS. Its `Debug` hides the token.
@@ -359,6 +362,7 @@ impl State {
     fn adopt_groups(&mut self, groups: Vec<Group>, local_ids: &BTreeMap<Id, Id>, time_ms: i64) {
         let is_adopted = |topic: &&Topic| local_ids.values().any(|id| *id == topic.id);
         let adopted: Vec<_> = self.topics.iter().filter(is_adopted).cloned().collect();
+        let names: Vec<_> = adopted.iter().map(|topic| topic.name.as_str()).collect();
         for group in groups {
             if !adopted.iter().any(|topic| reads(&group, topic)) {
                 continue;
@@ -368,7 +372,7 @@ impl State {
                 Some(TopicStartOffsets { topic, offsets: start.offsets.clone() })
             });
             let group = Group { starts: starts.collect(), ..group };
-            self.groups.take_over(group, time_ms);
+            self.groups.take_over(group, &names, time_ms);
         }
     }
 

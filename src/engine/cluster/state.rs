@@ -20,6 +20,7 @@ use super::error::Rejection;
 use super::timeline::Timeline;
 use super::topics::Topics;
 use super::users::Users;
+use crate::group::subscription::is_abandoned;
 use crate::group::{Group, Groups};
 
 /// Incarnation of the first nodes of a cluster.
@@ -292,7 +293,9 @@ impl State {
                 done
             }
             CommandKind::SetLinkGroup(set) => self.groups.set_link(set, time_ms),
-            CommandKind::AlterGroup(alter) => self.groups.alter(*alter),
+            CommandKind::AlterGroup(alter) => self.groups.alter(alter),
+            CommandKind::SetSubscription(set) => self.groups.set_subscription(set),
+            CommandKind::DeleteRetiredTopic(delete) => self.delete_retired_topic(delete.id),
             CommandKind::DeleteGroup(delete) => self.groups.delete(*delete),
             CommandKind::LeavePartitions(leave) => self.groups.leave_partitions(leave),
             CommandKind::JoinGroup(join) => {
@@ -586,6 +589,12 @@ impl State {
         self.groups.forget_topic(id, &topic.name);
         self.gaps.retain(|(topic, _), _| *topic != id);
         Ok(0)
+    }
+
+    /// DURABILITY: a client can have created the topic again since the caller has seen it retired.
+    fn delete_retired_topic(&mut self, id: Id) -> Result<CommandResult, Rejection> {
+        let topic = self.topic(id).ok_or_else(|| unknown(id))?;
+        if is_abandoned(self, topic) { self.delete_topic(id) } else { Err(Rejection::Stale) }
     }
 
     fn partition_mut(&mut self, id: Id, partition: u32) -> Result<&mut Partition, Rejection> {

@@ -29,6 +29,9 @@ pub struct TopicConfig {
     /// Records are kept until every group of the topic has committed them.
     #[prost(bool, tag = "6")]
     pub is_kept_until_consumed: bool,
+    /// Such a topic deletes its records while it has no group, instead of keeping them for the first group.
+    #[prost(bool, tag = "7")]
+    pub needs_subscribers: bool,
 }
 
 /// A partition in the metadata. Replicas are ids as in [`ReplicaId`].
@@ -106,6 +109,8 @@ impl Partition {
 
 /// The configuration key that lets a topic keep only the latest record of each key.
 pub const CLEANUP_POLICY: &str = "cleanup.policy";
+/// The configuration key of a topic that an SNS client has deleted: see [`Topic::is_retired`].
+pub const RETIRED: &str = "sns.Deleted";
 
 /// Returns true if a topic with this value of [`CLEANUP_POLICY`] keeps only the latest record of each key.
 pub fn is_compacted(policy: Option<&String>) -> bool {
@@ -188,6 +193,11 @@ impl Topic {
     /// Returns true if this cluster accepts the records of the topic.
     pub fn accepts_records(&self) -> bool {
         self.role.state.is_none()
+    }
+
+    /// Returns true if the cluster deletes the topic as soon as no group reads it.
+    pub fn is_retired(&self) -> bool {
+        self.settings.get(RETIRED).is_some_and(|value| value == "true")
     }
 
     /// Returns the copied topic, if this one is a copy.

@@ -73,6 +73,8 @@ impl Group {
     /// Returns true if Kafka clients can join the group.
     pub fn accepts_classic_members(&self) -> bool {
         match self.mode() {
+            // A fetch request of Kafka names no group, so the node cannot apply a filter.
+            _ if self.has_filter() => false,
             Mode::Classic => true,
             Mode::Stream => self.members.is_empty(),
             Mode::Queue | Mode::KeyedQueue | Mode::Link => false,

@@ -1,8 +1,11 @@
 //! Commands for consumer groups, and their encoding: see [`crate::cluster::command`].
 
+use std::fmt;
+
 use prost::Message;
 
 use super::classic::{ClassicMember, ClassicProtocol};
+use super::subscription::Subscription;
 use crate::cluster::command::Id;
 
 /// Way in which a group distributes records.
@@ -218,6 +221,40 @@ pub struct Group {
     /// member reads the topic again.
     #[prost(message, repeated, tag = "23")]
     pub left: Vec<TopicPartitions>,
+    /// The settings for some entries of `topics`, at most one for each entry.
+    #[prost(message, repeated, tag = "24")]
+    pub subscriptions: Vec<Subscription>,
+    /// Age at which a queue drops a record. 0 for no limit.
+    #[prost(uint64, tag = "25")]
+    pub ttl_ms: u64,
+    /// Number of failed records in a row that opens the circuit breaker of a queue. 0 for no breaker.
+    #[prost(uint32, tag = "26")]
+    pub breaker_failures: u32,
+    #[prost(message, optional, tag = "27")]
+    pub push: Option<Push>,
+}
+
+/// The webhook to which the cluster sends the records of a queue. Its `Debug` hides the URL and the secrets.
+#[derive(Clone, PartialEq, Eq, Hash, Message)]
+#[prost(skip_debug)]
+pub struct Push {
+    /// Empty if the queue has come from another cluster without its URL.
+    #[prost(string, tag = "1")]
+    pub url: String,
+    /// The keys of the signatures.
+    #[prost(bytes = "vec", repeated, tag = "2")]
+    pub secrets: Vec<Vec<u8>>,
+    /// Maximum number of requests at a time.
+    #[prost(uint32, tag = "3")]
+    pub concurrency: u32,
+    #[prost(uint32, tag = "4")]
+    pub timeout_ms: u32,
+}
+
+impl fmt::Debug for Push {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Push").finish_non_exhaustive()
+    }
 }
 
 /// Partitions of a topic.
@@ -234,9 +271,12 @@ pub struct TopicPartitions {
 const GENERATIONS_MAX: u64 = 1 << 32;
 
 impl Group {
-    /// Returns the definition of the group, without its members, for other clusters.
-    pub fn definition(&self) -> Self {
+    /// Returns the definition of the group, without its members, for other clusters. The URL and the secrets
+    /// of a webhook are only included `with_push`.
+    pub fn definition(&self, with_push: bool) -> Self {
+        let hide = |push| Push { url: String::new(), secrets: Vec::new(), ..push };
         Self {
+            push: self.push.clone().map(|push| if with_push { push } else { hide(push) }),
             members: Vec::new(),
             assignments: Vec::new(),
             generation: self.first_generation(),
@@ -245,6 +285,19 @@ impl Group {
             classic: None,
             ..self.clone()
         }
+    }
+
+    /// Returns true if the group has a setting that level 1 of the formats lacks.
+    pub fn needs_second_level(&self) -> bool {
+        !self.subscriptions.is_empty()
+            || self.ttl_ms > 0
+            || self.breaker_failures > 0
+            || self.push.is_some()
+    }
+
+    /// Returns true if the queue has a webhook in another cluster, whose URL this cluster does not know.
+    pub fn lacks_push_url(&self) -> bool {
+        self.push.as_ref().is_some_and(|push| push.url.is_empty())
     }
 
     /// Returns the first generation of the group in this cluster.
@@ -323,7 +376,7 @@ pub struct SetLinkGroup {
 }
 
 /// Changes a queue.
-#[derive(Clone, Copy, PartialEq, Eq, Message)]
+#[derive(Clone, PartialEq, Eq, Message)]
 pub struct AlterGroup {
     #[prost(message, required, tag = "1")]
     pub id: Id,
@@ -333,6 +386,22 @@ pub struct AlterGroup {
     /// See [`Group::is_paused`].
     #[prost(bool, optional, tag = "3")]
     pub is_paused: Option<bool>,
+    /// See [`Group::ttl_ms`].
+    #[prost(uint64, optional, tag = "4")]
+    pub ttl_ms: Option<u64>,
+    /// See [`Group::breaker_failures`].
+    #[prost(uint32, optional, tag = "5")]
+    pub breaker_failures: Option<u32>,
+    /// Replaces the webhook. An empty URL removes the webhook.
+    #[prost(message, optional, tag = "6")]
+    pub push: Option<Push>,
+}
+
+impl AlterGroup {
+    /// Returns true if the command changes a setting that level 1 of the formats lacks.
+    pub fn needs_second_level(&self) -> bool {
+        self.ttl_ms.is_some() || self.breaker_failures.is_some() || self.push.is_some()
+    }
 }
 
 /// Notes that a group needs no more records of partitions, because its offsets there were deleted.

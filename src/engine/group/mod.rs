@@ -8,7 +8,7 @@
 //! |---|---|
 //! | `command`, `state` | the replicated state of groups, and the commands that change it |
 //! | `classic` | groups of Kafka clients |
-//! | `subscription` | topics and patterns of a group |
+//! | `subscription` | topics and patterns of a group, and their filters |
 //! | `assignor` | balanced, sticky and rack-aware assignment of partitions |
 //! | `target_assignment` | the changes that a group needs |
 //! | `sessions` | members served by this node, and their timeouts |
@@ -35,12 +35,13 @@ use uuid::Uuid;
 pub use self::classic::{ClassicMember, ClassicProtocol, KAFKA_TOPICS_MAX, SetClassicMembers};
 pub use self::command::{
     AlterGroup, Assignment, CreateGroup, DeleteGroup, Group, JoinGroup, KafkaMember, LeaveGroups,
-    LeavePartitions, LeavingMember, Member, Mode, RaiseGenerations, RaisedGeneration,
+    LeavePartitions, LeavingMember, Member, Mode, Push, RaiseGenerations, RaisedGeneration,
     ReleaseAssignments, ReleasedPartition, SetLinkGroup, SetTargetAssignment, Start, StartOffset,
     TargetAssignment, TopicPartitions, TopicStartOffsets,
 };
 pub use self::sessions::{AWAY_MAX, Session, Sessions, disconnect_grace, session_timeout};
 pub use self::state::{GROUPS_MAX, Groups, MEMBERS_MAX, TOPICS_MAX};
+pub use self::subscription::{LogEnds, SetSubscription, Subscription};
 pub use self::target_assignment::plan;
 
 /// Beginning of the names of groups that stand for other clusters.

@@ -12,7 +12,7 @@ use super::command::{
     LeavePartitions, LeavingMember, Member, Mode, RaiseGenerations, ReleaseAssignments,
     SetLinkGroup, SetTargetAssignment, TargetAssignment, TopicPartitions,
 };
-use super::subscription::{is_pattern, matches, reads};
+use super::subscription::{Subscription, is_pattern, matches, reads};
 use crate::cluster::Rejection;
 use crate::cluster::command::{Id, Topic};
 
@@ -100,11 +100,16 @@ impl Groups {
         }
     }
 
-    pub(crate) fn alter(&mut self, alter: AlterGroup) -> Result<u64, Rejection> {
+    pub(crate) fn alter(&mut self, alter: &AlterGroup) -> Result<u64, Rejection> {
         let group = self.by_id.get_mut(&alter.id).ok_or_else(|| unknown(alter.id))?;
         let group = Arc::make_mut(group);
         group.failures_max = alter.failures_max.unwrap_or(group.failures_max);
         group.is_paused = alter.is_paused.unwrap_or(group.is_paused);
+        group.ttl_ms = alter.ttl_ms.unwrap_or(group.ttl_ms);
+        group.breaker_failures = alter.breaker_failures.unwrap_or(group.breaker_failures);
+        if let Some(push) = &alter.push {
+            group.push = Some(push.clone()).filter(|push| !push.url.is_empty());
+        }
         Ok(0)
     }
 
@@ -188,7 +193,7 @@ impl Groups {
 
     /// Creates a group of another cluster whose topics are taken over. If it exists since an earlier
     /// hand-over, adds its start offsets for further topics. A local group with its name is kept.
-    pub(crate) fn take_over(&mut self, mut group: Group, time_ms: i64) {
+    pub(crate) fn take_over(&mut self, mut group: Group, topics: &[&str], time_ms: i64) {
         let Some(known) = self.by_id.get_mut(&group.id).map(Arc::make_mut) else {
             group.take_over(0);
             // Fails if there is a local group of its name.
@@ -196,6 +201,7 @@ impl Groups {
             return;
         };
         known.take_over(group.generation);
+        adopt_settings(known, &group, topics);
         for start in group.starts {
             if !known.starts.iter().any(|other| other.topic == start.topic) {
                 known.starts.push(start);
@@ -328,13 +334,18 @@ impl Groups {
     /// Removes a deleted topic from all groups. Its name stays, because it can be created again, unless former Kafka
     /// clients have named many topics.
     pub(crate) fn forget_topic(&mut self, topic: Id, name: &str) {
+        for group in self.by_id.values_mut().filter(|group| group.ends_with_topic(name)) {
+            let group = Arc::make_mut(group);
+            group.remove_topic(name);
+            group.generation += 1;
+        }
         let has_name = |group: &Group| {
             group.topics.len() > TOPICS_MAX
                 && group.topics.iter().any(|known| known == name)
                 && !group.members.iter().flat_map(kafka_topics).any(|named| named == name)
         };
         for group in self.by_id.values_mut().filter(|group| has_name(group)) {
-            Arc::make_mut(group).topics.retain(|known| known != name);
+            Arc::make_mut(group).remove_topic(name);
         }
         let is_concerned = |group: &Group| {
             let mut assigned = group.assignments.iter();
@@ -350,6 +361,23 @@ impl Groups {
             group.generation += 1;
         }
     }
+}
+
+/// Gives a group the settings that it had in the cluster from which `topics` arrive.
+///
+/// DURABILITY: a filter or a time to live from before the first move would drop records that the group wants now.
+fn adopt_settings(known: &mut Group, arriving: &Group, topics: &[&str]) {
+    for entry in topics.iter().filter_map(|topic| arriving.entry_for(topic)) {
+        match arriving.subscription(entry) {
+            Some(subscription) => known.put_subscription(subscription.clone()),
+            None if known.topics.contains(entry) => known.put_subscription(Subscription::to(entry)),
+            None => {}
+        }
+    }
+    known.ttl_ms = arriving.ttl_ms;
+    known.breaker_failures = arriving.breaker_failures;
+    // Also if the URL is missing: the records wait, instead of going to a URL that may have been replaced.
+    known.push.clone_from(&arriving.push);
 }
 
 /// Returns the names of the topics that a Kafka client reads.
@@ -384,6 +412,9 @@ fn member_with_instance<'a>(group: &'a Group, new: &Member) -> Option<&'a Member
 
 fn check_join(group: &Group, join: &JoinGroup) -> Result<(), Rejection> {
     let reason = match group.mode() {
+        Mode::Stream | Mode::Classic if join.member.kafka.is_some() && group.has_filter() => {
+            Some("the group has a filter, which Kafka clients cannot use; use another group")
+        }
         Mode::Stream => None,
         Mode::Classic if !group.members.is_empty() => {
             return Err(Rejection::GroupHasKafkaClients(group.name.clone()));

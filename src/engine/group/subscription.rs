@@ -1,13 +1,252 @@
-//! Subscriptions: the topics that a group reads. No I/O.
+//! Subscriptions: the topics that a group reads, and its filters for them. No I/O.
 
-use crate::cluster::State;
-use crate::cluster::command::Topic;
-use crate::group::{Group, Mode};
+use std::collections::BTreeMap;
+
+use prost::Message;
+
+use crate::cluster::command::{Id, Topic};
+use crate::cluster::{Rejection, State};
+use crate::group::{Group, Groups, Mode, TOPICS_MAX};
 
 /// Matches any number of characters in a pattern, including none.
 const WILDCARD: char = '*';
 /// Topics that begin with this match no pattern of a link. A link can name them.
 const INTERNAL_PREFIX: &str = "__";
+
+/// Maximum size of all subscriptions of a group. Every node keeps them in memory.
+const SUBSCRIPTIONS_BYTES_MAX: usize = 32 << 10;
+
+/// The settings of a group for one entry of [`Group::topics`].
+#[derive(Clone, PartialEq, Eq, Hash, Message)]
+pub struct Subscription {
+    /// The name or pattern.
+    #[prost(string, tag = "1")]
+    pub topic: String,
+    /// A valid filter, or empty for all records.
+    #[prost(string, tag = "2")]
+    pub filter: String,
+    /// The attributes of an SNS subscription.
+    #[prost(btree_map = "string, string", tag = "3")]
+    pub config: BTreeMap<String, String>,
+    /// True if the queue was created without the topic.
+    #[prost(bool, tag = "4")]
+    pub is_added: bool,
+    /// Set when the queue has unsubscribed. The queue gets only the records before these offsets.
+    #[prost(message, optional, tag = "5")]
+    pub ends: Option<LogEnds>,
+    /// The filters for earlier records, the oldest one first. Only SNS subscriptions have some.
+    #[prost(message, repeated, tag = "6")]
+    pub former: Vec<FormerFilter>,
+}
+
+/// A replaced filter, which still applies to the records that were stored before its replacement.
+#[derive(Clone, PartialEq, Eq, Hash, Message)]
+pub struct FormerFilter {
+    #[prost(string, tag = "1")]
+    pub filter: String,
+    #[prost(message, required, tag = "2")]
+    pub ends: LogEnds,
+}
+
+/// The log end offsets of a topic at some time, by partition.
+#[derive(Clone, PartialEq, Eq, Hash, Message)]
+pub struct LogEnds {
+    #[prost(uint64, repeated, tag = "1")]
+    pub offsets: Vec<u64>,
+}
+
+/// Adds a topic to a group, changes its subscription, or removes the topic.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct SetSubscription {
+    #[prost(message, required, tag = "1")]
+    pub group: Id,
+    /// The generation that the caller has read. The command is rejected in any other generation.
+    #[prost(uint64, tag = "2")]
+    pub generation: u64,
+    #[prost(message, required, tag = "3")]
+    pub subscription: Subscription,
+    #[prost(bool, tag = "4")]
+    pub removes_topic: bool,
+}
+
+impl LogEnds {
+    /// Returns the end of a partition, which is 0 if the partition was added later.
+    pub fn of(&self, partition: u32) -> u64 {
+        self.offsets.get(partition as usize).copied().unwrap_or(0)
+    }
+}
+
+impl Subscription {
+    /// Creates the subscription to all records of a topic.
+    pub fn to(topic: &str) -> Self {
+        Self { topic: topic.to_owned(), ..Self::default() }
+    }
+
+    /// Returns true if the group gets only some of the records.
+    pub fn is_selective(&self) -> bool {
+        !self.filter.is_empty() || self.ends.is_some() || !self.former.is_empty()
+    }
+
+    /// Returns the offset from which on the group gets no records of a partition.
+    pub fn end(&self, partition: u32) -> u64 {
+        self.ends.as_ref().map_or(u64::MAX, |ends| ends.of(partition))
+    }
+
+    /// Returns the filter for the record at an offset, and the offset before which that filter applies.
+    pub fn filter_at(&self, partition: u32, offset: u64) -> (&str, u64) {
+        let mut former =
+            self.former.iter().map(|former| (&*former.filter, former.ends.of(partition)));
+        former.find(|(_, end)| offset < *end).unwrap_or((&self.filter, self.end(partition)))
+    }
+
+    /// Keeps the present effect of the subscription for the records before `now`, whatever its next filter is. Forgets
+    /// the former filters that the queue has passed with its `cursors`.
+    pub fn keep_until(&mut self, now: LogEnds, cursors: &[u64]) {
+        let mut filter = self.filter.clone();
+        if let Some(ends) = self.ends.take() {
+            self.former.push(FormerFilter { filter, ends });
+            filter = "FALSE".to_owned();
+        }
+        self.former.push(FormerFilter { filter, ends: now });
+        self.former.dedup_by(|later, earlier| later.ends == earlier.ends);
+        self.former.retain(|former| {
+            cursors.iter().zip(&former.ends.offsets).any(|(cursor, end)| cursor < end)
+        });
+    }
+}
+
+impl Group {
+    /// Returns the entry of [`Self::topics`] through which the group reads a topic: its name, or else the first
+    /// matching pattern.
+    pub fn entry_for(&self, topic: &str) -> Option<&String> {
+        let named = self.topics.iter().find(|entry| *entry == topic);
+        named.or_else(|| self.topics.iter().find(|pattern| matches(pattern, topic)))
+    }
+
+    /// Returns the settings for a topic, unless they are the defaults.
+    pub fn subscription(&self, topic: &str) -> Option<&Subscription> {
+        if self.subscriptions.is_empty() {
+            return None;
+        }
+        let entry = self.entry_for(topic)?;
+        self.subscriptions.iter().find(|subscription| subscription.topic == *entry)
+    }
+
+    /// Returns true if the group gets only some records of a topic.
+    pub fn is_selective(&self, topic: &str) -> bool {
+        self.subscription(topic).is_some_and(Subscription::is_selective)
+    }
+
+    /// Returns true if the group has a filter for any topic.
+    pub fn has_filter(&self) -> bool {
+        self.subscriptions.iter().any(Subscription::is_selective)
+    }
+
+    /// Returns the rank of a topic in a queue. A lower rank is more urgent. Added topics share the last rank of the
+    /// other topics, so that none of them starves.
+    pub fn priority(&self, topic: &str) -> Option<usize> {
+        let added = self.subscriptions.iter().filter(|subscription| subscription.is_added).count();
+        let position = self.topics.iter().position(|pattern| matches(pattern, topic))?;
+        Some(position.min(self.topics.len().saturating_sub(added + 1)))
+    }
+
+    /// Checks the size of the subscriptions.
+    ///
+    /// # Errors
+    /// [`Rejection::Invalid`].
+    pub fn check_subscriptions(&self) -> Result<(), Rejection> {
+        let bytes_of = |Subscription { filter, config, former, .. }: &Subscription| {
+            former.iter().map(Message::encoded_len).sum::<usize>()
+                + filter.len()
+                + config.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>()
+        };
+        let bytes: usize = self.subscriptions.iter().map(bytes_of).sum();
+        if bytes > SUBSCRIPTIONS_BYTES_MAX {
+            return Err(Rejection::Invalid(format!(
+                "the filters and attributes for all topics of the group have {bytes} bytes: use at most {SUBSCRIPTIONS_BYTES_MAX}"
+            )));
+        }
+        Ok(())
+    }
+
+    /// Returns true if the group keeps reading another topic than this one.
+    fn has_topic_beside(&self, topic: &str) -> bool {
+        let is_lasting =
+            |entry: &String| self.subscription(entry).is_none_or(|other| other.ends.is_none());
+        self.topics.iter().any(|entry| entry != topic && is_lasting(entry))
+    }
+
+    pub(super) fn put_subscription(&mut self, new: Subscription) {
+        if !self.topics.contains(&new.topic) {
+            self.topics.push(new.topic.clone());
+        }
+        self.subscriptions.retain(|known| known.topic != new.topic);
+        if new != Subscription::to(&new.topic) {
+            self.subscriptions.push(new);
+        }
+    }
+
+    pub(super) fn remove_topic(&mut self, topic: &str) {
+        self.topics.retain(|known| known != topic);
+        self.subscriptions.retain(|known| known.topic != topic);
+    }
+
+    /// Returns true if the group must not read the next topic that has the name of a deleted topic: after
+    /// Unsubscribe, and for an SNS subscription.
+    pub(super) fn ends_with_topic(&self, topic: &str) -> bool {
+        let is_temporary = |known: &Subscription| !known.config.is_empty() || known.ends.is_some();
+        self.subscription(topic).is_some_and(is_temporary) && self.has_topic_beside(topic)
+    }
+}
+
+impl Groups {
+    pub(crate) fn set_subscription(&mut self, set: &SetSubscription) -> Result<u64, Rejection> {
+        let known = self.group_mut(set.group)?;
+        // DURABILITY: a late command must not remove a topic to which the queue has subscribed again.
+        if known.generation != set.generation {
+            return Err(Rejection::Stale);
+        }
+        let refuse = |reason: String| Err(Rejection::Invalid(reason));
+        let Subscription { topic, ends, .. } = &set.subscription;
+        if known.members.iter().any(|member| member.kafka.is_some() || member.classic.is_some()) {
+            return refuse("Kafka clients read the group, and their requests cannot be filtered; use another group".to_owned());
+        }
+        if (set.removes_topic || ends.is_some()) && !known.has_topic_beside(topic) {
+            return refuse(format!(
+                "{topic:?} is the last topic of the queue; delete the queue instead"
+            ));
+        }
+        let mut group = known.clone();
+        if set.removes_topic {
+            group.remove_topic(topic);
+        } else {
+            group.put_subscription(set.subscription.clone());
+        }
+        if group.topics.len() > known.topics.len().max(TOPICS_MAX) {
+            return refuse(format!("a queue can have at most {TOPICS_MAX} topics"));
+        }
+        group.check_subscriptions()?;
+        group.generation += 1;
+        *known = group;
+        Ok(known.generation)
+    }
+}
+
+/// Returns true if the group reads a topic in another cluster, which owns the topic.
+pub fn is_elsewhere(state: &State, group: &Group, topic: &Topic) -> bool {
+    let is_in_origin = state
+        .link_of(topic)
+        .is_some_and(|link| link.groups.iter().any(|other| other.id == group.id));
+    is_in_origin || (group.has_moved_topics && topic.successor().is_some())
+}
+
+/// Returns true if a topic is retired and no group of this cluster reads it any more, so that it can be deleted.
+pub fn is_abandoned(state: &State, topic: &Topic) -> bool {
+    let is_reader = |group: &Group| group.mode() != Mode::Link && reads(group, topic);
+    topic.is_retired()
+        && topic.accepts_records()
+        && !state.groups().iter().any(|group| is_reader(group))
+}
 
 /// Returns true for a pattern, and false for a name.
 pub fn is_pattern(text: &str) -> bool {

@@ -289,10 +289,10 @@ fn a_deleted_topic_is_removed_from_groups() {
 fn the_generations_of_a_group_increase_when_it_moves() {
     let mut origin = Group { generation: 7, ..Group::default() };
     for _ in 0..3 {
-        let mut copy = origin.definition();
+        let mut copy = origin.definition(false);
         copy.take_over(0);
         assert!(copy.generation > origin.generation);
-        let returned = copy.definition();
+        let returned = copy.definition(false);
         origin.take_over(returned.generation);
         assert!(origin.generation > copy.generation + 1_000);
         origin.generation += 1_000;
@@ -390,7 +390,7 @@ fn a_group_counts_as_moved_only_while_the_owner_of_its_topics_has_it() {
     };
     follow(&mut groups, 7, true);
     assert_eq!(marks(&groups, GROUP), (true, false));
-    let group = groups.get(GROUP).unwrap().definition();
+    let group = groups.get(GROUP).unwrap().definition(false);
     groups.mark_moved(std::slice::from_ref(&group));
     assert_eq!(marks(&groups, GROUP), (true, true));
 
@@ -549,4 +549,43 @@ fn a_large_group_gets_its_partitions_in_several_steps() {
         log.follow(CommandKind::SetTargetAssignment(planned)).unwrap();
     }
     assert_eq!(steps, [50_000, 10_000]);
+}
+
+impl Log {
+    fn subscribe(
+        &mut self,
+        generation: u64,
+        subscription: Subscription,
+        removes_topic: bool,
+    ) -> Result<CommandResult, Rejection> {
+        self.follow(CommandKind::SetSubscription(SetSubscription {
+            group: GROUP,
+            generation,
+            subscription,
+            removes_topic,
+        }))
+    }
+}
+
+#[test]
+fn a_group_never_has_both_a_filter_and_kafka_clients() {
+    let mut log = Log::new();
+    let filtered = Subscription { filter: "a = 1".to_owned(), ..Subscription::to("t") };
+    let member = Member { id: id(9), kafka: Some(KafkaMember::default()), ..Member::default() };
+    let join = CommandKind::JoinGroup(JoinGroup { group: GROUP, member, is_returning: false });
+    let session = log.follow(join.clone()).unwrap();
+    assert!(matches!(log.subscribe(session, filtered.clone(), false), Err(Rejection::Invalid(_))));
+    log.leave(9, session);
+    log.subscribe(log.group().generation, filtered, false).unwrap();
+    assert!(log.follow(join).is_err() && !log.group().accepts_classic_members());
+}
+
+#[test]
+fn added_topics_share_a_priority_and_survive_a_late_removal() {
+    let mut log = Log::new();
+    let added = Subscription { is_added: true, ..Subscription::to("added") };
+    let first = log.subscribe(0, added.clone(), false).unwrap();
+    log.subscribe(first, added.clone(), false).unwrap();
+    assert_eq!(log.subscribe(first, added, true), Err(Rejection::Stale));
+    assert_eq!(["t", "added"].map(|topic| log.group().priority(topic)), [Some(0); 2]);
 }

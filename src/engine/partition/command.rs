@@ -11,7 +11,8 @@ use quipu_protocol::types::{Id, Level};
 
 use super::error::CommandError;
 use super::queue::command::{
-    ERROR_BYTES_MAX, LeaseRecords, Leased, SETTLED_MAX, SettleRecords, Settled, UPCOMING_MAX,
+    AddRecords, ERROR_BYTES_MAX, LeaseRecords, Leased, SETTLED_MAX, SettleRecords, Settled,
+    Settlement, UPCOMING_MAX,
 };
 use super::transaction::coordinator::Coordinate;
 use super::transaction::{EndTransaction, HoldOffset, HoldRecords};
@@ -195,11 +196,13 @@ pub enum Command {
     Coordinate(Coordinate),
     #[prost(message, tag = "16")]
     SetRole(SetRole),
+    #[prost(message, tag = "15")]
+    AddRecords(AddRecords),
 }
 
 #[derive(Clone, PartialEq, Message)]
 struct Payload {
-    #[prost(oneof = "Command", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 16")]
+    #[prost(oneof = "Command", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16")]
     command: Option<Command>,
 }
 
@@ -295,8 +298,9 @@ impl Command {
                 Err(malformed("the error is too long"))
             }
             Self::LeaseRecords(lease) if lease.call == 0 => Err(malformed("it names no call")),
-            Self::LeaseRecords(lease)
-                if lease.upcoming.as_ref().is_some_and(|u| u.records.len() > UPCOMING_MAX) =>
+            Self::LeaseRecords(LeaseRecords { upcoming: Some(upcoming), .. })
+            | Self::AddRecords(AddRecords { upcoming, .. })
+                if upcoming.count() > UPCOMING_MAX =>
             {
                 Err(malformed("it has too many upcoming records"))
             }
@@ -308,7 +312,17 @@ impl Command {
     pub fn level(&self) -> Level {
         match self {
             Self::ResetOffsets(ResetOffsets { keeps_dead_letters: true, .. })
+            | Self::AddRecords(_)
+            | Self::LeaseRecords(LeaseRecords { breaker_failures: 1.., .. })
+            | Self::SettleRecords(SettleRecords {
+                settlement: Some(Settlement::Discard(_)), ..
+            })
             | Self::HoldOffset(HoldOffset { may_rewind: true, .. }) => Level::SECOND,
+            Self::LeaseRecords(LeaseRecords { upcoming: Some(upcoming), .. })
+                if !upcoming.expired.is_empty() =>
+            {
+                Level::SECOND
+            }
             Self::InitProducer(_)
             | Self::OffsetCommit(_)
             | Self::ResetOffsets(_)

@@ -15,6 +15,7 @@
 //! * A queue also has open records below its offset: see [`super::queue`].
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use prost::Message;
 use quipu_protocol::proto::internal::{ListOpenRequest, OpenRecord};
@@ -25,7 +26,9 @@ use super::command::{
 };
 use super::error::{CommandError, Rejection};
 use super::queue::by_group::Queues;
-use super::queue::command::{LeaseRecords, Leased, SettleRecords, Settlement};
+use super::queue::command::{
+    AddRecords, LeaseRecords, Leased, SettleRecords, Settlement, Upcoming,
+};
 use super::queue::{LeaderTime, Queue, QueueContext, QueueCounts, QueueState};
 use super::transaction::HoldOffset;
 
@@ -110,12 +113,12 @@ pub struct Position {
 impl Position {
     /// Returns the offset of the first record that the group has not processed, and the number of such
     /// records. `start` is the offset of a group that has none yet. Dead letters and records before their
-    /// delivery time do not count.
-    pub fn lag(&self, start: u64, log: std::ops::Range<u64>) -> (u64, u64) {
+    /// delivery time do not count, and neither do the first `without_match` new records.
+    pub fn lag(&self, start: u64, without_match: u64, log: Range<u64>) -> (u64, u64) {
         let offset = self.offset.unwrap_or(start);
         let stream =
             QueueCounts { cursor: offset, first_pending: offset, ..QueueCounts::default() };
-        let counts = self.queue.unwrap_or(stream);
+        let counts = self.queue.unwrap_or(stream).after(without_match);
         (counts.first_pending.max(log.start), counts.lag(log.end, log.start))
     }
 }
@@ -138,6 +141,16 @@ pub struct QueueCall {
     pub is_repeated: bool,
     /// Only new records before this offset count.
     pub end: u64,
+}
+
+/// The state from which the leader continues to look for the matching records of a filtered queue.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ScanStart {
+    pub cursor: u64,
+    /// See [`AddRecords::reset_id`].
+    pub reset_id: u64,
+    /// True if the queue needs no further records now.
+    pub has_enough: bool,
 }
 
 /// An offset that a transaction commits later.
@@ -217,7 +230,7 @@ impl Groups {
     pub(super) fn queue_wait_ms(
         &self,
         call: &QueueCall,
-        log: std::ops::Range<u64>,
+        log: Range<u64>,
         leader: LeaderTime,
     ) -> Option<u64> {
         let new = self.cursor(&call.queue, log.start)..log.end.min(call.end);
@@ -234,6 +247,24 @@ impl Groups {
             }
             None => (!new.is_empty()).then_some(0),
         }
+    }
+
+    pub(super) fn scan_start(&self, queue: &QueueRef, log_start: u64) -> ScanStart {
+        let known = self.queues.get(&queue.group);
+        ScanStart {
+            cursor: self.cursor(queue, log_start),
+            reset_id: self.by_id.get(&queue.group).map_or(0, |group| group.reset_id),
+            has_enough: known.is_some_and(|known| known.has_enough(self.queues.limit(known))),
+        }
+    }
+
+    /// Returns true if the circuit breaker of a queue allows no delivery now.
+    pub(super) fn waits_for_probe(&self, queue: &GroupId, leader: LeaderTime) -> bool {
+        self.queues.get(queue).is_some_and(|queue| queue.probe_wait_ms(leader) > 0)
+    }
+
+    pub(super) fn has_breaker(&self) -> bool {
+        self.queues.has_breaker()
     }
 
     /// Counts the records of a queue.
@@ -296,6 +327,7 @@ impl Groups {
             Command::DeleteGroup(group) => Some(self.delete(group)),
             Command::FenceGeneration(fence) => Some(self.fence(fence, context)),
             Command::LeaseRecords(lease) => Some(self.lease(lease, context)),
+            Command::AddRecords(add) => Some(self.add(add, context)),
             Command::SettleRecords(settle) => Some(self.settle(settle, context)),
             Command::InitProducer(_)
             | Command::SetRole(_)
@@ -495,33 +527,74 @@ impl Groups {
         Ok(Reply::GenerationFenced { generation, previous, offset })
     }
 
-    /// Gives records of a queue to a worker. Creates the queue if necessary.
+    /// Gives records of a queue to a worker.
     fn lease(
         &mut self,
         lease: &LeaseRecords,
         context: ApplyContext<'_>,
     ) -> Result<Reply, Rejection> {
-        check_queue(&lease.group, context)?;
-        let group = self.find(&lease.group, context)?.unwrap_or_default();
-        let start = lease.start.min(context.log_end);
+        let leader = context.leader_time(lease.leader_ms, lease.wall_ms);
+        let queue = QueueRef { group: lease.group, start: lease.start };
+        self.move_cursor(
+            queue,
+            lease.generation,
+            lease.upcoming.as_ref(),
+            context,
+            |queue, new, conditions| {
+                queue.advance(leader);
+                let skipped = queue.delete_before(context.log_start);
+                Leased { skipped, ..queue.lease(lease, new, leader, conditions) }
+            },
+        )
+    }
+
+    fn add(&mut self, add: &AddRecords, context: ApplyContext<'_>) -> Result<Reply, Rejection> {
+        // DURABILITY: an operator can change the filter, and reset the queue to apply the new filter to old records. A
+        // late command of the old filter would skip these records again.
+        if self.by_id.get(&add.group).map_or(0, |group| group.reset_id) != add.reset_id {
+            return Err(Rejection::OutdatedReset);
+        }
+        let queue = QueueRef { group: add.group, start: add.start };
+        self.move_cursor(
+            queue,
+            add.generation,
+            Some(&add.upcoming),
+            context,
+            |queue, new, conditions| Leased {
+                cursor: queue.add(&add.upcoming, &new, conditions.limit),
+                ..Leased::default()
+            },
+        )
+    }
+
+    /// Calls `take` with a queue and the offsets of its new records, and stores the cursor that `take` returns. Creates
+    /// the queue if necessary.
+    fn move_cursor(
+        &mut self,
+        QueueRef { group: id, start }: QueueRef,
+        generation: u64,
+        upcoming: Option<&Upcoming>,
+        context: ApplyContext<'_>,
+        take: impl FnOnce(&mut Queue, Range<u64>, QueueContext) -> Leased,
+    ) -> Result<Reply, Rejection> {
+        check_queue(&id, context)?;
+        let group = self.find(&id, context)?.unwrap_or_default();
+        let start = start.min(context.log_end);
         let cursor = group.position.as_ref().map_or(start, |position| position.offset);
         let new = cursor.max(context.log_start)..context.readable_end;
-        if self.queues.get(&lease.group).is_none() {
-            self.queues.insert(lease.group, Queue::new(context.now_ms));
+        if self.queues.get(&id).is_none() {
+            self.queues.insert(id, Queue::new(context.now_ms));
         }
-        let leader = context.leader_time(lease.leader_ms, lease.wall_ms);
-        let unread = context.log_start.saturating_sub(cursor);
-        let leased = self.queues.change(&lease.group, |queue, limit| {
-            queue.advance(leader);
-            let skipped = unread + queue.delete_before(context.log_start);
-            let context = QueueContext { limit, log_time_ms: context.now_ms };
-            Leased { skipped, ..queue.lease(lease, new, leader, context) }
+        let leased = self.queues.change(&id, |queue, limit| {
+            take(queue, new.clone(), QueueContext { limit, log_time_ms: context.now_ms })
         });
-        let leased = leased.expect("the queue exists");
-        let generation = group.generation.max(lease.generation);
+        let mut leased = leased.expect("the queue exists");
+        leased.skipped += new.start - cursor;
+        leased.expired =
+            upcoming.map_or(0, |upcoming| upcoming.expired_in(new.start..leased.cursor));
+        let generation = group.generation.max(generation);
         let position = Some(CommittedOffset::at(leased.cursor));
-        let group = Group { generation, position, ..group };
-        self.put(lease.group, group);
+        self.put(id, Group { generation, position, ..group });
         Ok(Reply::Leased(leased))
     }
 

@@ -20,7 +20,7 @@ use uuid::Uuid;
 use super::command::{Command, Compact, GroupId, Reply as CommandResult};
 use super::error::Rejection;
 use super::fetch::{CommittedLog, FetchError, Fetched};
-use super::groups::{Group, Position, QueueCall, QueueRef};
+use super::groups::{Group, Position, QueueCall, QueueRef, ScanStart};
 use super::mirror::{CopyStart, Mirror, OriginPosition};
 use super::queue::{LeaderTime, QueueCounts};
 use super::replica::{Acks, Replica, Request, Response};
@@ -386,6 +386,14 @@ impl Handle {
         let counts =
             move |state: &State, now| state.groups().queue_counts(&queue, state.log_start(), now);
         self.read_at(counts).await
+    }
+
+    /// Returns the state from which the scan of a filtered queue continues.
+    ///
+    /// # Errors
+    /// [`RequestError`].
+    pub async fn scan_start(&self, queue: QueueRef) -> Result<ScanStart, RequestError> {
+        self.read(move |state| state.groups().scan_start(&queue, state.log_start())).await
     }
 
     /// Returns open records of a queue.

@@ -66,7 +66,9 @@ pub use self::compaction::{
 };
 pub use self::error::{CommandError, Rejection};
 pub use self::fetch::{CommittedLog, FetchError, Fetched};
-pub use self::groups::{CommittedOffset, GROUPS_MAX, Group, Groups, Position, QueueCall, QueueRef};
+pub use self::groups::{
+    CommittedOffset, GROUPS_MAX, Group, Groups, Position, QueueCall, QueueRef, ScanStart,
+};
 pub use self::handle::{
     AppendBudget, Appended, CopyFuture, CurrentRole, Handle, PendingAppend, RequestError,
 };
@@ -75,7 +77,9 @@ pub use self::mirror::origin::{
     LogEnd, NextPart, copy_start, copy_start_at, has_position, next_part,
 };
 pub use self::mirror::role::Role;
-pub use self::mirror::{CopyError, CopyStart, Mirror, OriginPosition, decode_entry, encode_header};
+pub use self::mirror::{
+    CopyError, CopyStart, Mirror, OriginPosition, command_in, decode_entry, encode_header,
+};
 pub use self::producers::{
     AppendResult, PRODUCER_IDLE_MS, PRODUCERS_KEPT, PRODUCERS_MAX, ProducerBatchId, Producers,
     RECENT_BATCHES_MAX, RETRY_WINDOW_MS, SequenceCheck,
@@ -83,8 +87,8 @@ pub use self::producers::{
 pub use self::producers::{CONTINUES, MAY_REPEAT_CHANGED};
 pub use self::queue::by_group::TOTAL_OPEN_RECORDS_MAX;
 pub use self::queue::command::{
-    Content, DeliveryId, ERROR_BYTES_MAX, LeaseDead, LeaseRecords, Leased, Return, SETTLED_MAX,
-    SettleRecords, Settled, Settlement, UPCOMING_MAX, Upcoming, UpcomingRecord,
+    AddRecords, Content, DeliveryId, ERROR_BYTES_MAX, LeaseDead, LeaseRecords, Leased, Return,
+    SETTLED_MAX, SettleRecords, Settled, Settlement, UPCOMING_MAX, Upcoming, UpcomingRecord,
 };
 pub use self::queue::{FAILURES_MAX, KEPT_BYTES_MAX, OPEN_RECORDS_MAX, QueueCounts};
 pub use self::replica::{Acks, Replica, Request, Response};

@@ -320,7 +320,10 @@ impl Replica {
             // New records are leased after a command has named their keys. Workers get only the committed position:
             // the other one can be lost with this leader.
             let committed = self.state.groups().cursor(&queue, self.state.log_start());
-            empty = Leased { cursor: committed, has_more: committed < log.end, ..empty };
+            // Otherwise, the workers would add the whole backlog to the state while their service is down.
+            let has_more =
+                committed < log.end && !state.groups().waits_for_probe(&lease.group, time);
+            empty = Leased { cursor: committed, has_more, ..empty };
             log.end = cursor;
         }
         let is_new = |new: &Upcoming| (new.start..new.end).contains(&cursor);

@@ -6,15 +6,16 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use quipu_engine::cluster::command::{AllocateProducerIds, CommandKind, Id, Topic};
-use quipu_engine::cluster::{CommandResult, Copies, Node, State};
+use quipu_engine::cluster::{CommandResult, Copies, Node, Rejection, State};
 use quipu_engine::group::Sessions;
 use quipu_engine::partition::Handle;
 use quipu_engine::shutdown::{Shutdown, Stage};
 use quipu_engine::telemetry::Metrics;
 use quipu_protocol::batch::Scratch;
+use quipu_protocol::filter::Filter;
 use quipu_protocol::proto::UnaryRequest;
 use quipu_protocol::proto::internal::GetMeasurementsResponse;
-use quipu_protocol::types::{LogId, NodeId, now_ms};
+use quipu_protocol::types::{Level, LogId, NodeId, now_ms};
 use tokio::sync::{Mutex, MutexGuard, Semaphore};
 use tokio::time::{Instant, sleep};
 
@@ -26,6 +27,7 @@ use super::history::History;
 use super::limits::Limits;
 use super::measurements::Measurements;
 use super::read_buffer::ReadBuffer;
+use super::scanned::Scanned;
 use super::shared::Shared;
 use crate::peer::{self, Backoff, Channel, Channels, ProposeError, Proposer, RequestContext};
 
@@ -68,6 +70,10 @@ struct Inner {
     cold_reads: ThreadBudget,
     batch_checks: ThreadBudget,
     copy_checks: ThreadBudget,
+    filter_runs: ThreadBudget,
+    scanned: Scanned,
+    /// The start of the last successful refresh for [`Context::newest_state`].
+    confirmed_at: Mutex<Option<Instant>>,
     refilling: Mutex<()>,
     /// The start of the last refresh that a refused call has caused, and true if it succeeded.
     refreshed: Mutex<Option<(Instant, bool)>>,
@@ -117,6 +123,9 @@ impl Context {
             cold_reads: ThreadBudget::new(limits.cold_reads_max),
             batch_checks: ThreadBudget::new(limits.batch_checks_max),
             copy_checks: ThreadBudget::new(COPY_CHECKS_MAX),
+            filter_runs: ThreadBudget::new(limits.batch_checks_max),
+            scanned: Scanned::default(),
+            confirmed_at: Mutex::default(),
             refilling: Mutex::default(),
             refreshed: Mutex::default(),
             waiting_refusals: Semaphore::new(REFUSALS_WAITING_MAX),
@@ -165,6 +174,10 @@ impl Context {
 
     pub fn counters(&self) -> &Arc<Counters> {
         &self.0.counters
+    }
+
+    pub(crate) fn scanned(&self) -> &Scanned {
+        &self.0.scanned
     }
 
     /// Returns the last measurements of this node.
@@ -273,6 +286,49 @@ impl Context {
         computation: impl FnOnce(&mut Scratch) -> Result<T, Error> + Send + 'static,
     ) -> Computation<T> {
         self.0.batch_checks.compute(bytes, computation)
+    }
+
+    /// Like [`Self::compute`], for a computation that may evaluate a filter. Filters have their own threads, so that a
+    /// slow filter does not delay producers.
+    pub(crate) fn compute_filtered<T: Send + 'static>(
+        &self,
+        bytes: usize,
+        filter: Option<Arc<Filter>>,
+        computation: impl FnOnce(&mut Scratch, Option<&Filter>) -> Result<T, Error> + Send + 'static,
+    ) -> Computation<T> {
+        let (threads, bytes) = match &filter {
+            Some(filter) => (&self.0.filter_runs, bytes.saturating_mul(filter.passes())),
+            None => (&self.0.batch_checks, bytes),
+        };
+        threads.compute(bytes, move |scratch| computation(scratch, filter.as_deref()))
+    }
+
+    /// Returns metadata that has all changes from before the call. Concurrent callers share one request.
+    ///
+    /// # Errors
+    /// [`Error::NoLeader`].
+    pub(crate) async fn newest_state(&self) -> Result<Arc<State>, Error> {
+        let arrived = Instant::now();
+        let mut confirmed_at = self.0.confirmed_at.lock().await;
+        if confirmed_at.is_none_or(|at| at <= arrived) {
+            let began = Instant::now();
+            if began - arrived > REFRESH_TIMEOUT || !self.refresh().await {
+                return Err(Error::NoLeader);
+            }
+            *confirmed_at = Some(began);
+        }
+        Ok(self.node().state())
+    }
+
+    /// Fails until the cluster uses level 2. The leader of the metadata checks that too, but a leader of an earlier
+    /// version cannot tell the user what to do.
+    pub(crate) async fn require_second_level(&self) -> Result<(), Error> {
+        if self.node().state().level() < Level::SECOND
+            && self.newest_state().await?.level() < Level::SECOND
+        {
+            return Err(Rejection::NotFinalized.into());
+        }
+        Ok(())
     }
 
     /// Applies the metadata up to the newest committed index. Returns false if that takes too long.

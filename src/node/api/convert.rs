@@ -6,6 +6,7 @@ use bytes::Bytes;
 use prost::Message as _;
 use quipu_engine::raft;
 use quipu_engine::storage::Entry;
+use quipu_protocol::filter::Filter;
 use quipu_protocol::proto::v1 as api;
 use quipu_protocol::types::{CLOCK_TOLERANCE_MS, NAME_BYTES_MAX, now_ms};
 use uuid::Uuid;
@@ -162,6 +163,13 @@ pub fn parse_offset_spec(
         Spec::TimeMs(time_ms) => check_time(time_ms, given.allow_future_time).map(OffsetSpec::Time),
         Spec::Group(_) => Err(expected()),
     }
+}
+
+/// Parses a filter. Returns `None` for the empty text, which selects all records.
+pub(crate) fn parse_filter(text: &str) -> Result<Option<Filter>, Error> {
+    let parsed = (!text.is_empty()).then(|| text.parse()).transpose();
+    parsed
+        .map_err(|error| Error::field("filter", format!("a condition like region = 'eu'; {error}")))
 }
 
 #[cfg(test)]

@@ -167,6 +167,15 @@ pub struct Counters {
     pub queue_rejected: AtomicU64,
     /// Records that workers returned before they began.
     pub queue_postponed: AtomicU64,
+    /// Records that queues have dropped because of their age.
+    pub queue_expired: AtomicU64,
+    /// Records that the filters of groups have selected, and left out.
+    pub filter_matched: AtomicU64,
+    pub filter_skipped: AtomicU64,
+    /// Requests to webhooks, by their outcome.
+    pub push_delivered: AtomicU64,
+    pub push_failed: AtomicU64,
+    pub push_postponed: AtomicU64,
     /// Records that were deleted before a group read them.
     pub records_missed: AtomicU64,
     /// Records that compaction has removed.
@@ -348,6 +357,12 @@ impl Counters {
     /// Returns the number of connections of Kafka clients, by name and version.
     pub fn kafka_clients(&self) -> MutexGuard<'_, BTreeMap<(String, String), u64>> {
         self.kafka_clients.lock().expect("no thread panics with the lock")
+    }
+
+    /// Returns the result of a filter after counting it.
+    pub(crate) fn count_filtered(&self, is_match: bool) -> bool {
+        add(if is_match { &self.filter_matched } else { &self.filter_skipped }, 1);
+        is_match
     }
 
     /// Counts the outcomes of offset commits.

@@ -6,6 +6,8 @@ use quipu_engine::cluster::command::TopicConfig;
 use quipu_engine::storage::PAYLOAD_BYTES_MAX;
 use quipu_protocol::batch;
 
+use super::endpoint::AllowList;
+
 /// Maximum size of a response with more than one batch, in bytes.
 pub const RESPONSE_BYTES_MAX: usize = 3_670_016;
 /// Maximum size of a batch, in bytes, unless its topic has another one. The response with such a batch fits a message.
@@ -65,6 +67,10 @@ pub struct Limits {
     pub topic_partitions: u32,
     /// The configuration of new topics, for keys that the request does not specify.
     pub topic_defaults: TopicConfig,
+    /// The addresses to which this node may send the records of queues.
+    pub push_allow: AllowList,
+    /// Number of concurrent requests that the webhooks of this node share.
+    pub push_requests_max: usize,
 }
 
 impl Default for Limits {
@@ -86,6 +92,8 @@ impl Default for Limits {
             produce_bytes_max: 32 << 20,
             topic_partitions: 1,
             topic_defaults: TopicConfig::default(),
+            push_allow: AllowList::default(),
+            push_requests_max: 1_024,
         }
     }
 }

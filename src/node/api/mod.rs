@@ -26,6 +26,9 @@
 //! | `access` | logins and permissions of clients |
 //! | `receipt` | the text by which a worker names a delivery |
 //! | `measurements` | the sizes of partitions and the lags of groups on all nodes |
+//! | `clock` | the time for deletions by age |
+//! | `endpoint` | the URLs of webhooks, and the addresses that a node may call |
+//! | `scanned` | the records in which this node has found no match for a filtered queue |
 //! | `history` | the load of this node in the last hour |
 //! | `refused` | the calls that clients may not make |
 //! | `error`, `error_detail` | the errors of requests, and their messages for clients |
@@ -50,6 +53,7 @@
 
 pub mod access;
 pub(crate) mod call_limit;
+pub(crate) mod clock;
 pub(crate) mod cluster;
 pub(crate) mod commands;
 pub(crate) mod compute;
@@ -57,6 +61,7 @@ pub(crate) mod consume;
 mod context;
 pub mod convert;
 pub mod counters;
+pub mod endpoint;
 mod error;
 mod error_detail;
 pub(crate) mod group;
@@ -72,6 +77,7 @@ pub(crate) mod queue;
 pub mod read_buffer;
 pub(crate) mod receipt;
 pub mod refused;
+pub(crate) mod scanned;
 pub(crate) mod shared;
 pub(crate) mod topic;
 pub(crate) mod transaction;

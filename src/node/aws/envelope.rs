@@ -50,12 +50,13 @@ impl Envelope {
     }
 
     pub(super) fn fail(self, Fault { kind, message }: Fault) -> Response<Body> {
-        let (name, code) = kind.names();
-        let culprit = if kind.status().is_server_error() { "Receiver" } else { "Sender" };
+        let (name, _) = kind.names();
+        let (status, code) = (self.service.error_code)(kind);
+        let culprit = if status.is_server_error() { "Receiver" } else { "Sender" };
         let name = format!("com.amazonaws.{}#{name}", self.service.name);
         let json = json!({"__type": name, "message": message});
         let xml = |id: &str| query::fail(culprit, &code, &message, id);
-        let mut response = self.encode(kind.status(), &json, xml);
+        let mut response = self.encode(status, &json, xml);
         let code = HeaderValue::try_from(format!("{code};{culprit}")).expect("a code is ASCII");
         response.headers_mut().insert("x-amzn-query-error", code);
         response

@@ -5,6 +5,8 @@ use quipu_protocol::proto::error::{Effect, reason_of};
 use serde::Serialize;
 use tonic::{Code, Status};
 
+use super::Service;
+
 /// The beginning of most codes.
 const PREFIX: &str = "AWS.SimpleQueueService.";
 
@@ -28,9 +30,12 @@ pub(super) enum FaultKind {
     InvalidParameterValue,
     MessageNotInflight,
     MissingParameter,
-    QueueDoesNotExist,
+    /// The queue, topic or subscription does not exist.
+    NotFound,
     QueueNameExists,
     ReceiptHandleIsInvalid,
+    /// The resource of a request about tags does not exist.
+    ResourceNotFound,
     /// The only kind after which clients repeat a request.
     ServiceUnavailable,
     TooManyEntriesInBatchRequest,
@@ -58,11 +63,12 @@ impl FaultKind {
             Self::MissingParameter => {
                 plain("MissingRequiredParameterException", "MissingParameter")
             }
-            Self::QueueDoesNotExist => ("QueueDoesNotExist", format!("{PREFIX}NonExistentQueue")),
+            Self::NotFound => ("QueueDoesNotExist", format!("{PREFIX}NonExistentQueue")),
             Self::QueueNameExists => plain("QueueNameExists", "QueueAlreadyExists"),
             Self::ReceiptHandleIsInvalid => {
                 plain("ReceiptHandleIsInvalid", "ReceiptHandleIsInvalid")
             }
+            Self::ResourceNotFound => plain("ResourceNotFound", "ResourceNotFound"),
             Self::ServiceUnavailable => plain("ServiceUnavailable", "ServiceUnavailable"),
             Self::TooManyEntriesInBatchRequest => own("TooManyEntriesInBatchRequest"),
             Self::UnrecognizedClient => {
@@ -109,11 +115,11 @@ impl Fault {
 
     pub(super) fn missing_queue(name: &str) -> Self {
         let message = format!("the queue {name:?} does not exist");
-        Self::new(FaultKind::QueueDoesNotExist, message)
+        Self::new(FaultKind::NotFound, message)
     }
 
-    pub(super) fn into_entry(self, id: String) -> FailedEntry {
-        let (_, code) = self.kind.names();
+    pub(super) fn into_entry(self, service: &Service, id: String) -> FailedEntry {
+        let (_, code) = (service.error_code)(self.kind);
         let sender_fault = self.kind.status() != StatusCode::SERVICE_UNAVAILABLE;
         FailedEntry { id, sender_fault, code, message: self.message }
     }
@@ -136,7 +142,7 @@ impl From<Status> for Fault {
     fn from(status: Status) -> Self {
         let is_final = reason_of(&status).is_some_and(|reason| reason.effect() == Effect::Final);
         let kind = match status.code() {
-            Code::NotFound => FaultKind::QueueDoesNotExist,
+            Code::NotFound => FaultKind::NotFound,
             Code::PermissionDenied => FaultKind::AccessDenied,
             Code::Unauthenticated => FaultKind::UnrecognizedClient,
             Code::InvalidArgument | Code::OutOfRange => FaultKind::InvalidParameterValue,

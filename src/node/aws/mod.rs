@@ -5,26 +5,34 @@
 //! | `envelope` | the two encodings of requests and responses: AWS JSON and AWS Query |
 //! | `query` | converts the AWS Query protocol from and to JSON |
 //! | `error` | errors, with their names in both protocols |
+//! | `batch` | requests with several entries |
+//! | `message`, `store` | messages as records, and their way into a topic |
 //! | `sqs/` | Amazon SQS |
+//! | `sns/` | Amazon SNS |
 //!
 //! # Invariants
 //! * **Every access to records is a gRPC call** that [`Caller::call`] makes for the client. So the
 //!   client's permissions and all limits apply.
 
+mod batch;
 mod envelope;
 mod error;
+mod message;
 mod query;
+mod sns;
 mod sqs;
+mod store;
 
 use std::sync::{Arc, Mutex};
 
 use http::header::{AUTHORIZATION, HOST, HeaderMap, HeaderValue};
 use http::request::Parts;
-use http::{Request, Response};
+use http::{Request, Response, StatusCode};
 use quipu_engine::cluster::State;
 use quipu_protocol::proto::UnaryRequest;
 use quipu_protocol::proto::access::Guarded;
 use quipu_protocol::proto::stream::Client;
+use quipu_protocol::proto::v1::{LogBoundary, OffsetSpec, offset_spec};
 use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize as _, Deserializer, Serialize};
 use serde_json::Value;
@@ -34,7 +42,7 @@ use tonic::body::Body;
 use uuid::Uuid;
 
 use self::envelope::Envelope;
-use self::error::Fault;
+use self::error::{Fault, FaultKind};
 use crate::api::call_limit::CallPermit;
 use crate::api::{Context, access};
 use crate::web::{self, Port};
@@ -46,6 +54,10 @@ const TOKEN: &str = "x-amz-security-token";
 const REQUEST_BYTES_MAX: usize = 8 << 20;
 /// The account in URLs and ARNs. There is only one.
 const ACCOUNT: &str = "000000000000";
+/// The end of the names of FIFO queues and topics.
+const FIFO: &str = ".fifo";
+/// The attribute with the access policy of a queue or topic: see [`check_policy`].
+const POLICY: &str = "Policy";
 
 /// The names by which a service differs from the others in requests and responses.
 #[derive(Debug)]
@@ -53,6 +65,8 @@ struct Service {
     /// The name in signatures and ARNs.
     name: &'static str,
     collections: &'static [query::Collection],
+    /// Returns the status of an error, and its code in the AWS Query protocol.
+    error_code: fn(FaultKind) -> (StatusCode, String),
 }
 
 /// The signature of a request. Nodes store only the hashes of tokens, so they cannot verify it.
@@ -71,8 +85,9 @@ impl Signature {
         let credential = signature.split_once("Credential=")?.1.split([',', ' ']).next()?;
         // KEY/DATE/REGION/SERVICE/aws4_request
         let mut parts = credential.rsplit('/').skip(1);
+        let name = parts.next()?;
         let service =
-            parts.next().filter(|name| *name == sqs::SERVICE.name).map(|_| &sqs::SERVICE)?;
+            [&sqs::SERVICE, &sns::SERVICE].into_iter().find(|service| service.name == name)?;
         let region = parts.next()?.to_owned();
         let key = credential.split('/').next()?;
         let token = header.get(TOKEN).and_then(|token| token.to_str().ok()).unwrap_or(key);
@@ -138,8 +153,12 @@ impl Aws {
         let address = format!("{scheme}://{host}/{ACCOUNT}/");
         let port = Mutex::new(port);
         let caller =
-            Caller { port, head, context, service: self.sqs, address, signature, envelope };
-        let response = sqs::execute(&caller, &operation, request).await?;
+            Caller { port, head, context, sources: self.sqs, address, signature, envelope };
+        let response = if caller.signature.service.name == sns::SERVICE.name {
+            sns::execute(&caller, &operation, request).await?
+        } else {
+            sqs::execute(&caller, &operation, request).await?
+        };
         Ok(envelope.respond(&operation, &response))
     }
 }
@@ -149,21 +168,20 @@ impl Aws {
 struct Nothing {}
 
 /// The client that sends a request.
-struct Caller<S> {
+struct Caller {
     /// Serves gRPC calls. Each call clones the port, so calls can run concurrently.
     port: Mutex<Port>,
     /// The header of the request, with the token for gRPC calls.
     head: Parts,
     context: Context,
-    /// The state of the service.
-    service: S,
+    sources: sqs::Sources,
     /// The scheme and host that the client has used, and the account: the prefix of URLs.
     address: String,
     signature: Signature,
     envelope: Envelope,
 }
 
-impl<S> Caller<S> {
+impl Caller {
     /// Makes a gRPC call for the client.
     async fn call<Q: UnaryRequest>(&self, request: Q) -> Result<Q::Response, Status> {
         let port = self.port.lock().expect("a clone does not panic").clone();
@@ -215,13 +233,49 @@ impl<S> Caller<S> {
 }
 
 /// Parses the request, calls the function for it, and encodes the result.
-async fn run<S, Q: DeserializeOwned, R: Serialize>(
-    caller: &Caller<S>,
+async fn run<Q: DeserializeOwned, R: Serialize>(
+    caller: &Caller,
     request: Value,
-    function: impl AsyncFnOnce(&Caller<S>, Q) -> Result<R, Fault>,
+    function: impl AsyncFnOnce(&Caller, Q) -> Result<R, Fault>,
 ) -> Result<Value, Fault> {
     let response = function(caller, serde_json::from_value(request)?).await?;
     Ok(serde_json::to_value(&response).expect("the keys are text"))
+}
+
+/// Checks the name of a queue or topic. Returns true if the name ends in [`FIFO`].
+fn check_name(parameter: &str, name: &str, bytes_max: usize) -> Result<bool, Fault> {
+    let stem = name.strip_suffix(FIFO).unwrap_or(name);
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '-');
+    if stem.is_empty() || name.len() > bytes_max || !stem.chars().all(is_plain) {
+        let expected = format!("1 to {bytes_max} of A-Z a-z 0-9 _ -");
+        return Err(Fault::value(parameter, name, &expected));
+    }
+    Ok(stem.len() < name.len())
+}
+
+/// Returns the name of the queue or topic with this ARN.
+fn name_in_arn(arn: &str) -> &str {
+    arn.rsplit(':').next().unwrap_or_default()
+}
+
+/// Accepts an access policy that only allows something. Tools set such a policy for each subscription. It has no
+/// effect, because Quipu has its own permissions. Ignoring a policy that denies something would be unsafe.
+fn check_policy(text: &str) -> Result<(), Fault> {
+    let policy: Value = serde_json::from_str(text).unwrap_or_default();
+    let allows = |statement: &Value| statement["Effect"] == "Allow";
+    let statements = &policy["Statement"];
+    if text.is_empty()
+        || allows(statements)
+        || statements.as_array().is_some_and(|all| all.iter().all(allows))
+    {
+        return Ok(());
+    }
+    let message = "a Policy can only have statements with the effect Allow; to limit access, use `quipu user grant`";
+    Err(Fault::new(FaultKind::UnsupportedOperation, message))
+}
+
+fn at(boundary: LogBoundary) -> OffsetSpec {
+    OffsetSpec { spec: Some(offset_spec::Spec::Boundary(boundary.into())), ..OffsetSpec::default() }
 }
 
 /// Reads a number. The AWS Query protocol has only text.

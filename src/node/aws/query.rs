@@ -1,5 +1,5 @@
 //! The AWS Query protocol: requests are query strings, and responses are XML. SQS clients from
-//! before November 2023 use it.
+//! before November 2023 use it, and all SNS clients.
 //!
 //! For example, `Tag.1.Key=team&Tag.1.Value=shop` is `{"Tags": {"team": "shop"}}` in JSON.
 
@@ -11,7 +11,8 @@ use percent_encoding::percent_decode_str;
 use serde_json::{Map, Value, json};
 
 /// A list or map of a service: its name in JSON, the name of each item in this protocol, and its
-/// shape. `{operation}` stands for the name of the operation.
+/// shape. `{operation}` stands for the name of the operation. An item name like `Tags.member` means
+/// that the items `member` are inside an element `Tags`.
 pub(super) type Collection = (&'static str, &'static str, Shape);
 
 #[derive(Debug, Clone, Copy)]
@@ -20,7 +21,7 @@ pub(super) enum Shape {
     List,
     /// A list of objects.
     Entries,
-    /// A map. Each item has this field with its key, and `Value`.
+    /// A map. Each item has this field with its key, and `Value` (or `key` and `value`).
     Map(&'static str),
 }
 
@@ -53,13 +54,17 @@ fn object(collections: &[Collection], operation: Option<&str>, parameters: Param
             object.insert(name, value.into());
             continue;
         };
+        let rest = rest.strip_prefix("member.").or(rest.strip_prefix("entry.")).unwrap_or(rest);
         let (number, field) = rest.split_once('.').unwrap_or((rest, ""));
         let items = numbered.entry(item_name.to_owned()).or_default();
         items.entry(number.parse().unwrap_or(0)).or_default().insert(field.to_owned(), value);
     }
     for (name, item_name, shape) in collections {
         let item_name = item_name.replace("{operation}", operation.unwrap_or_default());
-        let Some(items) = numbered.remove(&item_name).map(BTreeMap::into_values) else { continue };
+        let item_name = item_name.split('.').next().unwrap_or_default();
+        // An empty list is a parameter without a value.
+        object.retain(|name, value| name != item_name || value != "");
+        let Some(items) = numbered.remove(item_name).map(BTreeMap::into_values) else { continue };
         let value = match shape {
             Shape::List => items.flat_map(Parameters::into_values).collect(),
             Shape::Entries if operation.is_none() => continue,
@@ -73,10 +78,10 @@ fn object(collections: &[Collection], operation: Option<&str>, parameters: Param
 
 /// Returns the key and the value of an item. The value is `Value`, or the fields `Value.*`.
 fn map_entry(mut item: Parameters) -> (String, Value) {
-    let key = item.remove("Name").or(item.remove("Key")).unwrap_or_default();
+    let key = item.remove("Name").or(item.remove("Key")).or(item.remove("key")).unwrap_or_default();
     let field =
         |(name, value): (String, String)| Some((name.strip_prefix("Value.")?.to_owned(), value));
-    match item.remove("Value") {
+    match item.remove("Value").or(item.remove("value")) {
         Some(text) => (key, text.into()),
         None => (key, item.into_iter().filter_map(field).collect()),
     }
@@ -116,6 +121,9 @@ fn write(xml: &mut String, value: &Value, collections: &[Collection], operation:
         let collection = collections.iter().find(|(known, ..)| known == name);
         let tag =
             collection.map_or(name.as_str(), |found| found.1).replace("{operation}", operation);
+        let (outer, tag) =
+            tag.split_once('.').map_or((None, &*tag), |(outer, tag)| (Some(outer), tag));
+        xml.extend(outer.map(|outer| format!("<{outer}>")));
         let mut add = |value: &Value| {
             xml.push_str(&format!("<{tag}>"));
             write(xml, value, collections, operation);
@@ -123,11 +131,13 @@ fn write(xml: &mut String, value: &Value, collections: &[Collection], operation:
         };
         match (collection, value) {
             (Some(&(.., Shape::Map(key))), Value::Object(entries)) => {
-                entries.iter().for_each(|(name, value)| add(&json!({key: name, "Value": value})));
+                let field = if key == "key" { "value" } else { "Value" };
+                entries.iter().for_each(|(name, value)| add(&json!({key: name, field: value})));
             }
             (_, Value::Array(items)) => items.iter().for_each(add),
             (_, value) => add(value),
         }
+        xml.extend(outer.map(|outer| format!("</{outer}>")));
     }
 }
 

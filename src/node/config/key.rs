@@ -9,6 +9,7 @@ use quipu_protocol::types::{NodeId, Unit};
 use serde::Serialize;
 
 use super::server::ServerConfig;
+use crate::api::endpoint::AllowList;
 
 /// A configuration key.
 #[derive(Debug)]
@@ -58,6 +59,8 @@ pub(super) enum Kind {
     Endpoint(Set<String>),
     Seeds(Set<Vec<(NodeId, String)>>),
     Directory(Set<PathBuf>),
+    File(Set<PathBuf>),
+    Networks(Set<AllowList>),
     Word { allowed: &'static [&'static str], set: Set<String> },
     Label(Set<String>),
     Filter(Set<String>),
@@ -108,6 +111,11 @@ impl Key {
             Kind::Endpoint(_) => "a host and port like log-1.example.org:7401".to_owned(),
             Kind::Seeds(_) => "a comma-separated list of id@host:port, each node once".to_owned(),
             Kind::Directory(_) => "the path of a directory".to_owned(),
+            Kind::File(_) => "the path of a file".to_owned(),
+            Kind::Networks(_) => {
+                "a comma-separated list of public, private, loopback and networks like 10.1.0.0/16"
+                    .to_owned()
+            }
             Kind::Word { allowed, .. } => allowed.join(" or "),
             Kind::Label(_) => {
                 format!("at most {LABEL_BYTES_MAX} letters, digits, dots, dashes or underscores")
@@ -152,7 +160,10 @@ impl Key {
             }
             Kind::Address(set) => set(config, text.parse().ok()?),
             Kind::Endpoint(set) => set(config, Some(text).filter(|t| is_endpoint(t))?.to_owned()),
-            Kind::Directory(set) => set(config, Some(text).filter(|t| !t.is_empty())?.into()),
+            Kind::Networks(set) => set(config, AllowList::parse(text)?),
+            Kind::Directory(set) | Kind::File(set) => {
+                set(config, Some(text).filter(|t| !t.is_empty())?.into());
+            }
             Kind::Word { allowed, set } => {
                 set(config, Some(text).filter(|t| allowed.contains(t))?.to_owned());
             }

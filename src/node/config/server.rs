@@ -60,6 +60,8 @@ pub struct ServerConfig {
     pub http_connections_max: usize,
     /// TLS with clients and other nodes.
     pub tls: TlsConfig,
+    /// A file with further certificate authorities for webhooks.
+    pub push_ca: Option<PathBuf>,
     /// Logging.
     pub log: Log,
     /// Storage.
@@ -98,6 +100,7 @@ impl ServerConfig {
             scrub_interval: Duration::ZERO,
             http_connections_max: 0,
             tls: TlsConfig::default(),
+            push_ca: None,
             log: Log::default(),
             storage: storage::Config::default(),
             raft: raft::Config::default(),

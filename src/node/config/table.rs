@@ -301,6 +301,20 @@ pub static KEYS: &[Key] = &[
         time(0, 24 * HOUR, |c, v| c.limits.connection_age_max = (!v.is_zero()).then_some(v)),
         "Maximum age of a connection, so that clients spread over the nodes again; 0 for no limit",
     ),
+    // Webhooks.
+    key(
+        "push.allow",
+        Derived("no webhooks", "public,10.1.0.0/16"),
+        Kind::Networks(|c, v| c.limits.push_allow = v),
+        "Addresses that webhooks may have; the same list on each node. Link-local addresses, where \
+         clouds serve credentials, need an entry of their own",
+    ),
+    key(
+        "push.ca",
+        Derived("only those of the operating system", "/etc/quipu/webhooks.crt"),
+        Kind::File(|c, v| c.push_ca = Some(v)),
+        "Further certificate authorities that webhooks may use, in PEM form",
+    ),
 ];
 
 const fn key(name: &'static str, fallback: DefaultValue, kind: Kind, doc: &'static str) -> Key {

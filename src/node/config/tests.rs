@@ -98,7 +98,8 @@ fn every_key_sets_a_field_of_its_own() {
             Kind::Address(_) => "9.9.9.9:9".to_owned(),
             Kind::Endpoint(_) => "nine:9".to_owned(),
             Kind::Seeds(_) => "9@nine:9".to_owned(),
-            Kind::Directory(_) | Kind::Label(_) => "nine".to_owned(),
+            Kind::Networks(_) => "public".to_owned(),
+            Kind::Directory(_) | Kind::File(_) | Kind::Label(_) => "nine".to_owned(),
             Kind::Filter(_) => "trace".to_owned(),
         };
         let mut config = ServerConfig::blank();

@@ -1,85 +1,19 @@
-//! The time for deletions by age, of records and of idle groups.
-//!
-//! No single clock decides a deletion. The clock of a node counts while a majority of the nodes
-//! agrees with it. If the clocks of all nodes jump, the time of the jump does not count towards the
-//! age of data: see [`Timeline`].
+//! Records the time in the metadata, so that all nodes notice a jump of the clocks: see [`crate::api::clock`].
 
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use quipu_engine::cluster::command::{CommandKind, RecordTime};
-use quipu_engine::cluster::{Node, RECORD_INTERVAL_MS, State, Timeline, tick};
-use quipu_protocol::types::{CLOCK_TOLERANCE_MS, EARLIEST_TIME_MS, now_ms};
+use quipu_engine::cluster::{RECORD_INTERVAL_MS, Timeline, tick};
+use quipu_protocol::types::CLOCK_TOLERANCE_MS;
 
 use crate::api::Context;
+use crate::api::clock::read_confirmed;
 
 /// Interval at which the leader of the metadata checks its clock for jumps.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval until the first time is recorded, which must be before the first record of a client.
 const FIRST_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 const DEADLINE: Duration = Duration::from_secs(5);
-
-/// The reason why nothing is deleted by its age.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum ClockError {
-    /// The clock shows a time before the first release of this program.
-    #[error("the node's clock shows a time in the distant past; set it")]
-    TooEarly,
-    /// A majority of the nodes agrees on another time.
-    #[error("the node's clock is {ahead_ms} ms ahead of those of the other nodes; set it")]
-    Deviates {
-        /// Negative if the clock is behind.
-        ahead_ms: i64,
-    },
-    /// Too few nodes have confirmed the clock.
-    #[error("no majority of the nodes has confirmed the node's clock yet")]
-    Unconfirmed,
-    /// The clock has jumped, or the cluster has just started.
-    #[error("the leader of the metadata has not recorded the time yet")]
-    Unrecorded,
-}
-
-/// A time that is reliable enough for deletions.
-#[derive(Debug, Clone)]
-pub(crate) struct ReliableTime {
-    /// The current time in milliseconds since 1970.
-    pub(crate) now_ms: i64,
-    state: Arc<State>,
-}
-
-impl ReliableTime {
-    /// Returns the time at which data was written that now reaches this age.
-    pub(crate) fn before(&self, age_ms: u64) -> i64 {
-        self.state.timeline().time_before(self.now_ms, age_ms)
-    }
-}
-
-/// Reads the clock of a node.
-///
-/// # Errors
-/// [`ClockError`].
-pub(crate) fn read(node: &Node) -> Result<ReliableTime, ClockError> {
-    let now_ms = read_confirmed(node)?;
-    let state = node.state();
-    if state.timeline().is_continued_by(now_ms) {
-        Ok(ReliableTime { now_ms, state })
-    } else {
-        Err(ClockError::Unrecorded)
-    }
-}
-
-/// Returns the time in milliseconds since 1970 if a majority of the nodes agrees with it.
-fn read_confirmed(node: &Node) -> Result<i64, ClockError> {
-    let now_ms = now_ms();
-    if now_ms < EARLIEST_TIME_MS {
-        return Err(ClockError::TooEarly);
-    }
-    match node.clock_deviation_ms(node.id()) {
-        Some(0) => Ok(now_ms),
-        Some(ahead_ms) => Err(ClockError::Deviates { ahead_ms }),
-        None => Err(ClockError::Unconfirmed),
-    }
-}
 
 /// Records the time in the metadata while this node leads it. Runs forever.
 pub(crate) async fn record(context: Context) {
@@ -142,6 +76,8 @@ impl Reading {
 
 #[cfg(test)]
 mod tests {
+    use quipu_protocol::types::EARLIEST_TIME_MS;
+
     use super::*;
 
     const NOW_MS: i64 = EARLIEST_TIME_MS + 1_000_000;

@@ -19,10 +19,10 @@ use tokio::task::spawn_blocking;
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
-use super::clock::{self, ReliableTime};
 use super::group_lag::group_offsets;
 use super::retention::offset_before;
 use crate::api::Context;
+use crate::api::clock::{self, ReliableTime};
 use crate::api::counters::{Cause, Obstacle, add};
 use crate::peer;
 

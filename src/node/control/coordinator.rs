@@ -21,7 +21,7 @@ use quipu_protocol::types::NodeId;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-use super::clock;
+use crate::api::clock;
 use crate::api::{Context, delete_orphaned_offsets};
 use crate::peer::ProposeError;
 

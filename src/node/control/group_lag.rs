@@ -4,8 +4,8 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use quipu_engine::cluster::State;
 use quipu_engine::cluster::command::{Link, Topic, topic_of};
-use quipu_engine::cluster::{Node, State};
 use quipu_engine::group::subscription::{may_need, moved_topic, reads};
 use quipu_engine::group::{Group, link_group_name};
 use quipu_engine::partition::{Handle, Position, QueueCounts};
@@ -14,6 +14,8 @@ use quipu_protocol::proto::internal::{GroupLag, QueueTotals, Stall};
 use quipu_protocol::types::{Id, LogId, now_ms};
 use tokio::task::spawn_blocking;
 use tokio::task::yield_now;
+
+use crate::api::Context;
 
 /// Time without a commit that is reported. Members commit at least every few seconds, unless a record takes longer.
 const STALLED_MIN: Duration = Duration::from_secs(10);
@@ -35,7 +37,11 @@ impl Progress {
 
 /// Returns the lags of all groups that read a partition which this node leads, and the members that do not advance.
 /// `progress` is kept from one measurement to the next one.
-pub(crate) async fn measure(node: &Node, progress: &mut Progress) -> (Vec<GroupLag>, Vec<Stall>) {
+pub(crate) async fn measure(
+    context: &Context,
+    progress: &mut Progress,
+) -> (Vec<GroupLag>, Vec<Stall>) {
+    let node = context.node();
     let state = node.state();
     let former = std::mem::take(progress);
     if state.groups().iter().len() == 0 {
@@ -61,13 +67,16 @@ pub(crate) async fn measure(node: &Node, progress: &mut Progress) -> (Vec<GroupL
             let lag = lags.entry(group.id).or_default();
             let log_start = handle.log_start();
             let status = handle.status();
-            let (first, records) = position.lag(offset, log_start..status.high_watermark);
+            let cursor = position.queue.map_or(offset, |queue| queue.cursor);
+            let without_match = context.scanned().after(log, group.id, cursor);
+            let (first, records) =
+                position.lag(offset, without_match, log_start..status.high_watermark);
             if records > 0 {
                 lag.records += records;
                 lag.seconds = lag.seconds.max(age_seconds(handle.reader(), first).await);
             }
             if let Some(counts) = position.queue {
-                lag.queue.get_or_insert_default().add(&totals(&counts));
+                lag.queue.get_or_insert_default().add(&totals(group, &counts));
             }
             let assigned = group.assignment(topic.id, partition).filter(|_| records > 0);
             let Some(assigned) = assigned else { continue };
@@ -89,13 +98,14 @@ pub(crate) async fn measure(node: &Node, progress: &mut Progress) -> (Vec<GroupL
     (lags, stalls)
 }
 
-fn totals(counts: &QueueCounts) -> QueueTotals {
+fn totals(queue: &Group, counts: &QueueCounts) -> QueueTotals {
     QueueTotals {
         leased: counts.leased,
         retrying: counts.retrying,
         delayed: counts.delayed,
         dead_letters: counts.dead,
         full_partitions: counts.full_partitions,
+        open_breakers: (counts.is_breaker_open && queue.breaker_failures > 0).into(),
     }
 }
 

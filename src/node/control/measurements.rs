@@ -27,7 +27,7 @@ pub(crate) async fn measure(context: Context) {
         // The sizes of segments that were not used since the start are in files.
         let sizes = move || node.registry().handles().iter().map(size_of).collect();
         let replicas = spawn_blocking(sizes).await.expect("measuring a log does not panic");
-        let (groups, stalls) = group_lag::measure(context.node(), &mut progress).await;
+        let (groups, stalls) = group_lag::measure(&context, &mut progress).await;
         // Without any change, unread records become older, leases end, and delayed records become due.
         let is_done = |lag: &GroupLag| {
             let queue = lag.queue.unwrap_or_default();

@@ -17,7 +17,9 @@
 //! | `retention` | deletes expired records |
 //! | `compaction` | removes records that a later one with the same key has replaced |
 //! | `records` | copies compacted records that a replica lacks |
-//! | `clock` | determines the time for deletions by age |
+//! | `clock` | records the time, so that all nodes notice a jump of the clocks |
+//! | `scan` | finds the matching records of filtered queues |
+//! | `subscriptions` | removes finished subscriptions and retired topics |
 //! | `scrub` | reads all segments regularly to find corruption |
 //! | `transactions` | ends transactions that stay open |
 //! | `upgrade` | finalizes upgrades |
@@ -36,7 +38,9 @@ pub(crate) mod reconciler;
 pub(crate) mod records;
 pub(crate) mod rejoin;
 pub(crate) mod retention;
+pub(crate) mod scan;
 pub(crate) mod scrub;
+pub(crate) mod subscriptions;
 pub(crate) mod transactions;
 mod transfers;
 pub(crate) mod upgrade;

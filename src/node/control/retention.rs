@@ -16,9 +16,9 @@ use quipu_protocol::types::{CLOCK_TOLERANCE_MS, EARLIEST_TIME_MS, LogId};
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 
-use super::clock::{self, ClockError, ReliableTime};
 use super::group_lag::{GroupOffset, offsets_at};
 use crate::api::Context;
+use crate::api::clock::{self, ClockError, ReliableTime};
 use crate::api::group::partitions::{GroupPartition, target};
 use crate::api::queue::content;
 
@@ -113,6 +113,8 @@ impl Expiry {
             return;
         }
         let Some((topic, partition)) = topic_of(handle.group()) else { return };
+        // DURABILITY: a group that this round does not see yet needs the records that are stored from now on.
+        let end = end.min(handle.status().high_watermark);
         let Ok(positions) = handle.group_positions().await else { return };
         let log_start = handle.status().log_start;
         // Without newer groups, fewer records are needed. So most rounds need not ask for them.
@@ -123,7 +125,7 @@ impl Expiry {
             let state = self.context.node().state();
             let Some(topic) = state.topic(topic) else { return };
             let offsets = offsets_at(&state, topic, partition, &positions);
-            let offset = first_needed(&offsets).min(end);
+            let offset = first_needed(&offsets, topic.config.needs_subscribers).min(end);
             if !is_newest {
                 let partition = target(topic, partition);
                 let partition = GroupPartition { topic: topic.name.clone(), target: partition };
@@ -201,12 +203,12 @@ impl Expiry {
     }
 }
 
-/// Returns the offset up to which all groups of a topic have read, or 0 if there are none. Clusters that copy the topic
-/// also need records, but do not replace a group of this cluster.
-fn first_needed(offsets: &[GroupOffset<'_>]) -> u64 {
+/// Returns the offset up to which all groups of a topic have read. A topic without groups keeps all records, unless it
+/// `needs_subscribers`. Clusters that copy the topic also need records, but do not replace a group of this cluster.
+fn first_needed(offsets: &[GroupOffset<'_>], needs_subscribers: bool) -> u64 {
     let has_groups = offsets.iter().any(|found| found.group.mode() != Mode::Link);
-    let first_needed = offsets.iter().map(|found| found.offset).min();
-    first_needed.filter(|_| has_groups).unwrap_or(0)
+    let first_needed = offsets.iter().map(|found| found.offset).min().unwrap_or(u64::MAX);
+    if has_groups || needs_subscribers { first_needed } else { 0 }
 }
 
 /// Returns the offset after the last record older than `age_ms`, once some records have been

@@ -10,8 +10,8 @@ use quipu_engine::cluster::{Node, State, tick};
 use quipu_protocol::types::Level;
 use tokio::time::Instant;
 
-use super::clock;
 use crate::api::Context;
+use crate::api::clock;
 use crate::api::cluster::upgrade::confirm_level;
 
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;

@@ -190,6 +190,12 @@ fn dispatch(call: Call) -> Answering {
         Method::DescribeGroup => unary!(call, group::admin::describe),
         Method::ListGroups => unary!(call, group::admin::list),
         Method::AlterGroup => unary!(call, group::admin::alter),
+        Method::Subscribe => call.unary(async |call, request| {
+            group::subscribe::subscribe(&call.state, call.caller.as_deref(), request, call.context)
+                .await
+        }),
+        Method::Unsubscribe => unary!(call, group::subscribe::unsubscribe),
+        Method::TraceRecord => unary!(call, group::trace::trace),
         Method::DeleteGroup => unary!(call, group::admin::delete),
         Method::CommitOffsets => unary!(call, group::offsets::commit_call),
         Method::FetchOffsets => unary!(call, group::offsets::fetch),
@@ -241,7 +247,9 @@ fn dispatch(call: Call) -> Answering {
         Method::AlterLink => unary!(call, link::alter),
         Method::PromoteLink => unary!(call, link::promote::promote),
         Method::DeleteLink => unary!(call, link::delete),
-        Method::DescribeOrigin => unary!(call, link::origin::describe),
+        Method::DescribeOrigin => call.unary(async |call, request| {
+            link::origin::describe(&call.state, request, call.caller.is_some()).await
+        }),
         Method::HandOver => unary!(call, link::hand_over::respond),
         Method::KeepRecords => unary!(call, link::progress::keep_records),
         Method::ReportCopies => unary!(call, link::progress::report),

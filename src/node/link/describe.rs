@@ -238,7 +238,7 @@ fn groups(handle: &Handle, positions: Vec<Position>) -> impl Iterator<Item = api
         Some(api::OriginGroup {
             id: position.group.uuid().to_string(),
             name: String::new(),
-            lag_records: position.lag(position.offset?, 0..high_watermark).1,
+            lag_records: position.lag(position.offset?, 0, 0..high_watermark).1,
         })
     };
     positions.into_iter().filter_map(group)

@@ -1,7 +1,7 @@
 //! Follows the other clusters: gives up topics that they have taken over, and creates and changes the copies
 //! of their topics.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -15,7 +15,6 @@ use quipu_engine::cluster::{State, placement, tick};
 use quipu_engine::group::subscription::{is_linked, reads_name};
 use quipu_engine::group::{Group, Mode, link_group_name};
 use quipu_protocol::proto::{replicated, v1 as api};
-use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep, timeout};
 use uuid::Uuid;
 
@@ -25,6 +24,7 @@ use super::{CHECK_INTERVAL, change};
 use crate::api::topic::settings::Settings;
 use crate::api::topic::{self};
 use crate::api::{Context, Error, convert};
+use crate::tasks::TasksByKey;
 
 /// Interval at which the topics of an origin are compared with the local ones.
 const FOLLOW_INTERVAL: Duration = Duration::from_secs(2);
@@ -39,29 +39,17 @@ const EXISTING_TOPICS_MAX: usize = 1_000;
 /// Compares this cluster with the others that share topics with it, while this node leads the metadata.
 /// Runs forever.
 pub(crate) async fn follow_clusters(context: Context) {
-    let mut running: HashMap<Partner, AbortHandle> = HashMap::new();
-    let mut tasks = JoinSet::new();
+    let mut tasks = TasksByKey::new();
     loop {
         let is_leader = context.node().leads_metadata();
         if !is_leader {
             context.copies().forget_not_copied();
         }
-        let mut current = partners(&context);
-        current.retain(|_| is_leader);
-        running.retain(|partner, task| {
-            let is_current = current.contains(partner);
-            if !is_current {
-                task.abort();
-            }
-            is_current
+        let current = partners(&context).into_iter().filter(|_| is_leader).collect();
+        // A cluster that does not answer must not delay the others.
+        tasks.update(current, |partner, stop| {
+            stop.run_until_cancelled_owned(follow_cluster(context.clone(), partner))
         });
-        while tasks.try_join_next().is_some() {}
-        for partner in current {
-            // A cluster that does not answer must not delay the others.
-            running.entry(partner).or_insert_with_key(|partner| {
-                tasks.spawn(follow_cluster(context.clone(), partner.clone()))
-            });
-        }
         tick(CHECK_INTERVAL).await;
     }
 }
@@ -328,9 +316,16 @@ pub(super) async fn follow_groups(
     let is_reader = |group: &Group| topics.iter().any(|topic| reads_name(group, topic));
     // Other clusters that copy the topics from the origin still do so after a hand-over.
     let is_moving = |group: &Group| group.mode() != Mode::Link && is_reader(group);
-    let groups =
-        origin.groups.iter().filter_map(|group| moving_group(group, is_moving).transpose());
-    let groups = groups.collect::<Result<Vec<_>, _>>()?;
+    let moving = |origin: &Origin| -> Result<Vec<Group>, Error> {
+        let groups =
+            origin.groups.iter().filter_map(|group| moving_group(group, is_moving).transpose());
+        // Unless the operator has asked for webhooks, the origin must not choose a URL that this cluster calls.
+        groups.map(|group| Ok(group?.definition(link.with_push))).collect()
+    };
+    let mut groups = moving(origin)?;
+    if link.with_push && groups.iter().any(Group::lacks_push_url) {
+        groups = moving(&Origin::with_push(link).await?)?;
+    }
     if groups == link.groups && state.groups().newly_moved(&groups).next().is_none() {
         return Ok(());
     }

@@ -91,8 +91,13 @@ pub(crate) async fn create(
         rename: request.rename,
         rate_bytes: request.rate_bytes,
         access,
+        with_push: request.with_push,
     };
     link.set_servers(&origin.servers);
+    if link.with_push {
+        context.require_second_level().await?;
+        Origin::with_push(&link).await?;
+    }
     let is_copied =
         |topic: &&OriginTopic| !matches!(counterpart(&state, &link, topic), Counterpart::Other);
     let copied: Vec<_> = selected(&link, &origin.topics).filter(is_copied).collect();

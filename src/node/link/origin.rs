@@ -23,7 +23,7 @@ use super::rules::{addresses, describe_topic, is_own_group, role_of};
 use crate::api::lifetime::{Lifetime, Messages, StreamContext};
 use crate::api::page::Page;
 use crate::api::{Context, Error, Route};
-use crate::peer::{self, RequestContext};
+use crate::peer;
 
 /// Number of topics in a page.
 const PAGE_SIZE: usize = 1_000;
@@ -33,12 +33,17 @@ const ENTRIES_BYTES: usize = 128 << 10;
 /// Size of a piece of a partition's state.
 const STATE_BYTES: usize = 1 << 20;
 
-/// Lists the topics and groups of this cluster.
+/// Lists the topics and groups of this cluster. `has_user` is true if the permissions of the client were checked.
 pub(crate) async fn describe(
     context: &Context,
     request: api::DescribeOriginRequest,
-    _: RequestContext,
+    has_user: bool,
 ) -> Result<api::DescribeOriginResponse, Error> {
+    if request.with_push && !has_user {
+        let expected =
+            "false, because a cluster without TLS gives the secrets of its webhooks to no client";
+        return Err(Error::field("with_push", expected));
+    }
     let complete = context.refresh().await;
     let state = context.latest_state().await?;
     if request.page_token.is_empty() && !request.cluster_id.is_empty() {
@@ -69,7 +74,7 @@ pub(crate) async fn describe(
         .groups()
         .named_from(group_name.unwrap_or_default())
         .filter(|group| is_own_group(&state, group))
-        .map(|group| describe_group(group));
+        .map(|group| describe_group(group, request.with_push));
     let (groups, next) = page.take(groups, usize::MAX);
     response.groups = groups;
     response.next_page_token = next.map(|group| format!(":{}", group.name)).unwrap_or_default();
@@ -100,11 +105,11 @@ fn show_cluster(cluster: &RemoteCluster) -> api::RemoteCluster {
     }
 }
 
-fn describe_group(group: &Group) -> api::GroupName {
+fn describe_group(group: &Group, with_push: bool) -> api::GroupName {
     api::GroupName {
         id: group.id.uuid().to_string(),
         name: group.name.clone(),
-        definition: group.definition().encode_to_vec().into(),
+        definition: group.definition(with_push).encode_to_vec().into(),
     }
 }
 

@@ -143,6 +143,17 @@ impl Origin {
         Self::with(client, request).await
     }
 
+    /// Queries the origin of a link, including the URLs and secrets of its webhooks.
+    ///
+    /// # Errors
+    /// [`Error::Precondition`] if the origin does not answer, or refuses the request.
+    pub(super) async fn with_push(link: &Link) -> Result<Self, Error> {
+        let request = api::DescribeOriginRequest { with_push: true, ..Default::default() };
+        let origin = Self::with(&connect(link)?, request).await;
+        let origin = origin.map_err(|error| unreachable(&link.servers, &error))?;
+        origin.check(link).map(|()| origin)
+    }
+
     async fn with(
         client: &Client,
         request: api::DescribeOriginRequest,
@@ -187,7 +198,7 @@ pub(super) fn unreachable(servers: &[String], error: &client::Error) -> Error {
             "the cluster at {servers} refuses the link: {error}; give the link another token, with \
              --from-ca and --from-token"
         ),
-        ErrorReason::PermissionDenied => {
+        ErrorReason::PermissionDenied | ErrorReason::InvalidField => {
             format!("the cluster at {servers} refuses the link: {error}")
         }
         _ => format!(

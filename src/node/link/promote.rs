@@ -7,6 +7,7 @@ use quipu_engine::cluster::command::{
     CommandKind, HandOver, HandOverPhase, Link, MovingTopic, OpenMirrors, SetHandOver, Topic,
 };
 use quipu_engine::cluster::{Rejection, State};
+use quipu_engine::group::subscription::reads;
 use quipu_engine::group::{Group, LINK_GROUP_PREFIX};
 use quipu_protocol::proto::access::Permission;
 use quipu_protocol::proto::v1::{self as api, ErrorReason, MirrorState, MirroredPartition};
@@ -223,6 +224,7 @@ fn response(
         missing_records: is_known.then(|| copies.iter().map(lag_records).sum()),
         missing_ms: copies.iter().map(age_ms).max().unwrap_or(0),
         existing_groups: existing_groups(state, link),
+        queues_without_push: queues_without_push(link, topics),
         origin_answers,
         unconfirmed: false,
     }
@@ -323,6 +325,13 @@ fn existing_groups(state: &State, link: &Link) -> Vec<String> {
         local.is_some_and(|local| local.id != group.id && !local.has_moved)
     };
     link.groups.iter().filter(is_taken).map(|group| group.name.clone()).collect()
+}
+
+/// Returns the queues of these topics whose webhooks this cluster does not know.
+fn queues_without_push(link: &Link, topics: &[&Topic]) -> Vec<String> {
+    let needs_url =
+        |group: &&Group| group.lacks_push_url() && topics.iter().any(|topic| reads(group, topic));
+    link.groups.iter().filter(needs_url).map(|group| group.name.clone()).collect()
 }
 
 /// Checks that a hand-over of these topics can succeed soon.

@@ -10,6 +10,7 @@ mod nodes;
 mod partitions;
 mod queues;
 mod silence;
+mod subscriptions;
 mod summary;
 mod transactions;
 
@@ -285,6 +286,9 @@ async fn of_offsets(
     let links = links.into_iter().filter(|group| lag(group).seconds >= links::NEEDED_SECONDS_MAX);
     for (name, offsets) in join_all(links.map(offsets)).await {
         findings.extend(links::of_other_cluster(&name, &offsets));
+    }
+    for group in &others {
+        findings.extend(subscriptions::check(group, &lag(group)));
     }
     let is_full =
         |group: &&Arc<Group>| lag(group).queue.is_some_and(|queue| queue.full_partitions > 0);

@@ -1,7 +1,7 @@
 //! Divides open files, mappings, inodes and memory between the parts of the node.
 //!
 //! * Storage has half of the open files. Clients have three eighths, so they cannot use up the
-//!   files that appends need. The rest is for other nodes, the HTTP port and the journal.
+//!   files that appends need. The rest is for other nodes, webhooks, the HTTP port and the journal.
 //! * Clients have at most an eighth of the memory for appends, one for all else that the node holds for them, one for
 //!   idle connections and one for small calls. The rest is for partitions and for the page cache.
 //! * A replica counts as one open file and one mapping: its active segment.
@@ -69,6 +69,7 @@ impl Capacity {
         let configured = limits.connections_max;
         limits.connections_max = configured.min(share(3));
         limits.peer_connections_max = limits.peer_connections_max.min(share(1) / 2).max(1);
+        limits.push_requests_max = limits.push_requests_max.min(share(1) / 4);
         if limits.connections_max < configured {
             tracing::warn!(
                 open_files_max = self.open_files_max,

@@ -250,6 +250,23 @@ impl Snapshot {
         ]
     }
 
+    fn filtered_records(&self) -> Vec<Series> {
+        let counters = self.counters();
+        vec![
+            series("matched", load(&counters.filter_matched)),
+            series("skipped", load(&counters.filter_skipped)),
+        ]
+    }
+
+    fn push_requests(&self) -> Vec<Series> {
+        let counters = self.counters();
+        vec![
+            series("delivered", load(&counters.push_delivered)),
+            series("failed", load(&counters.push_failed)),
+            series("postponed", load(&counters.push_postponed)),
+        ]
+    }
+
     fn transactions(&self) -> Vec<Series> {
         let counters = self.counters();
         vec![
@@ -499,6 +516,26 @@ static METRICS: &[CollectedMetric<Snapshot>] = &[
         "quipu_queue_full_partitions",
         "Partitions in which a queue delivers no new records, because too many are unfinished",
         Read::Gauges(&["group"], |s| s.queues(|totals| totals.full_partitions)),
+    ),
+    CollectedMetric::new(
+        "quipu_queue_open_breakers",
+        "Partitions in which the circuit breaker of a queue is open",
+        Read::Gauges(&["group"], |s| s.queues(|totals| totals.open_breakers)),
+    ),
+    CollectedMetric::new(
+        "quipu_queue_expired_records",
+        "Records that queues have dropped because their time to live had ended",
+        Read::Counter(|s| load(&s.counters().queue_expired)),
+    ),
+    CollectedMetric::new(
+        "quipu_filtered_records",
+        "Records for which this node has evaluated the filter of a group",
+        Read::Counters(&["outcome"], Snapshot::filtered_records),
+    ),
+    CollectedMetric::new(
+        "quipu_push_requests",
+        "Requests that this node has sent to webhooks",
+        Read::Counters(&["outcome"], Snapshot::push_requests),
     ),
     CollectedMetric::new(
         "quipu_transactions",

@@ -44,10 +44,11 @@ use crate::config::ServerConfig;
 use crate::control::reassignment::ReassignmentTask;
 use crate::control::{
     IsReady, Readiness, clock, compaction, coordinator, disk, heartbeat, measurements, membership,
-    readiness, reconciler, records, rejoin, retention, scrub, transactions, upgrade,
+    readiness, reconciler, records, rejoin, retention, scan, scrub, subscriptions, transactions,
+    upgrade,
 };
-use crate::link;
 use crate::peer::{Bootstrap, Channels, PoolKind, Transport};
+use crate::{link, push};
 
 /// Time for which running calls may continue when a node stops.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(2);
@@ -143,6 +144,8 @@ impl Server {
         capacity.fit_storage(&mut config.storage);
         capacity.fit_connections(&mut config.limits);
         capacity.fit_memory(&mut config.append_buffer_bytes, &mut config.limits);
+        let connector =
+            push::Connector::new(config.limits.push_allow.clone(), config.push_ca.as_deref())?;
         let listeners = Listeners::bind(&config)?;
         let addresses = listeners.addresses();
         let (fatal_sender, fatal) = watch::channel(None);
@@ -163,7 +166,8 @@ impl Server {
         let channels = opened.bootstrap.channels().clone();
         let context = Context::new(node.clone(), channels, limits, counters, metrics);
         let fatal_sender = Arc::new(fatal_sender);
-        let mut tasks = start_tasks(&config, &context, registration, readiness, &fatal_sender);
+        let mut tasks =
+            start_tasks(&config, &context, registration, readiness, connector, &fatal_sender);
         tasks.spawn(capacity.report(node.clone()));
         metrics::connect(&ports.samples, context.clone(), ready.clone());
         ports.open(&context, config.kafka, ready.clone());
@@ -390,6 +394,7 @@ fn start_tasks(
     context: &Context,
     registration: cluster::command::Node,
     readiness: Arc<Readiness>,
+    connector: push::Connector,
     fatal: &Arc<watch::Sender<Option<String>>>,
 ) -> JoinSet<()> {
     let (found, present) = watch::channel(None);
@@ -431,6 +436,9 @@ fn start_tasks(
     tasks.spawn(coordinator::expire_members(context.clone()));
     tasks.spawn(coordinator::forget(context.clone()));
     tasks.spawn(coordinator::coordinate(context.clone()));
+    tasks.spawn(scan::scan_queues(context.clone()));
+    tasks.spawn(subscriptions::remove_ended(context.clone()));
+    tasks.spawn(push::push_queues(context.clone(), connector));
     tasks.spawn(heartbeat::announce(context.clone()));
     tasks.spawn(ReassignmentTask::new(context.clone()).run());
     tasks.spawn(membership::control(context.clone()));

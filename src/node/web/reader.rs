@@ -11,6 +11,7 @@ use memchr::memmem::Finder;
 use quipu_protocol::batch::{
     HeaderLine, HexOrText, RecordLine, RecordView, Scratch, verify_stored,
 };
+use quipu_protocol::filter::Filter;
 use quipu_protocol::proto::Method;
 use quipu_protocol::proto::error::reason_of;
 use quipu_protocol::proto::limits::PEER_MESSAGE_BYTES_MAX;
@@ -119,12 +120,16 @@ pub(super) struct Selection {
     pub records_max: u64,
     /// Only records with this text in the key, the value or a header.
     pub text: Option<Finder<'static>>,
+    pub filter: Option<Filter>,
     /// Continue with new records. Otherwise, the response ends where the partitions ended when it began.
     pub follows: bool,
 }
 
 impl Selection {
     fn wants(&self, record: &RecordView<'_>) -> bool {
+        if self.filter.as_ref().is_some_and(|filter| !filter.matches(record)) {
+            return false;
+        }
         let Some(text) = &self.text else { return true };
         let mut parts = record.key.into_iter().chain(record.value);
         let has_text = |part: &[u8]| text.find(part).is_some();
@@ -225,6 +230,7 @@ impl Reader {
                 continue;
             };
             let bytes: usize = unwritten.batches.iter().map(|stored| stored.payload().len()).sum();
+            let bytes = bytes * self.selection.filter.as_ref().map_or(1, Filter::passes);
             let threads = self.threads.clone();
             let write = move || {
                 if let Err(error) = self.write_chunk(unwritten) {

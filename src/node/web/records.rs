@@ -27,6 +27,7 @@ use super::query::Query;
 use super::reader::{Format, Position, Reader, Selection};
 use super::{TextThreads, connect, receive, respond};
 use crate::api::Error;
+use crate::api::convert::parse_filter;
 use crate::api::limits::RECORD_BYTES_MAX;
 
 /// The number of records that a request gets without a start.
@@ -36,6 +37,10 @@ const NEWEST_MAX: usize = 1_000;
 const LAST_EVENT_ID: &str = "last-event-id";
 /// The header with the id of a message, which is stored once although it is sent twice.
 const IDEMPOTENCY_KEY: &str = "idempotency-key";
+/// The headers of a request that become headers of its record. A webhook gets them back.
+const STORED_HEADERS: [&str; 3] = ["content-type", "traceparent", "tracestate"];
+/// The content types that curl and browsers send for any body, also for JSON. They are not stored.
+const DEFAULT_TYPES: [&str; 2] = ["application/x-www-form-urlencoded", "text/plain;charset=UTF-8"];
 
 /// Stores or reads records. `threads` write the records as text.
 pub(super) async fn answer(
@@ -86,7 +91,15 @@ async fn produce(
         .map(|header| header.split_once('='))
         .map(|pair| pair.map(|(name, value)| (name.to_owned(), value.to_owned())));
     let headers: Option<Vec<_>> = pairs.collect();
-    let headers = headers.ok_or_else(|| Error::field("header", "NAME=VALUE"))?;
+    let mut headers = headers.ok_or_else(|| Error::field("header", "NAME=VALUE"))?;
+    for name in STORED_HEADERS {
+        let value = head.headers.get(name).and_then(|value| value.to_str().ok());
+        if let Some(value) = value.filter(|value| !DEFAULT_TYPES.contains(value))
+            && headers.iter().all(|(other, _)| other != name)
+        {
+            headers.push((name.to_owned(), value.to_owned()));
+        }
+    }
     let request = async move {
         let (value, _held) = receive(body, &client, RECORD_BYTES_MAX as usize).await?;
         let headers: Vec<_> =
@@ -169,7 +182,7 @@ async fn consume(
     threads: TextThreads,
     head: &Parts,
 ) -> Result<Response<Body>, Status> {
-    let known = ["last", "from", "partition", "max_records", "contains", "follow"];
+    let known = ["last", "from", "partition", "max_records", "contains", "filter", "follow"];
     let query = Query::of(&head.uri, &known)?;
     let start = Start::of(&query, &head.headers)?;
     let newest = if let Start::Newest(count) = start { Some(count) } else { None };
@@ -181,14 +194,15 @@ async fn consume(
         return Err(Error::field("max_records", "at least 1").into());
     }
     let text = query.get("contains").filter(|text| !text.is_empty());
+    let filter = parse_filter(query.get("filter").unwrap_or_default())?;
     let follows = query.flag("follow")?;
     let accepted = head.headers.get(ACCEPT).map(HeaderValue::as_bytes).unwrap_or_default();
     let format =
         if accepted.starts_with(b"text/event-stream") { Format::Events } else { Format::Lines };
     let partitions = query.numbers("partition")?;
     let start = match start {
-        // The newest records with a text can be anywhere.
-        Start::Newest(_) if text.is_some() => {
+        // The newest records that match can be anywhere.
+        Start::Newest(_) if text.is_some() || filter.is_some() => {
             Start::At(Spec::Boundary(LogBoundary::Earliest.into()))
         }
         start => start,
@@ -201,6 +215,7 @@ async fn consume(
         newest,
         records_max: records_max.unwrap_or(u64::MAX),
         text: text.map(|text| Finder::new(text).into_owned()),
+        filter,
         follows,
     };
     let reader = Reader::open(port, head, request, selection, client, threads).await?;

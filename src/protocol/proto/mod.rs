@@ -63,6 +63,13 @@ impl internal::QueueTotals {
         self.delayed += other.delayed;
         self.dead_letters += other.dead_letters;
         self.full_partitions += other.full_partitions;
+        self.open_breakers += other.open_breakers;
+    }
+}
+
+impl std::fmt::Debug for v1::Push {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Push").finish_non_exhaustive()
     }
 }
 

@@ -42,7 +42,7 @@ const HTTP1: &[u8] = b"http/1.1";
 /// Certificates or keys that cannot be used.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("{0}")]
-pub struct TlsError(pub(crate) String);
+pub struct TlsError(pub String);
 
 /// Returns the TCP connection below.
 #[cfg(feature = "server")]

@@ -33,6 +33,9 @@ pub const NAME_BYTES_MAX: usize = 249;
 /// Header with the time before which a queue does not deliver a record: milliseconds since 1970, as decimal
 /// text.
 pub const DELIVER_AT: &str = "deliver-at-ms";
+/// Header with the time from which on a queue drops a record instead of delivering it, in the format
+/// of [`DELIVER_AT`].
+pub const EXPIRES_AT: &str = "expires-at-ms";
 
 /// Returns a time in milliseconds since 1970, or 0 for an earlier time.
 pub fn unix_ms(time: SystemTime) -> i64 {

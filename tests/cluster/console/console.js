@@ -6,7 +6,8 @@ const { chromium } = require('playwright-core')
 
 const { NODE, TOKEN } = process.env
 const PHONE = { width: 390, height: 800 }
-const SCREENS = ['cluster', 'topics', 'topic/orders', 'groups', 'group/billing', 'group/emails', 'links', 'users']
+const SCREENS = ['cluster', 'topics', 'topic/orders', 'groups', 'group/billing', 'group/emails', 'links', 'users',
+  'trace/other/0/0']
 
 async function main() {
   const browser = await chromium.launch({ executablePath: process.env.CHROMIUM ?? '/usr/bin/chromium',
@@ -125,6 +126,30 @@ async function work(page) {
   await button('Pause').click()
   await button('Resume').click()
   await button('Pause').waitFor()
+
+  console.log('add a topic with a filter, and a time to live')
+  await button('Add a topic…').click()
+  await page.getByLabel('Topic', { exact: true }).fill('other')
+  await page.getByLabel('Filter').fill("key = 'carl'")
+  await button('Add').click()
+  await page.locator('tr', { hasText: "key = 'carl'" }).waitFor()
+  await button('Settings…').click()
+  await page.getByLabel('Seconds until').fill('7200')
+  await button('Save').click()
+  await page.getByText('records expire after').waitFor()
+
+  console.log('filter the records of a topic, and trace one')
+  for (const key of ['dora', 'carl']) {
+    await page.evaluate(async key => (await import('/calls.js')).produce('other', [['key', key], ['partition', 0]], 'x'), key)
+  }
+  await page.goto(`${NODE}/#topic/other`)
+  await page.locator('tbody tr', { hasText: 'carl' }).waitFor()
+  await page.getByLabel('Filter').fill("key <> 'carl'")
+  await button('Search').click()
+  await page.locator('tbody tr', { hasText: 'carl' }).waitFor({ state: 'detached' })
+  await page.locator('tbody tr', { hasText: 'dora' }).click()
+  await page.getByRole('link', { name: 'Trace' }).click()
+  await page.locator('tr', { hasText: /emails.*not matching/ }).waitFor()
 
   console.log('create a user')
   await page.goto(`${NODE}/#users`)

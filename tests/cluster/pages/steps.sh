@@ -125,10 +125,16 @@ before() {
     esac
 }
 
+# Succeeds if the trace of an order has an event: `has_event PARTITION OFFSET TEXT`.
+has_event() { [[ $(quipu trace orders "$1" "$2") == *"$3"* ]]; }
+
 after() {
     case $name:$1 in
     # A person needs longer for the next command than a node needs to start, or to elect a leader.
     *:'quipu dev &'*) eventually quipu topic list ;;
+    README:'quipu group create shipping'*) eventually has_event 2 0 failed ;;
+    webhooks:'python shipping.py'*) eventually curl 127.0.0.1:8000 ;;
+    webhooks:*'quipu produce'*) eventually has_event 0 0 finished ;;
     tutorial:'kill -9'*) eventually quipu consume orders --last 1 --server 127.0.0.1:7401,127.0.0.1:7402 ;;
     tutorial:'start_node '*) ready 1 2 3 ;;
     security:'quipu keygen tls') serve 1 --tls-dir tls --advertise log-1:7401; ready 1 ;;

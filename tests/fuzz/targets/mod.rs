@@ -7,6 +7,7 @@
 pub(crate) mod batch_skim;
 mod edits;
 pub(crate) mod entry_decode;
+pub(crate) mod filter_parse;
 pub(crate) mod index_parse;
 pub(crate) mod journal_open;
 pub(crate) mod kafka_batch;
@@ -24,6 +25,7 @@ type Target = (&'static str, fn(&[u8]));
 pub(crate) const TARGETS: &[Target] = &[
     ("batch_skim", batch_skim::run),
     ("entry_decode", entry_decode::run),
+    ("filter_parse", filter_parse::run),
     ("index_parse", index_parse::run),
     ("journal_open", journal_open::run),
     ("kafka_batch", kafka_batch::run),

@@ -383,7 +383,7 @@ impl World {
         let from = self.cluster_named(link.cluster);
         let state = self.clusters[from].state();
         let groups = state.groups().iter().filter(|group| is_own_group(state, group));
-        let groups: Vec<_> = groups.map(|group| group.definition()).collect();
+        let groups: Vec<_> = groups.map(|group| group.definition(false)).collect();
         let cluster = &self.clusters[n];
         let copied_seal = |log| cluster.led(log)?.2.state().mirror()?.state().role().seal;
         let has_all = has_all_seals(cluster.state(), hand_over, copied_seal);

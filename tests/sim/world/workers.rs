@@ -1,12 +1,13 @@
 //! Simulates the workers of a queue, who die, stop for a while, and repeat their requests.
 //!
 //! The queue reads the first group. Half of the queues are keyed: the offset of a record determines its key.
+//! A third of the queues have a filter, which leaves out each third record.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use quipu::partition::{
-    Command, Content, DeliveryId, GroupId, LeaseRecords, Leased, QueueCounts, Reply, Request,
-    Response, Return, SettleRecords, Settled, Settlement, Upcoming, UpcomingRecord,
+    AddRecords, Command, Content, DeliveryId, GroupId, LeaseRecords, Leased, QueueCounts, Reply,
+    Request, Response, Return, SettleRecords, Settled, Settlement, Upcoming, UpcomingRecord,
 };
 use quipu::raft::RequestId;
 use quipu::types::{LogId, NodeId, ReplicaId};
@@ -25,6 +26,7 @@ const KEYS: u64 = 5;
 pub(super) struct Workers {
     log: LogId,
     is_keyed: bool,
+    is_filtered: bool,
     all: Vec<Worker>,
     /// Offset of the first record that the queue has not passed, as last heard.
     cursor: u64,
@@ -61,6 +63,7 @@ enum Task {
     Receive { lease_ms: u64 },
     Settle(Settlement),
     Operate,
+    Scan,
 }
 
 fn queue() -> GroupId {
@@ -81,6 +84,7 @@ impl Workers {
         Self {
             log,
             is_keyed: rng.chance(500),
+            is_filtered: rng.chance(333),
             all: std::iter::repeat_with(Worker::default).take(WORKERS).collect(),
             cursor: 0,
             settled: BTreeSet::new(),
@@ -90,8 +94,33 @@ impl Workers {
         }
     }
 
+    fn matches(&self, offset: u64) -> bool {
+        !self.is_filtered || !offset.is_multiple_of(3)
+    }
+
+    /// Lists the next matching records.
+    fn upcoming(&self, rng: &mut Rng) -> Upcoming {
+        let start = self.cursor;
+        let end = start + rng.between(1, 9);
+        let record = |offset| UpcomingRecord {
+            offset,
+            deliver_at_ms: 0,
+            key: key(offset).filter(|_| self.is_keyed),
+        };
+        let records = (start..end).filter(|offset| self.matches(*offset)).map(record).collect();
+        Upcoming { start, end, records, expired: Vec::new() }
+    }
+
     /// Requests records. A request without a response is repeated.
     fn receive(&mut self, n: usize, rng: &mut Rng) -> (Task, Command) {
+        if self.is_filtered && rng.chance(300) {
+            let add = AddRecords {
+                group: queue(),
+                upcoming: self.upcoming(rng),
+                ..AddRecords::default()
+            };
+            return (Task::Scan, Command::AddRecords(add));
+        }
         let repeated = self.all[n].unanswered.take();
         let lease = repeated.unwrap_or_else(|| self.new_lease(rng));
         self.all[n].unanswered = Some(lease.clone());
@@ -100,15 +129,13 @@ impl Workers {
 
     fn new_lease(&self, rng: &mut Rng) -> LeaseRecords {
         let lease_ms = rng.between(50, 2_000);
-        let (start, end) = (self.cursor, self.cursor + rng.between(1, 9));
-        let record = |offset| UpcomingRecord { offset, deliver_at_ms: 0, key: key(offset) };
-        let upcoming = Upcoming { start, end, records: (start..end).map(record).collect() };
+        let upcoming = self.upcoming(rng);
         LeaseRecords {
             group: queue(),
             count_max: rng.between(1, 3) as u32,
             lease_ms,
-            upcoming: self.is_keyed.then_some(upcoming),
-            is_keyed: self.is_keyed,
+            upcoming: (self.is_keyed && !self.is_filtered).then_some(upcoming),
+            is_keyed: self.is_keyed || self.is_filtered,
             failures_max: u32::MAX,
             call: self.requests + 1,
             ..LeaseRecords::default()
@@ -179,6 +206,7 @@ impl Workers {
         let Leased { epoch, offset, count, delivery, cursor, .. } = leased;
         self.cursor = self.cursor.max(cursor);
         for offset in offset..offset + u64::from(count) {
+            assert!(self.matches(offset), "{offset} does not match the filter");
             assert!(!self.confirmed.contains(&offset), "{offset} came again after it was finished");
             let mut jobs = self.all.iter().flat_map(|worker| &worker.jobs);
             let owner = jobs.find(|job| {
@@ -200,6 +228,7 @@ impl Workers {
             let is_dead = |offset: u64| self.rejected.iter().any(|id| id.offset == offset);
             let is_first = |other: &u64| {
                 !self.is_keyed
+                    || !self.matches(*other)
                     || is_dead(*other)
                     || key(offset).is_none()
                     || key(*other) != key(offset)
@@ -309,6 +338,9 @@ impl World {
                 self.tally.add("queue-record-delivered", leased.count.into());
                 self.tally.add("queue-record-delivered-again", u64::from(leased.delivery > 1));
             }
+            (Task::Scan, Some(Response::Applied(Reply::Leased(added)))) => {
+                workers.cursor = workers.cursor.max(added.cursor);
+            }
             (Task::Operate, Some(Response::Applied(Reply::Settled(_)))) => {
                 self.tally.add("queue-operation", 1);
             }
@@ -344,7 +376,7 @@ impl World {
         let (counts, log) = self.queue_counts().expect("the group has a leader");
         assert_eq!((counts.cursor.max(log.start), counts.dead), (log.end, 0));
         let lost: BTreeMap<u64, Option<u32>> = log
-            .filter(|offset| !workers.settled.contains(offset))
+            .filter(|offset| workers.matches(*offset) && !workers.settled.contains(offset))
             .map(|offset| (offset, key(offset)))
             .collect();
         assert!(lost.is_empty(), "these records were never finished: {lost:?}");

@@ -243,6 +243,18 @@ pub fn decode_entry(header: &[u8], payload: Bytes) -> Result<Entry, CopyError> {
     }
 }
 
+/// Returns the command in an entry, with the header that the entry had in its first cluster.
+pub fn command_in(entry: &Entry) -> Option<(EntryHeader, Command)> {
+    let mut header = entry.header;
+    let mut payload = &*entry.payload;
+    while header.kind == Kind::Copied {
+        let Ok(Payload::Entry(copied, rest)) = Payload::decode(payload) else { return None };
+        (header, payload) = (copied, rest);
+    }
+    let command = (header.kind == Kind::Control).then(|| Command::decode(payload))?;
+    Some((header, command.ok()?))
+}
+
 /// Returns the level to which an entry with its payload belongs. The origin can have copied it from a third cluster,
 /// and this one from another.
 ///

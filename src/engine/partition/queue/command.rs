@@ -35,7 +35,7 @@ pub struct LeaseRecords {
     /// The next records, if their content matters.
     #[prost(message, optional, tag = "6")]
     pub upcoming: Option<Upcoming>,
-    /// True for a keyed queue. It delivers only records that were in an [`Upcoming`].
+    /// True for a keyed or filtered queue. It delivers only records that were in an [`Upcoming`].
     #[prost(bool, tag = "7")]
     pub is_keyed: bool,
     /// See [`SettleRecords::failures_max`].
@@ -55,6 +55,27 @@ pub struct LeaseRecords {
     /// changed the queue later.
     #[prost(uint64, tag = "11")]
     pub generation: u64,
+    /// Number of failed records in a row that opens the circuit breaker. 0 for no breaker.
+    #[prost(uint32, tag = "13")]
+    pub breaker_failures: u32,
+}
+
+/// Gives a filtered queue its next matching records, and moves its cursor past all other records.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct AddRecords {
+    #[prost(message, required, tag = "1")]
+    pub group: GroupId,
+    /// See [`LeaseRecords::start`].
+    #[prost(uint64, tag = "2")]
+    pub start: u64,
+    #[prost(message, required, tag = "3")]
+    pub upcoming: Upcoming,
+    /// The last reset of the queue before the records were read. After another reset, the command is rejected.
+    #[prost(uint64, tag = "4")]
+    pub reset_id: u64,
+    /// See [`LeaseRecords::generation`].
+    #[prost(uint64, tag = "5")]
+    pub generation: u64,
 }
 
 /// The next records of a queue. They become open records, and the cursor moves after them.
@@ -67,9 +88,24 @@ pub struct Upcoming {
     pub start: u64,
     #[prost(uint64, tag = "2")]
     pub end: u64,
-    /// The records by offset, at most [`UPCOMING_MAX`]. There are none at the other offsets.
+    /// The records by offset, at most [`UPCOMING_MAX`]. The queue passes the other offsets.
     #[prost(message, repeated, tag = "3")]
     pub records: Vec<UpcomingRecord>,
+    /// The offsets of expired records, for metrics and traces. They count for [`UPCOMING_MAX`].
+    #[prost(uint64, repeated, tag = "4")]
+    pub expired: Vec<u64>,
+}
+
+impl Upcoming {
+    /// Returns the number of offsets that are listed.
+    pub fn count(&self) -> usize {
+        self.records.len() + self.expired.len()
+    }
+
+    /// Returns the number of expired records among some offsets.
+    pub(crate) fn expired_in(&self, offsets: std::ops::Range<u64>) -> u64 {
+        self.expired.iter().filter(|offset| offsets.contains(offset)).count() as u64
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
@@ -92,7 +128,7 @@ pub struct SettleRecords {
     /// The records, at most [`SETTLED_MAX`].
     #[prost(message, repeated, tag = "2")]
     pub deliveries: Vec<DeliveryId>,
-    #[prost(oneof = "Settlement", tags = "3, 4, 5, 8, 10, 12, 13, 14")]
+    #[prost(oneof = "Settlement", tags = "3, 4, 5, 8, 10, 12, 13, 14, 15")]
     pub settlement: Option<Settlement>,
     /// Monotonic time of the leader, which sets it.
     #[prost(uint64, tag = "6")]
@@ -160,6 +196,10 @@ pub enum Settlement {
     /// The leases end after this time, in milliseconds, because the transaction that has held them was aborted.
     #[prost(uint64, tag = "14")]
     Release(u64),
+    /// The records are finished although no worker has seen them, so a circuit breaker stays open. True if they have
+    /// expired, false if the offsets have no records.
+    #[prost(bool, tag = "15")]
+    Discard(bool),
 }
 
 /// Leases dead letters, each of which its last delivery identifies.

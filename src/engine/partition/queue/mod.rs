@@ -13,8 +13,8 @@
 //!
 //! Replicas do not read records when they apply a command. If the content of records decides when they are
 //! delivered, the node that serves the worker has read them, and the command has the result: [`Upcoming`].
-//! There are two such cases: records with a delivery time, and *keyed queues*, which deliver the records of
-//! a key one after the other.
+//! That applies to records with a delivery time, to expired records, to queues with a filter, and to *keyed
+//! queues*, which deliver the records of a key one after the other.
 //!
 //! # Time
 //! Two workers must not have a record at the same time, whatever the clocks of the nodes show. So each
@@ -22,6 +22,7 @@
 //! difference between two commands of the same leader. While the leader changes, it stands still, so a
 //! lease can become longer but not shorter. Only delivery times depend on the clock of the leader.
 
+mod breaker;
 pub(super) mod by_group;
 pub(super) mod command;
 mod open_records;
@@ -33,10 +34,11 @@ use bytes::Bytes;
 use prost::Message;
 use quipu_protocol::proto::internal::{self, ListOpenRequest, OpenRecordKind};
 
+use self::breaker::Breaker;
 use self::by_group::QueueSize;
 use self::command::{
-    Content, DeliveryId, LeaseRecords, Leased, SettleRecords, Settled, Settlement, UPCOMING_MAX,
-    Upcoming, UpcomingRecord,
+    Content, DeliveryId, LeaseRecords, Leased, Return, SettleRecords, Settled, Settlement,
+    UPCOMING_MAX, Upcoming, UpcomingRecord,
 };
 use self::open_records::{OpenRecord, OpenRecords};
 
@@ -62,7 +64,7 @@ const RETRY_MS_MAX: u64 = 10 * 60 * 1_000;
 pub struct QueueCounts {
     /// Offset of the first record that is neither open nor finished.
     pub cursor: u64,
-    /// Number of open records that wait only for earlier ones of their key.
+    /// Number of open records that wait for their first delivery.
     pub blocked: u64,
     pub leased: u64,
     /// Number of records that wait for another delivery.
@@ -78,6 +80,7 @@ pub struct QueueCounts {
     pub free_bytes: u64,
     /// 1 if the queue delivers no new records, because it has too many open ones.
     pub full_partitions: u64,
+    pub is_breaker_open: bool,
 }
 
 impl QueueCounts {
@@ -85,6 +88,18 @@ impl QueueCounts {
     pub fn lag(&self, log_end: u64, log_start: u64) -> u64 {
         let unread = log_end.saturating_sub(self.cursor.max(log_start));
         unread + self.blocked + self.leased + self.retrying
+    }
+
+    /// Returns the counts as if the cursor had passed so many further offsets.
+    #[must_use]
+    pub fn after(self, offsets: u64) -> Self {
+        let cursor = self.cursor + offsets;
+        let has_pending = self.first_pending < self.cursor;
+        Self {
+            cursor,
+            first_pending: if has_pending { self.first_pending } else { cursor },
+            ..self
+        }
     }
 
     /// Returns the counter of an open record.
@@ -142,6 +157,8 @@ pub(super) struct QueueState {
     open: Bytes,
     #[prost(btree_map = "uint64, message", tag = "8")]
     contents: BTreeMap<u64, Content>,
+    #[prost(message, optional, tag = "9")]
+    breaker: Option<Breaker>,
 }
 
 /// The open records of a queue.
@@ -389,6 +406,7 @@ impl Queue {
             first_pending: first.unwrap_or(cursor),
             free_bytes: self.free_bytes(limit),
             full_partitions: self.is_full(limit).into(),
+            is_breaker_open: self.is_breaker_open(),
             ..counts
         }
     }
@@ -404,7 +422,10 @@ impl Queue {
             OpenRecordKind::Leasable => record.is_dead && !record.is_busy_letter(now_ms),
             OpenRecordKind::Dead => record.is_dead,
             OpenRecordKind::Failed => {
-                record.is_dead || (record.failures > 0 && !record.is_leased())
+                // An open breaker stores errors, but counts no failures.
+                let has_failed =
+                    record.failures > 0 || (self.is_breaker_open() && record.has_ever_failed());
+                record.is_dead || (has_failed && !record.is_leased())
             }
             OpenRecordKind::Kept => record.content.is_some(),
             OpenRecordKind::InLog => record.content.is_none(),
@@ -446,6 +467,7 @@ impl Queue {
                 key: record.key,
                 deliver_at_ms: record.deliver_at_ms,
                 is_deleted: false,
+                is_leased: record.is_leased() && record.due_ms > now_ms,
             }
         });
         listed.take(request.count_max as usize).collect()
@@ -470,7 +492,10 @@ impl Queue {
             }
             let is_shortened = record.is_shortened;
             record.end_lease();
-            record.fail(error, failures_max, context.log_time_ms);
+            record.note_error(error, context.log_time_ms);
+            if self.is_attempt(&record) {
+                record.fail(failures_max);
+            }
             if record.failures > 1 && !is_shortened && !record.is_dead {
                 // Another worker replaces one that has crashed at once. But if none answers, the record must not become
                 // a dead letter within minutes.
@@ -479,6 +504,31 @@ impl Queue {
             self.put(offset, record);
         }
         None
+    }
+
+    /// Tells the circuit breaker that a worker has failed. Returns true if that counts as an attempt of the record.
+    fn is_attempt(&mut self, record: &OpenRecord) -> bool {
+        let breaker = self.state.breaker.as_mut().filter(|_| !record.is_dead);
+        breaker.is_none_or(|breaker| breaker.on_failure(record.failures))
+    }
+
+    fn tell_breaker(&mut self, event: impl FnOnce(&mut Breaker)) {
+        self.state.breaker.as_mut().map(event);
+    }
+
+    fn is_breaker_open(&self) -> bool {
+        self.state.breaker.is_some_and(Breaker::is_open)
+    }
+
+    /// Returns the time until the circuit breaker allows a delivery. A new leader first needs a command, which starts
+    /// the time again.
+    pub(super) fn probe_wait_ms(&self, leader: LeaderTime) -> u64 {
+        let breaker = self.state.breaker.filter(|_| leader.epoch == self.state.leader_epoch);
+        breaker.map_or(0, |breaker| breaker.wait_ms(self.time_at(leader)))
+    }
+
+    pub(super) fn has_breaker(&self) -> bool {
+        self.state.breaker.is_some()
     }
 
     /// Returns true if retention has deleted a record while a worker had it.
@@ -532,7 +582,7 @@ impl Queue {
     }
 
     /// Adds the next records to the open ones. Returns the offset after them.
-    fn add(&mut self, upcoming: &Upcoming, new: &Range<u64>, limit: QueueSize) -> u64 {
+    pub(super) fn add(&mut self, upcoming: &Upcoming, new: &Range<u64>, limit: QueueSize) -> u64 {
         let mut cursor = new.start;
         if upcoming.start > cursor {
             return cursor;
@@ -572,6 +622,7 @@ impl Queue {
             new.start = self.add(upcoming, &new, context.limit);
         }
         self.end_delays(leader.wall_ms);
+        self.state.breaker = Breaker::with_limit(self.state.breaker, command.breaker_failures);
         let mut leased = self.leased_by(command.call);
         let is_repeated = !leased.is_empty();
         let last =
@@ -579,11 +630,15 @@ impl Queue {
         let Some(repetition) = repetition_after(last, command.repetition) else {
             return Leased { cursor: new.start, is_late: true, ..Leased::default() };
         };
-        if !is_repeated {
-            leased = self.choose(command, &mut new, context);
-        }
+        let now_ms = self.state.now_ms;
+        let may_deliver = self.state.breaker.is_none_or(|breaker| breaker.wait_ms(now_ms) == 0);
         if is_repeated {
             self.return_after(command.call, leased.end);
+        } else if may_deliver {
+            leased = self.choose(command, &mut new, context);
+        }
+        if !leased.is_empty() {
+            self.tell_breaker(|breaker| breaker.on_lease(now_ms));
         }
         let due_ms = self.state.now_ms.saturating_add(command.lease_ms);
         for offset in leased.clone() {
@@ -604,7 +659,7 @@ impl Queue {
             is_on_time: first.is_some_and(|record| record.is_on_time),
             repetition: first.map_or(0, |record| record.repetition),
             cursor: new.start,
-            has_more: new.start < new.end,
+            has_more: may_deliver && new.start < new.end,
             ..Leased::default()
         }
     }
@@ -618,13 +673,14 @@ impl Queue {
         context: QueueContext,
     ) -> Range<u64> {
         let free = context.limit.records.saturating_sub(self.open.len()) as u64;
-        let count_max = if command.is_keyed { 0 } else { command.count_max.into() };
-        let count = new.end.saturating_sub(new.start).min(count_max).min(free);
+        let count_max = if self.is_breaker_open() { 1 } else { command.count_max };
+        let new_max = if command.is_keyed { 0 } else { count_max.into() };
+        let count = new.end.saturating_sub(new.start).min(new_max).min(free);
         let may_retry = count == 0 || !self.state.has_retried;
         let retry = may_retry.then(|| self.first_due(command.failures_max, context)).flatten();
         self.state.has_retried = retry.is_some();
         if let Some(first) = retry {
-            return self.due_together(first, command.count_max);
+            return self.due_together(first, count_max);
         }
         let first = new.start;
         new.start += count;
@@ -675,6 +731,7 @@ impl Queue {
             if id.epoch != self.state.epoch || id.offset >= cursor || is_other {
                 settled.lost |= 1 << n;
             } else if let Some(record) = self.take(id.offset) {
+                settled.expired += u64::from(settlement == Settlement::Discard(true));
                 let left = self.settle_one(n, record, settle, settlement, context);
                 let is_leased = left.as_ref().is_some_and(OpenRecord::is_leased);
                 settled.leased |= u64::from(is_leased) << n;
@@ -688,7 +745,7 @@ impl Queue {
 
     /// Returns the record of a delivery after its settlement, or `None` if it is finished.
     fn settle_one(
-        &self,
+        &mut self,
         n: usize,
         mut record: OpenRecord,
         settle: &SettleRecords,
@@ -699,7 +756,10 @@ impl Queue {
         let text_bytes = self.size().text_bytes + record.kept_bytes();
         let text_left = limit.text_bytes.saturating_sub(text_bytes);
         match settlement {
-            Settlement::Finish(_) => return None,
+            Settlement::Finish(_) | Settlement::Discard(_) => {
+                self.on_finished(&record, settlement);
+                return None;
+            }
             Settlement::Extend(lease_ms) if record.is_leased() => {
                 record.due_ms = record.due_ms.max(now_ms.saturating_add(lease_ms));
             }
@@ -728,7 +788,10 @@ impl Queue {
                 if returned.has_failed {
                     let has_space = settle.error.len() as u64 <= text_left;
                     let error = if has_space { settle.error.as_str() } else { "" };
-                    record.fail(error, settle.failures_max, log_time_ms);
+                    record.note_error(error, log_time_ms);
+                }
+                if self.is_failed_attempt(&record, returned) {
+                    record.fail(settle.failures_max);
                 }
                 let by_failures = || retry_delay_ms(settle.deliveries[n].offset, record.failures);
                 let delay_ms = returned.delay_ms.unwrap_or_else(by_failures);
@@ -761,6 +824,32 @@ impl Queue {
         Some(record)
     }
 
+    /// Tells the circuit breaker of a finished record. Only the success of a worker proves that the service works: an
+    /// operator can drop a failed record, too.
+    fn on_finished(&mut self, record: &OpenRecord, settlement: Settlement) {
+        if matches!(settlement, Settlement::Discard(_)) {
+            self.tell_breaker(Breaker::on_undelivered);
+        } else if record.is_leased() && !record.is_dead {
+            self.tell_breaker(Breaker::on_success);
+        }
+    }
+
+    /// Tells the circuit breaker of a returned record. Returns true if the record has used an attempt.
+    fn is_failed_attempt(&mut self, record: &OpenRecord, returned: Return) -> bool {
+        if returned.repetition.is_some() {
+            self.tell_breaker(Breaker::on_undelivered);
+            return returned.has_failed;
+        }
+        returned.has_failed && self.is_attempt(record)
+    }
+
+    /// Returns true if a filtered queue needs no further records now. So a queue without workers does not fill the
+    /// state of its partition.
+    pub(super) fn has_enough(&self, limit: QueueSize) -> bool {
+        let has_due = self.open.first_due().is_some_and(|(due_ms, _)| due_ms <= self.state.now_ms);
+        self.is_full(limit) || (has_due && self.counts.blocked >= UPCOMING_MAX as u64)
+    }
+
     /// Returns true near the limit. Exactly at the limit, each finished record would wake all workers.
     pub(super) fn is_full(&self, limit: QueueSize) -> bool {
         self.open.len() + UPCOMING_MAX > limit.records
@@ -779,12 +868,13 @@ impl Queue {
         leader: LeaderTime,
         limit: QueueSize,
     ) -> Option<u64> {
-        if !new.is_empty() && !self.is_full(limit) {
-            return Some(0);
-        }
         // The time stands still until the first command of a leader.
         let is_stopped = leader.epoch != self.state.leader_epoch;
         let now_ms = self.time_at(leader);
+        let probe_ms = self.probe_wait_ms(leader);
+        if !new.is_empty() && !self.is_full(limit) {
+            return Some(probe_ms);
+        }
         let due = self
             .open
             .first_due()
@@ -792,7 +882,7 @@ impl Queue {
             .map(|wait_ms| if is_stopped { 0 } else { wait_ms });
         let delay = |(at_ms, _): (i64, u64)| at_ms.saturating_sub(leader.wall_ms).max(0);
         let delayed = self.open.first_delayed().map(delay).map(i64::cast_unsigned);
-        due.into_iter().chain(delayed).min()
+        due.into_iter().chain(delayed).min().map(|wait_ms| wait_ms.max(probe_ms))
     }
 }
 

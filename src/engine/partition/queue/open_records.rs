@@ -167,15 +167,24 @@ impl OpenRecord {
     }
 
     /// Counts a failure. The last one makes the record a dead letter.
-    pub(super) fn fail(&mut self, error: &str, failures_max: u32, log_time_ms: i64) {
+    pub(super) fn fail(&mut self, failures_max: u32) {
         let failures_max = if failures_max == 0 { FAILURES_MAX } else { failures_max };
         self.failures = self.failures.saturating_add(1);
         self.is_dead |= self.failures >= failures_max;
+    }
+
+    /// Stores the reason of a failure, before [`Self::fail`] counts the failure.
+    pub(super) fn note_error(&mut self, error: &str, log_time_ms: i64) {
         self.error = (!error.is_empty()).then(|| error.into());
         self.failed_ms = log_time_ms;
-        if self.failures == 1 {
+        if self.failures == 0 {
             self.first_failed_ms = log_time_ms;
         }
+    }
+
+    /// Returns true after a failure, also after a redrive, or if a circuit breaker did not count the failure.
+    pub(super) fn has_ever_failed(&self) -> bool {
+        self.failures > 0 || self.error.is_some()
     }
 }
 
@@ -263,7 +272,9 @@ impl Block {
             next: records.iter().map(Next::of).fold(Next::default(), Next::or),
             error_bytes,
             has_pending: records.iter().any(|(_, record)| record.is_pending()),
-            has_failed: records.iter().any(|(_, record)| record.failures > 0 || record.is_dead),
+            has_failed: records
+                .iter()
+                .any(|(_, record)| record.has_ever_failed() || record.is_dead),
             has_kept: records.iter().any(|(_, record)| record.content.is_some()),
         }
     }

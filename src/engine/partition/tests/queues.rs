@@ -16,7 +16,9 @@ use crate::partition::{
 };
 use crate::storage::PAYLOAD_BYTES_MAX;
 
+mod breaker;
 mod dead_letters;
+mod filtered;
 
 const FAILED: Settlement = Settlement::Return(Return {
     has_failed: true,
@@ -59,6 +61,7 @@ struct Cluster {
     /// True for a queue with keys and delivery times.
     is_keyed: bool,
     cursor: u64,
+    breaker_failures: u32,
     calls: Cell<u64>,
     /// A request whose response was lost.
     lost: Option<LeaseRecords>,
@@ -91,6 +94,7 @@ impl Cluster {
             kept: BTreeSet::new(),
             is_keyed: false,
             cursor: 0,
+            breaker_failures: 0,
             calls: Cell::new(0),
             lost: None,
             late: None,
@@ -108,7 +112,7 @@ impl Cluster {
             deliver_at_ms: deliver_at_ms(offset),
             key: key(offset),
         });
-        let upcoming = Upcoming { start, end, records: records.collect() };
+        let upcoming = Upcoming { start, end, records: records.collect(), expired: Vec::new() };
         self.calls.set(self.calls.get() + 1);
         LeaseRecords {
             group: group("q"),
@@ -123,6 +127,7 @@ impl Cluster {
             call: self.calls.get(),
             repetition: 0,
             generation: 0,
+            breaker_failures: self.breaker_failures,
         }
     }
 
@@ -308,7 +313,7 @@ impl Cluster {
                 ..SettleRecords::default()
             };
             let settled = self.apply(&Command::SettleRecords(settle));
-            assert_eq!(settled, Ok(Reply::Settled(Settled { lost: 1, leased: 0 })));
+            assert_eq!(settled, Ok(Reply::Settled(Settled { lost: 1, leased: 0, expired: 0 })));
         }
         self.jobs.clear();
     }
@@ -611,8 +616,11 @@ fn an_outcome_can_be_repeated_and_counts_until_the_next_delivery() {
     assert_eq!(cluster.settle(0, FINISHED), Settled::default());
     assert_eq!(cluster.settle(0, FAILED), Settled::default());
     assert_eq!(cluster.receive(2, 1_000).offset, 1);
-    assert_eq!(cluster.settle(1, FINISHED), Settled { lost: 1, leased: 0 });
-    assert_eq!(cluster.settle(2, Settlement::Extend(9)), Settled { lost: 0, leased: 1 });
+    assert_eq!(cluster.settle(1, FINISHED), Settled { lost: 1, leased: 0, expired: 0 });
+    assert_eq!(
+        cluster.settle(2, Settlement::Extend(9)),
+        Settled { lost: 0, leased: 1, expired: 0 }
+    );
 }
 
 #[test]
@@ -722,7 +730,10 @@ fn a_worker_keeps_a_record_that_retention_deletes() {
     cluster.delete_log(4);
     let next = cluster.receive(9, 60_000);
     assert_eq!((next.offset, next.count, next.skipped), (4, 2, 1));
-    assert_eq!(cluster.settle(0, Settlement::Extend(90_000)), Settled { lost: 0, leased: 1 });
+    assert_eq!(
+        cluster.settle(0, Settlement::Extend(90_000)),
+        Settled { lost: 0, leased: 1, expired: 0 }
+    );
     assert_eq!(cluster.settle(1, FAILED), Settled::default());
     // The second lease ends by itself.
     cluster.now_ms = 70_000;

@@ -81,15 +81,12 @@ pub(super) fn command() -> impl Strategy<Value = Command> {
         keeps_dead_letters: offset % 3 == 0,
         ..ResetOffsets::default()
     });
-    let upcoming = (0..12u64, 0..3_000i64, proptest::option::of(0..3u32));
-    let upcoming = upcoming.prop_map(|(offset, deliver_at_ms, key)| UpcomingRecord {
-        offset,
-        deliver_at_ms,
-        key,
+    let add = (id.clone(), upcoming()).prop_map(|(group, upcoming)| crate::partition::AddRecords {
+        group,
+        upcoming,
+        ..Default::default()
     });
-    let upcoming = (0..12u64, 0..12u64, vec(upcoming, 0..9));
-    let upcoming = upcoming.prop_map(|(start, end, records)| Upcoming { start, end, records });
-    let upcoming = proptest::option::of(upcoming);
+    let upcoming = proptest::option::of(upcoming());
     let lease = (id.clone(), 0..12u64, 0..4_000u64, upcoming, any::<bool>());
     let lease = lease.prop_map(|(group, start, ms, upcoming, is_keyed)| LeaseRecords {
         group,
@@ -104,6 +101,7 @@ pub(super) fn command() -> impl Strategy<Value = Command> {
         call: 1 + ms % 50,
         repetition: ms as u32 % 3,
         generation: ms % 2,
+        breaker_failures: ms as u32 % 5,
     });
     let settle = (id.clone(), 0..12u64, 0..1_000u64, 1..3u32, 0..4_000u64);
     let settle = settle.prop_map(|(group, offset, epoch, delivery, leader_ms)| SettleRecords {
@@ -114,16 +112,28 @@ pub(super) fn command() -> impl Strategy<Value = Command> {
         ..SettleRecords::default()
     });
     prop_oneof![
-        8 => of_transaction(),
-        2 => lease.prop_map(Command::LeaseRecords),
-        1 => settle.prop_map(Command::SettleRecords),
-        3 => init.prop_map(Command::InitProducer),
-        4 => commit.clone().prop_map(Command::OffsetCommit),
-        2 => commit.prop_map(Command::SetOffset),
-        2 => fence.prop_map(Command::FenceGeneration),
-        1 => reset.prop_map(Command::ResetOffsets),
-        1 => id.prop_map(Command::DeleteGroup),
-    ]
+            8 => of_transaction(),
+            2 => lease.prop_map(Command::LeaseRecords),
+            1 => add.prop_map(Command::AddRecords),
+    1 => settle.prop_map(Command::SettleRecords),
+            3 => init.prop_map(Command::InitProducer),
+            4 => commit.clone().prop_map(Command::OffsetCommit),
+            2 => commit.prop_map(Command::SetOffset),
+            2 => fence.prop_map(Command::FenceGeneration),
+            1 => reset.prop_map(Command::ResetOffsets),
+            1 => id.prop_map(Command::DeleteGroup),
+        ]
+}
+
+fn upcoming() -> impl Strategy<Value = Upcoming> {
+    let upcoming = (0..12u64, 0..3_000i64, proptest::option::of(0..3u32));
+    let upcoming = upcoming.prop_map(|(offset, deliver_at_ms, key)| UpcomingRecord {
+        offset,
+        deliver_at_ms,
+        key,
+    });
+    let upcoming = (0..12u64, 0..12u64, vec(upcoming, 0..9));
+    upcoming.prop_map(|(start, end, records)| Upcoming { start, end, records, expired: Vec::new() })
 }
 
 /// Returns a command of a transaction, to a partition or to a coordinator.

@@ -160,7 +160,8 @@ impl State {
     /// Returns the level to which the checkpoint of this state belongs. A new field belongs to a new level if it is set.
     pub(super) fn level(&self) -> Level {
         // A transaction that moves a group back is noted with its producer, too.
-        let own = if self.producers.has_noted_offsets() { Level::SECOND } else { Level::FIRST };
+        let is_new = self.producers.has_noted_offsets() || self.groups().has_breaker();
+        let own = if is_new { Level::SECOND } else { Level::FIRST };
         self.mirror().map_or(own, |mirror| own.max(mirror.state().level()))
     }
 

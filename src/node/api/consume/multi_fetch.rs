@@ -5,19 +5,24 @@
 //! records are sent.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use futures_util::future::FutureExt as _;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use quipu_engine::cluster::{Rejection, State};
 use quipu_engine::partition::Handle;
+use quipu_protocol::filter::Filter;
 use quipu_protocol::proto::error::Effect;
 use quipu_protocol::proto::v1::{FetchRequest, FetchResponse, StoredBatch};
+use quipu_protocol::types::Id;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::api::Error;
 use crate::api::context::Context;
+use crate::api::convert::parse_filter;
 use crate::api::counters::add;
 use crate::api::log::fetch;
 use crate::api::lookup::PartitionRef;
@@ -63,6 +68,8 @@ pub(super) enum FetchEvent {
         batches: Vec<StoredBatch>,
         /// The offset at which the read began. The first batch may begin before it.
         from_offset: u64,
+        /// The filter that the records still have to pass.
+        filter: Option<Arc<Filter>>,
         /// The position after these batches.
         position: Position,
     },
@@ -106,8 +113,11 @@ struct PartitionReader {
     waits: Option<oneshot::Sender<()>>,
 }
 
+/// Records, with the filter of the group.
+type Found = (FetchResponse, Option<Filter>);
+
 /// A running read: the partition's key, its part of the credit, and the result.
-type Read = BoxFuture<'static, (u64, u32, Result<FetchResponse, Error>)>;
+type Read = BoxFuture<'static, (u64, u32, Result<Found, Error>)>;
 /// A running wait for new records. The partition may have some when it ends. The last value is the new
 /// one of `reads_leader`.
 type Wait = BoxFuture<'static, (u64, bool)>;
@@ -120,6 +130,8 @@ pub(super) struct MultiFetcher {
     context: Context,
     origin: CallSource,
     client: Disconnect,
+    /// The group whose filters apply.
+    pub(super) group: Option<Id>,
     parts: BTreeMap<u64, PartitionReader>,
     ready: VecDeque<u64>,
     reading: FuturesUnordered<Read>,
@@ -142,6 +154,7 @@ impl MultiFetcher {
             context,
             origin,
             client,
+            group: None,
             is_stalled: false,
             parts: BTreeMap::new(),
             ready: VecDeque::new(),
@@ -263,14 +276,21 @@ impl MultiFetcher {
             let context = self.context.clone();
             let client = self.client.clone();
             let call = RequestContext::for_stream_item(self.origin);
-            self.reading.push(Box::pin(async move {
-                (key, bytes, fetch::fetch(&context, request, call, &client).await)
-            }));
+            let group = self.group;
+            let read = async move {
+                let topic = request.topic.clone();
+                let found = fetch::fetch(&context, request, call, &client).await?;
+                match group.filter(|_| !found.batches.is_empty()) {
+                    Some(group) => Ok((found, current_filter(&context, group, &topic).await?)),
+                    None => Ok((found, None)),
+                }
+            };
+            self.reading.push(Box::pin(read.map(move |found| (key, bytes, found))));
         }
     }
 
     /// Processes the result of a read. Returns `None` if there is nothing to report.
-    fn complete(&mut self, key: u64, found: Result<FetchResponse, Error>) -> Option<FetchEvent> {
+    fn complete(&mut self, key: u64, found: Result<Found, Error>) -> Option<FetchEvent> {
         let part = self.parts.get_mut(&key)?;
         match found {
             Ok(found) => self.deliver(key, found),
@@ -288,7 +308,7 @@ impl MultiFetcher {
         }
     }
 
-    fn deliver(&mut self, key: u64, found: FetchResponse) -> Option<FetchEvent> {
+    fn deliver(&mut self, key: u64, (found, filter): Found) -> Option<FetchEvent> {
         let part = self.parts.get_mut(&key)?;
         part.failing_since = None;
         let position = &mut part.position;
@@ -312,7 +332,8 @@ impl MultiFetcher {
             self.enqueue(key);
         }
         let batches = found.batches;
-        Some(FetchEvent::Data { topic, partition, batches, from_offset, position })
+        let filter = filter.map(Arc::new);
+        Some(FetchEvent::Data { topic, partition, batches, from_offset, filter, position })
     }
 
     /// Retries an unreadable partition later. Returns an error if it has been unreadable for too
@@ -375,6 +396,26 @@ impl MultiFetcher {
         part.at = ReadState::Ready;
         self.enqueue(key);
     }
+}
+
+/// Returns the filter of a group for records that were just read.
+///
+/// DURABILITY: the metadata of this node can lag. A replaced filter would skip records that were stored after its
+/// replacement, so a filter is used only after the newest metadata has confirmed it.
+async fn current_filter(
+    context: &Context,
+    group: Id,
+    topic: &str,
+) -> Result<Option<Filter>, Error> {
+    let text_in = |state: Arc<State>| {
+        let unknown = || Rejection::UnknownGroup(group.uuid().to_string());
+        let subscription = state.groups().get(group).ok_or_else(unknown)?.subscription(topic);
+        Ok::<_, Error>(subscription.map(|found| found.filter.clone()).unwrap_or_default())
+    };
+    if text_in(context.node().state())?.is_empty() {
+        return Ok(None);
+    }
+    parse_filter(&text_in(context.newest_state().await?)?)
 }
 
 /// Waits until the local replica may have more records. Returns true if the leader has some that the

@@ -1,16 +1,18 @@
-//! Converts batches for readers: removes records before the start offset, and decompresses on
-//! request.
+//! Converts batches for readers: removes records before the start offset and records that a filter
+//! leaves out, and decompresses on request.
 //!
 //! Converted batches have no gaps between their offsets, also those from compacted ones. So clients that ask for plain
 //! batches need not know about compaction.
 
 use std::ops::Range;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use quipu_protocol::batch::{
-    PlainBatch, Scratch, Splitter, Verified, decompressed_bytes, payload_crc, plain_bytes,
-    verify_stored,
+    PlainBatch, RecordView, Scratch, Splitter, Verified, decompressed_bytes, payload_crc,
+    plain_bytes, verify_stored,
 };
+use quipu_protocol::filter::Filter;
 use quipu_protocol::proto::v1::StoredBatch;
 
 use crate::api::context::Context;
@@ -26,7 +28,8 @@ pub(super) fn is_to_convert(stored: &StoredBatch, start: u64, wants_plain: bool)
     stored.base_offset < start || wants_plain && !is_plain
 }
 
-/// Returns the records of a batch from offset `start` on, in uncompressed batches for messages of about 256 KiB.
+/// Returns the matching records of a batch from offset `start` on, in uncompressed batches for
+/// messages of about 256 KiB.
 ///
 /// # Errors
 /// [`Error::Batch`] if the stored batch is corrupt.
@@ -34,9 +37,16 @@ pub(crate) async fn to_plain(
     context: &Context,
     stored: StoredBatch,
     start: u64,
+    filter: Option<Arc<Filter>>,
 ) -> Result<Vec<Vec<StoredBatch>>, Error> {
     let bytes = plain_bytes(stored.payload());
-    context.compute(bytes, move |scratch| convert(&stored, start, scratch)).await
+    let counters = context.counters().clone();
+    let converted = context.compute_filtered(bytes, filter, move |scratch, filter| {
+        convert(&stored, start, scratch, |record| {
+            filter.is_none_or(|filter| counters.count_filtered(filter.matches(record)))
+        })
+    });
+    converted.await
 }
 
 /// Returns the encoded records of a batch at some offsets, with their offsets.
@@ -50,16 +60,28 @@ pub(crate) async fn select(
 ) -> Result<Vec<(u64, Bytes)>, Error> {
     let bytes = plain_bytes(stored.payload());
     let select = move |scratch: &mut Scratch| {
-        let records = verify(&stored, scratch)?.records();
-        let records = records.skip_to(offsets.start.saturating_sub(stored.base_offset));
-        let numbered =
-            records.map(|record| (stored.base_offset + u64::from(record.offset_delta), record));
-        let selected = numbered.take_while(|(offset, _)| *offset < offsets.end);
+        let selected = records_at(&stored, offsets, scratch)?;
         let copied =
             selected.map(|(offset, record)| (offset, Bytes::copy_from_slice(record.encoded())));
         Ok(copied.collect())
     };
     context.compute(bytes, select).await
+}
+
+/// Returns the records of a batch at some offsets, with their offsets, and copies none of them.
+///
+/// # Errors
+/// [`Error::Batch`] if the stored batch is corrupt.
+pub(crate) fn records_at<'a>(
+    stored: &'a StoredBatch,
+    offsets: Range<u64>,
+    scratch: &'a mut Scratch,
+) -> Result<impl Iterator<Item = (u64, RecordView<'a>)>, Error> {
+    let records = verify(stored, scratch)?.records();
+    let records = records.skip_to(offsets.start.saturating_sub(stored.base_offset));
+    let numbered =
+        records.map(|record| (stored.base_offset + u64::from(record.offset_delta), record));
+    Ok(numbered.take_while(move |(offset, _)| *offset < offsets.end))
 }
 
 fn verify<'a>(stored: &'a StoredBatch, scratch: &'a mut Scratch) -> Result<Verified<'a>, Error> {
@@ -71,11 +93,12 @@ fn convert(
     stored: &StoredBatch,
     start: u64,
     scratch: &mut Scratch,
+    is_wanted: impl Fn(&RecordView<'_>) -> bool,
 ) -> Result<Vec<Vec<StoredBatch>>, Error> {
     let records = verify(stored, scratch)?.records();
     let mut splitter = Splitter::new(PLAIN_BYTES);
     let mut next = 0;
-    for record in records.skip_to(start.saturating_sub(stored.base_offset)) {
+    for record in records.skip_to(start.saturating_sub(stored.base_offset)).filter(is_wanted) {
         if record.offset_delta != next {
             splitter.close();
         }
@@ -160,7 +183,7 @@ mod tests {
     fn records_before_the_start_are_left_out() {
         let stored = stored(Codec::None, 10, 20);
         assert!(is_to_convert(&stored, 107, false) && !is_to_convert(&stored, 100, true));
-        let plain = convert(&stored, 107, &mut Scratch::default()).unwrap();
+        let plain = convert(&stored, 107, &mut Scratch::default(), |_| true).unwrap();
         assert_eq!(numbers(&plain), [(107, 7), (108, 8), (109, 9)]);
         assert_eq!((plain[0][0].append_time_ms, plain[0][0].leader_epoch), (5, 6));
     }
@@ -169,7 +192,7 @@ mod tests {
     fn a_compressed_batch_becomes_several_plain_ones_that_fit_a_message() {
         let stored = stored(Codec::Lz4, 5_000, 1_000);
         assert!(is_to_convert(&stored, 0, true) && !is_to_convert(&stored, 0, false));
-        let plain = convert(&stored, 0, &mut Scratch::default()).unwrap();
+        let plain = convert(&stored, 0, &mut Scratch::default(), |_| true).unwrap();
         assert!(
             plain.len() >= 4 && plain.iter().flatten().all(|batch| batch.batch.len() < 3 << 20)
         );
@@ -180,7 +203,7 @@ mod tests {
     #[test]
     fn a_corrupt_batch_is_an_error() {
         let damaged = StoredBatch { crc: 1, ..stored(Codec::None, 1, 20) };
-        assert!(convert(&damaged, 0, &mut Scratch::default()).is_err());
+        assert!(convert(&damaged, 0, &mut Scratch::default(), |_| true).is_err());
     }
 
     proptest::proptest! {
@@ -194,7 +217,7 @@ mod tests {
             for batch in batches {
                 let stored = stored_batch(Entry::of_compacted(1, batch));
                 assert!(is_to_convert(&stored, 0, true));
-                for plain in convert(&stored, start, &mut scratch).unwrap().iter().flatten() {
+                for plain in convert(&stored, start, &mut scratch, |_| true).unwrap().iter().flatten() {
                     let (crc, limits) = (Some(plain.crc), Limits::default());
                     let verified = quipu_protocol::batch::verify(&plain.batch, crc, &limits, &mut scratch);
                     let records = verified.unwrap().records();

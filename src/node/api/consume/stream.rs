@@ -87,13 +87,14 @@ impl Stream {
         request: api::ConsumeJoin,
         origin: CallSource,
     ) -> Result<(), Error> {
-        let feed = self.fetcher(origin, request.credit_bytes)?;
+        let mut feed = self.fetcher(origin, request.credit_bytes)?;
         let plain_batches = request.plain_batches;
         let processing_timeout = match request.processing_timeout_ms {
             0 => self.context.limits().processing_timeout,
             ms => Duration::from_millis(ms.into()),
         };
         let joined = join(&self.context, request, self.address.clone()).await?;
+        feed.group = Some(joined.group.id);
         let member = Member::new(&self.context, joined)?;
         let heartbeat_interval = member.heartbeat_interval();
         let mut running = Running::new(self, feed, plain_batches);
@@ -276,7 +277,7 @@ impl Running {
 
     fn on_fetched(&mut self, assignment_id: u64, event: FetchEvent) -> Result<(), Error> {
         match event {
-            FetchEvent::Data { topic, partition, batches, from_offset, position } => {
+            FetchEvent::Data { topic, partition, batches, from_offset, filter, position } => {
                 let data = api::ConsumeData {
                     assignment_id,
                     high_watermark: position.high_watermark,
@@ -285,7 +286,7 @@ impl Running {
                     ..api::ConsumeData::default()
                 };
                 let offsets = from_offset..position.next_offset;
-                let unsent = Unsent::new(batches, offsets, self.plain_batches, data);
+                let unsent = Unsent::new(batches, offsets, self.plain_batches, filter, data);
                 self.unsent = Some(unsent);
             }
             FetchEvent::Gap { from_offset, to_offset } => {
@@ -347,7 +348,11 @@ async fn send_first(
     let permit = responses.reserve().await.ok()?;
     let message = outbox.pop_front();
     let delivered = match &message {
-        Some(Response::Data(data)) => Some((data.assignment_id, data.next_offset)),
+        // A client that commits only the records that it gets is not slow, so offsets after the last record do not count.
+        Some(Response::Data(data)) => data
+            .batches
+            .last()
+            .map(|last| (data.assignment_id, last.base_offset + u64::from(last.record_count))),
         _ => None,
     };
     permit.send(Ok(api::ConsumeResponse { message }));

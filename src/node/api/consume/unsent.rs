@@ -1,15 +1,17 @@
 //! The batches of a stream that were read and not sent yet.
 //!
-//! Batches are sent as they are stored, or converted: decompressed, or without their first records.
+//! Batches are sent as they are stored, or converted: decompressed, filtered, or without their first records.
 //! Converted records take memory in the [read buffer](crate::api::read_buffer). They are sent in parts,
 //! and only the parts that the client is about to read are kept.
 
 use std::collections::VecDeque;
 use std::ops::Range;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use quipu_protocol::batch::plain_bytes;
+use quipu_protocol::filter::Filter;
 use quipu_protocol::proto::v1 as api;
 use tokio::time::{Instant, sleep_until};
 
@@ -32,6 +34,7 @@ pub(super) struct Unsent {
     /// The offset after the batches. There can be offsets before it whose records are not shown.
     end_offset: u64,
     wants_plain: bool,
+    filter: Option<Arc<Filter>>,
     /// The rest of the first batch, converted. Empty if it is not converted, or was dropped.
     parts: VecDeque<Part>,
     converting: Option<BoxFuture<'static, Result<VecDeque<Part>, Error>>>,
@@ -53,6 +56,7 @@ impl Unsent {
         batches: Vec<api::StoredBatch>,
         offsets: Range<u64>,
         wants_plain: bool,
+        filter: Option<Arc<Filter>>,
         data: api::ConsumeData,
     ) -> Self {
         Self {
@@ -60,6 +64,7 @@ impl Unsent {
             next_offset: offsets.start,
             end_offset: offsets.end,
             wants_plain,
+            filter,
             parts: VecDeque::new(),
             converting: None,
             active_at: Instant::now(),
@@ -99,8 +104,9 @@ impl Unsent {
         if self.batches.is_empty() {
             return Some(self.message(Vec::new()));
         }
-        let is_stored =
-            |batch: &&api::StoredBatch| !is_to_convert(batch, self.next_offset, self.wants_plain);
+        let is_stored = |batch: &&api::StoredBatch| {
+            self.filter.is_none() && !is_to_convert(batch, self.next_offset, self.wants_plain)
+        };
         let stored = self.batches.iter().take_while(is_stored).count();
         (stored > 0).then(|| {
             let batches = self.batches.drain(..stored).collect();
@@ -133,7 +139,7 @@ impl Unsent {
         }
         let Some(first) = self.batches.front() else { return std::future::pending().await };
         let converting = self.converting.get_or_insert_with(|| {
-            Box::pin(convert(context.clone(), first.clone(), self.next_offset))
+            Box::pin(convert(context.clone(), first.clone(), self.next_offset, self.filter.clone()))
         });
         let parts = converting.await;
         self.converting = None;
@@ -150,9 +156,10 @@ async fn convert(
     context: Context,
     stored: api::StoredBatch,
     start: u64,
+    filter: Option<Arc<Filter>>,
 ) -> Result<VecDeque<Part>, Error> {
     let mut reserved = context.read_buffer().reserve(plain_bytes(stored.payload())).await;
-    let messages = to_plain(&context, stored, start).await?.into_iter();
+    let messages = to_plain(&context, stored, start, filter).await?.into_iter();
     let part = |batches: Vec<api::StoredBatch>| {
         let bytes = batches.iter().map(|batch| batch.batch.len()).sum();
         Part { space: reserved.split(bytes), batches }

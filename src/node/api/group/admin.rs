@@ -5,18 +5,18 @@ use std::time::Duration;
 
 use quipu_engine::cluster::command::{CommandKind, Id};
 use quipu_engine::cluster::{Rejection, State};
-use quipu_engine::group::subscription;
 use quipu_engine::group::{
     AlterGroup, Assignment, CreateGroup, DeleteGroup, Group, Mode, Start, StartOffset, TOPICS_MAX,
     TopicStartOffsets,
 };
+use quipu_engine::group::{Subscription, subscription};
 use quipu_engine::partition::{Command, FAILURES_MAX, FenceGeneration, NO_START};
 use quipu_protocol::proto::error::Effect;
 use quipu_protocol::proto::v1 as api;
 use tokio::time::Instant;
 use uuid::Uuid;
 
-use super::{lag, offsets, partitions};
+use super::{lag, offsets, partitions, push};
 use crate::api::commands::execute;
 use crate::api::context::Context;
 use crate::api::convert;
@@ -40,7 +40,14 @@ pub(crate) async fn create(
     call: RequestContext,
 ) -> Result<api::CreateGroupResponse, Error> {
     let start = partitions::parse_start_offset(request.start.clone(), "start")?;
-    let group = group_of(&request, start.clone())?;
+    let mut group = group_of(&request, start.clone())?;
+    if let Some(push) = request.push {
+        group.push = Some(push::checked(context, push, None).await?);
+    }
+    if group.needs_second_level() {
+        group.check_subscriptions()?;
+        context.require_second_level().await?;
+    }
     let find = || {
         let state = context.local_state()?;
         if state.groups().named(&group.name).is_some() {
@@ -112,6 +119,16 @@ fn group_of(request: &api::CreateGroupRequest, start: StartOffset) -> Result<Gro
     if mode.is_queue() && request.idle_expiry_ms > 0 {
         return Err(Error::field("idle_expiry_ms", "0 for a queue, which has no members"));
     }
+    let breaker_failures = request
+        .breaker_failures
+        .or(request.push.as_ref().map(|_| push::BREAKER_FAILURES))
+        .unwrap_or(0);
+    if !mode.is_queue() && (request.ttl_ms > 0 || breaker_failures > 0 || request.push.is_some()) {
+        return Err(Error::field(
+            "mode",
+            "a queue (--mode queue), because a stream has no time to live, breaker or webhook",
+        ));
+    }
     let failures_max = request.max_attempts;
     check_attempts(mode, failures_max)?;
     if !(1..=TOPICS_MAX).contains(&request.topics.len()) {
@@ -132,6 +149,10 @@ fn group_of(request: &api::CreateGroupRequest, start: StartOffset) -> Result<Gro
     }
     let mut seen = BTreeSet::new();
     topics.retain(|topic| seen.insert(topic.clone()));
+    let has_filter = convert::parse_filter(&request.filter)?.is_some();
+    let subscription =
+        |topic: &String| Subscription { filter: request.filter.clone(), ..Subscription::to(topic) };
+    let subscriptions = topics.iter().filter(|_| has_filter).map(subscription).collect();
     Ok(Group {
         id: Uuid::new_v4().into(),
         name: request.name.clone(),
@@ -140,6 +161,9 @@ fn group_of(request: &api::CreateGroupRequest, start: StartOffset) -> Result<Gro
         start: Start { offset: Some(start) },
         session_timeout_ms,
         expire_after_idle_ms: request.idle_expiry_ms,
+        subscriptions,
+        ttl_ms: request.ttl_ms,
+        breaker_failures,
         failures_max,
         ..Group::default()
     })
@@ -299,16 +323,39 @@ pub(crate) async fn alter(
 ) -> Result<api::AlterGroupResponse, Error> {
     let (_, group) = find(context, &request.group).await?;
     if !group.mode().is_queue() {
-        let text = format!("group {:?} is no queue, and has nothing to change", group.name);
+        let text = format!("group {:?} is not a queue, so it lacks these settings", group.name);
         return Err(Error::WrongGroupMode(text));
     }
     check_attempts(group.mode(), request.max_attempts.unwrap_or(0))?;
-    let alter =
-        AlterGroup { id: group.id, failures_max: request.max_attempts, is_paused: request.paused };
+    let push = match request.push {
+        Some(push) if push.url.as_deref() == Some("") => Some(Default::default()),
+        Some(push) => Some(push::checked(context, push, group.push.as_ref()).await?),
+        None => None,
+    };
+    let begins_to_push =
+        group.push.is_none() && push.as_ref().is_some_and(|push| !push.url.is_empty());
+    let default_breaker =
+        (begins_to_push && group.breaker_failures == 0).then_some(push::BREAKER_FAILURES);
+    let alter = AlterGroup {
+        id: group.id,
+        failures_max: request.max_attempts,
+        is_paused: request.paused,
+        ttl_ms: request.ttl_ms,
+        breaker_failures: request.breaker_failures.or(default_breaker),
+        push,
+    };
+    if alter.needs_second_level() {
+        context.require_second_level().await?;
+    }
     context.propose(CommandKind::AlterGroup(alter)).await?;
-    let (state, group) = find(context, &request.group).await?;
+    Ok(api::AlterGroupResponse { group: Some(settings_of(context, &request.group).await?) })
+}
+
+/// Describes a group without its partitions.
+pub(super) async fn settings_of(context: &Context, name: &str) -> Result<api::Group, Error> {
+    let (state, group) = find(context, name).await?;
     let (group, _) = shown(&state, &group, "")?;
-    Ok(api::AlterGroupResponse { group: Some(api::Group { partitions: Vec::new(), ..group }) })
+    Ok(api::Group { partitions: Vec::new(), ..group })
 }
 
 pub(crate) async fn delete(
@@ -374,11 +421,25 @@ fn shown(state: &State, group: &Group, page_token: &str) -> Result<(api::Group, 
             max => max,
         }),
         paused: group.mode().is_queue().then_some(group.is_paused),
+        subscriptions: group.subscriptions.iter().map(shown_subscription).collect(),
+        ttl_ms: group.mode().is_queue().then_some(group.ttl_ms),
+        breaker_failures: group.mode().is_queue().then_some(group.breaker_failures),
+        push: group.push.as_ref().map(push::summary),
     };
     let (partitions, next) = Page::beside(&described).take(partitions, usize::MAX);
     described.partitions = partitions;
     let next = next.map(|next| partition_token(&next.topic, next.partition));
     Ok((described, next.unwrap_or_default()))
+}
+
+fn shown_subscription(subscription: &Subscription) -> api::Subscription {
+    let Subscription { topic, filter, config, ends, .. } = subscription.clone();
+    api::Subscription {
+        topic,
+        filter,
+        config: config.into_iter().collect(),
+        ending: ends.is_some(),
+    }
 }
 
 fn shown_mode(group: &Group) -> api::GroupMode {

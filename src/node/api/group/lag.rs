@@ -86,7 +86,8 @@ async fn inspect_local(
     let reset_id = progress.as_ref().map_or(0, |progress| progress.reset_id);
     let position = progress.and_then(|progress| progress.position);
     let offset = position.as_ref().map_or(start, |position| position.offset);
-    let oldest = queue.first_pending.max(log_start_offset);
+    let without_match = context.scanned().after(handle.group(), group, queue.cursor);
+    let oldest = queue.after(without_match).first_pending.max(log_start_offset);
     let oldest_ms =
         if oldest < high_watermark { oldest_ms(context, handle, oldest).await? } else { None };
     Ok(GroupOffset {
@@ -105,6 +106,8 @@ async fn inspect_local(
         delayed: queue.delayed,
         reset_id,
         is_full: queue.full_partitions > 0,
+        is_breaker_open: queue.is_breaker_open,
+        without_match,
         held_generation: held.map_or(0, |(_, generation)| generation),
         held_by: held.map(|(transaction, _)| transaction),
     })

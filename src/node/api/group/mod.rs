@@ -4,8 +4,10 @@
 //! |---|---|
 //! | CreateGroup, DescribeGroup, ListGroups, AlterGroup, DeleteGroup | `admin` |
 //! | CommitOffsets, FetchOffsets, ResetOffsets | `offsets` |
+//! | Subscribe, Unsubscribe | `subscribe` |
+//! | TraceRecord | `trace` |
 //!
-//! `cleanup` deletes the offsets of deleted groups.
+//! `cleanup` deletes the offsets of deleted groups, and `push` checks the settings of webhooks.
 //!
 //! `lag` asks the leaders of partitions for offsets, and `partitions` resolves the
 //! partitions of a request.
@@ -15,6 +17,9 @@ mod cleanup;
 pub(crate) mod lag;
 pub(crate) mod offsets;
 pub(crate) mod partitions;
+mod push;
+pub(crate) mod subscribe;
+pub(crate) mod trace;
 
 use crate::tasks::join_limited;
 

@@ -264,7 +264,8 @@ pub(crate) async fn fetch(
         if finds_delayed {
             let unread = offset.next_offset.max(offset.log_start_offset)..offset.high_watermark;
             // The numbers are estimates, so an unreadable record does not fail the call.
-            let delayed = count_delayed(context, &partition, unread, call).await.unwrap_or(0);
+            let delayed =
+                count_delayed(context, &group, &partition, unread, call).await.unwrap_or(0);
             offset.lag -= delayed;
             offset.delayed = offset.delayed.map(|known| known + delayed);
         }
@@ -327,12 +328,13 @@ fn shown(
             return api::GroupOffset { error: Some(error.detail()), ..shown };
         }
     };
-    let next_readable = progress.offset.max(progress.log_start_offset);
+    let next_offset = progress.offset + progress.without_match;
+    let next_readable = next_offset.max(progress.log_start_offset);
     let unread = progress.high_watermark.saturating_sub(next_readable);
     let is_queue = group.mode().is_queue();
     let age_ms = progress.oldest_unread_ms.map_or(0, |oldest_ms| now_ms.saturating_sub(oldest_ms));
     api::GroupOffset {
-        next_offset: progress.offset,
+        next_offset,
         committed: progress.is_committed,
         metadata: progress.metadata,
         leader_epoch: progress.leader_epoch,
@@ -341,12 +343,14 @@ fn shown(
         high_watermark: progress.high_watermark,
         lag: unread + progress.blocked + progress.leased + progress.retrying,
         lag_ms: u64::try_from(age_ms).unwrap_or(0),
-        skipped_records: next_readable - progress.offset,
+        skipped_records: next_readable - next_offset,
         leased: is_queue.then_some(progress.leased),
         retrying: is_queue.then_some(progress.retrying),
         dead_letters: is_queue.then_some(progress.dead_letters),
         delayed: is_queue.then_some(progress.delayed),
         full: is_queue.then_some(progress.is_full),
+        // The partition removes its breaker only with the next lease.
+        breaker_open: is_queue.then_some(progress.is_breaker_open && group.breaker_failures > 0),
         ..shown
     }
 }

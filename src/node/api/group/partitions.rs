@@ -25,7 +25,7 @@ pub(crate) struct GroupPartition {
     pub(crate) target: PartitionRef,
 }
 
-fn partitions_of(topic: &Topic) -> impl Iterator<Item = GroupPartition> {
+pub(crate) fn partitions_of(topic: &Topic) -> impl Iterator<Item = GroupPartition> {
     (0..topic.partitions.len() as u32).map(|partition| partition_of(topic, partition))
 }
 

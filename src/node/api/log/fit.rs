@@ -40,7 +40,7 @@ pub(super) async fn fit(
         let reserved = context.read_buffer().reserve(plain_bytes(stored.payload()));
         let mut reserved =
             timeout_at(call.deadline, reserved).await.map_err(|_| Error::Overloaded)?;
-        let plain = to_plain(context, stored, offset).await?;
+        let plain = to_plain(context, stored, offset, None).await?;
         response.batches = plain.into_iter().flatten().collect();
         let Some(first) = response.batches.first().map(|first| first.base_offset) else {
             // Compaction has deleted the rest of the batch.

@@ -53,7 +53,7 @@ pub(super) async fn fetch_from(
 }
 
 /// Reads a single record from the log. Returns `None` if there is none at this offset.
-pub(super) async fn read(
+pub(crate) async fn read(
     context: &Context,
     GroupPartition { topic, target }: &GroupPartition,
     offset: u64,

@@ -29,7 +29,7 @@ use crate::api::group::buffered;
 use crate::peer::RequestContext;
 
 /// Time after which the leaders are queried again for the earlier records.
-pub(super) const POLL: Duration = Duration::from_secs(1);
+pub(crate) const POLL: Duration = Duration::from_secs(1);
 /// Time after which a record that waits for an earlier one is checked again.
 const HOLD_MS: i64 = 2_000;
 /// Time limit for the answer of a leader.
@@ -65,7 +65,7 @@ impl Earlier {
 
 /// The earlier records of a topic, for one queue.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct KeyOrder {
+pub(crate) struct KeyOrder {
     /// See [`Topic::additions`].
     additions: Vec<PartitionAddition>,
     /// The generation of the queue. A reset increments it.
@@ -89,7 +89,7 @@ impl KeyOrder {
     }
 
     /// Returns the offset in a partition from which on no record can be delivered yet, because earlier ones were not read.
-    pub(super) fn end(&self, partition: u32) -> u64 {
+    pub(crate) fn end(&self, partition: u32) -> u64 {
         let is_read = |addition: &&PartitionAddition| {
             self.partitions.iter().zip(&addition.log_ends).all(|(p, end)| p.read_end >= *end)
         };
@@ -136,7 +136,7 @@ impl KeyOrders {
 }
 
 /// Returns the topics of a queue in which records may have to wait for others in another partition.
-pub(super) async fn of_topics(
+pub(crate) async fn of_topics(
     context: &Context,
     orders: &KeyOrders,
     state: &State,

@@ -20,9 +20,11 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::content::fetch_from;
+use super::expiry::Expiry;
 use super::key_order::KeyOrder;
+use super::upcoming::{Listing, Times};
 use super::verdict::{self, BYTES_MAX, Contents, Verdict, Verdicts};
-use super::{open, settle, upcoming};
+use super::{expiry, open, settle, upcoming};
 use crate::api::commands::{execute, execute_one};
 use crate::api::consume::records::select;
 use crate::api::counters::add;
@@ -90,26 +92,51 @@ async fn lease(
     call: RequestContext,
 ) -> Result<(Lease, Vec<api::Delivery>), Error> {
     let is_keyed = group.mode() == Mode::KeyedQueue;
-    let end = order.map_or(u64::MAX, |order| order.end(partition.target.partition));
+    let listing = if is_keyed { Listing::Matches(None) } else { Listing::UntilDue };
+    let end = end_of_new(group, &partition, order);
     let mut upcoming = None;
     let mut last_cursor = None;
     let until = Instant::now() + PASS_TIME;
     loop {
-        let lease = Lease::take(context, group, &partition, demand, upcoming, call).await?;
+        let lease = Lease::take(context, group, &partition, demand, upcoming.take(), call).await?;
         let contents = lease.read(context, call).await;
-        let due_at = |delivery: &api::Delivery| lease.due_at(delivery, order);
+        let expiry = Expiry::of(context, group);
+        let withhold = |delivery: &api::Delivery| lease.withhold(delivery, &expiry, order);
         let (verdicts, deliveries) =
-            verdict::decide(lease.offsets(), contents, call.accepted_bytes, due_at);
+            verdict::decide(lease.offsets(), contents, call.accepted_bytes, withhold);
+        let has_expired = verdicts.iter().any(|(_, verdict)| *verdict == Verdict::Expire);
         lease.settle(context, verdicts, call).await;
         let deliveries = deliveries?;
         let Leased { cursor, has_more, .. } = lease.leased;
         let has_advanced = last_cursor.replace(cursor) != Some(cursor);
-        let is_over = !has_more || !has_advanced || cursor >= end || Instant::now() >= until;
+        let has_new = has_more && has_advanced && cursor < end;
+        // Further open records can wait behind an expired record.
+        let is_over = !(has_new || has_expired) || Instant::now() >= until;
         if !deliveries.is_empty() || is_over {
             return Ok((lease, deliveries));
         }
-        upcoming = Some(upcoming::read(context, &partition, is_keyed, cursor..end, call).await?);
+        if has_expired && lease.leased.is_on_time {
+            expiry::drop_open(context, group, &partition, lease.leased.offset, call).await?;
+        }
+        if has_new {
+            let next =
+                upcoming::read(context, group, &partition, listing.clone(), cursor..end, call);
+            upcoming = Some(next.await?);
+        }
     }
+}
+
+/// Returns the offset from which on workers take no new records from the log. With a filter, they take none at all:
+/// they get the records that `control::scan` has added to the queue.
+pub(super) fn end_of_new(
+    queue: &Group,
+    partition: &GroupPartition,
+    order: Option<&KeyOrder>,
+) -> u64 {
+    if queue.is_selective(&partition.topic) {
+        return 0;
+    }
+    order.map_or(u64::MAX, |order| order.end(partition.target.partition))
 }
 
 /// Consecutive records that were leased to a worker.
@@ -136,7 +163,8 @@ impl Lease {
             count_max,
             lease_ms,
             upcoming,
-            is_keyed: group.mode() == Mode::KeyedQueue,
+            is_keyed: group.mode() == Mode::KeyedQueue || group.is_selective(&partition.topic),
+            breaker_failures: group.breaker_failures,
             failures_max: group.failures_max,
             call: call_id,
             repetition,
@@ -150,15 +178,25 @@ impl Lease {
             return Err(Error::Precondition(text.to_owned()));
         }
         add(&context.counters().records_missed, leased.skipped);
+        add(&context.counters().queue_expired, leased.expired);
         Ok(Self { group: group.clone(), partition: partition.clone(), leased })
     }
 
-    /// Returns the time until which a record waits: for its delivery time, or for an earlier record
-    /// of its key in another partition. `None` if the record is due.
-    fn due_at(&self, delivery: &api::Delivery, order: Option<&KeyOrder>) -> Option<i64> {
-        let record = delivery.record.as_ref().filter(|_| !self.leased.is_on_time);
+    /// Returns the verdict of a record that has expired or has to wait: for its delivery time, or for
+    /// an earlier record of its key in another partition. `None` if the record is due.
+    fn withhold(
+        &self,
+        delivery: &api::Delivery,
+        expiry: &Expiry,
+        order: Option<&KeyOrder>,
+    ) -> Option<Verdict> {
+        let Times { deliver_at_ms, expires_at_ms } = Times::of(delivery);
+        if expiry.has_expired(delivery.append_time_ms, expires_at_ms) {
+            return Some(Verdict::Expire);
+        }
         let held_until = order.and_then(|order| order.held_until(delivery, now_ms()));
-        record.and_then(upcoming::delivery_time).max(held_until)
+        let deliver_at_ms = deliver_at_ms.filter(|_| !self.leased.is_on_time).max(held_until)?;
+        Some(Verdict::Delay { deliver_at_ms })
     }
 
     fn offsets(&self) -> Range<u64> {
@@ -277,7 +315,9 @@ impl Lease {
             Some((self.partition.target.log, command))
         });
         let commands = commands.collect();
-        execute(context, commands, call).await;
+        for applied in execute(context, commands, call).await.into_iter().flatten() {
+            add(&context.counters().queue_expired, applied.settled.unwrap_or_default().expired);
+        }
     }
 
     fn settlement(&self, verdict: Verdict) -> Option<Settlement> {
@@ -285,6 +325,8 @@ impl Lease {
         let at_once = Return { delay_ms: Some(0), ..undelivered };
         Some(match verdict {
             Verdict::Deliver => return None,
+            Verdict::Expire => Settlement::Discard(true),
+            Verdict::Finish if self.group.breaker_failures > 0 => Settlement::Discard(false),
             Verdict::Finish => Settlement::Finish(true),
             Verdict::Fail => Settlement::Return(Return { has_failed: true, ..undelivered }),
             Verdict::Return => Settlement::Return(at_once),

@@ -10,12 +10,14 @@
 //! | `work` | Work: these four calls over one stream |
 //! | `session` | what a stream remembers from one Receive to the next one |
 //! | `failed` | dead letters: ListFailedRecords, RedriveRecords and DropRecords |
-//! | `upcoming` | reads the keys and delivery times of the next records |
+//! | `upcoming` | reads the keys and delivery times of the next records, and applies a filter |
+//! | `expiry` | decides which records are too old to deliver |
 //! | `key_order` | keeps the order of each key when a topic gets more partitions |
 //! | `open`, `content` | lists unfinished records, and keeps their content |
 //! | `full` | tells a worker why a full queue delivers nothing |
 
 pub(crate) mod content;
+mod expiry;
 pub(crate) mod failed;
 mod full;
 pub(crate) mod key_order;

@@ -7,14 +7,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quipu_engine::cluster::{Rejection, State};
-use quipu_engine::group::{Group, Mode, subscription};
+use quipu_engine::group::subscription::is_elsewhere;
+use quipu_engine::group::{Group, Mode};
 use quipu_protocol::proto::v1::{self as api, ErrorReason};
 use quipu_protocol::types::Id;
 use tokio::time::{Instant, sleep, timeout_at};
 use uuid::Uuid;
 
 use super::key_order::{self, KeyOrders, KeyOrdersByTopic, POLL};
-use super::lease::{Demand, deliver};
+use super::lease::{Demand, deliver, end_of_new};
 use super::search::{PAUSE, Search, Searched};
 use super::session::Session;
 use super::{failed, full};
@@ -112,17 +113,24 @@ impl Attempt<'_> {
             }
         }
         let found = self.find_record(&partitions, &orders).await;
-        let is_paused = queue_named(context, &group.name).await?.is_paused;
-        let Some(n) = found.filter(|_| !is_paused) else { return Ok(Vec::new()) };
+        let is_current = self.is_current(&context.node().state());
+        let Some(n) = found.filter(|_| is_current) else { return Ok(Vec::new()) };
         let log = partitions[n].target.log;
         self.session.begin_turn(group.id, log, partitions.len() as u32, Instant::now());
         self.lease(&partitions, n, &orders).await
     }
 
-    /// Returns the position of a partition's topic in the queue. Earlier topics are more urgent.
+    /// Returns false if the queue has changed, for example because it was paused or got another topic.
+    fn is_current(&self, state: &State) -> bool {
+        state.groups().get(self.group.id).is_some_and(|now| Arc::ptr_eq(now, self.group))
+    }
+
+    async fn changed(&self) {
+        let _ = self.context.node().watch_state().wait_for(|state| !self.is_current(state)).await;
+    }
+
     fn priority(&self, partition: &GroupPartition) -> Option<usize> {
-        let mut topics = self.group.topics.iter();
-        topics.position(|pattern| subscription::matches(pattern, &partition.topic))
+        self.group.priority(&partition.topic)
     }
 
     /// Returns the index of the partition that needs no search: see [`super::session`].
@@ -176,13 +184,9 @@ impl Attempt<'_> {
         let Self { context, session, group, demand, until, call } = *self;
         let Demand { call_id, is_repeated, .. } = demand;
         let starts = partitions::starts(group, partitions).into_iter().zip(partitions);
-        let searched = starts.map(|((log, start), GroupPartition { target, .. })| {
-            let order = orders.get(&Id::from(target.topic_id));
-            Searched {
-                log,
-                start,
-                end: order.map_or(u64::MAX, |order| order.end(target.partition)),
-            }
+        let searched = starts.map(|((log, start), partition)| {
+            let order = orders.get(&Id::from(partition.target.topic_id));
+            Searched { log, start, end: end_of_new(group, partition, order.map(AsRef::as_ref)) }
         });
         let searched: Vec<_> = searched.collect();
         let mut search =
@@ -207,6 +211,7 @@ impl Attempt<'_> {
         let until = if orders.is_empty() { until } else { until.min(Instant::now() + POLL) };
         tokio::select! {
             found = search.any(until) => found,
+            () = self.changed() => None,
             // A client like grpcurl closes its side at once, and expects the records that are there.
             () = session.ending.cancelled() => search.first().await.0,
         }
@@ -215,6 +220,17 @@ impl Attempt<'_> {
 
 fn last_start_of_lease(call: RequestContext) -> Instant {
     call.deadline.checked_sub(LEASE_TIME).unwrap_or(call.deadline)
+}
+
+/// Returns the partitions for which this cluster filters or pushes the records of a queue, in their order. There are
+/// none if the queue is in another cluster.
+pub(crate) fn served_partitions(state: &State, group: &Group) -> Vec<GroupPartition> {
+    let mut partitions = own_partitions(state, group);
+    partitions.retain(|partition| {
+        state.topic_named(&partition.topic).is_some_and(|topic| !is_elsewhere(state, group, topic))
+    });
+    partitions.sort_by_key(|partition| partition.target.log);
+    partitions
 }
 
 /// Returns the partitions whose records workers of this cluster process. Each call begins with another partition, so that

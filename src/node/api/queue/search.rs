@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use futures_util::future::{BoxFuture, FutureExt as _};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
-use quipu_engine::partition::{Handle, QueueCall, QueueRef};
+use quipu_engine::partition::{Handle, QueueCall, QueueRef, ScanStart};
 use quipu_protocol::proto::internal::{FindRecordsRequest, FindRecordsResponse, GroupPartition};
 use quipu_protocol::types::{Id, LogId, NodeId};
-use tokio::time::{Instant, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use crate::api::context::{Context, Route};
 use crate::api::error::Error;
@@ -23,6 +23,10 @@ pub(super) const PAUSE: Duration = Duration::from_millis(100);
 const CALLS_PER_REMOTE_CALL: u64 = 4;
 /// Time that the leaders have to answer after the end of the wait.
 const ANSWER_TIME: Duration = Duration::from_millis(500);
+
+/// Maximum time that a call waits for the scan of a filtered queue, and the interval at which it checks the scan.
+const SCAN_WAIT_MAX: Duration = Duration::from_millis(200);
+const SCAN_POLL: Duration = Duration::from_millis(2);
 
 /// A wait for the records of some partitions. Returns the number of one that has a record.
 type Wait<'a> = BoxFuture<'a, Result<Option<usize>, Error>>;
@@ -145,6 +149,7 @@ impl Search<'_> {
         let queue = QueueRef { group: self.queue, start };
         let call = QueueCall { queue, id: self.call_id, is_repeated: self.is_repeated, end };
         let mut status = handle.watch();
+        let mut may_lack_scan = end == 0 && !self.is_repeated && until <= Instant::now();
         loop {
             // A later change ends the wait below.
             status.mark_unchanged();
@@ -156,6 +161,10 @@ impl Search<'_> {
                 return Ok(true);
             }
             let now = Instant::now();
+            if std::mem::take(&mut may_lack_scan) {
+                let _ = timeout_at(now + SCAN_WAIT_MAX, self.wait_for_scan(&handle, queue)).await;
+                continue;
+            }
             if now >= until {
                 return Ok(false);
             }
@@ -164,6 +173,26 @@ impl Search<'_> {
                 // The replica has stopped.
                 return Err(Error::NoLeader);
             }
+        }
+    }
+
+    /// Waits until a filtered queue has seen the records that are stored now. Otherwise, a client that stores a record
+    /// and then asks without a wait would often get nothing.
+    async fn wait_for_scan(&self, handle: &Handle, queue: QueueRef) {
+        let has_filter = self
+            .context
+            .node()
+            .state()
+            .groups()
+            .get(self.queue)
+            .is_some_and(|queue| queue.has_filter());
+        let high_watermark = handle.status().high_watermark;
+        while has_filter
+            && let Ok(ScanStart { cursor, has_enough: false, .. }) = handle.scan_start(queue).await
+            && cursor + self.context.scanned().after(handle.group(), self.queue, cursor)
+                < high_watermark
+        {
+            sleep(SCAN_POLL).await;
         }
     }
 

@@ -21,7 +21,7 @@ const ROUND: Duration = Duration::from_secs(2);
 #[derive(Debug, Default)]
 pub(crate) struct Session {
     /// Cancelled when the stream is about to end. Calls then stop waiting for records.
-    pub(super) ending: CancellationToken,
+    pub(crate) ending: CancellationToken,
     turn: Mutex<Option<Turn>>,
 }
 
@@ -36,6 +36,10 @@ pub(super) struct Turn {
 }
 
 impl Session {
+    pub(crate) fn until(ending: CancellationToken) -> Self {
+        Self { ending, turn: Mutex::default() }
+    }
+
     /// Returns the turn in a queue, unless it is over.
     pub(super) fn turn(&self, queue: Id, now: Instant) -> Option<Turn> {
         self.lock().filter(|turn| turn.queue == queue && now < turn.end)

@@ -129,11 +129,11 @@ async fn settle(
     };
     let settled = execute(context, parts.iter().map(command).collect(), call).await;
     for ((_, _, chunk), settled) in parts.into_iter().zip(settled) {
-        let Settled { lost, leased } = match settled {
+        let Settled { lost, leased, .. } = match settled {
             Ok(applied) => applied.settled.unwrap_or_default(),
             // The queue was deleted.
             Err(error) if error.reason() == Some(ErrorReason::PartitionNotAssigned) => {
-                Settled { lost: u64::MAX, leased: 0 }
+                Settled { lost: u64::MAX, ..Settled::default() }
             }
             Err(error) if error.reason() == Some(ErrorReason::TopicMoved) => {
                 let moved = chunk.first().and_then(|(text, _)| Receipt::parse(text));

@@ -1,74 +1,127 @@
-//! Reads the next records of a partition if their content decides when they are delivered.
+//! Reads the next records of a partition if their content decides whether and when they are delivered.
 
-use std::ops::Range;
+use std::ops::{ControlFlow, Range};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
-use prost::Message as _;
+use quipu_engine::group::{Group, Mode};
 use quipu_engine::partition::{UPCOMING_MAX, Upcoming, UpcomingRecord};
+use quipu_protocol::batch::{Scratch, plain_bytes};
+use quipu_protocol::filter::Filter;
 use quipu_protocol::proto::v1 as api;
-use quipu_protocol::types::{DELIVER_AT, now_ms};
+use quipu_protocol::types::{DELIVER_AT, EXPIRES_AT, now_ms};
 
 use super::content::fetch_from;
-use crate::api::consume::records::select;
+use super::expiry::Expiry;
+use crate::api::consume::records::records_at;
 use crate::api::context::Context;
-use crate::api::counters::add;
+use crate::api::convert::parse_filter;
+use crate::api::counters::{Counters, add};
 use crate::api::error::Error;
 use crate::api::group::partitions::GroupPartition;
 use crate::peer::RequestContext;
 
-/// Returns the time before which a queue does not deliver a record, if it is in the future.
-pub(super) fn delivery_time(record: &api::LogRecord) -> Option<i64> {
-    let header = record.headers.iter().find(|header| header.name == DELIVER_AT)?;
-    let deliver_at_ms = std::str::from_utf8(header.value.as_deref()?).ok()?.parse().ok()?;
-    (deliver_at_ms > now_ms()).then_some(deliver_at_ms)
+/// Time after which a read ends early, so that a slow filter does not keep its thread from other queues.
+const TIME_SLICE: Duration = Duration::from_millis(50);
+/// Size of the records between two looks at the clock.
+const TIMED_BYTES: usize = 16 << 10;
+
+/// The times in the headers of a record, in milliseconds since 1970.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Times {
+    /// The time before which a queue does not deliver the record, if that time is in the future.
+    pub(super) deliver_at_ms: Option<i64>,
+    pub(super) expires_at_ms: Option<i64>,
 }
 
-/// Reads the records with these offsets. Without keys, it ends before the first record that can be delivered.
-pub(super) async fn read(
+impl Times {
+    pub(super) fn of(delivery: &api::Delivery) -> Self {
+        let headers = delivery.record.iter().flat_map(|record| &record.headers);
+        Self::parse(&headers.map(|header| (header.name.as_str(), header.value())))
+    }
+
+    fn parse<'a>(headers: &(impl Iterator<Item = (&'a str, &'a [u8])> + Clone)) -> Self {
+        let time = |wanted| {
+            let (_, value) = headers.clone().find(|(name, _)| *name == wanted)?;
+            str::from_utf8(value).ok()?.parse().ok()
+        };
+        Self {
+            deliver_at_ms: time(DELIVER_AT).filter(|at_ms| *at_ms > now_ms()),
+            // Many programs write 0 or -1 for "never".
+            expires_at_ms: time(EXPIRES_AT).filter(|at_ms| *at_ms > 0),
+        }
+    }
+}
+
+/// The records that a read lists.
+#[derive(Debug, Clone)]
+pub(crate) enum Listing {
+    /// The records before the first one that can be delivered. A plain queue leases the others without a list.
+    UntilDue,
+    /// All records that match the filter, if there is one.
+    Matches(Option<Arc<Filter>>),
+}
+
+impl Listing {
+    /// Lists the records of a topic that a queue wants.
+    pub(super) fn matches_of(queue: &Group, topic: &str) -> Result<Self, Error> {
+        let filter = queue.subscription(topic).map_or("", |subscription| &subscription.filter);
+        Ok(Self::Matches(parse_filter(filter)?.map(Arc::new)))
+    }
+}
+
+/// Reads the first records among these offsets, as many as one command can list.
+pub(crate) async fn read(
     context: &Context,
+    queue: &Group,
     GroupPartition { topic, target }: &GroupPartition,
-    is_keyed: bool,
+    listing: Listing,
     Range { start, end }: Range<u64>,
     call: RequestContext,
 ) -> Result<Upcoming, Error> {
-    let mut upcoming = Upcoming { start, end: start, records: Vec::new() };
-    let end_max = end.min(start + UPCOMING_MAX as u64);
-    let response = match fetch_from(context, topic, target, start..end_max, call).await {
+    let mut reader = Reader {
+        upcoming: Upcoming { start, end: start, ..Upcoming::default() },
+        stops_at_due: matches!(listing, Listing::UntilDue),
+        is_keyed: queue.mode() == Mode::KeyedQueue,
+        expiry: Expiry::of(context, queue),
+        counters: context.counters().clone(),
+        slice: TimeSlice::default(),
+    };
+    let (filter, end) = match listing {
+        Listing::Matches(Some(filter)) => (Some(filter), end),
+        Listing::Matches(None) | Listing::UntilDue => (None, end.min(start + UPCOMING_MAX as u64)),
+    };
+    let response = match fetch_from(context, topic, target, start..end, call).await {
         Ok(response) => response,
         Err(error) => match error.log_start() {
             // Retention has deleted the records before.
             Some(log_start) => {
                 add(&context.counters().records_missed, log_start - start);
-                return Ok(Upcoming { end: log_start, ..upcoming });
+                return Ok(Upcoming { end: log_start, ..reader.upcoming });
             }
-            None => return unreadable(upcoming, is_keyed, error),
+            None => return reader.end_at(error),
         },
     };
-    for stored in response.batches {
-        let records = match select(context, stored, start..end_max).await {
-            Ok(records) => records,
-            Err(error) => return unreadable(upcoming, is_keyed, error),
-        };
-        for (offset, record) in records {
-            let record = api::LogRecord::decode(record);
-            let record = record.map_err(|_| Error::Unexpected("a record is invalid"))?;
-            let deliver_at_ms = delivery_time(&record).unwrap_or(0);
-            if !is_keyed && deliver_at_ms == 0 {
-                // The queue passes the offsets without records before this record in one step.
-                return Ok(Upcoming { end: offset, ..upcoming });
+    let bytes = response.batches.iter().map(|stored| plain_bytes(stored.payload())).sum();
+    let listed = context.compute_filtered(bytes, filter, move |scratch, filter| {
+        for stored in &response.batches {
+            match reader.add(stored, end, filter, scratch) {
+                Ok(ControlFlow::Continue(())) => {}
+                Ok(ControlFlow::Break(())) => return Ok(reader.upcoming),
+                Err(error) => return reader.end_at(error),
             }
-            let key = record.key.filter(|_| is_keyed).map(|key| crc32fast::hash(&key));
-            upcoming.records.push(UpcomingRecord { offset, deliver_at_ms, key });
-            upcoming.end = offset + 1;
         }
-    }
-    // There can be offsets without records.
-    upcoming.end = upcoming.end.max(response.next_offset.min(end_max));
-    Ok(upcoming)
+        // There can be offsets without records.
+        let end = reader.upcoming.end.max(response.next_offset.min(end));
+        Ok(Upcoming { end, ..reader.upcoming })
+    });
+    listed.await
 }
 
 /// Counts the newest records among these offsets that wait for their delivery time.
 pub(crate) async fn count_delayed(
     context: &Context,
+    queue: &Group,
     partition: &GroupPartition,
     Range { start, end }: Range<u64>,
     call: RequestContext,
@@ -77,21 +130,85 @@ pub(crate) async fn count_delayed(
     if newest.is_empty() {
         return Ok(0);
     }
-    // As for a keyed queue, the read continues after records that can be delivered.
-    let upcoming = read(context, partition, true, newest, call).await?;
+    let listing = Listing::matches_of(queue, &partition.topic)?;
+    let upcoming = read(context, queue, partition, listing, newest, call).await?;
     Ok(upcoming.records.iter().filter(|record| record.deliver_at_ms > 0).count() as u64)
 }
 
-/// Lets a damaged record pass, so that it becomes a dead letter.
-fn unreadable(mut upcoming: Upcoming, is_keyed: bool, error: Error) -> Result<Upcoming, Error> {
-    if !upcoming.records.is_empty() {
-        return Ok(upcoming);
+/// Builds an [`Upcoming`] from batches.
+struct Reader {
+    upcoming: Upcoming,
+    stops_at_due: bool,
+    is_keyed: bool,
+    expiry: Expiry,
+    counters: Arc<Counters>,
+    slice: TimeSlice,
+}
+
+#[derive(Default)]
+struct TimeSlice {
+    began: Option<Instant>,
+    untimed_bytes: usize,
+}
+
+impl TimeSlice {
+    /// Returns true if there is time for another record of this size. The first record always gets its time.
+    fn admits(&mut self, bytes: usize) -> bool {
+        let began = *self.began.get_or_insert_with(Instant::now);
+        let is_timed = self.untimed_bytes >= TIMED_BYTES;
+        self.untimed_bytes = bytes + if is_timed { 0 } else { self.untimed_bytes };
+        !is_timed || began.elapsed() < TIME_SLICE
     }
-    if !is_keyed || !error.is_damage() {
-        return Err(error);
+}
+
+impl Reader {
+    /// Adds the records of a batch before the offset `end`. Breaks when the list is complete.
+    fn add(
+        &mut self,
+        stored: &api::StoredBatch,
+        end: u64,
+        filter: Option<&Filter>,
+        scratch: &mut Scratch,
+    ) -> Result<ControlFlow<()>, Error> {
+        let upcoming = &mut self.upcoming;
+        for (offset, record) in records_at(stored, upcoming.start..end, scratch)? {
+            if filter.is_some() && !self.slice.admits(record.encoded_bytes() + 1) {
+                return Ok(ControlFlow::Break(()));
+            }
+            upcoming.end = offset + 1;
+            if filter.is_some_and(|filter| !self.counters.count_filtered(filter.matches(&record))) {
+                continue;
+            }
+            let Times { deliver_at_ms, expires_at_ms } = Times::parse(&record.headers());
+            if self.expiry.has_expired(stored.append_time_ms, expires_at_ms) {
+                upcoming.expired.push(offset);
+            } else if self.stops_at_due && deliver_at_ms.is_none() {
+                // The queue passes the offsets without records before this record in one step.
+                upcoming.end = offset;
+                return Ok(ControlFlow::Break(()));
+            } else {
+                let deliver_at_ms = deliver_at_ms.unwrap_or(0);
+                let key = record.key.filter(|_| self.is_keyed).map(crc32fast::hash);
+                upcoming.records.push(UpcomingRecord { offset, deliver_at_ms, key });
+            }
+            if upcoming.count() == UPCOMING_MAX {
+                return Ok(ControlFlow::Break(()));
+            }
+        }
+        Ok(ControlFlow::Continue(()))
     }
-    let offset = upcoming.start;
-    upcoming.records.push(UpcomingRecord { offset, ..UpcomingRecord::default() });
-    upcoming.end = offset + 1;
-    Ok(upcoming)
+
+    /// Ends the list at a record that cannot be read. A damaged record counts as a match, so that it becomes a dead
+    /// letter.
+    fn end_at(self, error: Error) -> Result<Upcoming, Error> {
+        let offset = self.upcoming.start;
+        if self.upcoming.end > offset {
+            return Ok(self.upcoming);
+        }
+        if self.stops_at_due || !error.is_damage() {
+            return Err(error);
+        }
+        let records = vec![UpcomingRecord { offset, ..UpcomingRecord::default() }];
+        Ok(Upcoming { end: offset + 1, records, ..self.upcoming })
+    }
 }

@@ -20,6 +20,8 @@ pub(super) enum Verdict {
     /// The offset has no record any more: retention or compaction has deleted the record, or its
     /// transaction was aborted.
     Finish,
+    /// The time to live of the record has ended.
+    Expire,
     /// The record is damaged, or too large for this worker. That counts as a failed delivery, so
     /// the record comes again after a backoff, and is a dead letter in the end.
     Fail,
@@ -46,13 +48,13 @@ pub(super) struct Contents {
 /// Returns the verdict of each leased offset, and the response to the worker. The response is an
 /// error only if it would have no record.
 ///
-/// `accepted_bytes` is the worker's limit for a response. `due_at` returns the time until which a
-/// record has to wait.
+/// `accepted_bytes` is the worker's limit for a response. `withhold` returns the verdict of a
+/// record that is not due yet, or has expired.
 pub(super) fn decide(
     leased: Range<u64>,
     Contents { records, mut end, mut error }: Contents,
     accepted_bytes: usize,
-    due_at: impl Fn(&Delivery) -> Option<i64>,
+    withhold: impl Fn(&Delivery) -> Option<Verdict>,
 ) -> (Verdicts, Result<Vec<Delivery>, Error>) {
     let damaged = error.as_ref().is_some_and(Error::is_damage).then_some(end);
     let mut records: BTreeMap<_, _> =
@@ -67,8 +69,8 @@ pub(super) fn decide(
         let Some(record) = records.remove(&offset) else {
             return Verdict::Finish;
         };
-        if let Some(deliver_at_ms) = due_at(&record) {
-            return Verdict::Delay { deliver_at_ms };
+        if let Some(verdict) = withhold(&record) {
+            return verdict;
         }
         let len = record.encoded_len();
         if len + RESPONSE_HEAD_BYTES > accepted_bytes {
@@ -117,7 +119,7 @@ mod tests {
             let records = records.into_iter().map(record).collect();
             let contents = Contents { records, end, error: (end < 4).then_some(Error::NoLeader) };
             let (verdicts, response) =
-                decide(0..4, contents, 4 << 20, |record| (record.offset == 3).then_some(9));
+                decide(0..4, contents, 4 << 20, |record| (record.offset == 3).then_some(later));
             assert_eq!(verdicts, Vec::from_iter((0..).zip(expected)));
             let count = expected.iter().filter(|verdict| **verdict == Deliver).count();
             assert_eq!(response.ok().map(|found| found.len()), (count > 0).then_some(count));

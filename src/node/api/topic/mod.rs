@@ -84,6 +84,9 @@ async fn create_named(
     call: RequestContext,
 ) -> Result<Created, Error> {
     let settings = Settings::new(context.limits().topic_defaults).with(&request.config)?;
+    if settings.need_second_level() {
+        context.require_second_level().await?;
+    }
     let placing = context.lock_placement().await;
     context.refresh().await;
     wait_for_seeds(context, call.deadline).await;
@@ -223,8 +226,12 @@ async fn altered(context: &Context, request: &api::AlterTopicRequest) -> Result<
     let found = context.lookup(&request.name, "").await?;
     let Topic { id, config: previous, settings: previous_settings, .. } = found.topic();
     let defaults = &context.limits().topic_defaults;
-    let Settings { config, texts: settings } =
+    let settings =
         Settings::of(found.topic()).without(&request.reset, defaults)?.with(&request.set)?;
+    if settings.need_second_level() {
+        context.require_second_level().await?;
+    }
+    let Settings { config, texts: settings } = settings;
     if config.is_memory != previous.is_memory {
         let expected = "unchanged: durability is fixed when a topic is created".to_owned();
         return Err(Error::InvalidConfig { key: "durability".to_owned(), expected });

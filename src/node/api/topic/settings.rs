@@ -57,14 +57,20 @@ pub const SETTINGS: &[Setting] = &[
     Setting {
         name: "retention",
         kafka_name: None,
-        help: "Delete records by their age, or only after all groups have consumed them",
-        allowed: "time or consumed",
+        help: "Delete records by their age, or only after all groups have consumed them. A topic \
+               without groups keeps its records (consumed) or deletes them (subscribed)",
+        allowed: "time, consumed or subscribed",
         storage: Storage::Field {
             set: |config, value| {
-                config.is_kept_until_consumed = value == "consumed";
-                matches!(value, "time" | "consumed")
+                config.is_kept_until_consumed = value != "time";
+                config.needs_subscribers = value == "subscribed";
+                matches!(value, "time" | "consumed" | "subscribed")
             },
-            show: |config| if config.is_kept_until_consumed { "consumed" } else { "time" }.into(),
+            show: |config| match config {
+                TopicConfig { needs_subscribers: true, .. } => "subscribed".to_owned(),
+                TopicConfig { is_kept_until_consumed: true, .. } => "consumed".to_owned(),
+                _ => "time".to_owned(),
+            },
         },
     },
     Setting {
@@ -177,9 +183,14 @@ const WITHOUT_EFFECT: [&str; 25] = [
 ];
 /// The prefix of the attributes and tags of SQS queues, which [`crate::aws`] reads.
 pub(crate) const SQS_PREFIX: &str = "sqs.";
+/// The same for SNS topics.
+pub(crate) const SNS_PREFIX: &str = "sns.";
 pub(crate) const UNLIMITED: &str = "unlimited";
 /// Maximum length of the name and of the value of a setting that has no row.
 const TEXT_BYTES_MAX: usize = 1_024;
+/// The access policies of AWS are longer than other values.
+const POLICIES: [&str; 2] = ["sqs.Policy", "sns.Policy"];
+const POLICY_BYTES_MAX: usize = 16 << 10;
 const TEXTS_MAX: usize = 100;
 
 /// The settings of one topic, in the two forms in which the metadata stores them.
@@ -258,11 +269,20 @@ impl Settings {
             Some(Setting { storage: Storage::Text { parse, .. }, allowed, .. }) => {
                 parse(value).ok_or_else(|| refuse(allowed))?
             }
+            None if POLICIES.contains(&name) && value.len() <= POLICY_BYTES_MAX => value.to_owned(),
             None if value.len().max(name.len()) <= TEXT_BYTES_MAX => value.to_owned(),
             None => return Err(refuse("at most 1,024 bytes, like its name")),
         };
         self.texts.insert(canonical_name(name).to_owned(), text);
         Ok(())
+    }
+
+    /// Returns true if a node or a link of level 1 would refuse these settings.
+    pub(crate) fn need_second_level(&self) -> bool {
+        let is_new = |(name, value): (&String, &String)| {
+            name.starts_with(SNS_PREFIX) || value.len() > TEXT_BYTES_MAX
+        };
+        self.config.needs_subscribers || self.texts.iter().any(is_new)
     }
 
     /// Resets settings to their defaults.
@@ -298,7 +318,11 @@ pub fn canonical_name(name: &str) -> &str {
 /// Returns the row of a setting, or `None` for a setting that only clients read.
 fn row_of(name: &str) -> Result<Option<&'static Setting>, Error> {
     let row = Setting::named(name);
-    if row.is_some() || WITHOUT_EFFECT.contains(&name) || name.starts_with(SQS_PREFIX) {
+    if row.is_some()
+        || WITHOUT_EFFECT.contains(&name)
+        || name.starts_with(SQS_PREFIX)
+        || name.starts_with(SNS_PREFIX)
+    {
         return Ok(row);
     }
     let known: Vec<_> = SETTINGS.iter().map(|row| row.name).collect();

@@ -8,18 +8,19 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 use quipu_engine::cluster::State;
 use quipu_protocol::proto::v1::{
-    AlterTopicRequest, DropRecordsRequest, FailedRecord, FailedRecordFilter,
+    AlterTopicRequest, Delivery, DropRecordsRequest, FailedRecord, FailedRecordFilter,
     ListFailedRecordsRequest, RedriveRecordsRequest,
 };
 use quipu_protocol::types::now_ms;
 use serde::{Deserialize, Serialize};
 
-use super::messages::produce;
 use super::queues::{OfQueue, describe};
-use super::settings::{LAST_MOVE_TASK, Settings, name_in_arn};
+use super::settings::{LAST_MOVE_TASK, Settings};
 use super::{Caller, name_in};
 use crate::api::topic;
 use crate::aws::error::{Fault, FaultKind};
+use crate::aws::store::produce;
+use crate::aws::{name_in_arn, sns};
 use crate::peer::{CallSource, RequestContext};
 use crate::tasks::join_limited;
 
@@ -198,7 +199,19 @@ pub(super) async fn hand_over(caller: &Caller, name: &str) -> Result<(), Fault> 
     loop {
         let page = caller.call(request.clone()).await?;
         let drops: Vec<_> = page.records.iter().map(|letter| drop_of(name, letter)).collect();
-        let records = page.records.into_iter().filter_map(|letter| letter.record);
+        let records = page.records.into_iter().filter_map(|letter| {
+            // The copy is no longer in the topic of its subscription, so it needs its SNS envelope now.
+            let FailedRecord { topic, partition, offset, record, first_failed_ms, .. } = letter;
+            let letter = Delivery {
+                topic,
+                partition,
+                offset,
+                record,
+                append_time_ms: first_failed_ms,
+                ..Delivery::default()
+            };
+            sns::notification::wrap(&state, name, letter).record
+        });
         let without_ids = records.map(|record| (String::new(), record)).collect();
         if let (_, Some(fault)) = produce(caller, &target, without_ids).await {
             return Err(fault);

@@ -7,7 +7,6 @@
 //! |---|---|
 //! | `queues` | requests about queues |
 //! | `messages` | requests about messages |
-//! | `message` | messages as records |
 //! | `dead_letters` | dead-letter queues |
 //! | `settings` | attributes and tags of queues |
 //!
@@ -15,7 +14,6 @@
 //! of this node, and the node itself notes a finished move task.
 
 mod dead_letters;
-mod message;
 mod messages;
 mod queues;
 mod settings;
@@ -25,10 +23,11 @@ use serde_json::Value;
 pub(super) use self::dead_letters::Sources;
 use super::error::{Fault, FaultKind};
 use super::query::Shape::{Entries, List, Map};
-use super::{Nothing, Service, number, run};
+use super::{Caller, Nothing, Service, number, run};
 
 pub(super) static SERVICE: Service = Service {
     name: "sqs",
+    error_code: |kind| (kind.status(), kind.names().1),
     collections: &[
         ("AttributeNames", "AttributeName", List),
         ("Attributes", "Attribute", Map("Name")),
@@ -48,13 +47,11 @@ pub(super) static SERVICE: Service = Service {
     ],
 };
 
-type Caller = super::Caller<Sources>;
-
 impl Caller {
     /// Returns the queues whose dead letters a queue shows. Other users can add such queues, so a request leaves out
     /// the ones that its user may not use, and does not fail.
     fn sources_of(&self, queue: &str) -> Vec<String> {
-        self.service.of(&self.metadata(), queue)
+        self.sources.of(&self.metadata(), queue)
     }
 
     /// Returns the URL of a queue.

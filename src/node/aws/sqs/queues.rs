@@ -12,9 +12,8 @@ use serde::{Deserialize, Serialize};
 use super::settings::{self, CREATED, Changes, Settings, tag_key};
 use super::{Caller, Nothing, name_in, number};
 use crate::aws::error::{Fault, FaultKind};
+use crate::aws::{FIFO, at, check_name};
 
-/// The end of the names of FIFO queues.
-pub(super) const FIFO: &str = ".fifo";
 const NAME_BYTES_MAX: usize = 80;
 /// Number of queues that a response lists.
 const LISTED_MAX: u32 = 1_000;
@@ -63,7 +62,7 @@ pub(super) struct QueueUrl {
 /// begins at its end: a new queue is empty.
 pub(super) async fn create(caller: &Caller, request: CreateQueue) -> Result<QueueUrl, Fault> {
     let name = request.queue_name;
-    let is_fifo = check_name(&name)?;
+    let is_fifo = check_name("QueueName", &name, NAME_BYTES_MAX)?;
     if is_fifo != request.attributes.get("FifoQueue").is_some_and(|value| value == "true") {
         let message = format!(
             "the queue {name:?} needs a name that ends in {FIFO}, and FifoQueue=true, or neither"
@@ -78,7 +77,7 @@ pub(super) async fn create(caller: &Caller, request: CreateQueue) -> Result<Queu
         // A topic of its name would get messages that the queue does not deliver.
         Ok(queue) if !queue.topics.contains(&name) => return Ok(url),
         Ok(queue) => Some(queue),
-        Err(Fault { kind: FaultKind::QueueDoesNotExist, .. }) => None,
+        Err(Fault { kind: FaultKind::NotFound, .. }) => None,
         Err(fault) => return Err(fault),
     };
     let mut config = changes.set.clone();
@@ -125,11 +124,6 @@ pub(super) async fn create(caller: &Caller, request: CreateQueue) -> Result<Queu
     }
 }
 
-fn at(boundary: LogBoundary) -> api::OffsetSpec {
-    let spec = api::offset_spec::Spec::Boundary(boundary.into());
-    api::OffsetSpec { spec: Some(spec), ..api::OffsetSpec::default() }
-}
-
 /// Checks that the queue for dead letters exists. The error of a wrong name would otherwise be found with the first failure.
 async fn check_dead_letter_queue(
     caller: &Caller,
@@ -138,7 +132,7 @@ async fn check_dead_letter_queue(
 ) -> Result<(), Fault> {
     let Some(target) = &changes.dead_letter_queue else { return Ok(()) };
     let reason = match describe(caller, target).await {
-        Err(Fault { kind: FaultKind::QueueDoesNotExist, .. }) => "does not exist: create it first",
+        Err(Fault { kind: FaultKind::NotFound, .. }) => "does not exist: create it first",
         _ if is_fifo != target.ends_with(FIFO) => {
             "is of the other kind: use two FIFO queues or none"
         }
@@ -146,17 +140,6 @@ async fn check_dead_letter_queue(
     };
     let message = format!("the dead-letter queue {target:?} {reason}");
     Err(Fault::new(FaultKind::InvalidParameterValue, message))
-}
-
-/// Returns true for a FIFO queue.
-fn check_name(name: &str) -> Result<bool, Fault> {
-    let stem = name.strip_suffix(FIFO).unwrap_or(name);
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '-');
-    if stem.is_empty() || name.len() > NAME_BYTES_MAX || !stem.chars().all(is_plain) {
-        let expected = format!("1 to {NAME_BYTES_MAX} of A-Z a-z 0-9 _ -");
-        return Err(Fault::value("QueueName", name, &expected));
-    }
-    Ok(stem.len() < name.len())
 }
 
 /// Returns a queue.
@@ -186,9 +169,7 @@ pub(super) struct GetQueueUrl {
 pub(super) async fn url(caller: &Caller, request: GetQueueUrl) -> Result<QueueUrl, Fault> {
     let name = request.queue_name;
     match describe(caller, &name).await {
-        Err(Fault {
-            kind: FaultKind::QueueDoesNotExist | FaultKind::UnsupportedOperation, ..
-        }) => {
+        Err(Fault { kind: FaultKind::NotFound | FaultKind::UnsupportedOperation, .. }) => {
             let topic = api::DescribeTopicRequest { name: name.clone(), id: String::new() };
             caller.call(topic).await.map_err(|status| missing(status, &name))?;
         }
@@ -198,9 +179,9 @@ pub(super) async fn url(caller: &Caller, request: GetQueueUrl) -> Result<QueueUr
 }
 
 /// Returns the error of a call about a queue. The clients know no topics and groups.
-pub(super) fn missing(status: tonic::Status, name: &str) -> Fault {
-    match Fault::from(status) {
-        Fault { kind: FaultKind::QueueDoesNotExist, .. } => Fault::missing_queue(name),
+pub(super) fn missing(error: impl Into<Fault>, name: &str) -> Fault {
+    match error.into() {
+        Fault { kind: FaultKind::NotFound, .. } => Fault::missing_queue(name),
         fault => fault,
     }
 }
@@ -394,7 +375,7 @@ pub(super) async fn delete(caller: &Caller, request: OfQueue) -> Result<Nothing,
     let name = name_in(&request.queue_url)?;
     // A group that is no queue must stay. If the queue is missing, an earlier attempt can have left its topic.
     match describe(caller, name).await {
-        Ok(_) | Err(Fault { kind: FaultKind::QueueDoesNotExist, .. }) => {}
+        Ok(_) | Err(Fault { kind: FaultKind::NotFound, .. }) => {}
         Err(fault) => return Err(fault),
     }
     let state = caller.metadata();

@@ -11,6 +11,7 @@ use serde_json::json;
 use crate::api::access::dead_letter_queue_in;
 use crate::api::topic::settings::SQS_PREFIX as PREFIX;
 use crate::aws::error::{Fault, FaultKind};
+use crate::aws::{POLICY, check_policy, name_in_arn};
 
 /// The key that a topic has if a client of SQS has created it, and which is deleted with its queue. Its value is the time,
 /// in seconds since 1970.
@@ -49,9 +50,8 @@ const REDRIVE_POLICY: &str = "RedrivePolicy";
 /// Has no effect: Quipu leaves the encryption of its files to the disks. Amazon's default is `true`, so many templates have it.
 const ENCRYPTION: &str = "SqsManagedSseEnabled";
 /// Attributes for which Quipu has other means.
-const UNSUPPORTED: [(&str, &str); 3] = [
+const UNSUPPORTED: [(&str, &str); 2] = [
     ("KmsMasterKeyId", "encrypt the disks of the nodes"),
-    ("Policy", "`quipu user grant`"),
     ("RedriveAllowPolicy", "`quipu user grant`"),
 ];
 
@@ -91,11 +91,6 @@ impl RedrivePolicy {
     fn target(&self) -> &str {
         name_in_arn(&self.dead_letter_target_arn)
     }
-}
-
-/// Returns the name of the queue with this ARN.
-pub(super) fn name_in_arn(arn: &str) -> &str {
-    arn.rsplit(':').next().unwrap_or_default()
 }
 
 /// Attributes that a client sets, after they were checked.
@@ -160,6 +155,9 @@ fn check(name: &str, value: &str, is_fifo: bool) -> Result<(), Fault> {
         let expected = || format!("{} to {}", allowed.start(), allowed.end());
         return if is_valid { Ok(()) } else { Err(Fault::attribute(name, value, &expected())) };
     }
+    if name == POLICY {
+        return check_policy(value);
+    }
     if name == ENCRYPTION {
         let is_valid = matches!(value, "true" | "false");
         return if is_valid { Ok(()) } else { Err(Fault::attribute(name, value, "true or false")) };
@@ -182,7 +180,7 @@ fn unknown(name: &str) -> Fault {
 pub(super) fn check_names(names: &[String], others: &[&str]) -> Result<(), Fault> {
     let numbers = NUMBERS.iter().map(|number| number.name);
     let lists = FIFO.iter().map(|(name, _)| *name).chain(UNSUPPORTED.iter().map(|(name, _)| *name));
-    let known: Vec<_> = numbers.chain(lists).chain([REDRIVE_POLICY, ENCRYPTION]).collect();
+    let known: Vec<_> = numbers.chain(lists).chain([REDRIVE_POLICY, ENCRYPTION, POLICY]).collect();
     let is_known = |name: &str| known.contains(&name) || others.contains(&name);
     match names.iter().find(|name| !is_known(name)) {
         Some(name) => Err(unknown(name)),

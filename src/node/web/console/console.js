@@ -10,13 +10,14 @@ import { page } from './page.js'
 import { count } from './text.js'
 import { topic } from './topic.js'
 import { topics } from './topics.js'
+import { trace } from './trace.js'
 import { users } from './users.js'
 
 const REFRESH_MS = 2000
-const SCREENS = { cluster, topics, topic, groups, group, links, users }
+const SCREENS = { cluster, topics, topic, trace, groups, group, links, users }
 // The screens of each link in the navigation.
 const SECTIONS = {
-  cluster: ['cluster'], topics: ['topics', 'topic'], groups: ['groups', 'group'], links: ['links'], users: ['users'],
+  cluster: ['cluster'], topics: ['topics', 'topic', 'trace'], groups: ['groups', 'group'], links: ['links'], users: ['users'],
 }
 
 // False while the last call to the node has failed.

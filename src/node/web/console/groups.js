@@ -6,6 +6,7 @@ import { lastHour } from './history.js'
 import { sumOf, trend } from './metrics.js'
 import { page } from './page.js'
 import { queue } from './queue.js'
+import { subscriptions } from './subscriptions.js'
 import { count, duration, rate, some, sum } from './text.js'
 import { longTransactions } from './transactions.js'
 
@@ -74,7 +75,8 @@ export async function group(name) {
     isQueue(group) && button(group.paused ? 'Resume' : 'Pause', pause),
     button('Read again or skip…', () => reset(name)))
   const transactions = await longTransactions(offsets.map(({ topic }) => topic))
-  return [title, transactions, isQueue(group) ? await queue(group, offsets) : stream(group, offsets)]
+  const filters = ['link', 'Kafka'].includes(modeOf(group)) ? [] : subscriptions(group, isQueue(group))
+  return [title, transactions, await (isQueue(group) ? queue : stream)(group, offsets, filters)]
 }
 
 const nameOf = ({ member_id, instance_id, client_id }) => instance_id || client_id || member_id.slice(0, 8)
@@ -84,7 +86,7 @@ const stalled = member => h('div.note', {}, h('b', {}, nameOf(member)), ` at ${m
   time(member.stalled_since_ms), `, although there are ${some(Number(member.lag), 'record')} for it.`,
   h('div.dim', {}, 'See the log of this client. If you end it, other members get its partitions.'))
 
-function stream({ name, members }, offsets) {
+function stream({ name, members }, offsets, filters) {
   const names = new Map(members.map(member =>
     [member.member_id, h('span', { title: member.address }, nameOf(member))]))
   const unread = sum(offsets, offset => Number(offset.lag))
@@ -109,6 +111,7 @@ function stream({ name, members }, offsets) {
       { label: 'Members', value: count(members.length), kind: members.length === 0 && 'bad' }),
     table([['Topic'], ['Partition', 'n'], ['Next offset', 'n x'], ['End', 'n x'], ['Unread', 'n'], ['', 'x'], ['Oldest', 'n'],
       ['Member', 'w m']], offsets.map(row), 'The topics have no partitions yet.'),
+    filters,
     terminal(`quipu group lag ${name}`),
   ]
 }

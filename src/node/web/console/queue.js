@@ -1,7 +1,7 @@
 // The part of a group's screen that queues have: the states of their records, and dead letters by error.
 
 import { call } from './calls.js'
-import { ask, button, figures, h, table, terminal, time } from './elements.js'
+import { ask, button, figures, h, link, table, terminal, time } from './elements.js'
 import { lastHour } from './history.js'
 import { opens, page } from './page.js'
 import { count, quote, some, sum } from './text.js'
@@ -14,14 +14,17 @@ const IDLE_MS = 10_000
 
 const decode = base64 => new TextDecoder().decode(Uint8Array.from(atob(base64 ?? ''), byte => byte.charCodeAt(0)))
 
-export async function queue({ name, paused }, offsets) {
+export async function queue({ name, paused, push }, offsets, filters) {
+  const isBreakerOpen = offsets.some(offset => offset.breaker_open)
   const total = field => sum(offsets, offset => Number(offset[field] ?? 0))
   const dead = total('dead_letters')
   const waiting = Math.max(0, total('lag') - total('leased') - total('retrying'))
   const idle = total('lag') - total('leased') - total('delayed')
   const oldest = Math.max(0, ...offsets.map(offset => Number(offset.lag_ms)))
   return [
-    idle > 0 && total('leased') === 0 && oldest > IDLE_MS && !paused && h('div.note', {},
+    isBreakerOpen && h('div.note.bad', {},
+      'The circuit breaker is open, because many records in a row have failed. The records wait until a probe succeeds.'),
+    idle > 0 && total('leased') === 0 && oldest > IDLE_MS && !paused && !push && !isBreakerOpen && h('div.note', {},
       `${some(idle, 'record')} ${idle === 1 ? 'waits' : 'wait'}, but no worker has any. See whether the workers run.`),
     figures(
       { label: 'Waiting', value: count(waiting), line: lastHour(name).unread },
@@ -29,6 +32,7 @@ export async function queue({ name, paused }, offsets) {
       { label: 'Wait for a retry', value: count(total('retrying')) },
       { label: 'Delayed', value: count(total('delayed')) },
       { label: 'Dead letters', value: count(dead), kind: dead > 0 && 'bad' }),
+    filters,
     h('h2', {}, 'Dead letters by error'),
     await deadLetters(name, dead),
   ]
@@ -45,7 +49,8 @@ async function deadLetters(group, total) {
       time(Math.max(...records.map(record => record.failed_ms)))],
   })
   const row = ({ topic, partition, offset, failures, failed_ms, record }) => ({ cells: [
-    `${topic}/${partition}@${offset}`, `${failures}`, time(failed_ms), decode(record?.key), decode(record?.value),
+    link(`${topic}/${partition}@${offset}`, 'trace', topic, partition, offset),
+    `${failures}`, time(failed_ms), decode(record?.key), decode(record?.value),
   ] })
   const change = (...what) => () => settle(group, error, ...what)
   return [

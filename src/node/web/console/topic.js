@@ -122,7 +122,8 @@ function row(topic, record) {
     h('pre', { onclick: event => event.stopPropagation() }, indent(text(record.value))),
     h('div.row', {},
       record.headers.map(({ name, value }) => h('span.tag', {}, h('i', {}, name), ` ${text(value)}`)),
-      h('span.grow'), isText(record) && button('Send again…', sendAgain), copyButton(text(record.value))),
+      h('span.grow'), link('Trace', 'trace', topic, record.partition, record.offset),
+      isText(record) && button('Send again…', sendAgain), copyButton(text(record.value))),
   ]
   return {
     ...opens(isOpen, () => { reading.open = isOpen ? null : id }),
@@ -147,6 +148,7 @@ function search(name, text, partitions) {
     options.map(([value, text]) => h('option', { value }, text)))
   return h('form.row', { onsubmit },
     h('input.grow', { name: 'contains', type: 'search', value: text, placeholder: 'Search in keys, values and headers', 'aria-label': 'Text' }),
+    h('input.grow', { name: 'filter', placeholder: "Filter, like key = 'alice'", 'aria-label': 'Filter' }),
     choice('from', 'From', STARTS),
     choice('partition', 'Partition', [['', 'all partitions'], ...partitions.map(({ index }) => [index, `partition ${index}`])]),
     h('button', {}, 'Search'),
@@ -167,7 +169,9 @@ export async function topic(name, text = '') {
   const [{ topic }, transactions] = await Promise.all([call('TopicService/DescribeTopic', { name }), longTransactions([name])])
   const { partitions, config } = topic
   if (reading.topic !== name) read(name, { contains: text })
-  const current = reading, found = current.options.contains, hasGraph = partitions.length <= GRAPH_PARTITIONS_MAX
+  const current = reading, hasGraph = partitions.length <= GRAPH_PARTITIONS_MAX
+  const selection = ['contains', 'filter'].filter(option => current.options[option])
+    .map(option => `--${option} ${quote(current.options[option])}`).join(' ')
   // The screen is complete without the graph, and does not wait for it.
   if (hasGraph) countMinutes(name, current.minutes).catch(() => {})
   const showsReplicas = page.picked === 'replicas'
@@ -189,7 +193,7 @@ export async function topic(name, text = '') {
     search(name, text, partitions),
     current.error && h('div.note.bad', { role: 'alert' }, current.error),
     table([['Time', 'm'], ['Partition', 'n m x'], ['Offset', 'n m x'], ['Key', 'm'], ['Value', 'c m']],
-      current.records.map(record => row(name, record)), current.next ? 'Nothing found yet.' : 'Reading…'),
-    terminal(`quipu consume ${name} ${found ? `--from earliest --contains ${quote(found)}` : '--last 50'} -o json`),
+      current.records.map(record => row(name, record)), current.next || current.error ? 'Nothing found yet.' : 'Reading…'),
+    terminal(`quipu consume ${name} ${selection ? `--from earliest ${selection}` : '--last 50'} -o json`),
   ]
 }

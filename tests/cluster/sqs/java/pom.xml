@@ -5,6 +5,9 @@
   <version>1</version>
   <dependencies>
     <dependency>
+      <groupId>io.awspring.cloud</groupId><artifactId>spring-cloud-aws-starter-sns</artifactId><version>3.3.0</version>
+    </dependency>
+    <dependency>
       <groupId>io.awspring.cloud</groupId><artifactId>spring-cloud-aws-starter-sqs</artifactId><version>3.3.0</version>
     </dependency>
     <dependency>

@@ -53,7 +53,7 @@ fn a_record_that_fails_too_often_waits_for_an_operator() {
     assert_eq!(list(&cluster, "fail"), list(&cluster, ""));
     assert_eq!(list(&cluster, "another"), []);
     let position = cluster.replica.state.groups().positions()[0];
-    assert_eq!((position.offset, position.lag(0, 0..2)), (Some(0), (2, 0)));
+    assert_eq!((position.offset, position.lag(0, 0, 0..2)), (Some(0), (2, 0)));
 
     let last = cluster.jobs.len() - 1;
     cluster.settle(last, Settlement::Redrive(true));
@@ -107,8 +107,8 @@ fn a_dead_letter_has_one_worker_and_stays_one_after_its_lease() {
         settled
     };
     let lease = |call| Settlement::LeaseDead(LeaseDead { call, lease_ms: 5_000 });
-    let won = Settled { lost: 0, leased: 1 };
-    let lost = Settled { lost: 1, leased: 0 };
+    let won = Settled { lost: 0, leased: 1, expired: 0 };
+    let lost = Settled { lost: 1, leased: 0, expired: 0 };
     for round in 1..4 {
         // The command is repeated, because its response was lost.
         assert_eq!(

@@ -208,6 +208,7 @@ impl Coordinator {
         }
         if !group.accepts_classic_members() {
             return Err(match group.mode() {
+                _ if group.has_filter() => INCONSISTENT_GROUP_PROTOCOL,
                 // Kafka clients wait until the members of the other protocol have left.
                 Mode::Stream | Mode::Classic => COORDINATOR_LOAD_IN_PROGRESS,
                 Mode::Queue | Mode::KeyedQueue | Mode::Link => INCONSISTENT_GROUP_PROTOCOL,

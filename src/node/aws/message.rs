@@ -5,6 +5,7 @@
 //! | body | value |
 //! | attribute | header of the same name; its type is in the header `sqs-type:NAME`, unless it is `String` |
 //! | system attribute | header `sqs:NAME` |
+//! | subject of SNS | header `sns:Subject` |
 //! | group id | key |
 //! | delay | header `deliver-at-ms` |
 //!
@@ -25,7 +26,8 @@ use crate::aws::error::{Fault, FaultKind};
 use crate::aws::query::clean;
 
 const TYPE_PREFIX: &str = "sqs-type:";
-const SYSTEM_PREFIX: &str = "sqs:";
+pub(super) const SYSTEM_PREFIX: &str = "sqs:";
+pub(super) const SUBJECT: &str = "sns:Subject";
 /// System attributes that senders can set.
 const TRACE: &str = "AWSTraceHeader";
 const DEDUPLICATION_ID: &str = "MessageDeduplicationId";
@@ -56,6 +58,11 @@ pub(super) type Attributes = BTreeMap<String, Attribute>;
 impl Attribute {
     fn string(value: impl Into<String>) -> Self {
         Self { data_type: STRING.to_owned(), string_value: Some(value.into()), binary_value: None }
+    }
+
+    /// Returns the attribute as the envelope of SNS has it.
+    pub(super) fn in_envelope(self) -> serde_json::Value {
+        serde_json::json!({"Type": self.data_type, "Value": self.string_value.or(self.binary_value)})
     }
 
     fn is_binary(&self) -> bool {
@@ -120,6 +127,9 @@ pub(super) struct NewMessage {
     pub(super) message_system_attributes: Attributes,
     pub(super) message_group_id: Option<String>,
     pub(super) message_deduplication_id: Option<String>,
+    /// Only for SNS.
+    #[serde(skip)]
+    pub(super) subject: Option<String>,
 }
 
 impl NewMessage {
@@ -151,6 +161,9 @@ impl NewMessage {
         }
         if let Some(id) = self.message_deduplication_id {
             add(format!("{SYSTEM_PREFIX}{DEDUPLICATION_ID}"), id.into_bytes());
+        }
+        if let Some(subject) = self.subject {
+            add(SUBJECT.to_owned(), subject.into_bytes());
         }
         if deliver_at_ms > 0 {
             add(DELIVER_AT.to_owned(), deliver_at_ms.to_string().into_bytes());
@@ -233,31 +246,27 @@ impl Message {
             system.insert("MessageGroupId".to_owned(), text(key));
             system.insert("SequenceNumber".to_owned(), sequence_number(delivery.offset));
         }
-        let mut types = BTreeMap::new();
-        let mut own = BTreeMap::new();
-        for Header { name, value } in &headers {
-            let value = value.as_deref().unwrap_or_default();
-            if let Some(name) = name.strip_prefix(TYPE_PREFIX) {
-                types.insert(name, text(value));
-            } else if let Some(name) = name.strip_prefix(SYSTEM_PREFIX) {
-                system.insert(text(name.as_bytes()), text(value));
-            } else if name != DELIVER_AT {
-                own.insert(name.as_str(), value);
+        for header in &headers {
+            if let Some(name) = header.name.strip_prefix(SYSTEM_PREFIX) {
+                system.insert(text(name.as_bytes()), text(header.value()));
             }
         }
-        let attribute = |(name, value): (&str, &[u8])| {
-            (text(name.as_bytes()), Attribute::of(value, types.get(name).map(String::as_str)))
-        };
-        let mut own: Attributes = own.into_iter().map(attribute).collect();
-        let value = value.unwrap_or_default();
-        let body = String::from_utf8(value.into()).unwrap_or_else(|error| {
-            own.insert(ENCODING.to_owned(), Attribute::string("base64"));
-            STANDARD.encode(error.as_bytes())
-        });
+        let (body, own) = content_of(value, &headers);
         let body = printable(body);
-        for attribute in own.values_mut().filter(|_| is_xml) {
-            attribute.string_value = attribute.string_value.take().map(clean);
-        }
+        let mut own: Attributes = own
+            .into_iter()
+            .map(|(name, Attribute { data_type, string_value, binary_value })| {
+                let data_type = printable(data_type);
+                (
+                    printable(name),
+                    Attribute {
+                        data_type,
+                        string_value: string_value.map(printable),
+                        binary_value,
+                    },
+                )
+            })
+            .collect();
         system.retain(|name, _| selection.has_system(name));
         own.retain(|name, _| selection.has(name));
         Self {
@@ -270,6 +279,28 @@ impl Message {
             message_attributes: own,
         }
     }
+}
+
+/// Returns the body and the attributes of a record.
+pub(super) fn content_of(value: Option<bytes::Bytes>, headers: &[Header]) -> (String, Attributes) {
+    let mut types = BTreeMap::new();
+    let mut own = BTreeMap::new();
+    for header @ Header { name, .. } in headers {
+        if let Some(name) = name.strip_prefix(TYPE_PREFIX) {
+            types.insert(name, String::from_utf8_lossy(header.value()));
+        } else if !name.starts_with(SYSTEM_PREFIX) && name != DELIVER_AT && name != SUBJECT {
+            own.insert(name.as_str(), header.value());
+        }
+    }
+    let attribute = |(name, value): (&str, &[u8])| {
+        (name.to_owned(), Attribute::of(value, types.get(name).map(AsRef::as_ref)))
+    };
+    let mut own: Attributes = own.into_iter().map(attribute).collect();
+    let body = String::from_utf8(value.unwrap_or_default().into()).unwrap_or_else(|error| {
+        own.insert(ENCODING.to_owned(), Attribute::string("base64"));
+        STANDARD.encode(error.as_bytes())
+    });
+    (body, own)
 }
 
 /// Returns the number that orders the messages of a group.

@@ -1,0 +1,285 @@
+//! Subscribe and Unsubscribe: change the filters of a group, and the topics of a queue.
+//!
+//! Each call reads the group, and proposes a change for the generation that it has read. If the group
+//! has changed in the meantime, the call begins again.
+
+use quipu_engine::cluster::command::{CommandKind, Topic};
+use quipu_engine::cluster::{Rejection, State};
+use quipu_engine::group::subscription::{is_elsewhere, is_pattern};
+use quipu_engine::group::{Group, LogEnds, Mode, SetSubscription, StartOffset, Subscription};
+use quipu_engine::partition::{Command, ResetOffsets};
+use quipu_protocol::proto::access::{Need, Object, Permission};
+use quipu_protocol::proto::v1 as api;
+use quipu_protocol::types::LogId;
+use tokio::time::Instant;
+use uuid::Uuid;
+
+use super::admin::{check_cluster, find, settings_of};
+use super::lag;
+use super::partitions::{self, GroupPartition};
+use crate::api::access::Caller;
+use crate::api::commands::execute;
+use crate::api::convert::OffsetSpec;
+use crate::api::log::offsets::look_up;
+use crate::api::topic::settings::SNS_PREFIX;
+use crate::api::{Context, Error, convert};
+use crate::peer::RequestContext;
+
+/// `caller` is `None` on a node without TLS.
+pub(crate) async fn subscribe(
+    context: &Context,
+    caller: Option<&Caller>,
+    request: api::SubscribeRequest,
+    call: RequestContext,
+) -> Result<api::SubscribeResponse, Error> {
+    convert::parse_filter(&request.filter)?;
+    if !request.config.keys().all(|key| key.starts_with(SNS_PREFIX)) {
+        return Err(Error::field("config", format!("keys that begin with {SNS_PREFIX:?}")));
+    }
+    context.require_second_level().await?;
+    while has_lost_race(try_subscribe(context, caller, &request, call).await, call)? {}
+    Ok(api::SubscribeResponse { group: Some(settings_of(context, &request.group).await?) })
+}
+
+pub(crate) async fn unsubscribe(
+    context: &Context,
+    request: api::UnsubscribeRequest,
+    call: RequestContext,
+) -> Result<api::UnsubscribeResponse, Error> {
+    context.require_second_level().await?;
+    while has_lost_race(try_unsubscribe(context, &request, call).await, call)? {}
+    Ok(api::UnsubscribeResponse { group: Some(settings_of(context, &request.group).await?) })
+}
+
+/// Returns true if another change came first, and the call has time to begin again.
+fn has_lost_race(attempt: Result<(), Error>, call: RequestContext) -> Result<bool, Error> {
+    match attempt {
+        Err(Error::Metadata(Rejection::Stale)) if Instant::now() < call.deadline => Ok(true),
+        attempt => attempt.map(|()| false),
+    }
+}
+
+async fn try_subscribe(
+    context: &Context,
+    caller: Option<&Caller>,
+    request: &api::SubscribeRequest,
+    call: RequestContext,
+) -> Result<(), Error> {
+    let topic = &request.topic;
+    let (state, group) = find(context, &request.group).await?;
+    let known = existing(context, &group, topic)?;
+    let is_new = known.is_none();
+    let mut subscription =
+        known.unwrap_or(Subscription { is_added: true, ..Subscription::to(topic) });
+    if state.topic_named(topic).is_some_and(Topic::is_retired) {
+        return Err(Error::UnknownTopic(topic.clone()));
+    }
+    // DURABILITY: for the users of SNS, published messages are in their queue already. A new filter must not drop them.
+    let is_of_sns =
+        group.mode().is_queue() && !subscription.config.is_empty() && !is_pattern(topic);
+    if is_of_sns && (subscription.filter != request.filter || subscription.ends.is_some()) {
+        let partitions = only_through(&state, &group, topic);
+        let found =
+            lag::inspect(context, group.id, partitions::starts(&group, &partitions), call).await;
+        let cursors =
+            found.into_iter().map(|found| Ok(found?.offset)).collect::<Result<Vec<_>, Error>>()?;
+        subscription.keep_until(log_ends(context, topic, &partitions, call).await?, &cursors);
+    }
+    if subscription.filter != request.filter {
+        // SNS must not report a policy that no longer applies.
+        subscription.config.remove("sns.FilterPolicy");
+    }
+    subscription.filter.clone_from(&request.filter);
+    subscription.ends = None;
+    if !request.config.is_empty() {
+        subscription.config = request.config.clone().into_iter().collect();
+    }
+    if is_new {
+        require_queue(&group)?;
+        convert::check_name(topic)?;
+        // Otherwise, a user could let the cluster sign any body for the webhook.
+        if let Some(caller) = caller.filter(|_| group.push.is_some()) {
+            caller.check(&[Need::new(Permission::Admin, Object::Name, "")].as_slice()).await?;
+        }
+        let found = state.topic_named(topic).ok_or_else(|| Error::UnknownTopic(topic.clone()))?;
+        let start = partitions::parse_start_offset(request.start.clone(), "start")?;
+        let partitions: Vec<_> = partitions::partitions_of(found).collect();
+        set_start(context, &group, &partitions, &start, call).await?;
+    }
+    propose(context, &group, subscription, false).await
+}
+
+/// Sets the offsets of a queue in a topic that it does not read yet. The partitions can still have the offsets of an
+/// earlier subscription.
+async fn set_start(
+    context: &Context,
+    queue: &Group,
+    partitions: &[GroupPartition],
+    start: &StartOffset,
+    call: RequestContext,
+) -> Result<(), Error> {
+    let resets = resets(context, queue, partitions, start, call).await?;
+    // DURABILITY: another call can have added the topic meanwhile. Offsets that were read after that would skip
+    // records of its subscription.
+    let newest = context.newest_state().await?;
+    if newest.groups().get(queue.id).is_none_or(|now| now.generation != queue.generation) {
+        return Err(Rejection::Stale.into());
+    }
+    match execute(context, resets, call).await.into_iter().find_map(Result::err) {
+        // The reset of another call came first.
+        Some(error) if error.reason() == Some(api::ErrorReason::FailedPrecondition) => {
+            Err(Rejection::Stale.into())
+        }
+        Some(error) => Err(error),
+        None => Ok(()),
+    }
+}
+
+async fn try_unsubscribe(
+    context: &Context,
+    request: &api::UnsubscribeRequest,
+    call: RequestContext,
+) -> Result<(), Error> {
+    let (state, group) = find(context, &request.group).await?;
+    require_queue(&group)?;
+    let Some(subscription) = existing(context, &group, &request.topic)? else { return Ok(()) };
+    let partitions = only_through(&state, &group, &request.topic);
+    if request.force || partitions.is_empty() {
+        // The resets only free the memory of open records, so the call succeeds without them.
+        let resets = resets(context, &group, &partitions, &StartOffset::Latest(true), call)
+            .await
+            .unwrap_or_default();
+        propose(context, &group, subscription, true).await?;
+        execute(context, resets, call).await;
+        return Ok(());
+    }
+    if is_pattern(&request.topic) {
+        return Err(Error::field("force", "set to remove a pattern"));
+    }
+    if subscription.ends.is_some() {
+        return Ok(());
+    }
+    let ends = log_ends(context, &request.topic, &partitions, call).await?;
+    propose(context, &group, Subscription { ends: Some(ends), ..subscription }, false).await
+}
+
+async fn log_ends(
+    context: &Context,
+    topic: &str,
+    partitions: &[GroupPartition],
+    call: RequestContext,
+) -> Result<LogEnds, Error> {
+    let latest =
+        partitions.iter().map(|partition| (OffsetSpec::Latest, partition.target)).collect();
+    let found = look_up(context, topic, latest, call).await?;
+    // DURABILITY: the high watermark would leave out acknowledged records behind an open transaction.
+    Ok(LogEnds { offsets: found.iter().map(|end| end.acknowledged_end).collect() })
+}
+
+/// Removes the topic of an ending subscription from its queue, if all records before the end are finished.
+pub(crate) async fn remove_if_finished(
+    context: &Context,
+    state: &State,
+    queue: &Group,
+    subscription: &Subscription,
+    call: RequestContext,
+) -> Result<(), Error> {
+    let partitions = only_through(state, queue, &subscription.topic);
+    let found = lag::inspect(context, queue.id, partitions::starts(queue, &partitions), call).await;
+    for (partition, found) in partitions.iter().zip(found) {
+        let found = found?;
+        let has_unread =
+            found.offset.max(found.log_start_offset) < subscription.end(partition.target.partition);
+        // DURABILITY: dead letters count as unfinished. Only an operator may drop them.
+        if has_unread || lag::unfinished(&found) > 0 {
+            return Ok(());
+        }
+    }
+    propose(context, queue, subscription.clone(), true).await
+}
+
+/// Returns the subscription for a topic or pattern of a group. `None` if the group does not read the topic.
+fn existing(context: &Context, group: &Group, topic: &str) -> Result<Option<Subscription>, Error> {
+    check_cluster(context, group)?;
+    // If only some topics have moved, both clusters have the group. A change counts only in the cluster of its topic.
+    let state = context.node().state();
+    if state.topic_named(topic).is_some_and(|topic| is_elsewhere(&state, group, topic)) {
+        return Err(context.read_only_error(topic));
+    }
+    if group.mode() == Mode::Link {
+        return Err(Error::WrongGroupMode(format!(
+            "group {:?} belongs to a link, which copies all records",
+            group.name
+        )));
+    }
+    match group.entry_for(topic) {
+        None => Ok(None),
+        Some(entry) if entry == topic => {
+            Ok(Some(group.subscription(topic).cloned().unwrap_or(Subscription::to(topic))))
+        }
+        Some(pattern) => Err(Error::field(
+            "topic",
+            format!("the pattern {pattern:?}, through which the group reads this topic"),
+        )),
+    }
+}
+
+fn require_queue(group: &Group) -> Result<(), Error> {
+    if group.mode().is_queue() {
+        return Ok(());
+    }
+    Err(Error::WrongGroupMode(format!(
+        "group {:?} is not a queue, so its topics cannot change; create another group",
+        group.name
+    )))
+}
+
+/// Returns the partitions that a queue would no longer read without one of its topics or patterns.
+fn only_through(state: &State, queue: &Group, entry: &str) -> Vec<GroupPartition> {
+    let mut without = queue.clone();
+    without.topics.retain(|other| other != entry);
+    let mut partitions = partitions::all(state, queue);
+    partitions.retain(|partition| without.entry_for(&partition.topic).is_none());
+    partitions
+}
+
+/// Returns the commands that reset a queue in some partitions, unless another reset comes first.
+async fn resets(
+    context: &Context,
+    queue: &Group,
+    partitions: &[GroupPartition],
+    to: &StartOffset,
+    call: RequestContext,
+) -> Result<Vec<(LogId, Command)>, Error> {
+    let before = lag::inspect(context, queue.id, partitions::starts(queue, partitions), call).await;
+    let offsets = partitions::offsets(context, to, partitions, call).await?;
+    let id = Uuid::new_v4().as_u64_pair().0;
+    let mut commands = Vec::new();
+    for ((partition, before), offset) in partitions.iter().zip(before).zip(offsets) {
+        let reset = ResetOffsets {
+            group: queue.id,
+            offset: offset?,
+            above: queue.first_generation(),
+            id,
+            after: Some(before?.reset_id),
+            keeps_dead_letters: false,
+        };
+        commands.push((partition.target.log, Command::ResetOffsets(reset)));
+    }
+    Ok(commands)
+}
+
+async fn propose(
+    context: &Context,
+    group: &Group,
+    subscription: Subscription,
+    removes_topic: bool,
+) -> Result<(), Error> {
+    let set = SetSubscription {
+        group: group.id,
+        generation: group.generation,
+        subscription,
+        removes_topic,
+    };
+    context.propose(CommandKind::SetSubscription(set)).await.map(drop)
+}

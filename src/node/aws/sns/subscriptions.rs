@@ -1,0 +1,211 @@
+//! Requests about subscriptions. The ARN of a subscription is that of its topic, followed by the id
+//! of its queue.
+
+use quipu_engine::cluster::State;
+use quipu_engine::group::{Group, Subscription};
+use quipu_protocol::proto::v1::{self as api, LogBoundary};
+use serde::Deserialize;
+use serde_json::{Value, json};
+use uuid::Uuid;
+
+use super::topics::{self, topic_name};
+use super::{
+    Attributes, ListRequest, Named, PREFIX, SetAttribute, below, invalid, newest, normalize, page,
+    policy, prefixed,
+};
+use crate::aws::error::{Fault, FaultKind};
+use crate::aws::{ACCOUNT, Caller, FIFO, Nothing, at, name_in_arn};
+
+/// The attribute that each subscription of an SNS client has.
+pub(super) const TOPIC_ARN: &str = "TopicArn";
+pub(super) const RAW: &str = "RawMessageDelivery";
+const ENDPOINT: &str = "Endpoint";
+const FILTER_POLICY: &str = "FilterPolicy";
+const SCOPE: &str = "FilterPolicyScope";
+
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct Subscribe {
+    topic_arn: String,
+    protocol: String,
+    endpoint: String,
+    #[serde(default)]
+    attributes: Attributes,
+}
+
+/// Returns an attribute that a subscription has stored.
+pub(super) fn attribute<'a>(subscription: &'a Subscription, name: &str) -> Option<&'a str> {
+    subscription.config.get(&format!("{PREFIX}{name}")).map(String::as_str)
+}
+
+/// Returns the subscriptions that SNS clients have made and not ended, from the queue with the name `first` on.
+pub(super) fn subscribers<'a>(
+    state: &'a State,
+    first: &str,
+) -> impl Iterator<Item = (&'a Group, &'a Subscription)> {
+    state.groups().named_from(first).flat_map(|queue| {
+        let mut active: Vec<_> =
+            queue.subscriptions.iter().filter(|found| is_active(found)).collect();
+        active.sort_by_key(|subscription| &subscription.topic);
+        active.into_iter().map(|subscription| (&**queue, subscription))
+    })
+}
+
+fn is_active(subscription: &Subscription) -> bool {
+    subscription.ends.is_none() && attribute(subscription, TOPIC_ARN).is_some()
+}
+
+pub(super) async fn subscribe(caller: &Caller, request: Subscribe) -> Result<Value, Fault> {
+    let Subscribe { topic_arn, protocol, endpoint, mut attributes } = request;
+    if protocol != "sqs" {
+        let expected = "sqs; for an HTTP endpoint, create a queue with `quipu group create --push`";
+        return Err(Fault::value("Protocol", &protocol, expected));
+    }
+    attributes.iter_mut().try_for_each(|(name, value)| check(name, value))?;
+    let state = newest(caller).await?;
+    let topic = &topics::find(&state, &topic_arn)?.name;
+    let queue = state
+        .groups()
+        .named(name_in_arn(&endpoint))
+        .filter(|group| group.mode().is_queue() && endpoint.starts_with("arn:"));
+    let queue =
+        queue.ok_or_else(|| Fault::value(ENDPOINT, &endpoint, "the ARN of an existing queue"))?;
+    if queue.name.ends_with(FIFO) && !topic.ends_with(FIFO) {
+        return Err(invalid("a FIFO queue can only subscribe to a FIFO topic"));
+    }
+    let arn = format!("{topic_arn}:{}", queue.id.uuid());
+    if let Some(known) = queue.subscription(topic).filter(|known| is_active(known)) {
+        let known = shown(queue, known);
+        if attributes
+            .iter()
+            .any(|(name, value)| known.get(name).map_or("", String::as_str) != value)
+        {
+            return Err(invalid(
+                "the subscription exists with other attributes; use SetSubscriptionAttributes",
+            ));
+        }
+    } else {
+        attributes.extend([(TOPIC_ARN.to_owned(), topic_arn), (ENDPOINT.to_owned(), endpoint)]);
+        store(caller, queue, topic, attributes).await?;
+    }
+    Ok(json!({"SubscriptionArn": arn}))
+}
+
+/// Ends a subscription. Its queue keeps the messages that were published before.
+pub(super) async fn unsubscribe(caller: &Caller, request: Named) -> Result<Nothing, Fault> {
+    if let Ok((queue, subscription)) = find(&*newest(caller).await?, &request.arn) {
+        caller
+            .call(api::UnsubscribeRequest {
+                group: queue.name.clone(),
+                topic: subscription.topic.clone(),
+                force: false,
+            })
+            .await?;
+    }
+    Ok(Nothing {})
+}
+
+pub(super) async fn list(caller: &Caller, request: ListRequest) -> Result<Value, Fault> {
+    let state = newest(caller).await?;
+    let topic = request.topic_arn.map(|arn| topics::find(&state, &arn)).transpose()?;
+    let first = request.next_token.split_once('/').unwrap_or_default();
+    let listed = subscribers(&state, first.0).filter(|(queue, subscription)| {
+        (&*queue.name, &*subscription.topic) >= first
+            && topic.is_none_or(|topic| topic.name == subscription.topic)
+    });
+    let items = listed.map(|(queue, subscription)| {
+        let mut item = shown(queue, subscription);
+        item.retain(|name, _| {
+            matches!(&**name, "SubscriptionArn" | "Owner" | "Protocol" | ENDPOINT | TOPIC_ARN)
+        });
+        (format!("{}/{}", queue.name, subscription.topic), json!(item))
+    });
+    Ok(page("Subscriptions", items))
+}
+
+pub(super) async fn attributes(caller: &Caller, request: Named) -> Result<Value, Fault> {
+    let state = newest(caller).await?;
+    let (queue, subscription) = find(&state, &request.arn)?;
+    Ok(json!({"Attributes": shown(queue, subscription)}))
+}
+
+pub(super) async fn set_attribute(
+    caller: &Caller,
+    mut request: SetAttribute,
+) -> Result<Nothing, Fault> {
+    let state = newest(caller).await?;
+    let (queue, subscription) = find(&state, &request.arn)?;
+    check(&request.attribute_name, &mut request.attribute_value)?;
+    let mut attributes = below(PREFIX, &subscription.config);
+    attributes.insert(request.attribute_name, request.attribute_value);
+    store(caller, queue, &subscription.topic, attributes).await
+}
+
+fn find<'a>(state: &'a State, arn: &str) -> Result<(&'a Group, &'a Subscription), Fault> {
+    let found = arn.rsplit_once(':').and_then(|(topic, id)| {
+        let queue = state.groups().get(Uuid::try_parse(id).ok()?.into())?;
+        Some((&**queue, queue.subscription(&topic_name(topic)).filter(|found| is_active(found))?))
+    });
+    found.ok_or_else(|| {
+        Fault::new(FaultKind::NotFound, format!("the subscription {arn:?} does not exist"))
+    })
+}
+
+/// Creates a subscription, or replaces all of its attributes.
+async fn store(
+    caller: &Caller,
+    queue: &Group,
+    topic: &str,
+    mut attributes: Attributes,
+) -> Result<Nothing, Fault> {
+    attributes.retain(|_, value| !value.is_empty());
+    let is_for_body = attributes.get(SCOPE).is_some_and(|scope| scope == "MessageBody");
+    let filter =
+        attributes.get(FILTER_POLICY).map(|text| policy::translate(text, is_for_body)).transpose();
+    let filter =
+        filter.map_err(|reason| invalid(format!("the {FILTER_POLICY} is invalid: {reason}")))?;
+    let request = api::SubscribeRequest {
+        group: queue.name.clone(),
+        topic: topic.to_owned(),
+        filter: filter.unwrap_or_default(),
+        start: Some(at(LogBoundary::Latest)),
+        config: prefixed(PREFIX, attributes).collect(),
+    };
+    caller.call(request).await?;
+    Ok(Nothing {})
+}
+
+/// Checks an attribute, and normalizes its value.
+fn check(name: &str, value: &mut str) -> Result<(), Fault> {
+    normalize(name, value);
+    match (name, &*value) {
+        (RAW, "true" | "false")
+        | (SCOPE, "MessageAttributes" | "MessageBody" | "")
+        | (FILTER_POLICY, _) => Ok(()),
+        // These have no effect, because the way from a topic to a queue cannot fail.
+        ("DeliveryPolicy" | "RedrivePolicy" | "SubscriptionRoleArn", _) => Ok(()),
+        (RAW, _) => Err(Fault::attribute(name, value, "true or false")),
+        (SCOPE, _) => Err(Fault::attribute(name, value, "MessageAttributes or MessageBody")),
+        _ => {
+            Err(invalid(format!("Quipu does not support the attribute {name:?} of a subscription")))
+        }
+    }
+}
+
+/// Returns the attributes of a subscription, including the defaults.
+fn shown(queue: &Group, subscription: &Subscription) -> Attributes {
+    let arn =
+        format!("{}:{}", attribute(subscription, TOPIC_ARN).unwrap_or_default(), queue.id.uuid());
+    let defaults = [
+        ("ConfirmationWasAuthenticated", "true"),
+        ("Owner", ACCOUNT),
+        ("PendingConfirmation", "false"),
+        ("Protocol", "sqs"),
+        (RAW, "false"),
+        ("SubscriptionArn", &arn),
+    ];
+    let scope = attribute(subscription, FILTER_POLICY).map(|_| (SCOPE, "MessageAttributes"));
+    let defaults =
+        defaults.into_iter().chain(scope).map(|(name, value)| (name.to_owned(), value.to_owned()));
+    defaults.chain(below(PREFIX, &subscription.config)).collect()
+}

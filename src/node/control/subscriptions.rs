@@ -1,0 +1,61 @@
+//! Completes the removals that wait for workers: of a topic from a queue after Unsubscribe, and of
+//! a retired topic after its last group has left.
+
+use std::time::Duration;
+
+use quipu_engine::cluster::command::{CommandKind, DeleteTopic};
+use quipu_engine::cluster::{State, tick};
+use quipu_engine::group::subscription::{is_abandoned, is_elsewhere};
+
+use crate::api::Context;
+use crate::api::group::buffered;
+use crate::api::group::subscribe::remove_if_finished;
+use crate::api::topic::settings::SNS_PREFIX;
+use crate::peer::{CallSource, RequestContext};
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Removes finished subscriptions and abandoned topics while this node leads the metadata. Runs forever.
+pub(crate) async fn remove_ended(context: Context) {
+    loop {
+        tick(CHECK_INTERVAL).await;
+        if context.node().leads_metadata() {
+            remove_subscriptions(&context, &context.node().state()).await;
+            delete_topics(&context, &context.node().state()).await;
+        }
+    }
+}
+
+async fn remove_subscriptions(context: &Context, state: &State) {
+    let mut removals = Vec::new();
+    for queue in state.groups().iter() {
+        for ending in queue.subscriptions.iter().filter(|subscription| subscription.ends.is_some())
+        {
+            if state
+                .topic_named(&ending.topic)
+                .is_some_and(|topic| is_elsewhere(state, queue, topic))
+            {
+                continue;
+            }
+            removals.push(async move {
+                let call = RequestContext::for_stream_item(CallSource::INTERNAL);
+                if let Err(error) = remove_if_finished(context, state, queue, ending, call).await {
+                    tracing::debug!(%error, queue = queue.name, "cannot remove a subscription yet");
+                }
+            });
+        }
+    }
+    buffered(removals.into_iter()).await;
+}
+
+async fn delete_topics(context: &Context, state: &State) {
+    let of_sns =
+        state.topics_from(SNS_PREFIX).take_while(|topic| topic.name.starts_with(SNS_PREFIX));
+    let abandoned: Vec<_> = of_sns.filter(|topic| is_abandoned(state, topic)).collect();
+    for topic in abandoned {
+        match context.propose(CommandKind::DeleteRetiredTopic(DeleteTopic { id: topic.id })).await {
+            Ok(_) => tracing::info!(topic = topic.name, "deleted a topic for an SNS client"),
+            Err(error) => tracing::debug!(%error, topic = topic.name, "cannot delete a topic yet"),
+        }
+    }
+}

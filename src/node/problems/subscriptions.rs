@@ -1,0 +1,54 @@
+//! Finds queues whose records wait because of a circuit breaker, a webhook or an ending subscription,
+//! and queues whose records expire.
+
+use quipu_engine::group::Group;
+use quipu_protocol::proto::internal::GroupLag;
+use quipu_protocol::proto::v1::Finding;
+
+pub(super) fn check(queue: &Group, lag: &GroupLag) -> Vec<Finding> {
+    let name = &queue.name;
+    let totals = lag.queue.unwrap_or_default();
+    let mut findings = Vec::new();
+    if totals.open_breakers > 0 {
+        let what = format!("the circuit breaker of queue {name} is open, so its records wait");
+        let remedy = format!(
+            "repair the service, and delivery continues by itself; `quipu dlq list {name} --retrying` shows the \
+             errors; if the records themselves are bad, use `quipu group alter {name} --breaker 0`"
+        );
+        findings.push(Finding::problem("", what, remedy));
+    }
+    if queue.lacks_push_url() && !queue.has_moved_topics {
+        let what =
+            format!("queue {name} has come from another cluster without the URL of its webhook");
+        let remedy = format!("run `quipu group alter {name} --push URL --secret FILE`");
+        findings.push(Finding::problem("", what, remedy));
+    } else if queue.push.is_some() && queue.is_paused {
+        let what = format!(
+            "the webhook of queue {name} is paused, by an operator or by the answer 410 Gone"
+        );
+        findings.push(Finding::problem(
+            "",
+            what,
+            format!("run `quipu group alter {name} --resume`"),
+        ));
+    }
+    if queue.ttl_ms > 0 && lag.seconds * 1_000 > queue.ttl_ms {
+        let what =
+            format!("queue {name} is further behind than its time to live, so records expire");
+        let remedy = format!(
+            "start more workers, or end the expiry with `quipu group alter {name} --ttl 0`"
+        );
+        findings.push(Finding::note("", what, remedy));
+    }
+    for ending in queue.subscriptions.iter().filter(|subscription| subscription.ends.is_some()) {
+        let topic = &ending.topic;
+        let what =
+            format!("queue {name} has unsubscribed from {topic}, and has unfinished records there");
+        let remedy = format!(
+            "let workers finish the records and the dead letters, or drop them with `quipu group unsubscribe \
+             {name} --topic {topic} --force`"
+        );
+        findings.push(Finding::note("", what, remedy));
+    }
+    findings
+}

@@ -1,0 +1,126 @@
+//! Webhooks: sends each record of a queue to an HTTP endpoint.
+//!
+//! A sender is an ordinary worker that runs inside a node. It has no durable state: retries, dead
+//! letters, the order of keys and the circuit breaker all come from the queue. One node sends for a
+//! queue. If two nodes do so for a moment, the leases keep them apart.
+//!
+//! | file | purpose |
+//! |---|---|
+//! | `sender` | leases records, and reports the answers of the endpoint to the queue |
+//! | `request` | builds and signs a request |
+//! | `client` | the connections to endpoints |
+//!
+//! # Invariants
+//! * **Senders wait for no shared resource.** So an endpoint that hangs delays no other queue.
+//! * **No error and no log line has a secret**, the path of a URL, or the body of a response.
+
+mod client;
+mod request;
+mod sender;
+
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quipu_engine::cluster::{State, next_tick};
+use quipu_engine::group::{Group, Push};
+use quipu_protocol::types::{Id, NodeId};
+use tokio::time::{sleep, timeout_at};
+
+pub(crate) use self::client::Connector;
+use crate::api::Context;
+use crate::api::queue::receive::served_partitions;
+use crate::tasks::TasksByKey;
+
+/// Interval at which a node looks for changes of leaders.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Time in which several changes of the metadata are collected.
+const DEBOUNCE: Duration = Duration::from_millis(20);
+
+/// A queue for which this node sends. If a field changes, a new sender replaces the old one.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+struct Assignment {
+    queue: Id,
+    name: String,
+    push: Push,
+    /// The number of concurrent requests that this node allows.
+    slots: usize,
+}
+
+/// Runs a sender for each queue that this node is responsible for. Runs forever.
+pub(crate) async fn push_queues(context: Context, connector: Connector) {
+    let connector = Arc::new(connector);
+    let mut states = context.node().watch_state();
+    let mut senders = TasksByKey::new();
+    while !context.is_draining() {
+        let state = states.borrow_and_update().clone();
+        senders.update(assignments(&context, &state), |assignment, stop| {
+            sender::run(context.clone(), connector.clone(), assignment, stop)
+        });
+        if timeout_at(next_tick(CHECK_INTERVAL), states.changed()).await.is_ok() {
+            sleep(DEBOUNCE).await;
+        }
+    }
+    // The running requests can finish until the node stops.
+    std::future::pending::<()>().await;
+}
+
+fn assignments(context: &Context, state: &State) -> HashSet<Assignment> {
+    let mut own = Vec::new();
+    for queue in state.groups().iter().filter(|queue| !queue.is_paused && !queue.lacks_push_url()) {
+        if let Some(push) = &queue.push
+            && sending_node(context, state, queue) == Some(context.node().id())
+        {
+            let slots = push.concurrency as usize;
+            own.push(Assignment {
+                queue: queue.id,
+                name: queue.name.clone(),
+                push: push.clone(),
+                slots,
+            });
+        }
+    }
+    divide(&mut own, context.limits().push_requests_max);
+    own.into_iter().collect()
+}
+
+/// Returns the leader of the first partition that has a leader. The id of the queue chooses the first partition, so
+/// that the queues of a topic spread over the nodes.
+fn sending_node(context: &Context, state: &State, queue: &Group) -> Option<NodeId> {
+    let mut partitions = served_partitions(state, queue);
+    let first = queue.id.low.checked_rem(partitions.len() as u64)?;
+    partitions.rotate_left(first as usize);
+    let leader =
+        partitions.iter().find_map(|partition| context.node().live_leader_of(partition.target.log));
+    leader.map(|leader| leader.node)
+}
+
+/// Divides the requests of a node between its senders (max-min fairness). Each sender gets at least one.
+fn divide(senders: &mut [Assignment], mut requests: usize) {
+    senders.sort_by_key(|sender| sender.slots);
+    for (remaining, sender) in (1..=senders.len()).rev().zip(senders) {
+        sender.slots = sender.slots.min(requests / remaining).max(1);
+        requests = requests.saturating_sub(sender.slots);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn greedy_senders_take_no_requests_from_modest_senders() {
+        let divided = |requests| {
+            let sender = |slots| Assignment {
+                queue: Id::default(),
+                name: String::new(),
+                push: Push::default(),
+                slots,
+            };
+            let mut senders = [256, 8, 256].map(sender);
+            divide(&mut senders, requests);
+            senders.map(|sender| sender.slots)
+        };
+        assert_eq!([1_024, 108, 2].map(divided), [[8, 256, 256], [8, 50, 50], [1, 1, 1]]);
+    }
+}

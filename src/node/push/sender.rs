@@ -1,0 +1,293 @@
+//! The sender of one queue. Each of its *slots* leases a record, sends the record, and reports the
+//! outcome to the queue, again and again.
+
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use http::header::RETRY_AFTER;
+use http::response::Parts;
+use prost::Message as _;
+use quipu_engine::cluster::command::CommandKind;
+use quipu_engine::group::AlterGroup;
+use quipu_protocol::proto::stream::{Client, ClientMemory};
+use quipu_protocol::proto::v1::{AckRequest, Delivery, NackRequest, ReceiveRequest};
+use quipu_protocol::types::now_ms;
+use tokio::sync::{Mutex, watch};
+use tokio::time::{Instant, sleep, sleep_until};
+use tokio_util::sync::CancellationToken;
+use uuid::Uuid;
+
+use super::client::{Connection, Connector};
+use super::{Assignment, request};
+use crate::api::Context;
+use crate::api::counters::add;
+use crate::api::endpoint::Endpoint;
+use crate::api::queue::key_order::KeyOrders;
+use crate::api::queue::session::Session;
+use crate::api::queue::{receive, settle};
+use crate::peer::{CallSource, RequestContext};
+
+/// Pause after a call to the queue has failed.
+const RETRY_PAUSE: Duration = Duration::from_millis(200);
+/// Limits for the pause that an endpoint requests.
+const BACKOFF_MIN: Duration = Duration::from_secs(1);
+const BACKOFF_MAX: Duration = Duration::from_secs(600);
+
+/// Sends the records of a queue until `stop` is cancelled. Running requests are completed.
+pub(super) async fn run(
+    context: Context,
+    connector: Arc<Connector>,
+    assignment: Assignment,
+    stop: CancellationToken,
+) {
+    let Ok(endpoint) = Endpoint::parse(&assignment.push.url) else {
+        return tracing::error!(queue = assignment.name, "the URL of a webhook is invalid");
+    };
+    let memory =
+        context.counters().client_memory.get().cloned().unwrap_or_else(ClientMemory::unlimited);
+    let sender = Sender {
+        context,
+        connector,
+        assignment,
+        endpoint: Arc::new(endpoint),
+        orders: KeyOrders::default(),
+        session: Session::until(stop),
+        waiting: Mutex::default(),
+        resume_at: watch::Sender::new(Instant::now()),
+    };
+    // If the node needs memory, it closes the account like the connection of a client.
+    while !sender.is_stopping() {
+        let account = memory.open(CancellationToken::new(), true);
+        let slots = (0..sender.assignment.slots).map(|slot| sender.run_slot(slot, &account));
+        slots.collect::<FuturesUnordered<_>>().collect::<()>().await;
+    }
+}
+
+struct Sender {
+    context: Context,
+    connector: Arc<Connector>,
+    assignment: Assignment,
+    endpoint: Arc<Endpoint>,
+    orders: KeyOrders,
+    session: Session,
+    /// Locked by the one slot that waits on an empty queue. So a new record does not wake all slots.
+    waiting: Mutex<()>,
+    /// The time before which the endpoint wants no request.
+    resume_at: watch::Sender<Instant>,
+}
+
+/// The outcome of a delivery. The text is the reason, for operators.
+enum Outcome {
+    Delivered,
+    Failed(String),
+    /// The record returns to the queue, and has used no attempt.
+    Postponed(String),
+}
+
+impl Sender {
+    async fn run_slot(&self, slot: usize, account: &Client) {
+        let mut connection = None;
+        let mut memory = account.share();
+        let is_over = || self.is_stopping() || account.disconnect().is_cancelled();
+        let mut is_busy = false;
+        while !is_over() {
+            let waiting = if is_busy { None } else { Some(self.waiting.lock().await) };
+            let resume_at = *self.resume_at.borrow();
+            if resume_at > Instant::now() {
+                self.session.ending.run_until_cancelled(sleep_until(resume_at)).await;
+                continue;
+            }
+            // The first slot always works, so that the queue advances while the node is short of memory.
+            if is_over() || (slot > 0 && memory.is_crowded()) {
+                drop(waiting);
+                sleep(RETRY_PAUSE).await;
+                continue;
+            }
+            let delivery = self.receive(is_busy.then_some(0)).await;
+            drop(waiting);
+            is_busy = delivery.is_some();
+            let Some(delivery) = delivery else { continue };
+            memory.set(delivery.encoded_len());
+            let receipt = delivery.receipt.clone();
+            let outcome = account
+                .disconnect()
+                .run_until_cancelled(self.deliver(delivery, &mut connection))
+                .await;
+            memory.set(0);
+            let outcome = outcome.unwrap_or_else(|| {
+                self.back_off(BACKOFF_MIN, "the node is short of memory".to_owned())
+            });
+            self.settle(receipt, outcome).await;
+        }
+    }
+
+    /// Leases one record. By default, the call waits for a record for some seconds.
+    async fn receive(&self, wait_ms: Option<u32>) -> Option<Delivery> {
+        let mut request = ReceiveRequest {
+            group: self.assignment.name.clone(),
+            group_id: self.assignment.queue.uuid().to_string(),
+            lease_ms: self.lease().as_millis() as u64,
+            wait_ms,
+            call_id: Uuid::new_v4().as_u64_pair().1,
+            ..ReceiveRequest::default()
+        };
+        while !self.is_stopping() {
+            match receive::receive(&self.context, &self.orders, &self.session, &request, call())
+                .await
+            {
+                Ok(mut response) => return response.deliveries.pop(),
+                Err(error) => {
+                    tracing::debug!(%error, queue = request.group, "cannot lease a record for a webhook now");
+                }
+            }
+            request.repetition += 1;
+            sleep(RETRY_PAUSE).await;
+        }
+        None
+    }
+
+    async fn deliver(&self, delivery: Delivery, connection: &mut Option<Connection>) -> Outcome {
+        // Both can have happened while the slot waited for this record.
+        if !self.is_current() || *self.resume_at.borrow() > Instant::now() {
+            return Outcome::Postponed("not sent, because the webhook pauses or changes".into());
+        }
+        let deadline = Instant::now() + self.timeout();
+        let queue = self.assignment.queue;
+        let endpoint = self.endpoint.clone();
+        let secrets = self.assignment.push.secrets.clone();
+        let request = self.context.compute(delivery.encoded_len(), move |_| {
+            Ok(request::build(&endpoint, queue, &secrets, delivery, now_ms() / 1_000))
+        });
+        let Ok(request) = request.await else { return Outcome::Postponed(String::new()) };
+        let outcome = match self.connector.send(&self.endpoint, connection, request, deadline).await
+        {
+            Ok(response) => self.on_response(&response).await,
+            Err(error) => Outcome::Failed(error.to_string()),
+        };
+        let counters = self.context.counters();
+        let counter = match outcome {
+            Outcome::Delivered => &counters.push_delivered,
+            Outcome::Failed(_) => &counters.push_failed,
+            Outcome::Postponed(_) => &counters.push_postponed,
+        };
+        add(counter, 1);
+        outcome
+    }
+
+    async fn on_response(&self, response: &Parts) -> Outcome {
+        let status = response.status.as_u16();
+        let reason = format!("status {status}");
+        match (status, retry_after(response)) {
+            (200..=299, _) => Outcome::Delivered,
+            (429 | 503, Some(pause)) => self.back_off(pause, reason),
+            (429, None) => self.back_off(BACKOFF_MIN, reason),
+            (410, _) => {
+                let outcome = self.back_off(BACKOFF_MIN, reason);
+                self.pause_queue().await;
+                outcome
+            }
+            _ => Outcome::Failed(reason),
+        }
+    }
+
+    /// Stops all slots for a while.
+    fn back_off(&self, pause: Duration, reason: String) -> Outcome {
+        let pause = pause.clamp(BACKOFF_MIN, BACKOFF_MAX);
+        if pause > BACKOFF_MIN {
+            tracing::info!(
+                queue = self.assignment.name,
+                ?pause,
+                reason,
+                "a webhook requests a pause"
+            );
+        }
+        let until = Instant::now() + pause;
+        self.resume_at.send_modify(|resume_at| *resume_at = until.max(*resume_at));
+        Outcome::Postponed(reason)
+    }
+
+    /// Pauses the queue. If that fails, the next response of the endpoint causes another attempt.
+    async fn pause_queue(&self) {
+        let pause = AlterGroup {
+            id: self.assignment.queue,
+            is_paused: Some(true),
+            ..AlterGroup::default()
+        };
+        if self.is_current() && self.context.propose(CommandKind::AlterGroup(pause)).await.is_ok() {
+            tracing::warn!(
+                queue = self.assignment.name,
+                "paused a queue, because its webhook has answered 410 Gone"
+            );
+        }
+    }
+
+    /// Reports an outcome to the queue. If that fails until the lease ends, the record is sent again.
+    async fn settle(&self, receipt: String, outcome: Outcome) {
+        let until = Instant::now() + self.lease();
+        loop {
+            let receipts = vec![receipt.clone()];
+            let settled = match &outcome {
+                Outcome::Delivered => {
+                    settle::ack(&self.context, AckRequest { receipts }, call()).await.map(drop)
+                }
+                Outcome::Failed(error) | Outcome::Postponed(error) => {
+                    let postpone = matches!(outcome, Outcome::Postponed(_));
+                    let retry_after_ms = postpone.then_some(0);
+                    let nack = NackRequest {
+                        receipts,
+                        error: error.clone(),
+                        retry_after_ms,
+                        postpone,
+                        dead_letter: false,
+                    };
+                    settle::nack(&self.context, nack, call()).await.map(drop)
+                }
+            };
+            if settled.is_ok() || Instant::now() >= until {
+                return;
+            }
+            sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    /// Returns false if the queue was paused, or its webhook was changed or removed.
+    fn is_current(&self) -> bool {
+        let state = self.context.node().state();
+        let queue = state.groups().get(self.assignment.queue);
+        queue.is_some_and(|queue| {
+            !queue.is_paused && queue.push.as_ref() == Some(&self.assignment.push)
+        })
+    }
+
+    fn is_stopping(&self) -> bool {
+        self.session.ending.is_cancelled() || self.context.is_draining()
+    }
+
+    fn timeout(&self) -> Duration {
+        Duration::from_millis(self.assignment.push.timeout_ms.into())
+    }
+
+    /// Returns the length of a lease. Its second half is for the report of the outcome.
+    fn lease(&self) -> Duration {
+        2 * self.timeout()
+    }
+}
+
+/// Returns the pause that a response requests, as seconds or as a date.
+fn retry_after(response: &Parts) -> Option<Duration> {
+    let text = response.headers.get(RETRY_AFTER)?.to_str().ok()?;
+    let until_date = || {
+        Some(
+            httpdate::parse_http_date(text)
+                .ok()?
+                .duration_since(SystemTime::now())
+                .unwrap_or_default(),
+        )
+    };
+    text.parse().ok().map(Duration::from_secs).or_else(until_date)
+}
+
+fn call() -> RequestContext {
+    RequestContext::for_stream_item(CallSource::INTERNAL)
+}

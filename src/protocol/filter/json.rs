@@ -1,0 +1,103 @@
+//! Tests the values at a path of a JSON document. A tree of the document would need many times the
+//! memory of its text, so this module builds none.
+
+use std::fmt;
+
+use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
+
+use super::{Number, Value};
+
+/// Returns true if any value at the path passes a test, and `None` if there is no such value. An
+/// array stands for each of its items, and `null` is no value.
+///
+/// # Errors
+/// The text is not JSON.
+pub(super) fn any(
+    text: &[u8],
+    path: &[String],
+    passes: &dyn Fn(Value<'_>) -> bool,
+) -> serde_json::Result<Option<bool>> {
+    let mut document = serde_json::Deserializer::from_slice(text);
+    let found = Search { path, passes }.deserialize(&mut document)?;
+    document.end().map(|()| found)
+}
+
+#[derive(Clone, Copy)]
+struct Search<'a> {
+    /// The rest of the path.
+    path: &'a [String],
+    passes: &'a dyn Fn(Value<'_>) -> bool,
+}
+
+impl Search<'_> {
+    fn test(self, value: Value<'_>) -> Option<bool> {
+        self.path.is_empty().then(|| (self.passes)(value))
+    }
+}
+
+impl<'de> DeserializeSeed<'de> for Search<'_> {
+    type Value = Option<bool>;
+
+    fn deserialize<D: Deserializer<'de>>(self, json: D) -> Result<Self::Value, D::Error> {
+        json.deserialize_any(self)
+    }
+}
+
+impl<'de> Visitor<'de> for Search<'_> {
+    type Value = Option<bool>;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("any JSON")
+    }
+
+    fn visit_unit<E>(self) -> Result<Self::Value, E> {
+        Ok(None)
+    }
+
+    fn visit_bool<E>(self, value: bool) -> Result<Self::Value, E> {
+        Ok(self.test(Value::Bool(value)))
+    }
+
+    fn visit_i64<E>(self, value: i64) -> Result<Self::Value, E> {
+        Ok(self.test(Value::Number(Number::Integer(value.into()))))
+    }
+
+    fn visit_u64<E>(self, value: u64) -> Result<Self::Value, E> {
+        Ok(self.test(Value::Number(Number::Integer(value.into()))))
+    }
+
+    fn visit_f64<E>(self, value: f64) -> Result<Self::Value, E> {
+        Ok(self.test(Value::Number(Number::Float(value))))
+    }
+
+    fn visit_str<E>(self, value: &str) -> Result<Self::Value, E> {
+        Ok(self.test(Value::Text(value.as_bytes())))
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Self::Value, A::Error> {
+        let mut found = None;
+        while let Some(in_item) = items.next_element_seed(self)? {
+            found = found.max(in_item);
+        }
+        Ok(found)
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<Self::Value, A::Error> {
+        let Some((wanted, path)) = self.path.split_first() else {
+            IgnoredAny.visit_map(fields)?;
+            return Ok(self.test(Value::Object));
+        };
+        let is_wanted =
+            |name: Value<'_>| matches!(name, Value::Text(name) if name == wanted.as_bytes());
+        let mut found = None;
+        while let Some(name) = fields.next_key_seed(Search { path: &[], passes: &is_wanted })? {
+            if name == Some(true) {
+                // Of two fields with the same name, the last one counts, as in most JSON parsers.
+                found = fields.next_value_seed(Self { path, ..self })?;
+            } else {
+                fields.next_value::<IgnoredAny>()?;
+            }
+        }
+        Ok(found)
+    }
+}

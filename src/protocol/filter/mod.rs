@@ -1,0 +1,155 @@
+//! Filters: conditions that select records by their key, headers and value.
+//!
+//! ```text
+//! region = 'eu' AND value.total >= 100
+//! ```
+//!
+//! The language is the `WHERE` clause of SQL without arithmetic, like the selectors of JMS.
+//! `src/docs/reference/filters.md` describes it for users. `parse` has the grammar, `evaluate` the
+//! meaning, and `json` finds the fields of a value.
+//!
+//! Users choose both filters and records, so a filter has limits for its length, for its depth, and
+//! for the work that one record can cause.
+
+mod evaluate;
+mod json;
+mod parse;
+#[cfg(test)]
+mod tests;
+
+use std::cmp::Ordering;
+
+use crate::batch::RecordView;
+
+/// Maximum length of a filter, in bytes.
+pub const FILTER_BYTES_MAX: usize = 4096;
+
+/// A parsed filter. Create it with [`str::parse`].
+#[derive(Debug, Clone)]
+pub struct Filter {
+    condition: Condition,
+    text_bytes: usize,
+}
+
+/// The reason why a text is not a filter.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("at position {position}: expected {expected}, found {found}")]
+pub struct SyntaxError {
+    /// The number of the first wrong character, counted from 1.
+    pub position: usize,
+    expected: &'static str,
+    found: String,
+}
+
+impl Filter {
+    /// Returns true if the filter selects a record.
+    ///
+    /// A record that needs more than 100 steps for each of its bytes counts as a match, because a
+    /// subscriber can ignore a surplus record but cannot notice a missing record.
+    pub fn matches(&self, record: &RecordView<'_>) -> bool {
+        let RecordView { key, value, .. } = *record;
+        evaluate::matches(&self.condition, key, value, record.headers(), record.encoded_bytes())
+    }
+
+    /// Like [`Self::matches`], for a decoded record. Each header is a name and a value.
+    pub fn matches_parts<'a>(
+        &self,
+        key: Option<&'a [u8]>,
+        value: Option<&'a [u8]>,
+        headers: impl Iterator<Item = (&'a str, &'a [u8])> + Clone,
+    ) -> bool {
+        let header_bytes = headers.clone().map(|(name, value)| name.len() + value.len());
+        let bytes = key.into_iter().chain(value).map(<[u8]>::len).chain(header_bytes).sum();
+        evaluate::matches(&self.condition, key, value, headers, bytes)
+    }
+
+    /// Estimates how often the filter reads each byte of a record, at worst.
+    pub fn passes(&self) -> usize {
+        1 + self.text_bytes / 8
+    }
+}
+
+#[derive(Debug, Clone)]
+enum Condition {
+    Constant(bool),
+    Not(Box<Self>),
+    And(Vec<Self>),
+    Or(Vec<Self>),
+    IsNull(Field),
+    /// A field can have several values, so `a NOT IN (1)` differs from `NOT a IN (1)`.
+    Test {
+        field: Field,
+        test: Test,
+        is_negated: bool,
+    },
+}
+
+#[derive(Debug, Clone)]
+enum Field {
+    Key,
+    /// A path into the JSON of the value. The empty path is the whole value, as text.
+    Value(Vec<String>),
+    Header(String),
+}
+
+/// A test of one value. All of its literals have the same type.
+#[derive(Debug, Clone)]
+enum Test {
+    Compare(fn(Ordering) -> bool, Literal),
+    In(Vec<Literal>),
+    Between(Literal, Literal),
+    /// A pattern of characters.
+    Like {
+        pattern: Vec<Part>,
+        ignores_case: bool,
+    },
+    /// A pattern of words between dots.
+    Matches(Vec<Part>),
+}
+
+/// A part of a pattern. It stands for characters or for words.
+#[derive(Debug, Clone)]
+enum Part {
+    AnyNumber,
+    AnyOne,
+    Exactly(String),
+}
+
+#[derive(Debug, Clone)]
+enum Literal {
+    Text(String),
+    Number(Number),
+    Bool(bool),
+}
+
+/// One value of a field.
+#[derive(Debug, Clone, Copy)]
+enum Value<'a> {
+    /// A key, a header or a whole value. It is text, but also a number or a boolean if it looks like one.
+    Untyped(&'a [u8]),
+    Text(&'a [u8]),
+    Number(Number),
+    Bool(bool),
+    Object,
+}
+
+/// A number. Integers of 64 bits stay exact, because ids above 2^53 are common.
+#[derive(Debug, Clone, Copy)]
+enum Number {
+    Integer(i128),
+    Float(f64),
+}
+
+impl Number {
+    fn compare(self, other: Self) -> Option<Ordering> {
+        match (self, other) {
+            (Self::Integer(a), Self::Integer(b)) => Some(a.cmp(&b)),
+            (Self::Float(a), Self::Float(b)) => a.partial_cmp(&b),
+            // The conversion rounds, so equal floats are compared again as integers.
+            (Self::Integer(a), Self::Float(b)) => {
+                Some((a as f64).partial_cmp(&b)?.then(a.cmp(&(b as i128))))
+            }
+            (Self::Float(_), Self::Integer(_)) => other.compare(self).map(Ordering::reverse),
+        }
+    }
+}

@@ -1,0 +1,98 @@
+use super::Filter;
+
+const ORDER: &str = r#"{"total": 120, "id": 9007199254740993, "rate": 0.1, "gift": null, "paid": true,
+    "to": {"city": "Köln"}, "items": [{"sku": "a"}, {"sku": "b"}]}"#;
+
+fn matches(filter: &str, value: &str) -> bool {
+    let headers = [
+        ("region", "eu"),
+        ("size", "10"),
+        ("content-type", "a/b"),
+        ("tags", r#"["x", 7]"#),
+        ("to", "1"),
+        ("to", "2"),
+        ("a.b", "it's"),
+    ];
+    let headers = headers.iter().map(|(name, value)| (*name, value.as_bytes()));
+    let filter: Filter = filter.parse().unwrap();
+    filter.matches_parts(Some(b"orders.eu.created"), Some(value.as_bytes()), headers)
+}
+
+#[test]
+fn true_conditions_select_a_record() {
+    for filter in [
+        " region = 'eu' and value.total >= 100 ",
+        "size > 9 AND size < '9' AND size = 1e1",
+        "content-type LIKE 'a/%' AND region ILIKE 'EU' AND value.to.city LIKE 'K_ln'",
+        "key MATCHES 'orders.*.created' AND key MATCHES 'orders.#.eu.#'",
+        "value.items.sku = 'b' AND tags = 7 AND to = 2 AND to <> 2",
+        "region != 1 AND region NOT IN ('us', 'asia')",
+        "color IS NULL AND value.gift IS NULL AND value.to IS NOT NULL",
+        "color = 'red' OR size BETWEEN 1 AND 10",
+        "TRUE OR TRUE AND FALSE",
+        "NOT (color = 'red' AND FALSE)",
+        "value LIKE '%sku%' AND value.rate = 0.1 AND value.paid = TRUE",
+        "value.id > 9007199254740992.0",
+        r#"a.b = 'it''s' AND "a.b" IS NOT NULL AND "key" IS NULL"#,
+    ] {
+        assert!(matches(filter, ORDER), "{filter}");
+    }
+}
+
+#[test]
+fn false_and_unknown_conditions_select_no_record() {
+    for filter in [
+        "color <> 'red'",
+        "NOT color = 'red'",
+        "region > 1",
+        "value.total = '120'",
+        "key MATCHES 'orders.*'",
+        "value.id = 9007199254740992",
+        "NOT to = 2",
+        r"region LIKE 'e\_'",
+        "region LIKE 'EU'",
+        "key LIKE '%eu'",
+    ] {
+        assert!(!matches(filter, ORDER), "{filter}");
+    }
+}
+
+#[test]
+fn a_value_that_is_not_json_has_no_fields() {
+    for value in ["", r#"{"a": 1"#, r#"{"a": 1} x"#, &"[".repeat(100_000)] {
+        assert!(matches("value.a IS NULL", value));
+    }
+}
+
+#[test]
+fn a_record_that_needs_too_many_steps_is_a_match() {
+    let filter = |length| format!("value LIKE '%{}b'", "a".repeat(length));
+    assert!(!matches(&filter(50), &"a".repeat(10_000)));
+    assert!(matches(&filter(500), &"a".repeat(10_000)));
+}
+
+#[test]
+fn an_error_has_the_position_and_the_expected_input() {
+    let deep = format!("{}TRUE{}", "(".repeat(17), ")".repeat(17));
+    let long = format!("a = '{}'", "ä".repeat(3_000));
+    for (filter, position, expected) in [
+        ("", 1, "the name of a header, found the end"),
+        (r#"region = "eu""#, 10, "'text' in single quotes"),
+        ("region == 'eu'", 9, "found `= 'eu'`"),
+        ("region 'eu'", 8, "BETWEEN"),
+        ("a = 'ä' b", 9, "AND, OR or the end"),
+        ("a = 1 AND", 10, "the name of a header"),
+        ("a IN (1, 'b')", 10, "the same type"),
+        ("a = 'b", 7, "a closing quote"),
+        ("(a = 1", 7, "`)`"),
+        ("value. = 1", 8, "a name"),
+        (&deep, 18, "16 levels"),
+        (&long, 2_051, "4096 bytes"),
+    ] {
+        let error = filter.parse::<Filter>().unwrap_err();
+        assert!(
+            error.position == position && error.to_string().contains(expected),
+            "{filter}: {error}"
+        );
+    }
+}
