@@ -90,7 +90,7 @@ fn main() {
     let [workers, pushes] =
         [None, Some(push)].map(|push| runtime.block_on(idle_share(&nodes, client, push)));
     board.note_figure("idle-workers/count=500", "% of a core", workers, workers);
-    board.note_figure("idle-pushes/count=500", "% of a core", pushes, 1.5 * workers);
+    board.note_figure("idle-pushes/count=500", "% of a core", pushes, (1.5 * workers).floor());
     board.print();
 }
 

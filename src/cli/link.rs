@@ -314,7 +314,8 @@ impl Promote {
         } else {
             output.line(&self.text(&promoted))?;
             for queue in &promoted.queues_without_push {
-                output.line(&format!("the records of {queue} wait for `quipu group alter {queue} --push URL --secret FILE`"))?;
+                let command = format!("`quipu group alter {queue} --push URL --secret FILE`");
+                output.line(&format!("the records of {queue} wait for {command}"))?;
             }
             if !promoted.existing_groups.is_empty() {
                 let groups = promoted.existing_groups.join(", ");

@@ -561,7 +561,10 @@ commands! {
 impl CommandKind {
     /// Returns true if a command of the first level sets a field that only the second level has.
     fn has_field_of_second_level(&self) -> bool {
-        let follows_new_config = |change: &RoleChange| matches!(change.event, Some(RoleEvent::Follow(follow)) if follow.origin.config.needs_subscribers);
+        let follows_new_config = |change: &RoleChange| match change.event {
+            Some(RoleEvent::Follow(follow)) => follow.origin.config.needs_subscribers,
+            _ => false,
+        };
         match self {
             Self::CreateGroup(create) => create.group.needs_second_level(),
             Self::SetOriginGroups(set) => set.groups.iter().any(Group::needs_second_level),

@@ -209,7 +209,8 @@ impl Groups {
         let refuse = |reason: String| Err(Rejection::Invalid(reason));
         let Subscription { topic, ends, .. } = &set.subscription;
         if known.members.iter().any(|member| member.kafka.is_some() || member.classic.is_some()) {
-            return refuse("Kafka clients read the group, and their requests cannot be filtered; use another group".to_owned());
+            let reason = "Kafka clients read the group, and their requests cannot be filtered";
+            return refuse(format!("{reason}; use another group"));
         }
         if (set.removes_topic || ends.is_some()) && !known.has_topic_beside(topic) {
             return refuse(format!(
