@@ -3,9 +3,10 @@
 
 use std::net::IpAddr;
 
-use futures_util::future::BoxFuture;
-use futures_util::stream::BoxStream;
+use futures_util::future::{BoxFuture, ready};
+use futures_util::stream::{BoxStream, StreamExt as _, once};
 use quipu_protocol::proto::stream::Share;
+use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until};
 
 use super::call_limit::Holder;
@@ -17,6 +18,15 @@ use crate::peer::CallSource;
 
 /// The messages of one side of a stream.
 pub(crate) type Messages<T> = BoxStream<'static, Result<T, Error>>;
+
+/// Returns the end of the responses that a task has written: nothing after a success, and otherwise an error.
+///
+/// A node that exits cancels its tasks. The client must not take that for the regular end of the stream.
+pub(crate) fn error_of<T: Send + 'static>(task: JoinHandle<Result<(), Error>>) -> Messages<T> {
+    once(task)
+        .filter_map(|ended| ready(ended.unwrap_or(Err(Error::OutcomeUnknown)).err().map(Err)))
+        .boxed()
+}
 
 /// The context of a call with a response stream.
 ///
@@ -76,5 +86,18 @@ impl StreamContext {
                 () = expired => End::ConnectionExpired,
             }
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_cancelled_task_ends_its_stream_with_an_error() {
+        let task = tokio::spawn(std::future::pending());
+        task.abort();
+        assert!(matches!(error_of::<()>(task).next().await, Some(Err(Error::OutcomeUnknown))));
+        assert!(error_of::<()>(tokio::spawn(ready(Ok(())))).next().await.is_none());
     }
 }

@@ -33,11 +33,10 @@ mod unsent;
 
 use std::time::Duration;
 
-use futures_util::future::ready;
-use futures_util::stream::{StreamExt as _, TryStreamExt as _, once};
+use futures_util::stream::{StreamExt as _, TryStreamExt as _};
 use quipu_protocol::proto::v1::consume_request::Message;
 use quipu_protocol::proto::v1::{ConsumeRequest, ConsumeResponse};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tracing::Instrument as _;
@@ -45,7 +44,7 @@ use tracing::Instrument as _;
 use self::stream::Stream;
 use super::context::Context;
 use super::error::Error;
-use super::lifetime::{Messages, StreamContext};
+use super::lifetime::{Messages, StreamContext, error_of};
 use crate::peer::CallSource;
 
 /// Maximum number of responses that wait for the connection.
@@ -63,17 +62,11 @@ pub(crate) async fn consume(
     stream: StreamContext,
 ) -> Result<Messages<ConsumeResponse>, Error> {
     let (responses, queue) = mpsc::channel(RESPONSES_MAX);
-    let (end, error) = oneshot::channel();
     let work = async move {
-        let running = Stream::new(&context, requests, responses, &stream);
-        if let Err(error) = run(running, stream.source).await {
-            // The send fails only if the client has disconnected.
-            let _ = end.send(Err(error));
-        }
+        run(Stream::new(&context, requests, responses, &stream), stream.source).await
     };
-    tokio::spawn(work.in_current_span());
     // The error needs no space in the queue, so a client that has stopped reading still gets it.
-    let error = once(error).filter_map(|error| ready(error.ok()));
+    let error = error_of(tokio::spawn(work.in_current_span()));
     Ok(ReceiverStream::new(queue).chain(error).boxed())
 }
 

@@ -6,8 +6,8 @@
 use std::sync::Arc;
 
 use bytes::Buf as _;
-use futures_util::future::{OptionFuture, ready};
-use futures_util::stream::{FuturesUnordered, StreamExt as _, TryStreamExt as _, once};
+use futures_util::future::OptionFuture;
+use futures_util::stream::{FuturesUnordered, StreamExt as _, TryStreamExt as _};
 use prost::Message as _;
 use quipu_protocol::proto::Method;
 use quipu_protocol::proto::stream::{BytesList, Client, Share};
@@ -22,7 +22,7 @@ use super::key_order::KeyOrders;
 use super::session::Session;
 use super::{receive, settle};
 use crate::api::access::Caller;
-use crate::api::lifetime::{Messages, StreamContext};
+use crate::api::lifetime::{Messages, StreamContext, error_of};
 use crate::api::{Context, Error};
 use crate::peer::RequestContext;
 
@@ -50,9 +50,7 @@ impl WorkStream {
     pub(crate) fn serve(self, requests: Messages<WorkRequest>) -> Messages<BytesList> {
         let (responses, queue) = mpsc::channel(REQUESTS_MAX);
         let task = tokio::spawn(self.run(requests, responses).in_current_span());
-        let error = once(task)
-            .filter_map(|ended| ready(ended.unwrap_or(Err(Error::OutcomeUnknown)).err().map(Err)));
-        ReceiverStream::new(queue).map(|(response, _)| Ok(response)).chain(error).boxed()
+        ReceiverStream::new(queue).map(|(response, _)| Ok(response)).chain(error_of(task)).boxed()
     }
 
     /// Answers each request that it has read, and then returns the reason for the end.
