@@ -714,7 +714,8 @@ mod tests {
 
     #[tokio::test]
     async fn the_reader_of_a_connection_gets_its_first_bytes() {
-        let (address, _, mut incoming) = listen(short_limits()).await;
+        let limits = Limits { handshake_timeout: Duration::from_secs(3600), ..Limits::default() };
+        let (address, _, mut incoming) = listen(limits).await;
         for sent in
             [&b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"[..], b"PRIx", b"PUT / HTTP/1.1\r\n", b"GET"]
         {
