@@ -208,7 +208,7 @@ async fn build_first_level() -> PathBuf {
     let script = r#"git -C "$1" archive 5056c7a9 | tar --extract && cargo build --locked"#;
     let limit = std::time::Duration::from_secs(3_600);
     let built = crate::programs::shell("first-level", script, limit, |shell| {
-        _ = shell.arg(env!("CARGO_MANIFEST_DIR"))
+        shell.arg(env!("CARGO_MANIFEST_DIR"));
     });
     crate::programs::expect_success("the build of level 1", &built.await);
     quipu_testing::cache_dir("first-level").join("target/debug/quipu")
