@@ -89,12 +89,23 @@ fn check_detected(fault: InjectedFault) {
         // Only the check of the directory detects the fault. Any other error is one of the test.
         let class = run.crash().unwrap_or_else(|error| panic!("cycle {cycle}: {error:#}"));
         if let Err(error) = run.verify(class) {
-            let is_unrelated = matches!(error.downcast_ref(), Some(storage::Error::InUse { .. }));
+            let is_unrelated = error.downcast_ref().is_some_and(is_of_environment);
             assert!(!is_unrelated, "cycle {cycle}: {error:#}");
             return println!("detected in cycle {cycle}: {error:#}");
         }
     }
     panic!("{fault:?} was not detected in {CYCLES} cycles");
+}
+
+/// Returns true if an error comes from the test's machine, and not from data that a power failure has lost.
+fn is_of_environment(error: &storage::Error) -> bool {
+    match error {
+        storage::Error::InUse { .. } | storage::Error::NoSpace { .. } => true,
+        storage::Error::Io { source, .. } => {
+            source.raw_os_error().is_some_and(|code| code != libc::ENOENT)
+        }
+        _ => false,
+    }
 }
 
 /// A data directory that survives many crashes.

@@ -136,6 +136,7 @@ async fn is_accepted(context: &Context, kind: &CommandKind) -> bool {
 /// is outdated.
 async fn leave_metadata(node: &Node, limit: &mut Duration) -> Option<Identity> {
     let mut leaderless_since = Instant::now();
+    let mut has_warned = false;
     while leaderless_since.elapsed() < *limit {
         sleep(PAUSE).await;
         if node.outdated() != Some(Outdated::Metadata) {
@@ -143,6 +144,7 @@ async fn leave_metadata(node: &Node, limit: &mut Duration) -> Option<Identity> {
         }
         if let Some(leader) = node.metadata_leader() {
             leaderless_since = Instant::now();
+            has_warned = false;
             if mem::replace(limit, LEADERLESS_LATER) == LEADERLESS {
                 tracing::error!(
                     %leader,
@@ -150,6 +152,13 @@ async fn leave_metadata(node: &Node, limit: &mut Duration) -> Option<Identity> {
                      start the other node again with another, empty data directory"
                 );
             }
+        } else if (LEADERLESS..*limit).contains(&leaderless_since.elapsed()) && !has_warned {
+            has_warned = true;
+            tracing::warn!(
+                ?limit,
+                "the metadata has lost its majority; unless the missing nodes return within the limit, \
+                 this node copies the metadata that was recovered on another node"
+            );
         }
     }
     Some(new_metadata(node))

@@ -94,9 +94,16 @@ async fn an_idle_group_expires_if_it_has_an_expiry_time() {
     .await;
     member.wait_for_partitions(1).await;
     client.create_group(other()).await.unwrap();
-    tokio::time::sleep(IDLE * 2).await;
     let describe =
         |group: &str| DescribeGroupRequest { group: group.to_owned(), ..Default::default() };
+    // When a younger group has expired, the group with the member has had its chance, too.
+    let younger = CreateGroupRequest { name: "younger".to_owned(), ..expiring };
+    client.create_group(younger).await.unwrap();
+    wait_for("the expiry of the younger group", async || {
+        let described = client.describe_group(describe("younger")).await;
+        described.is_err_and(|error| reason(&error) == "UNKNOWN_GROUP")
+    })
+    .await;
     let found = client.describe_group(describe(GROUP)).await.unwrap().into_inner();
     assert_eq!(found.group.unwrap().members.len(), 1, "the group has expired too early");
     let left = Instant::now();

@@ -448,8 +448,11 @@ async fn a_majority_continues_although_the_metadata_was_recovered_on_another_nod
         cluster.seen_by(follower).await.is_none_or(|seen| seen.metadata_leader_id == 0)
     })
     .await;
-    // A node that has never seen a leader since the recovery gives its metadata up after 15 s.
-    tokio::time::sleep(Duration::from_secs(17)).await;
+    // The warning comes at the moment when a node without an earlier leader would give its metadata up.
+    wait_for("the warning", async || {
+        cluster.node(follower).log().contains("unless the missing nodes return")
+    })
+    .await;
     cluster.node(leader).start();
     let client = cluster.node(follower).client();
     wait_for("the topic", async || client.describe_topic("later").await.ok()).await;
