@@ -24,7 +24,7 @@ pub(super) struct Args {
 const AFTER_HELP: &str = "\
 The first rows are the history of the record. The rows with the time `now` are its
 present state in each group. If the number of a delivery is missing, its worker did
-not answer before the lease ended.
+not answer before the lease ended. A postponed delivery does not count as an attempt.
 
 Examples:
   quipu consume orders --until-end --filter \"value.id = 7\" -o table
@@ -97,6 +97,7 @@ fn state(state: RecordState) -> &'static str {
         RecordState::DeadLetter => "dead letter",
         RecordState::Done => "nothing left to do",
         RecordState::NotMatching => "does not match the present filter",
+        RecordState::Unsubscribed => "not delivered: stored after the queue had unsubscribed",
         RecordState::Unspecified => "unknown state",
     }
 }

@@ -49,8 +49,11 @@ impl<K: Clone + Eq + Hash> TasksByKey<K> {
     ///
     /// # Panics
     /// If a task has panicked.
-    pub(crate) fn update<F>(&mut self, keys: HashSet<K>, start: impl Fn(K, CancellationToken) -> F)
-    where
+    pub(crate) fn update<F>(
+        &mut self,
+        keys: HashSet<K>,
+        mut start: impl FnMut(K, CancellationToken) -> F,
+    ) where
         F: Future<Output: Send> + Send + 'static,
     {
         while let Some(ended) = self.tasks.try_join_next() {

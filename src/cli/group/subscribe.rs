@@ -21,7 +21,7 @@ pub(super) struct Subscribe {
     /// Deliver only the records that meet this condition; '' removes the filter
     #[arg(long, value_name = "CONDITION")]
     filter: Option<String>,
-    /// First offset in a further topic: earliest, latest, an offset, a time, an age, or group:OTHER
+    /// Where to start in a topic that you add: earliest, latest, an offset, a time, an age, or group:OTHER
     #[arg(long, value_name = "OFFSET", value_parser = parse_group_start, allow_hyphen_values = true)]
     from: Option<GroupStart>,
     #[command(flatten)]
@@ -47,21 +47,22 @@ impl Subscribe {
     pub(super) async fn run(&self, client: &Client, output: &mut Output) -> anyhow::Result<()> {
         let Self { group, topic, .. } = self;
         let known = with_group_hint(client, group, client.describe_group(group)).await?;
+        let present =
+            known.subscriptions.into_iter().find(|subscription| subscription.topic == *topic);
+        let present = present.unwrap_or_default();
         match (known.topics.contains(topic), &self.from) {
             (false, None) => usage_error(&format!(
                 "{topic} is not a topic of {group}; to add it, use `--from earliest` or `--from latest`"
             )),
-            (true, Some(_)) => eprintln!(
+            (true, Some(_)) if !present.ending => eprintln!(
                 "{group} reads {topic} already, and keeps its offsets; `quipu group reset` changes them"
             ),
             _ => {}
         }
-        let present =
-            known.subscriptions.into_iter().find(|subscription| subscription.topic == *topic);
         let request = SubscribeRequest {
             group: group.clone(),
             topic: topic.clone(),
-            filter: self.filter.clone().unwrap_or(present.unwrap_or_default().filter),
+            filter: self.filter.clone().unwrap_or(present.filter),
             start: self.from.clone().map(|from| self.consent.apply_to_group(from).into()),
             ..SubscribeRequest::default()
         };

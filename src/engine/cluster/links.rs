@@ -13,7 +13,7 @@ use super::command::{
 };
 use super::error::Rejection;
 use super::state::{CommandResult, State, unknown};
-use crate::group::subscription::{moved_topic, reads};
+use crate::group::subscription::{is_in_use, moved_topic, reads};
 use crate::group::{DeleteGroup, Group, Mode, TopicStartOffsets, link_group_name};
 
 /// Maximum number of links to other clusters, and of known clusters.
@@ -354,6 +354,7 @@ impl State {
             .collect();
         self.links.remove(name);
         self.adopt_groups(groups, &copies, time_ms);
+        copies.values().for_each(|id| self.on_lost_records(*id));
         Ok(())
     }
 
@@ -372,7 +373,8 @@ impl State {
                 Some(TopicStartOffsets { topic, offsets: start.offsets.clone() })
             });
             let group = Group { starts: starts.collect(), ..group };
-            self.groups.take_over(group, &names, time_ms);
+            let is_in_use = is_in_use(self, group.id, &names);
+            self.groups.take_over(group, &names, is_in_use, time_ms);
         }
     }
 
@@ -469,6 +471,9 @@ impl State {
         link.hand_overs.retain(|earlier| !earlier.topics.is_empty());
         local_ids.retain(|_, id| ids.contains(id));
         self.adopt_groups(groups, &local_ids, time_ms);
+        if *is_forced {
+            ids.iter().for_each(|id| self.on_lost_records(*id));
+        }
         self.move_groups(&ids.into_iter().map(|id| (id, false)).collect::<Vec<_>>());
         Ok(0)
     }

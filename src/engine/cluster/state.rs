@@ -670,7 +670,15 @@ impl State {
         let partition = self.partition_mut(recover.id, recover.partition)?;
         partition.recovery = Some(Recovery { replica, leader_epoch, log_end_offset });
         partition.assign(vec![replica], if target.len() > 1 { target } else { Vec::new() });
+        self.on_lost_records(recover.id);
         Ok(replica)
+    }
+
+    /// Updates the groups of a topic that continues from a copy, which may lack the last records.
+    pub(super) fn on_lost_records(&mut self, topic: Id) {
+        if let Some(topic) = self.topics.get(&topic) {
+            self.groups.on_lost_records(&topic.name);
+        }
     }
 
     /// Encodes the state. Equal states have equal bytes.

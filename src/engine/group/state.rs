@@ -193,7 +193,15 @@ impl Groups {
 
     /// Creates a group of another cluster whose topics are taken over. If it exists since an earlier
     /// hand-over, adds its start offsets for further topics. A local group with its name is kept.
-    pub(crate) fn take_over(&mut self, mut group: Group, topics: &[&str], time_ms: i64) {
+    ///
+    /// `is_in_use` is true if the group reads other topics in this cluster already.
+    pub(crate) fn take_over(
+        &mut self,
+        mut group: Group,
+        topics: &[&str],
+        is_in_use: bool,
+        time_ms: i64,
+    ) {
         let Some(known) = self.by_id.get_mut(&group.id).map(Arc::make_mut) else {
             group.take_over(0);
             // Fails if there is a local group of its name.
@@ -201,11 +209,23 @@ impl Groups {
             return;
         };
         known.take_over(group.generation);
-        adopt_settings(known, &group, topics);
+        adopt_settings(known, &group, topics, is_in_use);
         for start in group.starts {
             if !known.starts.iter().any(|other| other.topic == start.topic) {
                 known.starts.push(start);
             }
+        }
+    }
+
+    /// Updates the subscriptions to a topic whose log may have lost its last records.
+    pub(crate) fn on_lost_records(&mut self, topic: &str) {
+        let has_former = |known: &Subscription| known.topic == topic && !known.former.is_empty();
+        let groups = self.by_id.values_mut();
+        for group in groups.filter(|group| group.subscriptions.iter().any(has_former)) {
+            let group = Arc::make_mut(group);
+            let subscriptions = group.subscriptions.iter_mut().filter(|known| has_former(known));
+            subscriptions.for_each(Subscription::widen_former_filters);
+            group.generation += 1;
         }
     }
 
@@ -366,13 +386,20 @@ impl Groups {
 /// Gives a group the settings that it had in the cluster from which `topics` arrive.
 ///
 /// DURABILITY: a filter or a time to live from before the first move would drop records that the group wants now.
-fn adopt_settings(known: &mut Group, arriving: &Group, topics: &[&str]) {
+fn adopt_settings(known: &mut Group, arriving: &Group, topics: &[&str], is_in_use: bool) {
     for entry in topics.iter().filter_map(|topic| arriving.entry_for(topic)) {
         match arriving.subscription(entry) {
             Some(subscription) => known.put_subscription(subscription.clone()),
             None if known.topics.contains(entry) => known.put_subscription(Subscription::to(entry)),
             None => {}
         }
+    }
+    if is_in_use {
+        // Both clusters were serving the queue. The settings here stay, and the longer time to live drops no record
+        // that either cluster wants.
+        let is_limited = known.ttl_ms > 0 && arriving.ttl_ms > 0;
+        known.ttl_ms = if is_limited { known.ttl_ms.max(arriving.ttl_ms) } else { 0 };
+        return;
     }
     known.ttl_ms = arriving.ttl_ms;
     known.breaker_failures = arriving.breaker_failures;

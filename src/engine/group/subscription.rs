@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use prost::Message;
+use quipu_protocol::filter::FILTER_BYTES_MAX;
 
 use crate::cluster::command::{Id, Topic};
 use crate::cluster::{Rejection, State};
@@ -107,11 +108,28 @@ impl Subscription {
             self.former.push(FormerFilter { filter, ends });
             filter = "FALSE".to_owned();
         }
+        // A log that has lost records can end before an earlier end.
+        for former in &mut self.former {
+            let ends = former.ends.offsets.iter_mut().zip(&now.offsets);
+            ends.for_each(|(end, now)| *end = (*end).min(*now));
+        }
         self.former.push(FormerFilter { filter, ends: now });
         self.former.dedup_by(|later, earlier| later.ends == earlier.ends);
         self.former.retain(|former| {
             cursors.iter().zip(&former.ends.offsets).any(|(cursor, end)| cursor < end)
         });
+    }
+
+    /// Lets the former filters also select what the present filter selects.
+    ///
+    /// DURABILITY: after a log has lost records, new records get their offsets. A former filter must not drop these records.
+    pub(super) fn widen_former_filters(&mut self) {
+        for former in &mut self.former {
+            let both = format!("{} OR {}", former.filter, self.filter);
+            let selects_all = former.filter.is_empty() || self.filter.is_empty();
+            former.filter =
+                if selects_all || both.len() > FILTER_BYTES_MAX { String::new() } else { both };
+        }
     }
 }
 
@@ -214,7 +232,7 @@ impl Groups {
         }
         if (set.removes_topic || ends.is_some()) && !known.has_topic_beside(topic) {
             return refuse(format!(
-                "{topic:?} is the last topic of the queue; delete the queue instead"
+                "{topic:?} is the last topic from which the queue has not unsubscribed; delete the queue instead"
             ));
         }
         let mut group = known.clone();
@@ -239,6 +257,12 @@ pub fn is_elsewhere(state: &State, group: &Group, topic: &Topic) -> bool {
         .link_of(topic)
         .is_some_and(|link| link.groups.iter().any(|other| other.id == group.id));
     is_in_origin || (group.has_moved_topics && topic.successor().is_some())
+}
+
+/// Returns true if the group with this id reads a topic that this cluster owns. The `arriving` topics do not count.
+pub fn is_in_use(state: &State, group: Id, arriving: &[&str]) -> bool {
+    let is_own = |topic: &Topic| topic.accepts_records() && !arriving.contains(&&*topic.name);
+    state.groups().get(group).is_some_and(|group| topics(state, group).any(is_own))
 }
 
 /// Returns true if a topic is retired and no group of this cluster reads it any more, so that it can be deleted.

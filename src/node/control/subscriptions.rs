@@ -3,13 +3,13 @@
 
 use std::time::Duration;
 
-use quipu_engine::cluster::command::{CommandKind, DeleteTopic};
+use quipu_engine::cluster::command::{CommandKind, DeleteTopic, Topic};
 use quipu_engine::cluster::{State, tick};
-use quipu_engine::group::subscription::{is_abandoned, is_elsewhere};
+use quipu_engine::group::subscription::{is_abandoned, is_elsewhere, reads};
 
 use crate::api::Context;
-use crate::api::group::buffered;
 use crate::api::group::subscribe::remove_if_finished;
+use crate::api::group::{buffered, lag, partitions};
 use crate::api::topic::settings::SNS_PREFIX;
 use crate::peer::{CallSource, RequestContext};
 
@@ -53,9 +53,33 @@ async fn delete_topics(context: &Context, state: &State) {
         state.topics_from(SNS_PREFIX).take_while(|topic| topic.name.starts_with(SNS_PREFIX));
     let abandoned: Vec<_> = of_sns.filter(|topic| is_abandoned(state, topic)).collect();
     for topic in abandoned {
+        if is_needed_by_copies(context, state, topic).await {
+            continue;
+        }
         match context.propose(CommandKind::DeleteRetiredTopic(DeleteTopic { id: topic.id })).await {
             Ok(_) => tracing::info!(topic = topic.name, "deleted a topic for an SNS client"),
             Err(error) => tracing::debug!(%error, topic = topic.name, "cannot delete a topic yet"),
         }
     }
+}
+
+/// Returns true if another cluster may still need records of a topic whose only remaining groups are those of links.
+///
+/// DURABILITY: queues in the other cluster can subscribe to its copy of the topic.
+async fn is_needed_by_copies(context: &Context, state: &State, topic: &Topic) -> bool {
+    let partitions: Vec<_> = partitions::partitions_of(topic).collect();
+    for link in state.groups().iter().filter(|group| reads(group, topic)) {
+        let call = RequestContext::for_stream_item(CallSource::INTERNAL);
+        let starts = partitions::starts(link, &partitions);
+        let is_at_end =
+            lag::inspect(context, link.id, starts, call).await.into_iter().all(|found| {
+                found.is_ok_and(|found| {
+                    found.offset.max(found.log_start_offset) >= found.high_watermark
+                })
+            });
+        if !is_at_end {
+            return true;
+        }
+    }
+    false
 }

@@ -7,7 +7,7 @@ use quipu_engine::cluster::command::{
     CommandKind, HandOver, HandOverPhase, Link, MovingTopic, OpenMirrors, SetHandOver, Topic,
 };
 use quipu_engine::cluster::{Rejection, State};
-use quipu_engine::group::subscription::reads;
+use quipu_engine::group::subscription::{is_in_use, reads};
 use quipu_engine::group::{Group, LINK_GROUP_PREFIX};
 use quipu_protocol::proto::access::Permission;
 use quipu_protocol::proto::v1::{self as api, ErrorReason, MirrorState, MirroredPartition};
@@ -123,6 +123,7 @@ impl Planned<'_> {
         }
         if !is_forced {
             copies_are_close(state, copies, &topics)?;
+            check_subscribers(state, link, &topics)?;
             check_access(state, link, &topics).await?;
             check_needed_records(state, link, copies, &topics).await?;
         }
@@ -146,6 +147,24 @@ impl Planned<'_> {
         }
         moved
     }
+}
+
+/// Checks that each subscriber of a topic with `retention=subscribed` can continue here.
+///
+/// DURABILITY: without its subscriber, such a topic deletes the records that the subscriber has not finished.
+fn check_subscribers(state: &State, link: &Link, topics: &[MovingTopic]) -> Result<(), Error> {
+    let topics = topics.iter().filter_map(|moving| state.topic(moving.id));
+    for topic in topics.filter(|topic| topic.config.needs_subscribers) {
+        if let Some(group) = existing_groups(state, link).find(|group| reads(group, topic)) {
+            return Err(Error::Precondition(format!(
+                "group {0:?} cannot move with {1}, because this cluster has another group of that name, so {1} \
+                 would delete the records that the group has not finished; delete the group here with `quipu group \
+                 delete {0}`, or add `--force` to drop these records",
+                group.name, topic.name
+            )));
+        }
+    }
+    Ok(())
 }
 
 /// Checks that no group would skip records in a move of these topics.
@@ -223,8 +242,8 @@ fn response(
         topics: topics.iter().map(|topic| topic.name.clone()).collect(),
         missing_records: is_known.then(|| copies.iter().map(lag_records).sum()),
         missing_ms: copies.iter().map(age_ms).max().unwrap_or(0),
-        existing_groups: existing_groups(state, link),
-        queues_without_push: queues_without_push(link, topics),
+        existing_groups: existing_groups(state, link).map(|group| group.name.clone()).collect(),
+        queues_without_push: queues_without_push(state, link, topics),
         origin_answers,
         unconfirmed: false,
     }
@@ -319,18 +338,22 @@ fn lag_records(copy: &MirroredPartition) -> u64 {
 }
 
 /// Returns the groups of the origin that cannot continue here, because a local group has their name.
-fn existing_groups(state: &State, link: &Link) -> Vec<String> {
+fn existing_groups<'a>(state: &'a State, link: &'a Link) -> impl Iterator<Item = &'a Group> {
     let is_taken = |group: &&Group| {
         let local = state.groups().named(&group.name);
         local.is_some_and(|local| local.id != group.id && !local.has_moved)
     };
-    link.groups.iter().filter(is_taken).map(|group| group.name.clone()).collect()
+    link.groups.iter().filter(is_taken)
 }
 
 /// Returns the queues of these topics whose webhooks this cluster does not know.
-fn queues_without_push(link: &Link, topics: &[&Topic]) -> Vec<String> {
-    let needs_url =
-        |group: &&Group| group.lacks_push_url() && topics.iter().any(|topic| reads(group, topic));
+fn queues_without_push(state: &State, link: &Link, topics: &[&Topic]) -> Vec<String> {
+    let needs_url = |group: &&Group| {
+        // A queue that is in use here keeps its own webhook.
+        let local = state.groups().get(group.id).filter(|_| is_in_use(state, group.id, &[]));
+        local.map_or(group.lacks_push_url(), |local| local.lacks_push_url())
+            && topics.iter().any(|topic| reads(group, topic))
+    };
     link.groups.iter().filter(needs_url).map(|group| group.name.clone()).collect()
 }
 

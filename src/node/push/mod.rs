@@ -12,19 +12,21 @@
 //!
 //! # Invariants
 //! * **Senders wait for no shared resource.** So an endpoint that hangs delays no other queue.
+//! * **A queue has at most one request in each slot**, also while a new sender replaces an old one.
 //! * **No error and no log line has a secret**, the path of a URL, or the body of a response.
 
 mod client;
 mod request;
 mod sender;
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use quipu_engine::cluster::{State, next_tick};
 use quipu_engine::group::{Group, Push};
 use quipu_protocol::types::{Id, NodeId};
+use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout_at};
 
 pub(crate) use self::client::Connector;
@@ -47,16 +49,25 @@ struct Assignment {
     slots: usize,
 }
 
+/// The right to one of the concurrent requests of a queue.
+type Slot = Arc<Mutex<()>>;
+
 /// Runs a sender for each queue that this node is responsible for. Runs forever.
 pub(crate) async fn push_queues(context: Context, connector: Connector) {
     let connector = Arc::new(connector);
     let mut states = context.node().watch_state();
     let mut senders = TasksByKey::new();
+    // An old sender completes its requests, so its successor gets the same slots. Otherwise each pause and resumption
+    // would add requests to an endpoint that hangs.
+    let mut slots: HashMap<(Id, usize), Slot> = HashMap::new();
     while !context.is_draining() {
         let state = states.borrow_and_update().clone();
         senders.update(assignments(&context, &state), |assignment, stop| {
-            sender::run(context.clone(), connector.clone(), assignment, stop)
+            let slot = |n| slots.entry((assignment.queue, n)).or_default().clone();
+            let slots = (0..assignment.slots).map(slot).collect();
+            sender::run(context.clone(), connector.clone(), assignment, slots, stop)
         });
+        slots.retain(|_, slot| Arc::strong_count(slot) > 1);
         if timeout_at(next_tick(CHECK_INTERVAL), states.changed()).await.is_ok() {
             sleep(DEBOUNCE).await;
         }

@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 use super::client::{Connection, Connector};
-use super::{Assignment, request};
+use super::{Assignment, Slot, request};
 use crate::api::Context;
 use crate::api::counters::add;
 use crate::api::endpoint::Endpoint;
@@ -39,6 +39,7 @@ pub(super) async fn run(
     context: Context,
     connector: Arc<Connector>,
     assignment: Assignment,
+    slots: Vec<Slot>,
     stop: CancellationToken,
 ) {
     let Ok(endpoint) = Endpoint::parse(&assignment.push.url) else {
@@ -59,8 +60,8 @@ pub(super) async fn run(
     // If the node needs memory, it closes the account like the connection of a client.
     while !sender.is_stopping() {
         let account = memory.open(CancellationToken::new(), true);
-        let slots = (0..sender.assignment.slots).map(|slot| sender.run_slot(slot, &account));
-        slots.collect::<FuturesUnordered<_>>().collect::<()>().await;
+        let running = slots.iter().enumerate().map(|(n, slot)| sender.run_slot(n, slot, &account));
+        running.collect::<FuturesUnordered<_>>().collect::<()>().await;
     }
 }
 
@@ -86,7 +87,10 @@ enum Outcome {
 }
 
 impl Sender {
-    async fn run_slot(&self, slot: usize, account: &Client) {
+    async fn run_slot(&self, number: usize, slot: &Slot, account: &Client) {
+        let Some(_slot) = self.session.ending.run_until_cancelled(slot.lock()).await else {
+            return;
+        };
         let mut connection = None;
         let mut memory = account.share();
         let is_over = || self.is_stopping() || account.disconnect().is_cancelled();
@@ -99,7 +103,7 @@ impl Sender {
                 continue;
             }
             // The first slot always works, so that the queue advances while the node is short of memory.
-            if is_over() || (slot > 0 && memory.is_crowded()) {
+            if is_over() || (number > 0 && memory.is_crowded()) {
                 drop(waiting);
                 sleep(RETRY_PAUSE).await;
                 continue;

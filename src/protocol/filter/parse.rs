@@ -103,6 +103,8 @@ fn field_test(input: &mut &str) -> Parsed<Condition> {
 /// Returns true for a negated test, and the test.
 fn comparison(input: &mut &str) -> Parsed<(bool, Test)> {
     let operator = token(alt(("<>", "!=", "<=", ">=", "=", "<", ">"))).parse_next(input)?;
+    let null_hint = "a value; to find a missing field, write IS NULL";
+    expect(null_hint, winnow::combinator::not(keyword("NULL"))).parse_next(input)?;
     let accepts = match operator {
         "<" => Ordering::is_lt,
         "<=" => Ordering::is_le,

@@ -79,6 +79,7 @@ fn an_error_has_the_position_and_the_expected_input() {
         ("", 1, "the name of a header, found the end"),
         (r#"region = "eu""#, 10, "'text' in single quotes"),
         ("region == 'eu'", 9, "found `= 'eu'`"),
+        ("region = NULL", 10, "write IS NULL"),
         ("region 'eu'", 8, "BETWEEN"),
         ("a = 'ä' b", 9, "AND, OR or the end"),
         ("a = 1 AND", 10, "the name of a header"),

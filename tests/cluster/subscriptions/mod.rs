@@ -1,5 +1,7 @@
-//! Filters, the topics of a queue, expiry and traces. `push` has the tests with webhooks.
+//! Filters, the topics of a queue, expiry and traces. `push` has the tests with webhooks, and `copies` has those with a
+//! second cluster.
 
+mod copies;
 mod push;
 
 use std::ops::Range;
@@ -227,6 +229,12 @@ async fn a_queue_finishes_the_records_of_a_topic_before_it_leaves_the_topic() {
     unsubscribe("refunds", false).await.unwrap();
     let refused = unsubscribe(TOPIC, true).await.unwrap_err().to_string();
     assert!(refused.contains("last topic"), "{refused}");
+    let start = Some(OffsetSpec::Earliest.into());
+    let from_earliest = api::SubscribeRequest { start, ..subscription(QUEUE, "refunds", "") };
+    let refused = client.subscribe_group(from_earliest).await.unwrap_err().to_string();
+    assert!(refused.contains("--from latest"), "{refused}");
+    let trace = client.trace_record("refunds", 0, 4).await.unwrap();
+    assert_eq!(trace.groups[0].state(), RecordState::Unsubscribed);
     assert_eq!(drain(&client, QUEUE).await, [2, 3]);
     wait_for("the removal", async || client.describe_group(QUEUE).await.unwrap().topics == [TOPIC])
         .await;
@@ -266,10 +274,12 @@ async fn expired_records_are_dropped_but_dead_letters_stay() {
     wait_for("a reliable time", async || servers.server(0).node().state().timeline().last_ms).await;
     client.create_group(group("keyed", GroupMode::KeyedQueue, "")).await.unwrap();
     client.create_group(group("filtered", GroupMode::Queue, EU)).await.unwrap();
-    send_with(&client, TOPIC, 0..2_100, ("expires-at-ms", b"1")).await;
+    send_with(&client, TOPIC, 0..2_100, ("expires-at-ms", b"1767225600000")).await;
     send_with(&client, TOPIC, 2_100..2_101, ("expires-at-ms", b"99999999999999")).await;
+    // A producer has written a duration by mistake.
+    send_with(&client, TOPIC, 2_103..2_104, ("expires-at-ms", b"60000")).await;
     for queue in [QUEUE, "keyed", "filtered"] {
-        assert_eq!(drain(&client, queue).await, [2_100], "{queue}");
+        assert_eq!(drain(&client, queue).await, [2_100, 2_103], "{queue}");
     }
     let trace = client.trace_record(TOPIC, 0, 0).await.unwrap();
     assert_eq!(trace.events.iter().filter(|event| event.kind() == TraceKind::Expired).count(), 3);

@@ -247,11 +247,6 @@ async fn each_subscriber_gets_exactly_its_records_while_leaders_are_killed() {
         .await
         .unwrap();
 
-    site.admin.create_topic(NewTopic::new("own")).await.unwrap();
-    let refused =
-        user.subscribe_group(subscription("hook", "own", "")).await.unwrap_err().to_string();
-    assert!(refused.contains("--admin"), "{refused}");
-
     let [worked, consumed] = [(); 2].map(|()| Numbers::default());
     let mut subscribers = JoinSet::new();
     subscribers.spawn(work(user.clone(), worked.clone()));
@@ -349,6 +344,50 @@ async fn bad_endpoints_harm_no_other_queue() {
     site.wait_for_failure("redirect", "status 307").await;
     site.wait_for_failure("late", "timeout").await;
     assert!(endpoint.requests("elsewhere").is_empty());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn pausing_and_resuming_adds_no_request_to_an_endpoint_that_hangs() {
+    let endpoint = Endpoint::start("http").await;
+    let site = Site::with_topic().await;
+    send(&site.admin, TOPIC, 0..10).await;
+    endpoint.answer("hang", "hang");
+    let push = Some(api::Push { concurrency: 2, timeout_ms: 300_000, ..endpoint.push("hang") });
+    let queue = api::CreateGroupRequest { push, ..endpoint.queue("hang", "") };
+    site.admin.create_group(queue).await.unwrap();
+    wait_for("two requests", async || endpoint.requests("hang").len() == 2).await;
+    for (paused, witness) in [(true, "after-pause"), (false, "after-resumption")] {
+        let change = api::AlterGroupRequest { paused: Some(paused), ..Default::default() };
+        site.alter("hang", change).await;
+        // When a later queue has sent its records, the node has acted on the change.
+        site.admin.create_group(endpoint.queue(witness, "")).await.unwrap();
+        wait_for_lag(&site.admin, witness, 0).await;
+    }
+    assert_eq!(endpoint.requests("hang").len(), 2);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_an_administrator_gives_a_webhook_a_topic() {
+    let endpoint = Endpoint::start("http").await;
+    let site = Site::with_topic().await;
+    let grants = [(Permission::Read, "*"), (Permission::Group, "*")];
+    let user = client(&site.nodes, &site.tls, create_user(&site.admin, "shop", &grants).await);
+    let expect_refusal = async || {
+        let refused = user.subscribe_group(subscription("hook", "own", "")).await.unwrap_err();
+        assert!(refused.to_string().contains("--admin"), "{refused}");
+    };
+    endpoint.answer("hook", "500");
+    site.admin.create_group(endpoint.queue("hook", "")).await.unwrap();
+    site.admin.create_topic(NewTopic::new("own").partitions(1)).await.unwrap();
+    expect_refusal().await;
+
+    // The failing record keeps the subscription from ending.
+    site.admin.subscribe_group(subscription("hook", "own", "")).await.unwrap();
+    send(&site.admin, "own", 0..1).await;
+    let request =
+        api::UnsubscribeRequest { group: "hook".into(), topic: "own".into(), force: false };
+    site.admin.unsubscribe_group(request).await.unwrap();
+    expect_refusal().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

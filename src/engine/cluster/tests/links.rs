@@ -1,6 +1,7 @@
 //! Tests of the commands for links and for topics that move between clusters.
 
 use super::*;
+use crate::group::subscription::{FormerFilter, LogEnds, Subscription};
 
 fn link(hand_over: Option<HandOver>) -> Link {
     Link {
@@ -158,6 +159,35 @@ fn a_group_moves_only_with_a_topic_that_it_reads() {
     assert!(log.0.groups().named("billing").is_none());
     log.follow(force(&hand_over(2, &[2]))).unwrap();
     assert!(log.0.groups().named("billing").is_some());
+}
+
+#[test]
+fn a_former_filter_drops_no_new_record_after_a_forced_move() {
+    let mut log = Log::of_nodes(&[""]);
+    log.follow(set_link(&link(None), None)).unwrap();
+    create_mirror(&mut log, 1);
+    // The filter has changed at offset 5 of the origin. The copy may end before that offset.
+    let former = FormerFilter { filter: "a = 1".to_owned(), ends: LogEnds { offsets: vec![5] } };
+    let subscription = Subscription {
+        filter: "a = 2".to_owned(),
+        former: vec![former],
+        ..Subscription::to("topic-1")
+    };
+    let group = Group {
+        id: directory(8),
+        topics: vec!["topic-1".to_owned()],
+        subscriptions: vec![subscription],
+        ..Group::default()
+    };
+    let set = SetOriginGroups { link: "hq".to_owned(), groups: vec![group] };
+    log.follow(CommandKind::SetOriginGroups(set)).unwrap();
+    log.follow(force(&hand_over(1, &[1]))).unwrap();
+    let mut moved = log.0.groups().get(directory(8)).unwrap().subscriptions[0].clone();
+    assert_eq!([4, 5].map(|offset| moved.filter_at(0, offset).0), ["a = 1 OR a = 2", "a = 2"]);
+
+    moved.keep_until(LogEnds { offsets: vec![3] }, &[0]);
+    moved.filter = "a = 3".to_owned();
+    assert_eq!([2, 3].map(|offset| moved.filter_at(0, offset).0), ["a = 1 OR a = 2", "a = 3"]);
 }
 
 #[test]

@@ -74,10 +74,23 @@ async fn try_subscribe(
     if state.topic_named(topic).is_some_and(Topic::is_retired) {
         return Err(Error::UnknownTopic(topic.clone()));
     }
+    let is_ending = subscription.ends.is_some();
+    // Otherwise, a user could let the cluster sign any body for the webhook.
+    if let Some(caller) = caller.filter(|_| (is_new || is_ending) && group.push.is_some()) {
+        caller.check(&[Need::new(Permission::Admin, Object::Name, "")].as_slice()).await?;
+    }
+    // The queue may have passed records since it has unsubscribed, and a reset would repeat or drop its open records.
+    let start = partitions::parse_start_offset(request.start.clone(), "start");
+    if is_ending && !matches!(start, Ok(StartOffset::Latest(_))) {
+        return Err(Error::Precondition(format!(
+            "the queue has unsubscribed from {topic}, and is still finishing its records; to subscribe again \
+             now, start at `latest` (--from latest)"
+        )));
+    }
     // DURABILITY: for the users of SNS, published messages are in their queue already. A new filter must not drop them.
     let is_of_sns =
         group.mode().is_queue() && !subscription.config.is_empty() && !is_pattern(topic);
-    if is_of_sns && (subscription.filter != request.filter || subscription.ends.is_some()) {
+    if is_of_sns && (subscription.filter != request.filter || is_ending) {
         let partitions = only_through(&state, &group, topic);
         let found =
             lag::inspect(context, group.id, partitions::starts(&group, &partitions), call).await;
@@ -97,14 +110,9 @@ async fn try_subscribe(
     if is_new {
         require_queue(&group)?;
         convert::check_name(topic)?;
-        // Otherwise, a user could let the cluster sign any body for the webhook.
-        if let Some(caller) = caller.filter(|_| group.push.is_some()) {
-            caller.check(&[Need::new(Permission::Admin, Object::Name, "")].as_slice()).await?;
-        }
         let found = state.topic_named(topic).ok_or_else(|| Error::UnknownTopic(topic.clone()))?;
-        let start = partitions::parse_start_offset(request.start.clone(), "start")?;
         let partitions: Vec<_> = partitions::partitions_of(found).collect();
-        set_start(context, &group, &partitions, &start, call).await?;
+        set_start(context, &group, &partitions, &start?, call).await?;
     }
     propose(context, &group, subscription, false).await
 }

@@ -9,7 +9,7 @@ use quipu_engine::partition::{UPCOMING_MAX, Upcoming, UpcomingRecord};
 use quipu_protocol::batch::{Scratch, plain_bytes};
 use quipu_protocol::filter::Filter;
 use quipu_protocol::proto::v1 as api;
-use quipu_protocol::types::{DELIVER_AT, EXPIRES_AT, now_ms};
+use quipu_protocol::types::{DELIVER_AT, EARLIEST_TIME_MS, EXPIRES_AT, now_ms};
 
 use super::content::fetch_from;
 use super::expiry::Expiry;
@@ -47,8 +47,8 @@ impl Times {
         };
         Self {
             deliver_at_ms: time(DELIVER_AT).filter(|at_ms| *at_ms > now_ms()),
-            // Many programs write 0 or -1 for "never".
-            expires_at_ms: time(EXPIRES_AT).filter(|at_ms| *at_ms > 0),
+            // DURABILITY: a small number is a mistake, such as seconds or a duration, or it means "never".
+            expires_at_ms: time(EXPIRES_AT).filter(|at_ms| *at_ms >= EARLIEST_TIME_MS),
         }
     }
 }

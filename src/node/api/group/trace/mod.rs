@@ -149,6 +149,9 @@ impl Trace<'_> {
             }
         }
         let subscription = group.subscription(topic).cloned().unwrap_or_default();
+        if self.offset >= subscription.end(target.partition) {
+            return Ok((RecordState::Unsubscribed, String::new()));
+        }
         let filter =
             parse_filter(subscription.filter_at(target.partition, self.offset).0)?.map(Arc::new);
         let is_match =
@@ -161,7 +164,7 @@ impl Trace<'_> {
             });
         let state = if !is_match.await? {
             RecordState::NotMatching
-        } else if (cursor..subscription.end(target.partition)).contains(&self.offset) {
+        } else if self.offset >= cursor {
             RecordState::Waiting
         } else {
             RecordState::Done
