@@ -186,9 +186,8 @@ impl Fs for OsFs {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
             Err(error) => return Err(error),
         };
-        // A shared lock, so that concurrent checks do not see each other as the holder. Closing the
-        // file releases it.
-        Ok(!flock(&file, FlockOperation::NonBlockingLockShared)?)
+        // A shared lock, so that concurrent checks do not see each other as the holder.
+        Ok(!flock(&OsLock(file).0, FlockOperation::NonBlockingLockShared)?)
     }
 
     fn salt(&self) -> [u8; 16] {
@@ -207,8 +206,7 @@ impl Fs for OsFs {
 
 /// Takes a lock. Returns false if another process holds it.
 ///
-/// Retries for a moment, because the lock can be held briefly by [`Fs::is_locked`], and by a forked
-/// child of the holder until it calls exec.
+/// Retries for a moment, because the lock can be held briefly by [`Fs::is_locked`].
 fn flock(file: &fs::File, operation: FlockOperation) -> io::Result<bool> {
     for _ in 0..LOCK_TRIES {
         match rustix::fs::flock(file, operation) {
@@ -234,9 +232,17 @@ fn random() -> [u8; 16] {
 
 /// An `flock` that is released on drop.
 #[derive(Debug)]
-struct OsLock(#[expect(dead_code, reason = "closing the file releases the lock")] fs::File);
+struct OsLock(fs::File);
 
 impl Lock for OsLock {}
+
+impl Drop for OsLock {
+    fn drop(&mut self) {
+        // Closing the file is not enough. If another thread starts a program, the child has a copy of the descriptor
+        // until it calls exec, and the lock lasts as long as any copy.
+        let _ = rustix::fs::flock(&self.0, FlockOperation::Unlock);
+    }
+}
 
 #[derive(Debug)]
 struct OsFile {
@@ -419,4 +425,21 @@ pub fn replace(path: &Path, content: &str) -> io::Result<()> {
 /// The system's error.
 pub fn append_to(path: &Path) -> io::Result<std::fs::File> {
     std::fs::OpenOptions::new().create(true).append(true).open(path)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lock_ends_although_a_child_has_a_copy_of_its_descriptor() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("lock");
+        let file = fs::File::create(&path).unwrap();
+        assert!(flock(&file, FlockOperation::NonBlockingLockExclusive).unwrap());
+        let _copy = file.try_clone().unwrap();
+        assert!(OsFs::new().is_locked(&path).unwrap());
+        drop(OsLock(file));
+        assert!(OsFs::new().try_lock(&path).unwrap().is_some());
+    }
 }
