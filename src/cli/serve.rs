@@ -1,13 +1,15 @@
 //! `quipu serve`: runs a node until a signal stops it.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
 use quipu_engine::shutdown::Shutdown;
+use quipu_engine::storage::fs::os::OsFs;
 use quipu_engine::telemetry::tracing::Logger;
 use quipu_engine::telemetry::{disable_huge_pages, raise_open_files_limit};
 use quipu_node::config::{self, ServerConfig};
-use quipu_node::server::{ServeError, Server, start_runtime};
+use quipu_node::server::{self, ServeError, start_runtime};
 
 use super::{ExitStatus, report};
 
@@ -68,51 +70,6 @@ pub(super) fn run(args: &Args) -> anyhow::Result<ExitStatus> {
 async fn serve(config: ServerConfig) -> anyhow::Result<ExitStatus> {
     let shutdown = Shutdown::new();
     shutdown.on_signals().context("cannot register signal handlers")?;
-    loop {
-        if let Some(status) = serve_until_restart(config.clone(), &shutdown).await? {
-            return Ok(status);
-        }
-    }
-}
-
-/// Runs the node until it ends. Returns `None` if it must start again with other data.
-async fn serve_until_restart(
-    config: ServerConfig,
-    shutdown: &Shutdown,
-) -> anyhow::Result<Option<ExitStatus>> {
-    tracing::info!(node = %config.node_id, data_dir = %config.data_dir.display(), "starting");
-    let server = tokio::select! {
-        server = Server::start(config) => server?,
-        () = shutdown.draining() => return Ok(Some(ExitStatus::Good)),
-    };
-    let addresses = server.addresses();
-    tokio::select! {
-        () = server.wait_until_ready() => tracing::info!(
-            clients = %addresses.clients,
-            peers = %addresses.peers,
-            http = addresses.http.map(tracing::field::display),
-            cluster = %server.node().cluster().0,
-            "ready"
-        ),
-        () = shutdown.draining() => {}
-        () = server.restarting() => {}
-        reason = server.failed() => anyhow::bail!("the node failed: {reason}"),
-    }
-    let mut is_restarting = false;
-    tokio::select! {
-        () = shutdown.draining() => {}
-        () = server.restarting() => is_restarting = true,
-        reason = server.failed() => {
-            // DURABILITY: the node writes nothing more. The next start recovers the logs.
-            anyhow::bail!("the node failed: {reason}");
-        }
-    }
-    tokio::select! {
-        () = server.stop() => tracing::info!("stopped in order"),
-        () = shutdown.stopping() => {
-            tracing::warn!("stopped at once");
-            is_restarting = false;
-        }
-    }
-    Ok((!is_restarting).then_some(ExitStatus::Good))
+    server::run(config, Arc::new(OsFs::new()), &shutdown).await?;
+    Ok(ExitStatus::Good)
 }

@@ -2,6 +2,7 @@
 //!
 //! | file | purpose |
 //! |---|---|
+//! | `run` | runs servers until the process has to end |
 //! | `ports` | the ports, open from the start to the end |
 //! | `bootstrap` | finds or creates the cluster |
 //! | `capacity` | divides open files, mappings and inodes |
@@ -15,6 +16,7 @@ mod bootstrap;
 mod capacity;
 mod metrics;
 mod ports;
+mod run;
 mod runtime;
 mod service_manager;
 
@@ -25,6 +27,7 @@ use std::time::Duration;
 use quipu_engine::cluster::{self, Identity, IdentityError, Node, StartError};
 use quipu_engine::partition::AppendBudget;
 use quipu_engine::raft::{AgreedClock, OnFatal, ShardPoolConfig};
+use quipu_engine::storage::fs::Fs;
 use quipu_engine::storage::fs::os::OsFs;
 use quipu_engine::storage::{self, DataDir};
 use quipu_protocol::tls::{NodeTls, TlsError};
@@ -38,6 +41,7 @@ pub use self::bootstrap::{BootstrapError, Seed};
 use self::capacity::Capacity;
 pub use self::metrics::catalog as metrics_catalog;
 use self::ports::{Listeners, Ports};
+pub use self::run::run;
 pub use self::runtime::start_runtime;
 use crate::api::Context;
 use crate::config::ServerConfig;
@@ -58,7 +62,7 @@ const DISK_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Number of threads that read from disk for followers that catch up.
 const CATCH_UP_THREADS: usize = 2;
 
-/// The reason why a server cannot start.
+/// The reason why a server cannot start, or cannot continue.
 #[derive(Debug, thiserror::Error)]
 pub enum ServeError {
     /// A port cannot be opened.
@@ -84,6 +88,9 @@ pub enum ServeError {
     /// The node's replica of the metadata cannot be used.
     #[error(transparent)]
     Start(#[from] StartError),
+    /// The node was running, and its disk or one of its tasks has failed.
+    #[error("the node failed: {0}")]
+    Failed(String),
 }
 
 /// The addresses on which a server listens.
@@ -126,7 +133,11 @@ impl ServeError {
                 | BootstrapError::RunsAlready(_)
                 | BootstrapError::Rejected(_) => false,
             },
-            Self::Listen { .. } | Self::Storage(_) | Self::Identity(_) | Self::Start(_) => false,
+            Self::Listen { .. }
+            | Self::Storage(_)
+            | Self::Identity(_)
+            | Self::Start(_)
+            | Self::Failed(_) => false,
         }
     }
 }
@@ -139,7 +150,12 @@ impl Server {
     ///
     /// # Errors
     /// [`ServeError`].
-    pub async fn start(mut config: ServerConfig) -> Result<Self, ServeError> {
+    pub async fn start(config: ServerConfig) -> Result<Self, ServeError> {
+        Self::start_on(config, Arc::new(OsFs::new())).await
+    }
+
+    /// Like [`Self::start`], with the data directory on any file system.
+    async fn start_on(mut config: ServerConfig, fs: Arc<dyn Fs>) -> Result<Self, ServeError> {
         let capacity = Capacity::of_process();
         capacity.fit_storage(&mut config.storage);
         capacity.fit_connections(&mut config.limits);
@@ -149,7 +165,7 @@ impl Server {
         let listeners = Listeners::bind(&config)?;
         let addresses = listeners.addresses();
         let (fatal_sender, fatal) = watch::channel(None);
-        let opened = Prepared::open(&config).await?;
+        let opened = Prepared::open(&config, fs).await?;
         let registration = registration(&config, addresses, &opened.bootstrap.identity());
         let (readiness, ready) = Readiness::starting();
         let mut ports = Ports::serve(&config, listeners, &opened, ready.clone()).await?;
@@ -281,13 +297,13 @@ struct Prepared {
 }
 
 impl Prepared {
-    async fn open(config: &ServerConfig) -> Result<Self, ServeError> {
+    async fn open(config: &ServerConfig, fs: Arc<dyn Fs>) -> Result<Self, ServeError> {
         let tls = NodeTls::open(&config.tls, &config.advertise)?.map(Arc::new);
         let root = config.data_dir.clone();
         let storage = config.storage.clone();
         let node = config.node_id;
         let opened = spawn_blocking(move || -> Result<_, ServeError> {
-            let dir = Arc::new(DataDir::open(Arc::new(OsFs::new()), &root, storage)?);
+            let dir = Arc::new(DataDir::open(fs, &root, storage)?);
             let identity = Identity::start(&dir, node)?;
             Ok((dir, identity))
         });
