@@ -8,19 +8,18 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use quipu::client::{OffsetSpec, ProducerConfig, ProducerRecord};
-use quipu_testing::{Rng, Wait, command};
+use quipu_testing::{Rng, Wait, command, workloads};
 use tokio::time::{sleep, timeout};
 
-use crate::clients::{PARTITIONS, Shared, TOPIC};
 use crate::cluster::{Cluster, HOSTS, TIMEOUT};
-use crate::run;
 use crate::testbed::Testbed;
 use crate::writers::{Writers, read_all};
+use quipu_testing::workloads::clients::{PARTITIONS, Shared, TOPIC};
 
 pub(crate) async fn run(seed: u64) -> Result<()> {
     let mut rng = Rng::new(seed);
     let testbed = Testbed::new(HOSTS, rng.next()).await?;
-    let mut cluster = Cluster::start(testbed, Arc::new(Shared::new())).await?;
+    let mut cluster = Cluster::start(testbed, Arc::new(Shared::default())).await?;
     cluster.wait_until_healthy().await?;
     let writers = Writers::start(&cluster.client(), TOPIC, PARTITIONS);
     pause(&mut rng, 2_000).await;
@@ -54,7 +53,7 @@ pub(crate) async fn run(seed: u64) -> Result<()> {
         cluster.start_node(host);
         cluster.wait_until_healthy().await?;
     }
-    let differences = run::read_all(&cluster).await?.differences();
+    let differences = workloads::read_all(&cluster.shared).await?.differences();
     ensure!(differences.is_empty(), "{differences:?}");
     Ok(())
 }

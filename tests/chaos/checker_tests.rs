@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use crate::checker::{BatchInfo, FinalState, Rule, check};
-use crate::history::{AckLevel, Append, End, Event, Outcome, Poll};
-use crate::value::Value;
+use quipu_testing::workloads::checker::{BatchInfo, FinalState, Rule, check};
+use quipu_testing::workloads::history::{AckLevel, Append, End, Event, Outcome, Poll};
+use quipu_testing::workloads::value::Value;
 
 const RECOVERY_MAX: Duration = Duration::from_secs(5);
 const PARTITIONS: u32 = 2;

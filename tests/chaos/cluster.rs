@@ -8,17 +8,13 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use quipu::client::Client;
-use quipu::proto::v1::CreateTopicRequest;
+pub(crate) use quipu_testing::workloads::{HOSTS, TIMEOUT};
 use quipu_testing::{Node, Rng, Wait, copy_directory, seeds};
 use tokio::time::timeout;
 
-use crate::clients::{PARTITIONS, Shared, TOPIC};
 use crate::testbed::Testbed;
+use quipu_testing::workloads::clients::{PARTITIONS, Shared, TOPIC};
 
-/// Time limit for operations without faults.
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(90);
-/// Three nodes, and a host for the replacement of one of them.
-pub(crate) const HOSTS: usize = 4;
 /// The nodes that form the cluster. Later nodes join it.
 const FIRST_NODES: usize = HOSTS - 1;
 /// Time that a node may need to exit after a failed write or sync.
@@ -57,15 +53,7 @@ impl Cluster {
             cluster.start_node(host);
         }
         cluster.wait_until_healthy().await?;
-        let request = CreateTopicRequest {
-            name: TOPIC.to_owned(),
-            partition_count: PARTITIONS,
-            replication_factor: 3,
-            // No record gets so old during a run. A wrong clock must not delete any.
-            config: [("retention_ms".to_owned(), "7days".to_owned())].into(),
-            ..CreateTopicRequest::default()
-        };
-        cluster.client().create_topic(request).await?;
+        cluster.shared.create_topic(TOPIC, PARTITIONS).await?;
         Ok(cluster)
     }
 

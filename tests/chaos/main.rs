@@ -19,26 +19,19 @@
 
 mod abuse;
 mod backups;
-mod checker;
 mod checker_tests;
-mod clients;
 mod cluster;
 mod faults;
 mod federation;
-mod history;
 mod run;
-mod tables;
 mod testbed;
-mod transfers;
-mod value;
-mod workers;
 mod writers;
 
 use std::path::PathBuf;
 use std::time::Duration;
 
-use checker::Report;
 use faults::Fault;
+use quipu_testing::workloads::checker::Report;
 use quipu_testing::{number_variable, seed};
 use run::Run;
 

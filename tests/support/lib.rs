@@ -7,6 +7,7 @@
 //! | to wait until something happens | [`wait_for`] |
 //! | to wait until all nodes know a change of the metadata | [`Cluster::settle`], [`Servers::settle`] |
 //! | producers, and a check that no record is lost | [`Load`] |
+//! | clients of all kinds for random faults, and their checks | [`workloads`] |
 //! | random numbers | [`Rng`] with [`seed`] |
 //! | a disk that fails | [`sim_fs`], [`image`], [`preload`] |
 //!
@@ -37,6 +38,7 @@ pub mod shards;
 pub mod sim_fs;
 pub mod tls;
 mod wait;
+pub mod workloads;
 
 pub use self::cluster::{Cluster, leader};
 pub use self::files::{cache_dir, copy_directory, files_in, temp_dir};

@@ -18,7 +18,7 @@ use tokio::task::JoinHandle;
 use tonic::transport::{Channel, Endpoint};
 
 use super::Attack;
-use crate::clients::TOPIC;
+use quipu_testing::workloads::clients::TOPIC;
 
 /// Starts an attacker for each node.
 pub(super) fn start(attack: &Arc<Attack>, rng: &mut Rng) -> Vec<JoinHandle<()>> {

@@ -17,13 +17,13 @@ use quipu::client::ProducerConfig;
 use quipu_testing::{Addresses, Rng, number_variable, seed, wait_for};
 use tokio::time::{Instant, interval, sleep};
 
-use crate::checker::check;
-use crate::clients::{PARTITIONS, Shared, TOPIC, Workload};
 use crate::cluster::{Cluster, HOSTS};
-use crate::history::{Append, Event};
-use crate::run::read_all;
 use crate::testbed::Testbed;
-use crate::value::Value;
+use quipu_testing::workloads::checker::check;
+use quipu_testing::workloads::clients::{PARTITIONS, Shared, TOPIC, Workload};
+use quipu_testing::workloads::history::{Append, Event};
+use quipu_testing::workloads::read_all;
+use quipu_testing::workloads::value::Value;
 
 /// The maximum growth of a server's memory while the attack runs, and after it.
 const PEAK_BYTES_MAX: u64 = 256 << 20;
@@ -73,11 +73,11 @@ impl Attack {
 #[tokio::test(flavor = "multi_thread")]
 async fn attackers_do_not_affect_the_cluster() {
     let time = Duration::from_secs(number_variable("QUIPU_ABUSE_SECONDS").unwrap_or(10));
-    let shared = Arc::new(Shared::new());
+    let shared = Arc::new(Shared::default());
     let mut rng = Rng::new(seed());
     let testbed = Testbed::new(HOSTS, rng.next()).await.unwrap();
     let mut cluster = Cluster::start(testbed, shared.clone()).await.unwrap();
-    let workload = Workload::start(&shared, &mut rng);
+    let workload = Workload::start(&shared, 1000, &mut rng);
     let normal = measure(&shared, 0, time).await;
     let before = memory(&cluster);
     let attack = Arc::new(Attack::new(&cluster));
@@ -106,7 +106,7 @@ async fn attackers_do_not_affect_the_cluster() {
     .await;
     workload.stop().await;
     cluster.wait_until_healthy().await.unwrap();
-    let last = read_all(&cluster).await.unwrap();
+    let last = read_all(&shared).await.unwrap();
     let report = check(&shared.history.take(), PARTITIONS, Some(&last), Duration::MAX);
     let rejected = attack.rejected.load(Ordering::Relaxed);
     let [p99_normal, p99_attacked] =

@@ -12,9 +12,9 @@ use quipu::proto::v1::log_service_client::LogServiceClient;
 use quipu_testing::files_in;
 
 use super::{Fault, Schedule, log_fault};
-use crate::clients::{Forward, PARTITIONS, connect, fetch};
 use crate::cluster::Cluster;
-use crate::value::Value;
+use quipu_testing::workloads::clients::{Forward, PARTITIONS, connect, fetch};
+use quipu_testing::workloads::value::Value;
 
 /// The minimum distance between damaged records, and to the end of the log. Longer than a batch.
 const DISTANCE_MIN: u64 = 2_000;

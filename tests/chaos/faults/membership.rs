@@ -9,8 +9,8 @@ use quipu_testing::Wait;
 use tokio::time::sleep;
 
 use super::{Fault, Schedule, log_fault};
-use crate::clients::TOPIC;
 use crate::cluster::{Cluster, TIMEOUT};
+use quipu_testing::workloads::clients::TOPIC;
 
 /// The silence after which a node can be replaced by one with its id.
 const REPLACEABLE_AFTER: Duration = Duration::from_secs(10);

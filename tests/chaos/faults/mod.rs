@@ -15,9 +15,9 @@ use quipu_testing::Rng;
 use quipu_testing::preload::Hanging;
 use tokio::time::{sleep, timeout};
 
-use crate::clients::{PARTITIONS, TOPIC};
 use crate::cluster::Cluster;
 use crate::testbed::{Link, Port};
+use quipu_testing::workloads::clients::{PARTITIONS, TOPIC};
 
 /// The time limit for progress after a round. Afterwards, the schedule continues.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(40);

@@ -8,8 +8,8 @@ use quipu::proto::v1::Topic;
 use tokio::time::{sleep, timeout};
 
 use super::{Fault, Schedule, disconnect, log_fault, wait_for_progress};
-use crate::clients::TOPIC;
 use crate::cluster::Cluster;
+use quipu_testing::workloads::clients::TOPIC;
 
 /// Longer than `FIRST_ELECTION`, so that the votes of the first election are not synced.
 const SYNC_DELAY: Duration = Duration::from_secs(8);

@@ -11,9 +11,9 @@ use quipu_testing::Wait;
 use tonic_types::StatusExt as _;
 
 use super::{Fault, Schedule, log_fault};
-use crate::clients::connect;
 use crate::cluster::{Cluster, TIMEOUT};
-use crate::workers;
+use quipu_testing::workloads::clients::connect;
+use quipu_testing::workloads::workers;
 
 const RECORDS: u64 = 200;
 /// Each node deletes the records of its partitions one after the other.

@@ -200,6 +200,7 @@ impl Actor {
     async fn consume(&mut self, exits: &mut mpsc::Receiver<Exit>) -> End {
         let mut commits = interval(self.behavior.commit_interval);
         commits.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut heard_at = Instant::now();
         loop {
             let due = self.owned.values().filter_map(|owned| owned.release_at).min();
             let due = due.unwrap_or_else(|| Instant::now() + Duration::from_secs(3600));
@@ -210,7 +211,10 @@ impl Actor {
                 _ = commits.tick() => self.commit().await,
                 response = self.member().receive() => match response {
                     Ok(None) => return End::Disconnected,
-                    Ok(Some(response)) => self.handle(response).await,
+                    Ok(Some(response)) => {
+                        heard_at = Instant::now();
+                        self.handle(response).await;
+                    }
                     Err(status) => {
                         // A removed member cannot join again with its id.
                         if reason(&status) == "UNKNOWN_MEMBER_ID" {
@@ -219,6 +223,8 @@ impl Actor {
                         return End::Disconnected;
                     }
                 },
+                // Heartbeats are missing. A machine that has lost its power has not closed the connection.
+                () = sleep_until(heard_at + CALL_TIMEOUT) => return End::Disconnected,
             }
         }
     }

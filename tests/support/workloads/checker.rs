@@ -7,11 +7,11 @@ use std::collections::{BTreeMap, HashMap};
 use std::fmt;
 use std::time::Duration;
 
-use crate::history::{AckLevel, Append, End, Event, Outcome, Poll};
-use crate::value::Value;
+use crate::workloads::history::{AckLevel, Append, End, Event, Outcome, Poll};
+use crate::workloads::value::Value;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Rule {
+pub enum Rule {
     /// An acknowledged record does not exist at the end.
     Lost,
     /// A record is not at the acknowledged offset.
@@ -47,33 +47,33 @@ pub(crate) enum Rule {
 }
 
 #[derive(Debug, Clone)]
-pub(crate) struct Violation {
-    pub(crate) rule: Rule,
-    pub(crate) reason: String,
+pub struct Violation {
+    pub rule: Rule,
+    pub reason: String,
 }
 
 /// The header of a stored batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct BatchInfo {
-    pub(crate) base_offset: u64,
-    pub(crate) records: u32,
-    pub(crate) append_time_ms: i64,
-    pub(crate) leader_epoch: u64,
-    pub(crate) crc: u32,
+pub struct BatchInfo {
+    pub base_offset: u64,
+    pub records: u32,
+    pub append_time_ms: i64,
+    pub leader_epoch: u64,
+    pub crc: u32,
 }
 
 /// The content of the topic at the end of a run.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct FinalState {
+pub struct FinalState {
     /// The end of each partition.
-    pub(crate) ends: Vec<u64>,
-    /// The batches of each replica, by node and partition.
-    pub(crate) replicas: BTreeMap<(u64, u32), Vec<BatchInfo>>,
+    pub ends: Vec<u64>,
+    /// The batches of each replica, by host and partition.
+    pub replicas: BTreeMap<(u64, u32), Vec<BatchInfo>>,
 }
 
 impl FinalState {
     /// Compares the batches of all replicas of each partition. Returns the differences.
-    pub(crate) fn differences(&self) -> Vec<String> {
+    pub fn differences(&self) -> Vec<String> {
         let mut differences = Vec::new();
         for partition in 0..self.ends.len() {
             let mut replicas = self.replicas.iter().filter(|((_, p), _)| *p as usize == partition);
@@ -81,12 +81,12 @@ impl FinalState {
                 differences.push(format!("partition {partition} has no replica"));
                 continue;
             };
-            for ((node, _), found) in replicas {
+            for ((host, _), found) in replicas {
                 let difference = expected.iter().zip(found).find(|(a, b)| a != b);
                 if difference.is_some() || expected.len() != found.len() {
-                    let nodes = format!("partition {partition}, nodes {first} and {node}");
+                    let hosts = format!("partition {partition}, hosts {first} and {host}");
                     let lengths = format!("{} and {} batches", expected.len(), found.len());
-                    differences.push(format!("{nodes}: {lengths}; {difference:?}"));
+                    differences.push(format!("{hosts}: {lengths}; {difference:?}"));
                 }
             }
         }
@@ -96,22 +96,22 @@ impl FinalState {
 
 /// The violations and statistics of a run.
 #[derive(Debug, Default)]
-pub(crate) struct Report {
-    pub(crate) violations: Vec<Violation>,
-    pub(crate) operations: u64,
+pub struct Report {
+    pub violations: Vec<Violation>,
+    pub operations: u64,
     /// Records that a quorum has acknowledged, and records with a weaker acknowledgment.
-    pub(crate) acknowledged: u64,
-    pub(crate) weakly_acknowledged: u64,
-    pub(crate) rejected: u64,
-    pub(crate) unknown: u64,
-    pub(crate) read: u64,
+    pub acknowledged: u64,
+    pub weakly_acknowledged: u64,
+    pub rejected: u64,
+    pub unknown: u64,
+    pub read: u64,
     /// Records with an unknown outcome that were stored.
-    pub(crate) found: u64,
+    pub found: u64,
     /// Records of producers without idempotence that were stored twice.
-    pub(crate) repeated: u64,
-    pub(crate) faults: BTreeMap<String, u64>,
-    pub(crate) recoveries: u64,
-    pub(crate) slowest_recovery: Duration,
+    pub repeated: u64,
+    pub faults: BTreeMap<String, u64>,
+    pub recoveries: u64,
+    pub slowest_recovery: Duration,
 }
 
 impl Report {
@@ -120,7 +120,7 @@ impl Report {
     }
 
     /// Adds the report of another run.
-    pub(crate) fn add(&mut self, other: Self) {
+    pub fn add(&mut self, other: Self) {
         self.violations.extend(other.violations);
         self.operations += other.operations;
         self.acknowledged += other.acknowledged;
@@ -138,7 +138,7 @@ impl Report {
     }
 
     /// Returns the number of violations of each rule.
-    pub(crate) fn violated_rules(&self) -> BTreeMap<Rule, u64> {
+    pub fn violated_rules(&self) -> BTreeMap<Rule, u64> {
         let mut rules = BTreeMap::new();
         self.violations.iter().for_each(|found| *rules.entry(found.rule).or_default() += 1);
         rules
@@ -178,7 +178,7 @@ struct Sent {
 
 /// Checks a history. `last` is missing if the run failed before its end. After the end of faults,
 /// every partition must acknowledge a record within `recovery_max`.
-pub(crate) fn check(
+pub fn check(
     events: &[Event],
     partitions: u32,
     last: Option<&FinalState>,

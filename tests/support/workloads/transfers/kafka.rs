@@ -9,6 +9,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use crate::Rng;
+use crate::kafka::{Client, RETRIABLE, in_transaction, metadata_of};
 use bytes::Bytes;
 use quipu::kafka::codec::Value;
 use quipu::kafka::messages::apis::Api;
@@ -21,12 +23,10 @@ use quipu::kafka::messages::transactions::{
     TxnOffsetCommitRequestTopic, TxnOffsetCommitResponse,
 };
 use quipu::proto::v1::FetchOffsetsRequest;
-use quipu_testing::Rng;
-use quipu_testing::kafka::{Client, RETRIABLE, in_transaction, metadata_of};
 use tokio::time::{sleep, timeout};
 
 use super::{Outcomes, PARTITIONS, TOPIC};
-use crate::clients::Shared;
+use crate::workloads::clients::Shared;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 const TRANSACTION_TIMEOUT_MS: i32 = 10_000;
@@ -109,6 +109,7 @@ pub(super) async fn transfer(
             producer.epoch = None;
         }
         outcomes.seen_in_offsets.extend(producer.committed_name().await);
+        producer.shared.think(Duration::from_millis(10)).await;
     }
     let [all, moved] = producer.delivered;
     println!(

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::Rng;
 use quipu::client::{self, Consumer, ConsumerConfig, OffsetSpec};
-use quipu_testing::Rng;
 
 use super::{Shared, TOPIC};
-use crate::history::{End, Event, Poll};
-use crate::value::Value;
+use crate::workloads::history::{End, Event, Poll};
+use crate::workloads::value::Value;
 
 /// The maximum number of records in an event.
 const BATCH: usize = 2_000;

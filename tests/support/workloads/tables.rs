@@ -9,17 +9,17 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use crate::replicas::read_replica;
+use crate::{Rng, Wait};
 use anyhow::Result;
 use quipu::client::{OffsetSpec, Producer, ProducerConfig, ProducerRecord};
 use quipu::proto::v1::CreateTopicRequest;
-use quipu_testing::replicas::read_replica;
-use quipu_testing::{Rng, Wait};
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
-use crate::clients::Shared;
-use crate::cluster::{Cluster, TIMEOUT};
-use crate::workers::create;
+use crate::workloads::TIMEOUT;
+use crate::workloads::clients::Shared;
+use crate::workloads::workers::create;
 
 const TOPIC: &str = "table";
 const PARTITIONS: u32 = 2;
@@ -39,7 +39,7 @@ struct Change {
     is_stored: bool,
 }
 
-pub(crate) struct TableWorkload {
+pub(super) struct TableWorkload {
     shared: Arc<Shared>,
     is_stopped: Arc<AtomicBool>,
     table: Arc<Mutex<Table>>,
@@ -48,7 +48,7 @@ pub(crate) struct TableWorkload {
 }
 
 impl TableWorkload {
-    pub(crate) async fn start(shared: &Arc<Shared>, rng: &mut Rng) -> Result<Self> {
+    pub(super) async fn start(shared: &Arc<Shared>, rng: &mut Rng) -> Result<Self> {
         let client = shared.client();
         let config = [
             ("cleanup.policy", "compact"),
@@ -76,24 +76,22 @@ impl TableWorkload {
     }
 
     /// Stops the clients, and checks the table of each replica. All faults must have ended.
-    pub(crate) async fn stop(self, cluster: &Cluster) -> Result<()> {
+    pub(super) async fn stop(self) -> Result<()> {
         self.is_stopped.store(true, Ordering::SeqCst);
         for writer in self.writers {
             writer.await?;
         }
         let reads = self.reader.await?;
         let table = self.table.lock().unwrap().clone();
-        let ends = cluster.client().list_offsets(TOPIC, Vec::new(), OffsetSpec::Latest).await?;
+        let ends = self.shared.client().list_offsets(TOPIC, Vec::new(), OffsetSpec::Latest).await?;
         let written: u64 = ends.iter().map(|end| end.offset).sum();
         let mut kept = Vec::new();
-        for host in cluster.hosts() {
-            let node = cluster.node(host);
+        for address in self.shared.servers() {
             let mut count = 0;
             for end in &ends {
-                let address = node.addresses.clients;
                 let read = async || Found::read(address, end.partition, end.offset).await;
                 let found = Wait::with_limit("a replica of the table", TIMEOUT).until(read).await?;
-                found.check(&self.shared, &table, &format!("node {}", node.id));
+                found.check(&self.shared, &table, &format!("the node at {address}"));
                 count += found.records;
             }
             kept.push(count);
@@ -148,7 +146,7 @@ async fn write(
             name.push('+');
             sleep(Duration::from_millis(100)).await;
         }
-        sleep(Duration::from_millis(rng.below(20))).await;
+        shared.think(Duration::from_millis(rng.below(20))).await;
     }
 }
 
@@ -167,7 +165,7 @@ async fn read(
 ) -> u64 {
     let mut reads = 0;
     while !is_stopped.load(Ordering::SeqCst) {
-        sleep(Duration::from_millis(300)).await;
+        shared.think(Duration::from_millis(300)).await;
         let partition = rng.below(PARTITIONS.into()) as u32;
         let before = table.lock().unwrap().clone();
         let client = shared.client();

@@ -12,30 +12,30 @@ use tonic::transport::Channel;
 use tonic::{Request, Status};
 
 use super::{CALL_TIMEOUT, PARTITIONS, Shared, TOPIC};
-use crate::checker::BatchInfo;
-use crate::history::{Event, Poll};
-use crate::value::Value;
+use crate::workloads::checker::BatchInfo;
+use crate::workloads::history::{Event, Poll};
+use crate::workloads::value::Value;
 
 const BYTES: u32 = 512 << 10;
 const WAIT_MS: u32 = 50;
 
 /// The value of the request header `quipu-forward`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Forward {
+pub enum Forward {
     On,
     Off,
 }
 
 /// A decoded response.
-pub(crate) struct Fetched {
-    pub(crate) batches: Vec<BatchInfo>,
-    pub(crate) records: Vec<(u64, Option<Value>)>,
-    pub(crate) next: u64,
-    pub(crate) high_watermark: u64,
-    pub(crate) log_start: u64,
+pub struct Fetched {
+    pub batches: Vec<BatchInfo>,
+    pub records: Vec<(u64, Option<Value>)>,
+    pub next: u64,
+    pub high_watermark: u64,
+    pub log_start: u64,
 }
 
-pub(crate) async fn fetch(
+pub async fn fetch(
     client: &mut LogServiceClient<Channel>,
     partition: u32,
     offset: u64,
@@ -146,5 +146,6 @@ async fn read(
             *from = fetched.next;
             shared.history.push(Event::Poll(poll));
         }
+        shared.think(Duration::from_millis(10)).await;
     }
 }

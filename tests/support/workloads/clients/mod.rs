@@ -12,39 +12,52 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
-use quipu::client::{Client, ClientConfig};
-pub(crate) use quipu_testing::members::TOPIC;
-use quipu_testing::{Rng, members};
+pub use crate::members::TOPIC;
+use crate::workloads::workers::create;
+use crate::{Rng, members};
+use anyhow::Result;
+use futures_util::FutureExt as _;
+use quipu::client::{Client, ClientConfig, NewTopic};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 use tonic::transport::{Channel, Endpoint};
 
-pub(crate) use self::fetchers::{Forward, fetch};
-use crate::cluster::HOSTS;
-use crate::history::{Event, History};
+pub use self::fetchers::{Forward, fetch};
+use crate::workloads::HOSTS;
+use crate::workloads::history::{Event, History};
 
-pub(crate) const PARTITIONS: u32 = 8;
-pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+pub const PARTITIONS: u32 = 8;
+pub const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// State that all clients share.
-pub(crate) struct Shared {
-    pub(crate) history: History,
+pub struct Shared {
+    pub history: History,
     /// The state of the consumer group. It also contains the addresses of the nodes by host.
-    pub(crate) group: Arc<members::Shared>,
+    pub group: Arc<members::Shared>,
     /// The number of records per partition that a quorum has acknowledged.
     acknowledged: Vec<AtomicU64>,
     last_client: AtomicU32,
     /// While a node hangs, workers of queues need long for each record.
-    pub(crate) is_node_hanging: AtomicBool,
+    pub is_node_hanging: AtomicBool,
     is_stopped: watch::Sender<bool>,
+    /// The factor for the pauses of clients.
+    slowness: u32,
+}
+
+impl Default for Shared {
+    fn default() -> Self {
+        Self::with_slowness(1)
+    }
 }
 
 impl Shared {
-    pub(crate) fn new() -> Self {
+    /// Creates the state of clients whose pauses between operations are `slowness` times as long as usual.
+    pub fn with_slowness(slowness: u32) -> Self {
         Self {
-            history: History::new(),
+            slowness,
+            history: History::default(),
             group: Arc::new(members::Shared::new(vec![None; HOSTS])),
             acknowledged: (0..PARTITIONS).map(|_| AtomicU64::new(0)).collect(),
             last_client: AtomicU32::new(0),
@@ -54,12 +67,12 @@ impl Shared {
     }
 
     /// Sets the address of the node on a host.
-    pub(crate) fn set_server(&self, host: usize, server: Option<SocketAddr>) {
+    pub fn set_server(&self, host: usize, server: Option<SocketAddr>) {
         self.group.addresses.write().expect("no holder panics")[host] = server;
     }
 
     /// Adds a fault to the histories.
-    pub(crate) fn log_fault(&self, fault: impl Into<String>) {
+    pub fn log_fault(&self, fault: impl Into<String>) {
         let at = self.history.now();
         let fault = fault.into();
         println!("{:>9.3} {fault}", at.as_secs_f64());
@@ -69,25 +82,33 @@ impl Shared {
 
     /// Adds the end of all faults to the histories. `took` is the time until all partitions made
     /// progress, except those in `stuck`.
-    pub(crate) fn log_recovery(&self, at: Duration, took: Duration, stuck: Vec<u32>) {
+    pub fn log_recovery(&self, at: Duration, took: Duration, stuck: Vec<u32>) {
         println!("{:>9.3} progress after {took:?}", at.as_secs_f64());
         members::log_fault(&self.group, "end of all faults");
         self.history.push(Event::Recovered { at, took, stuck });
     }
 
-    fn server(&self, host: usize) -> Option<SocketAddr> {
+    pub fn server(&self, host: usize) -> Option<SocketAddr> {
         self.group.addresses.read().expect("no holder panics")[host]
     }
 
-    pub(crate) fn servers(&self) -> Vec<SocketAddr> {
+    pub fn servers(&self) -> Vec<SocketAddr> {
         self.group.addresses.read().expect("no holder panics").iter().flatten().copied().collect()
     }
 
     /// Creates a client that knows all nodes.
-    pub(crate) fn client(&self) -> Client {
+    pub fn client(&self) -> Client {
         let config = ClientConfig::new(self.servers().iter().map(SocketAddr::to_string));
         let config = ClientConfig { connect_timeout: CONNECT_TIMEOUT, ..config };
         Client::new(config).expect("there are nodes")
+    }
+
+    /// Creates a topic with three replicas.
+    pub async fn create_topic(&self, name: &str, partitions: u32) -> Result<()> {
+        // No record gets so old during a run. A wrong clock must not delete any.
+        let topic = NewTopic::new(name).partitions(partitions).replicas(3);
+        let topic = topic.config("retention_ms", "7days");
+        create(async || self.client().create_topic(topic.clone()).await.map(drop)).await
     }
 
     /// Returns a unique id for a client.
@@ -96,7 +117,7 @@ impl Shared {
     }
 
     /// Returns the number of acknowledged records of each partition.
-    pub(crate) fn acknowledged(&self) -> Vec<u64> {
+    pub fn acknowledged(&self) -> Vec<u64> {
         self.acknowledged.iter().map(|count| count.load(Ordering::Relaxed)).collect()
     }
 
@@ -108,16 +129,21 @@ impl Shared {
         *self.is_stopped.borrow()
     }
 
-    /// Sleeps until the time is over or the workload stops.
+    /// Makes a pause between two operations of a client.
+    pub async fn think(&self, time: Duration) {
+        sleep(time * self.slowness).await;
+    }
+
+    /// Like [`Self::think`], but returns early if the clients of the main topic stop.
     async fn pause(&self, time: Duration) {
         let mut stopped = self.is_stopped.subscribe();
         tokio::select! {
-            () = sleep(time) => {}
+            () = self.think(time) => {}
             _ = stopped.wait_for(|is_stopped| *is_stopped) => {}
         }
     }
 
-    async fn connect(&self, host: usize) -> Option<Channel> {
+    pub async fn connect(&self, host: usize) -> Option<Channel> {
         connect(self.server(host)?).await
     }
 
@@ -128,39 +154,43 @@ impl Shared {
     }
 }
 
-pub(crate) async fn connect(server: SocketAddr) -> Option<Channel> {
+pub async fn connect(server: SocketAddr) -> Option<Channel> {
     let endpoint = Endpoint::from_shared(format!("http://{server}")).ok()?;
     endpoint.connect_timeout(CONNECT_TIMEOUT).timeout(CALL_TIMEOUT).connect().await.ok()
 }
 
 /// The running clients.
-pub(crate) struct Workload {
+pub struct Workload {
     shared: Arc<Shared>,
     tasks: Vec<JoinHandle<()>>,
 }
 
 impl Workload {
-    pub(crate) fn start(shared: &Arc<Shared>, rng: &mut Rng) -> Self {
-        let mut tasks = Vec::new();
+    /// Starts one producer, and each further client with a chance of `per_mille` in a thousand.
+    pub fn start(shared: &Arc<Shared>, per_mille: u64, rng: &mut Rng) -> Self {
+        let mut clients = Vec::new();
         let mut seed = || Rng::new(rng.next());
         for kind in producers::KINDS {
-            tasks.push(tokio::spawn(producers::run(shared.clone(), kind, seed())));
+            clients.push(producers::run(shared.clone(), kind, seed()).boxed());
         }
         for _ in 0..2 {
-            tasks.push(tokio::spawn(producers::run_calls(shared.clone(), seed())));
+            clients.push(producers::run_calls(shared.clone(), seed()).boxed());
         }
-        tasks.push(tokio::spawn(fencing::run(shared.clone(), seed())));
-        tasks.push(tokio::spawn(retries::run(shared.clone(), seed())));
+        clients.push(fencing::run(shared.clone(), seed()).boxed());
+        clients.push(retries::run(shared.clone(), seed()).boxed());
         for host in 0..HOSTS {
-            tasks.push(tokio::spawn(fetchers::run(shared.clone(), host)));
+            clients.push(fetchers::run(shared.clone(), host).boxed());
         }
-        tasks.push(tokio::spawn(readers::subscribe(shared.clone())));
-        tasks.push(tokio::spawn(readers::list_ends(shared.clone(), seed())));
+        clients.push(readers::subscribe(shared.clone()).boxed());
+        clients.push(readers::list_ends(shared.clone(), seed()).boxed());
+        let chosen =
+            clients.into_iter().enumerate().filter(|(n, _)| *n == 0 || rng.chance(per_mille));
+        let tasks = chosen.map(|(_, client)| tokio::spawn(client)).collect();
         Self { shared: shared.clone(), tasks }
     }
 
     /// Stops all clients, and waits until their last results are in the history.
-    pub(crate) async fn stop(self) {
+    pub async fn stop(self) {
         self.shared.is_stopped.send_replace(true);
         for task in self.tasks {
             if let Err(error) = task.await {

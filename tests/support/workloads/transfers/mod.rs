@@ -10,21 +10,21 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use crate::{Rng, Wait};
 use anyhow::{Context as _, Result};
 use prost::Message as _;
 use quipu::batch::{Limits, Scratch, verify};
-use quipu::client::{Client, OffsetSpec};
+use quipu::client::OffsetSpec;
 use quipu::proto::v1::{
     CreateTopicRequest, FetchRequest, ListTransactionsRequest, LogRecord, PartitionOffset,
     ProduceRequest, RecordBatch, WriteRequest,
 };
-use quipu_testing::{Rng, Wait};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
-use crate::clients::Shared;
-use crate::cluster::TIMEOUT;
-use crate::workers::create;
+use crate::workloads::TIMEOUT;
+use crate::workloads::clients::Shared;
+use crate::workloads::workers::create;
 
 const TOPIC: &str = "accounts";
 const PARTITIONS: u32 = 3;
@@ -45,7 +45,7 @@ struct Outcomes {
     seen_in_offsets: Vec<String>,
 }
 
-pub(crate) struct TransferWorkload {
+pub(super) struct TransferWorkload {
     shared: Arc<Shared>,
     is_stopped: Arc<AtomicBool>,
     /// True after all calls of the clients.
@@ -55,7 +55,7 @@ pub(crate) struct TransferWorkload {
 }
 
 impl TransferWorkload {
-    pub(crate) async fn start(shared: &Arc<Shared>, rng: &mut Rng) -> Result<Self> {
+    pub(super) async fn start(shared: &Arc<Shared>, rng: &mut Rng) -> Result<Self> {
         let client = shared.client();
         let topic = CreateTopicRequest {
             name: TOPIC.to_owned(),
@@ -68,20 +68,20 @@ impl TransferWorkload {
         let is_complete = Arc::new(AtomicBool::new(false));
         let clients = (0..CLIENTS).map(|n| {
             let rng = Rng::new(rng.next());
-            tokio::spawn(transfer(shared.client(), n, rng, is_stopped.clone()))
+            tokio::spawn(transfer(shared.clone(), n, rng, is_stopped.clone()))
         });
         let mut clients: Vec<_> = clients.collect();
         for n in 0..KAFKA_CLIENTS {
             let rng = Rng::new(rng.next());
             clients.push(tokio::spawn(kafka::transfer(shared.clone(), n, rng, is_stopped.clone())));
         }
-        let read = || tokio::spawn(read(shared.client(), is_complete.clone()));
+        let read = || tokio::spawn(read(shared.clone(), is_complete.clone()));
         let readers = (0..READERS).map(|_| read()).collect();
         Ok(Self { shared: shared.clone(), is_stopped, is_complete, clients, readers })
     }
 
     /// Stops the clients, and checks what the readers have seen. All faults must have ended.
-    pub(crate) async fn stop(self) -> Result<()> {
+    pub(super) async fn stop(self) -> Result<()> {
         self.is_stopped.store(true, Ordering::SeqCst);
         let report =
             |violation: String| self.shared.history.report(format!("transfers: {violation}"));
@@ -124,7 +124,13 @@ impl TransferWorkload {
 }
 
 /// Moves random amounts between two partitions.
-async fn transfer(client: Client, n: u64, mut rng: Rng, is_stopped: Arc<AtomicBool>) -> Outcomes {
+async fn transfer(
+    shared: Arc<Shared>,
+    n: u64,
+    mut rng: Rng,
+    is_stopped: Arc<AtomicBool>,
+) -> Outcomes {
+    let client = shared.client();
     let writer = if n.is_multiple_of(2) { format!("client-{n}") } else { String::new() };
     let mut acknowledged = Vec::new();
     for number in 1.. {
@@ -154,7 +160,7 @@ async fn transfer(client: Client, n: u64, mut rng: Rng, is_stopped: Arc<AtomicBo
         if is_stopped.load(Ordering::SeqCst) {
             break;
         }
-        sleep(Duration::from_millis(rng.below(50))).await;
+        shared.think(Duration::from_millis(rng.below(50))).await;
     }
     Outcomes { acknowledged, ..Outcomes::default() }
 }
@@ -168,7 +174,8 @@ fn record(partition: u32, name: &str, amount: i64) -> ProduceRequest {
 }
 
 /// Reads all partitions from any replica, during the faults and then up to the end.
-async fn read(client: Client, is_complete: Arc<AtomicBool>) -> Result<Vec<Account>> {
+async fn read(shared: Arc<Shared>, is_complete: Arc<AtomicBool>) -> Result<Vec<Account>> {
+    let client = shared.client();
     let mut accounts = vec![Account::new(); PARTITIONS as usize];
     let mut next = vec![0; PARTITIONS as usize];
     let mut ending = None;
@@ -208,6 +215,6 @@ async fn read(client: Client, is_complete: Arc<AtomicBool>) -> Result<Vec<Accoun
             }
             next[partition as usize] = found.next_offset;
         }
-        sleep(Duration::from_millis(20)).await;
+        shared.think(Duration::from_millis(20)).await;
     }
 }

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::Rng;
 use quipu::batch::{BatchBuilder, Codec, Limits, Record, payload_crc};
 use quipu::client::{Acks, DeliveryFuture, Error, Producer, ProducerConfig};
 use quipu::proto::v1::log_service_client::LogServiceClient;
 use quipu::proto::v1::{ErrorReason, ProduceRequest};
-use quipu_testing::Rng;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
@@ -15,8 +15,8 @@ use tonic::Status;
 
 use super::idempotent::reason_of;
 use super::{CALL_TIMEOUT, PARTITIONS, Shared, TOPIC};
-use crate::history::{AckLevel, Append, Event, Outcome};
-use crate::value::Value;
+use crate::workloads::history::{AckLevel, Append, Event, Outcome};
+use crate::workloads::value::Value;
 
 /// The maximum number of unacknowledged bursts of a producer.
 const BURSTS_MAX: usize = 24;
@@ -78,13 +78,13 @@ async fn send(shared: &Arc<Shared>, kind: Kind, producer: Producer, until: Insta
             }
             counter += 1;
         }
-        let shared = shared.clone();
+        let state = shared.clone();
         bursts.spawn(async move {
-            await_burst(&shared, kind, partition, invoked, sent).await;
+            await_burst(&state, kind, partition, invoked, sent).await;
             drop(permit);
         });
         while bursts.try_join_next().is_some() {}
-        tokio::time::sleep(Duration::from_millis(rng.between(4, 40))).await;
+        shared.think(Duration::from_millis(rng.between(4, 40))).await;
     }
     producer.close().await;
     bursts.join_all().await;

@@ -4,12 +4,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::Rng;
 use quipu::proto::v1::{ErrorReason, ProducerSequence};
-use quipu_testing::Rng;
 
 use super::idempotent::{Log, init, log_append, send};
 use super::{PARTITIONS, Shared};
-use crate::value::Value;
+use crate::workloads::value::Value;
 
 /// An acknowledged record.
 #[derive(Clone, Copy)]

@@ -4,36 +4,35 @@
 //! whose runtime is dropped is like a killed process.
 
 use std::collections::{BTreeMap, HashMap};
-use std::fs::File;
-use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use crate::{Rng, Wait};
 use anyhow::{Result, ensure};
 use futures_util::future::{join_all, try_join_all};
 use quipu::batch::Record;
 use quipu::client::{
     Client, Error, Failure, Job, JobOutcome, OffsetSpec, ProducerConfig, WorkerConfig,
 };
-use quipu::proto::v1::{
-    CreateGroupRequest, CreateTopicRequest, FailedRecordFilter, GroupMode, RedriveRecordsRequest,
-};
-use quipu_testing::{Rng, Wait};
+use quipu::proto::v1::{CreateGroupRequest, FailedRecordFilter, GroupMode, RedriveRecordsRequest};
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
-use crate::clients::Shared;
-use crate::cluster::TIMEOUT;
-use crate::testbed::enter_network;
+use crate::workloads::clients::Shared;
+use crate::workloads::{EnterNetwork, TIMEOUT};
 
 const TOPIC: &str = "jobs";
 const PARTITIONS: u32 = 3;
 const KEYS: u64 = 20;
-/// The second queue is keyed.
-const QUEUES: [&str; 2] = ["jobs", "jobs-by-key"];
-const THREADS: u64 = 6;
+/// The first queue gets all records.
+const QUEUES: [Queue; 3] = [
+    Queue { name: "jobs", is_keyed: false, keys_end: KEYS },
+    Queue { name: "jobs-by-key", is_keyed: true, keys_end: KEYS },
+    Queue { name: "jobs-filtered", is_keyed: false, keys_end: KEYS / 4 },
+];
+const THREADS: usize = 9;
 /// Number of jobs that a worker does at the same time.
 const CONCURRENCY: usize = 3;
 const LEASE: Duration = Duration::from_secs(3);
@@ -46,10 +45,18 @@ const LIFE_MS_MAX: u64 = 40_000;
 /// Partition and offset of a record.
 type Id = (u32, u64);
 
-/// The workers of both queues.
-pub(crate) struct QueueWorkload {
+#[derive(Clone, Copy)]
+struct Queue {
+    name: &'static str,
+    is_keyed: bool,
+    /// Keys are numbers. Unless this is [`KEYS`], a filter selects the keys below it.
+    keys_end: u64,
+}
+
+/// The workers of all queues.
+pub struct QueueWorkload {
     shared: Arc<Shared>,
-    ledgers: [Arc<Ledger>; 2],
+    ledgers: [Arc<Ledger>; 3],
     produced: Arc<AtomicU64>,
     is_stopped: Arc<AtomicBool>,
     producer: JoinHandle<()>,
@@ -59,7 +66,7 @@ pub(crate) struct QueueWorkload {
 /// What the workers of a queue have done.
 struct Ledger {
     shared: Arc<Shared>,
-    is_keyed: bool,
+    queue: Queue,
     records: Mutex<HashMap<Id, Progress>>,
     done: AtomicU64,
     /// From then on, the workers have no more faults, so that the queue becomes empty.
@@ -85,14 +92,28 @@ struct Working<'a> {
     start: u32,
 }
 
+impl Queue {
+    fn has_filter(&self) -> bool {
+        self.keys_end < KEYS
+    }
+
+    fn selects(&self, key: Option<&[u8]>) -> bool {
+        let number = key.and_then(|key| str::from_utf8(key).ok()?.parse::<u64>().ok());
+        number.is_none_or(|number| number < self.keys_end)
+    }
+}
+
 impl Ledger {
     fn start(&self, job: &Job, is_suspended: &Arc<AtomicBool>) -> Working<'_> {
         let id = (job.record.partition, job.record.offset);
         let key = job.record.key.as_deref().map(<[u8]>::to_vec);
+        if !self.queue.selects(key.as_deref()) {
+            self.report(&format!("{id:?} does not match the filter"));
+        }
         let mut records = self.records.lock().unwrap();
         let is_first = !records.contains_key(&id);
         let mut others = records.iter().filter(|(other, progress)| {
-            let is_of_key = self.is_keyed && other.0 == id.0 && progress.key == key;
+            let is_of_key = self.queue.is_keyed && other.0 == id.0 && progress.key == key;
             let is_wrong = if other.1 < id.1 { !progress.is_settled } else { is_first };
             is_of_key && is_wrong && **other != id
         });
@@ -124,7 +145,7 @@ impl Ledger {
     }
 
     fn report(&self, violation: &str) {
-        self.shared.history.report(format!("queue: {violation}"));
+        self.shared.history.report(format!("queue {}: {violation}", self.queue.name));
     }
 }
 
@@ -152,23 +173,19 @@ impl Drop for Working<'_> {
 
 impl QueueWorkload {
     /// Creates the queues and starts their workers. Half of these are in the network `separate`.
-    pub(crate) async fn start(
+    pub async fn start(
         shared: &Arc<Shared>,
-        separate: PathBuf,
+        separate: EnterNetwork,
         rng: &mut Rng,
     ) -> Result<Self> {
         let client = shared.client();
-        let topic = CreateTopicRequest {
-            name: TOPIC.to_owned(),
-            partition_count: PARTITIONS,
-            replication_factor: 3,
-            config: [("retention_ms".to_owned(), "7days".to_owned())].into(),
-            ..CreateTopicRequest::default()
-        };
-        create(async || client.create_topic(topic.clone()).await.map(drop)).await?;
-        for (name, mode) in QUEUES.iter().zip([GroupMode::Queue, GroupMode::KeyedQueue]) {
+        shared.create_topic(TOPIC, PARTITIONS).await?;
+        for queue in QUEUES {
+            let mode = if queue.is_keyed { GroupMode::KeyedQueue } else { GroupMode::Queue };
+            let filter = queue.has_filter().then(|| format!("key < {}", queue.keys_end));
             let group = CreateGroupRequest {
-                name: (*name).to_owned(),
+                name: queue.name.to_owned(),
+                filter: filter.unwrap_or_default(),
                 mode: mode.into(),
                 topics: vec![TOPIC.to_owned()],
                 start: Some(OffsetSpec::Earliest.into()),
@@ -176,26 +193,24 @@ impl QueueWorkload {
             };
             create(async || client.create_group(group.clone()).await.map(drop)).await?;
         }
-        let ledger = |is_keyed| {
+        let ledger = |queue| {
             let shared = shared.clone();
             Arc::new(Ledger {
                 shared,
-                is_keyed,
+                queue,
                 records: Mutex::default(),
                 done: AtomicU64::new(0),
                 is_calm: AtomicBool::new(false),
             })
         };
-        let ledgers = [ledger(false), ledger(true)];
+        let ledgers = QUEUES.map(ledger);
         let is_stopped = Arc::new(AtomicBool::new(false));
         let produced = Arc::new(AtomicU64::new(0));
         let send = produce(client, ledgers.clone(), produced.clone(), is_stopped.clone());
         let producer = tokio::spawn(send);
         let threads = (0..THREADS).map(|n| {
-            let queue = (n % 2) as usize;
             let worker = WorkerThread {
-                queue: QUEUES[queue],
-                ledger: ledgers[queue].clone(),
+                ledger: ledgers[n % QUEUES.len()].clone(),
                 network: (n < THREADS / 2).then(|| separate.clone()),
                 is_stopped: is_stopped.clone(),
                 rng: Rng::new(rng.next()),
@@ -209,12 +224,12 @@ impl QueueWorkload {
 
     /// Waits until the workers have processed all records, and checks that none is missing. All faults must
     /// have ended.
-    pub(crate) async fn stop(mut self) -> Result<()> {
+    pub async fn stop(mut self) -> Result<()> {
         self.producer.abort();
         self.ledgers.iter().for_each(|ledger| ledger.is_calm.store(true, Ordering::SeqCst));
         let started = Instant::now();
         let client = self.shared.client();
-        for queue in QUEUES {
+        for Queue { name: queue, .. } in QUEUES {
             let wait = Wait::with_limit(&format!("queue {queue} to be empty"), 2 * TIMEOUT);
             wait.until(async || redrive_and_check(&client, queue).await).await?;
         }
@@ -228,10 +243,15 @@ impl QueueWorkload {
         for end in client.list_offsets(TOPIC, Vec::new(), OffsetSpec::Latest).await? {
             ends.insert(end.partition, end.offset);
         }
-        for (queue, ledger) in QUEUES.iter().zip(&self.ledgers) {
+        let mut keys = HashMap::new();
+        for (id, progress) in self.ledgers[0].records.lock().unwrap().iter() {
+            keys.extend(progress.key.clone().map(|key| (*id, key)));
+        }
+        for ledger in &self.ledgers {
+            let queue = ledger.queue.name;
             let records = ledger.records.lock().unwrap();
             let all = ends.iter().flat_map(|(partition, end)| (0..*end).map(|at| (*partition, at)));
-            for id in all {
+            for id in all.filter(|id| ledger.queue.selects(keys.get(id).map(Vec::as_slice))) {
                 if !records.get(&id).is_some_and(|progress| progress.is_settled) {
                     ledger.report(&format!("{id:?} was lost: {:?}", records.get(&id)));
                 }
@@ -256,7 +276,7 @@ impl Drop for QueueWorkload {
 }
 
 /// Repeats a call until a topic or a group exists.
-pub(crate) async fn create(call: impl AsyncFn() -> Result<(), Error>) -> Result<()> {
+pub async fn create(call: impl AsyncFn() -> Result<(), Error>) -> Result<()> {
     let poll = async || match call().await {
         Err(Error::AlreadyExists(_)) => Ok(()),
         other => other,
@@ -283,7 +303,7 @@ async fn redrive_and_check(client: &Client, queue: &str) -> Result<()> {
 /// Stores records with a few keys until the workload stops.
 async fn produce(
     client: Client,
-    ledgers: [Arc<Ledger>; 2],
+    ledgers: [Arc<Ledger>; 3],
     produced: Arc<AtomicU64>,
     is_stopped: Arc<AtomicBool>,
 ) {
@@ -291,8 +311,9 @@ async fn produce(
         let Ok(producer) = client.producer(ProducerConfig::new(TOPIC)).await else { continue };
         loop {
             let count = produced.load(Ordering::Relaxed);
-            let done = ledgers.iter().map(|ledger| ledger.done.load(Ordering::Relaxed)).min();
-            sleep(Duration::from_millis(20)).await;
+            let unfiltered = ledgers.iter().filter(|ledger| !ledger.queue.has_filter());
+            let done = unfiltered.map(|ledger| ledger.done.load(Ordering::Relaxed)).min();
+            ledgers[0].shared.think(Duration::from_millis(20)).await;
             if count > done.unwrap_or(0) + BACKLOG_MAX {
                 continue;
             }
@@ -314,19 +335,17 @@ async fn produce(
 
 /// A thread that runs one worker after the other.
 struct WorkerThread {
-    queue: &'static str,
     ledger: Arc<Ledger>,
-    /// The namespace of its network, unless it shares that of the test.
-    network: Option<PathBuf>,
+    /// Its network, unless it shares that of the test.
+    network: Option<EnterNetwork>,
     is_stopped: Arc<AtomicBool>,
     rng: Rng,
 }
 
 impl WorkerThread {
     fn run(mut self) {
-        if let Some(network) = &self.network {
-            let namespace = File::open(network).expect("the namespace exists");
-            enter_network(&namespace).expect("a thread can enter a network");
+        if let Some(enter) = &self.network {
+            enter();
         }
         while !self.is_stopped.load(Ordering::SeqCst) {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
@@ -341,7 +360,7 @@ impl WorkerThread {
     /// Runs a worker until its death.
     async fn live(&mut self, life: Duration) {
         let is_suspended = Arc::new(AtomicBool::new(false));
-        let config = WorkerConfig { lease: LEASE, ..WorkerConfig::new(self.queue) };
+        let config = WorkerConfig { lease: LEASE, ..WorkerConfig::new(self.ledger.queue.name) };
         let worker = self.ledger.shared.client().worker(config);
         let rngs = [(); CONCURRENCY].map(|()| Rng::new(self.rng.next()));
         let pauses = Rng::new(self.rng.next());

@@ -1,6 +1,6 @@
 //! Record values with the producer, a counter and a checksum.
 
-use quipu_testing::rng::mix;
+use crate::rng::mix;
 
 /// The number of bits for the counter in the id of a value.
 const COUNTER_BITS: u32 = 40;
@@ -9,24 +9,24 @@ const CRC_BYTES: usize = 4;
 
 /// The unique value of a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) struct Value {
-    pub(crate) producer: u32,
-    pub(crate) counter: u64,
+pub struct Value {
+    pub producer: u32,
+    pub counter: u64,
 }
 
 impl Value {
     /// Returns a unique id, which is never 0.
-    pub(crate) fn id(self) -> u64 {
+    pub fn id(self) -> u64 {
         u64::from(self.producer) << COUNTER_BITS | (self.counter + 1)
     }
 
-    pub(crate) fn of_id(id: u64) -> Self {
+    pub fn of_id(id: u64) -> Self {
         let counter = (id & ((1 << COUNTER_BITS) - 1)) - 1;
         Self { producer: (id >> COUNTER_BITS) as u32, counter }
     }
 
     /// Encodes the value. Its id determines the length, which is mostly small.
-    pub(crate) fn bytes(self) -> Vec<u8> {
+    pub fn bytes(self) -> Vec<u8> {
         let random = mix(self.id());
         let filler = match random % 400 {
             0 => 8_000 + (random >> 32) % 24_000,
@@ -41,7 +41,7 @@ impl Value {
     }
 
     /// Decodes a value. Returns `None` if the bytes are corrupt.
-    pub(crate) fn parse(bytes: &[u8]) -> Option<Self> {
+    pub fn parse(bytes: &[u8]) -> Option<Self> {
         let (body, crc) = bytes.split_at_checked(bytes.len().checked_sub(CRC_BYTES)?)?;
         let producer = u32::from_le_bytes(body.get(..4)?.try_into().ok()?);
         let counter = u64::from_le_bytes(body.get(4..HEAD_BYTES)?.try_into().ok()?);

@@ -12,8 +12,8 @@ use tonic::transport::Channel;
 use tonic_types::StatusExt as _;
 
 use super::{CALL_TIMEOUT, Shared, TOPIC};
-use crate::history::{Append, Event};
-use crate::value::Value;
+use crate::workloads::history::{Append, Event};
+use crate::workloads::value::Value;
 
 pub(super) type Log = LogServiceClient<Channel>;
 

@@ -8,11 +8,11 @@ use std::io::{self, Write};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use crate::value::Value;
+use crate::workloads::value::Value;
 
 /// The durability of acknowledged records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum AckLevel {
+pub enum AckLevel {
     Quorum,
     /// The records can be lost with the leader.
     Weak,
@@ -20,7 +20,7 @@ pub(crate) enum AckLevel {
 
 /// The outcome for the records of an append.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Outcome {
+pub enum Outcome {
     /// The records with their offsets.
     Acknowledged(Vec<(Value, u64)>),
     /// The records were not stored, with the error.
@@ -31,19 +31,19 @@ pub(crate) enum Outcome {
 
 /// Records that a producer sent together.
 #[derive(Debug, Clone)]
-pub(crate) struct Append {
-    pub(crate) invoked: Duration,
-    pub(crate) ended: Duration,
-    pub(crate) partition: u32,
-    pub(crate) ack_level: AckLevel,
-    pub(crate) is_idempotent: bool,
-    pub(crate) values: Vec<Value>,
-    pub(crate) outcome: Outcome,
+pub struct Append {
+    pub invoked: Duration,
+    pub ended: Duration,
+    pub partition: u32,
+    pub ack_level: AckLevel,
+    pub is_idempotent: bool,
+    pub values: Vec<Value>,
+    pub outcome: Outcome,
 }
 
 impl Append {
     /// One record of an idempotent producer. Without an offset, the outcome is unknown.
-    pub(crate) fn of_one(
+    pub fn of_one(
         (invoked, ended): (Duration, Duration),
         partition: u32,
         value: Value,
@@ -67,36 +67,36 @@ impl Append {
 
 /// Records that a reader received together.
 #[derive(Debug, Clone)]
-pub(crate) struct Poll {
-    pub(crate) invoked: Duration,
-    pub(crate) ended: Duration,
-    pub(crate) reader: u32,
+pub struct Poll {
+    pub invoked: Duration,
+    pub ended: Duration,
+    pub reader: u32,
     /// Incremented when the reader reconnects.
-    pub(crate) session: u32,
+    pub session: u32,
     /// The host whose replica was read, or `None` if any replica was possible.
-    pub(crate) host: Option<usize>,
-    pub(crate) partition: u32,
+    pub host: Option<usize>,
+    pub partition: u32,
     /// The requested offset.
-    pub(crate) from: u64,
+    pub from: u64,
     /// The next offset to request.
-    pub(crate) next: u64,
-    pub(crate) high_watermark: Option<u64>,
-    pub(crate) log_start: Option<u64>,
+    pub next: u64,
+    pub high_watermark: Option<u64>,
+    pub log_start: Option<u64>,
     /// The offsets and values in the received order. A corrupt record has no value.
-    pub(crate) records: Vec<(u64, Option<Value>)>,
+    pub records: Vec<(u64, Option<Value>)>,
 }
 
 /// The end of a partition from a linearizable read.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct End {
-    pub(crate) invoked: Duration,
-    pub(crate) ended: Duration,
-    pub(crate) partition: u32,
-    pub(crate) offset: u64,
+pub struct End {
+    pub invoked: Duration,
+    pub ended: Duration,
+    pub partition: u32,
+    pub offset: u64,
 }
 
 #[derive(Debug, Clone)]
-pub(crate) enum Event {
+pub enum Event {
     Append(Append),
     Poll(Poll),
     End(End),
@@ -117,26 +117,28 @@ pub(crate) enum Event {
     },
 }
 
-pub(crate) struct History {
+pub struct History {
     started: Instant,
     events: Mutex<Vec<Event>>,
 }
 
-impl History {
-    pub(crate) fn new() -> Self {
+impl Default for History {
+    fn default() -> Self {
         Self { started: Instant::now(), events: Mutex::default() }
     }
+}
 
-    pub(crate) fn now(&self) -> Duration {
+impl History {
+    pub fn now(&self) -> Duration {
         self.started.elapsed()
     }
 
-    pub(crate) fn push(&self, event: Event) {
+    pub fn push(&self, event: Event) {
         self.events.lock().expect("no holder panics").push(event);
     }
 
     /// Reports a violation.
-    pub(crate) fn report(&self, violation: impl Into<String>) {
+    pub fn report(&self, violation: impl Into<String>) {
         let at = self.now();
         let violation = violation.into();
         println!("{:>9.3} VIOLATION: {violation}", at.as_secs_f64());
@@ -144,13 +146,13 @@ impl History {
     }
 
     /// Removes and returns all events.
-    pub(crate) fn take(&self) -> Vec<Event> {
+    pub fn take(&self) -> Vec<Event> {
         std::mem::take(&mut self.events.lock().expect("no holder panics"))
     }
 }
 
 /// Writes a history with one event per line.
-pub(crate) fn write(events: &[Event], to: &mut dyn Write) -> io::Result<()> {
+pub fn write(events: &[Event], to: &mut dyn Write) -> io::Result<()> {
     events.iter().try_for_each(|event| writeln!(to, "{event}"))
 }
 

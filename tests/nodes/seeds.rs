@@ -1,0 +1,119 @@
+//! Runs the seeds of a test.
+//!
+//! A program can run only one simulation. So a test starts its own program again for each seed, with the seed in the
+//! variable `QUIPU_SIMULATE`. In that child, the same test runs the simulation.
+
+use std::process::{Command, Output};
+use std::sync::Mutex;
+use std::time::Instant;
+use std::{env, fmt, panic, thread};
+
+use anyhow::{Result, ensure};
+use quipu_testing::{Rng, number_variable, seed};
+use tracing_subscriber::filter::Targets;
+use tracing_subscriber::fmt::format::Writer;
+use tracing_subscriber::layer::SubscriberExt as _;
+use tracing_subscriber::util::SubscriberInitExt as _;
+
+use crate::kernel;
+
+const CHILD_SEED: &str = "QUIPU_SIMULATE";
+/// The real time after which a run counts as hanging.
+const RUN_TIME_MAX: &str = "20m";
+const PRINTED_LINES: usize = 25;
+
+pub struct Seeds {
+    /// The default number of seeds.
+    pub count: u64,
+    /// Runs each seed twice, and compares the logs.
+    pub is_repeated: bool,
+}
+
+impl Seeds {
+    /// Runs a scenario with each seed, on all processors. Fails at the end if any seed has failed.
+    pub fn run(&self, scenario: impl AsyncFnOnce(Rng) -> Result<()> + Send + 'static) {
+        if let Some(seed) = number_variable(CHILD_SEED) {
+            let _ = thread::spawn(move || simulate(seed, scenario)).join();
+            unreachable!("a simulation ends the program");
+        }
+        let test = thread::current().name().expect("the thread of a test has its name").to_owned();
+        let count = number_variable("QUIPU_SIM_SEEDS").unwrap_or(self.count);
+        let seeds = Mutex::new(seed()..seed() + count);
+        let next_seed = || seeds.lock().unwrap().next();
+        let failed = Mutex::new(Vec::new());
+        let work = || {
+            while let Some(seed) = next_seed() {
+                if let Err(error) = self.check(&test, seed, count == 1) {
+                    let variables = format!("QUIPU_SEED={seed} QUIPU_SIM_SEEDS=1");
+                    let command = format!("{variables} bash tests/run nodes {test}");
+                    println!("seed {seed} has failed: {error}\nTo repeat it: {command}\n");
+                    failed.lock().unwrap().push(seed);
+                }
+            }
+        };
+        thread::scope(|scope| {
+            for _ in 0..thread::available_parallelism().map_or(1, usize::from) {
+                scope.spawn(work);
+            }
+        });
+        let failed = failed.into_inner().unwrap();
+        assert!(failed.is_empty(), "{} of {count} seeds have failed: {failed:?}", failed.len());
+    }
+
+    fn check(&self, test: &str, seed: u64, prints_log: bool) -> Result<()> {
+        let started = Instant::now();
+        let Output { status, stdout, stderr } = run_child(test, seed)?;
+        let log = String::from_utf8_lossy(&stdout);
+        if prints_log {
+            println!("{log}");
+        }
+        let lines: Vec<_> = log.lines().collect();
+        let tail = lines[lines.len().saturating_sub(PRINTED_LINES)..].join("\n");
+        ensure!(status.success(), "{status}\n{tail}\n{}", String::from_utf8_lossy(&stderr));
+        // No fault is a reason for that.
+        let stopped = lines.iter().find(|line| line.contains("a replica stopped"));
+        ensure!(stopped.is_none(), "{stopped:?}");
+        let last = lines.last().filter(|last| last.contains("fingerprint"));
+        let last = last.ok_or_else(|| anyhow::anyhow!("the simulation has not run"))?;
+        println!("seed {seed}: {last}, in {:.1?}", started.elapsed());
+        if self.is_repeated {
+            let again = run_child(test, seed)?.stdout;
+            let again = String::from_utf8_lossy(&again);
+            let difference = log.lines().zip(again.lines()).find(|(first, second)| first != second);
+            ensure!(log == again, "two runs differ: {difference:#?}");
+        }
+        Ok(())
+    }
+}
+
+fn run_child(test: &str, seed: u64) -> Result<Output> {
+    let mut child = Command::new("timeout");
+    child.args(["--foreground", RUN_TIME_MAX]).arg(env::current_exe()?);
+    // With one thread, the test runner prints no warnings about the real time.
+    child.args([test, "--exact", "--nocapture", "--test-threads=1"]);
+    Ok(child.env(CHILD_SEED, seed.to_string()).output()?)
+}
+
+/// Runs a scenario in the calling thread, which must be new, and ends the program.
+fn simulate(seed: u64, scenario: impl AsyncFnOnce(Rng) -> Result<()>) {
+    let print = panic::take_hook();
+    panic::set_hook(Box::new(move |panic| kernel::halt(101, || print(panic))));
+    let selected = env::var("RUST_LOG").unwrap_or_else(|_| "info".to_owned());
+    let selected: Targets = selected.parse().expect("RUST_LOG has levels and targets");
+    let timer: fn(&mut Writer<'_>) -> fmt::Result = |line| {
+        let (host, now) = kernel::here_and_now();
+        write!(line, "{:>9.3} {host}", now.as_secs_f64())
+    };
+    let lines = tracing_subscriber::fmt::layer().with_ansi(false).with_timer(timer);
+    tracing_subscriber::registry().with(lines).with(selected).init();
+
+    let mut rng = Rng::new(seed);
+    kernel::boot(rng.next());
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    if let Err(error) = runtime.block_on(scenario(rng)) {
+        kernel::halt(1, || eprintln!("{error:#}"));
+    }
+    let (_, now) = kernel::here_and_now();
+    let fingerprint = kernel::fingerprint();
+    kernel::halt(0, || println!("simulated {now:.0?} with the fingerprint {fingerprint:016x}"));
+}
