@@ -95,6 +95,8 @@ struct Owned {
     topic_id: String,
     next: u64,
     committed: u64,
+    /// True until the first commit after the member has continued from its own position, which may not be committed.
+    is_resumed: bool,
     release_at: Option<Instant>,
     is_revoked: bool,
 }
@@ -272,6 +274,7 @@ impl Actor {
             topic_id: assignment.topic_id,
             next: next_offset,
             committed: next_offset,
+            is_resumed: assignment.resumed,
             release_at: None,
             is_revoked: false,
         };
@@ -317,9 +320,12 @@ impl Actor {
     async fn commit(&mut self) {
         let mut ids = Vec::new();
         let mut offsets = Vec::new();
-        let new = self.owned.iter_mut().filter(|(_, owned)| owned.committed < owned.next);
-        for (assignment, owned) in new {
-            let is_all = owned.is_revoked || self.rng.below(3) > 0;
+        for (assignment, owned) in &mut self.owned {
+            let is_resumed = std::mem::take(&mut owned.is_resumed);
+            if owned.committed >= owned.next && !is_resumed {
+                continue;
+            }
+            let is_all = is_resumed || owned.is_revoked || self.rng.below(3) > 0;
             let records = owned.next - owned.committed;
             owned.committed += if is_all { records } else { 1 + self.rng.below(records) };
             let id = self.shared.next_id();

@@ -60,9 +60,11 @@ async fn send(shared: &Arc<Shared>, kind: Kind, producer: Producer, until: Insta
     let mut counter = 0;
     let bursts_left = Arc::new(Semaphore::new(BURSTS_MAX));
     let mut bursts = JoinSet::new();
+    let mut partition = rng.below(PARTITIONS.into()) as u32;
     while !shared.is_stopped() && Instant::now() < until {
         let permit = bursts_left.clone().acquire_owned().await.expect("the semaphore is open");
-        let partition = rng.below(PARTITIONS.into()) as u32;
+        // Each partition gets records soon, so a partition without progress has a fault.
+        partition = (partition + 1) % PARTITIONS;
         let invoked = shared.history.now();
         let mut sent = Vec::new();
         for _ in 0..rng.between(1, BURST_RECORDS_MAX) {
