@@ -39,23 +39,25 @@ const RECOVERY_MAX: Duration = Duration::from_secs(15);
 #[test]
 fn clients_get_their_guarantees_despite_faults() {
     Seeds { count: 10, is_repeated: false }
-        .run(async |rng| run(Duration::from_secs(20), rng).await);
+        .run(async |seed| run(Duration::from_secs(20), seed).await);
 }
 
 /// Fails if anything but the seed influences a run.
 #[test]
 fn a_seed_gives_the_same_run_twice() {
-    Seeds { count: 4, is_repeated: true }.run(async |rng| run(Duration::from_secs(3), rng).await);
+    Seeds { count: 4, is_repeated: true }.run(async |seed| run(Duration::from_secs(3), seed).await);
 }
 
 /// Runs a random choice of workloads with random faults for some time, and checks the results.
-async fn run(time: Duration, mut rng: Rng) -> Result<()> {
+async fn run(time: Duration, seed: u64) -> Result<()> {
+    let mut rng = Rng::new(seed);
     let mut cluster = Cluster::start(&mut rng).await?;
     let shared = cluster.shared.clone();
     shared.create_topic(TOPIC, PARTITIONS).await?;
-    // Few workloads make a run fast, and many runs still try all combinations.
+    // Few workloads make a run fast. Every tenth seed has all of them, so that ten seeds leave none out.
+    let per_mille = if seed.is_multiple_of(10) { 1000 } else { 250 };
     let workers_network = Arc::new(|| kernel::move_to(WORKERS_HOST));
-    let plan = Plan { time, per_mille: 250, workers_network };
+    let plan = Plan { time, per_mille, workers_network };
     let workloads = Workloads::start(&shared, plan, &mut rng).await?;
     let mut schedule = Schedule::new(Rng::new(rng.next()), &mut cluster);
     let end = Instant::now() + time;
@@ -66,6 +68,8 @@ async fn run(time: Duration, mut rng: Rng) -> Result<()> {
     if let Some(excerpt) = workloads.stop(RECOVERY_MAX).await? {
         println!("{excerpt}");
     }
+    // Reports a node that has exited meanwhile.
+    cluster.start_all();
 
     // The final state must be on the disks.
     for node in &mut cluster.nodes {

@@ -8,7 +8,7 @@ use anyhow::{Result, ensure};
 use quipu::client::{Client, ClientConfig};
 use quipu::config::ServerConfig;
 use quipu::partition::CompactionConfig;
-use quipu::shutdown::Shutdown;
+use quipu::shutdown::{Shutdown, Stage};
 use quipu::types::NodeId;
 use quipu::{server, storage};
 use quipu_testing::workloads::TIMEOUT;
@@ -38,7 +38,7 @@ pub struct Node {
     pub id: u64,
     pub host: Host,
     pub disk: Arc<Disk>,
-    /// True after a fault of the disk that can end the process.
+    /// True from a fault that can end the process, until the node has exited or the cluster is healthy again.
     pub may_exit: bool,
     config: ServerConfig,
     process: Option<(Pid, Shutdown)>,
@@ -105,6 +105,13 @@ impl Cluster {
         while let Err(error) = self.check_health().await {
             self.start_all();
             wait.pause(error.to_string()).await?;
+        }
+        // A node that was asked to stop can still serve calls.
+        for node in &mut self.nodes {
+            node.may_exit = node
+                .process
+                .as_ref()
+                .is_some_and(|(_, shutdown)| shutdown.stage() != Stage::Running);
         }
         Ok(())
     }

@@ -9,8 +9,9 @@ use std::time::Instant;
 use std::{env, fmt, panic, thread};
 
 use anyhow::{Result, ensure};
-use quipu_testing::{Rng, number_variable, seed};
-use tracing_subscriber::filter::Targets;
+use quipu_testing::rng::mix;
+use quipu_testing::{number_variable, seed};
+use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
@@ -31,7 +32,7 @@ pub struct Seeds {
 
 impl Seeds {
     /// Runs a scenario with each seed, on all processors. Fails at the end if any seed has failed.
-    pub fn run(&self, scenario: impl AsyncFnOnce(Rng) -> Result<()> + Send + 'static) {
+    pub fn run(&self, scenario: impl AsyncFnOnce(u64) -> Result<()> + Send + 'static) {
         if let Some(seed) = number_variable(CHILD_SEED) {
             let _ = thread::spawn(move || simulate(seed, scenario)).join();
             unreachable!("a simulation ends the program");
@@ -95,11 +96,14 @@ fn run_child(test: &str, seed: u64) -> Result<Output> {
 }
 
 /// Runs a scenario in the calling thread, which must be new, and ends the program.
-fn simulate(seed: u64, scenario: impl AsyncFnOnce(Rng) -> Result<()>) {
+fn simulate(seed: u64, scenario: impl AsyncFnOnce(u64) -> Result<()>) {
     let print = panic::take_hook();
     panic::set_hook(Box::new(move |panic| kernel::halt(101, || print(panic))));
     let selected = env::var("RUST_LOG").unwrap_or_else(|_| "info".to_owned());
     let selected: Targets = selected.parse().expect("RUST_LOG has levels and targets");
+    // The parent searches the errors in the log.
+    let level = selected.default_level().unwrap_or(LevelFilter::ERROR);
+    let selected = selected.with_default(level.max(LevelFilter::ERROR));
     let timer: fn(&mut Writer<'_>) -> fmt::Result = |line| {
         let (host, now) = kernel::here_and_now();
         write!(line, "{:>9.3} {host}", now.as_secs_f64())
@@ -107,10 +111,9 @@ fn simulate(seed: u64, scenario: impl AsyncFnOnce(Rng) -> Result<()>) {
     let lines = tracing_subscriber::fmt::layer().with_ansi(false).with_timer(timer);
     tracing_subscriber::registry().with(lines).with(selected).init();
 
-    let mut rng = Rng::new(seed);
-    kernel::boot(rng.next());
+    kernel::boot(mix(seed));
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    if let Err(error) = runtime.block_on(scenario(rng)) {
+    if let Err(error) = runtime.block_on(scenario(seed)) {
         kernel::halt(1, || eprintln!("{error:#}"));
     }
     let (_, now) = kernel::here_and_now();

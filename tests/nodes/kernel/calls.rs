@@ -120,6 +120,11 @@ replace! {
     }
     // Servers read further limits from /proc and /sys. Their data is on simulated disks.
     fn open64(path: *const c_char, flags: c_int, mode: c_uint) -> c_int { Err(libc::ENOENT) }
+    // The result is a pointer, which is null after a failure.
+    fn opendir(path: *const c_char) -> isize {
+        *libc::__errno_location() = libc::ENOENT;
+        Ok(0)
+    }
 }
 
 // Waiting for descriptors.
@@ -207,9 +212,10 @@ replace! {
         Ok(0)
     }
     fn recv(fd: c_int, bytes: *mut u8, count: usize, flags: c_int) -> isize where (fd >= FIRST_FD) {
-        let to = slice::from_raw_parts_mut(bytes, count);
         let is_peek = flags & libc::MSG_PEEK != 0;
-        with(|kernel, _| Ok(kernel.network.read(kernel.descriptors.stream(fd)?, to, is_peek)? as isize))
+        let read = with(|kernel, _| kernel.network.read(kernel.descriptors.stream(fd)?, count, is_peek))?;
+        ptr::copy_nonoverlapping(read.as_ptr(), bytes, read.len());
+        Ok(read.len() as isize)
     }
     fn send(fd: c_int, bytes: *const u8, count: usize, flags: c_int) -> isize where (fd >= FIRST_FD) {
         transmit(fd, slice::from_raw_parts(bytes, count).to_vec())

@@ -231,21 +231,26 @@ impl Network {
         if self.ends[end.0].is_connected { room } else { 0 }
     }
 
-    /// Copies received bytes, and returns their number. With `is_peek`, the next read gets them again.
-    pub(super) fn read(&mut self, id: EndId, to: &mut [u8], is_peek: bool) -> Result<usize, Errno> {
+    /// Returns up to `count_max` received bytes. With `is_peek`, the next read gets them again.
+    pub(super) fn read(
+        &mut self,
+        id: EndId,
+        count_max: usize,
+        is_peek: bool,
+    ) -> Result<Vec<u8>, Errno> {
         let was_full = self.room(id.peer()) == 0;
         let end = &mut self.ends[id.0];
         if end.received.is_empty() && !end.has_received_fin {
             return Err(end.error.unwrap_or(libc::EAGAIN));
         }
-        let count = to.len().min(end.received.len());
-        to[..count].copy_from_slice(&end.received[..count]);
+        let count = count_max.min(end.received.len());
+        let bytes = end.received[..count].to_vec();
         if !is_peek {
             end.received.advance(count);
             end.unread_bytes -= count;
             self.changed.extend(was_full.then_some(Socket::Stream(id.peer())));
         }
-        Ok(count)
+        Ok(bytes)
     }
 
     /// Ends the writing.
