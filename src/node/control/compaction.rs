@@ -28,6 +28,8 @@ use crate::peer;
 
 /// A node that has not answered for this time is not asked.
 const SILENT: Duration = Duration::from_secs(3);
+/// Longest time for which a leader delays a pass, so that a follower can catch up.
+const CATCH_UP_TIME: Duration = Duration::from_secs(30);
 
 /// Compacts the partitions of this node. Runs forever.
 pub(crate) async fn compact(context: Context, config: CompactionConfig) {
@@ -137,9 +139,15 @@ impl Compaction {
 
     /// Starts a pass over the partition that has waited for the longest time, unless one is running.
     async fn start_pass(&mut self) {
-        while self.pass.is_empty() {
-            let longest = self.due.iter().min_by_key(|(_, since)| **since);
-            let Some(log) = longest.map(|(log, _)| *log) else { return };
+        let mut due: Vec<_> = self.due.iter().map(|(log, since)| (*since, *log)).collect();
+        due.sort_unstable();
+        for (since, log) in due {
+            if !self.pass.is_empty() {
+                return;
+            }
+            if since.elapsed() < CATCH_UP_TIME && self.has_follower_before_start(log).await {
+                continue;
+            }
             self.due.remove(&log);
             let Some(handle) = self.context.node().replica(log) else { continue };
             let Ok(goal) = handle.compaction().await else { continue };
@@ -155,6 +163,21 @@ impl Compaction {
                 (log, done.unwrap_or(Err(CompactError::Panicked)))
             });
         }
+    }
+
+    /// Returns true if this node leads a partition, and has deleted entries that a running follower lacks.
+    ///
+    /// That follower copies the compacted records, and then takes the next snapshot, which the leader sends seconds later.
+    /// If a pass has moved the start of the log meanwhile, the follower lacks records again. With frequent passes, the
+    /// follower would never catch up.
+    async fn has_follower_before_start(&self, log: LogId) -> bool {
+        let node = self.context.node();
+        let Some(handle) = node.replica(log).filter(Handle::is_leader) else { return false };
+        let Some(group) = node.inspect(log).await else { return false };
+        group.followers.iter().any(|follower| {
+            follower.matched + 1 < handle.reader().first_index()
+                && node.liveness().is_alive(follower.replica.node(), SILENT)
+        })
     }
 
     /// Notes the result of a pass.
