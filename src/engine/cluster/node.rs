@@ -203,8 +203,11 @@ impl Node {
     /// Lets new entries have the time on which a majority of the nodes agrees. Returns false if that is not known.
     pub fn compare_clocks(&self) -> bool {
         let ahead_ms = self.clock_deviation_ms(self.id());
-        self.partitions.clock().set_ahead_ms(ahead_ms);
-        self.metadata.clock().set_ahead_ms(ahead_ms);
+        let recorded_ms = self.state().timeline().last_ms.unwrap_or(0);
+        for clock in [self.partitions.clock(), self.metadata.clock()] {
+            clock.set_ahead_ms(ahead_ms);
+            clock.set_recorded_ms(recorded_ms);
+        }
         ahead_ms.is_some()
     }
 

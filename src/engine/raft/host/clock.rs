@@ -26,12 +26,18 @@ pub struct AgreedClock {
     started: Instant,
     /// The time at `started`, in milliseconds since 1970.
     started_ms: Arc<AtomicI64>,
+    /// The last time that the cluster has recorded.
+    recorded_ms: Arc<AtomicI64>,
 }
 
 impl Default for AgreedClock {
     /// Returns a clock that agrees with the wall clock.
     fn default() -> Self {
-        let clock = Self { started: Instant::now(), started_ms: Arc::default() };
+        let clock = Self {
+            started: Instant::now(),
+            started_ms: Arc::default(),
+            recorded_ms: Arc::default(),
+        };
         clock.set_ahead_ms(Some(0));
         clock
     }
@@ -47,9 +53,22 @@ impl AgreedClock {
         self.started_ms.store(started_ms.unwrap_or(UNKNOWN), Relaxed);
     }
 
-    /// Returns the time in milliseconds since 1970. While it is unknown, that is the wall clock.
+    /// Sets the last time that the cluster has recorded in its metadata.
+    pub fn set_recorded_ms(&self, recorded_ms: i64) {
+        self.recorded_ms.store(recorded_ms, Relaxed);
+    }
+
+    /// Returns the time in milliseconds since 1970.
     pub fn wall_ms(&self) -> i64 {
-        self.agreed_ms().unwrap_or_else(now_ms)
+        self.agreed_ms().unwrap_or_else(|| self.unconfirmed_ms())
+    }
+
+    /// Returns the time while no majority agrees on one.
+    ///
+    /// DURABILITY: append times do not fall without an agreement, but the first record of a log has no earlier time to keep.
+    /// With a late clock, that record would be so old that retention deletes it.
+    fn unconfirmed_ms(&self) -> i64 {
+        now_ms().max(self.recorded_ms.load(Relaxed))
     }
 
     fn agreed_ms(&self) -> Option<i64> {
@@ -66,7 +85,7 @@ impl AgreedClock {
         let agreed_ms = self.agreed_ms();
         Clock {
             monotonic_ms: monotonic_start().elapsed().as_millis() as u64,
-            wall_ms: agreed_ms.unwrap_or_else(now_ms),
+            wall_ms: agreed_ms.unwrap_or_else(|| self.unconfirmed_ms()),
             is_agreed: agreed_ms.is_some(),
         }
     }
