@@ -176,10 +176,12 @@ impl Context {
     }
 
     /// Returns the reason why a topic does not accept records. Follows the newest metadata first if the topic is a
-    /// mirror, because clients do not retry then, and another node can have confirmed its promotion already.
+    /// mirror, because clients do not retry then, and another node can have confirmed its promotion already. If this
+    /// node cannot get the newest metadata, the error lets the client try another node.
     pub async fn confirmed_read_only_error(&self, topic: &str) -> Error {
-        if let Error::ReadOnlyMirror { .. } = self.read_only_error(topic) {
-            self.refresh_before_refusal().await;
+        let is_mirror = matches!(self.read_only_error(topic), Error::ReadOnlyMirror { .. });
+        if is_mirror && !self.refresh_before_refusal().await {
+            return Error::NoLeader;
         }
         self.read_only_error(topic)
     }

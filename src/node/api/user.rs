@@ -114,8 +114,7 @@ async fn change(
     change: impl Fn(Option<User>) -> Result<Option<User>, Error>,
 ) -> Result<Option<User>, Error> {
     loop {
-        context.refresh().await;
-        let before = context.local_state()?.user(name).cloned();
+        let before = context.newest_state().await?.user(name).cloned();
         let after = change(before.clone())?;
         let set = SetUser { name: name.to_owned(), before, after: after.clone() };
         match context.propose(CommandKind::SetUser(set)).await {

@@ -70,7 +70,7 @@ pub(super) async fn describe_all(
 ) -> Result<api::DescribeLinkResponse, Error> {
     if context.latest_state().await?.link(&request.name).is_none() {
         // It may have been created a moment ago.
-        context.refresh().await;
+        context.newest_state().await?;
     }
     let state = context.local_state()?;
     let link = find(&state, &request.name)?;

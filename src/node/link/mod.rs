@@ -68,8 +68,7 @@ pub(crate) async fn create(
     check_patterns(&request.topics, &request.excluded_topics)?;
     check_rename(&request.rename)?;
     let access = checked_access(request.access)?;
-    context.refresh().await;
-    let state = context.local_state()?;
+    let state = context.newest_state().await?;
     if state.link(&request.name).is_some() {
         return Err(Rejection::LinkExists(request.name).into());
     }
@@ -154,8 +153,7 @@ pub(crate) async fn alter(
     let other = if request.servers.is_empty() && access.is_none() {
         None
     } else {
-        context.refresh().await;
-        let known = find(&*context.local_state()?, &name)?;
+        let known = find(&*context.newest_state().await?, &name)?;
         let servers = if request.servers.is_empty() { &known.servers } else { &request.servers };
         let origin = Origin::describe(servers, access.as_ref().or(known.access.as_ref()));
         Some(other_cluster(context, &origin.await?)?)
@@ -210,8 +208,7 @@ async fn change(
 ) -> Result<Link, Error> {
     let deadline = Instant::now() + CHANGE_TIMEOUT;
     loop {
-        context.refresh().await;
-        let state = context.local_state()?;
+        let state = context.newest_state().await?;
         let known = find(&state, name)?;
         let mut link = known.clone();
         change(&mut link)?;
@@ -232,8 +229,7 @@ pub(crate) async fn delete(
     request: api::DeleteLinkRequest,
     _: RequestContext,
 ) -> Result<api::DeleteLinkResponse, Error> {
-    context.refresh().await;
-    let state = context.local_state()?;
+    let state = context.newest_state().await?;
     if request.forget {
         return forget(context, &state, request.name).await;
     }

@@ -34,8 +34,7 @@ pub(crate) async fn promote(
     request: api::PromoteLinkRequest,
     call: RequestContext,
 ) -> Result<api::PromoteLinkResponse, Error> {
-    context.refresh().await;
-    let state = context.local_state()?;
+    let state = context.newest_state().await?;
     let link = find(&state, &request.name)?;
     let topics = selected(&state, &link, &request.topics)?;
     let described = api::DescribeLinkRequest { name: request.name.clone(), ..Default::default() };

@@ -200,7 +200,8 @@ pub(crate) async fn topology(
     context.latest_state().await?;
     let node = context.node();
     if names.iter().any(|name| node.state().topic_named(name).is_none()) {
-        context.refresh().await;
+        // The client concludes that a topic does not exist if the response lacks it.
+        context.newest_state().await?;
     }
     let state = node.state();
     let names = names.range(request.page_token..);
@@ -261,7 +262,7 @@ pub(crate) async fn move_partition(
     request: api::MovePartitionRequest,
     _: RequestContext,
 ) -> Result<api::MovePartitionResponse, Error> {
-    context.refresh().await;
+    context.newest_state().await?;
     let target = context.any_target(&request.topic, request.partition).await?;
     let state = context.node().state();
     let unknown = request.replicas.iter().find(|id| state.node(NodeId(**id)).is_none());
@@ -339,8 +340,7 @@ pub(crate) async fn decommission(
     call: RequestContext,
 ) -> Result<api::DecommissionNodeResponse, Error> {
     let api::DecommissionNodeRequest { node_id: node, permanently_lost } = request;
-    context.refresh().await;
-    let state = context.node().state();
+    let state = context.newest_state().await?;
     state.node(NodeId(node)).ok_or(Error::UnknownNode(node))?;
     // An operator who removes a node as dead will erase its disk next.
     if permanently_lost && let Some(proof) = find_running(context, &[NodeId(node)], call).await {
