@@ -134,19 +134,22 @@ impl<S> Read<S> {
     fn encode(&self, sample: &S, encoder: MetricEncoder<'_>) -> fmt::Result {
         match self {
             Self::Counter(read) => ConstCounter::new(read(sample)).encode(encoder),
-            Self::Gauge(read) => ConstGauge::new(read(sample)).encode(encoder),
+            Self::Gauge(read) => gauge(read(sample)).encode(encoder),
             Self::Histogram(read) => read(sample).encode(encoder),
             Self::Counters(labels, read) => {
                 encode_series(labels, read(sample), encoder, ConstCounter::new)
             }
-            Self::Gauges(labels, read) => {
-                encode_series(labels, read(sample), encoder, ConstGauge::new)
-            }
+            Self::Gauges(labels, read) => encode_series(labels, read(sample), encoder, gauge),
             Self::Histograms(labels, read) => {
                 encode_series(labels, read(sample), encoder, |histogram| histogram)
             }
         }
     }
+}
+
+/// The encoder fails at a value above `i64::MAX`, such as the free space of a disk without a limit.
+fn gauge(value: u64) -> ConstGauge<i64> {
+    ConstGauge::new(i64::try_from(value).unwrap_or(i64::MAX))
 }
 
 fn encode_series<T, M: EncodeMetric>(

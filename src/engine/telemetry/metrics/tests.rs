@@ -36,6 +36,13 @@ fn sampled() -> Arc<Metrics> {
     metrics
 }
 
+#[test]
+fn a_huge_gauge_does_not_fail_the_scrape() {
+    let (metrics, source) = Metrics::new(TABLE);
+    source.set(|| u64::MAX);
+    assert!(metrics.text().contains(&format!("quipu_b_bytes {}\n", i64::MAX)));
+}
+
 /// Returns the metrics of a scrape with their types and units.
 fn families(text: &str) -> BTreeMap<String, (String, Option<String>)> {
     let mut families = BTreeMap::new();
