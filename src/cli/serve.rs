@@ -70,6 +70,6 @@ pub(super) fn run(args: &Args) -> anyhow::Result<ExitStatus> {
 async fn serve(config: ServerConfig) -> anyhow::Result<ExitStatus> {
     let shutdown = Shutdown::new();
     shutdown.on_signals().context("cannot register signal handlers")?;
-    server::run(config, Arc::new(OsFs::new()), &shutdown).await?;
+    server::run(config, Arc::new(OsFs::new()), &shutdown, |_| {}).await?;
     Ok(ExitStatus::Good)
 }

@@ -13,7 +13,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::cluster::{Cluster, HOSTS, TIMEOUT};
 use crate::testbed::Testbed;
-use crate::writers::{Writers, read_all};
+use quipu_testing::load::{Load, numbers, read_topic};
 use quipu_testing::workloads::clients::{PARTITIONS, Shared, TOPIC};
 
 pub(crate) async fn run(seed: u64) -> Result<()> {
@@ -21,11 +21,12 @@ pub(crate) async fn run(seed: u64) -> Result<()> {
     let testbed = Testbed::new(HOSTS, rng.next()).await?;
     let mut cluster = Cluster::start(testbed, Arc::new(Shared::default())).await?;
     cluster.wait_until_healthy().await?;
-    let writers = Writers::start(&cluster.client(), TOPIC, PARTITIONS);
+    let mut load = Load::start_on(&cluster.client(), TOPIC, Duration::from_millis(2)).await;
     pause(&mut rng, 2_000).await;
-    writers.check_progress().await?;
-    let before = writers.acknowledged();
-    let last = back_up_and_restore(&mut cluster, writers, &mut rng).await?;
+    load.progress(1).await;
+    let before =
+        (0..PARTITIONS as usize).map(|partition| load.acknowledged(partition)).collect::<Vec<_>>();
+    let last = back_up_and_restore(&mut cluster, load, &mut rng).await?;
     // Older copies can still lead partitions for a moment after the newest one has started.
     for attempt in 1.. {
         recover(&cluster, last).await?;
@@ -38,7 +39,7 @@ pub(crate) async fn run(seed: u64) -> Result<()> {
         }
     }
 
-    let read = read_all(&cluster.client(), TOPIC).await?;
+    let read = numbers(read_topic(&cluster.client(), TOPIC).await.values().flatten());
     for (writer, before) in (0..).zip(before) {
         let numbers = read.get(&writer).context("all records of a writer are missing")?;
         let is_whole = numbers.iter().copied().eq(0..numbers.len() as u64);
@@ -60,11 +61,7 @@ pub(crate) async fn run(seed: u64) -> Result<()> {
 
 /// Backs up the nodes one after the other, and then starts all of them from their backups. Returns the node with the last
 /// backup.
-async fn back_up_and_restore(
-    cluster: &mut Cluster,
-    writers: Writers,
-    rng: &mut Rng,
-) -> Result<u64> {
+async fn back_up_and_restore(cluster: &mut Cluster, mut load: Load, rng: &mut Rng) -> Result<u64> {
     let backups = tempfile::tempdir()?;
     let path = |host: usize| backups.path().join(host.to_string());
     let mut hosts = cluster.hosts();
@@ -81,11 +78,11 @@ async fn back_up_and_restore(
             println!("restart of node {}", cluster.node(killed).id);
             cluster.node_mut(killed).kill();
             cluster.start_node(killed);
-            writers.check_progress().await?;
+            load.progress(1).await;
         }
         pause(rng, 3_000).await;
     }
-    writers.stop().await?;
+    load.stop().await;
     hosts.iter().for_each(|host| cluster.node_mut(*host).kill());
     let last = hosts[hosts.len() - 1];
     for host in &hosts {

@@ -25,7 +25,6 @@ mod faults;
 mod federation;
 mod run;
 mod testbed;
-mod writers;
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -65,14 +64,6 @@ async fn run_seeds(count: u64, seconds: u64, recovery_max: Duration) {
 async fn smoke() {
     // The machine can be busy.
     run_seeds(1, 25, Duration::from_secs(30)).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_topic_moves_between_clusters() {
-    let seed = seed();
-    let seconds = number_variable("QUIPU_CHAOS_SECONDS").unwrap_or(10);
-    println!("QUIPU_SEED={seed} for {seconds} s");
-    federation::run(seed, Duration::from_secs(seconds)).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]

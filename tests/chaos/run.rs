@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use quipu_testing::Rng;
+use quipu_testing::members;
 use quipu_testing::workloads::checker::{FinalState, Report, check};
 use quipu_testing::workloads::clients::{PARTITIONS, Shared};
 use quipu_testing::workloads::history::{self, Event};
@@ -55,7 +56,15 @@ impl Run {
     async fn inject_faults(&self, cluster: &mut Cluster, rng: &mut Rng) -> Result<FinalState> {
         let namespace = File::open(cluster.testbed.workers_network())?;
         let enter = move || enter_network(&namespace).expect("a thread can enter a network");
-        let plan = Plan { time: self.time, per_mille: 1000, workers_network: Arc::new(enter) };
+        let plan = Plan {
+            time: self.time,
+            per_mille: 1000,
+            members: Some(members::run),
+            workers_network: Some(Arc::new(enter)),
+            has_filters: true,
+            transfers: Some((4, 2)),
+            has_table: true,
+        };
         let workloads = Workloads::start(&cluster.shared, plan, rng).await?;
         let mut schedule = Schedule::new(Rng::new(rng.next()), self.faults.clone());
         let end = Instant::now() + self.time;

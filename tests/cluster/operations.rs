@@ -2,10 +2,8 @@
 
 mod addresses;
 mod clocks;
-mod compaction;
-mod crashes;
-pub mod directories;
-pub mod disks;
+mod directories;
+mod disks;
 mod doctor;
 mod group_members;
 mod hangs;
@@ -14,5 +12,4 @@ mod membership;
 mod recovery;
 mod restored;
 mod status;
-mod topics;
 mod upgrades;

@@ -19,7 +19,7 @@ use tonic::{Code, Request};
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 
-use crate::startup::get;
+use quipu_testing::http1::get_text;
 
 /// Creates a client of an administrator. Without files, it uses neither TLS nor a token.
 pub(crate) fn client(cluster: &Servers, files: Option<&TlsConfig>) -> Client {
@@ -63,7 +63,7 @@ async fn clients_and_nodes_need_the_files_of_the_cluster() {
     fourth.http_listen = Some(http);
     let starting = tokio::spawn(Server::start(fourth));
     let expected = "has another cluster key: copy cluster.key from a running node";
-    let is_explained = async || get(http, "/readyz").await.contains(expected).then_some(());
+    let is_explained = async || get_text(http, "/readyz").await.contains(expected).then_some(());
     wait_for("the reason", is_explained).await;
     assert!(!starting.is_finished());
     starting.abort();

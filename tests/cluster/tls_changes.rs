@@ -26,8 +26,8 @@ use tonic::transport::Endpoint;
 use uuid::Uuid;
 
 use crate::access::{add_user, create_user};
-use crate::startup::get;
 use crate::tls::{client, client_with};
+use quipu_testing::http1::get_text;
 
 const TOPIC: &str = "t";
 
@@ -384,7 +384,7 @@ async fn a_node_with_another_key_says_so_and_continues_with_the_right_one() {
         ServerConfig { tls: other.clone(), http_listen: Some(http), ..cluster.settings[1].clone() };
     let starting = tokio::spawn(Server::start(settings));
     let expected = "has another cluster key: copy cluster.key from a running node";
-    let is_explained = async || get(http, "/readyz").await.contains(expected).then_some(());
+    let is_explained = async || get_text(http, "/readyz").await.contains(expected).then_some(());
     wait_for("the reason", is_explained).await;
     write(&other, "cluster.key", &read(&tls, "cluster.key"));
     let server = starting.await.unwrap().unwrap();

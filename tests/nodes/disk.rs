@@ -10,6 +10,8 @@ use quipu::storage::fs::{DirEntry, File, Fs, Lock, Map, OpenMode};
 use quipu_testing::sim_fs::SimFs;
 use quipu_testing::{Rng, delegate};
 
+use crate::kernel;
+
 /// The longest sync of a healthy disk.
 const SYNC_TIME: Duration = Duration::from_millis(2);
 /// The interval at which a call that hangs looks for the end of the fault.
@@ -37,24 +39,49 @@ struct DiskFile {
     speed: Arc<Mutex<Speed>>,
 }
 
-impl Disk {
-    pub fn new(rng: Rng) -> Self {
+impl Default for Disk {
+    fn default() -> Self {
+        let rng = kernel::rng();
         let speed = Speed { rng, sync_time_max: SYNC_TIME, is_hanging: false, waiting_since: None };
         Self { files: SimFs::new(), speed: Arc::new(Mutex::new(speed)) }
     }
+}
 
+impl Disk {
     pub fn slow_down(&self, sync_time_max: Duration) {
         self.speed.lock().unwrap().sync_time_max = sync_time_max;
+    }
+
+    pub fn fill(&self) {
+        self.files.set_capacity(Some(self.files.used_bytes()));
     }
 
     pub fn hang(&self) {
         self.speed.lock().unwrap().is_hanging = true;
     }
 
+    /// Flips a bit in a random segment or index. The last write of a segment stays intact, because damage there looks like
+    /// a torn write.
+    pub fn flip_bit(&self, rng: &mut Rng) {
+        let mut paths = self.files.paths();
+        paths.retain(|path| path.extension().is_some_and(|end| end == "seg" || end == "idx"));
+        let Some(path) = rng.pick(&paths) else { return };
+        let random = rng.next();
+        self.files.corrupt_silently(path, |bytes| {
+            let used = bytes.iter().rposition(|byte| *byte != 0).unwrap_or(0);
+            if used > 1 {
+                bytes[(random >> 3) as usize % (used / 2)] ^= 1 << (random % 8);
+            }
+        });
+    }
+
     /// Ends all faults of the disk.
     pub fn repair(&self) {
         self.files.fail_sync(u64::MAX);
+        self.files.fail_sync_dir(u64::MAX);
+        self.files.fail_write(u64::MAX, 0);
         self.files.set_capacity(None);
+        self.files.set_files_max(None);
         let mut speed = self.speed.lock().unwrap();
         speed.sync_time_max = SYNC_TIME;
         speed.is_hanging = false;

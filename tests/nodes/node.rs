@@ -1,166 +1,65 @@
-//! Servers in simulated processes, each on its own host.
+//! A server in a simulated process, on a host of its own.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use quipu::client::{Client, ClientConfig};
 use quipu::config::ServerConfig;
-use quipu::partition::CompactionConfig;
+use quipu::server::{self, Server};
 use quipu::shutdown::{Shutdown, Stage};
-use quipu::types::NodeId;
-use quipu::{server, storage};
-use quipu_testing::workloads::TIMEOUT;
-use quipu_testing::workloads::clients::Shared;
-use quipu_testing::{Rng, Wait};
-
-use tokio::time::sleep;
+use quipu::{cluster, raft};
+use quipu_testing::servers::settings;
+use quipu_testing::{http1, tls, wait_for};
 
 use crate::disk::Disk;
 use crate::kernel::{self, Host, Pid};
+use crate::seeds::LOG;
+use quipu::storage::fs::{Fs as _, OpenMode};
 
-/// The nodes that form the cluster. Later nodes join it.
-const FIRST_NODES: u64 = 3;
-/// Each request costs real time, and pauses cost none. So clients make much longer pauses than in the chaos tests.
-const SLOWNESS: u32 = 20;
 const CLIENT_PORT: u16 = 7401;
-const PEER_PORT: u16 = 7501;
-
-pub struct Cluster {
-    pub shared: Arc<Shared>,
-    /// The node with the id 1 is the first one.
-    pub nodes: Vec<Node>,
-}
+pub const PEER_PORT: u16 = 7501;
+const HTTP_PORT: u16 = 7601;
 
 /// A node that can be started several times.
 pub struct Node {
     pub id: u64,
     pub host: Host,
     pub disk: Arc<Disk>,
+    /// The configuration for the next start.
+    pub config: ServerConfig,
     /// True from a fault that can end the process, until the node has exited or the cluster is healthy again.
     pub may_exit: bool,
-    config: ServerConfig,
-    process: Option<(Pid, Shutdown)>,
+    process: Option<Process>,
 }
 
-impl Cluster {
-    /// Starts three nodes, and waits until they form a healthy cluster.
-    pub async fn start(rng: &mut Rng) -> Result<Self> {
-        let mut cluster =
-            Self { shared: Arc::new(Shared::with_slowness(SLOWNESS)), nodes: Vec::new() };
-        for _ in 0..FIRST_NODES {
-            cluster.add(rng);
-        }
-        cluster.wait_until_healthy().await?;
-        Ok(cluster)
-    }
-
-    /// Starts one more node.
-    pub fn add(&mut self, rng: &mut Rng) {
-        let mut node = Node::new(self.nodes.len() as u64 + 1, rng);
-        node.start();
-        self.shared.set_server(self.nodes.len(), Some(node.config.listen));
-        self.nodes.push(node);
-    }
-
-    /// Removes the nodes that have joined the cluster, so that each remaining node has all partitions.
-    pub async fn shrink(&mut self) -> Result<()> {
-        while self.nodes.len() as u64 > FIRST_NODES {
-            let id = self.nodes.len() as u64;
-            self.nodes[id as usize - 1].may_exit = true;
-            let client = self.shared.client();
-            let wait = Wait::with_limit("the removal of a node", TIMEOUT);
-            while self.nodes[0]
-                .client()
-                .describe_cluster()
-                .await
-                .map_or(true, |seen| seen.nodes.len() as u64 == id)
-            {
-                wait.pause(client.decommission_node(id, false).await).await?;
-                sleep(Duration::from_millis(500)).await;
-            }
-            self.nodes.pop().expect("the node exists").kill();
-            self.shared.set_server(self.nodes.len(), None);
-        }
-        self.wait_until_healthy().await
-    }
-
-    /// Reports each node that has exited without a reason, and starts all nodes that do not run.
-    pub fn start_all(&mut self) {
-        for node in &mut self.nodes {
-            if node.process.take_if(|(pid, _)| kernel::has_ended(*pid)).is_some() {
-                if !std::mem::take(&mut node.may_exit) {
-                    self.shared.history.report(format!("node {} has exited", node.id));
-                }
-                node.disk.files.process_crash();
-            }
-            node.start();
-        }
-    }
-
-    /// Waits until all nodes are running and no partition is offline, moving, damaged or lagging.
-    pub async fn wait_until_healthy(&mut self) -> Result<()> {
-        let wait = Wait::with_limit("a healthy cluster", TIMEOUT);
-        while let Err(error) = self.check_health().await {
-            self.start_all();
-            wait.pause(error.to_string()).await?;
-        }
-        // A node that was asked to stop can still serve calls.
-        for node in &mut self.nodes {
-            node.may_exit = node
-                .process
-                .as_ref()
-                .is_some_and(|(_, shutdown)| shutdown.stage() != Stage::Running);
-        }
-        Ok(())
-    }
-
-    async fn check_health(&self) -> Result<()> {
-        for node in &self.nodes {
-            let client = node.client();
-            let seen = client.describe_cluster().await?;
-            let alive = seen.nodes.iter().filter(|node| node.alive).count();
-            let unhealthy = seen.offline_partitions
-                + seen.reassigning_partitions
-                + seen.under_replicated_partitions;
-            let is_healthy = alive == self.nodes.len() && seen.metadata_leader_id != 0;
-            ensure!(is_healthy && unhealthy == 0, "node {} sees {seen:?}", node.id);
-            let own = client.describe_node().await?;
-            ensure!(own.corrupt_logs == 0 && own.stopped_replicas.is_empty(), "{own:?}");
-        }
-        Ok(())
-    }
+struct Process {
+    pid: Pid,
+    shutdown: Shutdown,
+    /// Empty until the node belongs to a cluster. A strong reference would keep the lock of the data directory.
+    engine: Arc<Mutex<Weak<cluster::Node>>>,
 }
 
 impl Node {
-    fn new(id: u64, rng: &mut Rng) -> Self {
-        let address = |id, port| SocketAddr::from((host_of(id), port));
-        let seed = |id| (NodeId(id), address(id, PEER_PORT).to_string());
-        let storage = storage::Config {
-            // Small segments are rolled, compacted and deleted often.
-            segment_bytes: (64 << 10) << rng.below(4),
-            disk_free_limit_bytes: 0,
-            emergency_reserve_bytes: 1 << 20,
-            ..storage::Config::default()
-        };
+    pub fn new(id: u64, host: Host, seeds: &[(u64, SocketAddr)]) -> Self {
+        let listen = SocketAddr::from((host, CLIENT_PORT));
         let config = ServerConfig {
-            node_id: NodeId(id),
-            data_dir: "/data".into(),
-            listen: address(id, CLIENT_PORT),
-            peer_listen: address(id, PEER_PORT),
-            http_listen: None,
-            advertise: address(id, CLIENT_PORT).to_string(),
-            peer_advertise: address(id, PEER_PORT).to_string(),
-            seeds: (1..=FIRST_NODES).map(seed).collect(),
-            join: id > FIRST_NODES,
-            shards: rng.between(1, 2) as usize,
-            storage,
-            compaction: CompactionConfig { delay: Duration::from_secs(1), ..Default::default() },
-            ..ServerConfig::default()
+            listen,
+            advertise: listen.to_string(),
+            http_listen: Some((host, HTTP_PORT).into()),
+            join: id > seeds.len() as u64,
+            // No busy machine causes elections here.
+            raft: raft::Config::default(),
+            ..settings(Path::new("/data"), id, (host, PEER_PORT).into(), seeds)
         };
-        let disk = Arc::new(Disk::new(Rng::new(rng.next())));
-        Self { id, host: host_of(id), disk, may_exit: false, config, process: None }
+        Self { id, host, disk: Arc::default(), config, may_exit: false, process: None }
+    }
+
+    /// Returns the address for clients.
+    pub fn address(&self) -> SocketAddr {
+        self.config.listen
     }
 
     /// Switches the host on, and starts the server unless it is running.
@@ -173,54 +72,169 @@ impl Node {
         let disk = self.disk.clone();
         let shutdown = Shutdown::new();
         let signals = shutdown.clone();
+        let engine = Arc::<Mutex<_>>::default();
+        let started = engine.clone();
         let pid = kernel::spawn(self.host, move || {
             let mut builder = tokio::runtime::Builder::new_multi_thread();
             let runtime = builder.enable_all().worker_threads(2).build().unwrap();
-            if let Err(error) = runtime.block_on(server::run(config, disk, &signals)) {
+            let on_start =
+                |server: &Server| *started.lock().unwrap() = Arc::downgrade(server.node());
+            if let Err(error) = runtime.block_on(server::run(config, disk, &signals, on_start)) {
                 tracing::error!(%error, "the process exits");
             }
             runtime.shutdown_background();
         });
-        self.process = Some((pid, shutdown));
+        self.process = Some(Process { pid, shutdown, engine });
+    }
+
+    /// Starts the server, and waits until its replicas have caught up.
+    pub async fn restart(&mut self) {
+        self.start();
+        wait_for("a node that is ready", async || self.get("/readyz").await).await;
+    }
+
+    pub fn is_running(&self) -> bool {
+        self.process.is_some()
+    }
+
+    /// Returns the replicas and the metadata of a running node.
+    pub fn engine(&self) -> Arc<cluster::Node> {
+        self.try_engine().expect("the node is running")
+    }
+
+    pub fn try_engine(&self) -> Option<Arc<cluster::Node>> {
+        self.process.as_ref()?.engine.lock().unwrap().upgrade()
     }
 
     /// Kills the server if it is running. The page cache keeps all writes.
     pub fn kill(&mut self) {
-        if let Some((pid, _)) = self.process.take() {
-            kernel::kill(pid);
+        if let Some(process) = self.process.take() {
+            kernel::kill(process.pid);
             self.disk.files.process_crash();
         }
     }
 
     /// Switches the host off. Each write that was not synced survives by chance.
-    pub fn cut_power(&mut self, rng: &mut Rng) {
+    pub fn cut_power(&mut self) {
         kernel::network(|network| network.set_power(self.host, false));
         self.kill();
+        let mut rng = kernel::rng();
         let per_mille = *rng.pick(&[0, 500, 900]).unwrap();
         self.disk.files.power_cut(|_| rng.chance(per_mille));
     }
 
+    /// Kills the server, and gives the host an empty disk.
+    pub fn lose_disk(&mut self) {
+        self.kill();
+        self.disk = Arc::default();
+    }
+
     /// Asks the server to stop in order, as SIGTERM does.
     pub fn terminate(&mut self) {
-        if let Some((_, shutdown)) = &self.process {
+        if let Some(process) = &self.process {
             self.may_exit = true;
-            shutdown.drain();
+            process.shutdown.drain();
         }
     }
 
-    pub fn set_suspended(&self, is_suspended: bool) {
-        if let Some((pid, _)) = self.process {
-            kernel::set_suspended(pid, is_suspended);
-        }
+    /// Stops the server in order.
+    pub async fn stop(&mut self) {
+        self.terminate();
+        wait_for("the end of a node", async || self.note_exit()).await;
     }
 
-    /// Creates a client that knows only this node, for calls that are repeated until they succeed.
+    /// Returns true if the node was asked to stop. Such a node can still serve calls.
+    pub fn is_stopping(&self) -> bool {
+        self.process.as_ref().is_some_and(|process| process.shutdown.stage() != Stage::Running)
+    }
+
+    /// Returns true if the process has just ended by itself.
+    ///
+    /// # Panics
+    /// If the process had no reason to end.
+    pub fn note_exit(&mut self) -> bool {
+        let has_ended = self.process.take_if(|process| kernel::has_ended(process.pid)).is_some();
+        if has_ended {
+            assert!(std::mem::take(&mut self.may_exit), "node {} has exited", self.id);
+            self.disk.files.process_crash();
+        }
+        has_ended
+    }
+
+    pub fn suspend(&self) {
+        self.process.iter().for_each(|process| kernel::set_suspended(process.pid, true));
+    }
+
+    pub fn resume(&self) {
+        self.process.iter().for_each(|process| kernel::set_suspended(process.pid, false));
+    }
+
+    /// Creates a client that knows only this node.
     pub fn client(&self) -> Client {
-        let config = ClientConfig::new([self.config.advertise.clone()]);
+        Client::new(tls::client_config([self.address().to_string()])).unwrap()
+    }
+
+    /// Like [`Self::client`], for calls that are repeated until they succeed.
+    pub fn polling_client(&self) -> Client {
+        let config = tls::client_config([self.address().to_string()]);
         Client::new(ClientConfig { timeout: Duration::from_secs(3), ..config }).unwrap()
+    }
+
+    /// Returns an HTTP response with status 200.
+    pub async fn get(&self, path: &str) -> Option<String> {
+        let response = http1::get_text(self.config.http_listen?, path).await;
+        response.starts_with("HTTP/1.1 200").then_some(response)
+    }
+
+    /// Returns the value of a metric without labels, if the node answers.
+    pub async fn metric(&self, name: &str) -> Option<f64> {
+        let metrics = self.get("/metrics").await?;
+        metrics.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok())
+    }
+
+    /// Returns the lines that the node has logged.
+    pub fn log(&self) -> String {
+        let log = LOG.lock().unwrap();
+        let host = format!(" {} ", self.host);
+        log.split_inclusive('\n').filter(|line| line.contains(&host)).collect()
+    }
+
+    /// Returns the segments and the compacted files of a log, in order.
+    pub fn segments(&self, log_id: &str) -> Vec<PathBuf> {
+        let dir = self.config.data_dir.join("logs").join(log_id);
+        let mut paths = self.disk.files.paths();
+        paths.retain(|path| {
+            path.starts_with(&dir) && path.extension().is_some_and(|end| end == "seg")
+        });
+        paths
+    }
+
+    /// Returns the total length of [`Self::segments`].
+    pub fn log_bytes(&self, log_id: &str) -> u64 {
+        let length = |path: PathBuf| self.disk.open(&path, OpenMode::Read).ok()?.length().ok();
+        self.segments(log_id).into_iter().filter_map(length).sum()
+    }
+
+    /// Checks that this node sees the given nodes, and no partition that is offline or moves. If these are all nodes, no
+    /// replica may be damaged or behind.
+    pub async fn check_health(&self, ids: &[u64]) -> Result<()> {
+        let client = self.polling_client();
+        let seen = client.describe_cluster().await?;
+        let is_alive = |id: &u64| seen.nodes.iter().any(|node| node.id == *id && node.alive);
+        let has_all = seen.nodes.len() == ids.len();
+        let is_healthy = ids.iter().all(is_alive)
+            && seen.metadata_leader_id != 0
+            && seen.offline_partitions + seen.reassigning_partitions == 0
+            && (seen.under_replicated_partitions == 0 || !has_all);
+        ensure!(is_healthy, "node {} sees {seen:?}", self.id);
+        let own = client.describe_node().await?;
+        ensure!(own.corrupt_logs == 0 && own.stopped_replicas.is_empty(), "{own:?}");
+        Ok(())
     }
 }
 
-fn host_of(node: u64) -> Host {
-    Host::new(127, 0, 1, node as u8)
+impl Drop for Node {
+    fn drop(&mut self) {
+        self.kill();
+    }
 }

@@ -4,24 +4,49 @@
 //! variable `QUIPU_SIMULATE`. In that child, the same test runs the simulation.
 
 use std::process::{Command, Output};
-use std::sync::Mutex;
-use std::time::Instant;
-use std::{env, fmt, panic, thread};
+use std::sync::{Condvar, LazyLock, Mutex};
+use std::time::{Duration, Instant};
+use std::{env, fmt, io, panic, thread};
 
 use anyhow::{Result, ensure};
 use quipu_testing::rng::mix;
-use quipu_testing::{number_variable, seed};
+use quipu_testing::{number_variable, seed, tls};
+use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
+use tokio::task::LocalSet;
+use tokio::time::timeout;
 use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::fmt::format::Writer;
+use tracing_subscriber::fmt::writer::MakeWriterExt as _;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
 use crate::kernel;
 
 const CHILD_SEED: &str = "QUIPU_SIMULATE";
-/// The real time after which a run counts as hanging.
-const RUN_TIME_MAX: &str = "20m";
+/// The real time and the simulated time after which a run counts as hanging.
+const RUN_TIME_MAX: &str = "10m";
+const SIMULATED_TIME_MAX: Duration = Duration::from_mins(20);
 const PRINTED_LINES: usize = 25;
+
+/// The log of all nodes, for tests that expect a line.
+pub static LOG: Mutex<String> = Mutex::new(String::new());
+/// The processors on which no simulation runs.
+static FREE_PROCESSORS: LazyLock<Mutex<Vec<usize>>> = LazyLock::new(|| {
+    let allowed = sched_getaffinity(None).expect("a thread can ask for its processors");
+    Mutex::new((0..CpuSet::MAX_CPU).filter(|processor| allowed.is_set(*processor)).collect())
+});
+static PROCESSOR_FREED: Condvar = Condvar::new();
+
+/// Makes an `async fn` a test that runs in the simulation with one seed: `#[apply(simulated)]`.
+macro_rules! simulated {
+    ($(#[$attribute:meta])* async fn $name:ident() $body:block) => {
+        $(#[$attribute])*
+        #[test]
+        fn $name() {
+            $crate::seeds::Seeds { count: 1, is_repeated: false }.run(async || $body);
+        }
+    };
+}
 
 pub struct Seeds {
     /// The default number of seeds.
@@ -31,23 +56,25 @@ pub struct Seeds {
 }
 
 impl Seeds {
-    /// Runs a scenario with each seed, on all processors. Fails at the end if any seed has failed.
-    pub fn run(&self, scenario: impl AsyncFnOnce(u64) -> Result<()> + Send + 'static) {
+    /// Runs a scenario with each seed, on all processors. Fails at the end if the scenario has panicked with any seed.
+    pub fn run(&self, scenario: impl AsyncFnOnce() + Send + 'static) {
         if let Some(seed) = number_variable(CHILD_SEED) {
             let _ = thread::spawn(move || simulate(seed, scenario)).join();
             unreachable!("a simulation ends the program");
         }
         let test = thread::current().name().expect("the thread of a test has its name").to_owned();
         let count = number_variable("QUIPU_SIM_SEEDS").unwrap_or(self.count);
+        let failures_max = number_variable("QUIPU_SIM_FAILURES").unwrap_or(20) as usize;
         let seeds = Mutex::new(seed()..seed() + count);
-        let next_seed = || seeds.lock().unwrap().next();
         let failed = Mutex::new(Vec::new());
+        let next_seed =
+            || seeds.lock().unwrap().next().filter(|_| failed.lock().unwrap().len() < failures_max);
         let work = || {
             while let Some(seed) = next_seed() {
-                if let Err(error) = self.check(&test, seed, count == 1) {
+                if let Err(error) = on_one_processor(|| self.check(&test, seed, count == 1)) {
                     let variables = format!("QUIPU_SEED={seed} QUIPU_SIM_SEEDS=1");
-                    let command = format!("{variables} bash tests/run nodes {test}");
-                    println!("seed {seed} has failed: {error}\nTo repeat it: {command}\n");
+                    let command = format!("{variables} bash tests/run nodes {test} --exact");
+                    println!("seed {seed} failed: {error}\nTo repeat it: {command}\n");
                     failed.lock().unwrap().push(seed);
                 }
             }
@@ -58,7 +85,7 @@ impl Seeds {
             }
         });
         let failed = failed.into_inner().unwrap();
-        assert!(failed.is_empty(), "{} of {count} seeds have failed: {failed:?}", failed.len());
+        assert!(failed.is_empty(), "these seeds have failed: {failed:?}");
     }
 
     fn check(&self, test: &str, seed: u64, prints_log: bool) -> Result<()> {
@@ -71,6 +98,7 @@ impl Seeds {
         let lines: Vec<_> = log.lines().collect();
         let tail = lines[lines.len().saturating_sub(PRINTED_LINES)..].join("\n");
         ensure!(status.success(), "{status}\n{tail}\n{}", String::from_utf8_lossy(&stderr));
+        tls::expect_no_secret(&log);
         // No fault is a reason for that.
         let stopped = lines.iter().find(|line| line.contains("a replica stopped"));
         ensure!(stopped.is_none(), "{stopped:?}");
@@ -87,6 +115,22 @@ impl Seeds {
     }
 }
 
+/// Binds the calling thread, and the programs that it starts, to a free processor.
+///
+/// Only one thread of a simulation runs at a time. If each wakes the next one on another processor, a run takes half as
+/// long again.
+fn on_one_processor<T>(run: impl FnOnce() -> T) -> T {
+    let free = PROCESSOR_FREED.wait_while(FREE_PROCESSORS.lock().unwrap(), |free| free.is_empty());
+    let processor = free.unwrap().pop().unwrap();
+    let mut set = CpuSet::new();
+    set.set(processor);
+    sched_setaffinity(None, &set).expect("the processor is allowed");
+    let result = panic::catch_unwind(panic::AssertUnwindSafe(run));
+    FREE_PROCESSORS.lock().unwrap().push(processor);
+    PROCESSOR_FREED.notify_one();
+    result.unwrap_or_else(|panic| panic::resume_unwind(panic))
+}
+
 fn run_child(test: &str, seed: u64) -> Result<Output> {
     let mut child = Command::new("timeout");
     child.args(["--foreground", RUN_TIME_MAX]).arg(env::current_exe()?);
@@ -96,7 +140,7 @@ fn run_child(test: &str, seed: u64) -> Result<Output> {
 }
 
 /// Runs a scenario in the calling thread, which must be new, and ends the program.
-fn simulate(seed: u64, scenario: impl AsyncFnOnce(u64) -> Result<()>) {
+fn simulate(seed: u64, scenario: impl AsyncFnOnce()) {
     let print = panic::take_hook();
     panic::set_hook(Box::new(move |panic| kernel::halt(101, || print(panic))));
     let selected = env::var("RUST_LOG").unwrap_or_else(|_| "info".to_owned());
@@ -108,15 +152,31 @@ fn simulate(seed: u64, scenario: impl AsyncFnOnce(u64) -> Result<()>) {
         let (host, now) = kernel::here_and_now();
         write!(line, "{:>9.3} {host}", now.as_secs_f64())
     };
-    let lines = tracing_subscriber::fmt::layer().with_ansi(false).with_timer(timer);
+    let lines = tracing_subscriber::fmt::layer()
+        .with_ansi(false)
+        .with_timer(timer)
+        .with_writer(io::stdout.and(|| LogCopy));
     tracing_subscriber::registry().with(lines).with(selected).init();
 
     kernel::boot(mix(seed));
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    if let Err(error) = runtime.block_on(scenario(seed)) {
-        kernel::halt(1, || eprintln!("{error:#}"));
-    }
+    let limited = async { timeout(SIMULATED_TIME_MAX, scenario()).await };
+    LocalSet::new().block_on(&runtime, limited).expect("the scenario ends");
     let (_, now) = kernel::here_and_now();
     let fingerprint = kernel::fingerprint();
     kernel::halt(0, || println!("simulated {now:.0?} with the fingerprint {fingerprint:016x}"));
+}
+
+/// Appends to [`LOG`].
+struct LogCopy;
+
+impl io::Write for LogCopy {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        LOG.lock().unwrap().push_str(&String::from_utf8_lossy(line));
+        Ok(line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
 }

@@ -101,8 +101,6 @@ pub struct Clients {
     next_producer: u64,
     payload_max: u64,
     durability: Durability,
-    /// The high watermark can then be before acknowledged records.
-    has_transactions: bool,
     /// The record batches by their checksums, if they have keys.
     pub payloads: BTreeMap<u32, Bytes>,
     has_keys: bool,
@@ -136,7 +134,6 @@ impl Clients {
             next_producer: 1,
             payload_max: plan.payload_max,
             durability: plan.durability,
-            has_transactions: plan.has_transactions,
             payloads: BTreeMap::new(),
             has_keys: plan.has_compaction,
             is_finishing: false,
@@ -408,9 +405,7 @@ impl Clients {
             (Task::Barrier { floor }, Response::ReadIndex { high_watermark }) => {
                 self.tally.add("read-index-returned", 1);
                 assert!(
-                    high_watermark >= *floor
-                        || durability == Durability::Memory
-                        || self.has_transactions,
+                    high_watermark >= *floor || durability == Durability::Memory,
                     "the read index is {high_watermark}, but {floor} was already acknowledged"
                 );
             }

@@ -9,17 +9,8 @@ const DAMAGE_SALT: u64 = 0xEB;
 /// Longest duration of a sync of a slow disk, in microseconds.
 pub const SLOW_SYNC_US: u64 = 300_000;
 
-/// From this seed on, most simulations let idle nodes sleep: see [`Plan::steps_when_idle`].
-const SLEEPING_SEEDS: u64 = 1_000_000;
-
-/// From this seed on, simulations have a mirror.
-pub const MIRROR_SEEDS: u64 = 1 << 40;
-
-/// From this seed on, simulations have a queue instead.
+/// From this seed on, simulations have a queue.
 pub const QUEUE_SEEDS: u64 = 1 << 41;
-
-/// From this seed on, simulations have transactions instead.
-pub const TRANSACTION_SEEDS: u64 = 1 << 42;
 
 /// From this seed on, simulations compact their only group instead.
 pub const COMPACTION_SEEDS: u64 = 1 << 43;
@@ -59,12 +50,8 @@ pub struct Plan {
     pub stops_minority: bool,
     /// Longest duration of most faults, in milliseconds.
     pub fault_ms_max: u64,
-    /// True if one more group copies the first one.
-    pub has_mirror: bool,
     /// True if workers process the records of the first group.
     pub has_queue: bool,
-    /// True if clients write to several groups in transactions.
-    pub has_transactions: bool,
     /// True if records have keys, and the group is compacted.
     pub has_compaction: bool,
     /// Mean time between two steps of compaction on a node, in milliseconds.
@@ -75,8 +62,7 @@ pub struct Plan {
     pub delete_retention_ms: u64,
     /// See `Node::is_prompt`.
     pub is_prompt: bool,
-    /// True if a node steps after each sync round, even without inputs. That takes most of the time of a simulation. The
-    /// seeds that have found bugs depend on it.
+    /// True if a node steps after each sync round, even without inputs. That takes most of the time of a simulation.
     pub steps_when_idle: bool,
     /// True if all disks are slow after the faults, and a leader ends. A vote then takes longer than the election
     /// timeout.
@@ -135,7 +121,7 @@ impl Plan {
             (fault, weight)
         };
         let mut weights = FaultKind::FIRST.map(&mut weight);
-        let is_durable = rng.chance(900) || seed >= MIRROR_SEEDS;
+        let is_durable = rng.chance(900) || seed >= QUEUE_SEEDS;
         let durability = if is_durable { Durability::Fsync } else { Durability::Memory };
         if durability == Durability::Memory {
             // If a quorum loses its memory during a membership change, only an operator can
@@ -169,16 +155,14 @@ impl Plan {
             retention_bytes: rng.chance(500).then(|| rng.between(8, 40) * 1024),
             stops_minority: rng.chance(350),
             fault_ms_max: 2_000,
-            has_mirror: (MIRROR_SEEDS..QUEUE_SEEDS).contains(&seed),
-            has_queue: (QUEUE_SEEDS..TRANSACTION_SEEDS).contains(&seed),
-            has_transactions: (TRANSACTION_SEEDS..COMPACTION_SEEDS).contains(&seed),
+            has_queue: (QUEUE_SEEDS..COMPACTION_SEEDS).contains(&seed),
             has_compaction: seed >= COMPACTION_SEEDS,
             compact_every_ms: 0,
             compaction_cuts: 0,
             delete_retention_ms: 0,
             is_prompt: seed % 16 == 15,
-            steps_when_idle: !(SLEEPING_SEEDS..COMPACTION_SEEDS).contains(&seed),
-            are_disks_slow: seed % 16 == 14 && seed < MIRROR_SEEDS,
+            steps_when_idle: !(QUEUE_SEEDS..COMPACTION_SEEDS).contains(&seed),
+            are_disks_slow: seed % 16 == 14 && seed < QUEUE_SEEDS,
         };
         // A leader ends then, and the others are needed.
         plan.stops_minority &= !plan.are_disks_slow;
@@ -191,22 +175,10 @@ impl Plan {
             (plan.groups, plan.clients, plan.think_ms) = (1, 2, 60);
             plan.faults_ms /= 2;
         }
-        if plan.has_transactions {
-            plan.add_transactions();
-        }
         if plan.has_compaction {
             plan.add_compaction(&mut rng);
         }
         plan
-    }
-
-    fn add_transactions(&mut self) {
-        // A coordinator and three partitions. The checks need all records.
-        (self.groups, self.clients, self.think_ms) = (4, 3, 60);
-        self.retention_bytes = None;
-        self.weights.retain(|(kind, _)| {
-            !matches!(kind, FaultKind::Retention | FaultKind::Damage | FaultKind::DamageOfAll)
-        });
     }
 
     fn add_compaction(&mut self, rng: &mut Rng) {

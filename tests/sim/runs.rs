@@ -1,16 +1,15 @@
 //! Runs many seeds in parallel and collects the results.
 
 use std::fmt;
-use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::panic::catch_unwind;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use quipu_testing::number_variable;
 
-use crate::federation;
-use crate::plan::{MIRROR_SEEDS, Plan};
-use crate::tally::{self, Tally};
+use crate::plan::{Plan, QUEUE_SEEDS};
+use crate::tally::Tally;
 use crate::world::World;
 
 /// Every seed that is a multiple of this number runs twice, to check that the results are equal.
@@ -21,51 +20,16 @@ const FAILURES_MAX: u64 = 20;
 /// The configuration of a run.
 #[derive(Debug, Clone, Copy)]
 pub struct Runs {
-    pub simulation: Simulation,
     pub first: u64,
     pub count: u64,
 }
 
-/// A kind of simulation.
-#[derive(Debug, Clone, Copy)]
-pub struct Simulation {
-    /// Runs a seed. Returns the counters and a hash of all events.
-    pub run: fn(u64) -> (Tally, u64),
-    /// Describes the properties of a seed.
-    pub describe: fn(u64) -> String,
-    /// Counters of rare states.
-    pub rare: &'static [&'static str],
-    /// Default number of seeds.
-    pub seeds: u64,
-}
-
-/// A cluster that replicates its logs.
-pub const REPLICATION: Simulation = Simulation {
-    run: |seed| {
-        let mut world = World::new(seed);
-        let trace = world.run();
-        (world.tally, trace)
-    },
-    describe: |seed| format!("{:?}", Plan::draw(seed)),
-    rare: tally::OF_REPLICATION,
-    seeds: 10,
-};
-
-/// Clusters that copy a topic from each other and take it over.
-pub const FEDERATION: Simulation = Simulation {
-    run: federation::run,
-    describe: federation::describe,
-    rare: tally::OF_FEDERATION,
-    seeds: 30,
-};
-
 /// The result of a run.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Report {
     pub seeds: u64,
     pub tally: Tally,
     pub failures: Vec<(u64, String)>,
-    simulation: Simulation,
     elapsed: Duration,
 }
 
@@ -75,7 +39,7 @@ impl Runs {
         let started = Instant::now();
         let next = AtomicU64::new(self.first);
         let failures_max = number_variable("QUIPU_SIM_FAILURES").unwrap_or(FAILURES_MAX);
-        let report = Mutex::new(Report::new(self.simulation));
+        let report = Mutex::new(Report::default());
         std::thread::scope(|scope| {
             for _ in 0..std::thread::available_parallelism().map_or(1, usize::from) {
                 scope.spawn(|| {
@@ -85,7 +49,7 @@ impl Runs {
                         if seed >= self.first + self.count || failed >= failures_max {
                             break;
                         }
-                        let result = run_seed(self.simulation, seed);
+                        let result = run_seed(seed);
                         print_failure(seed, &result);
                         report.lock().unwrap().add(seed, result, started);
                     }
@@ -99,10 +63,10 @@ impl Runs {
 }
 
 /// Runs one seed, and some seeds twice. Returns an error if it failed.
-pub fn run_seed(simulation: Simulation, seed: u64) -> Result<Tally, String> {
-    let (tally, trace) = run_once(simulation, seed)?;
+pub fn run_seed(seed: u64) -> Result<Tally, String> {
+    let (tally, trace) = run_once(seed)?;
     if seed.is_multiple_of(TWICE_EVERY) {
-        let (_, again) = run_once(simulation, seed)?;
+        let (_, again) = run_once(seed)?;
         if trace != again {
             return Err(format!("two runs differ: {trace:#018x} and {again:#018x}"));
         }
@@ -110,8 +74,14 @@ pub fn run_seed(simulation: Simulation, seed: u64) -> Result<Tally, String> {
     Ok(tally)
 }
 
-fn run_once(simulation: Simulation, seed: u64) -> Result<(Tally, u64), String> {
-    catch_unwind(AssertUnwindSafe(|| (simulation.run)(seed))).map_err(|panic| {
+/// Returns the counters and a hash of all events.
+fn run_once(seed: u64) -> Result<(Tally, u64), String> {
+    let run = || {
+        let mut world = World::new(seed);
+        let trace = world.run();
+        (world.tally, trace)
+    };
+    catch_unwind(run).map_err(|panic| {
         let text = panic.downcast_ref::<String>().cloned();
         let text = text.or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned()));
         text.unwrap_or_else(|| "a panic without a message".to_owned())
@@ -125,11 +95,6 @@ fn print_failure(seed: u64, result: &Result<Tally, String>) {
 }
 
 impl Report {
-    fn new(simulation: Simulation) -> Self {
-        let (tally, failures) = (Tally::default(), Vec::new());
-        Self { seeds: 0, tally, failures, simulation, elapsed: Duration::ZERO }
-    }
-
     fn add(&mut self, seed: u64, result: Result<Tally, String>, started: Instant) {
         self.seeds += 1;
         match result {
@@ -151,12 +116,12 @@ impl fmt::Display for Report {
         let failures = self.failures.len();
         writeln!(f, "{seeds} seeds, {hours:.1} simulated hours, {failures} failures,")?;
         writeln!(f, "in {:.1?}", self.elapsed)?;
-        self.tally.write(self.simulation.rare, f)?;
+        self.tally.write(f)?;
         for (seed, why) in &self.failures {
             writeln!(f, "seed {seed} failed: {why}")?;
-            writeln!(f, "  {}", (self.simulation.describe)(*seed))?;
+            writeln!(f, "  {:?}", Plan::draw(*seed))?;
             // Each test adds the first seed of its kind, which is a multiple of this number.
-            let own = seed % MIRROR_SEEDS;
+            let own = seed % QUEUE_SEEDS;
             let test = std::thread::current().name().unwrap_or_default().to_owned();
             writeln!(f, "  QUIPU_SEED={own} QUIPU_SIM_SEEDS=1 cargo test --test sim {test}")?;
         }

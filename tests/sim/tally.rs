@@ -5,7 +5,7 @@ use std::fmt;
 
 /// Rare states of a cluster that the simulation must cover. The other counters only describe how
 /// difficult the runs were.
-pub const OF_REPLICATION: &[&str] = &[
+const RARE: &[&str] = &[
     "append-stalled-by-full-disk",
     "append-stalled-and-resumed",
     "cold-catch-up",
@@ -51,22 +51,6 @@ pub const OF_REPLICATION: &[&str] = &[
     "wipe",
 ];
 
-/// Rare states of clusters that copy a topic from each other.
-pub const OF_FEDERATION: &[&str] = &[
-    "promoted",
-    "promoted-by-force",
-    "promotion-aborted",
-    "copy-continued-in-place",
-    "partition-diverged",
-    "producer-restarted",
-    "topic-yielded",
-    "topic-reopened",
-    "seal-released",
-    "link-deleted",
-    "reset-rejected-in-copy",
-    "several-owners",
-];
-
 /// Prefix of counters that keep the maximum instead of the sum.
 const HIGHEST: &str = "slowest";
 
@@ -104,13 +88,13 @@ impl Tally {
     }
 
     /// Writes all counters, those of rare states at the end.
-    pub fn write(&self, rare: &[&str], f: &mut fmt::Formatter<'_>) -> fmt::Result {
+    pub fn write(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "events:")?;
-        for (what, count) in self.counts.iter().filter(|(what, _)| !rare.contains(what)) {
+        for (what, count) in self.counts.iter().filter(|(what, _)| !RARE.contains(what)) {
             writeln!(f, "  {count:>12}  {what}")?;
         }
         writeln!(f, "rare states:")?;
-        for what in rare {
+        for what in RARE {
             writeln!(f, "  {:>12}  {what}", self.get(what))?;
         }
         Ok(())

@@ -2,7 +2,8 @@
 //!
 //! | A test needs | Use |
 //! |---|---|
-//! | nodes that it can kill, suspend and upgrade | [`Cluster`], whose nodes are processes of the `quipu` program |
+//! | nodes with simulated time, network and disks | the `Cluster` of `tests/nodes`. Only that program has the simulation |
+//! | real processes that it can kill, suspend and upgrade | [`Cluster`], whose nodes are processes of the `quipu` program |
 //! | to look into a running node, or a setting without an option | [`Servers`], which run in the test's process |
 //! | to wait until something happens | [`wait_for`] |
 //! | to wait until all nodes know a change of the metadata | [`Cluster::settle`], [`Servers::settle`] |
@@ -25,18 +26,22 @@ pub mod image;
 pub mod kafka;
 pub mod kernel;
 pub mod load;
+pub mod load_balancer;
 pub mod logs;
 pub mod members;
 mod node;
 pub mod partitions;
 pub mod preload;
 mod process;
+pub mod queues;
 pub mod replicas;
 pub mod rng;
 pub mod servers;
 pub mod shards;
 pub mod sim_fs;
+pub mod subscriptions;
 pub mod tls;
+pub mod transactions;
 mod wait;
 pub mod workloads;
 

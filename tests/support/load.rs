@@ -19,7 +19,7 @@ pub const TOPIC: &str = "orders";
 const IN_FLIGHT: usize = 32;
 const PACE: Duration = Duration::from_millis(2);
 
-/// A load on all partitions of the topic.
+/// A load on all partitions of a topic.
 pub struct Load {
     stop: watch::Sender<bool>,
     senders: Vec<JoinHandle<Vec<u64>>>,
@@ -30,15 +30,20 @@ pub struct Load {
 pub struct Sent(pub Vec<Vec<u64>>);
 
 impl Load {
-    /// Starts to produce with an idempotent producer.
+    /// Starts to produce to [`TOPIC`] with an idempotent producer.
     pub async fn start(client: &Client) -> Self {
-        let producer = client.producer(ProducerConfig::new(TOPIC)).await.unwrap();
+        Self::start_on(client, TOPIC, PACE).await
+    }
+
+    /// Like [`Self::start`], with a pause between the records of each partition.
+    pub async fn start_on(client: &Client, topic: &str, pause: Duration) -> Self {
+        let producer = client.producer(ProducerConfig::new(topic)).await.unwrap();
         let (stop, stops) = watch::channel(false);
         let mut senders = Vec::new();
         let mut acknowledged = Vec::new();
         for partition in 0..producer.partitions() {
             let (count, counts) = watch::channel(0);
-            let sender = produce(producer.clone(), partition, count, stops.clone());
+            let sender = produce(producer.clone(), partition, pause, count, stops.clone());
             senders.push(tokio::spawn(sender));
             acknowledged.push(counts);
         }
@@ -79,6 +84,7 @@ impl Load {
 async fn produce(
     producer: Producer,
     partition: u32,
+    pause: Duration,
     count: watch::Sender<u64>,
     stops: watch::Receiver<bool>,
 ) -> Vec<u64> {
@@ -88,8 +94,8 @@ async fn produce(
         if *stops.borrow() {
             break;
         }
-        let value = value(partition, number);
-        let record = batch::Record { value: Some(&value), ..Default::default() };
+        let value = format!("{partition}:{number}");
+        let record = batch::Record { value: Some(value.as_bytes()), ..Default::default() };
         waiting.push_back(producer.send_to(partition, &record).await.unwrap());
         while let Some(outcome) = waiting.front_mut().and_then(DeliveryFuture::try_outcome) {
             waiting.pop_front();
@@ -99,7 +105,7 @@ async fn produce(
             offsets.push(waiting.pop_front().unwrap().await.unwrap().offset);
         }
         count.send_replace(offsets.len() as u64);
-        sleep(PACE).await;
+        sleep(pause).await;
     }
     for delivery in waiting {
         offsets.push(delivery.await.unwrap().offset);
@@ -107,46 +113,50 @@ async fn produce(
     offsets
 }
 
-fn value(partition: u32, number: u64) -> Vec<u8> {
-    format!("{partition}:{number}").into_bytes()
-}
-
 impl Sent {
-    /// Reads the topic and expects exactly these records at their offsets.
+    /// Reads [`TOPIC`] and expects exactly these records at their offsets.
     pub async fn expect_all(&self, client: &Client) {
-        let by_partition = read_all(client).await;
-        for (partition, offsets) in self.0.iter().enumerate() {
-            assert!(!offsets.is_empty(), "no records in partition {partition}");
-            let none = Vec::new();
-            let read = by_partition.get(&(partition as u32)).unwrap_or(&none);
-            let found: Vec<_> = read.iter().map(|r| (r.offset, text(r))).collect();
-            let sent = (0..).zip(offsets);
-            let sent: Vec<_> = sent
-                .map(|(n, offset)| {
-                    (*offset, String::from_utf8(value(partition as u32, n)).unwrap())
-                })
-                .collect();
-            let differs = found.iter().zip(&sent).find(|(found, sent)| found != sent);
+        assert!(self.0.iter().all(|offsets| !offsets.is_empty()), "a partition has no records");
+        let read = read_all(client).await;
+        self.expect_in(&numbers(read.values().flatten()));
+        for (partition, sent) in (0..).zip(&self.0) {
+            let found: Vec<_> = read[&partition].iter().map(|record| record.offset).collect();
+            assert_eq!(found, *sent, "the offsets in partition {partition}");
+        }
+    }
+
+    /// Expects each record once and in order among the result of [`numbers`].
+    pub fn expect_in(&self, read: &BTreeMap<u32, Vec<u64>>) {
+        for (partition, sent) in (0..).zip(&self.0) {
+            let found = read.get(&partition).cloned().unwrap_or_default();
             assert!(
-                found == sent,
-                "partition {partition}: {} records were acknowledged, {} were found; first \
-                 difference (found, sent): {differs:?}",
-                sent.len(),
-                found.len(),
+                found.iter().copied().eq(0..sent.len() as u64),
+                "partition {partition} has acknowledged {} records, not {found:?}",
+                sent.len()
             );
         }
     }
 }
 
-fn text(record: &Record) -> String {
-    String::from_utf8(record.value.as_ref().unwrap().to_vec()).unwrap()
+/// Returns the numbers in records of a load, by the partition that they were sent to.
+pub fn numbers<'a>(records: impl IntoIterator<Item = &'a Record>) -> BTreeMap<u32, Vec<u64>> {
+    let mut numbers: BTreeMap<u32, Vec<u64>> = BTreeMap::new();
+    for value in records.into_iter().filter_map(|record| record.value.as_deref()) {
+        let (partition, number) = str::from_utf8(value).unwrap().split_once(':').unwrap();
+        numbers.entry(partition.parse().unwrap()).or_default().push(number.parse().unwrap());
+    }
+    numbers
 }
 
-/// Reads the topic up to its current end. Returns the records by partition.
+/// Reads [`TOPIC`] up to its current end. Returns the records by partition.
 pub async fn read_all(client: &Client) -> BTreeMap<u32, Vec<Record>> {
-    let ends = client.list_offsets(TOPIC, Vec::new(), OffsetSpec::Latest).await.unwrap();
+    read_topic(client, TOPIC).await
+}
+
+pub async fn read_topic(client: &Client, topic: &str) -> BTreeMap<u32, Vec<Record>> {
+    let ends = client.list_offsets(topic, Vec::new(), OffsetSpec::Latest).await.unwrap();
     let ends: BTreeMap<_, _> = ends.into_iter().map(|end| (end.partition, end.offset)).collect();
-    let mut consumer = client.consumer(ConsumerConfig::new(TOPIC, OffsetSpec::Earliest));
+    let mut consumer = client.consumer(ConsumerConfig::new(topic, OffsetSpec::Earliest));
     let starts: Vec<_> = consumer.start().await.unwrap().collect();
     let mut left: u64 = starts.iter().map(|(partition, from)| ends[partition] - from).sum();
     let mut by_partition: BTreeMap<u32, Vec<Record>> = BTreeMap::new();

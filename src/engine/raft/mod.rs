@@ -14,7 +14,7 @@
 //! | disk | `persist`, `recovery` | effects on a data directory; creating and opening replicas |
 //! | repair | `repair` | getting corrupt entries from other replicas |
 //! | shard pool | `host` | the shards of a node, each with its own thread |
-//! | membership | `membership` | the replicas of a group, and changes of them |
+//! | membership | `membership`, `reassignment` | the replicas of a group, and changes of them |
 //! | hard state, checkpoint | `hard_state` | encoding of durable state |
 //! | message, frame | `message`, `codec` | messages between replicas, and their wire format |
 //!
@@ -37,6 +37,7 @@ mod message;
 mod outputs;
 mod peers;
 mod persist;
+mod reassignment;
 mod recovery;
 mod repair;
 mod shard;
@@ -62,6 +63,7 @@ pub use self::membership::{Change, Membership, Operation, REPLICAS_MAX};
 pub use self::message::{MessageKind, PeerMessage, Priority};
 pub use self::outputs::{ColdRead, Effects, Fault, Outputs, ReplicaStatus, WriteBatch, WriteOp};
 pub use self::persist::{Disk, read_base, read_checkpoint, read_cold};
+pub use self::reassignment::Step;
 pub use self::recovery::{
     BOOTSTRAP_INDEX, OpenError, Opened, Start, create_replica, is_unused, open_replica,
     recorded_lost_tail, recorded_membership, recover_replica,

@@ -20,7 +20,7 @@ use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use quipu_protocol::types::now_ms;
+use quipu_protocol::types::{Level, now_ms};
 
 use super::context::MARKER;
 use super::dir::read_marker;
@@ -52,7 +52,7 @@ pub struct BackupReport {
 /// # Errors
 /// The system's error, or [`Error::NotADataDirectory`]. There is then no directory `to`.
 pub fn back_up(fs: &dyn Fs, from: &Path, to: &Path) -> Result<BackupReport> {
-    if read_marker(fs, from)?.is_none() {
+    if read_marker(fs, from, Level::NEWEST)?.is_none() {
         let reason = format!("it has no {MARKER}, so it is no data directory");
         return Err(Error::NotADataDirectory { path: from.to_path_buf(), reason });
     }

@@ -22,7 +22,7 @@ use quipu_engine::raft::{Operation, ReplicaStats, Role};
 use quipu_protocol::types::{NodeId, ReplicaId};
 use tokio::time::Instant;
 
-use super::reassignment::{keeps_majority, may_lead};
+use super::reassignment::may_lead;
 use crate::api::Context;
 use crate::api::topic::REPLICAS_DEFAULT;
 
@@ -144,7 +144,7 @@ fn next_operations(
     let come = ready.filter(|_| stay < voters_wanted).map(|id| Operation::Voter(*id));
     let go = gone.filter(|_| stay > 0 || come.is_some()).map(Operation::Remove);
     let operations: Vec<_> = come.into_iter().chain(go).collect();
-    (!operations.is_empty() && keeps_majority(group, &operations, is_alive)).then_some(operations)
+    (!operations.is_empty() && group.keeps_majority(&operations, is_alive)).then_some(operations)
 }
 
 fn has_replicas(state: &State, node: u64) -> bool {

@@ -18,7 +18,7 @@ use quipu_engine::cluster::command::{
 };
 use quipu_engine::cluster::{Node, Resource, State, tick};
 use quipu_engine::partition::Handle;
-use quipu_engine::raft::{Operation, ReplicaStats, Role};
+use quipu_engine::raft::{Operation, ReplicaStats, Role, Step};
 use quipu_protocol::types::{LogId, NodeId, ReplicaId};
 use tokio::time::Instant;
 
@@ -43,14 +43,6 @@ struct Leadership {
     since: Instant,
     /// True if the node has applied all metadata that was committed before the term.
     has_metadata: bool,
-}
-
-/// The next step of a reassignment.
-#[derive(Debug, PartialEq, Eq)]
-enum Step {
-    Wait,
-    Change(Vec<Operation>),
-    Complete,
 }
 
 /// Unfinished work of a node that leads partitions.
@@ -320,43 +312,7 @@ fn next_step(
     if leadership.term != group.term || !leadership.has_metadata {
         return Step::Wait;
     }
-    // DURABILITY: a change towards a former target may still remove replicas of this one.
-    if group.is_changing {
-        return Step::Wait;
-    }
-    let membership = &group.membership;
-    let voters: BTreeSet<_> = membership.voters.iter().copied().collect();
-    if let Some(new) = target.iter().find(|id| !membership.contains(**id)) {
-        return Step::Change(vec![Operation::Learner(*new)]);
-    }
-    let (ready, behind): (Vec<ReplicaId>, Vec<_>) =
-        target.difference(&voters).partition(|id| group.has_caught_up(**id) && is_alive(**id));
-    let come = ready.iter().map(|id| Operation::Voter(*id));
-    if !behind.is_empty() {
-        // DURABILITY: a recovered partition gets further copies without waiting for dead nodes.
-        let grows = !ready.is_empty() && voters.is_subset(target);
-        let waits = !grows || behind.into_iter().any(is_alive);
-        return if waits { Step::Wait } else { Step::Change(come.collect()) };
-    }
-    let go = voters.difference(target).map(|id| Operation::Remove(*id));
-    let operations: Vec<_> = come.chain(go).collect();
-    if !operations.is_empty() {
-        let is_safe = keeps_majority(group, &operations, is_alive);
-        return if is_safe { Step::Change(operations) } else { Step::Wait };
-    }
-    let stray = membership.learners.iter().find(|id| !target.contains(id));
-    stray.map_or(Step::Complete, |id| Step::Change(vec![Operation::Remove(*id)]))
-}
-
-/// Returns true if a majority of the voters after a change is alive. Otherwise the group would stop, and could not take the
-/// change back.
-pub(super) fn keeps_majority(
-    group: &ReplicaStats,
-    operations: &[Operation],
-    is_alive: impl Fn(ReplicaId) -> bool,
-) -> bool {
-    let voters = group.membership.voters_after(operations);
-    voters.iter().filter(|id| is_alive(**id)).count() > voters.len() / 2
+    group.next_step(target, is_alive)
 }
 
 /// Returns true if a change removes voters and adds none.

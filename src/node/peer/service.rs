@@ -20,7 +20,7 @@ use quipu_protocol::proto::limits::{PEER_MESSAGE_BYTES_MAX, RAFT_MESSAGE_BYTES_M
 use quipu_protocol::proto::stream::{self, BytesList, EncodeMessage};
 use quipu_protocol::proto::v1::{ErrorDetail, ErrorReason};
 use quipu_protocol::proto::{PeerRequest, internal};
-use quipu_protocol::types::{Level, LogId, NodeId, ReplicaId};
+use quipu_protocol::types::{LogId, NodeId, ReplicaId};
 use tokio::task::spawn_blocking;
 use tokio::time::{Duration, Instant};
 use tokio_stream::{empty, once};
@@ -274,7 +274,7 @@ impl PeerServer {
             peers: peers.map(peer).collect(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             is_running: runs_already,
-            level: Level::NEWEST.0,
+            level: self.bootstrap.level_max().0,
         }
     }
 

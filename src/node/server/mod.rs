@@ -31,7 +31,6 @@ use quipu_engine::storage::fs::Fs;
 use quipu_engine::storage::fs::os::OsFs;
 use quipu_engine::storage::{self, DataDir};
 use quipu_protocol::tls::{NodeTls, TlsError};
-use quipu_protocol::types::Level;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::task::spawn_blocking;
@@ -335,7 +334,7 @@ fn registration(
         state: cluster::command::NodeState::Active as i32,
         http_address: addresses.http.map(|http| http.to_string()).unwrap_or_default(),
         has_tls: config.tls.dir.is_some(),
-        level: Level::NEWEST.0,
+        level: config.storage.level_max.0,
     }
 }
 

@@ -10,6 +10,8 @@ use crate::config::ServerConfig;
 
 /// Runs a node until `shutdown` ends it. `fs` has the data directory.
 ///
+/// A node replaces its server when it must start again with other data. `on_start` gets each of these servers.
+///
 /// Not cancel safe: a dropped future leaves the data directory as after a kill.
 ///
 /// # Errors
@@ -18,8 +20,9 @@ pub async fn run(
     config: ServerConfig,
     fs: Arc<dyn Fs>,
     shutdown: &Shutdown,
+    on_start: impl Fn(&Server),
 ) -> Result<(), ServeError> {
-    while run_once(config.clone(), fs.clone(), shutdown).await? {}
+    while run_once(config.clone(), fs.clone(), shutdown, &on_start).await? {}
     Ok(())
 }
 
@@ -28,12 +31,14 @@ async fn run_once(
     config: ServerConfig,
     fs: Arc<dyn Fs>,
     shutdown: &Shutdown,
+    on_start: &dyn Fn(&Server),
 ) -> Result<bool, ServeError> {
     tracing::info!(node = %config.node_id, data_dir = %config.data_dir.display(), "starting");
     let server = tokio::select! {
         server = Server::start_on(config, fs) => server?,
         () = shutdown.draining() => return Ok(false),
     };
+    on_start(&server);
     let addresses = server.addresses();
     tokio::select! {
         () = server.wait_until_ready() => tracing::info!(

@@ -8,7 +8,7 @@ mod scripted;
 mod topics;
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use quipu_testing::Rng;
@@ -19,8 +19,6 @@ use crate::cluster::Cluster;
 use crate::testbed::{Link, Port};
 use quipu_testing::workloads::clients::{PARTITIONS, TOPIC};
 
-/// The time limit for progress after a round. Afterwards, the schedule continues.
-const PROGRESS_TIMEOUT: Duration = Duration::from_secs(40);
 /// The largest error of a clock at the start of a node: 400 days.
 const WRONG_CLOCK_MS_MAX: u64 = 400 * 24 * 60 * 60 * 1000;
 
@@ -226,9 +224,9 @@ impl Schedule {
             }
         }
         cluster.clear_faults()?;
-        let at = cluster.shared.history.now();
-        let (took, stuck) = wait_for_progress(cluster).await;
-        cluster.shared.log_recovery(at, took, stuck);
+        let shared = cluster.shared.clone();
+        let check_exits = || cluster.hosts().into_iter().for_each(|host| cluster.check_exit(host));
+        shared.wait_for_recovery(check_exits).await;
         Ok(())
     }
 
@@ -477,20 +475,6 @@ impl Schedule {
         }
         cluster.wait_until_healthy().await
     }
-}
-
-/// Waits until every partition has acknowledged another record. Returns the time, and the partitions that did not.
-async fn wait_for_progress(cluster: &mut Cluster) -> (Duration, Vec<u32>) {
-    let started = Instant::now();
-    let before = cluster.shared.acknowledged();
-    let mut stuck: Vec<u32> = (0..PARTITIONS).collect();
-    while !stuck.is_empty() && started.elapsed() < PROGRESS_TIMEOUT {
-        sleep(Duration::from_millis(20)).await;
-        let now = cluster.shared.acknowledged();
-        stuck.retain(|at| now[*at as usize] == before[*at as usize]);
-        cluster.hosts().into_iter().for_each(|host| cluster.check_exit(host));
-    }
-    (started.elapsed(), stuck)
 }
 
 /// Disconnects two hosts from each other.

@@ -7,7 +7,7 @@ use anyhow::Result;
 use quipu::proto::v1::Topic;
 use tokio::time::{sleep, timeout};
 
-use super::{Fault, Schedule, disconnect, log_fault, wait_for_progress};
+use super::{Fault, Schedule, disconnect, log_fault};
 use crate::cluster::Cluster;
 use quipu_testing::workloads::clients::TOPIC;
 
@@ -117,7 +117,7 @@ pub(super) async fn drain_with_slow_syncs(schedule: &mut Schedule, cluster: &mut
     for _ in 0..DRAINS {
         schedule.drain(cluster).await;
     }
-    let (_, stuck) = wait_for_progress(cluster).await;
+    let stuck = cluster.shared.wait_for_progress(|| {}).await;
     if !stuck.is_empty() {
         let violation = format!("partitions {stuck:?} made no progress while syncs took long");
         cluster.shared.history.report(violation);

@@ -26,9 +26,9 @@ use tokio::sync::Mutex;
 use tokio::time::timeout;
 
 use super::java_clients;
-use crate::link_progress::create_group;
-use crate::load_balancer::balance;
 use crate::programs::{self, expect_success};
+use quipu_testing::load_balancer::balance;
+use quipu_testing::queues::create_group_of;
 
 const TIMEOUT: Duration = Duration::from_secs(300);
 const CODECS: [&str; 5] = ["none", "gzip", "snappy", "lz4", "zstd"];
@@ -233,7 +233,7 @@ async fn reset_offsets(programs: Vec<Program>) {
         .map(|(program, reset)| (program, reset, format!("{}-{reset}", program.name)))
         .collect();
     for (_, _, group) in &runs {
-        create_group(&client, group, &[TOPIC]).await;
+        create_group_of(&client, group, &[TOPIC]).await;
     }
     for value in ["deleted", "first"] {
         send(&client, Codec::None, TOPIC, value).await;

@@ -1,49 +1,14 @@
-//! Nodes that change their addresses, and nodes that others cannot reach.
+//! Nodes that others cannot reach.
 
 use std::net::SocketAddr;
 
 use quipu_testing::load::TOPIC;
-use quipu_testing::{Addresses, Cluster, Load, free_address, leader, wait_for};
+use quipu_testing::{Cluster, Load, free_address, leader, wait_for};
 use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 
 const UNREACHABLE: u64 = 3;
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_node_can_change_its_addresses() {
-    let mut cluster = Cluster::start(3).await;
-    cluster.create_topic(3, 3).await;
-    let client = cluster.client();
-    let mut load = Load::start(&client).await;
-    load.progress(50).await;
-    cluster.node(2).terminate().unwrap();
-    cluster.node(2).set_addresses(Addresses::free());
-    cluster.node(2).start();
-    cluster.wait_until_healthy().await;
-    let sent = load.stop().await;
-    // The remaining majority includes the node that moved.
-    cluster.node(1).kill();
-    sent.expect_all(&cluster.node(2).client()).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn all_nodes_can_change_their_addresses_and_seeds() {
-    let mut cluster = Cluster::start(3).await;
-    cluster.create_topic(3, 3).await;
-    let client = cluster.client();
-    let mut load = Load::start(&client).await;
-    load.progress(50).await;
-    let sent = load.stop().await;
-    for id in cluster.ids() {
-        cluster.node(id).terminate().unwrap();
-        cluster.node(id).set_addresses(Addresses::free());
-    }
-    cluster.set_seeds();
-    cluster.ids().for_each(|id| cluster.node(id).start());
-    cluster.wait_until_healthy().await;
-    sent.expect_all(&cluster.client()).await;
-}
 
 /// Forwards connections to a node while `is_open` is true. Otherwise, connections stay open without
 /// traffic.

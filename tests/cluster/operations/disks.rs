@@ -15,8 +15,8 @@ use quipu_testing::tls::channel;
 use quipu_testing::{Cluster, Load, wait_for};
 use tokio::time::timeout;
 
-use crate::groups::setup::produce_through;
 use crate::programs::expect_success;
+use quipu_testing::members::produce_through;
 
 /// A tmpfs for each data directory. They are unmounted when dropped.
 pub struct Disks(Vec<PathBuf>);

@@ -3,20 +3,11 @@
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
-use prost::Message as _;
 use quipu::batch::Record;
 use quipu::client::{Client, ProducerConfig};
-use quipu::proto::v1::log_service_client::LogServiceClient;
-use quipu::proto::v1::produce_stream_response::Outcome;
-use quipu::proto::v1::{
-    ErrorReason, FetchRequest, LogRecord, ProduceRequest, ProduceStreamRequest, RecordBatch,
-};
 use quipu_testing::load::TOPIC;
 use quipu_testing::preload::{Control, Hanging};
-use quipu_testing::{Cluster, Load, leader, temp_dir, wait_for};
-use tokio::time::timeout;
-use tonic::Code;
-use tonic::transport::Endpoint;
+use quipu_testing::{Cluster, Load, temp_dir, wait_for};
 
 const NODES: u64 = 3;
 const PARTITIONS: u32 = 6;
@@ -102,32 +93,6 @@ async fn other_nodes_take_over_from_a_node_whose_disk_hangs() {
     produce_to_all(&client).await;
 }
 
-/// The producer can then send the batch to the next leader.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_produce_stream_does_not_wait_for_its_deadline_if_the_disk_hangs() {
-    const BEFORE_DEADLINE: Duration = Duration::from_secs(9);
-    let mut faulty = Faulty::start().await;
-    faulty.cluster.create_topic(1, 1).await;
-    let leader = leader(&faulty.cluster.client(), TOPIC, 0).await;
-    let address = format!("http://{}", faulty.cluster.node(leader).addresses.clients);
-    let mut log = LogServiceClient::new(Endpoint::from_shared(address).unwrap().connect_lazy());
-    let records = vec![LogRecord { value: Some("x".into()), ..LogRecord::default() }];
-    let batch = RecordBatch { records, ..RecordBatch::default() }.encode_to_vec().into();
-    let produce =
-        ProduceRequest { topic: TOPIC.to_owned(), partition: Some(0), batch, ..Default::default() };
-    log.produce(produce.clone()).await.unwrap();
-
-    faulty.control(leader).set_hanging(Hanging::SyncsAndWrites);
-    let request = ProduceStreamRequest { request_id: 1, produce: Some(produce) };
-    let response = async {
-        log.produce_stream(tokio_stream::once(request)).await?.into_inner().message().await
-    };
-    let response = timeout(BEFORE_DEADLINE, response).await.expect("the node notices the disk");
-    let outcome = response.unwrap().unwrap().outcome;
-    let Some(Outcome::Error(error)) = outcome else { panic!("{outcome:?}") };
-    assert_eq!(error.reason(), ErrorReason::OutcomeUnknown, "{error:?}");
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_that_cannot_start_threads_continue() {
     let mut faulty = Faulty::start().await;
@@ -144,27 +109,4 @@ async fn nodes_that_cannot_start_threads_continue() {
     node.start();
     assert!(!node.wait().unwrap().success());
     assert!(node.log().contains("raise the limit of threads"), "{}", node.log());
-}
-
-/// The other nodes could have elected a leader that has the offset.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_leader_without_a_majority_does_not_say_that_an_offset_is_out_of_range() {
-    let mut cluster = Cluster::start(NODES).await;
-    cluster.create_topic(1, 3).await;
-    let leader = leader(&cluster.client(), TOPIC, 0).await;
-    let address = format!("http://{}", cluster.node(leader).addresses.clients);
-    let mut log = LogServiceClient::new(Endpoint::from_shared(address).unwrap().connect_lazy());
-    let mut is_out_of_range = async || {
-        let fetch = FetchRequest {
-            topic: TOPIC.to_owned(),
-            offset: 5,
-            leader_only: true,
-            ..Default::default()
-        };
-        log.fetch(fetch).await.unwrap_err().code() == Code::OutOfRange
-    };
-    wait_for("the leader", async || is_out_of_range().await.then_some(())).await;
-    (1..=NODES).filter(|id| *id != leader).for_each(|id| cluster.node(id).suspend());
-    tokio::time::sleep(Duration::from_millis(100)).await;
-    assert!(!is_out_of_range().await);
 }

@@ -11,7 +11,7 @@ use quipu_testing::{Cluster, leader, wait_for};
 use serde_json::Value;
 
 use super::directories::damage_last;
-use crate::transactions::numbered_write;
+use quipu_testing::transactions::numbered_write;
 
 /// Runs `quipu topic recover` for partition 0 with the copy on `node`.
 fn recover(cluster: &Cluster, node: u64, more: &[&str]) -> (Option<i32>, Value, String) {

@@ -12,7 +12,7 @@ use quipu_testing::load::TOPIC;
 use quipu_testing::{Addresses, Cluster, Load, Node, command, wait_for};
 use tonic::transport::Endpoint;
 
-use crate::queues::{ack, next, send_one, value};
+use quipu_testing::queues::{ack, next, send_one, value};
 
 const THIS: &str = env!("CARGO_BIN_EXE_quipu");
 const NEXT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/target/next/quipu");

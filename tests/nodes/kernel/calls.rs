@@ -19,7 +19,7 @@ use quipu::types::EARLIEST_TIME_MS;
 use super::descriptors::FIRST_FD;
 use super::network::{Errno, Socket};
 use super::scheduler::{Event, ThreadId};
-use super::{CURRENT, lock, run_next, wait, wait_for_turn, with, yield_now};
+use super::{CURRENT, lock, run_next, stall_sometimes, wait, wait_for_turn, with, yield_now};
 
 /// The value of the monotonic clock at the start. Programs subtract durations from the present time.
 const UPTIME: Duration = Duration::from_secs(1_000_000);
@@ -66,6 +66,7 @@ replace! {
             Duration::from_millis((START_MS + offset_ms) as u64) + kernel.scheduler.now()
         });
         *time = timespec { tv_sec: now.as_secs() as _, tv_nsec: now.subsec_nanos().into() };
+        stall_sometimes();
         Ok(0)
     }
     fn nanosleep(time: *const timespec, left: *mut timespec) -> c_int {
@@ -118,10 +119,12 @@ replace! {
         *limit = libc::rlimit64 { rlim_cur: 1 << 16, rlim_max: 1 << 16 };
         Ok(0)
     }
-    // Servers read further limits from /proc and /sys. Their data is on simulated disks.
-    fn open64(path: *const c_char, flags: c_int, mode: c_uint) -> c_int { Err(libc::ENOENT) }
+    // Servers read further limits from /proc and /sys. Their data is on simulated disks, but certificates are real files.
+    fn open64(path: *const c_char, flags: c_int, mode: c_uint) -> c_int where (describes_machine(path)) {
+        Err(libc::ENOENT)
+    }
     // The result is a pointer, which is null after a failure.
-    fn opendir(path: *const c_char) -> isize {
+    fn opendir(path: *const c_char) -> isize where (describes_machine(path)) {
         *libc::__errno_location() = libc::ENOENT;
         Ok(0)
     }
@@ -328,6 +331,12 @@ fn poll(epoll: c_int, count_max: usize, timeout_ms: Option<u64>) -> Vec<epoll_ev
     }
 }
 
+fn describes_machine(path: *const c_char) -> bool {
+    // SAFETY: the callers get the path from a caller of the C library, so the path is a C string.
+    let path = unsafe { CStr::from_ptr(path) }.to_bytes();
+    path.starts_with(b"/proc") || path.starts_with(b"/sys")
+}
+
 fn transmit(fd: c_int, bytes: Vec<u8>) -> Result<isize, Errno> {
     with(|kernel, _| Ok(kernel.network.write(kernel.descriptors.stream(fd)?, bytes)? as isize))
 }
@@ -340,6 +349,7 @@ fn preempt_sometimes() {
     if with(|kernel, _| kernel.scheduler.preempts()) {
         yield_now();
     }
+    stall_sometimes();
 }
 
 fn sleep_until(deadline: Duration) -> Result<c_int, Errno> {

@@ -45,6 +45,9 @@ pub type Host = Ipv4Addr;
 /// The host of the test itself, and of its clients.
 pub const TEST_HOST: Host = Host::new(127, 0, 0, 1);
 
+/// How often a thread of a busy host stands still when it reads the clock or wakes another thread, in a thousand cases.
+const STALLS: u64 = 10;
+
 static KERNEL: Mutex<Option<Kernel>> = Mutex::new(None);
 
 thread_local! {
@@ -60,6 +63,8 @@ struct Kernel {
     rng: Rng,
     /// The error of each host's wall clock, in milliseconds.
     clock_offsets: BTreeMap<Host, i64>,
+    /// The longest time for which a thread of each host has to wait for a processor.
+    stalls: BTreeMap<Host, Duration>,
 }
 
 /// Makes the calling thread the first thread of a simulation, in a process on [`TEST_HOST`].
@@ -69,8 +74,14 @@ pub fn boot(seed: u64) {
     let mut rng = Rng::new(seed);
     let (scheduler, first) = Scheduler::new(Rng::new(rng.next()), TEST_HOST);
     let network = Network::new(Rng::new(rng.next()));
-    let descriptors = Descriptors::default();
-    let kernel = Kernel { scheduler, network, descriptors, rng, clock_offsets: BTreeMap::new() };
+    let kernel = Kernel {
+        scheduler,
+        network,
+        descriptors: Descriptors::default(),
+        rng,
+        clock_offsets: BTreeMap::new(),
+        stalls: BTreeMap::new(),
+    };
     assert!(lock().replace(kernel).is_none(), "a program can run only one simulation");
     CURRENT.set(Some(first));
 }
@@ -120,6 +131,16 @@ pub fn set_clock_offset(host: Host, offset_ms: i64) {
     with(|kernel, _| kernel.clock_offsets.insert(host, offset_ms));
 }
 
+/// Makes a host busy: now and then, one of its threads stands still for up to `time_max`. Zero ends the fault.
+pub fn set_stalls(host: Host, time_max: Duration) {
+    with(|kernel, _| kernel.stalls.insert(host, time_max));
+}
+
+/// Returns a new source of random numbers.
+pub fn rng() -> Rng {
+    with(|kernel, _| Rng::new(kernel.rng.next()))
+}
+
 /// Changes the faults of the network.
 pub fn network<T>(change: impl FnOnce(&mut Network) -> T) -> T {
     with(|kernel, _| change(&mut kernel.network))
@@ -156,6 +177,19 @@ fn with<T>(run: impl FnOnce(&mut Kernel, ThreadId) -> T) -> T {
 fn yield_now() {
     with(|kernel, thread| kernel.scheduler.make_ready(thread));
     switch();
+}
+
+/// Lets the calling thread stand still by chance, if its host is busy.
+fn stall_sometimes() {
+    let stall = with(|kernel, thread| {
+        let time_max = *kernel.stalls.get(&kernel.scheduler.host(thread))?;
+        let micros = time_max.as_micros() as u64;
+        let time = (micros > 0 && kernel.rng.chance(STALLS)).then(|| kernel.rng.below(micros))?;
+        Some((thread, kernel.scheduler.now() + Duration::from_micros(time)))
+    });
+    if let Some((thread, end)) = stall {
+        wait(Event::Never(thread), Some(end));
+    }
 }
 
 /// Waits for an event, at most until `deadline`. Returns false after a timeout.

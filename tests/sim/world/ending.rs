@@ -21,8 +21,8 @@ impl World {
         if self.plan.are_disks_slow {
             self.plan.sync_us = SLOW_SYNC_US;
         }
-        if self.workers.is_some() || self.transactions.is_some() {
-            // Workers and members still have many records to process.
+        if self.workers.is_some() {
+            // Workers still have many records to process.
             (self.plan.delay_us, self.plan.sync_us) = (300, 500);
             self.nodes.values_mut().for_each(|node| node.is_prompt = true);
         }
@@ -99,7 +99,7 @@ impl World {
 
     /// Returns whether all replicas have converged.
     pub(super) fn has_converged(&self) -> bool {
-        self.is_copied() && self.groups.iter().all(|group| self.group_has_converged(*group))
+        self.groups.iter().all(|group| self.group_has_converged(*group))
     }
 
     fn group_has_converged(&self, group: LogId) -> bool {
@@ -183,9 +183,7 @@ impl World {
                 assert_eq!(found, first, "{group}: replica {replica} has a different state or log");
                 let progress = machine.state().groups().get(&consumers());
                 let committed = progress.and_then(|g| g.position.as_ref()).map(|p| p.offset);
-                if machine.state().mirror().is_none() {
-                    self.clients.check_progress(group, committed);
-                }
+                self.clients.check_progress(group, committed);
             }
             let stays = |index, leader| {
                 let after = self.memberships.get(&(group, index));
@@ -222,6 +220,6 @@ impl World {
                 }
             }
         }
-        text + &format!("{:?}\n{:?}\n{:?}", self.clients.all, self.workers, self.transactions)
+        text + &format!("{:?}\n{:?}", self.clients.all, self.workers)
     }
 }

@@ -178,33 +178,17 @@ impl World {
             .collect();
         let replicas: Vec<_> = desired.iter().copied().collect();
         let from = *self.rng.pick(&replicas).expect("a group has replicas");
-        self.incarnations += 1;
         let mut desired = desired.clone();
-        match self.rng.pick(&free) {
-            Some(to) => {
-                desired.remove(&from);
-                desired.insert(ReplicaId::new(*to, self.incarnations));
-            }
-            None if desired.len() > 1 => {
-                desired.remove(&from);
-            }
-            None => return,
+        desired.remove(&from);
+        for _ in 0..1 + u64::from(self.rng.chance(300)) {
+            let Some(to) = self.rng.pick(&free) else { continue };
+            self.incarnations += 1;
+            // A node can have only one replica of a group, and that replica may still vote.
+            let known =
+                desired.iter().find(|id| id.node() == *to).or(self.nodes[to].replicas.get(&group));
+            desired.insert(known.copied().unwrap_or(ReplicaId::new(*to, self.incarnations)));
         }
-        if self.rng.chance(300) {
-            let nodes_of_group: BTreeSet<_> =
-                desired.iter().map(|replica| replica.node()).collect();
-            let other = self.nodes.keys().find(|id| !nodes_of_group.contains(id));
-            if let Some(other) = other {
-                self.incarnations += 1;
-                desired.insert(ReplicaId::new(*other, self.incarnations));
-            }
-        }
-        // A single replica cannot be replaced on its own node.
-        let blocks_replacement = |id: &ReplicaId| {
-            let found = self.nodes[&id.node()].replicas.get(&group);
-            found.is_some_and(|found| found != id)
-        };
-        if desired.len() > 1 || !desired.iter().any(blocks_replacement) {
+        if !desired.is_empty() {
             self.desired.insert(group, desired);
             self.tally.add("membership-requested", 1);
         }

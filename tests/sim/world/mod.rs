@@ -5,12 +5,10 @@ mod damage;
 mod durable;
 mod ending;
 mod faults;
-mod mirror;
 mod network;
 mod operator;
 mod readers;
 mod tables;
-mod transactions;
 mod watch;
 mod workers;
 
@@ -26,10 +24,8 @@ use quipu_testing::rng::{Rng, mix};
 use uuid::Uuid;
 
 pub use self::compaction::Compactor;
-use self::mirror::Copier;
 use self::network::dropped_name;
 use self::tables::TableReader;
-use self::transactions::Transactions;
 use self::watch::Observation;
 use self::workers::Workers;
 use crate::clients::{Clients, SentRequest};
@@ -52,8 +48,6 @@ const RESTART_WITH_SLOW_DISKS_US: u64 = 3_000_000;
 /// New writes must be acknowledged within this time after the faults ended.
 const PROGRESS_MS: u64 = 15_000;
 const TIMEOUT_US: u64 = 700_000;
-/// All transactions must end, and all records be processed, within this time after the faults and the other writes.
-const TRANSACTIONS_MS: u64 = 60_000;
 
 #[derive(Debug)]
 enum Event {
@@ -102,12 +96,8 @@ enum Event {
     Operate,
     /// A consumer reads.
     Read,
-    /// The copier of the mirror sends its next request.
-    Copy,
     /// A worker of the queue takes its next step.
     Work(usize),
-    /// The clients and readers of transactions continue.
-    Transact,
     /// A node continues to compact.
     Compact(NodeId),
     /// A consumer of the compacted group reads.
@@ -125,9 +115,7 @@ pub struct World {
     nodes: BTreeMap<NodeId, Node>,
     groups: Vec<LogId>,
     clients: Clients,
-    copier: Option<Copier>,
     workers: Option<Workers>,
-    transactions: Option<Transactions>,
     table_reader: Option<TableReader>,
     /// Keys and values of the committed records of the compacted group.
     history: Vec<(u8, Option<u64>)>,
@@ -169,14 +157,9 @@ impl World {
     pub fn new(seed: u64) -> Self {
         let plan = Plan::draw(seed);
         let mut rng = Rng::new(seed.wrapping_mul(31).wrapping_add(7));
-        let mut groups: Vec<_> = (1..=plan.groups).map(group_id).collect();
+        let groups: Vec<_> = (1..=plan.groups).map(group_id).collect();
         let clients = Clients::new(&plan, &groups, Rng::new(rng.next()));
-        let mirror = plan.has_mirror.then(|| group_id(plan.groups + 1));
-        groups.extend(mirror);
         let workers = plan.has_queue.then(|| Workers::new(group_id(1), &mut rng));
-        let transactions = plan
-            .has_transactions
-            .then(|| Transactions::new(groups.clone(), plan.nodes, Rng::new(rng.next())));
         let nodes = (1..=plan.nodes).map(NodeId);
         let mut world = Self {
             nodes: nodes.map(|id| (id, Node::new(id, plan.is_prompt))).collect(),
@@ -187,9 +170,7 @@ impl World {
             events_sent: 0,
             groups,
             clients,
-            copier: mirror.map(|mirror| Copier::new(group_id(1), mirror)),
             workers,
-            transactions,
             table_reader: None,
             history: Vec::new(),
             oracle: Oracle::default(),
@@ -258,14 +239,8 @@ impl World {
         } else {
             self.after(100_000, Event::Read);
         }
-        if self.copier.is_some() {
-            self.after(50_000, Event::Copy);
-        }
         if self.workers.is_some() {
             workers::start(self);
-        }
-        if self.transactions.is_some() {
-            self.after(50_000, Event::Transact);
         }
     }
 
@@ -308,15 +283,7 @@ impl World {
             assert!(left < lag, "the workers do not process {left} records\n{}", self.describe());
             lag = left;
         }
-        let end_us = self.time_us + TRANSACTIONS_MS * 1000;
-        assert!(
-            self.run_until(end_us, Self::are_transactions_over),
-            "a transaction is not over {TRANSACTIONS_MS} ms after the other writes\n{}",
-            self.describe()
-        );
-        self.check_transactions();
-        let is_quiet = self.workers.is_none() && !self.plan.has_transactions;
-        let quiet_us = if is_quiet { faults_us } else { self.time_us };
+        let quiet_us = if self.workers.is_none() { faults_us } else { self.time_us };
         let mut limit_us = quiet_us + CONVERGENCE_MS * 1000;
         let mut is_done = self.run_until(limit_us, Self::has_converged);
         // Several logs may have to be copied one after the other. A new replica can only be created
@@ -369,14 +336,8 @@ impl World {
             Event::Request(request) => self.request(request),
             Event::Response { request_id, response } => {
                 self.trace_event(request_id.0 << 1 | u64::from(response.is_some()));
-                if Self::is_of_transaction(request_id) {
-                    return self.handle_transaction_response(request_id, response);
-                }
                 if Self::is_of_worker(request_id) {
                     return self.handle_worker_response(request_id, response.as_ref());
-                }
-                if Self::is_of_copier(request_id) {
-                    return self.handle_copier_response(request_id, response.as_ref());
                 }
                 let nodes = self.plan.nodes;
                 self.clients.handle_response(request_id, response, nodes);
@@ -402,9 +363,7 @@ impl World {
             Event::Maintain { node, incarnation } => self.run_maintenance(node, incarnation),
             Event::Operate => self.operate(),
             Event::Read => self.read(),
-            Event::Copy => self.copy(),
             Event::Work(n) => self.work(n),
-            Event::Transact => self.transact(),
             Event::Compact(node) => self.compact(node),
             Event::ReadTable => self.read_slowly(),
         }
@@ -568,10 +527,6 @@ impl World {
                 self.trace_event(u64::from(crc32fast::hash(text.as_bytes())));
             }
             self.check_durable(id, request_id, &response);
-            if Self::is_of_transaction(request_id) && matches!(response, Response::ReadIndex { .. })
-            {
-                self.keep_state(id, request_id);
-            }
             let delay_us = self.rng.between(50, self.plan.delay_us + 50);
             self.after(delay_us, Event::Response { request_id, response: Some(response) });
         }

@@ -1,8 +1,8 @@
-//! The operator, who moves replicas to the desired nodes.
+//! The operator, who moves replicas to the desired nodes, in the steps that a server would choose.
 
 use std::collections::BTreeSet;
 
-use quipu::raft::{Input, Membership, Operation, RequestId, Role};
+use quipu::raft::{Input, Membership, RequestId, Role, Step};
 use quipu::storage::{self, RecordKind};
 use quipu::types::{LogId, NodeId, ReplicaId};
 
@@ -40,80 +40,31 @@ impl World {
         let Some(leader) = self.leader_of(group) else { return };
         let running = self.nodes[&leader].running.as_ref().unwrap();
         let leading = running.shard.group(group).unwrap();
-        let term = leading.term();
-        let membership = leading.membership().clone();
+        let stats = leading.inspect();
         let desired = self.desired[&group].clone();
-        if membership.is_joint() {
-            return;
-        }
         for replica in &desired {
             self.create_replica(group, *replica);
         }
-        if self.is_on_disk(group, &membership, term) {
-            self.remove_unknown(group, &membership);
-        }
-        let Some(operations) = self.next_operations(group, &membership) else { return };
+        let is_alive = |id: ReplicaId| {
+            let node = &self.nodes[&id.node()];
+            node.running.is_some() && node.replicas.get(&group) == Some(&id)
+        };
+        let operations = match stats.next_step(&desired, is_alive) {
+            Step::Change(operations) => operations,
+            Step::Complete if self.is_on_disk(group, &stats.membership, stats.term) => {
+                return self.remove_unknown(group, &stats.membership);
+            }
+            Step::Complete | Step::Wait => return,
+        };
         self.tally.add("membership-step", 1);
         let running = self.nodes.get_mut(&leader).unwrap().running.as_mut().unwrap();
         running.inputs.push(Input::Change {
             group,
             request_id: RequestId(OPERATOR),
-            term,
+            term: stats.term,
             operations,
         });
         self.wake(leader, 0);
-    }
-
-    /// Returns the next membership change of a group.
-    fn next_operations(&self, group: LogId, membership: &Membership) -> Option<Vec<Operation>> {
-        let desired = &self.desired[&group];
-        let present: BTreeSet<_> = membership.all().collect();
-        let voters: BTreeSet<_> = membership.voters.iter().copied().collect();
-        let exists = |id: &&ReplicaId| self.nodes[&id.node()].replicas.get(&group) == Some(*id);
-        if let Some(new) = desired.difference(&present).find(exists) {
-            return Some(vec![Operation::Learner(*new)]);
-        }
-        // A replica becomes a voter when it has almost all entries.
-        let ready: BTreeSet<_> = desired
-            .difference(&voters)
-            .copied()
-            .filter(|id| present.contains(id) && self.has_caught_up(group, *id))
-            .collect();
-        let is_last_step = desired.difference(&voters).all(|id| ready.contains(id));
-        let promotions = ready.iter().map(|id| Operation::Voter(*id));
-        if is_last_step && voters != *desired {
-            let removals = voters.difference(desired).map(|id| Operation::Remove(*id));
-            return Some(promotions.chain(removals).collect());
-        }
-        if !ready.is_empty() {
-            return Some(promotions.collect());
-        }
-        if let Some(gone) = present.difference(desired).find(|id| !exists(id)) {
-            return Some(vec![Operation::Remove(*gone)]);
-        }
-        // A node can only have one replica of a group, so the old one must be removed first.
-        let nodes_of_group: BTreeSet<_> = desired.iter().map(|id| id.node()).collect();
-        let blocks_replacement =
-            |id: &&ReplicaId| nodes_of_group.contains(&id.node()) && !desired.contains(id);
-        // The remaining voters must still have a majority, even if one of them has lost its disk.
-        let has_others = |id: &&ReplicaId| {
-            let rest: Vec<_> = voters.iter().filter(|voter| voter != id).collect();
-            let alive = rest.iter().filter(|voter| exists(voter)).count();
-            !voters.contains(id) || 2 * alive > rest.len()
-        };
-        let other = present.iter().filter(blocks_replacement).find(has_others);
-        let unknown = membership.learners.iter().find(|id| !desired.contains(id));
-        other.or(unknown).map(|id| vec![Operation::Remove(*id)])
-    }
-
-    fn has_caught_up(&self, group: LogId, replica: ReplicaId) -> bool {
-        let committed =
-            self.oracle.committed.get(&group).and_then(|committed| committed.last_key_value());
-        let node = &self.nodes[&replica.node()];
-        let running = node.running.as_ref().filter(|_| node.replicas.get(&group) == Some(&replica));
-        let found = running.and_then(|running| running.shard.group(group));
-        found
-            .is_some_and(|found| found.persisted() + 10 >= committed.map_or(0, |(index, _)| *index))
     }
 
     fn create_replica(&mut self, group: LogId, replica: ReplicaId) {

@@ -30,9 +30,6 @@ impl World {
         for group in self.groups.clone() {
             self.check_group(id, group);
         }
-        for group in self.groups.clone() {
-            self.check_mirror(id, group);
-        }
     }
 
     fn check_group(&mut self, id: NodeId, group: LogId) {

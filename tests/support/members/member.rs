@@ -1,8 +1,11 @@
 //! A group member that is controlled by a test, message by message.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::time::Duration;
 
+use quipu::batch::{BatchBuilder, Codec, Limits, Record};
+use quipu::proto::v1::ProduceRequest;
 pub use quipu::proto::v1::consume_request::Message as Request;
 pub use quipu::proto::v1::consume_response::Message as Response;
 use quipu::proto::v1::group_service_client::GroupServiceClient;
@@ -19,8 +22,8 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 use tonic_types::StatusExt as _;
 
+use crate::TIMEOUT;
 use crate::tls::{Channel, channel};
-use crate::{Servers, TIMEOUT};
 
 pub type Groups = GroupServiceClient<Channel>;
 
@@ -63,13 +66,13 @@ pub struct Member {
 
 impl Member {
     /// Joins as a new member through the server with the index `n`.
-    pub async fn join(cluster: &Servers, n: usize) -> Self {
-        Self::join_as(cluster, n, ConsumeJoin::default()).await.unwrap()
+    pub async fn join(node: SocketAddr) -> Self {
+        Self::join_as(node, ConsumeJoin::default()).await.unwrap()
     }
 
     /// Like [`Self::join`], with a request. The request need not name the group.
-    pub async fn join_as(cluster: &Servers, n: usize, join: ConsumeJoin) -> Result<Self, Status> {
-        Self::join_through(channel(cluster.server(n).addresses().clients), join).await
+    pub async fn join_as(node: SocketAddr, join: ConsumeJoin) -> Result<Self, Status> {
+        Self::join_through(channel(node), join).await
     }
 
     pub async fn join_through(channel: Channel, join: ConsumeJoin) -> Result<Self, Status> {
@@ -232,4 +235,20 @@ pub fn outcome(outcome: &AssignmentCommitOutcome) -> Result<u64, ErrorReason> {
 /// Gives events time to happen that must not happen.
 pub async fn short_pause() {
     tokio::time::sleep(Duration::from_millis(300)).await;
+}
+
+/// Produces a record. Retries during a change of leaders. Its id lets the partition store it once.
+pub async fn produce_through(client: &mut LogServiceClient<Channel>, partition: u32, value: &[u8]) {
+    let mut builder = BatchBuilder::new(Limits::default());
+    builder.append(&Record { value: Some(value), ..Record::default() }).unwrap();
+    let request = ProduceRequest {
+        topic: TOPIC.to_owned(),
+        partition: Some(partition),
+        batch: builder.build(Codec::None).unwrap(),
+        message_id: uuid::Uuid::new_v4().to_string(),
+        ..ProduceRequest::default()
+    };
+    while let Err(status) = client.produce(request.clone()).await {
+        assert_eq!(status.code(), tonic::Code::Unavailable, "{status:?}");
+    }
 }

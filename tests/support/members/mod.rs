@@ -18,7 +18,8 @@ pub use self::actor::{Behavior, Exit, Running, SavedMember, Shared, run};
 pub use self::checker::{Limits, Report, Rule, check};
 pub use self::history::{Event, EventKind, FinalOffset, Owner};
 pub use self::member::{
-    GROUP, Groups, Member, Request, Response, TOPIC, group, outcome, reason, short_pause,
+    GROUP, Groups, Member, Request, Response, TOPIC, group, outcome, produce_through, reason,
+    short_pause,
 };
 use self::pool::{Pool, fetch_offsets, wait_until_read};
 pub use self::pool::{RunMember, reset_offsets};

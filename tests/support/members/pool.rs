@@ -159,20 +159,15 @@ pub(super) async fn fetch_offsets(
     }
 }
 
-/// Resets random partitions to their start at random intervals.
+/// Resets random partitions to their start at random intervals, until `end`.
 pub async fn reset_offsets(
     shared: Arc<Shared>,
     partitions: u32,
     mut rng: Rng,
-    stopped: watch::Receiver<bool>,
+    end: std::time::Instant,
 ) {
-    let mut due = Instant::now();
-    while !*stopped.borrow() {
-        sleep(Duration::from_millis(20)).await;
-        if Instant::now() < due {
-            continue;
-        }
-        due = Instant::now() + Duration::from_millis(500 + rng.below(1_500));
+    while std::time::Instant::now() < end {
+        sleep(Duration::from_millis(500 + rng.below(1_500))).await;
         let partition = rng.below(partitions.into()) as u32;
         let request = ResetOffsetsRequest {
             group: GROUP.to_owned(),

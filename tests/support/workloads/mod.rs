@@ -30,7 +30,7 @@ use self::tables::TableWorkload;
 use self::transfers::TransferWorkload;
 use self::workers::QueueWorkload;
 use crate::Rng;
-use crate::members::{self, GroupWorkload};
+use crate::members::{GroupWorkload, RunMember};
 
 /// Time limit for operations without faults.
 pub const TIMEOUT: Duration = Duration::from_secs(90);
@@ -40,13 +40,21 @@ pub const HOSTS: usize = 4;
 /// Moves the calling thread into a network that faults can cut off.
 pub type EnterNetwork = Arc<dyn Fn() + Send + Sync>;
 
+#[derive(Default)]
 pub struct Plan {
     /// The duration of the faults.
     pub time: Duration,
-    /// The chance of each workload, and of each client of the main topic, in a thousand. One producer always runs.
+    /// The chance of each client of the main topic, in a thousand. One producer always runs.
     pub per_mille: u64,
-    /// The network of half of the workers.
-    pub workers_network: EnterNetwork,
+    /// The kind of the members, if the main topic has a group.
+    pub members: Option<RunMember>,
+    /// The network of half of the workers, if there are queues.
+    pub workers_network: Option<EnterNetwork>,
+    /// False if the cluster has not finished its upgrade to the level of filters.
+    pub has_filters: bool,
+    /// The numbers of clients that make transfers: over gRPC, and over Kafka's protocol.
+    pub transfers: Option<(u64, u64)>,
+    pub has_table: bool,
 }
 
 /// The running workloads. They report their violations to the history in [`Shared`].
@@ -62,24 +70,24 @@ pub struct Workloads {
 impl Workloads {
     /// Starts the workloads on a healthy cluster that has the main topic.
     pub async fn start(shared: &Arc<Shared>, plan: Plan, rng: &mut Rng) -> Result<Self> {
-        let Plan { time, per_mille, workers_network } = plan;
         let mut group = None;
-        if rng.chance(per_mille) {
+        if let Some(members) = plan.members {
             let state = shared.group.clone();
             group =
-                Some(GroupWorkload::start(state, PARTITIONS, rng.next(), time, members::run).await);
+                Some(GroupWorkload::start(state, PARTITIONS, rng.next(), plan.time, members).await);
         }
         // With a planted bug, this load can stop a server. The group must exist by then.
-        let main = Workload::start(shared, per_mille, rng);
+        let main = Workload::start(shared, plan.per_mille, rng);
         let shared = shared.clone();
         let mut all = Self { shared, main, group, queues: None, transfers: None, table: None };
-        if rng.chance(per_mille) {
-            all.queues = Some(QueueWorkload::start(&all.shared, workers_network, rng).await?);
+        if let Some(network) = plan.workers_network {
+            all.queues =
+                Some(QueueWorkload::start(&all.shared, network, plan.has_filters, rng).await?);
         }
-        if rng.chance(per_mille) {
-            all.transfers = Some(TransferWorkload::start(&all.shared, rng).await?);
+        if let Some(clients) = plan.transfers {
+            all.transfers = Some(TransferWorkload::start(&all.shared, clients, rng).await?);
         }
-        if rng.chance(per_mille) {
+        if plan.has_table {
             all.table = Some(TableWorkload::start(&all.shared, rng).await?);
         }
         Ok(all)

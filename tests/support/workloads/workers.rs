@@ -176,11 +176,14 @@ impl QueueWorkload {
     pub async fn start(
         shared: &Arc<Shared>,
         separate: EnterNetwork,
+        has_filters: bool,
         rng: &mut Rng,
     ) -> Result<Self> {
         let client = shared.client();
         shared.create_topic(TOPIC, PARTITIONS).await?;
-        for queue in QUEUES {
+        let without_filter = |queue| Queue { keys_end: KEYS, ..queue };
+        let queues = if has_filters { QUEUES } else { QUEUES.map(without_filter) };
+        for queue in queues {
             let mode = if queue.is_keyed { GroupMode::KeyedQueue } else { GroupMode::Queue };
             let filter = queue.has_filter().then(|| format!("key < {}", queue.keys_end));
             let group = CreateGroupRequest {
@@ -203,7 +206,7 @@ impl QueueWorkload {
                 is_calm: AtomicBool::new(false),
             })
         };
-        let ledgers = QUEUES.map(ledger);
+        let ledgers = queues.map(ledger);
         let is_stopped = Arc::new(AtomicBool::new(false));
         let produced = Arc::new(AtomicU64::new(0));
         let send = produce(client, ledgers.clone(), produced.clone(), is_stopped.clone());
@@ -376,7 +379,7 @@ impl WorkerThread {
     async fn wait_for_end(&self, end: Instant) {
         let is_alive = || Instant::now() < end || self.ledger.is_calm.load(Ordering::SeqCst);
         while is_alive() && !self.is_stopped.load(Ordering::SeqCst) {
-            sleep(Duration::from_millis(50)).await;
+            sleep(Duration::from_millis(200)).await;
         }
     }
 
@@ -412,13 +415,14 @@ async fn work(
         let record = (job.record.partition, job.record.offset);
         let is_calm = ledger.is_calm.load(Ordering::SeqCst);
         let is_long = rng.chance(10) || ledger.shared.is_node_hanging.load(Ordering::SeqCst);
-        let steps = if is_long && !is_calm { 500 } else { rng.between(1, 3) };
+        let (steps, step_ms) =
+            if is_long && !is_calm { (50, 100) } else { (rng.between(1, 3), 10) };
         let outcome = if is_calm { u64::MAX } else { rng.below(100) };
         let is_rejected = outcome == 0;
         let done = worker.process(&job, async {
             let working = ledger.start(&job, is_suspended);
             for _ in 0..steps {
-                sleep(Duration::from_millis(10)).await;
+                sleep(Duration::from_millis(step_ms)).await;
                 working.check();
             }
             if (0..8).contains(&outcome) {

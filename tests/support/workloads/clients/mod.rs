@@ -29,6 +29,8 @@ use crate::workloads::history::{Event, History};
 
 pub const PARTITIONS: u32 = 8;
 pub const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time limit for progress after the end of a fault. Afterwards, the faults continue.
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(40);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// State that all clients share.
@@ -80,9 +82,26 @@ impl Shared {
         self.history.push(Event::Fault { at, fault });
     }
 
-    /// Adds the end of all faults to the histories. `took` is the time until all partitions made
-    /// progress, except those in `stuck`.
-    pub fn log_recovery(&self, at: Duration, took: Duration, stuck: Vec<u32>) {
+    /// Waits until every partition has acknowledged another record, and calls `meanwhile` regularly. Returns the
+    /// partitions that have made no progress.
+    pub async fn wait_for_progress(&self, mut meanwhile: impl FnMut()) -> Vec<u32> {
+        let end = self.history.now() + PROGRESS_TIMEOUT;
+        let before = self.acknowledged();
+        let mut stuck: Vec<u32> = (0..PARTITIONS).collect();
+        while !stuck.is_empty() && self.history.now() < end {
+            sleep(Duration::from_millis(20)).await;
+            let now = self.acknowledged();
+            stuck.retain(|at| now[*at as usize] == before[*at as usize]);
+            meanwhile();
+        }
+        stuck
+    }
+
+    /// Like [`Self::wait_for_progress`], after the end of all faults. Adds the result to the histories.
+    pub async fn wait_for_recovery(&self, meanwhile: impl FnMut()) {
+        let at = self.history.now();
+        let stuck = self.wait_for_progress(meanwhile).await;
+        let took = self.history.now() - at;
         println!("{:>9.3} progress after {took:?}", at.as_secs_f64());
         members::log_fault(&self.group, "end of all faults");
         self.history.push(Event::Recovered { at, took, stuck });

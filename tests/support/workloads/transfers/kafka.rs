@@ -11,7 +11,6 @@ use std::time::Duration;
 
 use crate::Rng;
 use crate::kafka::{Client, RETRIABLE, in_transaction, metadata_of};
-use bytes::Bytes;
 use quipu::kafka::codec::Value;
 use quipu::kafka::messages::apis::Api;
 use quipu::kafka::messages::records::{
@@ -35,6 +34,7 @@ const ATTEMPTS: usize = 10;
 const REPEAT: i16 = 14;
 /// The chance that the network holds a request back, in thousandths.
 const HELD_PER_MILLE: u64 = 100;
+const HELD_ENDS_PER_MILLE: u64 = 400;
 const HELD_MAX: usize = 40;
 /// All of these requests have this version.
 const VERSION: i16 = 3;
@@ -67,8 +67,6 @@ struct Producer {
     held: Vec<Held>,
     coordinator: i32,
     moves: u64,
-    /// The numbers of held requests that have arrived, and of those after a move.
-    delivered: [u64; 2],
 }
 
 /// Makes transfers until `is_stopped`.
@@ -88,13 +86,14 @@ pub(super) async fn transfer(
         held: Vec::new(),
         coordinator: 0,
         moves: 0,
-        delivered: [0; 2],
     };
     let mut outcomes = Outcomes::default();
     for number in (1..).take_while(|_| !is_stopped.load(Ordering::SeqCst)) {
         let name = format!("{}.{number}", producer.id);
         let Some(epoch) = producer.start().await else { continue };
         let is_complete = producer.write(epoch, &name).await.is_some();
+        // The coordinator can move during this pause, and get a late request before the client's next request.
+        producer.shared.think(Duration::from_millis(producer.rng.below(30))).await;
         producer.deliver_held().await;
         let is_committed = is_complete && number % 3 != 0;
         let is_ended = producer.end(epoch, is_committed).await.is_some();
@@ -109,13 +108,7 @@ pub(super) async fn transfer(
             producer.epoch = None;
         }
         outcomes.seen_in_offsets.extend(producer.committed_name().await);
-        producer.shared.think(Duration::from_millis(10)).await;
     }
-    let [all, moved] = producer.delivered;
-    println!(
-        "{}: {all} requests came late, {moved} of them after a move of the coordinator",
-        producer.id
-    );
     outcomes
 }
 
@@ -213,6 +206,7 @@ impl Producer {
             Route::Offsets => 1,
             Route::Partition(partition) => 2 + partition,
         };
+        let per_mille = if api == Api::EndTxn { HELD_ENDS_PER_MILLE } else { HELD_PER_MILLE };
         for _ in 0..ATTEMPTS {
             let known = self.connections[slot].take();
             let connection = if known.is_some() { known } else { self.connect(route).await };
@@ -220,7 +214,7 @@ impl Producer {
                 sleep(Duration::from_millis(100)).await;
                 continue;
             };
-            if self.held.len() < HELD_MAX && self.rng.chance(HELD_PER_MILLE) {
+            if self.held.len() < HELD_MAX && self.rng.chance(per_mille) {
                 let request = connection.encode(api, VERSION, request);
                 self.held.push(Held { connection, request, moves: self.moves });
                 if api != Api::EndTxn && self.rng.chance(300) {
@@ -283,10 +277,7 @@ impl Producer {
                 held.connection.send_raw(&held.request).await?;
                 held.connection.receive_raw().await
             };
-            let response: Option<Bytes> =
-                timeout(REQUEST_TIMEOUT, arrive).await.ok().and_then(Result::ok);
-            self.delivered[0] += u64::from(response.is_some());
-            self.delivered[1] += u64::from(response.is_some() && has_moved);
+            let _ = timeout(REQUEST_TIMEOUT, arrive).await;
         }
     }
 }

@@ -28,8 +28,6 @@ use crate::workloads::workers::create;
 
 const TOPIC: &str = "accounts";
 const PARTITIONS: u32 = 3;
-const CLIENTS: u64 = 4;
-const KAFKA_CLIENTS: u64 = 2;
 const READERS: usize = 2;
 
 /// The amounts in a partition, each with the name of its transfer.
@@ -55,7 +53,11 @@ pub(super) struct TransferWorkload {
 }
 
 impl TransferWorkload {
-    pub(super) async fn start(shared: &Arc<Shared>, rng: &mut Rng) -> Result<Self> {
+    pub(super) async fn start(
+        shared: &Arc<Shared>,
+        (over_grpc, over_kafka): (u64, u64),
+        rng: &mut Rng,
+    ) -> Result<Self> {
         let client = shared.client();
         let topic = CreateTopicRequest {
             name: TOPIC.to_owned(),
@@ -66,12 +68,12 @@ impl TransferWorkload {
         create(async || client.create_topic(topic.clone()).await.map(drop)).await?;
         let is_stopped = Arc::new(AtomicBool::new(false));
         let is_complete = Arc::new(AtomicBool::new(false));
-        let clients = (0..CLIENTS).map(|n| {
+        let clients = (0..over_grpc).map(|n| {
             let rng = Rng::new(rng.next());
             tokio::spawn(transfer(shared.clone(), n, rng, is_stopped.clone()))
         });
         let mut clients: Vec<_> = clients.collect();
-        for n in 0..KAFKA_CLIENTS {
+        for n in 0..over_kafka {
             let rng = Rng::new(rng.next());
             clients.push(tokio::spawn(kafka::transfer(shared.clone(), n, rng, is_stopped.clone())));
         }

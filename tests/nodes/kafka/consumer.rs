@@ -1,0 +1,461 @@
+//! Members with `group.protocol=consumer`, also in one group with gRPC members.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+
+use quipu::batch::Record;
+use quipu::client::{
+    GroupConsumerConfig, GroupEvent, GroupStart, NewTopic, OffsetSpec, ProducerConfig,
+};
+use quipu::kafka::codec::Uuid;
+use quipu::kafka::messages::apis::Api;
+use quipu::kafka::messages::groups::{
+    ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse, LeaveGroupRequest,
+    LeaveGroupResponse, MemberIdentity, OffsetCommitRequest, OffsetCommitRequestPartition,
+    OffsetCommitRequestTopic, OffsetCommitResponse, OffsetDeleteRequest,
+    OffsetDeleteRequestPartition, OffsetDeleteRequestTopic, OffsetDeleteResponse,
+    OffsetFetchRequest, OffsetFetchResponse, TopicPartitions,
+};
+use quipu_testing::kafka::{Client, settle};
+use quipu_testing::wait_for;
+
+use super::classic::Member as ClassicMember;
+use super::{TOPIC, connect_to_leader, nine_records, start, store};
+use crate::cluster::Cluster;
+use crate::links::owners;
+
+const GROUP: &str = "billing";
+const PARTITIONS: u32 = 4;
+
+/// A member that has the partitions that the server gives it.
+pub struct Member {
+    pub client: Client,
+    id: &'static str,
+    instance: Option<String>,
+    epoch: i32,
+    topic: Uuid,
+    pub partitions: BTreeSet<i32>,
+    /// A regular expression instead of a name.
+    pattern: Option<String>,
+    /// The partitions in the last successful heartbeat that had some.
+    sent: Option<Vec<TopicPartitions>>,
+}
+
+impl Member {
+    /// Connects to the coordinator of the group.
+    pub async fn new(nodes: &[SocketAddr]) -> Self {
+        Self {
+            client: ClassicMember::connect(nodes).await,
+            id: "kafka",
+            instance: None,
+            epoch: 0,
+            topic: Uuid::nil(),
+            partitions: BTreeSet::new(),
+            pattern: None,
+            sent: None,
+        }
+    }
+
+    /// Sends heartbeats until one is answered, and follows the response. Returns its error code.
+    pub async fn heartbeat(&mut self) -> i16 {
+        settle(async || {
+            let code = self.try_heartbeat().await;
+            self.client.follow_coordinator(code).await;
+            code
+        })
+        .await
+    }
+
+    async fn try_heartbeat(&mut self) -> i16 {
+        let owned = TopicPartitions {
+            topic_id: self.topic,
+            partitions: self.partitions.iter().copied().collect(),
+        };
+        let owned = Vec::from_iter(Some(owned).filter(|owned| !owned.partitions.is_empty()));
+        // The Java client sends its partitions when it joins, and when they have changed.
+        let is_sent = self.epoch == 0 || self.sent.as_ref() != Some(&owned);
+        let names = if self.pattern.is_some() { vec![] } else { vec![TOPIC.to_owned()] };
+        let request = ConsumerGroupHeartbeatRequest {
+            group_id: GROUP.to_owned(),
+            member_id: self.id.to_owned(),
+            instance_id: self.instance.clone(),
+            member_epoch: self.epoch,
+            subscribed_topic_names: Some(names),
+            subscribed_topic_regex: self.pattern.clone(),
+            topic_partitions: is_sent.then(|| owned.clone()),
+            ..ConsumerGroupHeartbeatRequest::default()
+        };
+        let api = Api::ConsumerGroupHeartbeat;
+        self.sent = None;
+        let Ok(response) = self.client.call(api, 1, &request).await else { return -1 };
+        let response: ConsumerGroupHeartbeatResponse = response;
+        if response.error_code == 0 {
+            self.sent = Some(owned);
+            self.epoch = response.member_epoch;
+            if let Some(assignment) = response.assignment {
+                self.partitions.clear();
+                for assigned in assignment.topic_partitions {
+                    self.topic = assigned.topic_id;
+                    self.partitions.extend(assigned.partitions);
+                }
+            }
+        }
+        response.error_code
+    }
+
+    pub async fn wait_for_partitions(&mut self, count: usize) {
+        wait_for("the partitions", async || {
+            assert_eq!(self.heartbeat().await, 0);
+            (self.partitions.len() == count).then_some(())
+        })
+        .await;
+    }
+
+    pub async fn commit(&mut self, partition: i32) -> i16 {
+        self.commit_offset(partition, 0).await
+    }
+
+    async fn commit_offset(&mut self, partition: i32, offset: i64) -> i16 {
+        settle(async || self.try_commit(partition, offset).await).await
+    }
+
+    async fn try_commit(&mut self, partition_index: i32, committed_offset: i64) -> i16 {
+        let partition = OffsetCommitRequestPartition {
+            partition_index,
+            committed_offset,
+            ..Default::default()
+        };
+        let partitions = vec![partition];
+        let request = OffsetCommitRequest {
+            group_id: GROUP.to_owned(),
+            generation_id_or_member_epoch: self.epoch,
+            member_id: self.id.to_owned(),
+            topics: vec![OffsetCommitRequestTopic { name: TOPIC.to_owned(), partitions }],
+            ..OffsetCommitRequest::default()
+        };
+        let response = self.client.call(Api::OffsetCommit, 9, &request).await;
+        let response: OffsetCommitResponse = response.unwrap();
+        response.topics[0].partitions[0].error_code
+    }
+}
+
+#[apply(simulated)]
+async fn kafka_and_grpc_members_share_the_partitions_of_a_group() {
+    let cluster = Cluster::start(3).await;
+    let addresses = cluster.addresses();
+    let grpc = cluster.client();
+    grpc.create_topic(NewTopic::new(TOPIC).partitions(PARTITIONS)).await.unwrap();
+    let mut member = Member::new(&addresses).await;
+    member.wait_for_partitions(4).await;
+    assert_eq!(member.commit(0).await, 0);
+
+    let mut other = grpc.group_consumer(GroupConsumerConfig::new(GROUP));
+    let reading = tokio::spawn(async move { while other.next().await.is_ok() {} });
+    member.wait_for_partitions(2).await;
+    let lost = (0..4).find(|number| !member.partitions.contains(number)).unwrap();
+    let kept = *member.partitions.first().unwrap();
+    wait_for("the other member", async || {
+        assert_eq!(member.heartbeat().await, 0);
+        let group = grpc.describe_group(GROUP).await.unwrap();
+        let counts: Vec<_> = group.members.iter().map(|member| member.partition_count).collect();
+        (counts == [2, 2]).then_some(())
+    })
+    .await;
+    assert_eq!((member.commit(kept).await, member.commit(lost).await), (0, 25));
+
+    reading.abort();
+    member.wait_for_partitions(4).await;
+    let epoch = std::mem::replace(&mut member.epoch, 999);
+    assert_eq!(member.heartbeat().await, 110);
+    member.epoch = epoch;
+    assert_eq!(member.heartbeat().await, 0);
+    member.epoch = -1;
+    assert_eq!(member.heartbeat().await, 0);
+    assert!(grpc.describe_group(GROUP).await.unwrap().members.is_empty());
+}
+
+/// Starts three servers with a topic that has five records.
+async fn start_with_records() -> (Cluster, quipu::client::Client) {
+    let cluster = Cluster::start(3).await;
+    let grpc = cluster.client();
+    grpc.create_topic(NewTopic::new(TOPIC).partitions(1)).await.unwrap();
+    let producer = grpc.producer(ProducerConfig::new(TOPIC)).await.unwrap();
+    for _ in 0..5 {
+        producer.send(&Record::default()).await.unwrap().await.unwrap();
+    }
+    (cluster, grpc)
+}
+
+/// Otherwise, the consumer would begin with the first record, although `auto.offset.reset` names the last one.
+#[apply(simulated)]
+async fn a_member_that_commits_nothing_leaves_no_offset() {
+    let (cluster, grpc) = start_with_records().await;
+    let addresses = cluster.addresses();
+    let mut member = Member::new(&addresses).await;
+    member.wait_for_partitions(1).await;
+    let mut reader = ClassicMember::new(&addresses).await;
+    assert_eq!(reader.committed().await, -1);
+    member.epoch = -1;
+    assert_eq!(member.heartbeat().await, 0);
+
+    let mut other = grpc.group_consumer(GroupConsumerConfig::new(GROUP));
+    while !matches!(other.next().await.unwrap(), GroupEvent::Record(_)) {}
+    drop(other);
+    assert_eq!(reader.committed().await, -1);
+}
+
+/// A client commits its position before it gives a partition back. That must not undo the reset.
+#[apply(simulated)]
+async fn a_reset_moves_a_running_member() {
+    let (cluster, grpc) = start_with_records().await;
+    let addresses = cluster.addresses();
+    let mut member = Member::new(&addresses).await;
+    member.wait_for_partitions(1).await;
+    assert_eq!(member.commit_offset(0, 5).await, 0);
+    let offset = async || grpc.fetch_offsets(GROUP, vec![]).await.unwrap()[0].next_offset;
+    assert_eq!(offset().await, 5);
+
+    grpc.reset_offsets(GROUP, vec![], GroupStart::At(OffsetSpec::Offset(2)), false).await.unwrap();
+    assert_eq!(member.commit_offset(0, 5).await, 25);
+    member.wait_for_partitions(0).await;
+    member.wait_for_partitions(1).await;
+    assert_eq!(offset().await, 2);
+    assert_eq!(member.commit_offset(0, 3).await, 0);
+
+    // The member changes its subscription before it learns of the reset.
+    grpc.reset_offsets(GROUP, vec![], GroupStart::At(OffsetSpec::Offset(1)), false).await.unwrap();
+    member.pattern = Some(TOPIC.to_owned());
+    member.wait_for_partitions(0).await;
+    assert_eq!(member.commit_offset(0, 3).await, 25);
+    member.wait_for_partitions(1).await;
+    assert_eq!(offset().await, 1);
+}
+
+#[apply(simulated)]
+async fn tools_change_a_group_that_runs() {
+    let cluster = Cluster::start(3).await;
+    let addresses = cluster.addresses();
+    let grpc = cluster.client();
+    for name in [TOPIC, "new"] {
+        grpc.create_topic(NewTopic::new(name).partitions(PARTITIONS)).await.unwrap();
+    }
+    let mut member = Member::new(&addresses).await;
+    member.epoch = -1;
+    assert_eq!(member.commit(0).await, 0);
+    member.epoch = 0;
+    (member.pattern, member.instance) = (Some("new".to_owned()), Some("shop".to_owned()));
+    member.wait_for_partitions(4).await;
+
+    let mut tool = ClassicMember::connect(&addresses).await;
+    let group_id = GROUP.to_owned();
+    let request = OffsetFetchRequest { group_id: group_id.clone(), ..Default::default() };
+    let found: OffsetFetchResponse = tool.call(Api::OffsetFetch, 7, &request).await.unwrap();
+    assert_eq!(
+        (found.topics.len(), found.topics[0].partitions.len()),
+        (1, 1),
+        "only committed ones"
+    );
+
+    let of_topic = |name: &str| OffsetDeleteRequestTopic {
+        name: name.to_owned(),
+        partitions: vec![OffsetDeleteRequestPartition::default()],
+    };
+    let topics = vec![of_topic("new"), of_topic(TOPIC)];
+    let request = OffsetDeleteRequest { group_id: group_id.clone(), topics };
+    let deleted: OffsetDeleteResponse = tool.call(Api::OffsetDelete, 0, &request).await.unwrap();
+    let codes = deleted.topics.iter().map(|topic| topic.partitions[0].error_code);
+    assert_eq!(codes.collect::<Vec<_>>(), [86, 0], "the members read the first topic");
+
+    let wanted = ["other", "shop"].map(|instance| MemberIdentity {
+        group_instance_id: Some(instance.to_owned()),
+        ..MemberIdentity::default()
+    });
+    let request = LeaveGroupRequest { group_id, members: wanted.into(), ..Default::default() };
+    let left: LeaveGroupResponse = tool.call(Api::LeaveGroup, 5, &request).await.unwrap();
+    let codes = left.members.iter().map(|member| member.error_code);
+    assert_eq!((left.error_code, codes.collect::<Vec<_>>()), (0, vec![25, 0]));
+    assert_eq!(grpc.describe_group(GROUP).await.unwrap().members.len(), 0);
+}
+
+/// The clients of a service are restarted one by one with the other protocol.
+#[apply(simulated)]
+async fn members_of_the_other_protocol_wait_until_the_last_one_has_left() {
+    let (cluster, grpc) = start_with_records().await;
+    let addresses = cluster.addresses();
+    let mut old = ClassicMember::new(&addresses).await;
+    old.join().await;
+    assert_eq!(old.commit(3).await, 0);
+    let mut new = Member::new(&addresses).await;
+    assert_eq!(new.try_heartbeat().await, 14);
+    assert_eq!((old.heartbeat().await, old.commit(4).await), (0, 0));
+    old.leave().await;
+    new.wait_for_partitions(1).await;
+    assert_eq!(grpc.fetch_offsets(GROUP, vec![]).await.unwrap()[0].next_offset, 4);
+    assert_eq!(new.commit_offset(0, 5).await, 0);
+
+    assert_eq!(old.try_join().await, 14);
+    new.epoch = -1;
+    assert_eq!(new.heartbeat().await, 0);
+    wait_for("the old protocol", async || old.try_join().await == 0).await;
+    assert_eq!(old.committed().await, 5);
+}
+
+#[apply(simulated)]
+async fn an_instance_id_belongs_to_one_client_at_a_time() {
+    let cluster = Cluster::start(3).await;
+    let addresses = cluster.addresses();
+    let grpc = cluster.client();
+    grpc.create_topic(NewTopic::new(TOPIC).partitions(PARTITIONS)).await.unwrap();
+    // In version 0, the server chooses the id.
+    let request = ConsumerGroupHeartbeatRequest {
+        group_id: "other".to_owned(),
+        subscribed_topic_names: Some(vec![TOPIC.to_owned()]),
+        topic_partitions: Some(vec![]),
+        ..ConsumerGroupHeartbeatRequest::default()
+    };
+    let mut old = ClassicMember::connect(&addresses).await;
+    let api = Api::ConsumerGroupHeartbeat;
+    let joined: ConsumerGroupHeartbeatResponse = old.call(api, 0, &request).await.unwrap();
+    assert!(joined.error_code == 0 && joined.member_id.unwrap().len() == 36);
+
+    let mut members = Vec::new();
+    for id in ["first", "second"] {
+        let mut member = Member::new(&addresses).await;
+        (member.id, member.instance) = (id, Some("shop".to_owned()));
+        members.push(member);
+    }
+    // A client can commit before it joins. It has an id from the beginning.
+    members[0].epoch = -1;
+    assert_eq!(members[0].commit(0).await, 0);
+    members[0].epoch = 0;
+    members[0].wait_for_partitions(4).await;
+    // Clients name their instance only when they join.
+    members[0].instance = None;
+    members[0].pattern = Some(TOPIC.to_owned());
+    assert_eq!(members[0].heartbeat().await, 0);
+    assert_eq!(members[1].heartbeat().await, 111);
+    members[0].epoch = -2;
+    assert_eq!(members[0].heartbeat().await, 0);
+    members[1].wait_for_partitions(4).await;
+}
+
+#[apply(simulated)]
+async fn a_pattern_also_matches_topics_that_are_created_later() {
+    let cluster = Cluster::start(3).await;
+    let grpc = cluster.client();
+    let addresses = cluster.addresses();
+    let mut member = Member::new(&addresses).await;
+    member.pattern = Some("ord.*s".to_owned());
+    assert_eq!(member.heartbeat().await, 0);
+    for name in ["other-orders", TOPIC] {
+        grpc.create_topic(NewTopic::new(name).partitions(PARTITIONS)).await.unwrap();
+    }
+    member.wait_for_partitions(4).await;
+    member.pattern = Some("ord(".to_owned());
+    assert_eq!(member.heartbeat().await, 128);
+
+    let orders = member.topic;
+    member.pattern = Some("other-.*".to_owned());
+    assert_eq!(member.heartbeat().await, 0);
+    assert!(
+        member.partitions.is_empty() || member.topic != orders,
+        "partitions of the old pattern"
+    );
+    member.wait_for_partitions(4).await;
+    assert_ne!(member.topic, orders);
+}
+
+/// The member joins again, and must learn of partitions that it has got since its last heartbeat.
+#[apply(simulated)]
+async fn a_member_gets_all_partitions_although_its_subscription_changes() {
+    let cluster = Cluster::start(3).await;
+    let grpc = cluster.client();
+    let addresses = cluster.addresses();
+    grpc.create_topic(NewTopic::new(TOPIC).partitions(PARTITIONS)).await.unwrap();
+    let mut members = Vec::new();
+    for id in ["first", "second"] {
+        let mut member = Member::new(&addresses).await;
+        member.id = id;
+        assert_eq!(member.heartbeat().await, 0);
+        members.push(member);
+    }
+    wait_for("two partitions for each member", async || {
+        for member in &mut members {
+            assert_eq!(member.heartbeat().await, 0);
+        }
+        members.iter().all(|member| member.partitions.len() == 2).then_some(())
+    })
+    .await;
+    // The next heartbeat does not name the partitions any more.
+    assert_eq!(members[0].heartbeat().await, 0);
+    let mut leaving = members.pop().unwrap();
+    leaving.epoch = -1;
+    assert_eq!(leaving.heartbeat().await, 0);
+    wait_for("all partitions", async || {
+        let group = grpc.describe_group(GROUP).await.ok()?;
+        (group.members.len() == 1 && group.members[0].partition_count == 4).then_some(())
+    })
+    .await;
+    members[0].pattern = Some(TOPIC.to_owned());
+    let former_epoch = members[0].epoch;
+    members[0].wait_for_partitions(4).await;
+    // The response with the new epoch can arrive after the next commit was sent.
+    members[0].epoch = former_epoch;
+    assert_eq!((members[0].commit(0).await, members[0].heartbeat().await), (0, 0));
+    assert_ne!(members[0].epoch, former_epoch);
+}
+
+#[apply(simulated)]
+async fn a_member_keeps_its_partitions_when_the_coordinator_is_killed() {
+    let (mut nodes, addresses) = start().await;
+    let mut member = Member::new(&addresses).await;
+    member.wait_for_partitions(1).await;
+    let epoch = member.epoch;
+    let coordinator = nodes.client().describe_cluster().await.unwrap().metadata_leader_id;
+    nodes.node(coordinator).kill();
+    // A member gives a partition back if it has no leader for two seconds.
+    connect_to_leader(&addresses).await;
+    member.client = ClassicMember::connect(&addresses).await;
+    wait_for("the new coordinator", async || member.heartbeat().await == 0).await;
+    assert!(member.epoch > epoch && member.partitions.len() == 1, "{:?}", member.partitions);
+}
+
+/// The member commits its old position, and does not name its partitions to the new coordinator.
+#[apply(simulated)]
+async fn a_reset_has_an_effect_although_the_coordinator_is_killed() {
+    let (mut nodes, addresses) = start().await;
+    store(&addresses, &nine_records()).await;
+    let mut member = Member::new(&addresses).await;
+    member.wait_for_partitions(1).await;
+    assert_eq!((member.commit_offset(0, 5).await, member.heartbeat().await), (0, 0));
+    let grpc = nodes.client();
+    grpc.reset_offsets(GROUP, vec![], GroupStart::At(OffsetSpec::Offset(2)), false).await.unwrap();
+    let coordinator = grpc.describe_cluster().await.unwrap().metadata_leader_id;
+    nodes.node(coordinator).kill();
+    member.client = ClassicMember::connect(&addresses).await;
+    assert_eq!(member.heartbeat().await, 110);
+    assert_ne!(member.commit_offset(0, 5).await, 0);
+    member.epoch = 0;
+    member.partitions.clear();
+    member.wait_for_partitions(1).await;
+    let offset = grpc.fetch_offsets(GROUP, vec![]).await.unwrap()[0].next_offset;
+    assert_eq!((offset, member.commit_offset(0, 3).await), (2, 0));
+}
+
+/// If they continued, the other cluster would repeat what they commit.
+#[apply(simulated)]
+async fn members_stop_when_their_group_moves_to_another_cluster() {
+    let nodes = owners::start::<2>().await;
+    let [old, new] = nodes.each_ref().map(Cluster::addresses);
+    let mut member = Member::new(&old).await;
+    member.wait_for_partitions(1).await;
+    assert_eq!(member.commit_offset(0, 50).await, 0);
+    owners::promote(&Cluster::client(&nodes[1]), false).await;
+    assert_eq!((member.commit_offset(0, 60).await, member.heartbeat().await), (25, 25));
+    member.epoch = 0;
+    assert_eq!(member.try_heartbeat().await, 14);
+    assert_eq!(ClassicMember::new(&old).await.try_join().await, 25);
+    let mut member = ClassicMember::new(&new).await;
+    member.join().await;
+    assert_eq!((member.committed().await, member.commit(60).await), (50, 0));
+}

@@ -1,0 +1,195 @@
+//! Links with topics that are compacted by key.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use quipu::client::{
+    Client, ConsumerConfig, Event, NewTopic, OffsetSpec, ProducerConfig, ProducerRecord,
+};
+use quipu::proto::v1::{DeleteLinkRequest, DescribeLinkResponse, MirrorState};
+use quipu_testing::wait_for;
+
+use crate::cluster::Cluster;
+use crate::links::owners::promote;
+use crate::links::{link_to, pause, wait_for_link};
+
+const TOPIC: &str = "prices";
+const KEYS: u32 = 20;
+const ROUND: u32 = 200;
+
+/// The latest value of each key.
+type Table = BTreeMap<u32, u32>;
+
+/// Two clusters of one node, and the records that the owner of the topic has acknowledged.
+struct Clusters {
+    nodes: [Cluster; 2],
+    expected: Table,
+    next: u32,
+}
+
+impl Clusters {
+    async fn start() -> Self {
+        let start = || {
+            Cluster::start_with(1, |config| config.compaction.delay = Duration::from_millis(500))
+        };
+        let nodes = [start().await, start().await];
+        nodes[0].client().create_topic(compacted(TOPIC)).await.unwrap();
+        Self { nodes, expected: Table::new(), next: 0 }
+    }
+
+    fn client(&self, cluster: usize) -> Client {
+        self.nodes[cluster].client()
+    }
+
+    /// Writes new values for all keys, and then deletes some of them.
+    async fn write(&mut self, cluster: usize, deleted: std::ops::Range<u32>) {
+        let producer = self.client(cluster).producer(ProducerConfig::new(TOPIC)).await.unwrap();
+        let written = (self.next..self.next + ROUND).map(|n| (n % KEYS, Some(n)));
+        for (key, value) in written.chain(deleted.map(|key| (key, None))) {
+            let bytes = value.map(u32::to_le_bytes);
+            let record = ProducerRecord {
+                key: Some(&key.to_le_bytes()),
+                value: bytes.as_ref().map(|bytes| &bytes[..]),
+                ..ProducerRecord::default()
+            };
+            producer.send(&record).await.unwrap().await.unwrap();
+            match value {
+                Some(value) => drop(self.expected.insert(key, value)),
+                None => drop(self.expected.remove(&key)),
+            }
+        }
+        self.next += ROUND;
+    }
+
+    /// Waits until the origin has deleted the entries up to `index`, and has only the compacted records.
+    async fn wait_for_deletion(&mut self, index: u64) {
+        let topic = self.nodes[0].client().describe_topic(TOPIC).await.unwrap();
+        wait_for("the deletion of the segments", async || {
+            let found = self.nodes[0].node(1).segments(&topic.partitions[0].log_id);
+            let first = found
+                .iter()
+                .filter_map(|path| path.file_name()?.to_str()?.split('-').next()?.parse().ok())
+                .min();
+            first.filter(|first: &u64| *first > index).ok_or(found)
+        })
+        .await;
+    }
+
+    /// Waits until the origin has removed a new tombstone from a topic that no link copies. All
+    /// earlier tombstones are then old enough to be removed, too.
+    async fn wait_until_tombstones_expire(&self) {
+        let client = self.client(0);
+        client.create_topic(compacted("local")).await.unwrap();
+        let producer = client.producer(ProducerConfig::new("local")).await.unwrap();
+        // The last record of a log always stays, so another one follows the tombstone.
+        for (key, value) in [(1_u32, None), (2, Some(&[0; 4][..]))] {
+            let record =
+                ProducerRecord { key: Some(&key.to_le_bytes()), value, ..Default::default() };
+            producer.send(&record).await.unwrap().await.unwrap();
+        }
+        let is_removed = async || read(&client, "local").await.is_some_and(|(_, count)| count == 1);
+        wait_for("the removal of a tombstone", is_removed).await;
+        client.delete_topic("local").await.unwrap();
+    }
+
+    /// Waits until a cluster has the expected table, in at most `records_max` records.
+    async fn expect(&self, cluster: usize, records_max: usize) {
+        let poll = async || match read(&self.client(cluster), TOPIC).await {
+            Some((table, count)) if table == self.expected && count <= records_max => Ok(()),
+            other => Err(other),
+        };
+        wait_for(&format!("cluster {cluster} to have {:?}", self.expected), poll).await;
+    }
+}
+
+fn compacted(name: &str) -> NewTopic {
+    NewTopic::new(name)
+        .config("cleanup.policy", "compact")
+        .config("max.compaction.lag.ms", "1")
+        .config("delete.retention.ms", "3s")
+}
+
+/// Reads the whole topic. Returns the table and the number of records.
+async fn read(client: &Client, topic: &str) -> Option<(Table, usize)> {
+    let ends = client.list_offsets(topic, Vec::new(), OffsetSpec::Latest).await.ok()?;
+    let end = ends.first()?.offset;
+    let mut consumer = client.consumer(ConsumerConfig::new(topic, OffsetSpec::Earliest));
+    let (mut table, mut count, mut next) = (Table::new(), 0, 0);
+    while next < end {
+        let Event::Record(record) = consumer.next().await.ok()? else { panic!("a gap") };
+        let number = |bytes: &[u8]| u32::from_le_bytes(bytes.try_into().unwrap());
+        let key = number(&record.key.unwrap());
+        match record.value {
+            Some(value) => drop(table.insert(key, number(&value))),
+            None => drop(table.remove(&key)),
+        }
+        count += 1;
+        next = record.offset + 1;
+    }
+    Some((table, count))
+}
+
+#[apply(simulated)]
+async fn a_copy_gets_all_changes_of_a_compacted_topic_and_takes_over() {
+    let live = KEYS as usize;
+    let mut clusters = Clusters::start().await;
+    clusters.write(0, 0..5).await;
+    // The last record of a log always stays.
+    clusters.expect(0, live - 5 + 1).await;
+
+    // A new copy gets the records that compaction has left.
+    clusters.wait_for_deletion(ROUND.into()).await;
+    let copy = clusters.client(1);
+    copy.create_link(link_to(&clusters.nodes[0], &[TOPIC])).await.unwrap();
+    clusters.expect(1, live).await;
+
+    // The origin removes records that the copy has, and keeps those that delete their keys.
+    copy.alter_link(pause(true)).await.unwrap();
+    clusters.write(0, 5..15).await;
+    clusters.expect(0, live).await;
+    clusters.wait_for_deletion((2 * ROUND).into()).await;
+    clusters.wait_until_tombstones_expire().await;
+    copy.alter_link(pause(false)).await.unwrap();
+    clusters.expect(1, live).await;
+    clusters.expect(0, live - 10 + 1).await;
+
+    // The former owner becomes a copy.
+    clusters.client(0).create_link(link_to(&clusters.nodes[1], &[TOPIC])).await.unwrap();
+    promote(&copy, false).await;
+    let is_copied = |link: &DescribeLinkResponse| {
+        link.partitions.iter().any(|c| c.state() == MirrorState::Live)
+    };
+    wait_for_link(&clusters.client(0), "the former owner does not follow", is_copied).await;
+    clusters.write(1, 0..3).await;
+    clusters.expect(1, live - 3 + 1).await;
+    clusters.expect(0, live - 3 + 1).await;
+
+    // The topic moves back.
+    promote(&clusters.client(0), false).await;
+    clusters.write(0, 3..9).await;
+    clusters.expect(0, live - 6 + 1).await;
+    clusters.expect(1, live - 6 + 1).await;
+}
+
+/// It would keep keys forever that the origin has deleted meanwhile.
+#[apply(simulated)]
+async fn a_copy_that_was_forgotten_does_not_continue_without_deletions() {
+    let live = KEYS as usize;
+    let mut clusters = Clusters::start().await;
+    clusters.write(0, 0..0).await;
+    let copy = clusters.client(1);
+    copy.create_link(link_to(&clusters.nodes[0], &[TOPIC])).await.unwrap();
+    clusters.expect(1, live).await;
+    let name = copy.describe_cluster().await.unwrap().cluster_id;
+    clusters.nodes[1].node(1).kill();
+    let forget = DeleteLinkRequest { name, forget: true };
+    clusters.client(0).call(forget).await.unwrap();
+    clusters.write(0, 0..10).await;
+    clusters.expect(0, live - 10 + 1).await;
+    clusters.wait_for_deletion((2 * ROUND).into()).await;
+    clusters.nodes[1].node(1).start();
+    let has_diverged = |link: &DescribeLinkResponse| {
+        link.partitions.iter().any(|copy| copy.state() == MirrorState::Diverged)
+    };
+    wait_for_link(&clusters.client(1), "the copy continues", has_diverged).await;
+}

@@ -1,0 +1,623 @@
+//! Links between clusters: a second cluster copies topics while nodes of both are killed.
+
+mod compaction;
+pub mod faults;
+mod needed_records;
+pub mod owners;
+pub mod progress;
+
+use std::collections::HashSet;
+use std::time::Duration;
+
+use quipu::client::{
+    Client, ConsumerConfig, Error, ErrorReason, Event, GroupConsumerConfig, GroupEvent, GroupStart,
+    NewTopic, OffsetSpec, Producer, ProducerConfig, ProducerRecord, Record,
+};
+use quipu::proto::v1::{
+    AlterLinkRequest, CreateGroupRequest, CreateLinkRequest, DescribeLinkResponse, HandOverRequest,
+    HandOverStep, MirrorState, MovingTopic, PromoteLinkRequest,
+};
+use quipu_testing::tls::{is_required, origin_access};
+use quipu_testing::{leader, wait_for};
+use tokio::time::sleep;
+
+use crate::cluster::Cluster;
+use crate::node::Node;
+
+pub const LINK: &str = "hq";
+
+/// Two clusters, usually with three nodes each.
+struct Clusters {
+    origin: Cluster,
+    mirror: Cluster,
+}
+
+impl Clusters {
+    async fn start() -> Self {
+        Self::start_with(3).await
+    }
+
+    async fn start_with(mirror_nodes: u64) -> Self {
+        Self { origin: Cluster::start(3).await, mirror: Cluster::start(mirror_nodes).await }
+    }
+
+    /// Starts two clusters. The second one has a complete copy of the topic `orders`.
+    async fn with_copy(partitions: u32, records: u32) -> Self {
+        let clusters = Self::start().await;
+        clusters.create_copy(partitions, records).await;
+        clusters
+    }
+
+    /// Creates the topic `orders` and a link, and waits for the copy.
+    async fn create_copy(&self, partitions: u32, records: u32) {
+        let origin = self.origin.client();
+        origin.create_topic(NewTopic::new("orders").partitions(partitions)).await.unwrap();
+        produce(&origin, "orders", 0..records).await;
+        self.mirror.client().create_link(self.request(&["*"])).await.unwrap();
+        self.wait_for_copies(partitions as usize, records.into()).await;
+    }
+
+    /// Lets the origin ask the other cluster whether it has taken over topics. With TLS, this needs a link.
+    async fn link_back(&self) {
+        if is_required() {
+            let link = CreateLinkRequest { name: "back".into(), ..link_to(&self.mirror, &["*"]) };
+            self.origin.client().create_link(link).await.unwrap();
+        }
+    }
+
+    fn request(&self, topics: &[&str]) -> CreateLinkRequest {
+        link_to(&self.origin, topics)
+    }
+
+    async fn wait_for(&self, what: &str, is_met: impl Fn(&DescribeLinkResponse) -> bool) {
+        wait_for_link(&self.mirror.client(), what, is_met).await;
+    }
+
+    /// Waits until the link has copied all records of `partitions` partitions.
+    async fn wait_for_copies(&self, partitions: usize, records: u64) {
+        let is_copied = |link: &DescribeLinkResponse| {
+            let live = link.partitions.iter().filter(|p| p.state() == MirrorState::Live);
+            let copied: u64 = link.partitions.iter().map(|p| p.end_offset).sum();
+            live.count() == partitions && copied == records
+        };
+        self.wait_for("not copied", is_copied).await;
+    }
+}
+
+/// Waits until the description of the link meets a condition. `what` is the state before that.
+pub async fn wait_for_link(
+    client: &Client,
+    what: &str,
+    is_met: impl Fn(&DescribeLinkResponse) -> bool,
+) {
+    let poll = async || match client.describe_link(LINK).await {
+        Ok(link) if is_met(&link) => Ok(()),
+        other => Err(other),
+    };
+    wait_for(&format!("a link that is still \"{what}\""), poll).await;
+}
+
+/// A group that reads the topic `orders` from its start.
+fn group(name: &str) -> CreateGroupRequest {
+    CreateGroupRequest {
+        name: name.into(),
+        topics: vec!["orders".into()],
+        start: Some(GroupStart::At(OffsetSpec::Earliest).into()),
+        ..CreateGroupRequest::default()
+    }
+}
+
+pub fn pause(paused: bool) -> AlterLinkRequest {
+    AlterLinkRequest { name: LINK.to_owned(), paused: Some(paused), ..AlterLinkRequest::default() }
+}
+
+fn is_paused(link: &DescribeLinkResponse) -> bool {
+    // A partition is missing while its leader changes or does not answer.
+    !link.partitions.is_empty()
+        && link.partitions.iter().all(|partition| partition.state() == MirrorState::Paused)
+}
+
+pub fn link_to(nodes: &Cluster, topics: &[&str]) -> CreateLinkRequest {
+    CreateLinkRequest {
+        name: LINK.to_owned(),
+        servers: nodes.servers(),
+        topics: topics.iter().map(|topic| (*topic).to_owned()).collect(),
+        access: origin_access(),
+        ..CreateLinkRequest::default()
+    }
+}
+
+pub async fn produce(client: &Client, topic: &str, values: std::ops::Range<u32>) {
+    let producer = client.producer(ProducerConfig::new(topic)).await.unwrap();
+    send(&producer, values).await;
+}
+
+async fn send(producer: &Producer, values: std::ops::Range<u32>) {
+    let mut sent = Vec::new();
+    for value in values {
+        let value = value.to_string();
+        let key = Some(value.as_bytes());
+        let record = ProducerRecord { key, value: key, ..ProducerRecord::default() };
+        sent.push(producer.send(&record).await.unwrap());
+        if value.ends_with('0') {
+            sleep(Duration::from_millis(1)).await;
+        }
+    }
+    for record in sent {
+        record.await.unwrap();
+    }
+}
+
+/// Reads `count` records, sorted by partition and offset.
+pub async fn records(client: &Client, topic: &str, count: usize) -> Vec<Record> {
+    let mut consumer = client.consumer(ConsumerConfig::new(topic, OffsetSpec::Earliest));
+    let mut records = Vec::new();
+    while records.len() < count {
+        match consumer.next().await.unwrap() {
+            Event::Record(record) => records.push(record),
+            Event::Gap(gap) => panic!("records are missing: {gap:?}"),
+        }
+    }
+    records.sort_by_key(|record| (record.partition, record.offset));
+    records
+}
+
+/// Reads as a member of a group until it has `count` different values. Returns the number of repeated
+/// records.
+async fn read_all_values(client: Client, group: &str, count: usize) -> usize {
+    let mut member = client.group_consumer(GroupConsumerConfig::new(group));
+    let mut values = HashSet::new();
+    let mut repeated = 0;
+    while values.len() < count {
+        if let GroupEvent::Record(record) = member.next().await.unwrap() {
+            repeated += usize::from(!values.insert(record.value));
+        }
+    }
+    repeated
+}
+
+fn reason<T>(result: Result<T, Error>) -> ErrorReason {
+    result.err().expect("the call fails").reason()
+}
+
+#[apply(simulated)]
+async fn a_mirror_equals_its_origin_although_leaders_are_killed() {
+    let mut clusters = Clusters::start().await;
+    let origin = clusters.origin.client();
+    let mirror = clusters.mirror.client();
+    origin.create_topic(NewTopic::new("orders").partitions(3)).await.unwrap();
+    produce(&origin, "orders", 0..1_000).await;
+    mirror.create_link(clusters.request(&["orders*"])).await.unwrap();
+    let producing = tokio::spawn({
+        let origin = origin.clone();
+        async move { produce(&origin, "orders", 1_000..6_000).await }
+    });
+    clusters.wait_for("no copy", |link| link.partitions.len() == 3).await;
+    for partition in 0..3 {
+        for nodes in [&mut clusters.origin, &mut clusters.mirror] {
+            let killed = leader(&nodes.client(), "orders", partition).await.max(1);
+            nodes.node(killed).kill();
+            sleep(Duration::from_millis(500)).await;
+            nodes.node(killed).start();
+            nodes.wait_until_healthy().await;
+        }
+    }
+    producing.await.unwrap();
+    clusters.wait_for_copies(3, 6_000).await;
+    let copied = records(&mirror, "orders", 6_000).await;
+    for (copy, original) in copied.iter().zip(records(&origin, "orders", 6_000).await) {
+        // The copies have leader epochs of their own cluster.
+        assert_eq!(*copy, Record { leader_epoch: copy.leader_epoch, ..original });
+    }
+}
+
+#[apply(simulated)]
+async fn topics_follow_their_origin_and_are_never_deleted() {
+    let clusters = Clusters::start().await;
+    let origin = clusters.origin.client();
+    let mirror = clusters.mirror.client();
+    origin.create_topic(NewTopic::new("orders").partitions(1)).await.unwrap();
+    origin.create_topic(NewTopic::new("taken").partitions(1)).await.unwrap();
+    mirror.create_topic(NewTopic::new("taken").partitions(1)).await.unwrap();
+    produce(&origin, "orders", 0..100).await;
+
+    let own = mirror.create_link(link_to(&clusters.mirror, &["*"])).await;
+    assert_eq!(reason(own), ErrorReason::InvalidField);
+    let servers = vec!["127.0.0.1:9".to_owned()];
+    let silent = CreateLinkRequest { servers, ..clusters.request(&["*"]) };
+    assert_eq!(reason(mirror.create_link(silent).await), ErrorReason::FailedPrecondition);
+    assert_eq!(mirror.list_links().await.unwrap(), []);
+    let created = mirror.create_link(clusters.request(&["*"])).await.unwrap();
+    assert_eq!((created.topic_count, created.existing_topics), (1, vec!["taken".to_owned()]));
+    clusters.wait_for_copies(1, 100).await;
+
+    origin.create_topic(NewTopic::new("later").partitions(1)).await.unwrap();
+    origin.add_partitions("orders", 2).await.unwrap();
+    let set = [("retention_ms", "7days"), ("cleanup.policy", "compact")];
+    let set = set.map(|(key, value)| (key.to_owned(), value.to_owned())).into();
+    origin.alter_topic("orders", set, Vec::new()).await.unwrap();
+    origin.delete_records("orders", 0, 40).await.unwrap();
+    clusters.wait_for_copies(3, 100).await;
+    wait_for("the settings and the log start of the origin", async || {
+        let topic = mirror.describe_topic("orders").await.unwrap();
+        let log_start = topic.partitions[0].log_start_offset;
+        let config =
+            ["retention_ms", "cleanup.policy"].map(|key| topic.config.get(key).map(String::as_str));
+        let is_copied = config == [Some("604800000"), Some("compact")] && log_start == Some(40);
+        is_copied.then_some(()).ok_or(topic)
+    })
+    .await;
+
+    let record = ProducerRecord { value: Some(b"x"), ..ProducerRecord::default() };
+    let producer = mirror.producer(ProducerConfig::new("orders")).await;
+    let sent = match producer {
+        Ok(producer) => producer.send(&record).await.unwrap().await.map(drop),
+        Err(error) => Err(error),
+    };
+    let refused = sent.unwrap_err();
+    assert_eq!(refused.reason(), ErrorReason::ReadOnlyMirror);
+    assert!(refused.to_string().contains(&clusters.origin.servers()[0]), "{refused}");
+    assert_eq!(reason(mirror.add_partitions("orders", 9).await), ErrorReason::ReadOnlyMirror);
+    assert_eq!(reason(mirror.delete_records("orders", 0, 50).await), ErrorReason::ReadOnlyMirror);
+
+    origin.delete_topic("later").await.unwrap();
+    let is_deleted = |link: &DescribeLinkResponse| {
+        link.partitions.iter().any(|p| p.state() == MirrorState::OriginDeleted)
+    };
+    clusters.wait_for("the deletion was not noticed", is_deleted).await;
+    mirror.describe_topic("later").await.unwrap();
+
+    mirror.delete_topic("orders").await.unwrap();
+    // The copy of a later topic shows that the link has compared the topics again.
+    origin.create_topic(NewTopic::new("last").partitions(1)).await.unwrap();
+    wait_for("the copy of a later topic", async || mirror.describe_topic("last").await).await;
+    clusters.mirror.settle().await;
+    assert_eq!(reason(mirror.describe_topic("orders").await), ErrorReason::UnknownTopic);
+}
+
+#[apply(simulated)]
+async fn groups_read_a_mirror_and_links_can_be_paused() {
+    let clusters = Clusters::start().await;
+    let origin = clusters.origin.client();
+    let mirror = clusters.mirror.client();
+    origin.create_topic(NewTopic::new("orders").partitions(1)).await.unwrap();
+    produce(&origin, "orders", 0..100).await;
+    let unreachable =
+        CreateLinkRequest { servers: vec!["127.0.0.1:9".into()], ..clusters.request(&["*"]) };
+    assert_eq!(reason(mirror.create_link(unreachable).await), ErrorReason::FailedPrecondition);
+    assert_eq!(
+        reason(origin.create_link(clusters.request(&["*"])).await),
+        ErrorReason::InvalidField
+    );
+    mirror.create_link(clusters.request(&["orders"])).await.unwrap();
+    assert_eq!(reason(mirror.create_link(clusters.request(&["*"])).await), ErrorReason::LinkExists);
+    clusters.wait_for_copies(1, 100).await;
+
+    mirror.create_group(group("local")).await.unwrap();
+    let mut member = mirror.group_consumer(GroupConsumerConfig::new("local"));
+    let mut read = 0;
+    while read < 100 {
+        if let GroupEvent::Record(_) = member.next().await.unwrap() {
+            read += 1;
+        }
+    }
+    member.close().await.unwrap();
+
+    mirror.alter_link(pause(true)).await.unwrap();
+    clusters.wait_for("not paused", is_paused).await;
+    produce(&origin, "orders", 100..200).await;
+    mirror.alter_link(pause(false)).await.unwrap();
+    clusters.wait_for_copies(1, 200).await;
+
+    mirror.delete_link(LINK).await.unwrap();
+    // The next call goes to another node, which can learn of the deletion later.
+    let describe = async || mirror.describe_link(LINK).await.err();
+    let unknown = wait_for("the deletion of the link", describe).await;
+    assert_eq!(unknown.reason(), ErrorReason::UnknownLink);
+    produce(&origin, "orders", 200..300).await;
+    mirror.create_link(clusters.request(&["orders"])).await.unwrap();
+    clusters.wait_for_copies(1, 300).await;
+    assert_eq!(records(&mirror, "orders", 300).await.len(), 300);
+}
+
+fn promotion(force: bool) -> PromoteLinkRequest {
+    PromoteLinkRequest { name: LINK.to_owned(), force, ..PromoteLinkRequest::default() }
+}
+
+/// Moves topics. A cluster refuses this while its copies are seconds behind.
+pub async fn promote(client: &Client, request: PromoteLinkRequest) {
+    wait_for("the move of the topics", async || client.promote_link(request.clone()).await).await;
+}
+
+/// Returns the number of records in the topic `orders`. Waits for partitions without a leader.
+async fn stored_records(client: &Client) -> u64 {
+    let ends = client.list_offsets("orders", Vec::new(), OffsetSpec::Latest).await.unwrap();
+    ends.iter().map(|end| end.offset).sum()
+}
+
+/// Waits until each node knows that another cluster owns the topic `orders`.
+async fn wait_until_moved(nodes: &Cluster) {
+    for node in nodes.running() {
+        let owner = async || node.client().describe_topic("orders").await.ok()?.owner;
+        wait_for("the new owner", owner).await;
+    }
+}
+
+#[apply(simulated)]
+async fn a_forced_promotion_works_without_the_origin_and_seals_it_later() {
+    // The mirror has one node. A new leader would not know what is missing while the origin is down.
+    let mut clusters = Clusters::start_with(1).await;
+    clusters.create_copy(2, 500).await;
+    clusters.link_back().await;
+    let origin = clusters.origin.client();
+    let mirror = clusters.mirror.client();
+    clusters.origin.nodes.iter_mut().for_each(Node::kill);
+
+    assert_eq!(
+        reason(mirror.promote_link(promotion(false)).await),
+        ErrorReason::FailedPrecondition
+    );
+    let promoted = mirror.promote_link(promotion(true)).await.unwrap();
+    assert_eq!((promoted.topics, promoted.missing_records), (vec!["orders".to_owned()], Some(0)));
+    produce(&mirror, "orders", 500..1_000).await;
+    assert_eq!(records(&mirror, "orders", 1_000).await.len(), 1_000);
+
+    clusters.origin.nodes.iter_mut().for_each(Node::start);
+    clusters.origin.wait_until_healthy().await;
+    wait_for("the old cluster to reject records", async || {
+        let rejected = origin.delete_records("orders", 0, 0).await;
+        rejected.is_err_and(|error| error.reason() == ErrorReason::TopicMoved)
+    })
+    .await;
+    if is_required() {
+        // The origin copies the topic now, because it has a link.
+        return;
+    }
+    wait_until_moved(&clusters.origin).await;
+    let orders = origin.describe_topic("orders").await.unwrap();
+    let moving = MovingTopic { topic_id: orders.id, ..MovingTopic::default() };
+    let step = HandOverStep::Reopen.into();
+    let reopen = HandOverRequest { step, topics: vec![moving], ..HandOverRequest::default() };
+    let refused = origin.hand_over(reopen.clone()).await;
+    assert_eq!(reason(refused), ErrorReason::FailedPrecondition, "the new owner answers");
+    clusters.mirror.nodes.iter_mut().for_each(Node::kill);
+    assert!(origin.hand_over(reopen).await.unwrap());
+    produce(&origin, "orders", 0..10).await;
+}
+
+/// Returns whether the topic accepts changes. This one has no effect.
+async fn accepts_records(client: &Client) -> bool {
+    client.delete_records("orders", 0, 0).await.is_ok()
+}
+
+/// The origin fails in the middle of a promotion.
+#[apply(simulated)]
+async fn an_interrupted_promotion_is_either_complete_or_has_no_effect() {
+    let mut clusters = Clusters::with_copy(1, 100).await;
+    let origin = clusters.origin.client();
+    let mirror = clusters.mirror.client();
+    let promoting = tokio::spawn({
+        let mirror = mirror.clone();
+        async move { mirror.promote_link(promotion(false)).await }
+    });
+    sleep(Duration::from_millis(15)).await;
+    clusters.origin.nodes.iter_mut().for_each(Node::kill);
+    let promoted = promoting.await.unwrap();
+    clusters.origin.nodes.iter_mut().for_each(Node::start);
+    clusters.origin.wait_until_healthy().await;
+    wait_for("the owner that the promotion has reported", async || {
+        let accepting = (accepts_records(&origin).await, accepts_records(&mirror).await);
+        match (&promoted, accepting) {
+            (Ok(_), (false, true)) | (Err(_), (true, false)) => Ok(()),
+            (_, (true, true)) => panic!("both clusters accept records: {promoted:?}"),
+            _ => Err(format!("{promoted:?}, but {accepting:?} accept records")),
+        }
+    })
+    .await;
+    println!("the interrupted promotion: {promoted:?}");
+}
+
+#[apply(simulated)]
+async fn partitions_that_are_added_after_a_move_are_copied() {
+    let clusters = Clusters::with_copy(1, 100).await;
+    let origin = clusters.origin.client();
+    let mirror = clusters.mirror.client();
+    promote(&mirror, promotion(false)).await;
+    origin.create_link(link_to(&clusters.mirror, &["*"])).await.unwrap();
+    mirror.add_partitions("orders", 3).await.unwrap();
+    produce(&mirror, "orders", 100..1_100).await;
+    let is_copied = |link: &DescribeLinkResponse| {
+        link.partitions.len() == 3
+            && link.partitions.iter().all(|copy| copy.state() == MirrorState::Live)
+            && link.partitions.iter().map(|copy| copy.end_offset).sum::<u64>() == 1_100
+    };
+    wait_for_link(&origin, "the new partitions are not copied", is_copied).await;
+    promote(&origin, promotion(false)).await;
+    assert_eq!(records(&origin, "orders", 1_100).await.len(), 1_100);
+}
+
+#[apply(simulated)]
+async fn a_forced_promotion_deletes_no_record_that_only_the_origin_has() {
+    let mut clusters = Clusters::with_copy(1, 500).await;
+    let origin = clusters.origin.client();
+    let mirror = clusters.mirror.client();
+    mirror.alter_link(pause(true)).await.unwrap();
+    clusters.wait_for("not paused", is_paused).await;
+    produce(&origin, "orders", 500..600).await;
+    clusters.origin.nodes.iter_mut().for_each(Node::kill);
+    mirror.promote_link(promotion(true)).await.unwrap();
+    produce(&mirror, "orders", 1_000..1_500).await;
+
+    clusters.origin.nodes.iter_mut().for_each(Node::start);
+    clusters.origin.wait_until_healthy().await;
+    origin.create_link(link_to(&clusters.mirror, &["*"])).await.unwrap();
+    let is_diverged = |link: &DescribeLinkResponse| {
+        link.partitions.iter().any(|partition| {
+            let error = partition.error.as_ref().map(|error| error.message.as_str());
+            partition.state() == MirrorState::Diverged
+                && error.is_some_and(|error| error.contains("from offset 500 on"))
+        })
+    };
+    wait_for_link(&origin, "the difference is not noticed", is_diverged).await;
+    assert_eq!(records(&origin, "orders", 600).await.len(), 600);
+
+    origin.delete_topic("orders").await.unwrap();
+    let alter = AlterLinkRequest {
+        name: LINK.to_owned(),
+        copy_again: vec!["orders".to_owned()],
+        ..AlterLinkRequest::default()
+    };
+    origin.alter_link(alter).await.unwrap();
+    wait_for_link(&origin, "the topic is not copied again", |link| {
+        link.partitions.iter().any(|partition| partition.end_offset == 1_000)
+    })
+    .await;
+    let last = records(&origin, "orders", 1_000).await.pop().unwrap();
+    assert_eq!(last.value.as_deref(), Some(&b"1499"[..]));
+}
+
+#[apply(simulated)]
+async fn a_group_reads_the_renamed_copies_of_several_clusters() {
+    let clusters = Clusters::start().await;
+    let [origin, mirror] = [&clusters.origin, &clusters.mirror].map(Cluster::client);
+    for client in [&origin, &mirror] {
+        client.create_topic(NewTopic::new("orders").partitions(2)).await.unwrap();
+    }
+    produce(&mirror, "orders", 0..100).await;
+    let rename = |rename: &str| CreateLinkRequest {
+        rename: rename.to_owned(),
+        ..clusters.request(&["orders"])
+    };
+    for invalid in ["east", "*", "*.*", "a b*"] {
+        let created = mirror.create_link(rename(invalid)).await;
+        assert_eq!(reason(created), ErrorReason::InvalidField, "{invalid}");
+    }
+    let created = mirror.create_link(rename("east.*")).await.unwrap();
+    assert_eq!((created.topic_count, created.existing_topics.len()), (1, 0));
+    produce(&origin, "orders", 100..300).await;
+    clusters.wait_for_copies(2, 200).await;
+    let pattern = CreateGroupRequest { topics: vec!["*orders".into()], ..group("all") };
+    mirror.create_group(pattern).await.unwrap();
+    assert_eq!(read_all_values(mirror.clone(), "all", 300).await, 0);
+    for force in [false, true] {
+        let promoted = mirror.promote_link(promotion(force)).await;
+        assert_eq!(reason(promoted), ErrorReason::FailedPrecondition);
+    }
+    assert_eq!(records(&mirror, "east.orders", 200).await.len(), 200);
+}
+
+/// The topic moves from the first cluster to the second one, while a third one copies the first one.
+#[apply(simulated)]
+async fn a_third_cluster_still_gets_all_records_after_a_promotion() {
+    let clusters = Clusters::start().await;
+    let third = Cluster::start(1).await;
+    let [origin, mirror, third] = [&clusters.origin, &clusters.mirror, &third].map(Cluster::client);
+    origin.create_topic(NewTopic::new("orders").partitions(1)).await.unwrap();
+    produce(&origin, "orders", 0..500).await;
+    mirror.create_link(clusters.request(&["*"])).await.unwrap();
+    third.create_link(clusters.request(&["*"])).await.unwrap();
+    if is_required() {
+        // With TLS, clusters follow only those that they have a link to.
+        let second = CreateLinkRequest { name: "dr".into(), ..link_to(&clusters.mirror, &["*"]) };
+        third.create_link(second).await.unwrap();
+    }
+    clusters.wait_for_copies(1, 500).await;
+    origin.create_link(link_to(&clusters.mirror, &["*"])).await.unwrap();
+    for (next, other, from) in [(&mirror, &origin, 500), (&origin, &mirror, 1_000)] {
+        promote(next, promotion(false)).await;
+        produce(next, "orders", from..from + 500).await;
+        let count = from as usize + 500;
+        let expected = records(next, "orders", count).await;
+        for copy in [other, &third] {
+            let copied = records(copy, "orders", count).await;
+            assert!(copied.iter().zip(&expected).all(|(copy, record)| copy.value == record.value));
+        }
+    }
+}
+
+#[apply(simulated)]
+async fn a_new_cluster_at_the_address_of_the_origin_is_not_copied() {
+    let mut origin = Cluster::start(1).await;
+    let mirror = Cluster::start(1).await;
+    origin.client().create_topic(NewTopic::new("orders")).await.unwrap();
+    produce(&origin.client(), "orders", 0..100).await;
+    let client = mirror.client();
+    client.create_link(link_to(&origin, &["*"])).await.unwrap();
+    wait_for_link(&client, "not copied", |link| {
+        link.partitions.iter().any(|p| p.end_offset == 100)
+    })
+    .await;
+
+    origin.node(1).lose_disk();
+    origin.node(1).start();
+    origin.wait_until_healthy().await;
+    origin.client().create_topic(NewTopic::new("orders")).await.unwrap();
+    wait_for_link(&client, "the other cluster is not noticed", |link| {
+        let error = link.origin_error.as_ref().map(|error| error.message.as_str());
+        error.is_some_and(|error| error.contains("the addresses belong to cluster"))
+    })
+    .await;
+    assert_eq!(
+        reason(client.promote_link(promotion(false)).await),
+        ErrorReason::FailedPrecondition
+    );
+    assert_eq!(records(&client, "orders", 100).await.len(), 100);
+}
+
+#[apply(simulated)]
+async fn a_promotion_loses_and_repeats_no_record_while_producers_run() {
+    let clusters = Clusters::start().await;
+    let origin = clusters.origin.client();
+    let mirror = clusters.mirror.client();
+    origin.create_topic(NewTopic::new("orders").partitions(3)).await.unwrap();
+    origin.create_group(group("billing")).await.unwrap();
+    produce(&origin, "orders", 0..1_000).await;
+    let mut member = origin.group_consumer(GroupConsumerConfig::new("billing"));
+    let mut first = HashSet::new();
+    while first.len() < 400 {
+        if let GroupEvent::Record(record) = member.next().await.unwrap() {
+            first.insert((record.partition, record.offset));
+        }
+    }
+    member.close().await.unwrap();
+    mirror.create_link(clusters.request(&["*"])).await.unwrap();
+    clusters.wait_for_copies(3, 1_000).await;
+
+    origin.create_group(group("shipping")).await.unwrap();
+    let shipping = tokio::spawn(read_all_values(origin.clone(), "shipping", 9_000));
+    let producer = origin.producer(ProducerConfig::new("orders")).await.unwrap();
+    let producing = tokio::spawn(async move {
+        send(&producer, 1_000..8_900).await;
+        producer
+    });
+    sleep(Duration::from_millis(300)).await;
+    promote(&mirror, promotion(false)).await;
+    // The producer has records left, however long the promotion took.
+    let producer = producing.await.unwrap();
+    send(&producer, 8_900..9_000).await;
+    let repeated = shipping.await.unwrap();
+    println!("a running member got {repeated} records again");
+
+    // The producers have followed to the other cluster.
+    let records = records(&mirror, "orders", 9_000).await;
+    let values: HashSet<_> = records.iter().map(|record| record.value.clone().unwrap()).collect();
+    assert_eq!(values.len(), 9_000, "records are repeated");
+    assert_eq!(stored_records(&mirror).await, 9_000);
+    let before = stored_records(&origin).await;
+    assert!((1_000..9_000).contains(&before), "{before} records were stored before the promotion");
+    wait_until_moved(&clusters.origin).await;
+    let rejected = origin.delete_records("orders", 0, 1).await;
+    assert_eq!(reason(rejected), ErrorReason::TopicMoved);
+
+    // The group continues at its committed offsets.
+    let mut member = mirror.group_consumer(GroupConsumerConfig::new("billing"));
+    let mut second = HashSet::new();
+    while first.union(&second).count() < 9_000 {
+        if let GroupEvent::Record(record) = member.next().await.unwrap() {
+            second.insert((record.partition, record.offset));
+        }
+    }
+    // The last record of each partition can be uncommitted.
+    assert!(first.intersection(&second).count() <= 3, "records are read twice");
+    member.close().await.unwrap();
+}

@@ -1,0 +1,260 @@
+//! What a cluster lacks of the topics that it copies, and what it still needs.
+
+use futures_util::future::join_all;
+use quipu::client::{Client, Error, NewTopic, OffsetSpec};
+use quipu::proto::v1::{
+    AlterLinkRequest, CommitOffsetsRequest, CopyProgress, CreateLinkRequest, DescribeLinkResponse,
+    KeepRecordsRequest, MirrorState, OffsetCommit, PromoteLinkRequest, ReportCopiesRequest,
+};
+use quipu_testing::tls::origin_access;
+use quipu_testing::wait_for;
+
+use crate::cluster::Cluster;
+use crate::links::{self, LINK, link_to, produce, records, wait_for_link};
+use quipu_testing::queues::create_group_of;
+
+/// Starts a cluster of one node. Also returns a client.
+pub async fn start() -> (Cluster, Client) {
+    let cluster = Cluster::start(1).await;
+    let client = cluster.client();
+    (cluster, client)
+}
+
+/// Creates a topic that keeps records until all groups have read them.
+pub async fn create_queue(client: &Client, topic: &str) {
+    client.create_topic(NewTopic::new(topic).config("retention", "consumed")).await.unwrap();
+}
+
+pub async fn commit(client: &Client, group: &str, topic: &str, next_offset: u64) {
+    let offset = OffsetCommit { topic: topic.to_owned(), next_offset, ..OffsetCommit::default() };
+    let request = CommitOffsetsRequest {
+        group: group.to_owned(),
+        offsets: vec![offset],
+        ..CommitOffsetsRequest::default()
+    };
+    client.commit_offsets(request).await.unwrap().remove(0).unwrap();
+}
+
+pub async fn log_start(client: &Client, topic: &str) -> u64 {
+    client.list_offsets(topic, vec![0], OffsetSpec::Earliest).await.unwrap()[0].offset
+}
+
+async fn wait_for_start(client: &Client, topic: &str, offset: u64) {
+    let what = format!("the deletion of consumed records of {topic}");
+    wait_for(&what, async || log_start(client, topic).await == offset).await;
+}
+
+#[apply(simulated)]
+async fn consumed_records_are_kept_for_the_groups_of_another_cluster() {
+    let (mut origin, client) = start().await;
+    let (mut mirror, other) = start().await;
+    // Retention deletes the records of the topic `local`, which is not copied, and so shows that it runs.
+    let topics = ["jobs", "tasks", "local"];
+    for topic in topics {
+        create_queue(&client, topic).await;
+    }
+    create_group_of(&client, "here", &topics).await;
+    let link = CreateLinkRequest {
+        name: LINK.to_owned(),
+        servers: vec![origin.nodes[0].config.advertise.clone()],
+        topics: vec!["*".to_owned()],
+        excluded_topics: vec!["local".to_owned()],
+        access: origin_access(),
+        ..CreateLinkRequest::default()
+    };
+    other.create_link(link).await.unwrap();
+    wait_for_link(&other, "no copies", |link| link.partitions.len() == 2).await;
+    create_group_of(&other, "there", &["jobs", "tasks"]).await;
+    for topic in topics {
+        produce(&client, topic, 0..100).await;
+        commit(&client, "here", topic, 100).await;
+    }
+    wait_for_start(&client, "local", 100).await;
+    assert_eq!(log_start(&client, "jobs").await, 0);
+
+    mirror.nodes[0].stop().await;
+    origin.nodes[0].stop().await;
+    origin.nodes[0].restart().await;
+    produce(&client, "local", 100..200).await;
+    commit(&client, "here", "local", 200).await;
+    wait_for_start(&client, "local", 200).await;
+    assert_eq!(log_start(&client, "jobs").await, 0);
+
+    mirror.nodes[0].restart().await;
+    assert_eq!(records(&other, "jobs", 100).await.len(), 100);
+    commit(&other, "there", "jobs", 100).await;
+    wait_for_start(&client, "jobs", 100).await;
+    assert_eq!(log_start(&client, "tasks").await, 0);
+
+    // An operator gives up the other cluster.
+    mirror.nodes[0].stop().await;
+    let groups = client.list_groups("link.").await.unwrap();
+    client.delete_group(&groups[0].name, false).await.unwrap();
+    wait_for_start(&client, "tasks", 100).await;
+}
+
+fn alter() -> AlterLinkRequest {
+    AlterLinkRequest { name: LINK.to_owned(), ..AlterLinkRequest::default() }
+}
+
+/// Returns the numbers of copied and of missing records.
+fn progress(link: &DescribeLinkResponse) -> (u64, u64) {
+    let copied: u64 = link.partitions.iter().map(|copy| copy.end_offset).sum();
+    let known: u64 = link.partitions.iter().map(|copy| copy.origin_high_watermark).sum();
+    (copied, known - copied)
+}
+
+#[apply(simulated)]
+async fn the_lag_is_true_although_the_copy_is_slow_paused_or_hung() {
+    let mut origin = Cluster::start(1).await;
+    let mirror = Cluster::start(1).await;
+    let source = origin.client();
+    source.create_topic(NewTopic::new("orders")).await.unwrap();
+    produce(&source, "orders", 0..100).await;
+    let client = mirror.client();
+    client.create_link(link_to(&origin, &["orders"])).await.unwrap();
+    let is_live = |link: &DescribeLinkResponse| {
+        link.partitions.iter().any(|p| p.state() == MirrorState::Live && p.end_offset == 100)
+    };
+    wait_for_link(&client, "not copied", is_live).await;
+
+    client.alter_link(AlterLinkRequest { rate_bytes: Some(1), ..alter() }).await.unwrap();
+    produce(&source, "orders", 100..3_000).await;
+    let is_behind = |link: &DescribeLinkResponse| {
+        let (copied, missing) = progress(link);
+        copied < 3_000 && copied + missing == 3_000 && link.partitions[0].lag_ms > 0
+    };
+    wait_for_link(&client, "the lag of a slow copy is wrong", is_behind).await;
+
+    client.alter_link(AlterLinkRequest { paused: Some(true), ..alter() }).await.unwrap();
+    produce(&source, "orders", 3_000..4_000).await;
+    wait_for_link(&client, "the lag of a paused copy is wrong", |link| {
+        let is_paused = link.partitions.iter().all(|p| p.state() == MirrorState::Paused);
+        let (copied, missing) = progress(link);
+        is_paused && copied + missing == 4_000 && link.partitions[0].lag_ms > 1_000
+    })
+    .await;
+
+    let resume = AlterLinkRequest { paused: Some(false), rate_bytes: Some(0), ..alter() };
+    client.alter_link(resume).await.unwrap();
+    wait_for_link(&client, "not copied", |link| progress(link) == (4_000, 0)).await;
+    // No connection breaks, but nothing is copied any more.
+    origin.node(1).suspend();
+    wait_for_link(&client, "the hung copy looks current", |link| {
+        let copy = &link.partitions[0];
+        copy.state() == MirrorState::Connecting && (4_000..20_000).contains(&copy.lag_ms)
+    })
+    .await;
+    origin.node(1).resume();
+}
+
+#[apply(simulated)]
+async fn a_link_with_one_address_survives_the_failure_of_that_node() {
+    let mut origin = Cluster::start(3).await;
+    let mut mirror = Cluster::start(1).await;
+    let source = origin.client();
+    source.create_topic(NewTopic::new("orders").partitions(3)).await.unwrap();
+    let client = mirror.client();
+    let servers = vec![origin.servers().remove(0)];
+    let link = CreateLinkRequest { servers, ..link_to(&origin, &["orders"]) };
+    client.create_link(link).await.unwrap();
+    let known = client.list_links().await.unwrap().remove(0).servers;
+    assert!(origin.servers().iter().all(|server| known.contains(server)), "{known:?}");
+
+    mirror.node(1).kill();
+    origin.node(1).kill();
+    mirror.node(1).start();
+    produce(&source, "orders", 0..100).await;
+    wait_for_link(&client, "not copied", |link| progress(link) == (100, 0)).await;
+    let promotion = PromoteLinkRequest { name: LINK.to_owned(), ..PromoteLinkRequest::default() };
+    links::promote(&client, promotion).await;
+}
+
+#[apply(simulated)]
+async fn topics_without_a_copy_are_listed_and_excluded_ones_stay_excluded() {
+    let origin = Cluster::start(1).await;
+    let mut mirror = Cluster::start(1).await;
+    let (source, client) = (origin.client(), mirror.client());
+    for topic in ["orders", "payments", "salaries.secret", "taken"] {
+        source.create_topic(NewTopic::new(topic)).await.unwrap();
+    }
+    client.create_topic(NewTopic::new("taken")).await.unwrap();
+    let link = CreateLinkRequest {
+        excluded_topics: vec!["*.secret".to_owned()],
+        ..link_to(&origin, &["orders", "taken", "*.secret"])
+    };
+    client.create_link(link).await.unwrap();
+    wait_for_link(&client, "wrong topics", |link| {
+        let is_copied = link.partitions.len() == 1 && link.partitions[0].topic == "orders";
+        is_copied && link.existing_topics == ["taken"] && link.other_topics == ["payments"]
+    })
+    .await;
+    wait_for("a metric", async || {
+        let metrics = mirror.node(1).get("/metrics").await?;
+        metrics.contains("quipu_link_topics_not_copied{link=\"hq\"} 1").then_some(())
+    })
+    .await;
+
+    client.delete_topic("orders").await.unwrap();
+    let copy_again = vec!["orders".to_owned()];
+    client.alter_link(AlterLinkRequest { copy_again, ..alter() }).await.unwrap();
+    wait_for("a new copy", async || client.describe_topic("orders").await.ok()).await;
+    assert!(client.describe_topic("salaries.secret").await.is_err());
+}
+
+#[apply(simulated)]
+async fn changes_of_a_link_at_the_same_time_undo_none_of_them() {
+    const TOPICS: usize = 12;
+    let origin = Cluster::start(1).await;
+    let mirror = Cluster::start(1).await;
+    let (source, client) = (origin.client(), mirror.client());
+    let topics: Vec<_> = (0..TOPICS).map(|n| format!("topic-{n:02}")).collect();
+    for topic in &topics {
+        source.create_topic(NewTopic::new(topic)).await.unwrap();
+    }
+    client.create_link(link_to(&origin, &["*"])).await.unwrap();
+    wait_for_link(&client, "not copied", |link| link.partitions.len() == TOPICS).await;
+    let limit = client.alter_link(AlterLinkRequest { rate_bytes: Some(5 << 20), ..alter() });
+    let deleted = join_all(topics.iter().map(|topic| client.delete_topic(topic)));
+    let (limit, deleted) = tokio::join!(limit, deleted);
+    limit.unwrap();
+    deleted.into_iter().for_each(|deleted| drop(deleted.unwrap()));
+    let mut link = client.list_links().await.unwrap().remove(0);
+    link.deleted_topics.sort();
+    assert_eq!((link.deleted_topics, link.rate_bytes), (topics, 5 << 20));
+}
+
+#[apply(simulated)]
+async fn invalid_reports_of_other_clusters_have_no_effect() {
+    let (_origin, client) = start().await;
+    create_queue(&client, "jobs").await;
+    produce(&client, "jobs", 0..10).await;
+    let cluster_id = "67e55044-10b1-426f-9247-bb680e5fe0c8".to_owned();
+    let keep = KeepRecordsRequest { cluster_id, topics: vec!["*".into()], ..Default::default() };
+    let invalid = [
+        KeepRecordsRequest { cluster_id: "hq".into(), ..keep.clone() },
+        KeepRecordsRequest { topics: vec!["a b".into()], ..keep.clone() },
+        KeepRecordsRequest { excluded_topics: vec!["x".into(); 10_001], ..keep.clone() },
+    ];
+    for request in invalid {
+        assert!(matches!(client.keep_records(request).await, Err(Error::InvalidRequest(_))));
+    }
+    client.keep_records(keep.clone()).await.unwrap();
+
+    let topic_id = client.describe_topic("jobs").await.unwrap().id;
+    let copy = |topic_id: &str, partition, needed_offset| CopyProgress {
+        topic_id: topic_id.to_owned(),
+        partition,
+        end_offset: u64::MAX,
+        needed_offset: Some(needed_offset),
+    };
+    let copies = vec![copy("", 0, 5), copy(&topic_id, 9, 5), copy(&topic_id, 0, u64::MAX)];
+    let report = ReportCopiesRequest { cluster_id: keep.cluster_id, copies, renamed: false };
+    let lags = client.report_copies(report.clone()).await.unwrap();
+    assert!(lags.iter().all(|lag| lag.error.is_some()), "{lags:?}");
+    let many = ReportCopiesRequest { copies: vec![copy("", 0, 5); 1_001], ..report.clone() };
+    assert!(matches!(client.report_copies(many).await, Err(Error::InvalidRequest(_))));
+    let group = format!("link.{}", report.cluster_id);
+    let offsets = client.fetch_offsets(&group, Vec::new()).await.unwrap();
+    assert_eq!((offsets.len(), offsets[0].next_offset, offsets[0].lag), (1, 0, 10));
+}

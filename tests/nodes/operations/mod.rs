@@ -1,0 +1,14 @@
+//! Nodes that start, stop and fail, and their logs.
+
+mod addresses;
+mod bootstrap;
+mod clocks;
+mod compaction;
+mod crashes;
+mod hangs;
+mod peers;
+mod readiness;
+mod restarts;
+pub mod retention;
+mod startup;
+mod topics;

@@ -1,0 +1,122 @@
+//! The creation and deletion of topics, and retention by size.
+
+use std::net::SocketAddr;
+use std::sync::atomic::AtomicU32;
+use std::sync::atomic::Ordering::Relaxed;
+
+use futures_util::future::{join, join_all};
+use quipu::batch;
+use quipu::client::{Client, NewTopic, OffsetSpec, ProducerConfig};
+use quipu::proto::v1::{
+    AddPartitionsRequest, CreateGroupRequest, CreateTopicRequest, DeleteGroupRequest,
+};
+use quipu_testing::load::{Load, TOPIC, read_all};
+use quipu_testing::tls::client_config;
+use quipu_testing::wait_for;
+
+use crate::cluster::Cluster;
+use crate::node::Node;
+
+const MIB: usize = 1 << 20;
+
+#[apply(simulated)]
+async fn deleting_a_topic_removes_its_files_and_a_new_topic_is_empty() {
+    let cluster = Cluster::start(3).await;
+    let old = cluster.create_topic(2, 3).await;
+    let client = cluster.client();
+    let mut load = Load::start(&client).await;
+    load.progress(50).await;
+    load.stop().await;
+    let replicas = || {
+        let of_node =
+            |node: &Node| old.partitions.iter().filter(|at| node.log_bytes(&at.log_id) > 0).count();
+        cluster.running().map(of_node).sum::<usize>()
+    };
+    // A majority is enough for the records, so a node may still create its replicas.
+    wait_for("the files", async || replicas() == 6).await;
+    assert_eq!(client.delete_topic(TOPIC).await.unwrap(), old.id);
+    wait_for("the deletion of the files", async || replicas() == 0).await;
+    let new = cluster.create_topic(2, 3).await;
+    assert_ne!(new.id, old.id);
+    let offsets = client.list_offsets(TOPIC, Vec::new(), OffsetSpec::Latest).await.unwrap();
+    assert!(offsets.iter().all(|at| at.offset == 0), "{offsets:?}");
+    assert!(read_all(&client).await.is_empty());
+}
+
+#[apply(simulated)]
+async fn topics_and_groups_are_created_and_deleted_while_the_metadata_leader_fails() {
+    const CLIENTS: u32 = 12;
+    let mut cluster = Cluster::start(3).await;
+    for _ in 0..2 {
+        let leader = cluster.wait_until_seen_by(1).await.metadata_leader_id;
+        let follower = cluster.node(leader % 3 + 1).address();
+        let created = AtomicU32::new(0);
+        let changes = (0..CLIENTS).map(|n| create_and_delete(follower, format!("t{n}"), &created));
+        let kill = async {
+            wait_for("half of the topics", async || created.load(Relaxed) >= CLIENTS / 2).await;
+            cluster.node(leader).kill();
+        };
+        join(join_all(changes), kill).await;
+        cluster.node(leader).start();
+        cluster.wait_until_healthy().await;
+    }
+}
+
+/// Requests each change once from a node. None may fail.
+async fn create_and_delete(node: SocketAddr, name: String, created: &AtomicU32) {
+    // A client would also use the other nodes after its first call.
+    let client = || Client::new(client_config([node.to_string()])).unwrap();
+    let topic = CreateTopicRequest { replication_factor: 3, ..NewTopic::new(&name).into() };
+    let partition_count = client().create_topic(topic).await.unwrap().partitions.len() as u32 + 1;
+    created.fetch_add(1, Relaxed);
+    for _ in 0..5 {
+        let group = CreateGroupRequest {
+            name: name.clone(),
+            topics: vec![name.clone()],
+            start: Some(OffsetSpec::Offset(0).into()),
+            ..CreateGroupRequest::default()
+        };
+        client().create_group(group).await.unwrap();
+        let delete = DeleteGroupRequest { group: name.clone(), ..Default::default() };
+        client().call(delete).await.unwrap();
+    }
+    client().call(AddPartitionsRequest { name: name.clone(), partition_count }).await.unwrap();
+    client().delete_topic(&name).await.unwrap();
+}
+
+#[apply(simulated)]
+async fn retention_by_size_applies_on_all_nodes() {
+    let cluster = Cluster::start(3).await;
+    let request = CreateTopicRequest {
+        name: TOPIC.to_owned(),
+        partition_count: 1,
+        replication_factor: 3,
+        config: [("retention_bytes".to_owned(), (2 * MIB).to_string())].into(),
+        ..CreateTopicRequest::default()
+    };
+    let client = cluster.client();
+    let topic = client.create_topic(request).await.unwrap();
+    let producer = client.producer(ProducerConfig::new(TOPIC)).await.unwrap();
+    let value = vec![7; MIB / 4];
+    for _ in 0..32 {
+        let record = batch::Record { value: Some(&value), ..Default::default() };
+        producer.send_to(0, &record).await.unwrap().await.unwrap();
+    }
+    // The retained size has room for 8 records of 256 KiB.
+    let first = wait_for("a higher log start offset", async || {
+        let starts = client.list_offsets(TOPIC, vec![0], OffsetSpec::Earliest).await.ok()?;
+        Some(starts[0].offset).filter(|first| *first >= 24)
+    })
+    .await;
+    // The files are deleted in the next round of retention.
+    let log = &topic.partitions[0].log_id;
+    for node in cluster.running() {
+        wait_for("the deletion of segments", async || node.log_bytes(log) <= 4 * MIB as u64).await;
+    }
+    let read = &read_all(&client).await[&0];
+    assert!(
+        read[0].offset >= first && read[0].offset <= 28,
+        "another segment may have been deleted"
+    );
+    assert_eq!(read.last().unwrap().offset, 31);
+}

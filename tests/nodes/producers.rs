@@ -1,0 +1,110 @@
+//! The ids of producers and messages.
+
+use futures_util::future::try_join_all;
+use prost::Message as _;
+use quipu::batch::{BatchBuilder, Codec, Limits, Record};
+use quipu::client::{Error, NewTopic, OffsetSpec};
+use quipu::partition::{Command, InitProducer};
+use quipu::proto::v1::{
+    ErrorReason, InitProducerRequest, InitProducerResponse, LogRecord, ProduceRequest,
+    ProduceResponse, ProducerSequence, RecordBatch,
+};
+
+use crate::cluster::Cluster;
+
+const TOPIC: &str = "orders";
+
+/// Each rejected batch needs a new epoch. Without another id, the producer could never write again.
+#[apply(simulated)]
+async fn a_producer_gets_another_id_after_its_last_epoch() {
+    let cluster = Cluster::start(1).await;
+    let client = cluster.client();
+    client.create_topic(NewTopic::new(TOPIC).partitions(1)).await.unwrap();
+    let init = async |producer_id| -> InitProducerResponse {
+        let topic = TOPIC.to_owned();
+        let request = InitProducerRequest { topic, producer_id, ..InitProducerRequest::default() };
+        client.call(request).await.unwrap()
+    };
+    let first = init(0).await.producer_id;
+    let node = cluster.nodes[0].engine();
+    let log = node.state().topic_named(TOPIC).unwrap().log_id(0);
+    let partition = node.replica(log).unwrap();
+    let fence = Command::InitProducer(InitProducer { producer_id: first, fence_previous: true });
+    for _ in 0..129 {
+        try_join_all((0..508).map(|_| partition.command(fence.clone()))).await.unwrap();
+    }
+    let (last, new) = (init(first).await, init(first).await);
+    assert_eq!((last.producer_id, last.producer_epoch), (first, 65_533));
+    assert_eq!((new.producer_id, new.producer_epoch), (first, 65_534));
+    for _ in 0..2 {
+        let other = init(first).await;
+        assert!(other.producer_id != first && other.producer_epoch == 0, "{other:?}");
+    }
+}
+
+/// Compaction would keep records without a key forever.
+#[apply(simulated)]
+async fn records_of_a_compacted_topic_need_a_key() {
+    let cluster = Cluster::start(1).await;
+    let client = cluster.client();
+    let topic = NewTopic::new(TOPIC).partitions(2).config("cleanup.policy", "compact");
+    client.create_topic(topic).await.unwrap();
+    let produce = async |partition, keys: &[Option<&str>]| {
+        let mut builder = BatchBuilder::new(Limits::default());
+        for key in keys {
+            let key = key.map(str::as_bytes);
+            builder.append(&Record { key, ..Record::default() }).unwrap();
+        }
+        let batch = builder.build(Codec::None).unwrap();
+        let topic = TOPIC.to_owned();
+        let request = ProduceRequest { topic, partition, batch, ..ProduceRequest::default() };
+        client.call(request).await
+    };
+    for partition in [Some(0), None] {
+        let refused = produce(partition, &[Some("a"), Some("b"), None]).await.unwrap_err();
+        assert_eq!(refused.reason(), ErrorReason::KeyRequired, "{refused}");
+    }
+    let ends = client.list_offsets(TOPIC, Vec::new(), OffsetSpec::Latest).await.unwrap();
+    assert!(ends.iter().all(|end| end.offset == 0), "{ends:?}");
+    produce(None, &[Some("a"), Some("b"), Some("")]).await.unwrap();
+}
+
+/// Without an id, a client that repeats a request after a lost response would store a second record.
+#[apply(simulated)]
+async fn a_record_with_a_message_id_is_stored_once_by_any_client() {
+    let cluster = Cluster::start(3).await;
+    let client = cluster.client();
+    client.create_topic(NewTopic::new(TOPIC).partitions(5)).await.unwrap();
+    let request = |id: &str, values: &[&str]| {
+        let record = |value: &&str| LogRecord {
+            value: Some(value.to_string().into()),
+            ..Default::default()
+        };
+        let records = values.iter().map(record).collect();
+        let batch = RecordBatch { records, ..RecordBatch::default() };
+        ProduceRequest {
+            topic: TOPIC.to_owned(),
+            batch: batch.encode_to_vec().into(),
+            message_id: id.to_owned(),
+            ..ProduceRequest::default()
+        }
+    };
+    let store = async |id: &str, value: &str| -> ProduceResponse {
+        // Another client has another connection.
+        let client = cluster.client();
+        client.call(request(id, &[value])).await.unwrap()
+    };
+    for n in 0..10 {
+        let id = format!("order-{n}");
+        let first = store(&id, "3 cups").await.positions;
+        assert_eq!(store(&id, "4 cups").await.positions, first);
+    }
+    let ends = client.list_offsets(TOPIC, Vec::new(), OffsetSpec::Latest).await.unwrap();
+    assert_eq!(ends.iter().map(|end| end.offset).sum::<u64>(), 10);
+    let several = client.call(request("order-11", &["a", "b"])).await;
+    assert!(matches!(several, Err(Error::InvalidRequest(_))), "{several:?}");
+    let sequence = ProducerSequence { producer_id: u64::MAX, ..ProducerSequence::default() };
+    let reserved = ProduceRequest { producer: Some(sequence), ..request("", &["a"]) };
+    let reserved = client.call(ProduceRequest { partition: Some(0), ..reserved }).await;
+    assert!(matches!(reserved, Err(Error::InvalidRequest(_))), "{reserved:?}");
+}

@@ -1,0 +1,89 @@
+//! Keyed queues whose topics get more partitions.
+
+use std::time::Duration;
+
+use quipu::client::{Client, GroupStart, OffsetSpec};
+use quipu::proto::v1::{Delivery, GroupMode, NackRequest, ReceiveRequest};
+
+use crate::cluster::Cluster;
+use quipu_testing::queues::{
+    QUEUE, TOPIC, ack, create_group, create_topic, next, receive_now, send_one, value,
+};
+
+/// Each has a partition of its own after the addition, but for a few.
+const KEYS: [&str; 8] = ["a", "b", "c", "d", "e", "f", "g", "h"];
+
+/// Sends a record for each key.
+async fn send_all(client: &Client, number: u32) {
+    for key in KEYS {
+        send_one(client, TOPIC, key, &format!("{key} {number}"), Duration::ZERO).await;
+    }
+}
+
+/// Receives a record for each key.
+async fn receive_all(client: &Client, number: u32) -> Vec<Delivery> {
+    let mut jobs = Vec::new();
+    for _ in KEYS {
+        jobs.push(next(client, QUEUE).await);
+    }
+    jobs.sort_by_key(|job| value(job).to_owned());
+    let values: Vec<_> = jobs.iter().map(value).collect();
+    assert_eq!(values, KEYS.map(|key| format!("{key} {number}")));
+    jobs
+}
+
+/// Waits for a record, and returns it if there is one.
+async fn wait(client: &Client, wait_ms: u32) -> Option<Delivery> {
+    let group = QUEUE.to_owned();
+    let request = ReceiveRequest { group, wait_ms: Some(wait_ms), ..ReceiveRequest::default() };
+    client.call(request).await.unwrap().deliveries.pop()
+}
+
+#[apply(simulated)]
+async fn records_wait_for_earlier_ones_of_their_key_in_former_partitions() {
+    let cluster = Cluster::start(2).await;
+    let client = cluster.client();
+    create_topic(&client, 1, 2).await;
+    create_group(&client, QUEUE, GroupMode::KeyedQueue).await;
+    send_all(&client, 1).await;
+    let first = receive_all(&client, 1).await;
+    // The queue has not read this record when the partitions are added.
+    send_one(&client, TOPIC, "a", "a 2", Duration::ZERO).await;
+    client.add_partitions(TOPIC, 5).await.unwrap();
+    send_all(&client, 3).await;
+    assert_eq!(wait(&client, 1_500).await, None, "all earlier records are with workers");
+
+    // A dead letter does not hold up its key.
+    let receipts = vec![first[1].receipt.clone()];
+    let rejected = NackRequest { receipts, dead_letter: true, ..NackRequest::default() };
+    client.call(rejected).await.unwrap();
+    assert_eq!(value(&next(&client, QUEUE).await), "b 3");
+    ack(&client, &first[0]).await;
+    let second = next(&client, QUEUE).await;
+    assert_eq!(value(&second), "a 2");
+    assert_eq!(receive_now(&client, QUEUE).await, None);
+    ack(&client, &second).await;
+    assert_eq!(value(&next(&client, QUEUE).await), "a 3");
+    ack(&client, &first[2]).await;
+    assert_eq!(value(&next(&client, QUEUE).await), "c 3");
+}
+
+#[apply(simulated)]
+async fn a_queue_that_begins_again_keeps_the_order_of_former_partitions() {
+    let cluster = Cluster::start(1).await;
+    let client = cluster.client();
+    create_topic(&client, 1, 1).await;
+    create_group(&client, QUEUE, GroupMode::KeyedQueue).await;
+    send_all(&client, 1).await;
+    client.add_partitions(TOPIC, 5).await.unwrap();
+    send_all(&client, 2).await;
+    for _ in 0..2 {
+        for number in [1, 2] {
+            for job in receive_all(&client, number).await {
+                ack(&client, &job).await;
+            }
+        }
+        let start = GroupStart::At(OffsetSpec::Earliest);
+        client.reset_offsets(QUEUE, vec![], start, false).await.unwrap();
+    }
+}

@@ -1,0 +1,162 @@
+//! Clients that run until a given time, and then check their results.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use quipu::client::{
+    Client, ConsumerConfig, Event, NewTopic, OffsetSpec, Output, Record, TransformConfig,
+};
+use quipu::proto::v1::queue_service_client::QueueServiceClient;
+use quipu::proto::v1::{AckRequest, CreateGroupRequest, Delivery, GroupMode, ReceiveRequest};
+use quipu_testing::load::{Load, numbers, read_topic};
+use quipu_testing::workloads::clients::Shared;
+use quipu_testing::workloads::workers::create;
+use quipu_testing::{Rng, TIMEOUT, tls};
+use tokio::time::{sleep, timeout};
+
+use crate::kernel;
+
+const PAUSE: Duration = Duration::from_millis(300);
+/// A repeated call looks for its records for five seconds, if a partition has no leader.
+const SEARCH_TIME: Duration = Duration::from_secs(5);
+
+async fn pause(rng: &mut Rng, max: Duration) {
+    sleep(Duration::from_micros(rng.below(max.as_micros() as u64))).await;
+}
+
+/// Creates a topic, and a group of the same name that reads the topic.
+async fn create_with_group(shared: &Shared, name: &str, partitions: u32, mode: GroupMode) {
+    shared.create_topic(name, partitions).await.unwrap();
+    let group = CreateGroupRequest {
+        name: name.to_owned(),
+        mode: mode.into(),
+        topics: vec![name.to_owned()],
+        start: Some(OffsetSpec::Earliest.into()),
+        session_timeout_ms: if mode == GroupMode::Queue { 0 } else { 2_000 },
+        ..CreateGroupRequest::default()
+    };
+    create(async || shared.client().create_group(group.clone()).await.map(drop)).await.unwrap();
+}
+
+/// Receives records of a queue. Then acts as if the response were lost, and repeats the call at random nodes. Each
+/// repetition must return the same records, because they would otherwise wait for the end of their lease.
+pub async fn repeat_receives(shared: Arc<Shared>, end: Instant) {
+    const NAME: &str = "repeated";
+    let mut rng = kernel::rng();
+    create_with_group(&shared, NAME, 3, GroupMode::Queue).await;
+    let load = Load::start_on(&shared.client(), NAME, 3 * PAUSE).await;
+    // These clients do not repeat a call. A late first attempt could lease other records than the second attempt.
+    let nodes: Vec<_> =
+        shared.servers().iter().map(tls::channel).map(QueueServiceClient::new).collect();
+    let any_node = |rng: &mut Rng| rng.pick(&nodes).unwrap().clone();
+    let ids =
+        |all: &[Delivery]| all.iter().map(|at| (at.partition, at.offset)).collect::<BTreeSet<_>>();
+    for call_id in (1..).take_while(|_| Instant::now() < end) {
+        let group = NAME.to_owned();
+        let call = ReceiveRequest { group, call_id, lease_ms: 3_600_000, ..Default::default() };
+        pause(&mut rng, PAUSE / 3).await;
+        let Ok(first) = any_node(&mut rng).receive(call.clone()).await else { continue };
+        let first = first.into_inner();
+        let Some(receipt) = first.deliveries.first().map(|first| first.receipt.clone()) else {
+            continue;
+        };
+        for repetition in (1..rng.between(2, 30) as u32).take_while(|_| Instant::now() < end) {
+            pause(&mut rng, PAUSE / 3).await;
+            let started = Instant::now();
+            let call = ReceiveRequest { repetition, wait_ms: Some(0), ..call.clone() };
+            let Ok(again) = any_node(&mut rng).receive(call).await else { break };
+            if started.elapsed() >= SEARCH_TIME {
+                break;
+            }
+            assert_eq!(
+                ids(&again.get_ref().deliveries),
+                ids(&first.deliveries),
+                "repetition {repetition} of call {call_id}"
+            );
+        }
+        let _ = any_node(&mut rng).ack(AckRequest { receipts: vec![receipt] }).await;
+    }
+    load.stop().await;
+}
+
+/// Copies a topic with members of a group that store their results and their offsets in one transaction, and that are killed
+/// at random. The output must have each record once.
+pub async fn transform(shared: Arc<Shared>, end: Instant) {
+    create_with_group(&shared, "inputs", 2, GroupMode::Unspecified).await;
+    shared.create_topic("outputs", 2).await.unwrap();
+    let client = shared.client();
+    let load = Load::start_on(&client, "inputs", PAUSE / 3).await;
+    let copy = |record: &Record| vec![Output { value: record.value.clone(), ..Output::default() }];
+    let run = async move |client: Client| {
+        let mut transform =
+            client.transform(TransformConfig::new("inputs", "outputs")).await.ok()?;
+        while transform.step(copy).await.is_ok() {}
+        Some(())
+    };
+    let members = [(); 2].map(|()| {
+        let shared = shared.clone();
+        tokio::spawn(async move {
+            let mut rng = kernel::rng();
+            loop {
+                let life_ms = if Instant::now() < end { rng.below(4_000) } else { 60_000 };
+                let _ = timeout(Duration::from_millis(life_ms), run(shared.client())).await;
+                sleep(PAUSE).await;
+            }
+        })
+    });
+    tokio::time::sleep_until(end.into()).await;
+    let sent = load.stop().await;
+    let mut outputs = client.consumer(ConsumerConfig::new("outputs", OffsetSpec::Earliest));
+    let mut read = Vec::new();
+    for _ in sent.0.iter().flatten() {
+        let Ok(Event::Record(record)) = timeout(TIMEOUT, outputs.next()).await.unwrap() else {
+            panic!("a gap")
+        };
+        read.push(record);
+    }
+    sent.expect_in(&numbers(&read));
+    members.iter().for_each(tokio::task::JoinHandle::abort);
+}
+
+/// Moves partitions back and forth between two sets of nodes, mostly before the last move has ended.
+pub async fn reassign(shared: Arc<Shared>, end: Instant) {
+    const NAME: &str = "moving";
+    const PARTITIONS: u32 = 10;
+    let client = shared.client();
+    let topic = NewTopic::new(NAME).partitions(PARTITIONS);
+    create(async || client.create_topic(topic.clone()).await.map(drop)).await.unwrap();
+    let load = Load::start_on(&client, NAME, 10 * PAUSE).await;
+    let operators = (0..PARTITIONS).map(async |partition| {
+        let mut rng = kernel::rng();
+        let mut random_nodes = |counts: &[usize]| {
+            let mut nodes = [1, 2, 3];
+            nodes.rotate_left(rng.below(3) as usize);
+            nodes[..*rng.pick(counts).unwrap()].to_vec()
+        };
+        // A group of two needs both replicas for a change, so its changes often stay pending.
+        let home = random_nodes(&[1, 2, 2, 2, 3]);
+        let away = random_nodes(&[1, 2, 2, 3]);
+        let _ = client.move_partition(NAME, partition, home.clone()).await;
+        // A later move would repair a wrong set of replicas, so the last move must be during the faults.
+        pause(&mut rng, end.saturating_duration_since(Instant::now()) + PAUSE).await;
+        for target in [&away, &home].repeat(rng.between(1, 2) as usize) {
+            let _ = client.move_partition(NAME, partition, target.clone()).await;
+            pause(&mut rng, 3 * PAUSE).await;
+        }
+    });
+    futures_util::future::join_all(operators).await;
+    load.stop().await.expect_in(&numbers(read_topic(&client, NAME).await.values().flatten()));
+}
+
+/// Moves the leadership of the metadata, and with it the coordinator of Kafka's transactions, from node to node.
+pub async fn move_coordinator(shared: Arc<Shared>, end: Instant) {
+    let mut rng = kernel::rng();
+    let client = shared.client();
+    while Instant::now() < end {
+        let Ok(seen) = client.describe_cluster().await else { continue };
+        let _ = client.drain_node(seen.metadata_leader_id).await;
+        pause(&mut rng, 3 * PAUSE).await;
+        let _ = client.undrain_node(seen.metadata_leader_id).await;
+    }
+}

@@ -1,0 +1,218 @@
+//! Transactions over gRPC on three nodes.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use quipu::client::{
+    Client, Commit, ConsumerConfig, Event, GroupConsumerConfig, GroupEvent, NewTopic, OffsetSpec,
+};
+use quipu::proto::error::detail_of;
+use quipu::proto::v1::transaction_service_client::TransactionServiceClient;
+use quipu::proto::v1::{
+    self as api, CommitOffsetsRequest, CreateGroupRequest, ErrorReason, OffsetCommit, WriteRequest,
+    WriteResponse,
+};
+use quipu_testing::tls::{Channel, channel, client_config, origin_access};
+use quipu_testing::{TIMEOUT, wait_for};
+use tokio::time::timeout;
+
+use crate::cluster::Cluster;
+use crate::links::{self, LINK};
+use quipu_testing::transactions::{numbered_write, records};
+
+const TOPICS: [&str; 2] = ["orders", "payments"];
+
+/// Returns a request that stores a value in both topics.
+fn both(value: &str) -> WriteRequest {
+    let values = [value.to_owned()];
+    let records = TOPICS.map(|topic| records(topic, None, &values)).to_vec();
+    WriteRequest { records, ..WriteRequest::default() }
+}
+
+struct Setting {
+    cluster: Cluster,
+    client: Client,
+    writer: TransactionServiceClient<Channel>,
+}
+
+impl Setting {
+    async fn start(nodes: u64) -> Self {
+        let cluster = Cluster::start(nodes).await;
+        let addresses = cluster.addresses();
+        let client = Client::new(client_config(addresses.iter().map(ToString::to_string))).unwrap();
+        for topic in TOPICS {
+            client.create_topic(NewTopic::new(topic).partitions(3)).await.unwrap();
+        }
+        let writer = TransactionServiceClient::new(channel(addresses[0].to_string()));
+        Self { cluster, client, writer }
+    }
+
+    /// Writes until the outcome is known.
+    async fn write(&self, request: &WriteRequest) -> WriteResponse {
+        let write = async || match self.writer.clone().write(request.clone()).await {
+            Ok(written) => Some(written.into_inner()),
+            Err(status) => {
+                println!("{status:?}");
+                None
+            }
+        };
+        wait_for("the transaction", write).await
+    }
+
+    /// Returns the number of records in a topic.
+    async fn count(&self, topic: &str) -> u64 {
+        let ends = self.client.list_offsets(topic, Vec::new(), OffsetSpec::Latest).await.unwrap();
+        ends.iter().map(|end| end.offset).sum()
+    }
+
+    /// Returns the values in a topic, sorted, when their number is at least `count`.
+    async fn values(&self, topic: &str, count: usize) -> Vec<String> {
+        let config = ConsumerConfig::new(topic, OffsetSpec::Earliest);
+        let mut consumer = self.client.consumer(config);
+        let mut values = Vec::new();
+        loop {
+            let limit = if values.len() < count { TIMEOUT } else { Duration::from_millis(500) };
+            match timeout(limit, consumer.next()).await {
+                Ok(Ok(Event::Record(record))) => {
+                    values.push(String::from_utf8(record.value.unwrap().to_vec()).unwrap());
+                }
+                Ok(other) => panic!("{other:?}"),
+                Err(_) if values.len() >= count => break,
+                Err(_) => panic!("only {values:?} arrive"),
+            }
+        }
+        values.sort();
+        values
+    }
+}
+
+#[apply(simulated)]
+async fn records_of_several_partitions_appear_together_or_not_at_all() {
+    let setting = Setting::start(3).await;
+    let written = setting.write(&both("a")).await;
+    assert_eq!(written.batches.len(), 2);
+    assert!(written.batches.iter().all(|batch| batch.record_count == 1));
+    // The second topic does not exist, or the record is too large for its partition.
+    let mut unknown = both("b");
+    unknown.records[1].topic = "missing".to_owned();
+    let status = setting.writer.clone().write(unknown).await.unwrap_err();
+    assert_eq!(status.code(), tonic::Code::NotFound, "{status}");
+    let mut lost = both("c");
+    lost.acks = vec![api::AckRequest { receipts: vec!["nonsense".to_owned()] }];
+    setting.writer.clone().write(lost).await.unwrap_err();
+    setting.write(&both("d")).await;
+    for topic in TOPICS {
+        assert_eq!(setting.values(topic, 2).await, ["a", "d"]);
+    }
+    let mut writer = setting.writer.clone();
+    // The coordinator learns in the background that the partitions have the outcome.
+    wait_for("the end of all transactions", async || {
+        let listed = writer.list_transactions(api::ListTransactionsRequest::default()).await;
+        listed.unwrap().into_inner().transactions.is_empty().then_some(())
+    })
+    .await;
+}
+
+/// Two members process all records of `orders`, and replace each other. Each result is stored once.
+#[apply(simulated)]
+async fn a_group_stores_each_result_once_with_its_offsets() {
+    const RECORDS: usize = 60;
+    let setting = Setting::start(3).await;
+    let inputs: Vec<_> = (0..RECORDS).map(|n| format!("{n:02}")).collect();
+    let input =
+        WriteRequest { records: vec![records("orders", None, &inputs)], ..WriteRequest::default() };
+    setting.write(&input).await;
+    let group = CreateGroupRequest {
+        name: "billing".to_owned(),
+        topics: vec!["orders".to_owned()],
+        start: Some(OffsetSpec::Earliest.into()),
+        ..CreateGroupRequest::default()
+    };
+    setting.client.create_group(group).await.unwrap();
+    let work = async |limit: usize| {
+        let config =
+            GroupConsumerConfig { commit: Commit::Manual, ..GroupConsumerConfig::new("billing") };
+        let mut member = setting.client.group_consumer(config);
+        let mut generations = BTreeMap::new();
+        for _ in 0..limit {
+            let event = timeout(Duration::from_secs(5), member.next()).await;
+            let Ok(Ok(event)) = event else { break };
+            let record = match event {
+                GroupEvent::Record(record) => record,
+                GroupEvent::Assigned(assigned) => {
+                    let assigned = assigned.into_iter().map(|at| (at.partition, at.generation));
+                    generations.extend(assigned);
+                    continue;
+                }
+                _ => continue,
+            };
+            let value = String::from_utf8(record.value.unwrap().to_vec()).unwrap();
+            let offset = OffsetCommit {
+                topic: record.topic.to_string(),
+                partition: record.partition,
+                next_offset: record.offset + 1,
+                generation: generations[&record.partition],
+                ..OffsetCommit::default()
+            };
+            let commit = CommitOffsetsRequest {
+                group: "billing".to_owned(),
+                member_id: member.member_id(),
+                offsets: vec![offset],
+            };
+            let request = WriteRequest {
+                records: vec![records("payments", None, &[value])],
+                offsets: vec![commit],
+                ..WriteRequest::default()
+            };
+            // After an error, another member continues at the committed offset.
+            if let Err(status) = setting.writer.clone().write(request).await {
+                println!("{status:?}");
+                break;
+            }
+        }
+        // The member makes no commit of its own.
+        member.close().await.unwrap();
+    };
+    // Aborted records have offsets, too. So only the group knows whether all records were processed.
+    let has_work = async || {
+        let offsets = setting.client.fetch_offsets("billing", Vec::new()).await.unwrap();
+        offsets.iter().map(|at| at.next_offset).sum::<u64>() < RECORDS as u64
+    };
+    while has_work().await {
+        assert!(setting.count("payments").await < 2 * RECORDS as u64, "the work is repeated");
+        tokio::join!(work(25), work(15));
+    }
+    assert_eq!(setting.values("payments", RECORDS).await, inputs);
+}
+
+/// After a refusal, the client would store the records again in the other cluster.
+#[apply(simulated)]
+async fn a_write_is_known_as_repeated_after_its_topic_has_moved() {
+    let setting = Setting::start(1).await;
+    let first = setting.write(&numbered_write(TOPICS[0], "outbox", 1)).await;
+    let other = Cluster::start(1).await;
+    let client = other.client();
+    let link = api::CreateLinkRequest {
+        name: LINK.into(),
+        servers: setting.cluster.addresses().iter().map(ToString::to_string).collect(),
+        topics: vec![TOPICS[0].into()],
+        access: origin_access(),
+        ..api::CreateLinkRequest::default()
+    };
+    client.create_link(link).await.unwrap();
+    wait_for("the topic", async || client.describe_topic(TOPICS[0]).await.ok()).await;
+    let promotion = api::PromoteLinkRequest { name: LINK.into(), ..Default::default() };
+    links::promote(&client, promotion).await;
+
+    let write = async |number| {
+        setting.writer.clone().write(numbered_write(TOPICS[0], "outbox", number)).await
+    };
+    let repeated = write(1).await.unwrap().into_inner();
+    assert_eq!(repeated, WriteResponse { is_repeated: true, ..first });
+    wait_for("the refusal of the next call", async || {
+        let reason = detail_of(&write(2).await.unwrap_err()).reason();
+        (reason == ErrorReason::TopicMoved).then_some(())
+    })
+    .await;
+    assert_eq!(setting.count(TOPICS[0]).await, 1);
+}
