@@ -22,6 +22,8 @@ pub(super) enum Target<'a> {
 
 /// Time limit of an attempt that can be repeated at another node.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(8);
+/// Time for which a caller waits for the topology that another caller is fetching.
+const SHARED_FETCH_WAIT: Duration = Duration::from_secs(2);
 /// Time that the client waits after the server's deadline, to get the error of the server.
 const RESPONSE_GRACE: Duration = Duration::from_millis(500);
 /// Time without a response after which an attempt is reported as slow.
@@ -161,7 +163,8 @@ impl Client {
         topic: &str,
         partition: Option<u32>,
     ) -> Result<Arc<Topology>, Error> {
-        let _permit = self.nodes().fetching.lock().await;
+        // Callers share one response. A call for another topic can be retried for long, so they wait only for a while.
+        let _permit = tokio::time::timeout(SHARED_FETCH_WAIT, self.nodes().fetching.lock()).await;
         let cached = self.nodes().topology(topic).filter(|topology| topology.is_fresh());
         let has_leader =
             |topology: &Arc<Topology>| partition.is_none_or(|n| topology.has_leader(n));

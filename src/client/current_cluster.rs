@@ -70,6 +70,8 @@ fn next_step(origin: Origin, failure: &ErrorDetail, silent_for: Duration) -> Ste
             | Reason::InvalidToken
             | Reason::PermissionDenied,
         ) => Step::Other,
+        // A mirror without a majority cannot confirm that it is still a mirror.
+        (Origin::Guessed, Reason::LeaderNotAvailable) if silent_for > SILENCE_MAX => Step::Other,
         _ if failure.origin != FailureSource::Server && silent_for > SILENCE_MAX => Step::Other,
         _ => Step::Stay,
     }
@@ -184,7 +186,7 @@ mod tests {
             (answer(Reason::UnknownGroup), [Stay, First, Other]),
             (answer(Reason::PermissionDenied), [Stay, Stay, Other]),
             (answer(Reason::OutOfOrderSequence), [Stay, Stay, Stay]),
-            (answer(Reason::LeaderNotAvailable), [Stay, Stay, Stay]),
+            (answer(Reason::LeaderNotAvailable), [Stay, Stay, Other]),
             (answer(Reason::OutcomeUnknown), [Stay, Stay, Stay]),
             (silence(), [Other, Other, Other]),
         ];
