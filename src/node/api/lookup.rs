@@ -180,8 +180,8 @@ impl Context {
     /// node cannot get the newest metadata, the error lets the client try another node.
     pub async fn confirmed_read_only_error(&self, topic: &str) -> Error {
         let is_mirror = matches!(self.read_only_error(topic), Error::ReadOnlyMirror { .. });
-        if is_mirror && !self.refresh_before_refusal().await {
-            return Error::NoLeader;
+        if is_mirror && let Err(error) = self.newest_state().await {
+            return error;
         }
         self.read_only_error(topic)
     }

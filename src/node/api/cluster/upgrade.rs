@@ -29,8 +29,7 @@ pub(crate) async fn finalize(
     _: api::FinalizeUpgradeRequest,
     _: RequestContext,
 ) -> Result<api::FinalizeUpgradeResponse, Error> {
-    context.refresh().await;
-    let state = context.node().state();
+    let state = context.newest_state().await?;
     let Some(level) = next_level(&state) else { return Ok(api::FinalizeUpgradeResponse {}) };
     confirm_level(context, level).await?;
     context.propose(CommandKind::SetLevel(SetLevel { level: level.0, at_ms: None })).await?;

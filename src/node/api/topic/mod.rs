@@ -305,7 +305,7 @@ pub(crate) async fn place_partitions(
     context: &Context,
     request: &api::AddPartitionsRequest,
 ) -> Result<AddPartitions, Error> {
-    context.refresh().await;
+    context.newest_state().await?;
     let found = context.lookup(&request.name, "").await?;
     let id = found.topic().id;
     let topic = found.topic().clone();

@@ -90,7 +90,7 @@ pub(crate) async fn recover(
     mut request: api::RecoverPartitionRequest,
     call: RequestContext,
 ) -> Result<api::RecoverPartitionResponse, Error> {
-    context.refresh().await;
+    context.newest_state().await?;
     let target = context.any_target(&request.topic, request.partition).await?;
     let state = context.node().state();
     if request.node != 0 && state.node(NodeId(request.node)).is_none() {
