@@ -39,6 +39,7 @@ pub(crate) async fn compact(context: Context, config: CompactionConfig) {
         context,
         config,
         due: HashMap::new(),
+        delayed: HashMap::new(),
         pass: JoinSet::new(),
         obstacles: Problems::default(),
         failures: Problems::default(),
@@ -63,6 +64,8 @@ struct Compaction {
     config: CompactionConfig,
     /// The partitions that wait for a pass, and since when.
     due: HashMap<LogId, Instant>,
+    /// The partitions whose pass waits for a follower, and since when.
+    delayed: HashMap<LogId, Instant>,
     /// The running pass, if any. Only one at a time uses memory and the disk.
     pass: JoinSet<PassResult>,
     /// Why partitions wait.
@@ -141,13 +144,17 @@ impl Compaction {
     async fn start_pass(&mut self) {
         let mut due: Vec<_> = self.due.iter().map(|(log, since)| (*since, *log)).collect();
         due.sort_unstable();
-        for (since, log) in due {
+        self.delayed.retain(|log, _| self.due.contains_key(log));
+        for (_, log) in due {
             if !self.pass.is_empty() {
                 return;
             }
-            if since.elapsed() < CATCH_UP_TIME && self.has_follower_before_start(log).await {
+            if self.has_follower_before_start(log).await
+                && self.delayed.entry(log).or_insert_with(Instant::now).elapsed() < CATCH_UP_TIME
+            {
                 continue;
             }
+            self.delayed.remove(&log);
             self.due.remove(&log);
             let Some(handle) = self.context.node().replica(log) else { continue };
             let Ok(goal) = handle.compaction().await else { continue };
