@@ -58,12 +58,12 @@ impl AgreedClock {
         self.recorded_ms.store(recorded_ms, Relaxed);
     }
 
-    /// Returns the time in milliseconds since 1970.
+    /// Returns the time in milliseconds since 1970. While it is unknown, that is the wall clock.
     pub fn wall_ms(&self) -> i64 {
-        self.agreed_ms().unwrap_or_else(|| self.unconfirmed_ms())
+        self.agreed_ms().unwrap_or_else(now_ms)
     }
 
-    /// Returns the time while no majority agrees on one.
+    /// Returns the time of new entries while no majority agrees on one.
     ///
     /// DURABILITY: append times do not fall without an agreement, but the first record of a log has no earlier time to keep.
     /// With a late clock, that record would be so old that retention deletes it.
