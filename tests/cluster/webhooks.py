@@ -1,4 +1,4 @@
-"""A webhook for tests: `endpoint.py PORT DIRECTORY SECRET [CERTIFICATE KEY]`.
+"""A webhook for tests: `webhooks.py PORT DIRECTORY SECRET [CERTIFICATE KEY]`.
 
 The path /NAME/... answers as the file NAME.mode says, by default with 200. The file NAME.log gets a line for each request.
 """

@@ -118,7 +118,7 @@ impl Cluster {
                 wait.pause(error.to_string()).await.unwrap();
             }
         }
-        self.nodes.iter_mut().for_each(|node| node.may_exit = node.is_stopping());
+        self.nodes.iter_mut().for_each(|node| node.may_fail = false);
     }
 
     /// Waits until each running node has applied all metadata that any of them has applied now.

@@ -66,12 +66,12 @@ impl Disk {
         let mut paths = self.files.paths();
         paths.retain(|path| path.extension().is_some_and(|end| end == "seg" || end == "idx"));
         let Some(path) = rng.pick(&paths) else { return };
-        let random = rng.next();
+        let durable = self.files.durable_bytes(path).unwrap_or_default();
+        let used = durable.iter().rposition(|byte| *byte != 0).unwrap_or(0);
+        let at = rng.below(used as u64 / 2 + 1) as usize;
+        let bit = 1 << rng.below(8);
         self.files.corrupt_silently(path, |bytes| {
-            let used = bytes.iter().rposition(|byte| *byte != 0).unwrap_or(0);
-            if used > 1 {
-                bytes[(random >> 3) as usize % (used / 2)] ^= 1 << (random % 8);
-            }
+            bytes.get_mut(at).into_iter().for_each(|byte| *byte ^= bit);
         });
     }
 

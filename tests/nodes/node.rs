@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
@@ -30,14 +30,15 @@ pub struct Node {
     pub disk: Arc<Disk>,
     /// The configuration for the next start.
     pub config: ServerConfig,
-    /// True from a fault that can end the process, until the node has exited or the cluster is healthy again.
-    pub may_exit: bool,
+    /// True from a fault of the disk, until the node has exited or the cluster is healthy again.
+    pub may_fail: bool,
     process: Option<Process>,
 }
 
 struct Process {
     pid: Pid,
     shutdown: Shutdown,
+    failure: Arc<OnceLock<String>>,
     /// Empty until the node belongs to a cluster. A strong reference would keep the lock of the data directory.
     engine: Arc<Mutex<Weak<cluster::Node>>>,
 }
@@ -54,7 +55,7 @@ impl Node {
             raft: raft::Config::default(),
             ..settings(Path::new("/data"), id, (host, PEER_PORT).into(), seeds)
         };
-        Self { id, host, disk: Arc::default(), config, may_exit: false, process: None }
+        Self { id, host, disk: Arc::default(), config, may_fail: false, process: None }
     }
 
     /// Returns the address for clients.
@@ -74,17 +75,23 @@ impl Node {
         let signals = shutdown.clone();
         let engine = Arc::<Mutex<_>>::default();
         let started = engine.clone();
+        let failure = Arc::new(OnceLock::new());
+        let failed = failure.clone();
+        let workers = kernel::rng().between(1, 2) as usize;
         let pid = kernel::spawn(self.host, move || {
             let mut builder = tokio::runtime::Builder::new_multi_thread();
-            let runtime = builder.enable_all().worker_threads(2).build().unwrap();
+            let runtime = builder.enable_all().worker_threads(workers).build().unwrap();
             let on_start =
                 |server: &Server| *started.lock().unwrap() = Arc::downgrade(server.node());
             if let Err(error) = runtime.block_on(server::run(config, disk, &signals, on_start)) {
-                tracing::error!(%error, "the process exits");
+                tracing::error!(
+                    error = failed.get_or_init(|| error.to_string()),
+                    "the process exits"
+                );
             }
             runtime.shutdown_background();
         });
-        self.process = Some(Process { pid, shutdown, engine });
+        self.process = Some(Process { pid, shutdown, failure, engine });
     }
 
     /// Starts the server, and waits until its replicas have caught up.
@@ -132,7 +139,6 @@ impl Node {
     /// Asks the server to stop in order, as SIGTERM does.
     pub fn terminate(&mut self) {
         if let Some(process) = &self.process {
-            self.may_exit = true;
             process.shutdown.drain();
         }
     }
@@ -151,14 +157,16 @@ impl Node {
     /// Returns true if the process has just ended by itself.
     ///
     /// # Panics
-    /// If the process had no reason to end.
+    /// If the server has failed without a reason.
     pub fn note_exit(&mut self) -> bool {
-        let has_ended = self.process.take_if(|process| kernel::has_ended(process.pid)).is_some();
-        if has_ended {
-            assert!(std::mem::take(&mut self.may_exit), "node {} has exited", self.id);
-            self.disk.files.process_crash();
+        let Some(ended) = self.process.take_if(|process| kernel::has_ended(process.pid)) else {
+            return false;
+        };
+        if let Some(error) = ended.failure.get() {
+            assert!(std::mem::take(&mut self.may_fail), "{} has failed: {error}", self.host);
         }
-        has_ended
+        self.disk.files.process_crash();
+        true
     }
 
     pub fn suspend(&self) {

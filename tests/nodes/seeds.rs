@@ -8,7 +8,7 @@ use std::sync::{Condvar, LazyLock, Mutex};
 use std::time::{Duration, Instant};
 use std::{env, fmt, io, panic, thread};
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 use quipu_testing::rng::mix;
 use quipu_testing::{number_variable, seed, tls};
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
@@ -25,7 +25,9 @@ use crate::kernel;
 const CHILD_SEED: &str = "QUIPU_SIMULATE";
 /// The real time and the simulated time after which a run counts as hanging.
 const RUN_TIME_MAX: &str = "10m";
-const SIMULATED_TIME_MAX: Duration = Duration::from_mins(20);
+const SIMULATED_TIME_MAX: Duration = Duration::from_mins(10);
+/// The exit status of the program `timeout`.
+const TIMED_OUT: i32 = 124;
 const PRINTED_LINES: usize = 25;
 
 /// The log of all nodes, for tests that expect a line.
@@ -65,6 +67,7 @@ impl Seeds {
         let test = thread::current().name().expect("the thread of a test has its name").to_owned();
         let count = number_variable("QUIPU_SIM_SEEDS").unwrap_or(self.count);
         let failures_max = number_variable("QUIPU_SIM_FAILURES").unwrap_or(20) as usize;
+        assert!(count > 0 && failures_max > 0, "no seed would run");
         let seeds = Mutex::new(seed()..seed() + count);
         let failed = Mutex::new(Vec::new());
         let next_seed =
@@ -72,7 +75,8 @@ impl Seeds {
         let work = || {
             while let Some(seed) = next_seed() {
                 if let Err(error) = on_one_processor(|| self.check(&test, seed, count == 1)) {
-                    let variables = format!("QUIPU_SEED={seed} QUIPU_SIM_SEEDS=1");
+                    let tls = env::var_os("QUIPU_TEST_TLS").map_or("", |_| "QUIPU_TEST_TLS=1 ");
+                    let variables = format!("{tls}QUIPU_SEED={seed} QUIPU_SIM_SEEDS=1");
                     let command = format!("{variables} bash tests/run nodes {test} --exact");
                     println!("seed {seed} failed: {error}\nTo repeat it: {command}\n");
                     failed.lock().unwrap().push(seed);
@@ -92,16 +96,17 @@ impl Seeds {
         let started = Instant::now();
         let Output { status, stdout, stderr } = run_child(test, seed)?;
         let log = String::from_utf8_lossy(&stdout);
-        if prints_log {
-            println!("{log}");
-        }
         let lines: Vec<_> = log.lines().collect();
+        let errors = String::from_utf8_lossy(&stderr);
         let tail = lines[lines.len().saturating_sub(PRINTED_LINES)..].join("\n");
-        ensure!(status.success(), "{status}\n{tail}\n{}", String::from_utf8_lossy(&stderr));
-        tls::expect_no_secret(&log);
-        // No fault is a reason for that.
-        let stopped = lines.iter().find(|line| line.contains("a replica stopped"));
-        ensure!(stopped.is_none(), "{stopped:?}");
+        let shown = if prints_log { &*log } else { &tail };
+        ensure!(status.code() != Some(TIMED_OUT), "no end after {RUN_TIME_MAX}\n{shown}");
+        ensure!(status.success(), "{status}; the log ends with\n{shown}\n{errors}");
+        ensure!(!log.contains(tls::SECRET), "the log has a secret");
+        if let Some(line) = lines.iter().find(|line| line.contains("a replica stopped")) {
+            bail!("no fault may stop a replica: {line}");
+        }
+        print!("{}{errors}", if prints_log { shown } else { "" });
         let last = lines.last().filter(|last| last.contains("fingerprint"));
         let last = last.ok_or_else(|| anyhow::anyhow!("the simulation has not run"))?;
         println!("seed {seed}: {last}, in {:.1?}", started.elapsed());
@@ -161,7 +166,7 @@ fn simulate(seed: u64, scenario: impl AsyncFnOnce()) {
     kernel::boot(mix(seed));
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let limited = async { timeout(SIMULATED_TIME_MAX, scenario()).await };
-    LocalSet::new().block_on(&runtime, limited).expect("the scenario ends");
+    LocalSet::new().block_on(&runtime, limited).expect("the test ends within 10 simulated minutes");
     let (_, now) = kernel::here_and_now();
     let fingerprint = kernel::fingerprint();
     kernel::halt(0, || println!("simulated {now:.0?} with the fingerprint {fingerprint:016x}"));

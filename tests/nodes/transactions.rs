@@ -216,3 +216,31 @@ async fn a_write_is_known_as_repeated_after_its_topic_has_moved() {
     .await;
     assert_eq!(setting.count(TOPICS[0]).await, 1);
 }
+
+/// An outbox repeats a call after a crash, and several of its processes can run at the same time.
+#[apply(simulated)]
+async fn a_repeated_write_is_stored_once_although_leaders_stop() {
+    let mut setting = Setting::start(3).await;
+    let numbered = |number: u64| {
+        let writer = "outbox".to_owned();
+        WriteRequest { writer, number, ..both(&format!("{number:03}")) }
+    };
+    for number in 1..=30 {
+        let first = setting.write(&numbered(number)).await;
+        if number == 10 {
+            setting.cluster.nodes[1].stop().await;
+        }
+        if number == 20 {
+            setting.cluster.nodes[1].restart().await;
+            setting.cluster.nodes[2].stop().await;
+        }
+        let again = setting.write(&numbered(number)).await;
+        assert_eq!((again.batches, again.is_repeated), (first.batches, true));
+    }
+    let status = setting.writer.clone().write(numbered(29)).await.unwrap_err();
+    assert_eq!(detail_of(&status).reason(), ErrorReason::WriteNumberPassed);
+    let expected: Vec<_> = (1..=30).map(|number| format!("{number:03}")).collect();
+    for topic in TOPICS {
+        assert_eq!(setting.values(topic, 30).await, expected);
+    }
+}

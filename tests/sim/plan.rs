@@ -3,9 +3,6 @@
 use quipu::raft::Durability;
 use quipu_testing::Rng;
 
-/// Separates the random numbers for corruption. The seeds with a separate test have no corruption.
-const DAMAGE_SALT: u64 = 0xEB;
-
 /// Longest duration of a sync of a slow disk, in microseconds.
 pub const SLOW_SYNC_US: u64 = 300_000;
 
@@ -90,9 +87,8 @@ pub enum FaultKind {
 }
 
 impl FaultKind {
-    pub const COUNT: usize = 15;
-    /// The original faults. Later ones are drawn separately, so that existing seeds do not change.
-    const FIRST: [Self; Self::COUNT - 2] = [
+    /// All faults but corruption, which few simulations have.
+    const COMMON: [Self; 13] = [
         Self::Crash,
         Self::PowerCut,
         Self::PowerCutOfAll,
@@ -120,7 +116,7 @@ impl Plan {
             };
             (fault, weight)
         };
-        let mut weights = FaultKind::FIRST.map(&mut weight);
+        let mut weights = FaultKind::COMMON.map(&mut weight);
         let is_durable = rng.chance(900) || seed >= QUEUE_SEEDS;
         let durability = if is_durable { Durability::Fsync } else { Durability::Memory };
         if durability == Durability::Memory {
@@ -169,7 +165,7 @@ impl Plan {
         if rng.chance(120) {
             plan.add_storm(&mut rng);
         }
-        plan.add_damage(&mut Rng::new(seed ^ DAMAGE_SALT));
+        plan.add_damage(&mut rng);
         if plan.has_queue {
             // Only the first group has a queue, and its workers must keep up with the clients.
             (plan.groups, plan.clients, plan.think_ms) = (1, 2, 60);

@@ -1,4 +1,4 @@
-//! Nodes with wrong wall clocks.
+//! A real process with a wrong wall clock, and the commands that report it.
 
 use quipu_testing::preload::Control;
 use quipu_testing::{Cluster, Load, Node, temp_dir, wait_for};

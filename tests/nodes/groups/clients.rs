@@ -10,7 +10,6 @@ use quipu::client::{
     ProducerConfig, TransformConfig,
 };
 use quipu::proto::v1::{CreateGroupRequest, CreateTopicRequest};
-use quipu_testing::tls::client_config;
 use quipu_testing::{TIMEOUT, wait_for};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
@@ -23,10 +22,6 @@ const OUTPUT: &str = "invoices";
 const PARTITIONS: u32 = 4;
 /// A session timeout that is longer than a test.
 const LONG_SESSION_MS: u32 = 30_000;
-
-fn client(cluster: &Cluster) -> Client {
-    Client::new(client_config([cluster.nodes[0].address().to_string()])).unwrap()
-}
 
 /// Creates topics and the group.
 async fn create(client: &Client, topics: &[&str], session_timeout_ms: u32) {
@@ -111,7 +106,7 @@ async fn wait_for_members(client: &Client, members: usize) {
 #[apply(simulated)]
 async fn members_hand_over_partitions_without_repeating_records() {
     let cluster = Cluster::start(1).await;
-    let client = client(&cluster);
+    let client = cluster.client();
     create(&client, &[SOURCE], LONG_SESSION_MS).await;
     send(&client, 0..50).await;
     let seen = Deliveries::default();
@@ -140,7 +135,7 @@ async fn members_hand_over_partitions_without_repeating_records() {
 #[apply(simulated)]
 async fn a_transformation_stores_more_outputs_than_fit_into_a_batch() {
     let cluster = Cluster::start(1).await;
-    let client = client(&cluster);
+    let client = cluster.client();
     create(&client, &[SOURCE, OUTPUT], LONG_SESSION_MS).await;
     send(&client, 0..2).await;
     let config = TransformConfig { batch_bytes: usize::MAX, ..TransformConfig::new(GROUP, OUTPUT) };

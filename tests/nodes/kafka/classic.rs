@@ -22,7 +22,7 @@ use quipu_testing::kafka::{Client, settle};
 use quipu_testing::wait_for;
 use tokio::time::{sleep, timeout};
 
-use super::{TOPIC, create_topic, nine_records, start, store};
+use super::{TOPIC, nine_records, start, store};
 use crate::cluster::Cluster;
 use crate::links::produce;
 use crate::links::progress::{commit, create_queue, log_start};
@@ -214,7 +214,7 @@ async fn is_coordinator(client: &mut Client) -> bool {
 async fn clients_ask_again_while_a_partition_has_no_leader() {
     let mut nodes = Cluster::start(3).await;
     let addresses: Vec<_> = nodes.addresses();
-    create_topic(addresses[0], 1).await;
+    nodes.create_topic(1, 1).await;
     Member::new(&addresses).await.join().await;
     let leader = quipu_testing::leader(&nodes.client(), TOPIC, 0).await;
     nodes.node(leader).kill();

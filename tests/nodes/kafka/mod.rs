@@ -49,24 +49,11 @@ const LATEST: i64 = -1;
 /// Unanswered batches of a producer, as in Java.
 const IN_FLIGHT: usize = 5;
 
-async fn create_topic(address: SocketAddr, replicas: i16) {
-    let mut client = Client::connect(address).await.unwrap();
-    let topic = CreatableTopic {
-        name: TOPIC.to_owned(),
-        num_partitions: 1,
-        replication_factor: replicas,
-        ..CreatableTopic::default()
-    };
-    let request = CreateTopicsRequest { topics: vec![topic], ..CreateTopicsRequest::default() };
-    let created: CreateTopicsResponse = client.call(Api::CreateTopics, 7, &request).await.unwrap();
-    assert_eq!(created.topics[0].error_code, 0, "{created:?}");
-}
-
 /// Starts three nodes with the topic. Also returns their addresses for clients.
 async fn start() -> (Cluster, Vec<SocketAddr>) {
     let cluster = Cluster::start(3).await;
+    cluster.create_topic(1, 3).await;
     let addresses = cluster.addresses();
-    create_topic(addresses[0], 3).await;
     (cluster, addresses)
 }
 
@@ -438,7 +425,7 @@ async fn a_topic_that_is_created_again_has_another_id() {
     for is_again in [false, true] {
         if is_again {
             admin.delete_topic(TOPIC).await.unwrap();
-            create_topic(addresses[0], 3).await;
+            cluster.create_topic(1, 3).await;
         }
         store(&addresses, &nine_records()).await;
         let mut kafka = connect_to_leader(&addresses).await;

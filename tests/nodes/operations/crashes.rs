@@ -87,5 +87,7 @@ async fn requests_do_not_wait_for_a_suspended_leader() {
     // Without pings, the node that forwards would wait until the deadline of the call.
     forwarded.await.unwrap().unwrap();
     cluster.node(victim).resume();
+    load.progress(100).await;
+    cluster.wait_until_healthy().await;
     load.stop().await.expect_all(&client).await;
 }

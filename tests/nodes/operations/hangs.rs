@@ -1,4 +1,4 @@
-//! Disks that do not answer, and systems that start no more threads.
+//! Leaders whose disk or whose followers do not answer.
 
 use std::time::Duration;
 

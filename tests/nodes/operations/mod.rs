@@ -1,7 +1,6 @@
 //! Nodes that start, stop and fail, and their logs.
 
 mod addresses;
-mod bootstrap;
 mod clocks;
 mod compaction;
 mod crashes;

@@ -114,3 +114,12 @@ async fn a_node_that_stops_reconciles_no_replicas() {
     let reconciled = node.registry().reconcile(&without_topic, true, None);
     assert_eq!(node.dir().logs().unwrap(), logs, "{reconciled:?}");
 }
+
+#[apply(simulated)]
+async fn a_node_keeps_its_incarnation_after_a_restart() {
+    let mut cluster = Cluster::start(3).await;
+    let incarnation = cluster.nodes[1].engine().identity().incarnation;
+    cluster.nodes[1].stop().await;
+    cluster.nodes[1].restart().await;
+    assert_eq!(cluster.nodes[1].engine().identity().incarnation, incarnation);
+}

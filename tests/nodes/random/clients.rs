@@ -1,5 +1,10 @@
 //! Clients that run until a given time, and then check their results.
+//!
+//! A test starts such a client with `Run::add`. The client has its own topic, gets random numbers from `kernel::rng`,
+//! expects each call to fail, and panics if a check fails. Clients that the chaos tests need, too, are in
+//! `quipu_testing::workloads`.
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -52,30 +57,32 @@ pub async fn repeat_receives(shared: Arc<Shared>, end: Instant) {
     let any_node = |rng: &mut Rng| rng.pick(&nodes).unwrap().clone();
     let ids =
         |all: &[Delivery]| all.iter().map(|at| (at.partition, at.offset)).collect::<BTreeSet<_>>();
-    for call_id in (1..).take_while(|_| Instant::now() < end) {
+    let compared = Cell::new(0);
+    let goes_on = || Instant::now() < end || compared.get() == 0;
+    for call_id in (1..).take_while(|_| goes_on()) {
         let group = NAME.to_owned();
         let call = ReceiveRequest { group, call_id, lease_ms: 3_600_000, ..Default::default() };
         pause(&mut rng, PAUSE / 3).await;
-        let Ok(first) = any_node(&mut rng).receive(call.clone()).await else { continue };
+        let Ok(Ok(first)) = timeout(SEARCH_TIME, any_node(&mut rng).receive(call.clone())).await
+        else {
+            continue;
+        };
         let first = first.into_inner();
         let Some(receipt) = first.deliveries.first().map(|first| first.receipt.clone()) else {
             continue;
         };
-        for repetition in (1..rng.between(2, 30) as u32).take_while(|_| Instant::now() < end) {
+        for repetition in (1..rng.between(2, 30) as u32).take_while(|_| goes_on()) {
             pause(&mut rng, PAUSE / 3).await;
-            let started = Instant::now();
             let call = ReceiveRequest { repetition, wait_ms: Some(0), ..call.clone() };
-            let Ok(again) = any_node(&mut rng).receive(call).await else { break };
-            if started.elapsed() >= SEARCH_TIME {
+            let Ok(Ok(again)) = timeout(SEARCH_TIME, any_node(&mut rng).receive(call)).await else {
                 break;
-            }
-            assert_eq!(
-                ids(&again.get_ref().deliveries),
-                ids(&first.deliveries),
-                "repetition {repetition} of call {call_id}"
-            );
+            };
+            let found = ids(&again.into_inner().deliveries);
+            assert_eq!(found, ids(&first.deliveries), "repetition {repetition} of call {call_id}");
+            compared.update(|count| count + 1);
         }
-        let _ = any_node(&mut rng).ack(AckRequest { receipts: vec![receipt] }).await;
+        let ack = AckRequest { receipts: vec![receipt] };
+        let _ = timeout(SEARCH_TIME, any_node(&mut rng).ack(ack)).await;
     }
     load.stop().await;
 }
@@ -116,6 +123,7 @@ pub async fn transform(shared: Arc<Shared>, end: Instant) {
         read.push(record);
     }
     sent.expect_in(&numbers(&read));
+    timeout(2 * SEARCH_TIME, outputs.next()).await.expect_err("a record is stored twice");
     members.iter().for_each(tokio::task::JoinHandle::abort);
 }
 

@@ -1,6 +1,9 @@
 //! The faults, and the random schedule that injects them.
 //!
-//! Each round injects up to three faults and ends them. Then the clusters must make progress.
+//! Each round injects up to three faults and ends them. Then the clusters must make progress. All chances are per thousand.
+//!
+//! To add a fault, add it to [`Fault`] and to one of the lists, begin it in `inject`, and end it in `run_round`. If the fault
+//! can end the process, set `may_fail`. A new fault gives each seed another run.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -70,6 +73,8 @@ pub const COMMON: &[Fault] = &[
     LateRequests, Resets, FullDisk, SlowDisk, HangingDisk, FailingDisk, ClockJump, LeaderTransfer, Drain, Upgrade,
     TopicChurn,
 ];
+/// The faults that keep a change of the replicas pending.
+pub const DELAYS: &[Fault] = &[SlowDisk, HangingDisk, LateRequests, PartialPartition];
 /// The faults for a cluster in which each partition has three replicas.
 pub const WITH_THREE_REPLICAS: &[Fault] = &[Reassignments, Damage, LostDisk];
 
@@ -91,7 +96,7 @@ impl Schedule {
         let mut rng = kernel::rng();
         let possible = possible.concat();
         let faults = (0..rng.between(2, 10)).map(|_| *rng.pick(&possible).unwrap()).collect();
-        println!("faults: {faults:?}");
+        println!("the faults that this seed can use: {faults:?}");
         let bad_disk = rng.between(1, 3);
         Self { rng, shared: shared.clone(), faults, bad_disk, may_be_finalized: false }
     }
@@ -198,7 +203,7 @@ impl Schedule {
             Isolate => self.cut(&[node.host], hosts, 1000),
             PartialPartition => self.cut(&[node.host], hosts, 500),
             ClientPartition => {
-                let first = self.rng.below(2) as usize;
+                let first = usize::from(self.rng.chance(200));
                 self.cut(&[node.host], &[TEST_HOST, WORKERS_HOST][first..], 1000);
             }
             CutBetweenClusters => self.cut(&own, hosts, 1000),
@@ -245,7 +250,7 @@ impl Schedule {
     }
 
     fn fail_disk(&mut self, node: &mut Node, fault: Fault) {
-        node.may_exit = true;
+        node.may_fail = true;
         let files = &node.disk.files;
         match (fault, self.rng.below(3)) {
             (FullDisk, 0) => files.set_files_max(Some(files.paths().len())),
@@ -298,12 +303,13 @@ async fn operate(client: Client, fault: Fault, node: u64, mut rng: Rng) -> Optio
                 pause.await;
                 let _ = client.delete_topic("churn").await;
             }
-            _ => {
+            Reassignments => {
                 let left_out = rng.between(1, 4);
                 let replicas = (1..=4).filter(|node| *node != left_out).collect();
                 let _ = client.move_partition(&topic.name, partition, replicas).await;
                 pause.await;
             }
+            _ => unreachable!("{fault:?} is no operation"),
         }
     }
     Some(())

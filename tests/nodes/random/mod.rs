@@ -13,7 +13,9 @@ mod moves;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
+use quipu::raft::Membership;
+use quipu::types::ReplicaId;
 use quipu_testing::workloads::checker::check;
 use quipu_testing::workloads::clients::{PARTITIONS, Shared, TOPIC};
 use quipu_testing::workloads::{Plan, Workloads, check_times, read_all};
@@ -21,7 +23,7 @@ use quipu_testing::{members, wait_for};
 use tokio::task::{JoinHandle, spawn_local};
 use tokio::time::sleep;
 
-use self::faults::{COMMON, Fault, Schedule, WITH_THREE_REPLICAS, WORKERS_HOST};
+use self::faults::{COMMON, DELAYS, Fault, Schedule, WITH_THREE_REPLICAS, WORKERS_HOST};
 use crate::cluster::Cluster;
 use crate::kernel;
 use crate::node::Node;
@@ -51,12 +53,8 @@ fn groups_skip_no_record() {
         let mut run = Run::start(&[COMMON, WITH_THREE_REPLICAS]).await;
         let kinds = [members::run, members::run, crate::kafka::members::run];
         run.plan.members = kernel::rng().pick(&kinds).copied();
-        run.add(members::reset_offsets(
-            run.shared.group.clone(),
-            PARTITIONS,
-            kernel::rng(),
-            run.end,
-        ));
+        let group = run.shared.group.clone();
+        run.add(members::reset_offsets(group, PARTITIONS, kernel::rng(), run.end));
         run.inject_faults().await.unwrap();
     });
 }
@@ -100,10 +98,7 @@ fn transactions_are_stored_as_a_whole_or_not_at_all() {
 #[test]
 fn reassignments_keep_the_voters() {
     SEEDS.run(async || {
-        let delays =
-            [Fault::SlowDisk, Fault::HangingDisk, Fault::LateRequests, Fault::PartialPartition]
-                .repeat(3);
-        let mut run = Run::start(&[COMMON, &delays]).await;
+        let mut run = Run::start(&[COMMON, &DELAYS.repeat(3)]).await;
         run.add(clients::reassign(run.shared.clone(), run.end));
         run.inject_faults().await.unwrap();
     });
@@ -204,16 +199,10 @@ async fn check_voters(cluster: &Cluster) {
             for topic in state.topics() {
                 for (n, partition) in (0..).zip(&topic.partitions) {
                     let Some(group) = engine.inspect(topic.log_id(n)).await else { continue };
-                    let mut voters: Vec<_> =
-                        group.membership.voters.iter().map(|id| id.0).collect();
-                    let mut replicas = partition.replicas.clone();
-                    voters.sort_unstable();
-                    replicas.sort_unstable();
-                    anyhow::ensure!(
-                        voters == replicas && group.membership.learners.is_empty(),
-                        "{}/{n} has {group:?}, not {replicas:?}",
-                        topic.name
-                    );
+                    let Membership { voters, learners, .. } = &group.membership;
+                    let is_named = |id: &ReplicaId| partition.replicas.contains(&id.0);
+                    let has_all = voters.len() == partition.replicas.len() && learners.is_empty();
+                    ensure!(has_all && voters.iter().all(is_named), "{group:?}, not {partition:?}");
                 }
             }
         }

@@ -77,6 +77,17 @@ pub async fn run() -> Result<()> {
     }
     operator.await?;
     let local: Vec<_> = local.await?.concat();
+    if !is_forced {
+        // All earlier moves can have failed because of faults.
+        let moves =
+            pairs(&sites).into_iter().map(|(site, origin)| (site, promotion(origin, false)));
+        let mut moves = moves.cycle();
+        wait_for("a move", async || {
+            let (site, request) = moves.next().unwrap();
+            site.client.promote_link(request).await
+        })
+        .await;
+    }
     let sent = if let Some(load) = load { load.stop().await } else { Sent(Vec::new()) };
 
     wait_for("one owner and current copies", async || check_copies(&sites, is_forced).await).await;
@@ -148,13 +159,7 @@ async fn operate(sites: Vec<Site>, is_forced: bool, end: Instant) {
                 }
             }
             _ => {
-                let force = is_forced && rng.chance(300);
-                let request = PromoteLinkRequest {
-                    name,
-                    topics: vec![TOPIC.to_owned()],
-                    force,
-                    ..Default::default()
-                };
+                let request = promotion(origin, is_forced && rng.chance(300));
                 let Ok(Ok(_)) = timeout(2 * CALL_TIMEOUT, client.promote_link(request)).await
                 else {
                     continue;
@@ -176,6 +181,11 @@ async fn operate(sites: Vec<Site>, is_forced: bool, end: Instant) {
         })
         .await;
     }
+}
+
+fn promotion(origin: &Site, force: bool) -> PromoteLinkRequest {
+    let name = origin.link.name.clone();
+    PromoteLinkRequest { name, topics: vec![TOPIC.to_owned()], force, ..Default::default() }
 }
 
 /// Makes a call without an effect that only the owner of the topic accepts. Returns the reason of a refusal.

@@ -102,7 +102,10 @@ impl Shared {
         let at = self.history.now();
         let stuck = self.wait_for_progress(meanwhile).await;
         let took = self.history.now() - at;
-        println!("{:>9.3} progress after {took:?}", at.as_secs_f64());
+        println!(
+            "{:>9.3} all faults have ended {took:.1?} ago, and clients make progress",
+            (at + took).as_secs_f64()
+        );
         members::log_fault(&self.group, "end of all faults");
         self.history.push(Event::Recovered { at, took, stuck });
     }

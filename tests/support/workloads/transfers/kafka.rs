@@ -69,7 +69,7 @@ struct Producer {
     moves: u64,
 }
 
-/// Makes transfers until `is_stopped`.
+/// Makes transfers until `is_stopped`, and until one of them has succeeded.
 pub(super) async fn transfer(
     shared: Arc<Shared>,
     n: u64,
@@ -88,7 +88,10 @@ pub(super) async fn transfer(
         moves: 0,
     };
     let mut outcomes = Outcomes::default();
-    for number in (1..).take_while(|_| !is_stopped.load(Ordering::SeqCst)) {
+    for number in 1.. {
+        if is_stopped.load(Ordering::SeqCst) && !outcomes.acknowledged.is_empty() {
+            break;
+        }
         let name = format!("{}.{number}", producer.id);
         let Some(epoch) = producer.start().await else { continue };
         let is_complete = producer.write(epoch, &name).await.is_some();
