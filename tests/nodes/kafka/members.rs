@@ -255,11 +255,13 @@ impl Member {
     async fn start(&mut self, partition_indexes: Vec<i32>) -> io::Result<()> {
         let topic = OffsetFetchRequestTopic { name: TOPIC.to_owned(), partition_indexes };
         let group_id = GROUP.to_owned();
+        let topics = Some(vec![topic]);
+        // As in Java. Otherwise, a commit of the former owner can still be on its way.
         let request =
-            OffsetFetchRequest { group_id, topics: Some(vec![topic]), ..Default::default() };
+            OffsetFetchRequest { group_id, topics, require_stable: true, ..Default::default() };
         // Without its offsets, the member cannot begin.
         self.join_at = Some(Instant::now());
-        let fetched: OffsetFetchResponse = self.call(Api::OffsetFetch, 5, &request).await?;
+        let fetched: OffsetFetchResponse = self.call(Api::OffsetFetch, 7, &request).await?;
         let found = fetched.topics.into_iter().flat_map(|topic| topic.partitions);
         let found: Vec<_> = found.collect();
         if fetched.error_code != 0 || found.iter().any(|found| found.error_code != 0) {
