@@ -84,7 +84,7 @@ pub(super) async fn describe_all(
         response.partitions.extend(other.partitions);
         response.groups.extend(other.groups);
     }
-    response.partitions.sort_by(|a, b| (&a.topic, a.partition).cmp(&(&b.topic, b.partition)));
+    response.partitions = each_once(response.partitions);
     match origin.and_then(|origin| origin.check(&link).map(|()| origin)) {
         Ok(origin) => {
             response.existing_topics = existing_topics(&state, &link, &origin);
@@ -137,7 +137,17 @@ pub(super) async fn copies_of_all_nodes(
     let call = RequestContext::for_stream_item(CallSource::INTERNAL);
     let own = describe_own(context, &state, &link).await;
     let others = others(context, &request, call).await;
-    Ok([own].into_iter().chain(others).flat_map(|node| node.partitions).collect())
+    Ok(each_once([own].into_iter().chain(others).flat_map(|node| node.partitions).collect()))
+}
+
+/// Sorts the copies that the nodes report. During a change of the leader, two nodes can report the same partition. Only
+/// the report with more records stays, because a second report could otherwise stand in for a missing partition.
+fn each_once(mut copies: Vec<api::MirroredPartition>) -> Vec<api::MirroredPartition> {
+    copies.sort_by(|a, b| {
+        (&a.topic, a.partition, b.end_offset).cmp(&(&b.topic, b.partition, a.end_offset))
+    });
+    copies.dedup_by(|a, b| (&a.topic, a.partition) == (&b.topic, b.partition));
+    copies
 }
 
 /// Returns the descriptions of the other nodes that answer.
@@ -251,6 +261,17 @@ mod tests {
     use uuid::Uuid;
 
     use super::*;
+
+    #[test]
+    fn a_partition_that_two_nodes_report_counts_once() {
+        let copy = |(partition, end_offset)| api::MirroredPartition {
+            partition,
+            end_offset,
+            ..Default::default()
+        };
+        let reported = [(1, 4), (0, 7), (1, 9)].map(copy);
+        assert_eq!(each_once(reported.into()), [(0, 7), (1, 9)].map(copy));
+    }
 
     #[test]
     fn pages_have_all_partitions_and_groups_once() {
