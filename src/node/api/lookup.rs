@@ -186,6 +186,15 @@ impl Context {
         self.read_only_error(topic)
     }
 
+    /// Replaces a partition's refusal as a mirror by the reason in the metadata. After a move between clusters, a partition
+    /// gets its new role a moment after the metadata, and clients must try again meanwhile.
+    pub(super) fn explain_refusal(&self, topic: &str, error: Error) -> Error {
+        match error.reason() {
+            Some(api::ErrorReason::ReadOnlyMirror) => self.read_only_error(topic),
+            _ => error,
+        }
+    }
+
     /// Follows the newest metadata, and runs `find` on it.
     ///
     /// # Errors

@@ -37,7 +37,8 @@ pub(crate) async fn init_producer(
         let attempt = attempt(context, target, request, call, hint);
         timeout_at(call.deadline, attempt).await.unwrap_or(Err(Error::OutcomeUnknown))
     };
-    send_to_leader(Kind::Command, call, attempt).await
+    let sent = send_to_leader(Kind::Command, call, attempt).await;
+    sent.map_err(|error| context.explain_refusal(&request.topic, error))
 }
 
 async fn attempt(

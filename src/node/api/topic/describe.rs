@@ -166,7 +166,9 @@ pub(crate) async fn delete_records(
                 let expected = format!("at most the high watermark, {high_watermark}");
                 return Err(Error::field(BEFORE_OFFSET, expected));
             }
-            let log_start_offset = handle.delete_records(request.before_offset).await?;
+            let deleted = handle.delete_records(request.before_offset).await;
+            let log_start_offset =
+                deleted.map_err(|error| context.explain_refusal(&request.name, error.into()))?;
             Ok(api::DeleteRecordsResponse { log_start_offset })
         }
         Route::Remote(node) if call.may_forward => context.forward(node, request, call).await,
