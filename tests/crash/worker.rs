@@ -60,7 +60,7 @@ pub(crate) fn config() -> Config {
         emergency_reserve_bytes: 128 * 1024,
         sync_threads: 2,
         syncfs_threshold: 4,
-        journal_rewrite_bytes: 16 * 1024,
+        ..Config::tiny()
     }
 }
 
