@@ -163,7 +163,8 @@ impl Client {
         topic: &str,
         partition: Option<u32>,
     ) -> Result<Arc<Topology>, Error> {
-        // Callers share one response. A call for another topic can be retried for long, so they wait only for a while.
+        // The lock lets callers for the same topic share one response. The holder can retry a call for another topic until
+        // its timeout, so a caller that has waited too long continues without the lock.
         let _permit = tokio::time::timeout(SHARED_FETCH_WAIT, self.nodes().fetching.lock()).await;
         let cached = self.nodes().topology(topic).filter(|topology| topology.is_fresh());
         let has_leader =

@@ -35,7 +35,7 @@ pub struct Config {
     /// The meta journal is rewritten when it reaches this length and most of it is outdated.
     pub journal_rewrite_bytes: u64,
     /// The highest level of the formats that the node accepts, and offers to its cluster. With a level below
-    /// [`Level::NEWEST`], the node takes the part of an earlier version in an upgrade. No key sets it.
+    /// [`Level::NEWEST`], the node acts like an earlier version, so that tests can simulate upgrades. No key sets it.
     pub level_max: Level,
 }
 

@@ -186,8 +186,8 @@ impl Context {
         self.read_only_error(topic)
     }
 
-    /// Replaces a partition's refusal as a mirror by the reason in the metadata. After a move between clusters, a partition
-    /// gets its new role a moment after the metadata, and clients must try again meanwhile.
+    /// Replaces the error `READ_ONLY_MIRROR` of a partition by the result of [`Self::read_only_error`]. After a promotion,
+    /// a partition stays a mirror for a moment longer than its topic, and clients do not retry after that error.
     pub(super) fn explain_refusal(&self, topic: &str, error: Error) -> Error {
         match error.reason() {
             Some(api::ErrorReason::ReadOnlyMirror) => self.read_only_error(topic),

@@ -151,7 +151,7 @@ async fn operate(sites: Vec<Site>, is_forced: bool, end: Instant) {
             0 => drop(client.delete_link(&name).await),
             1 | 2 => drop(client.create_link(origin.link.clone()).await),
             3 => drop(client.alter_link(pause(origin, rng.chance(400))).await),
-            // The reported progress of a copy is overwritten by its next record. These topics get no more records.
+            // Each new record corrects a wrong report of a copy's progress. So only an idle topic reveals such a report.
             4 | 5 => {
                 let topic = format!("idle-{n}");
                 if client.create_topic(NewTopic::new(&topic).partitions(1)).await.is_ok() {
