@@ -258,11 +258,13 @@ fn list_reasons(pool: &DescriptorPool) -> Result<String, Box<dyn Error>> {
     Ok(list + "}\n")
 }
 
+/// Returns the variant of `Idempotency` for a call, followed by `true` if the call is read-only.
 fn effect_of_repetition(method: &MethodDescriptorProto) -> &'static str {
     let options = method.options.as_ref();
     match options.map_or(IdempotencyLevel::IdempotencyUnknown, MethodOptions::idempotency_level) {
-        IdempotencyLevel::IdempotencyUnknown => "Once",
-        IdempotencyLevel::NoSideEffects | IdempotencyLevel::Idempotent => "Repeatable",
+        IdempotencyLevel::IdempotencyUnknown => "Once false",
+        IdempotencyLevel::Idempotent => "Repeatable false",
+        IdempotencyLevel::NoSideEffects => "Repeatable true",
     }
 }
 

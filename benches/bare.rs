@@ -96,7 +96,7 @@ impl LogService for Bare {
                 ..api::ProduceResponse::default()
             };
             let outcome = Some(Outcome::Produced(produced));
-            Ok(api::ProduceStreamResponse { request_id, outcome })
+            Ok(api::ProduceStreamResponse { request_id, outcome, throttled: false })
         };
         Ok(Response::new(Box::pin(request.into_inner().map(answer))))
     }

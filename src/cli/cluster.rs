@@ -1,6 +1,7 @@
 //! `quipu cluster`: the nodes of a cluster and their work.
 
 mod recover;
+mod resize;
 
 use std::time::Duration;
 
@@ -67,6 +68,8 @@ enum Subcommand {
     },
     /// Move replicas to nodes that have fewer of them
     Rebalance(rebalance::Args),
+    /// Make the nodes 1 to COUNT the nodes of the cluster, and wait until the replicas have moved
+    Resize(resize::Args),
     /// Move the leadership of a partition to another of its replicas
     Transfer {
         /// The topic
@@ -110,6 +113,7 @@ JSON:
   metrics    GetMetricsResponse
   drain, undrain    Node
   move       {topic, partition, replicas}
+  resize     {removed, moves}
   transfer   {topic, partition, leader, leader_epoch}
   decommission      {node, replicas_left}
   finalize   {finalized}
@@ -143,6 +147,7 @@ pub(super) async fn run(
             output.result(&moved, &text)?;
         }
         Subcommand::Rebalance(args) => rebalance::run(args, client, output).await?,
+        Subcommand::Resize(args) => resize::run(args, client, output).await?,
         Subcommand::Transfer { topic, partition, to } => {
             let call = client.transfer_leadership(topic, *partition, *to);
             let leader_epoch = with_topic_hint(client, topic, call).await?;

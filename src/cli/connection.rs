@@ -30,8 +30,9 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(3);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The value of --ca for the certificates of the operating system.
 pub(super) const SYSTEM_AUTHORITIES: &str = "system";
-/// The beginning of a token. Any other value of --token is the path of a file.
+/// The beginnings of tokens. Any other value of --token is the path of a file.
 const TOKEN_PREFIX: &str = "quipu_";
+const JWT_PREFIX: &str = "eyJ";
 const DEFAULT_SERVER: &str = "127.0.0.1:7401";
 
 /// The options of all commands that call a cluster.
@@ -56,10 +57,16 @@ pub(super) struct Args {
     /// `system` for those of the operating system [env: QUIPU_CA]
     #[arg(long, global = true, value_name = "FILE")]
     ca: Option<String>,
-    /// File with the token of your user, which clusters with TLS need [env: QUIPU_TOKEN, which can also
+    /// File with the token of your user, or with a token of OpenID Connect [env: QUIPU_TOKEN, which can also
     /// be the token itself]
     #[arg(long, global = true, value_name = "FILE")]
     token: Option<String>,
+    /// File with a client certificate, to log in without a token [env: QUIPU_CLIENT_CERT]
+    #[arg(long, global = true, value_name = "FILE")]
+    client_cert: Option<String>,
+    /// File with the key of the client certificate [default: the same file] [env: QUIPU_CLIENT_KEY]
+    #[arg(long, global = true, value_name = "FILE")]
+    client_key: Option<String>,
     /// Time limit of each request, with all retries
     #[arg(
         long,
@@ -81,14 +88,25 @@ impl Args {
     /// If the context is unknown, or an address is invalid.
     pub(super) fn config(&self) -> anyhow::Result<ClientConfig> {
         let Cluster { servers, ca, token } = self.cluster()?;
+        let certificate = self.client_cert.clone().or_else(|| variable("QUIPU_CLIENT_CERT"));
+        // A node prefers a token, so the token of the context would hide the certificate.
+        let token = token.filter(|_| certificate.is_none());
         let token = self.token.clone().or_else(|| variable("QUIPU_TOKEN")).or(token);
         let ca = self.ca.clone().or_else(|| variable("QUIPU_CA")).or(ca);
-        // Clusters that have tokens use TLS.
-        let ca = ca.or_else(|| token.as_ref().map(|_| SYSTEM_AUTHORITIES.to_owned()));
+        // Clusters that have users use TLS.
+        let ca = ca.or_else(|| {
+            token.as_ref().or(certificate.as_ref()).map(|_| SYSTEM_AUTHORITIES.to_owned())
+        });
+        let mut tls = ca.map(|ca| read_authorities(&ca)).transpose()?;
+        if let Some(certificate) = certificate {
+            let key = self.client_key.clone().or_else(|| variable("QUIPU_CLIENT_KEY"));
+            let key = key.as_ref().unwrap_or(&certificate);
+            tls = tls.map(|tls| add_certificate(tls, &certificate, key)).transpose()?;
+        }
         Ok(ClientConfig {
             timeout: self.timeout,
             connect_timeout: CONNECT_TIMEOUT,
-            tls: ca.map(|ca| read_authorities(&ca)).transpose()?,
+            tls,
             token: token.map(|token| read_token(&token)).transpose()?,
             trace: self.traceparent,
             ..ClientConfig::new(servers)
@@ -170,6 +188,8 @@ pub(super) fn config_of_line(line: &[String], timeout: Duration) -> Option<Clien
         context: value("--context"),
         ca: value("--ca"),
         token: value("--token"),
+        client_cert: value("--client-cert"),
+        client_key: value("--client-key"),
         timeout,
         traceparent: None,
     };
@@ -304,14 +324,24 @@ fn read_authorities(ca: &str) -> Result<Tls, InvalidAuthorities> {
     Tls::with_authorities(&pem).map_err(|error| invalid(error.to_string()))
 }
 
-/// The certificates in --ca, QUIPU_CA or a context cannot be used.
+/// Adds the client certificate in two files to the TLS configuration of a client.
+fn add_certificate(tls: Tls, certificate: &str, key: &str) -> Result<Tls, InvalidAuthorities> {
+    let read = |path: &str| {
+        read_whole(Path::new(path))
+            .map_err(|error| InvalidAuthorities(path.to_owned(), error.to_string()))
+    };
+    let added = tls.with_client_certificate(&read(certificate)?, &read(key)?);
+    added.map_err(|error| InvalidAuthorities(certificate.to_owned(), error.to_string()))
+}
+
+/// The certificates in --ca, --client-cert, their variables or a context cannot be used.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot use the certificates in {0}: {1}")]
 pub(super) struct InvalidAuthorities(String, String);
 
 /// Reads the file with a token. QUIPU_TOKEN can also be the token itself.
 pub(super) fn read_token(text: &str) -> Result<Token, UnreadableToken> {
-    if text.starts_with(TOKEN_PREFIX) {
+    if text.starts_with(TOKEN_PREFIX) || text.starts_with(JWT_PREFIX) {
         if variable("QUIPU_TOKEN").as_deref() != Some(text) {
             let text =
                 "give the file with it: all users of a machine can see the arguments of a command";
@@ -319,9 +349,7 @@ pub(super) fn read_token(text: &str) -> Result<Token, UnreadableToken> {
         }
         return Token::parse(text).map_err(|error| UnreadableToken(error.to_string()));
     }
-    let invalid = |error: String| UnreadableToken(format!("{text}: {error}"));
-    let bytes = read_whole(Path::new(text)).map_err(|error| invalid(error.to_string()))?;
-    Token::parse(&String::from_utf8_lossy(&bytes)).map_err(|error| invalid(error.to_string()))
+    Token::read(text).map_err(|error| UnreadableToken(format!("{text}: {error}")))
 }
 
 /// The token in --token, QUIPU_TOKEN or a context cannot be used. The message does not contain it.

@@ -104,7 +104,7 @@ enum Command {
     Context(context::Args),
     /// Create the files with which a cluster uses TLS and has users
     Keygen(keygen::Args),
-    /// Create users and tokens, and change permissions
+    /// Create users and tokens, and change permissions and quotas
     User(user::Args),
     /// Measure throughput and latency
     Bench(bench::Args),

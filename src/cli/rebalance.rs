@@ -40,7 +40,7 @@ Examples:
 
 JSON: RebalanceResponse, a message of the API: see proto/quipu/v1/cluster.proto";
 
-fn parse_rate(text: &str) -> Result<u64, &'static str> {
+pub(super) fn parse_rate(text: &str) -> Result<u64, &'static str> {
     Unit::Bytes.parse(text).ok_or("expected a size like 20MiB")
 }
 
@@ -70,7 +70,10 @@ pub(super) async fn run(args: &Args, client: &Client, output: &mut Output) -> an
 }
 
 /// Shows the progress until the cluster has made all moves.
-async fn follow(client: &Client, plan: RebalanceResponse) -> anyhow::Result<RebalanceResponse> {
+pub(super) async fn follow(
+    client: &Client,
+    plan: RebalanceResponse,
+) -> anyhow::Result<RebalanceResponse> {
     let left = |plan: &RebalanceResponse| plan.moves.len() + plan.reassigning_partitions as usize;
     let total = left(&plan);
     let progress = progress::steps(total);

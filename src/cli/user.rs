@@ -1,19 +1,21 @@
-//! `quipu user`: users, their permissions and their tokens.
+//! `quipu user`: users, their permissions, logins and quotas.
 
 use std::time::{Duration, SystemTime};
 
 use quipu_client::{Client, Token};
 use quipu_protocol::proto::v1::{
-    AlterUserRequest, CreateUserRequest, DeleteUserRequest, Grant, NewToken, Permission, User,
+    AlterUserRequest, CreateUserRequest, DeleteUserRequest, Grant, NewToken, Permission, Quota,
+    User,
 };
 use quipu_protocol::tls::token_id;
-use quipu_protocol::types::unix_ms;
+use quipu_protocol::types::{Unit, unix_ms};
 use serde::Serialize;
 use serde_json::json;
 
 use super::api_message::ApiMessage;
 use super::confirmation::Confirmation;
 use super::output::{Format, Output, Table, count, time};
+use super::rebalance::parse_rate;
 use super::{completions, connection};
 
 #[derive(Debug, clap::Args)]
@@ -25,7 +27,7 @@ pub(super) struct Args {
 
 #[derive(Debug, clap::Subcommand)]
 enum Subcommand {
-    /// Create a user, and print its token
+    /// Create a user, and print its token. A user with --identity gets no token
     Create {
         /// Name: 1 to 249 of A-Z a-z 0-9 . _ -
         name: String,
@@ -34,9 +36,9 @@ enum Subcommand {
         #[command(flatten)]
         token: TokenArgs,
     },
-    /// List users with their permissions and tokens
+    /// List users with their permissions, logins and quotas
     List,
-    /// Give permissions to a user
+    /// Give permissions or identities to a user
     Grant {
         /// The user
         #[arg(add = completions::users())]
@@ -44,7 +46,7 @@ enum Subcommand {
         #[command(flatten)]
         permissions: Permissions,
     },
-    /// Take permissions or tokens from a user
+    /// Take permissions, identities or tokens from a user
     Revoke {
         /// The user
         #[arg(add = completions::users())]
@@ -62,6 +64,15 @@ enum Subcommand {
         name: String,
         #[command(flatten)]
         token: TokenArgs,
+    },
+    /// Limit what a user takes of each node. Clients above the quota are slowed down
+    #[command(after_help = QUOTA_HELP)]
+    Quota {
+        /// The user
+        #[arg(add = completions::users())]
+        name: String,
+        #[command(flatten)]
+        limits: Limits,
     },
     /// Delete a user with all tokens
     Delete {
@@ -87,9 +98,33 @@ struct Permissions {
     /// Use these consumer groups and queues, and read their topics through them
     #[arg(long, value_name = "GROUP", value_delimiter = ',')]
     group: Vec<String>,
+    /// See all topics, groups, users and links in lists and metrics, but no records
+    #[arg(long)]
+    monitor: bool,
     /// Do everything, also change users
     #[arg(long)]
     admin: bool,
+    /// Log in as this user: oidc:SUBJECT with a token of the OpenID Connect issuer, or certificate:NAME
+    /// with a client certificate. `*` matches any text
+    #[arg(long = "identity", value_name = "KIND:NAME")]
+    identities: Vec<String>,
+}
+
+#[derive(Debug, clap::Args)]
+#[group(required = true, multiple = true)]
+struct Limits {
+    /// Bytes per second that the user may write, like 10MiB
+    #[arg(long, value_name = "SIZE", value_parser = parse_rate)]
+    write_rate: Option<u64>,
+    /// Bytes per second that the user may read
+    #[arg(long, value_name = "SIZE", value_parser = parse_rate)]
+    read_rate: Option<u64>,
+    /// Number of connections
+    #[arg(long, value_name = "COUNT")]
+    connections: Option<u32>,
+    /// Number of calls and streams at a time
+    #[arg(long, value_name = "COUNT")]
+    calls: Option<u32>,
 }
 
 #[derive(Debug, clap::Args)]
@@ -97,19 +132,30 @@ struct TokenArgs {
     /// Time after which the token is not valid, like 90d [default: never]
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     expires: Option<Duration>,
-    /// Use the token in this file, which the user has in another cluster, and print none
+    /// Use the token in this file, and print none: for a second cluster, or to add keys for SCRAM to an
+    /// old token
     #[arg(long, value_name = "FILE")]
     existing: Option<String>,
 }
 
+const QUOTA_HELP: &str = "\
+Each limit applies on each node, to all protocols together. The value 0 removes a limit, and a
+limit that you do not name stays as it is.
+
+Examples:
+  quipu user quota shop --write-rate 10MiB --connections 100
+  quipu user quota shop --write-rate 0";
+
 const AFTER_HELP: &str = "\
-Only clusters with TLS have users: see `quipu keygen`. Each user can see the names and the
-state of all topics and groups. The cluster stores only the hash of a token.
+Only clusters with TLS have users: see `quipu keygen`. Lists show a user only the topics and
+groups that it may use. The cluster stores only hashes of a token.
 
 Examples:
   quipu user create shop --write 'orders*' > shop.token
   quipu user create billing --group billing > billing.token
+  quipu user create alice --monitor --identity oidc:alice@example.org
   quipu user grant billing --read refunds
+  quipu user quota shop --write-rate 10MiB
   quipu user token billing --expires 90d > new.token    deploy it, then:
   quipu user revoke billing --token-id 3f9a1c20
   quipu produce orders --ca ca.crt --token shop.token
@@ -122,9 +168,9 @@ create a group, a user also needs --read for its topics.
 
 JSON:
   create, token  {name, token, token_id, expires_ms}; expires_ms is null for never, and
-                 token is null with --existing
+                 token is null with --existing; User for create --identity
   list           [User]
-  grant, revoke  User
+  grant, revoke, quota    User
   delete         {name}
 User is a message of the API: see proto/quipu/v1/user.proto.";
 
@@ -143,7 +189,8 @@ impl Permissions {
         let named = named
             .into_iter()
             .flat_map(|(permission, names)| names.iter().map(move |name| grant(permission, name)));
-        named.chain(self.admin.then(|| grant(Permission::Admin, ""))).collect()
+        let monitor = self.monitor.then(|| grant(Permission::Monitor, ""));
+        named.chain(monitor).chain(self.admin.then(|| grant(Permission::Admin, ""))).collect()
     }
 }
 
@@ -159,11 +206,14 @@ impl Created {
         let existing = args.existing.as_deref().map(connection::read_token).transpose()?;
         let is_existing = existing.is_some();
         let token = existing.unwrap_or_else(|| Token::random(user));
+        anyhow::ensure!(
+            !token.user().is_empty(),
+            "this token is from an issuer: use --identity for it"
+        );
         anyhow::ensure!(token.user() == user, "this is a token of {}, not of {user}", token.user());
         let at = args.expires.and_then(|after| SystemTime::now().checked_add(after));
         let expires_ms = at.map_or(0, unix_ms);
-        let sha256 = token.hash().bytes().to_vec().into();
-        Ok(Self { token, sent: NewToken { sha256, expires_ms }, is_existing })
+        Ok(Self { sent: NewToken { expires_ms, ..token.hashes() }, token, is_existing })
     }
 
     /// Prints the token. A file with the output is a valid value of --token.
@@ -221,25 +271,35 @@ fn permission_name(permission: Permission) -> String {
 pub(super) async fn run(args: &Args, client: &Client, output: &mut Output) -> anyhow::Result<()> {
     match &args.command {
         Subcommand::Create { name, permissions, token } => {
-            let created = Created::new(name, token)?;
-            let request = CreateUserRequest {
-                name: name.clone(),
-                grants: permissions.grants(),
-                tokens: vec![created.sent.clone()],
-            };
-            client.call(request).await?;
-            created.print(output)
+            create(client, name, permissions, token, output).await
         }
         Subcommand::List => print_list(&client.list_users().await?, output),
         Subcommand::Grant { name, permissions } => {
             let grant = permissions.grants();
-            alter(client, AlterUserRequest { grant, ..of(name) }, output).await
+            let add_identities = permissions.identities.clone();
+            alter(client, AlterUserRequest { grant, add_identities, ..of(name) }, output).await
         }
         Subcommand::Revoke { name, permissions, tokens } => {
             let revoke = permissions.grants();
             check_grants(client, name, &revoke).await?;
             let revoke_tokens = tokens.clone();
-            alter(client, AlterUserRequest { revoke, revoke_tokens, ..of(name) }, output).await
+            let revoke_identities = permissions.identities.clone();
+            alter(
+                client,
+                AlterUserRequest { revoke, revoke_tokens, revoke_identities, ..of(name) },
+                output,
+            )
+            .await
+        }
+        Subcommand::Quota { name, limits } => {
+            let Limits { write_rate, read_rate, connections, calls } = *limits;
+            let quota = Some(Quota {
+                write_bytes_per_second: write_rate,
+                read_bytes_per_second: read_rate,
+                connections,
+                calls,
+            });
+            alter(client, AlterUserRequest { quota, ..of(name) }, output).await
         }
         Subcommand::Token { name, token } => {
             let created = Created::new(name, token)?;
@@ -261,6 +321,42 @@ pub(super) async fn run(args: &Args, client: &Client, output: &mut Output) -> an
     }
 }
 
+async fn create(
+    client: &Client,
+    name: &str,
+    permissions: &Permissions,
+    token: &TokenArgs,
+    output: &mut Output,
+) -> anyhow::Result<()> {
+    let identities = permissions.identities.clone();
+    let needs_token = identities.is_empty() || token.expires.is_some() || token.existing.is_some();
+    let created = needs_token.then(|| Created::new(name, token)).transpose()?;
+    let request = CreateUserRequest {
+        name: name.to_owned(),
+        grants: permissions.grants(),
+        tokens: created.iter().map(|created| created.sent.clone()).collect(),
+        identities,
+        quota: None,
+    };
+    let user = client.call(request).await?.user.unwrap_or_default();
+    check_version(user.identities.is_empty() && !permissions.identities.is_empty())?;
+    match created {
+        Some(created) => created.print(output),
+        None => {
+            output.result(&ApiMessage::of(&user), &format!("created {name}: {}", options(&user)))
+        }
+    }
+}
+
+/// Fails if a node of an earlier version has answered, which ignores identities and quotas.
+fn check_version(was_ignored: bool) -> anyhow::Result<()> {
+    anyhow::ensure!(
+        !was_ignored,
+        "the node has ignored the identity or the quota, because its version is too old: upgrade all nodes"
+    );
+    Ok(())
+}
+
 fn of(name: &str) -> AlterUserRequest {
     AlterUserRequest { name: name.to_owned(), ..AlterUserRequest::default() }
 }
@@ -273,44 +369,68 @@ async fn alter(
     if request == of(&request.name) {
         connection::usage_error("name at least one permission: see `quipu user --help`");
     }
+    let adds_identity = !request.add_identities.is_empty();
+    let sets_limit = request.quota.as_ref().is_some_and(|quota| !limits(quota).is_empty());
     let user = client.call(request).await?.user.unwrap_or_default();
-    let text = format!("{}: {}", user.name, permissions(&user));
+    check_version(
+        (adds_identity && user.identities.is_empty()) || (sets_limit && user.quota.is_none()),
+    )?;
+    let text = format!("{}: {}", user.name, options(&user));
     output.result(&ApiMessage::of(&user), &text)
 }
 
-/// Describes the permissions of a user, as the options that grant them.
-fn permissions(user: &User) -> String {
+/// Describes the permissions, identities and quota of a user, as the options that set them.
+fn options(user: &User) -> String {
     let option = |grant: &Grant| {
         let option = format!("--{} {}", permission_name(grant.permission()), grant.name);
         option.trim_end().to_owned()
     };
-    if user.grants.is_empty() {
-        "no permissions".to_owned()
-    } else {
-        user.grants.iter().map(option).collect::<Vec<_>>().join(" ")
+    let mut options: Vec<_> = user.grants.iter().map(option).collect();
+    if options.is_empty() {
+        options.push("no permissions".to_owned());
     }
+    options.extend(user.identities.iter().map(|identity| format!("--identity {identity}")));
+    options.extend(user.quota.iter().flat_map(limits));
+    options.join(" ")
+}
+
+/// Returns the options for the limits of a quota.
+fn limits(quota: &Quota) -> Vec<String> {
+    let all = [
+        ("write-rate", Unit::Bytes, quota.write_bytes_per_second()),
+        ("read-rate", Unit::Bytes, quota.read_bytes_per_second()),
+        ("connections", Unit::Things, quota.connections().into()),
+        ("calls", Unit::Things, quota.calls().into()),
+    ];
+    let set = all.into_iter().filter(|(_, _, value)| *value > 0);
+    set.map(|(name, unit, value)| format!("--{name} {}", unit.show(value))).collect()
 }
 
 fn print_list(users: &[User], output: &mut Output) -> anyhow::Result<()> {
     if output.format == Format::Json {
         return output.json(&ApiMessage::all(users));
     }
-    let mut table = Table::new(&["USER", "TOKEN", "CREATED", "EXPIRES", "PERMISSIONS"]);
+    let mut table = Table::new(&["USER", "TOKEN", "CREATED", "EXPIRES", "SCRAM", "PERMISSIONS"]);
     for user in users {
         let mut name = user.name.as_str();
-        let mut granted = permissions(user);
+        let mut granted = options(user);
         let tokens = user.tokens.iter().map(|token| {
             let expires = expiry(token.expires_ms).map_or("-".to_owned(), time);
-            [token.id.clone(), time(token.created_ms), expires]
+            [
+                token.id.clone(),
+                time(token.created_ms),
+                expires,
+                if token.has_scram_keys { "yes" } else { "no" }.to_owned(),
+            ]
         });
         let mut tokens: Vec<_> = tokens.collect();
         if tokens.is_empty() {
-            tokens.push(["-"; 3].map(str::to_owned));
+            tokens.push(["-"; 4].map(str::to_owned));
         }
         // Further tokens have lines without the name.
-        for [id, created, expires] in tokens {
+        for [id, created, expires, scram] in tokens {
             let name = std::mem::take(&mut name).to_owned();
-            table.push(vec![name, id, created, expires, std::mem::take(&mut granted)]);
+            table.push(vec![name, id, created, expires, scram, std::mem::take(&mut granted)]);
         }
     }
     table.print(output, 0)

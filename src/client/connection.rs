@@ -45,6 +45,8 @@ const AUTHORIZATION: &str = "authorization";
 /// Age up to which a topology is not fetched again. After the failure of a node, many partitions
 /// request a new one at the same time.
 const TOPOLOGY_FRESH: Duration = Duration::from_millis(200);
+/// Age up to which the file of a token is not read again.
+const TOKEN_FRESH: Duration = Duration::from_secs(1);
 /// Time after which a client that has no failures fetches the addresses of the nodes and clusters again.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 /// Time that a request waits for the first connection to a node before it uses another node.
@@ -64,20 +66,40 @@ pub(super) struct Route {
 #[derive(Debug, Clone, Default)]
 struct Headers {
     trace: Option<TraceContext>,
+    token: Option<Arc<Mutex<Bearer>>>,
+}
+
+/// The token of a client.
+#[derive(Debug)]
+struct Bearer {
+    token: Token,
     /// The value of `authorization`. Its `Debug` hides the token.
-    token: Option<MetadataValue<Ascii>>,
+    value: MetadataValue<Ascii>,
+    read_at: Instant,
 }
 
 impl Headers {
     fn of(config: &ClientConfig) -> Self {
-        let value = |token: &Token| {
-            let mut value: MetadataValue<Ascii> =
-                MetadataValue::try_from(format!("Bearer {}", token.reveal()))
-                    .expect("a token is ASCII");
-            value.set_sensitive(true);
-            value
-        };
-        Self { trace: config.trace, token: config.token.as_ref().map(value) }
+        let token = config.token.as_ref().map(|token| Arc::new(Mutex::new(Bearer::latest(token))));
+        Self { trace: config.trace, token }
+    }
+}
+
+impl Bearer {
+    /// Reads the file of a token again, if the token has one.
+    fn latest(token: &Token) -> Self {
+        let token = token.renewed().unwrap_or_else(|| token.clone());
+        let value = MetadataValue::try_from(format!("Bearer {}", token.reveal()));
+        let mut value = value.expect("a token is ASCII");
+        value.set_sensitive(true);
+        Self { token, value, read_at: Instant::now() }
+    }
+
+    fn value(&mut self) -> MetadataValue<Ascii> {
+        if self.read_at.elapsed() > TOKEN_FRESH {
+            *self = Self::latest(&self.token);
+        }
+        self.value.clone()
     }
 }
 
@@ -90,7 +112,10 @@ impl Route {
             request.metadata_mut().insert(FORWARD_HEADER, MetadataValue::from_static("off"));
         }
         if let Some(token) = &self.headers.token {
-            request.metadata_mut().insert(AUTHORIZATION, token.clone());
+            request.metadata_mut().insert(
+                AUTHORIZATION,
+                token.lock().expect("no thread panics with the lock").value(),
+            );
         }
         if let Some(trace) = self.headers.trace {
             let value = MetadataValue::try_from(trace.child().to_string());

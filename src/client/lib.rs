@@ -89,7 +89,8 @@ pub struct ClientConfig {
     pub silence_max: Duration,
     /// The certificate authorities that the client trusts. With them, it uses TLS. Default: none.
     pub tls: Option<Tls>,
-    /// The token of the user, which clusters with TLS need. Default: none.
+    /// The token of the user. Clusters with TLS need a token or a [client certificate](Tls::with_client_certificate).
+    /// Default: none.
     pub token: Option<Token>,
     /// The trace context that the client sends with each call. Records without a header
     /// `traceparent` get one with this context. Default: none.

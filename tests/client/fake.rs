@@ -366,6 +366,7 @@ impl Node {
             self.may_respond.wait_for(|may_respond| *may_respond).await.unwrap();
             let response = outcome.map(|outcome| api::ProduceStreamResponse {
                 request_id: request.request_id,
+                throttled: false,
                 outcome: Some(match outcome {
                     Ok(base_offset) => {
                         let produced = api::ProduceResponse { base_offset, ..Default::default() };

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::time::Duration;
 
-use Permission::{Admin, Group, Manage, Read, Write};
+use Permission::{Admin, Group, Manage, Monitor, Read, Write};
 use bytes::{Buf as _, BufMut as _};
 use http_body_util::Full;
 use prost::Message;
@@ -13,6 +13,9 @@ use quipu::client::{
     ProducerRecord, Tls, Token,
 };
 use quipu::cluster::command::{Command, CommandKind, SetUser, User};
+use quipu::kafka::messages::apis::Api;
+use quipu::kafka::messages::groups::{ListGroupsRequest, ListGroupsResponse};
+use quipu::kafka::messages::records::{MetadataRequest, MetadataResponse};
 use quipu::proto::Method;
 use quipu::proto::error::reason_of;
 use quipu::proto::internal::ProposeRequest;
@@ -24,7 +27,7 @@ use quipu::proto::v1::{self as api, ErrorReason, Permission};
 use quipu::server::Server;
 use quipu::tls::{TlsConfig, TlsMode, connect_lazy};
 use quipu_testing::tls::{authorities, expect_no_secret, files, token};
-use quipu_testing::{Node, Servers, command, free_address, temp_dir, wait_for};
+use quipu_testing::{Node, Servers, command, free_address, kafka, temp_dir, wait_for};
 use serde_json::{Value, json};
 use tonic::body::Body;
 use tonic::client::Grpc;
@@ -139,7 +142,7 @@ fn rows(method: Method, ids: &Ids) -> Rows {
         Method::DescribeOrigin => {
             let another = api::DescribeOriginRequest { cluster_id: "x".to_owned(), ..Default::default() };
             let secrets = api::DescribeOriginRequest { with_push: true, ..Default::default() };
-            [one(&[], &api::DescribeOriginRequest::default()), one(&[Group], &another), one(&[Admin], &secrets)].concat()
+            [one(&[Monitor], &api::DescribeOriginRequest::default()), one(&[Monitor, Group], &another), one(&[Admin], &secrets)].concat()
         }
         Method::HandOver => one(&[Manage, Group], &api::HandOverRequest {
             topics: vec![api::MovingTopic { topic_id: ids.topic.clone(), ..Default::default() }],
@@ -296,7 +299,7 @@ impl Users {
         }
         let grant = |permission: &Permission| {
             let name = match permission {
-                Admin => "",
+                Admin | Monitor => "",
                 Group => "g*",
                 _ => "t*",
             };
@@ -324,11 +327,11 @@ pub async fn add_user(admin: &Client, token: &Token, grants: &[(Permission, &str
         permission: (*permission).into(),
         name: (*name).to_owned(),
     };
-    let new = api::NewToken { sha256: token.hash().bytes().to_vec().into(), expires_ms: 0 };
     let request = api::CreateUserRequest {
         name: token.user().to_owned(),
         grants: grants.iter().map(grant).collect(),
-        tokens: vec![new],
+        tokens: vec![token.hashes()],
+        ..Default::default()
     };
     admin.call(request).await.unwrap();
 }
@@ -402,14 +405,14 @@ async fn only_a_valid_token_identifies_a_user() {
     }
 
     let expired = self::token("shop");
-    let new = api::NewToken { sha256: expired.hash().bytes().to_vec().into(), expires_ms: 1_000 };
+    let new = api::NewToken { expires_ms: 1_000, ..expired.hashes() };
     let name = || "shop".to_owned();
     let request =
         api::AlterUserRequest { name: name(), add_tokens: vec![new], ..Default::default() };
     admin.call(request).await.unwrap();
     let expired = client_with(&cluster, Some(authorities(&tls)), Some(expired));
     let error = expired.list_topics("").await.unwrap_err().to_string();
-    assert!(error.contains("expired at 1970-01-01T00:00:01Z"), "{error}");
+    assert!(error.contains("expired at 1970-01-01T00:00:01.000Z"), "{error}");
 
     let taken = api::CreateUserRequest { name: name(), ..Default::default() };
     assert!(matches!(admin.call(taken).await, Err(Error::AlreadyExists(_))));
@@ -458,7 +461,7 @@ async fn open_streams_end_when_their_user_loses_a_permission_or_the_token() {
 }
 
 /// Reads records until the stream ends, and returns the reason.
-async fn end_of(mut consumer: Consumer) -> ErrorReason {
+pub(crate) async fn end_of(mut consumer: Consumer) -> ErrorReason {
     loop {
         if let Err(error) = consumer.next().await {
             return error.reason();
@@ -745,7 +748,7 @@ async fn a_producer_follows_its_topic_to_another_cluster_with_tls() {
     assert!(refused.contains("uses TLS"), "{refused}");
     let link = api::CreateLinkRequest { access: Some(access), ..open };
     let refused = admins[1].create_link(link.clone()).await.unwrap_err().to_string();
-    assert!(refused.contains("quipu user grant dr --group link."), "{refused}");
+    assert!(refused.contains("quipu user grant dr --group 'link.*'"), "{refused}");
     let grant = vec![api::Grant { permission: Group.into(), name: "link.*".to_owned() }];
     let name = || "dr".to_owned();
     let request = api::AlterUserRequest { name: name(), grant, ..Default::default() };
@@ -795,4 +798,61 @@ async fn no_one_changes_users_through_the_port_for_nodes_without_tls() {
     let refused = peer.propose(request).await.unwrap_err();
     assert_eq!(refused.code(), Code::Unauthenticated, "{refused}");
     assert_eq!(server.node().state().users().len(), 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn lists_show_a_team_only_its_own_objects() {
+    let root = temp_dir();
+    let tls = files(root.path(), "tls");
+    let cluster = Servers::start_with(1, |config| config.tls = tls.clone()).await;
+    let admin = client(&cluster, Some(&tls));
+    for (topic, group) in [("orders", "shipping"), ("salaries", "payroll")] {
+        admin.create_topic(NewTopic::new(topic)).await.unwrap();
+        let topics = vec![topic.to_owned()];
+        let start = Some(OffsetSpec::Earliest.into());
+        admin
+            .create_group(api::CreateGroupRequest {
+                name: group.to_owned(),
+                topics,
+                start,
+                ..Default::default()
+            })
+            .await
+            .unwrap();
+    }
+    create_user(&admin, "personnel", &[]).await;
+    for (name, grant, sees_all) in
+        [("shop", (Group, "shipping"), false), ("auditor", (Monitor, ""), true)]
+    {
+        let token = create_user(&admin, name, &[grant]).await;
+        let user = client_with(&cluster, Some(authorities(&tls)), Some(token.clone()));
+        let mut kafka = kafka::Client::connect_with_tls(cluster.addresses()[0], &tls).await;
+        kafka.log_in(&token).await;
+        let all_topics = MetadataRequest { topics: None, ..MetadataRequest::default() };
+        let topics: MetadataResponse = kafka.call(Api::Metadata, 9, &all_topics).await.unwrap();
+        let groups: ListGroupsResponse =
+            kafka.call(Api::ListGroups, 2, &ListGroupsRequest::default()).await.unwrap();
+        let names = vec!["quipu_topic_stored_bytes".to_owned()];
+        for (list, own, other) in [
+            (format!("{:?}", user.list_topics("").await), "orders", "salaries"),
+            (
+                format!("{:?}", user.call(api::ListGroupsRequest::default()).await),
+                "shipping",
+                "payroll",
+            ),
+            (format!("{:?}", user.list_users().await), name, "personnel"),
+            (
+                format!(
+                    "{:?}",
+                    user.call(api::GetMetricsRequest { names, ..Default::default() }).await
+                ),
+                "orders",
+                "salaries",
+            ),
+            (format!("{topics:?}"), "orders", "salaries"),
+            (format!("{groups:?}"), "shipping", "payroll"),
+        ] {
+            assert!(list.contains(own) && list.contains(other) == sees_all, "{name}: {list}");
+        }
+    }
 }

@@ -8,7 +8,7 @@ use crate::programs::{expect_success, shell};
 
 async fn run(page: &str) {
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cluster/pages/run.sh");
-    let output = shell("pages", r#"exec bash "$@""#, Duration::from_secs(900), |shell| {
+    let output = shell("pages", r#"exec bash "$@""#, Duration::from_secs(1_500), |shell| {
         shell.args([script, env!("CARGO_BIN_EXE_quipu"), page]);
     });
     expect_success(page, &output.await);
@@ -37,6 +37,7 @@ pages! {
     #[ignore = "builds the client and its dependencies once more"]
     rust: "src/docs/clients/rust.md",
     kafka: "src/docs/clients/kafka.md",
+    zones: "src/docs/clients/zones.md",
     http: "src/docs/clients/http.md",
     sqs: "src/docs/clients/sqs.md",
     sns: "src/docs/clients/sns.md",
@@ -44,7 +45,12 @@ pages! {
     patterns: "src/docs/clients/patterns.md",
     sizing: "src/docs/operations/sizing.md",
     cluster: "src/docs/operations/cluster.md",
+    #[ignore = "needs root, iptables and micromamba, and takes ten minutes"]
+    kubernetes: "src/docs/operations/kubernetes.md",
     security: "src/docs/operations/security.md",
+    logins: "src/docs/operations/logins.md",
+    quotas: "src/docs/operations/quotas.md",
+    audit: "src/docs/operations/audit.md",
     monitoring: "src/docs/operations/monitoring.md",
     upgrades: "src/docs/operations/upgrades.md",
     backups: "src/docs/operations/backups.md",

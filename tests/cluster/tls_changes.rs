@@ -256,7 +256,7 @@ async fn tokens_are_replaced_under_load() {
         admin.call(api::AlterUserRequest { name: "shop".to_owned(), ..request }).await.unwrap()
     };
     let new = token("shop");
-    let added = api::NewToken { sha256: new.hash().bytes().to_vec().into(), expires_ms: 0 };
+    let added = new.hashes();
     alter(&admin, api::AlterUserRequest { add_tokens: vec![added], ..Default::default() }).await;
     let mut load = Load::default();
     load.add(connect(&new)).await;

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use hyper_util::client::legacy::Client as HttpClient;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioExecutor;
+use quipu::api::access::OidcConfig;
 use quipu::api::{Context, Counters, Limits};
 use quipu::batch::{BatchBuilder, Codec, Limits as BatchLimits, Record};
 use quipu::cluster::command::{
@@ -293,8 +294,14 @@ async fn start(
     node.put_producer_ids(first..first + 1_000_000);
     let counters = Arc::new(Counters::default());
     let (metrics, _) = Metrics::new::<()>(&[]);
-    let context =
-        Context::new(node.clone(), Arc::default(), limits.clone(), counters.clone(), metrics);
+    let context = Context::new(
+        node.clone(),
+        Arc::default(),
+        limits.clone(),
+        &OidcConfig::default(),
+        counters.clone(),
+        metrics,
+    );
     let (shutdown, stopped) = watch::channel(false);
     let address = listener.local_addr().unwrap();
     let peers = PeerServer::new(Arc::new(peers));

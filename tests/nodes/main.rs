@@ -33,6 +33,7 @@ mod node;
 mod operations;
 mod producers;
 mod queues;
+mod quotas;
 mod random;
 mod subscriptions;
 mod transactions;

@@ -110,9 +110,15 @@ fn the_sample_configuration_is_current() {
 fn all_variables_and_flags_exist() {
     let mut variables: BTreeSet<_> = KEYS.iter().map(Key::variable).collect();
     // Those of the commands in the containers.
-    variables.extend(["QUIPU_CA", "QUIPU_TOKEN"].map(str::to_owned));
+    variables.extend(["QUIPU_CA", "QUIPU_SERVER", "QUIPU_TOKEN"].map(str::to_owned));
     let flags: BTreeSet<_> = KEYS.iter().map(|key| format!("--{}", key.flag())).collect();
-    for path in ["compose.yaml", "kubernetes/quipu.yaml", "Dockerfile", "quipu.service"] {
+    for path in [
+        "compose.yaml",
+        "chart/templates/statefulset.yaml",
+        "chart/templates/resize.yaml",
+        "Dockerfile",
+        "quipu.service",
+    ] {
         let text = text(path);
         // Comments also contain variables that Kubernetes sets.
         let is_code = |line: &&str| !line.trim_start().starts_with('#');
@@ -135,7 +141,10 @@ fn images_and_packages_have_the_current_version() {
     let version = env!("CARGO_PKG_VERSION");
     assert!(text("README.md").contains(&format!("quipu_{version}-1_amd64.deb")));
     let current = format!("quipu:{version}");
-    for path in ["compose.yaml", "kubernetes/quipu.yaml", "Dockerfile"] {
+    assert!(
+        text("chart/Chart.yaml").contains(&format!("version: {version}\nappVersion: {version}\n"))
+    );
+    for path in ["compose.yaml", "chart/values.yaml", "Dockerfile"] {
         let text = text(path);
         let images: Vec<_> =
             text.split_whitespace().filter(|word| word.starts_with("quipu:")).collect();
@@ -203,7 +212,7 @@ fn is_balanced(text: &str) -> bool {
 
 #[test]
 fn yaml_files_have_the_structure_of_yaml() {
-    for path in ["alerts.yaml", "alerts-test.yaml", "compose.yaml", "kubernetes/quipu.yaml"] {
+    for path in ["alerts.yaml", "alerts-test.yaml", "compose.yaml", "chart/values.yaml"] {
         check_yaml(&text(path)).unwrap_or_else(|error| panic!("deploy/{path}:{error}"));
     }
 }

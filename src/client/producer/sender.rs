@@ -25,7 +25,7 @@ use crate::call::Target;
 use crate::connection::Topology;
 use crate::current_cluster::{Choice, CurrentCluster};
 use crate::retry::Failures;
-use crate::{Client, Error, ErrorDetail};
+use crate::{Client, Error, ErrorDetail, ErrorReason};
 
 /// The time without a response after which the client closes a stream with unanswered requests.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -54,6 +54,8 @@ pub(super) struct PartitionSender {
     names_leader: bool,
     /// The last failure since the last success.
     last_failure: Option<ErrorDetail>,
+    /// The time of the first failure since the last success, not counting refusals by a quota.
+    failing_since: Option<Instant>,
     /// The time of the last response. Without one, the time of the first unanswered request.
     last_response: Instant,
 }
@@ -81,6 +83,7 @@ impl PartitionSender {
             failures: Failures::default(),
             names_leader: false,
             last_failure: None,
+            failing_since: None,
             last_response: Instant::now(),
         }
     }
@@ -144,7 +147,7 @@ impl PartitionSender {
 
     /// Requests the producer id, or a new producer epoch that fences earlier attempts.
     async fn init_producer_epoch(&mut self) -> Result<(), ErrorDetail> {
-        let deadline = self.in_flight.deadline().unwrap_or_else(Instant::now);
+        let deadline = self.deadline().unwrap_or_else(Instant::now);
         let response = tokio::time::timeout_at(deadline.into(), self.init_producer())
             .await
             .unwrap_or_else(|_| Err(ErrorDetail::cut("the server did not answer").into()));
@@ -219,6 +222,10 @@ impl PartitionSender {
                     if self.in_flight.is_empty() {
                         return Ok(());
                     }
+                    if Instant::now() < self.time_left() {
+                        // A response for another partition has extended the time limits.
+                        continue;
+                    }
                     responses.mark_suspect();
                     return Err(ErrorDetail::silent(self.last_response.elapsed()));
                 }
@@ -229,10 +236,23 @@ impl PartitionSender {
 
     /// Returns the time of the next timeout.
     fn time_left(&self) -> Instant {
-        match self.in_flight.deadline() {
-            Some(deadline) => deadline.min(self.last_response + RESPONSE_TIMEOUT),
+        let heard_at =
+            self.streams.throttled_at().map_or(self.last_response, |at| at.max(self.last_response));
+        match self.deadline() {
+            Some(deadline) => deadline.min(heard_at + RESPONSE_TIMEOUT),
             None => self.last_response + IDLE_TIMEOUT,
         }
+    }
+
+    /// Returns the time at which the oldest batch fails. A quota must only slow a producer down, so the delivery timeout
+    /// starts again with each response that a quota has delayed, until this partition fails for another reason.
+    fn deadline(&self) -> Option<Instant> {
+        let restart = |at: Instant| self.failing_since.map_or(at, |failed| failed.min(at));
+        let extended =
+            self.streams.throttled_at().map(|at| restart(at) + self.config.delivery_timeout);
+        self.in_flight
+            .deadline()
+            .map(|deadline| extended.map_or(deadline, |later| later.max(deadline)))
     }
 
     /// Sends all batches that can be sent now. Returns true if the queue of the stream is full.
@@ -342,8 +362,13 @@ impl PartitionSender {
             }
         }
         self.last_failure = Some(failure.clone());
+        if self.in_flight.is_empty() {
+            self.failing_since = None;
+        } else if failure.reason != ErrorReason::Overloaded {
+            self.failing_since.get_or_insert_with(Instant::now);
+        }
         self.expire();
-        if let Some(deadline) = self.in_flight.deadline() {
+        if let Some(deadline) = self.deadline() {
             let _ = tokio::time::timeout_at(deadline.into(), self.pause(&failure)).await;
             self.expire();
         }
@@ -361,8 +386,10 @@ impl PartitionSender {
     }
 
     fn expire(&mut self) {
-        let failure = self.timed_out();
-        self.finish_all(|in_flight| in_flight.expire(Instant::now(), &failure));
+        if self.deadline().is_some_and(|deadline| deadline <= Instant::now()) {
+            let failure = self.timed_out();
+            self.finish_all(|in_flight| in_flight.expire(Instant::now(), &failure));
+        }
     }
 
     /// Returns the failure of a batch whose delivery timeout is over, with the last cause.
@@ -406,6 +433,7 @@ impl PartitionSender {
         self.cluster.on_success();
         self.client().note_success();
         self.last_failure = None;
+        self.failing_since = None;
         if self.failures.clear() {
             self.client().note_recovery();
         }

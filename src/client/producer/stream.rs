@@ -10,6 +10,7 @@
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
+use std::time::Instant;
 
 use quipu_protocol::proto::Method;
 use quipu_protocol::proto::v1::produce_stream_response::Outcome;
@@ -29,7 +30,11 @@ const QUEUE_MAX: usize = 256;
 #[derive(Debug, Default)]
 pub(super) struct NodeStreams {
     open: Mutex<ByNode>,
+    throttled_at: ThrottledAt,
 }
+
+/// The last time at which a node has said that it slows down a stream, because the user is above its quota.
+type ThrottledAt = Arc<Mutex<Option<Instant>>>;
 
 /// The open streams by address and [`Route::is_direct`].
 type ByNode = HashMap<(Arc<str>, bool), Weak<NodeStream>>;
@@ -50,6 +55,7 @@ struct Listeners {
     waiting: Mutex<HashMap<u32, ResponseSink>>,
     /// The reason for the end of the stream.
     end: OnceLock<ErrorDetail>,
+    throttled_at: ThrottledAt,
 }
 
 #[derive(Debug)]
@@ -98,7 +104,7 @@ impl NodeStreams {
         let existing = open.get(&key).and_then(Weak::upgrade);
         let stream = existing.filter(|stream| stream.is_healthy()).unwrap_or_else(|| {
             open.retain(|_, stream| stream.strong_count() > 0);
-            let stream = Arc::new(NodeStream::open(route.clone()));
+            let stream = Arc::new(NodeStream::open(route.clone(), self.throttled_at.clone()));
             open.insert(key, Arc::downgrade(&stream));
             stream
         });
@@ -112,15 +118,20 @@ impl NodeStreams {
         StreamHandle { requests, responses: Responses { partition, queue, stream } }
     }
 
+    /// Returns the last time at which a node has slowed down one of the streams.
+    pub(super) fn throttled_at(&self) -> Option<Instant> {
+        *self.throttled_at.lock().expect("no thread panics with the lock")
+    }
+
     fn open(&self) -> MutexGuard<'_, ByNode> {
         self.open.lock().expect("no thread panics with the lock")
     }
 }
 
 impl NodeStream {
-    fn open(route: Route) -> Self {
+    fn open(route: Route, throttled_at: ThrottledAt) -> Self {
         let (requests, queue) = mpsc::channel(QUEUE_MAX);
-        let listeners = Arc::new(Listeners::default());
+        let listeners = Arc::new(Listeners { throttled_at, ..Listeners::default() });
         let reader = tokio::spawn(read(route, queue, listeners.clone())).abort_handle();
         Self { requests, listeners, reader, is_suspect: AtomicBool::new(false) }
     }
@@ -147,7 +158,11 @@ impl Listeners {
     }
 
     fn dispatch(&self, response: ProduceStreamResponse) {
-        let ProduceStreamResponse { request_id, outcome } = response;
+        let ProduceStreamResponse { request_id, outcome, throttled } = response;
+        if throttled {
+            *self.throttled_at.lock().expect("no thread panics with the lock") =
+                Some(Instant::now());
+        }
         let partition = (request_id >> 32) as u32;
         let request_id = request_id as u32;
         let mut waiting = self.waiting();
@@ -235,7 +250,7 @@ mod tests {
 
     fn respond(listeners: &Listeners, partition: u32, request_id: u32) {
         let request_id = number(partition, request_id);
-        listeners.dispatch(ProduceStreamResponse { request_id, outcome: None });
+        listeners.dispatch(ProduceStreamResponse { request_id, ..Default::default() });
     }
 
     fn received(queue: &mut mpsc::Receiver<BatchResponse>) -> Vec<u32> {

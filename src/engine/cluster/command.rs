@@ -23,7 +23,7 @@ pub use super::topic::{
     ADDITIONS_MAX, CLEANUP_POLICY, Partition, PartitionAddition, RETIRED, Recovery, Retention,
     Topic, TopicConfig, is_compacted, keeps_all, log_of, topic_id, topic_number, topic_of,
 };
-pub use super::users::{Grant, SetUser, User, UserToken};
+pub use super::users::{Grant, Quota, SetUser, User, UserToken};
 use crate::group::{
     AlterGroup, CreateGroup, DeleteGroup, Group, JoinGroup, LeaveGroups, LeavePartitions,
     RaiseGenerations, ReleaseAssignments, SetClassicMembers, SetLinkGroup, SetSubscription,
@@ -570,6 +570,7 @@ impl CommandKind {
             Self::SetOriginGroups(set) => set.groups.iter().any(Group::needs_second_level),
             Self::AlterGroup(alter) => alter.needs_second_level(),
             Self::SetLink(set) => set.link.with_push,
+            Self::SetUser(set) => set.after.as_ref().is_some_and(User::needs_second_level),
             Self::CreateTopic(CreateTopic { config, .. })
             | Self::CreateMirror(CreateMirror { topic: CreateTopic { config, .. }, .. })
             | Self::AlterTopic(AlterTopic { config, .. })

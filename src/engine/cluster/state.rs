@@ -375,7 +375,7 @@ impl State {
         if !(1..=NodeId::MAX).contains(&new.id) {
             return Err(Rejection::Invalid(format!("a node id must be 1 to {}", NodeId::MAX)));
         }
-        if self.gone.contains(&new.directory) {
+        if self.is_removed(new.directory) {
             let text = "this data directory belongs to a removed node; use another, empty one";
             return Err(Rejection::Invalid(text.to_owned()));
         }
@@ -417,6 +417,11 @@ impl State {
                 retarget(partition, node, new);
             }
         });
+    }
+
+    /// Returns true if a data directory belongs to a node that was removed from the cluster.
+    pub fn is_removed(&self, directory: Id) -> bool {
+        self.gone.contains(&directory)
     }
 
     /// Returns true if this metadata has created `replica`, not another one or a part that was lost.

@@ -1,4 +1,4 @@
-//! Users: their permissions, and the hashes of their tokens.
+//! Users: their permissions, their logins and their quotas.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use quipu_protocol::types::NAME_BYTES_MAX;
 
 use super::error::Rejection;
 use super::state::{CommandResult, State};
-use crate::group::subscription::matches;
+use crate::group::subscription::{is_pattern, matches};
 
 /// Maximum number of users.
 const USERS_MAX: usize = 1_000;
@@ -23,6 +23,25 @@ pub struct User {
     /// The tokens, the oldest first.
     #[prost(message, repeated, tag = "3")]
     pub tokens: Vec<UserToken>,
+    /// Names and patterns of the external identities that log in as this user, like `oidc:alice@example.org`.
+    #[prost(string, repeated, tag = "4")]
+    pub identities: Vec<String>,
+    /// Missing if the user has no limit.
+    #[prost(message, optional, tag = "5")]
+    pub quota: Option<Quota>,
+}
+
+/// The limits of a user on each node. 0 stands for no limit.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct Quota {
+    #[prost(uint64, tag = "1")]
+    pub write_bytes_per_second: u64,
+    #[prost(uint64, tag = "2")]
+    pub read_bytes_per_second: u64,
+    #[prost(uint32, tag = "3")]
+    pub connections: u32,
+    #[prost(uint32, tag = "4")]
+    pub calls: u32,
 }
 
 /// A permission for some topics or groups.
@@ -30,7 +49,7 @@ pub struct User {
 pub struct Grant {
     #[prost(enumeration = "Permission", tag = "1")]
     pub permission: i32,
-    /// A name or a pattern. Empty for administrators.
+    /// A name or a pattern. Empty for the permissions to administer and to monitor.
     #[prost(string, tag = "2")]
     pub name: String,
 }
@@ -46,6 +65,11 @@ pub struct UserToken {
     /// Time after which it is not valid, in milliseconds since 1970. Zero for never.
     #[prost(int64, tag = "3")]
     pub expires_ms: i64,
+    /// The keys of SCRAM-SHA-256: see [`quipu_protocol::tls::Scram::keys`]. Empty if the token has none.
+    #[prost(bytes = "vec", tag = "4")]
+    pub scram_sha256: Vec<u8>,
+    #[prost(bytes = "vec", tag = "5")]
+    pub scram_sha512: Vec<u8>,
 }
 
 /// Creates, changes or deletes a user, if it is still in the expected state.
@@ -85,6 +109,26 @@ impl User {
                 || (grant.permission() == permission && is_named)
         })
     }
+
+    /// Returns true if the user may see everything in lists. A link copies the definitions of all topics and groups, so the
+    /// user of a link may, too.
+    pub fn sees_all(&self) -> bool {
+        self.grants.iter().any(|grant| match grant.permission() {
+            Permission::Admin | Permission::Monitor => true,
+            Permission::Group => grant.name.starts_with(LINK_PREFIX),
+            _ => false,
+        })
+    }
+
+    /// Returns true if the user has something that level 1 of the formats lacks.
+    pub fn needs_second_level(&self) -> bool {
+        let has_scram_keys =
+            |token: &UserToken| !token.scram_sha256.is_empty() || !token.scram_sha512.is_empty();
+        !self.identities.is_empty()
+            || self.quota.is_some()
+            || self.tokens.iter().any(has_scram_keys)
+            || self.grants.iter().any(|grant| grant.permission() == Permission::Monitor)
+    }
 }
 
 impl State {
@@ -95,6 +139,21 @@ impl State {
 
     pub fn user(&self, name: &str) -> Option<&User> {
         self.users.get(name)
+    }
+
+    /// Returns the user as which a client with these external identities logs in, and the identity that matches.
+    ///
+    /// If several users match, a name wins over a pattern, a longer pattern over a shorter one, and then the client's
+    /// first identity.
+    pub fn user_with_identity<'a>(&self, identities: &'a [String]) -> Option<(&User, &'a str)> {
+        let entries =
+            || self.users().flat_map(|user| user.identities.iter().map(move |entry| (user, entry)));
+        let pairs =
+            identities.iter().flat_map(|identity| entries().map(move |entry| (identity, entry)));
+        let matching = pairs.filter(|(identity, (_, entry))| matches(entry, identity));
+        let rank = |entry: &str| if is_pattern(entry) { usize::MAX - entry.len() } else { 0 };
+        let (identity, (user, _)) = matching.min_by_key(|(_, (_, entry))| rank(entry))?;
+        Some((user, identity))
     }
 
     pub(super) fn set_user(&mut self, set: &SetUser) -> Result<CommandResult, Rejection> {
@@ -145,6 +204,26 @@ mod tests {
         assert!(user(&[(Permission::Group, "link.*")]).may(Permission::Group, "link.1"));
         let admin = user(&[(Permission::Admin, "")]);
         assert!(admin.may(Permission::Admin, "") && admin.may(Permission::Manage, "*"));
+    }
+
+    #[test]
+    fn the_most_specific_identity_chooses_the_user() {
+        let mut state = State::starting_after(0);
+        for (name, entry) in
+            [("staff", "oidc:*@a.org"), ("bots", "oidc:bot-*@a.org"), ("ann", "oidc:ann")]
+        {
+            let identities = vec![entry.to_owned()];
+            let after = Some(User { name: name.to_owned(), identities, ..User::default() });
+            state.set_user(&SetUser { name: name.to_owned(), before: None, after }).unwrap();
+        }
+        let found = |identities: &[&str]| {
+            let identities: Vec<_> = identities.iter().map(|name| (*name).to_owned()).collect();
+            state.user_with_identity(&identities).map(|(user, _)| user.name.as_str())
+        };
+        assert_eq!(found(&["oidc:bob@a.org"]), Some("staff"));
+        assert_eq!(found(&["oidc:bot-1@a.org"]), Some("bots"));
+        assert_eq!(found(&["oidc:bot-1@a.org", "oidc:ann"]), Some("ann"));
+        assert_eq!(found(&["certificate:ann", "oidc:*", "oidc:bob@a.org.evil"]), None);
     }
 
     #[test]

@@ -22,6 +22,7 @@ use super::error::Rejection;
 use super::fetch::{CommittedLog, FetchError, Fetched};
 use super::groups::{Group, Position, QueueCall, QueueRef, ScanStart};
 use super::mirror::{CopyStart, Mirror, OriginPosition};
+use super::producers::ProducerSummary;
 use super::queue::{LeaderTime, QueueCounts};
 use super::replica::{Acks, Replica, Request, Response};
 use super::state::State;
@@ -431,6 +432,14 @@ impl Handle {
     /// [`RequestError`].
     pub async fn open_transactions(&self) -> Result<Vec<OpenTransaction>, RequestError> {
         self.read(|state| state.producers().open_transactions().cloned().collect()).await
+    }
+
+    /// Returns the producers that the partition remembers.
+    ///
+    /// # Errors
+    /// [`RequestError`].
+    pub async fn producers(&self) -> Result<Vec<ProducerSummary>, RequestError> {
+        self.read(|state| state.producers().summaries()).await
     }
 
     /// Returns an open transaction that holds an offset of a group, and the generation of the offset.

@@ -84,7 +84,7 @@ pub use self::producers::{
     AppendResult, PRODUCER_IDLE_MS, PRODUCERS_KEPT, PRODUCERS_MAX, ProducerBatchId, Producers,
     RECENT_BATCHES_MAX, RETRY_WINDOW_MS, SequenceCheck,
 };
-pub use self::producers::{CONTINUES, MAY_REPEAT_CHANGED};
+pub use self::producers::{CONTINUES, MAY_REPEAT_CHANGED, ProducerSummary};
 pub use self::queue::by_group::TOTAL_OPEN_RECORDS_MAX;
 pub use self::queue::command::{
     AddRecords, Content, DeliveryId, ERROR_BYTES_MAX, LeaseDead, LeaseRecords, Leased, Return,

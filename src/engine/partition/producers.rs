@@ -116,6 +116,19 @@ pub enum SequenceCheck {
     Rejected(Rejection),
 }
 
+/// The state of a producer, for tools.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ProducerSummary {
+    pub producer_id: u64,
+    pub producer_epoch: u16,
+    /// The sequence number of its last record. `None` if it has stored none in this producer epoch.
+    pub last_sequence: Option<u32>,
+    /// Log time of the producer's last entry.
+    pub active_ms: i64,
+    /// The offset of the first record of its open transaction.
+    pub transaction_offset: Option<u64>,
+}
+
 /// A stored batch.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 struct Batch {
@@ -393,6 +406,21 @@ impl Producers {
     /// Returns the offset of the first record of an open transaction.
     pub(super) fn first_undecided(&self) -> Option<u64> {
         self.in_transaction.first().map(|(first, _)| *first).filter(|first| *first != u64::MAX)
+    }
+
+    /// Returns all producers, by id.
+    pub fn summaries(&self) -> Vec<ProducerSummary> {
+        let summary = |(id, producer): (&u64, &Producer)| ProducerSummary {
+            producer_id: *id,
+            producer_epoch: producer.epoch(),
+            last_sequence: producer
+                .batches
+                .last()
+                .map(|last| sequence_after(last.base_sequence, last.record_count - 1)),
+            active_ms: producer.active_ms,
+            transaction_offset: producer.transaction.as_ref().and_then(|open| open.first_offset),
+        };
+        self.by_id.iter().map(summary).collect()
     }
 
     /// Returns the open transactions.

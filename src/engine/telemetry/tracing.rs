@@ -92,7 +92,11 @@ pub fn subscriber<W>(
 where
     W: for<'a> MakeWriter<'a> + Send + Sync + 'static,
 {
-    let targets: Targets = log.level.parse()?;
+    let mut targets: Targets = log.level.parse()?;
+    // A quieter log must not end the audit log by accident.
+    if !targets.iter().any(|(target, _)| target == "audit") {
+        targets = targets.with_target("audit", ::tracing::Level::INFO);
+    }
     let lines: Box<dyn Layer<Registry> + Send + Sync> = match log.format {
         LogFormat::Text => fmt::layer().with_ansi(false).with_writer(writer).boxed(),
         LogFormat::Json => {

@@ -8,6 +8,8 @@ use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use super::quota::Slot;
+
 /// A holder may have fewer than this number of calls for each free one.
 const CALLS_PER_FREE_CALL: usize = 9;
 
@@ -39,6 +41,8 @@ struct Calls {
 pub(crate) struct CallPermit {
     limit: CallLimit,
     holder: Holder,
+    /// Counts the call for the quota of its user.
+    pub(crate) slot: Option<Slot>,
 }
 
 impl CallLimit {
@@ -55,7 +59,7 @@ impl CallLimit {
         }
         calls.free -= 1;
         calls.by_holder.insert(holder.clone(), held + 1);
-        Some(CallPermit { limit: self.clone(), holder: holder.clone() })
+        Some(CallPermit { limit: self.clone(), holder: holder.clone(), slot: None })
     }
 
     /// Returns true if no call is in progress.

@@ -19,6 +19,7 @@ use quipu_protocol::types::{Level, LogId, NodeId, now_ms};
 use tokio::sync::{Mutex, MutexGuard, Semaphore};
 use tokio::time::{Instant, sleep};
 
+use super::access::{Issuer, OidcConfig};
 use super::call_limit::{CallLimit, CallPermit, Holder};
 use super::compute::{Computation, ThreadBudget};
 use super::counters::Counters;
@@ -58,6 +59,7 @@ struct Inner {
     channels: Arc<Channels>,
     proposer: Proposer,
     limits: Limits,
+    issuer: Option<Issuer>,
     counters: Arc<Counters>,
     metrics: Arc<Metrics>,
     /// The last measurements of this node.
@@ -105,6 +107,7 @@ impl Context {
         node: Arc<Node>,
         channels: Arc<Channels>,
         limits: Limits,
+        oidc: &OidcConfig,
         counters: Arc<Counters>,
         metrics: Arc<Metrics>,
     ) -> Self {
@@ -112,6 +115,7 @@ impl Context {
             proposer: Proposer::new(node.clone(), channels.clone()),
             node,
             channels,
+            issuer: Issuer::new(oidc),
             counters,
             metrics,
             own_measurements: ArcSwap::default(),
@@ -155,6 +159,11 @@ impl Context {
     /// Returns the limits for clients and peers.
     pub fn limits(&self) -> &Limits {
         &self.0.limits
+    }
+
+    /// Returns the OpenID Connect issuer, if the node has one.
+    pub(crate) fn issuer(&self) -> Option<&Issuer> {
+        self.0.issuer.as_ref()
     }
 
     /// Returns the sessions of the group members that this node serves.

@@ -15,8 +15,10 @@ use quipu_protocol::proto::v1::ErrorReason;
 use quipu_protocol::types::LogId;
 use uuid::Uuid;
 
+use super::audit::AuditLog;
 use super::call_limit::CallPermit;
 use super::error::Error;
+use super::quota::Usages;
 use super::refused::RefusedCalls;
 
 /// Returns the name of a code as the gRPC specification writes it.
@@ -198,6 +200,8 @@ pub struct Counters {
     pub connections_silent: AtomicU64,
     /// Calls that clients may not make.
     pub refused: RefusedCalls,
+    pub(crate) audit: AuditLog,
+    pub(crate) users: Usages,
 }
 
 #[derive(Debug, Default)]

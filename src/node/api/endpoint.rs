@@ -55,6 +55,11 @@ impl AllowList {
         Some(list)
     }
 
+    /// Returns the list for URLs from the configuration file, which only the operator of the node can choose.
+    pub(crate) fn trusted() -> Self {
+        Self { has_public: true, networks: networks("0.0.0.0/0 ::/0").collect() }
+    }
+
     fn allows(&self, address: IpAddr) -> bool {
         let address = address.to_canonical();
         match tunneled(address) {
@@ -78,7 +83,7 @@ impl AllowList {
     }
 }
 
-/// The URL of a webhook.
+/// The URL of a webhook, or of the issuer of tokens.
 pub(crate) struct Endpoint {
     pub(crate) is_https: bool,
     /// The host, with the port if the URL has one.
@@ -95,7 +100,7 @@ pub(crate) struct Endpoint {
 /// The reason why an endpoint has no address to connect to.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum AddressError {
-    #[error("cannot resolve the name of the webhook")]
+    #[error("cannot resolve the host name")]
     Unknown,
     #[error("the server setting push.allow does not include the address {0}")]
     NotAllowed(IpAddr),
@@ -108,7 +113,7 @@ impl Endpoint {
         Self::try_parse(url).ok_or_else(|| Error::field("push.url", expected))
     }
 
-    fn try_parse(url: &str) -> Option<Self> {
+    pub(crate) fn try_parse(url: &str) -> Option<Self> {
         let uri: Uri = url.parse().ok().filter(|_| url.len() <= URL_BYTES_MAX)?;
         let is_https =
             uri.scheme_str().filter(|scheme| matches!(*scheme, "http" | "https"))? == "https";

@@ -78,8 +78,8 @@ pub enum Error {
     /// No leader is known.
     #[error("no leader is known: an election is running, or a majority is unreachable; try again")]
     NoLeader,
-    /// The connection has reached its maximum age.
-    #[error("the connection has reached its maximum age; open a new one")]
+    /// The connection has reached its maximum age, or the token of a stream has expired.
+    #[error("the connection has reached its maximum age, or its token has expired; connect again")]
     ConnectionExpired,
     /// The node is stopping or being drained.
     #[error("the node is stopping or being drained; use another one")]
@@ -200,6 +200,23 @@ pub enum Error {
     /// The connection is above a limit. Nothing was changed.
     #[error(transparent)]
     TooManyConnections(#[from] TooManyConnections),
+    /// The request would have to wait too long for the quota of its user. Nothing was changed.
+    #[error(
+        "{user} is above its quota of {max} {limit} on this node; try again later, or see `quipu user quota --help`"
+    )]
+    AboveQuota {
+        /// The name of the user.
+        user: String,
+        /// The kind of the quota.
+        limit: &'static str,
+        /// The value of the quota.
+        max: u64,
+    },
+    /// The key of a token is unknown, and the issuer does not answer. Nothing was changed.
+    #[error(
+        "the node does not know the key of the token, and cannot reach the issuer; try again later"
+    )]
+    IssuerUnreachable,
     /// The client does not use TLS, which this node requires. Nothing was changed.
     #[error("this node accepts only TLS: give the client the file ca.crt of the cluster")]
     TlsRequired,

@@ -166,6 +166,10 @@ fn reason_and_metadata(error: &Error) -> (Reason, Metadata) {
         Error::TooManyConnections(TooManyConnections { max, .. }) => {
             (Reason::Overloaded, vec![("limit", text("connections")), ("max", text(max))])
         }
+        Error::AboveQuota { limit, max, .. } => {
+            (Reason::Overloaded, vec![("limit", text(limit)), ("max", text(max))])
+        }
+        Error::IssuerUnreachable => (Reason::NodeStarting, vec![]),
         Error::Access(error) => of_access(error),
         Error::PartlyStored { error, .. } => reason_and_metadata(error),
         Error::Upstream(error) => (error.reason().unwrap_or(Reason::Internal), vec![]),

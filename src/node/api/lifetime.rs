@@ -13,6 +13,7 @@ use super::call_limit::Holder;
 use super::context::Context;
 use super::counters::OpenStream;
 use super::error::Error;
+use super::quota::Throttle;
 use super::read_buffer::Disconnect;
 use crate::peer::CallSource;
 
@@ -35,7 +36,7 @@ pub(crate) fn error_of<T: Send + 'static>(task: JoinHandle<Result<(), Error>>) -
 #[derive(Debug)]
 pub(crate) struct StreamContext {
     pub(crate) source: CallSource,
-    /// The time at which the connection gets too old. `None` for never.
+    /// The time at which the connection gets too old, or the token of the client expires. `None` for never.
     pub(crate) expires_at: Option<Instant>,
     /// The address of the client. `None` in tests.
     pub(crate) address: Option<IpAddr>,
@@ -45,6 +46,7 @@ pub(crate) struct StreamContext {
     pub(crate) share: Share,
     /// The user or address whose limit of calls applies.
     pub(crate) holder: Holder,
+    pub(crate) throttle: Throttle,
     pub(crate) _counted: OpenStream,
 }
 
@@ -53,7 +55,7 @@ pub(crate) struct StreamContext {
 pub(crate) enum End {
     /// The node stops or is being drained.
     Draining,
-    /// The connection has reached its maximum age.
+    /// The connection has reached its maximum age, or the token of the client has expired.
     ConnectionExpired,
 }
 

@@ -24,10 +24,13 @@
 //! | `commands` | applies commands in the logs of partitions |
 //! | `leaders` | repeats requests until the leaders of partitions have answered |
 //! | `access` | logins and permissions of clients |
+//! | `audit` | the log of changes and refusals |
+//! | `quota`, `rate_limit` | the limits of each user |
 //! | `receipt` | the text by which a worker names a delivery |
 //! | `measurements` | the sizes of partitions and the lags of groups on all nodes |
 //! | `clock` | the time for deletions by age |
 //! | `endpoint` | the URLs of webhooks, and the addresses that a node may call |
+//! | `http_client` | the connections to webhooks and to the issuer of tokens |
 //! | `scanned` | the records in which this node has found no match for a filtered queue |
 //! | `history` | the load of this node in the last hour |
 //! | `refused` | the calls that clients may not make |
@@ -52,6 +55,7 @@
 //!   [`quipu_protocol::proto::stream`].
 
 pub mod access;
+pub(crate) mod audit;
 pub(crate) mod call_limit;
 pub(crate) mod clock;
 pub(crate) mod cluster;
@@ -66,6 +70,7 @@ mod error;
 mod error_detail;
 pub(crate) mod group;
 mod history;
+pub(crate) mod http_client;
 mod leaders;
 pub(crate) mod lifetime;
 pub mod limits;
@@ -74,6 +79,8 @@ pub(crate) mod lookup;
 pub(crate) mod measurements;
 pub(crate) mod page;
 pub(crate) mod queue;
+pub(crate) mod quota;
+pub(crate) mod rate_limit;
 pub mod read_buffer;
 pub(crate) mod receipt;
 pub mod refused;

@@ -1,22 +1,25 @@
 //! Users: creates, lists, changes and deletes them.
 
-use quipu_engine::cluster::Rejection;
-use quipu_engine::cluster::command::{CommandKind, Grant, SetUser, User, UserToken};
+use quipu_engine::cluster::command::{CommandKind, Grant, Quota, SetUser, User, UserToken};
+use quipu_engine::cluster::{Rejection, State};
 use quipu_protocol::proto::access::Permission;
 use quipu_protocol::proto::v1 as api;
-use quipu_protocol::tls::{ADMIN, token_id};
-use quipu_protocol::types::now_ms;
+use quipu_protocol::tls::{ADMIN, Scram, token_id};
+use quipu_protocol::types::{Level, now_ms};
 use tokio::time::Instant;
 
-use super::access::AccessError;
+use super::access::{AccessError, View};
 use super::context::Context;
 use super::convert::{check_group_name, check_name};
 use super::error::Error;
 use super::page::Page;
+use super::quota::RATE_MIN;
 use crate::peer::RequestContext;
 
 const GRANTS_MAX: usize = 100;
 const TOKENS_MAX: usize = 10;
+const IDENTITIES_MAX: usize = 100;
+const IDENTITY_BYTES_MAX: usize = 300;
 const HASH_BYTES: usize = 32;
 
 pub(crate) async fn create(
@@ -32,6 +35,8 @@ pub(crate) async fn create(
         name: request.name.clone(),
         grants: grants(request.grants)?,
         tokens: tokens(request.tokens)?,
+        identities: identities(request.identities)?,
+        quota: changed_quota(None, request.quota)?,
     };
     check_counts(&user)?;
     let create = |known: Option<User>| match known {
@@ -47,12 +52,13 @@ pub(crate) async fn create(
 /// Lists a page of the users, by name.
 pub(crate) async fn list(
     context: &Context,
+    view: &View,
     request: api::ListUsersRequest,
-    _: RequestContext,
 ) -> Result<api::ListUsersResponse, Error> {
     context.refresh().await;
     let state = context.latest_state().await?;
     let users = state.users().skip_while(|user| user.name < request.page_token);
+    let users = users.filter(|user| view.has_user(&user.name));
     let mut response = api::ListUsersResponse::default();
     let (users, next) = Page::beside(&response).take(users.map(shown), usize::MAX);
     response.users = users;
@@ -65,7 +71,17 @@ pub(crate) async fn alter(
     request: api::AlterUserRequest,
     call: RequestContext,
 ) -> Result<api::AlterUserResponse, Error> {
-    let api::AlterUserRequest { name, grant, revoke, add_tokens, revoke_tokens } = request;
+    let api::AlterUserRequest {
+        name,
+        grant,
+        revoke,
+        add_tokens,
+        revoke_tokens,
+        add_identities,
+        revoke_identities,
+        quota,
+    } = request;
+    let add_identities = identities(add_identities)?;
     let granted = grants(grant)?;
     let revoked = grants(revoke)?;
     let added = tokens(add_tokens)?;
@@ -85,6 +101,18 @@ pub(crate) async fn alter(
             !is_revoked && !added.iter().any(|new| new.hash == token.hash)
         });
         user.tokens.extend(added.iter().cloned());
+        if let Some(unknown) =
+            revoke_identities.iter().find(|entry| !user.identities.contains(entry))
+        {
+            return Err(Error::field(
+                "revoke_identities",
+                format!("identities of {name}, not {unknown:?}"),
+            ));
+        }
+        user.identities
+            .retain(|entry| !revoke_identities.contains(entry) && !add_identities.contains(entry));
+        user.identities.extend(add_identities.iter().cloned());
+        user.quota = changed_quota(user.quota, quota)?;
         check_counts(&user)?;
         Ok(Some(user))
     };
@@ -114,25 +142,93 @@ async fn change(
     change: impl Fn(Option<User>) -> Result<Option<User>, Error>,
 ) -> Result<Option<User>, Error> {
     loop {
-        let before = context.newest_state().await?.user(name).cloned();
-        let after = change(before.clone())?;
+        let state = context.newest_state().await?;
+        let before = state.user(name).cloned();
+        let mut after = change(before.clone())?;
+        if let Some(user) = &mut after {
+            check_identities(&state, user)?;
+            if state.level() < Level::SECOND {
+                // Clients always send these keys. Until the upgrade is finalized, new tokens work without SCRAM.
+                for token in &mut user.tokens {
+                    token.scram_sha256.clear();
+                    token.scram_sha512.clear();
+                }
+            }
+            if user.needs_second_level() {
+                context.require_second_level().await?;
+            }
+        }
         let set = SetUser { name: name.to_owned(), before, after: after.clone() };
         match context.propose(CommandKind::SetUser(set)).await {
             Err(Error::Metadata(Rejection::Stale)) if Instant::now() < call.deadline => {}
-            changed => {
-                changed?;
-                tracing::info!(user = name, "a user was created, changed or deleted");
-                return Ok(after);
-            }
+            changed => return changed.map(|_| after),
         }
     }
+}
+
+fn identities(mut identities: Vec<String>) -> Result<Vec<String>, Error> {
+    let is_valid = |identity: &String| {
+        let has_kind = matches!(identity.split_once(':'), Some(("oidc" | "certificate", name)) if !name.is_empty());
+        has_kind && identity.len() <= IDENTITY_BYTES_MAX && !identity.contains(char::is_control)
+    };
+    if !identities.iter().all(is_valid) {
+        let expected = format!(
+            "like oidc:alice@example.org or certificate:shop, with at most {IDENTITY_BYTES_MAX} bytes"
+        );
+        return Err(Error::field("identities", expected));
+    }
+    identities.sort();
+    identities.dedup();
+    Ok(identities)
+}
+
+/// Fails if another user has one of the identities of `user`. A client with that identity could log in as only one of them.
+fn check_identities(state: &State, user: &User) -> Result<(), Error> {
+    let added = user.identities.iter().filter(|entry| {
+        state.user(&user.name).is_none_or(|before| !before.identities.contains(entry))
+    });
+    for entry in added {
+        if let Some(other) = state.users().find(|other| other.identities.contains(entry)) {
+            return Err(Error::Precondition(format!(
+                "the user {} has the identity {entry:?}; revoke it there first",
+                other.name
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Applies the fields that a request has set. Returns `None` if no limit remains.
+fn changed_quota(
+    quota: Option<Quota>,
+    changes: Option<api::Quota>,
+) -> Result<Option<Quota>, Error> {
+    let before = quota.unwrap_or_default();
+    let changes = changes.unwrap_or_default();
+    let after = Quota {
+        write_bytes_per_second: changes
+            .write_bytes_per_second
+            .unwrap_or(before.write_bytes_per_second),
+        read_bytes_per_second: changes
+            .read_bytes_per_second
+            .unwrap_or(before.read_bytes_per_second),
+        connections: changes.connections.unwrap_or(before.connections),
+        calls: changes.calls.unwrap_or(before.calls),
+    };
+    if [after.write_bytes_per_second, after.read_bytes_per_second]
+        .iter()
+        .any(|rate| (1..RATE_MIN).contains(rate))
+    {
+        return Err(Error::field("quota", "at least 64KiB per second, or 0 for no limit"));
+    }
+    Ok(Some(after).filter(|after| *after != Quota::default()))
 }
 
 fn grants(grants: Vec<api::Grant>) -> Result<Vec<Grant>, Error> {
     let grant = |grant: api::Grant| {
         let is_valid = match grant.permission() {
             Permission::Unspecified => false,
-            Permission::Admin => grant.name.is_empty(),
+            Permission::Admin | Permission::Monitor => grant.name.is_empty(),
             Permission::Group => check_group_name(&grant.name).is_ok(),
             _ => check_name(&grant.name.replace('*', "x")).is_ok(),
         };
@@ -154,8 +250,17 @@ fn tokens(tokens: Vec<api::NewToken>) -> Result<Vec<UserToken>, Error> {
         if token.sha256.len() != HASH_BYTES || token.expires_ms < 0 {
             return Err(Error::field("tokens", "the SHA-256 of a token, and a time or 0"));
         }
-        let hash = token.sha256.to_vec();
-        Ok(UserToken { hash, created_ms, expires_ms: token.expires_ms })
+        let lengths = [token.scram_sha256.len(), token.scram_sha512.len()];
+        if lengths != [0, 0] && lengths != [Scram::Sha256, Scram::Sha512].map(Scram::key_bytes) {
+            return Err(Error::field("tokens", "the keys of both SCRAM mechanisms, or of none"));
+        }
+        Ok(UserToken {
+            hash: token.sha256.to_vec(),
+            created_ms,
+            expires_ms: token.expires_ms,
+            scram_sha256: token.scram_sha256.to_vec(),
+            scram_sha512: token.scram_sha512.to_vec(),
+        })
     };
     tokens.into_iter().map(token).collect()
 }
@@ -164,6 +269,7 @@ fn check_counts(user: &User) -> Result<(), Error> {
     let limits = [
         ("permissions of a user", user.grants.len(), GRANTS_MAX),
         ("tokens of a user", user.tokens.len(), TOKENS_MAX),
+        ("identities of a user", user.identities.len(), IDENTITIES_MAX),
     ];
     match limits.into_iter().find(|(_, count, max)| count > max) {
         Some((limit, _, max)) => Err(Error::LimitReached { limit, max: max as u64 }),
@@ -174,7 +280,12 @@ fn check_counts(user: &User) -> Result<(), Error> {
 fn is_same(a: &User, b: &User) -> bool {
     let hashes =
         |user: &User| user.tokens.iter().map(|token| token.hash.clone()).collect::<Vec<_>>();
-    a.grants == b.grants && !a.tokens.is_empty() && hashes(a) == hashes(b)
+    let has_login = !a.tokens.is_empty() || !a.identities.is_empty();
+    has_login
+        && a.grants == b.grants
+        && hashes(a) == hashes(b)
+        && a.identities == b.identities
+        && a.quota == b.quota
 }
 
 fn is_named(token: &UserToken, id: &str) -> bool {
@@ -189,10 +300,19 @@ fn shown(user: &User) -> api::User {
         id: token_id(&token.hash),
         created_ms: token.created_ms,
         expires_ms: token.expires_ms,
+        has_scram_keys: !token.scram_sha256.is_empty(),
+    };
+    let quota = |quota: Quota| api::Quota {
+        write_bytes_per_second: Some(quota.write_bytes_per_second),
+        read_bytes_per_second: Some(quota.read_bytes_per_second),
+        connections: Some(quota.connections),
+        calls: Some(quota.calls),
     };
     api::User {
         name: user.name.clone(),
         grants: user.grants.iter().map(grant).collect(),
         tokens: user.tokens.iter().map(token).collect(),
+        identities: user.identities.clone(),
+        quota: user.quota.map(quota),
     }
 }

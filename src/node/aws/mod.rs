@@ -43,6 +43,7 @@ use uuid::Uuid;
 
 use self::envelope::Envelope;
 use self::error::{Fault, FaultKind};
+use crate::api::access::View;
 use crate::api::call_limit::CallPermit;
 use crate::api::{Context, access};
 use crate::web::{self, Port};
@@ -208,6 +209,10 @@ impl Caller {
     /// Returns the user, unless the cluster has no users.
     fn user(&self) -> Option<&Arc<access::Caller>> {
         self.head.extensions.get()
+    }
+
+    fn view(&self) -> View {
+        access::Caller::view(self.user().map(Arc::as_ref))
     }
 
     fn metadata(&self) -> Arc<State> {

@@ -10,6 +10,8 @@ use super::error::ConfigError;
 use super::key::{DefaultValue, Key, Value};
 use super::load::{ConfigBuilder, find};
 use super::table::KEYS;
+use crate::api::access::OidcConfig;
+use crate::control::issuer::secure_endpoint;
 
 /// Derives the values of keys that are not set, and checks the configuration as a whole. Adds the
 /// problems to those of `layers`.
@@ -22,6 +24,7 @@ pub(super) fn complete(layers: &mut ConfigBuilder) {
         check_cluster(layers);
         check_addresses(layers);
         check_tls(layers);
+        check_oidc(layers);
         check_heartbeats(layers);
     }
 }
@@ -69,17 +72,34 @@ fn require(layers: &mut ConfigBuilder) {
 fn check_cluster(layers: &mut ConfigBuilder) {
     let own = layers.config.node_id;
     let is_own = |(node, _): &(NodeId, String)| *node == own;
-    if layers.config.join {
-        if layers.config.seeds.iter().all(is_own) {
-            let why = format!("with join, list at least one node other than this node, {own}");
-            conflict(layers, "seeds", why);
-        }
-    } else if !layers.config.seeds.iter().any(is_own) {
-        let why = format!(
-            "node {own}, this node, is missing. List all nodes that create the cluster, or set join \
-             to add this node to an existing cluster"
-        );
+    if layers.config.join && layers.config.seeds.iter().all(is_own) {
+        let why = format!("with join, list at least one node other than this node, {own}");
         conflict(layers, "seeds", why);
+    }
+}
+
+fn check_oidc(layers: &mut ConfigBuilder) {
+    let OidcConfig { issuer, keys_url, .. } = layers.config.oidc.clone();
+    let Some(issuer) = issuer else {
+        if keys_url.is_some() {
+            conflict(layers, "oidc.keys_url", "set oidc.issuer, too".to_owned());
+        }
+        return;
+    };
+    if layers.config.tls.dir.is_none() {
+        conflict(
+            layers,
+            "oidc.issuer",
+            "set tls.dir, too: only a cluster with TLS has users".to_owned(),
+        );
+    }
+    let (name, url) = keys_url.map_or(("oidc.issuer", issuer), |url| ("oidc.keys_url", url));
+    if secure_endpoint(&url).is_none() {
+        conflict(
+            layers,
+            name,
+            "use an https URL, because the node takes the issuer's keys from there".to_owned(),
+        );
     }
 }
 

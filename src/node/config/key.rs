@@ -63,6 +63,7 @@ pub(super) enum Kind {
     Networks(Set<AllowList>),
     Word { allowed: &'static [&'static str], set: Set<String> },
     Label(Set<String>),
+    Text(Set<String>),
     Filter(Set<String>),
 }
 
@@ -120,6 +121,7 @@ impl Key {
             Kind::Label(_) => {
                 format!("at most {LABEL_BYTES_MAX} letters, digits, dots, dashes or underscores")
             }
+            Kind::Text(_) => "any text".to_owned(),
             Kind::Filter(_) => format!(
                 "a level ({}), optionally followed by levels of modules, like \
                  info,quipu_engine::raft=debug",
@@ -168,6 +170,7 @@ impl Key {
                 set(config, Some(text).filter(|t| allowed.contains(t))?.to_owned());
             }
             Kind::Label(set) => set(config, Some(text).filter(|t| is_label(t))?.to_owned()),
+            Kind::Text(set) => set(config, Some(text).filter(|t| !t.is_empty())?.to_owned()),
             Kind::Filter(set) => set(config, Some(text).filter(|t| is_filter(t))?.to_owned()),
         }
         Some(Value::Text(text.to_owned()))

@@ -17,8 +17,15 @@ use super::table::KEYS;
 const PREFIX: &str = "QUIPU_";
 const FILE_VARIABLE: &str = "QUIPU_CONFIG";
 /// Variables of the client commands. A server ignores them.
-const FOREIGN_VARIABLES: [&str; 5] =
-    ["QUIPU_CA", "QUIPU_CONTEXT", "QUIPU_SERVER", "QUIPU_TOKEN", "QUIPU_TRACEPARENT"];
+const FOREIGN_VARIABLES: [&str; 7] = [
+    "QUIPU_CA",
+    "QUIPU_CLIENT_CERT",
+    "QUIPU_CLIENT_KEY",
+    "QUIPU_CONTEXT",
+    "QUIPU_SERVER",
+    "QUIPU_TOKEN",
+    "QUIPU_TRACEPARENT",
+];
 
 /// A valid configuration.
 #[derive(Debug, Clone)]

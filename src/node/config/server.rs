@@ -13,6 +13,7 @@ use quipu_protocol::types::NodeId;
 
 use super::load;
 use crate::api;
+use crate::api::access::OidcConfig;
 use crate::kafka;
 
 /// The configuration of a server. `table.rs` describes the keys that set the fields.
@@ -35,10 +36,12 @@ pub struct ServerConfig {
     pub advertise: String,
     /// The address for other nodes to connect to. Port 0 means the port of `peer_listen`.
     pub peer_advertise: String,
-    /// With `join`, nodes of the existing cluster; otherwise all nodes that create it.
+    /// All nodes that create the cluster, or some nodes of the existing cluster.
     pub seeds: Vec<(NodeId, String)>,
     /// Join an existing cluster instead of creating one.
     pub join: bool,
+    /// Join the cluster as a new node if this node was decommissioned.
+    pub rejoin: bool,
     /// The rack or availability zone; empty for none.
     pub rack: String,
     /// The time for which a node without data and without other seeds waits for the nodes of its former cluster. No
@@ -60,6 +63,8 @@ pub struct ServerConfig {
     pub http_connections_max: usize,
     /// TLS with clients and other nodes.
     pub tls: TlsConfig,
+    /// Logins with OpenID Connect.
+    pub oidc: OidcConfig,
     /// A file with further certificate authorities for webhooks.
     pub push_ca: Option<PathBuf>,
     /// Logging.
@@ -90,6 +95,7 @@ impl ServerConfig {
             peer_advertise: String::new(),
             seeds: Vec::new(),
             join: false,
+            rejoin: false,
             rack: String::new(),
             discovery_time: Duration::from_secs(2),
             shards: 0,
@@ -100,6 +106,7 @@ impl ServerConfig {
             scrub_interval: Duration::ZERO,
             http_connections_max: 0,
             tls: TlsConfig::default(),
+            oidc: OidcConfig::default(),
             push_ca: None,
             log: Log::default(),
             storage: storage::Config::default(),

@@ -38,14 +38,21 @@ pub static KEYS: &[Key] = &[
         "seeds",
         Required("1@127.0.0.1:7501"),
         Kind::Seeds(|c, v| c.seeds = v),
-        "Nodes that create the cluster, this node included; the same list on each of them. With \
-         join: some nodes of the existing cluster",
+        "Nodes that create the cluster; the same list on each of them. A node that is not in the list \
+         joins the cluster of these nodes",
     ),
     key(
         "join",
         Text("false"),
         Kind::Switch(|c, v| c.join = v),
-        "Join the existing cluster of the seeds instead of creating one",
+        "Never create a cluster, although this node is one of the seeds",
+    ),
+    key(
+        "rejoin",
+        Text("false"),
+        Kind::Switch(|c, v| c.rejoin = v),
+        "If this node starts after it was decommissioned, join the cluster again as a new node. For \
+         Kubernetes, where a pod gets its old volume when a cluster grows again",
     ),
     key(
         "rack",
@@ -144,11 +151,55 @@ pub static KEYS: &[Key] = &[
          client that reaches a port can do everything: only for networks that you trust",
     ),
     key(
+        "tls.min_version",
+        Text("1.3"),
+        Kind::Word { allowed: &["1.3", "1.2"], set: |c, v| c.tls.allows_tls12 = v == "1.2" },
+        "Oldest version of TLS that clients may use. Nodes always use TLS 1.3 with each other",
+    ),
+    // OpenID Connect.
+    key(
+        "oidc.issuer",
+        Derived("no OpenID Connect", "https://login.example.org"),
+        Kind::Text(|c, v| c.oidc.issuer = Some(v)),
+        "Issuer whose JSON Web Tokens the node accepts, exactly as in their claim `iss`. Set all oidc \
+         keys to the same values on all nodes",
+    ),
+    key(
+        "oidc.audience",
+        Text("quipu"),
+        Kind::Text(|c, v| c.oidc.audience = v),
+        "Value that the claim `aud` of a token must contain",
+    ),
+    key(
+        "oidc.claim",
+        Text("sub"),
+        Kind::Text(|c, v| c.oidc.claim = v),
+        "Claim that identifies a client, for example email or groups. A token with the value X logs in as \
+         the user with the identity oidc:X",
+    ),
+    key(
+        "oidc.keys_url",
+        Derived("from the issuer's discovery document", "https://login.example.org/keys"),
+        Kind::Text(|c, v| c.oidc.keys_url = Some(v)),
+        "URL of the issuer's public keys (JWKS)",
+    ),
+    key(
+        "oidc.ca",
+        Derived("only those of the operating system", "/etc/quipu/issuer.crt"),
+        Kind::File(|c, v| c.oidc.ca = Some(v)),
+        "Further certificate authorities that the issuer may use, in PEM form",
+    ),
+    key(
+        "oidc.token_file",
+        Derived("none", "/var/run/secrets/kubernetes.io/serviceaccount/token"),
+        Kind::File(|c, v| c.oidc.token_file = Some(v)),
+        "File with a bearer token that the node sends when it fetches the keys. Kubernetes requires one",
+    ),
+    key(
         "kafka.enabled",
         Text("true"),
         Kind::Switch(|c, v| c.kafka.is_enabled = v),
-        "Also serve Kafka clients on `listen`. With TLS, they log in with SASL_SSL, PLAIN, and the name and \
-         the token of a user",
+        "Also serve Kafka clients on `listen`. With TLS, they log in with SASL or with a client certificate",
     ),
     key(
         "kafka.auto_create_topics",

@@ -99,7 +99,9 @@ fn every_key_sets_a_field_of_its_own() {
             Kind::Endpoint(_) => "nine:9".to_owned(),
             Kind::Seeds(_) => "9@nine:9".to_owned(),
             Kind::Networks(_) => "public".to_owned(),
-            Kind::Directory(_) | Kind::File(_) | Kind::Label(_) => "nine".to_owned(),
+            Kind::Directory(_) | Kind::File(_) | Kind::Label(_) | Kind::Text(_) => {
+                "nine".to_owned()
+            }
             Kind::Filter(_) => "trace".to_owned(),
         };
         let mut config = ServerConfig::blank();
@@ -312,13 +314,7 @@ fn a_port_for_other_machines_needs_tls_or_consent() {
 
 #[test]
 fn seeds_must_match_join() {
-    assert_errors(
-        &[("seeds", "2@b:1,3@c:1")],
-        &[
-            "invalid seeds 2@b:1,3@c:1 (--seeds): node 1, this node, is missing. List all nodes that \
-           create the cluster, or set join to add this node to an existing cluster",
-        ],
-    );
+    loaded(&[("seeds", "2@b:1,3@c:1")]);
     assert_errors(
         &[("seeds", "1@a:1"), ("join", "true")],
         &[

@@ -10,10 +10,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use quipu_protocol::proto::stream::Client;
+use quipu_protocol::tls::ClientCertificate;
 use tokio::sync::Semaphore;
 
 use self::unread::Unread;
 use crate::api::limits::Refusal;
+use crate::api::quota::ConnectionSlots;
 
 /// The port that accepted a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -38,6 +40,10 @@ pub(crate) struct Connection {
     /// The address of the client.
     pub address: IpAddr,
     pub is_encrypted: bool,
+    /// The certificate that the client has shown in the TLS handshake.
+    pub certificate: Option<Arc<ClientCertificate>>,
+    /// Counts the connection for the quotas of its users.
+    pub slots: Arc<ConnectionSlots>,
     /// The permits for calls that need no token, until the client has shown one.
     pub open_calls: Arc<Semaphore>,
     /// The permits for unread responses, until the client has shown a token.

@@ -5,6 +5,7 @@ use std::time::Duration;
 use quipu_engine::cluster::{Rounds, tick};
 use quipu_engine::partition::Handle;
 use quipu_protocol::proto::internal::{GetMeasurementsResponse, GroupLag, ReplicaSize};
+use quipu_protocol::tls::ADMIN;
 use tokio::task::spawn_blocking;
 
 use super::group_lag::{self, Progress};
@@ -37,6 +38,7 @@ pub(crate) async fn measure(context: Context) {
         context.set_measurements(GetMeasurementsResponse { replicas, groups, stalls });
         let state = context.node().state();
         context.counters().retain_topics(|id| !state.is_deleted(id.into()));
+        context.counters().users.retain(|name| name == ADMIN || state.user(name).is_some());
         tick(PAUSE).await;
         tokio::select! {
             () = rounds.next(pause_max) => {}

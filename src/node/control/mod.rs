@@ -22,6 +22,7 @@
 //! | `subscriptions` | removes finished subscriptions and retired topics |
 //! | `scrub` | reads all segments regularly to find corruption |
 //! | `transactions` | ends transactions that stay open |
+//! | `issuer` | fetches the keys of the OpenID Connect issuer |
 //! | `upgrade` | finalizes upgrades |
 
 pub(crate) mod clock;
@@ -30,6 +31,7 @@ pub(crate) mod coordinator;
 pub(crate) mod disk;
 pub(crate) mod group_lag;
 pub(crate) mod heartbeat;
+pub(crate) mod issuer;
 pub(crate) mod measurements;
 pub(crate) mod membership;
 pub(crate) mod readiness;

@@ -3,20 +3,24 @@
 //!
 //! A new call needs its entry in `proto/`, with the permissions for it, and its function in [`dispatch`].
 
+use std::borrow::Cow;
 use std::net::{IpAddr, Ipv4Addr};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context as TaskContext, Poll, ready};
+use std::time::Duration;
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use bytes::Buf as _;
 use futures_util::future::{BoxFuture, FutureExt as _, OptionFuture};
 use futures_util::stream::{StreamExt as _, TryStreamExt as _};
 use quipu_engine::telemetry::tracing::request_span;
 use quipu_protocol::proto::access::Guarded;
 use quipu_protocol::proto::limits::{MESSAGE_BYTES_MAX, PEER_MESSAGE_BYTES_MAX};
 use quipu_protocol::proto::stream::{self, BytesList, Client, DecodeMessage, EncodeMessage};
-use quipu_protocol::proto::v1::{FindProblemsRequest, PullRequest};
+use quipu_protocol::proto::v1::{FetchRequest, FindProblemsRequest, PullRequest, PullResponse};
 use quipu_protocol::proto::{Method, UnaryRequest};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tokio_stream::Stream;
 use tonic::body::Body;
 use tonic::codegen::http::header::AUTHORIZATION;
@@ -25,13 +29,15 @@ use tonic::{Code, Status, Streaming};
 use tracing::{Instrument as _, Span};
 
 use super::decode::{decode, item_bytes};
-use crate::api::access::{Access, Caller};
+use crate::api::access::{Access, Caller, Credential, Principal, View};
+use crate::api::audit::Change;
 use crate::api::call_limit::{CallPermit, Holder};
 use crate::api::lifetime::{Messages, StreamContext};
 use crate::api::limits::PRODUCE_MESSAGE_BYTES_MAX;
 use crate::api::log::{fetch, init_producer, offsets, produce, produce_stream};
 use crate::api::queue::session::Session;
 use crate::api::queue::work::WorkStream;
+use crate::api::quota::{Throttle, WAIT_MAX};
 use crate::api::shared::Shared;
 use crate::api::{
     Context, Counters, Error, cluster, commands, consume, group, measurements, queue, topic,
@@ -82,6 +88,12 @@ struct Admitted {
     caller: Option<Arc<Caller>>,
     /// The account for the memory of the client.
     client: Client,
+}
+
+impl Admitted {
+    fn view(&self) -> View {
+        Caller::view(self.caller.as_deref())
+    }
 }
 
 /// Decides how a call is admitted.
@@ -140,16 +152,31 @@ macro_rules! unary {
     };
 }
 
+/// Calls a function of [`crate::api`] that lists the objects which the client sees.
+macro_rules! list {
+    ($call:ident, $function:path) => {
+        $call.unary(async |call, request| $function(&call.state, &call.view(), request).await)
+    };
+}
+
 /// Calls the function that serves a call.
 #[allow(clippy::too_many_lines, reason = "it is a table")]
 fn dispatch(call: Call) -> Answering {
     match call.method {
         Method::DescribeCluster => unary!(call, cluster::describe),
-        Method::DescribeNode => unary!(call, cluster::node::describe),
-        Method::FindProblems => call.unary(async |call, _: FindProblemsRequest| {
-            problems::find(&call.state, &call.features.problems, call.context).await
+        Method::DescribeNode => call.unary(async |call, request| {
+            let mut node = cluster::node::describe(&call.state, request, call.context).await?;
+            call.view().limit_node(&mut node);
+            Ok(node)
         }),
-        Method::GetMetrics => unary!(call, cluster::metrics::get),
+        Method::FindProblems => call.unary(async |call, _: FindProblemsRequest| {
+            problems::find(&call.state, &call.features.problems, &call.view(), call.context).await
+        }),
+        Method::GetMetrics => call.unary(async |call, request| {
+            let mut metrics = cluster::metrics::get(&call.state, request, call.context).await?;
+            call.view().limit_metrics(&mut metrics.text);
+            Ok(metrics)
+        }),
         Method::GetTopology => unary!(call, cluster::topology),
         Method::DrainNode => unary!(call, cluster::drain),
         Method::UndrainNode => unary!(call, cluster::undrain),
@@ -161,7 +188,7 @@ fn dispatch(call: Call) -> Answering {
         Method::FinalizeUpgrade => unary!(call, cluster::upgrade::finalize),
         Method::CreateTopic => unary!(call, topic::create),
         Method::DescribeTopic => unary!(call, topic::describe),
-        Method::ListTopics => unary!(call, topic::list),
+        Method::ListTopics => list!(call, topic::list),
         Method::AlterTopic => unary!(call, topic::alter),
         Method::AddPartitions => unary!(call, topic::add_partitions),
         Method::DeleteTopic => unary!(call, topic::delete),
@@ -172,12 +199,15 @@ fn dispatch(call: Call) -> Answering {
         Method::Produce => unary!(call, produce::produce),
         Method::ProduceStream => call.stream(async |state, request, stream| {
             // A client that sends to several topics may be refused for one of them.
-            let reject = |request: produce_stream::StreamRequest, error| Ok(request.reject(error));
+            let reject = produce_stream::StreamRequest::reject;
             let caller = caller(&request);
-            let requests = checked(requests(request, PRODUCE_MESSAGE_BYTES_MAX)?, caller, reject);
-            produce_stream::produce_stream(state, requests, stream).await
+            let requests =
+                checked(requests(request, PRODUCE_MESSAGE_BYTES_MAX)?, caller.clone(), reject);
+            produce_stream::produce_stream(state, requests, stream, caller).await
         }),
-        Method::Fetch => call.unary(async |call, request| {
+        Method::Fetch => call.unary(async |call, mut request: FetchRequest| {
+            let throttle = Caller::throttle(call.caller.as_deref());
+            request.max_bytes = fetch::bytes_max(request.max_bytes).min(throttle.read_bytes_max());
             let context = call.context.waiting(fetch::wait_of(&request));
             fetch::fetch(&call.state, request, context, call.client.disconnect()).await
         }),
@@ -188,7 +218,7 @@ fn dispatch(call: Call) -> Answering {
         Method::InitProducer => unary!(call, init_producer::init_producer),
         Method::CreateGroup => unary!(call, group::admin::create),
         Method::DescribeGroup => unary!(call, group::admin::describe),
-        Method::ListGroups => unary!(call, group::admin::list),
+        Method::ListGroups => list!(call, group::admin::list),
         Method::AlterGroup => unary!(call, group::admin::alter),
         Method::Subscribe => call.unary(async |call, request| {
             group::subscribe::subscribe(&call.state, call.caller.as_deref(), request, call.context)
@@ -225,7 +255,9 @@ fn dispatch(call: Call) -> Answering {
             let writers = call.features.writers.clone();
             transaction::write::write(&call.state, writers, request, user, call.context).await
         }),
-        Method::ListTransactions => unary!(call, transaction::list::list),
+        Method::ListTransactions => call.unary(async |call, request| {
+            transaction::list::list(&call.state, &call.view(), request, call.context).await
+        }),
         Method::AbortTransaction => unary!(call, transaction::list::abort),
         Method::GetTransactionalIds => unary!(call, transaction::list::serve),
         Method::ListOpen => unary!(call, queue::open::serve),
@@ -238,17 +270,17 @@ fn dispatch(call: Call) -> Answering {
             None => Err(Error::Precondition("kafka.enabled is false on this node".to_owned())),
         }),
         Method::CreateUser => unary!(call, user::create),
-        Method::ListUsers => unary!(call, user::list),
+        Method::ListUsers => list!(call, user::list),
         Method::AlterUser => unary!(call, user::alter),
         Method::DeleteUser => unary!(call, user::delete),
         Method::CreateLink => unary!(call, link::create),
-        Method::ListLinks => unary!(call, link::list),
+        Method::ListLinks => list!(call, link::list),
         Method::DescribeLink => unary!(call, link::describe::describe),
         Method::AlterLink => unary!(call, link::alter),
         Method::PromoteLink => unary!(call, link::promote::promote),
         Method::DeleteLink => unary!(call, link::delete),
         Method::DescribeOrigin => call.unary(async |call, request| {
-            link::origin::describe(&call.state, request, call.caller.is_some()).await
+            link::origin::describe(&call.state, request, call.caller.as_deref()).await
         }),
         Method::HandOver => unary!(call, link::hand_over::respond),
         Method::KeepRecords => unary!(call, link::progress::keep_records),
@@ -262,7 +294,8 @@ fn dispatch(call: Call) -> Answering {
             if let Some(caller) = caller {
                 caller.check(&request).await?;
             }
-            link::origin::pull(state, request, stream).await
+            let throttle = stream.throttle.clone();
+            Ok(throttled(link::origin::pull(state, request, stream).await?, throttle))
         }),
     }
 }
@@ -274,7 +307,7 @@ impl Call {
         Q: UnaryRequest,
         F: Future<Output = Result<Q::Response, Error>> + Send + 'static,
     {
-        let Self { method, state, gate, features, context, mut request } = self;
+        let Self { method, state, gate, features, mut context, mut request } = self;
         assert_eq!(method, Q::METHOD, "a call has the function of another one");
         let bytes_max = match method {
             Method::Produce | Method::Write => PRODUCE_MESSAGE_BYTES_MAX,
@@ -285,14 +318,29 @@ impl Call {
         Box::pin(async move {
             let measured = state.counters().begin(method);
             let answering = async {
+                let arrived = Instant::now();
+                let is_audited = matches!(gate, Gate::Client(_)) && method.is_administrative();
+                let address = address(&request);
                 let (caller, _permit) = admit(&state, gate, method, &mut request).await?;
                 let (message, _received) = receive(request, bytes_max, &state).await?;
                 let mut items = client.share();
                 items.set_roughly(item_bytes(method, &message)?);
+                let bytes = message.remaining();
                 let request: Q = decode(message)?;
+                let throttle = Caller::throttle(caller.as_deref());
                 if let Some(caller) = &caller {
                     caller.check(&request).await?;
+                    let wait_max = quota_wait_max(context).saturating_sub(arrived.elapsed());
+                    match method {
+                        Method::Produce | Method::Write => throttle.write(bytes, wait_max).await?,
+                        _ if reads_records(method) => throttle.wait_to_read(wait_max).await?,
+                        _ => {}
+                    }
+                    context = context.after_wait(arrived.elapsed());
                 }
+                let actor = is_audited.then(|| Caller::actor(caller.as_deref(), address));
+                let change =
+                    actor.and_then(|actor| Change::begin(&state, actor, method.name(), &request));
                 let watched = caller.clone().filter(|_| waits(method));
                 let admitted = Admitted {
                     state: state.clone(),
@@ -301,13 +349,19 @@ impl Call {
                     caller,
                     client: client.clone(),
                 };
-                tokio::select! {
+                let response = tokio::select! {
                     biased;
-                    response = serve(admitted, request) => {
-                        Ok(BytesList::encode(response?, Some(client.clone())))
-                    }
+                    response = serve(admitted, request) => response,
                     Some(error) = OptionFuture::from(watched.map(Caller::refused)) => Err(error),
+                };
+                if let Some(change) = change {
+                    change.end(response.as_ref().err());
                 }
+                let response = BytesList::encode(response?, Some(client.clone()));
+                if reads_records(method) {
+                    throttle.count_read(response.remaining());
+                }
+                Ok(response)
             };
             let outcome: Result<BytesList, Error> = answering.await;
             measured.end(outcome.as_ref().err());
@@ -333,9 +387,16 @@ impl Call {
             let counters = state.counters().clone();
             let opening = async {
                 let (caller, permit) = admit(&state, gate, method, &mut request).await?;
+                // A stream ends in order when its token expires, so that clients open it again with their next token.
+                let lifetime =
+                    caller.as_deref().and_then(Caller::user).and_then(Principal::lifetime);
+                let token_end = lifetime.and_then(|lifetime| Instant::now().checked_add(lifetime));
+                let connection_end =
+                    connection(&request).and_then(|connection| connection.expires_at);
                 let stream = StreamContext {
                     source: context.source(),
-                    expires_at: connection(&request).and_then(|connection| connection.expires_at),
+                    expires_at: token_end.into_iter().chain(connection_end).min(),
+                    throttle: Caller::throttle(caller.as_deref()),
                     address: connection(&request).map(|connection| connection.address),
                     client: client.disconnect().clone(),
                     share: client.share(),
@@ -402,6 +463,29 @@ fn waits(method: Method) -> bool {
     matches!(method, Method::Fetch | Method::Receive)
 }
 
+/// Returns true for unary calls whose responses count for the read quota.
+fn reads_records(method: Method) -> bool {
+    matches!(method, Method::Fetch | Method::Receive | Method::ListFailedRecords)
+}
+
+/// Returns the time for which a call may wait for the quota of its user. The call keeps half of its time for its work.
+fn quota_wait_max(context: RequestContext) -> Duration {
+    context.timeout.map_or(WAIT_MAX, |timeout| WAIT_MAX.min(timeout / 2))
+}
+
+/// Lets the responses of a Pull call wait for the read quota of their user.
+fn throttled(responses: Messages<PullResponse>, throttle: Throttle) -> Messages<PullResponse> {
+    let wait = move |response: PullResponse| {
+        let throttle = throttle.clone();
+        async move {
+            throttle.wait_to_read(Duration::MAX).await?;
+            throttle.count_read(response.bytes());
+            Ok(response)
+        }
+    };
+    responses.and_then(wait).boxed()
+}
+
 /// Checks the token of a client, and takes a permit for its call. [`Call::unary`] and [`messages`] check the permissions for
 /// its requests.
 async fn admit(
@@ -410,7 +494,7 @@ async fn admit(
     method: Method,
     request: &mut Request<Body>,
 ) -> Result<(Option<Arc<Caller>>, CallPermit), Error> {
-    let address = connection(request).map_or(Ipv4Addr::UNSPECIFIED.into(), |from| from.address);
+    let address = address(request);
     let (caller, holder) = match gate {
         Gate::Client(Some(access)) => {
             let caller = authenticate(access, method, address, request).await?;
@@ -421,7 +505,11 @@ async fn admit(
         Gate::Node if method.is_public() => (None, Holder::Forwarded),
         Gate::Node => (None, Holder::Nodes),
     };
-    let permit = state.admit(&holder)?;
+    let mut permit = state.admit(&holder)?;
+    if caller.is_some() {
+        let wait_max = quota_wait_max(RequestContext::of(request.headers()));
+        permit.slot = Caller::throttle(caller.as_deref()).begin_call(wait_max).await?;
+    }
     if caller.is_none() && method.is_about_users() {
         // Otherwise, they would be the administrators of the cluster when it begins to use TLS.
         let text = "without tls.dir, the cluster has no users: see `quipu keygen --help`";
@@ -437,26 +525,41 @@ async fn authenticate(
     request: &mut Request<Body>,
 ) -> Result<Arc<Caller>, Error> {
     let connection = connection(request);
-    let token = if connection.is_none_or(|from| from.is_encrypted) {
-        Ok(token(request.headers()))
+    let token = token(request.headers());
+    let certificate = || connection?.certificate.clone().map(Credential::Certificate);
+    let credential = if connection.is_none_or(|from| from.is_encrypted) {
+        Ok(token.as_deref().map(Credential::Token).or_else(certificate))
     } else {
         Err(Error::TlsRequired)
     };
-    let client = connection.map(|from| from.client.clone());
-    let caller = Caller::admit(access, method, address, token).await?;
-    if let Some(client) = client {
-        client.set_known();
+    let caller = Caller::admit(access, method, address, credential).await?;
+    if let Some(connection) = connection {
+        Caller::throttle(Some(&caller)).connect(&connection.slots)?;
+        connection.client.set_known();
     }
     request.extensions_mut().insert(caller.clone());
     Ok(caller)
 }
 
-/// Returns the token in a header. An empty one stands for anything that is no single token.
-fn token(header: &HeaderMap) -> Option<&str> {
+/// Returns the token in a header: a bearer token, or the password of HTTP Basic authentication. An empty one stands for
+/// anything that is no single token.
+fn token(header: &HeaderMap) -> Option<Cow<'_, str>> {
     let mut values = header.get_all(AUTHORIZATION).iter();
-    let (scheme, token) = values.next()?.to_str().ok()?.split_once(' ').unwrap_or_default();
-    let is_token = scheme.eq_ignore_ascii_case("bearer") && values.next().is_none();
-    Some(if is_token { token } else { "" })
+    let (scheme, value) = values.next()?.to_str().ok()?.split_once(' ').unwrap_or_default();
+    let password = || {
+        let pair = String::from_utf8(BASE64_STANDARD.decode(value).ok()?).ok()?;
+        Some(pair.split_once(':')?.1.to_owned())
+    };
+    Some(match values.next() {
+        None if scheme.eq_ignore_ascii_case("bearer") => value.into(),
+        None if scheme.eq_ignore_ascii_case("basic") => password().unwrap_or_default().into(),
+        _ => "".into(),
+    })
+}
+
+/// Returns the address of the client that makes a call.
+fn address(request: &Request<Body>) -> IpAddr {
+    connection(request).map_or(Ipv4Addr::UNSPECIFIED.into(), |from| from.address)
 }
 
 /// Returns the client that makes a call, if it is checked.

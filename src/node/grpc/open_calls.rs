@@ -163,7 +163,8 @@ impl Descriptors {
         let package = &file.package;
         file.message_type.iter().for_each(|message| self.add_message(package, message, encoded));
         let services = file.service.iter().map(|service| format!("{package}.{}", service.name));
-        self.services.extend(services.clone());
+        // The port for clients does not serve the calls between nodes.
+        self.services.extend(services.clone().filter(|name| !name.starts_with("quipu.internal.")));
         let enums = file.enum_type.iter().map(|found| format!("{package}.{}", found.name));
         self.symbols.extend(services.chain(enums).map(|name| (name, encoded.clone())));
     }

@@ -6,6 +6,7 @@
 //! | write | topic | write |
 //! | manage | topic | create, delete, alter, alter the configuration |
 //! | group | group | read, delete |
+//! | monitor | cluster | describe |
 //! | admin | cluster | all |
 //!
 //! They cannot be changed this way: Kafka's lists can deny, and name addresses and single operations. So the responses name
@@ -41,6 +42,7 @@ const WRITE: i8 = 4;
 const CREATE: i8 = 5;
 const DELETE: i8 = 6;
 const ALTER: i8 = 7;
+const DESCRIBE: i8 = 8;
 const ALTER_CONFIGS: i8 = 11;
 
 const ALLOW: i8 = 3;
@@ -49,7 +51,7 @@ const ANY: i8 = 1;
 const ANY_HOST: &str = "*";
 const USER_PREFIX: &str = "User:";
 
-/// Serves a DescribeAcls request. Every user may list the others, as with gRPC.
+/// Serves a DescribeAcls request. As with gRPC, most users see only themselves.
 pub(super) async fn describe(client: Client, filter: DescribeAclsRequest) -> DescribeAclsResponse {
     if client.server.access.is_none() {
         return DescribeAclsResponse {
@@ -62,7 +64,8 @@ pub(super) async fn describe(client: Client, filter: DescribeAclsRequest) -> Des
     context.refresh().await;
     let state = context.node().state();
     let mut resources = Vec::new();
-    for user in state.users() {
+    let view = client.view();
+    for user in state.users().filter(|user| view.has_user(&user.name)) {
         resources.extend(user.grants.iter().map(|grant| resource_of(user, grant)));
     }
     for resource in &mut resources {
@@ -80,6 +83,7 @@ fn resource_of(user: &User, grant: &Grant) -> AclResource {
         Permission::Write => (TOPIC, &[WRITE]),
         Permission::Manage => (TOPIC, &[CREATE, DELETE, ALTER, ALTER_CONFIGS]),
         Permission::Group => (GROUP, &[READ, DELETE]),
+        Permission::Monitor => (CLUSTER, &[DESCRIBE]),
         Permission::Admin | Permission::Unspecified => (CLUSTER, &[ALL]),
     };
     let name = if resource_type == CLUSTER { CLUSTER_NAME } else { &grant.name };
@@ -160,6 +164,7 @@ pub(super) async fn delete(_: Client, request: DeleteAclsRequest) -> DeleteAclsR
 /// Returns the command that changes a permission.
 fn command(verb: &str, wanted: &AclCreation) -> String {
     let flag = match (wanted.resource_type, wanted.operation) {
+        (CLUSTER, DESCRIBE) => "--monitor",
         (CLUSTER, _) => "--admin",
         (GROUP, _) => "--group",
         (_, READ) => "--read",
@@ -174,7 +179,7 @@ fn command(verb: &str, wanted: &AclCreation) -> String {
     let user = wanted.principal.strip_prefix(USER_PREFIX).filter(|user| is_plain(user));
     let name = Some(wanted.resource_name.as_str()).filter(|name| is_plain(name));
     let name = match (name, wanted.pattern_type) {
-        _ if flag == "--admin" => String::new(),
+        _ if wanted.resource_type == CLUSTER => String::new(),
         (Some(name), PREFIXED) => format!(" '{name}*'"),
         (Some(name), _) if name.contains('*') => format!(" '{name}'"),
         (name, _) => format!(" {}", name.unwrap_or("NAME")),

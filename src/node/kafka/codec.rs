@@ -277,6 +277,7 @@ numbers! {
     i16: try_get_i16 put_i16,
     i32: try_get_i32 put_i32,
     i64: try_get_i64 put_i64,
+    f64: try_get_f64 put_f64,
 }
 
 impl Value for bool {

@@ -209,11 +209,14 @@ async fn alter_resource(
         // The changes depend on the configuration that another node may have changed just now.
         let found = context.find_newest(|| context.find(&resource_name, "")).await?;
         let request = changes(found.topic())?;
-        client.check(&request).await?;
         if validate_only {
+            client.check(&request).await?;
             topic::check_alter(context, &request).await
         } else {
-            topic::alter(context, request, call(TIMEOUT_MS)).await.map(drop)
+            client
+                .change(request, |request| topic::alter(context, request, call(TIMEOUT_MS)))
+                .await
+                .map(drop)
         }
     };
     let (error_code, error_message) = match alter.await {

@@ -11,7 +11,6 @@
 
 use std::fmt::Display;
 use std::io::{self, Cursor};
-use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,24 +18,25 @@ use bytes::{Buf as _, BufMut as _, BytesMut};
 use futures_util::future::{BoxFuture, FutureExt as _};
 use quipu_protocol::proto;
 use quipu_protocol::proto::stream::Share;
-use quipu_protocol::tls::{self, Stream};
+use quipu_protocol::tls::Stream;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt as _};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 use tokio::time::{Instant, timeout, timeout_at};
-use tokio_util::either::Either;
 
-use super::client::{Admission, Client};
+use super::client::Client;
 use super::codec::{Bytes, Malformed, Reader, Value, Writer};
 use super::error::{NONE, UNSUPPORTED_VERSION};
-use super::messages::apis::{self, Api, ApiVersionsRequest};
+use super::login::Admission;
+use super::messages::apis::{self, Api, ApiVersionsRequest, SaslAuthenticateRequest};
 use super::receive::receive;
 use super::{
-    Server, acls, configs, forward, gather, group, logs, metadata, offsets, produce, topics,
-    transactions,
+    Server, acls, configs, forward, gather, group, logs, metadata, offsets, produce, replicas,
+    topics, transactions, users,
 };
 use crate::api::Context;
 use crate::api::call_limit::Holder;
 use crate::api::counters::KafkaClient;
+use crate::api::quota::Throttle;
 
 /// Maximum size of a produce request, as in Kafka.
 const PRODUCE_BYTES_MAX: usize = 100 << 20;
@@ -54,8 +54,8 @@ const ELEMENT_BYTES_MIN: usize = 30;
 /// The memory that an element of an array needs while its request is served, with its part of the response.
 const ELEMENT_MEMORY_BYTES: usize = 200;
 /// The configuration of clients that do not log in, or not with a token.
-const LOGIN_ADVICE: &str =
-    "they need a token: set security.protocol=SASL_SSL and sasl.mechanism=PLAIN";
+const LOGIN_ADVICE: &str = "they need a token: set security.protocol=SASL_SSL, and sasl.mechanism to PLAIN, SCRAM-SHA-256, SCRAM-SHA-512 or \
+     OAUTHBEARER";
 /// Time in which a client must log in.
 const LOGIN_MAX: Duration = Duration::from_secs(30);
 /// Time after which a connection without requests is closed.
@@ -73,6 +73,7 @@ pub(super) type Answering = BoxFuture<'static, io::Result<Response>>;
 struct Unanswered {
     response: Answering,
     holder: Holder,
+    throttle: Throttle,
     _permit: OwnedSemaphorePermit,
     /// Counts the request, and then the response.
     share: Share,
@@ -89,7 +90,6 @@ pub(super) struct Head {
 /// The state of a connection.
 struct Connection {
     server: Server,
-    address: IpAddr,
     admission: Admission,
     /// The name of the client's software, once it has said it.
     software: Option<KafkaClient>,
@@ -108,16 +108,10 @@ pub(super) async fn serve(
     mut stops: watch::Receiver<bool>,
 ) {
     let disconnect = account.disconnect().clone();
-    let address = tls::tcp(&stream)
-        .peer_addr()
-        .map_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED), |address| address.ip().to_canonical());
-    let is_encrypted = matches!(stream, Either::Right(_));
-    let connection = server.bindings.next_connection();
-    let (admission, token_ended) =
-        Admission::new(server.access.clone(), address, connection, is_encrypted);
+    let admission = Admission::new(server, &stream);
+    let logged_out = admission.logged_out();
     let connection = Connection {
         server: server.clone(),
-        address,
         admission,
         software: None,
         account,
@@ -138,7 +132,7 @@ pub(super) async fn serve(
         ended = served => if let Err(error) = ended {
             tracing::debug!(%error, "closing the connection of a Kafka client");
         },
-        error = token_ended => tracing::debug!(%error, "closing the connection of a Kafka client"),
+        error = logged_out => tracing::debug!(%error, "closing the connection of a Kafka client"),
         () = disconnect.cancelled() => {}
     }
 }
@@ -154,6 +148,10 @@ impl Connection {
         let free_bytes = Arc::new(Semaphore::new(UNANSWERED_BYTES_MAX));
         let mut stopping = std::pin::pin!(stopping);
         let login_end = Instant::now() + LOGIN_MAX;
+        self.admission
+            .try_certificate()
+            .await
+            .map_err(|error| self.close(Api::SaslAuthenticate, error))?;
         loop {
             let needs_login = self.admission.needs_login();
             if !needs_login {
@@ -180,9 +178,13 @@ impl Connection {
                 .map_err(io::Error::other)?;
             let check = |start: &[u8]| check_start(len, start);
             let request = receive(&mut input, len, &mut share, check).await?;
+            // Only a fetch waits for the user's limit of calls. The members of a group wait for each other, so with that
+            // limit, they could not all join.
+            let is_fetch = request.starts_with(&[0, Api::Fetch as u8]);
             let response = self.start(request).await?;
-            let started =
-                Unanswered { response, holder: self.admission.holder(), _permit: permit, share };
+            let (holder, throttle) = self.admission.limits();
+            let throttle = if is_fetch { throttle } else { Throttle::default() };
+            let started = Unanswered { response, holder, throttle, _permit: permit, share };
             if unanswered.send(started).await.is_err() {
                 return Ok(());
             }
@@ -191,13 +193,11 @@ impl Connection {
 
     /// Starts a request. The returned future waits for its result.
     async fn start(&mut self, request: Bytes) -> io::Result<Answering> {
-        if self.admission.expects_bare_token() {
-            if let Err(error) = self.admission.log_in_bare(request).await {
-                self.report(Api::SaslAuthenticate, &error);
-                return Err(error);
-            }
-            let empty = Bytes::from_static(&[0; 4]);
-            return Ok(Box::pin(async { Ok(Some(vec![empty])) }));
+        if self.admission.expects_bare_message() {
+            let reply = self.admission.log_in_bare(&request).await;
+            let reply = reply.inspect_err(|error| self.report(Api::SaslAuthenticate, error))?;
+            let length = Bytes::copy_from_slice(&(reply.len() as u32).to_be_bytes());
+            return Ok(Box::pin(async { Ok(Some(vec![length, reply])) }));
         }
         let mut header = request.clone();
         let (key, version, number) = numbers(&mut header)?;
@@ -225,8 +225,10 @@ impl Connection {
                 Ok(head.respond(async { response }))
             }
             Api::SaslAuthenticate => {
-                let request = Value::read(&mut content).map_err(malformed)?;
-                let response = self.admission.log_in(request).await.map_err(io::Error::other)?;
+                let SaslAuthenticateRequest { auth_bytes } =
+                    Value::read(&mut content).map_err(malformed)?;
+                let response = self.admission.log_in(&auth_bytes).await;
+                let response = response.map_err(|error| self.close(api, error))?;
                 if let Some(refusal) = &response.error_message {
                     self.report(api, refusal);
                 }
@@ -312,7 +314,9 @@ impl Connection {
         } else {
             self.report(head.api, error);
         }
-        if head.api == Api::Metadata {
+        let is_final =
+            matches!(error, crate::api::Error::Access(_) | crate::api::Error::TlsRequired);
+        if head.api == Api::Metadata && is_final && self.admission.needs_login() {
             let request = Value::read(&mut content).map_err(malformed)?;
             if let Some(response) = metadata::refuse(&self.server.context, request, head.version) {
                 return Ok(head.respond(async { response }));
@@ -321,13 +325,18 @@ impl Connection {
         Err(io::Error::new(io::ErrorKind::PermissionDenied, error.to_string()))
     }
 
+    /// Returns the error that closes the connection of a client which should try again later.
+    fn close(&self, api: Api, error: crate::api::Error) -> io::Error {
+        self.report(api, &error);
+        io::Error::other(error)
+    }
+
     /// Notes in the log why a client is refused.
     fn report(&self, api: Api, cause: &dyn Display) {
         if let Some(count) = self.server.log.count() {
             let request = api.name();
-            let address = self.address;
-            let user = self.admission.user_name();
-            tracing::warn!(%address, user, request, count, "refusing Kafka clients: {cause}");
+            let address = self.admission.address;
+            tracing::warn!(%address, request, count, "refusing Kafka clients: {cause}");
         }
     }
 }
@@ -340,6 +349,7 @@ pub(super) fn numbers(request: &mut Bytes) -> io::Result<(i16, i16, i32)> {
 }
 
 /// Calls the function that serves a request.
+#[allow(clippy::too_many_lines, reason = "it is a table")]
 pub(super) async fn dispatch(
     head: Head,
     client: Client,
@@ -396,6 +406,17 @@ pub(super) async fn dispatch(
         Api::EndTxn => answer(head, client, content, transactions::end),
         Api::ListTransactions => answer(head, client, content, transactions::list),
         Api::DescribeTransactions => answer(head, client, content, transactions::describe),
+        Api::ConsumerGroupDescribe => answer(head, client, content, group::describe_consumers),
+        Api::DescribeTopicPartitions => answer(head, client, content, metadata::describe_page),
+        Api::DescribeProducers => answer(head, client, content, async move |client, request| {
+            replicas::describe_producers(client, request, head).await
+        }),
+        Api::DescribeQuorum => answer(head, client, content, async move |client, request| {
+            replicas::describe_quorum(client, request, head).await
+        }),
+        Api::ListPartitionReassignments => answer(head, client, content, replicas::list_moves),
+        Api::DescribeClientQuotas => answer(head, client, content, users::describe_quotas),
+        Api::DescribeUserScramCredentials => answer(head, client, content, users::describe_scram),
         Api::ApiVersions | Api::SaslHandshake | Api::SaslAuthenticate => {
             unreachable!("these requests need no login")
         }
@@ -430,9 +451,10 @@ fn answer<
 async fn produce(head: Head, client: Client, mut content: Reader) -> Result<Answering, Malformed> {
     // Many of these requests can wait for their results. So their memory must follow that of their batches.
     content.limit_elements(ELEMENTS_WITHOUT_BATCH + content.len() / ELEMENT_BYTES_MIN);
+    let bytes = content.len();
     let request = Value::read(&mut content)?;
+    let submitted = produce::submit(&client, request, bytes).await;
     let started = Instant::now();
-    let submitted = produce::submit(&client, request).await;
     Ok(Box::pin(async move {
         let response = submitted.outcome(&client).await?;
         client.server.context.counters().count_kafka(head.api.name(), started.elapsed());
@@ -496,10 +518,13 @@ async fn write(
     mut queue: mpsc::Receiver<Unanswered>,
     mut output: impl AsyncWrite + Unpin,
 ) -> io::Result<()> {
-    while let Some(Unanswered { response, holder, _permit, mut share }) = queue.recv().await {
+    while let Some(Unanswered { response, holder, throttle, _permit, mut share }) =
+        queue.recv().await
+    {
+        let slot = throttle.begin_call(IDLE_MAX).await.map_err(io::Error::other)?;
         let call = context.wait_for_permit(&holder).await;
         let response = response.await?;
-        drop(call);
+        drop((call, slot));
         // The other parts are records, which the read buffer counts.
         share.set_roughly(response.as_ref().and_then(|parts| parts.first()).map_or(0, Bytes::len));
         for part in response.into_iter().flatten() {

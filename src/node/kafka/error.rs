@@ -66,6 +66,7 @@ pub(super) const OFFSET_NOT_AVAILABLE: i16 = 78;
 pub(super) const GROUP_SUBSCRIBED_TO_TOPIC: i16 = 86;
 pub(super) const UNSTABLE_OFFSET_COMMIT: i16 = 88;
 pub(super) const PRODUCER_FENCED: i16 = 90;
+pub(super) const RESOURCE_NOT_FOUND: i16 = 91;
 pub(super) const UNKNOWN_TOPIC_ID: i16 = 100;
 pub(super) const TRANSACTIONAL_ID_NOT_FOUND: i16 = 105;
 pub(super) const FENCED_MEMBER_EPOCH: i16 = 110;
@@ -85,7 +86,9 @@ pub(super) fn code(context: &Context, error: &Error) -> i16 {
         return match permission {
             Permission::Read | Permission::Write | Permission::Manage => TOPIC_AUTHORIZATION_FAILED,
             Permission::Group => GROUP_AUTHORIZATION_FAILED,
-            Permission::Admin | Permission::Unspecified => CLUSTER_AUTHORIZATION_FAILED,
+            Permission::Admin | Permission::Monitor | Permission::Unspecified => {
+                CLUSTER_AUTHORIZATION_FAILED
+            }
         };
     }
     if let Error::InvalidField { field, .. } = error {

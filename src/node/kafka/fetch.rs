@@ -13,6 +13,8 @@ use quipu_engine::storage::Entry;
 use quipu_protocol::batch::kafka::{HEADER_BYTES, Place, put_gap, to_kafka};
 use quipu_protocol::batch::{self, Scratch, plain_bytes, verify_stored};
 use quipu_protocol::proto::access::{Need, Object, Permission};
+use quipu_protocol::proto::v1::ErrorReason;
+use quipu_protocol::types::LogId;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::client::Client;
@@ -26,7 +28,7 @@ use super::messages::records::{
     PartitionData,
 };
 use super::metadata::{current_leader, name_of};
-use super::{partition_of, remove_repeated_partitions};
+use super::{followers, partition_of, remove_repeated_partitions};
 use crate::api::counters::add;
 use crate::api::log::fetch::{count_read, read};
 use crate::api::read_buffer::Disconnect;
@@ -62,6 +64,10 @@ struct WantedPartition {
     bytes_max: usize,
     /// The partition, or an error code.
     target: Result<PartitionRef, i16>,
+    /// The follower on this node, if it may serve the client.
+    follower: Option<Handle>,
+    /// The follower to which this node, as the leader, sends the client.
+    preferred: Option<i32>,
 }
 
 /// Removes partitions that a request names again.
@@ -71,7 +77,8 @@ pub(super) fn remove_repeated(request: &mut FetchRequest) {
     remove_repeated_partitions(&mut request.topics, key, |topic| &mut topic.partitions, number);
 }
 
-/// Reads partitions that this node leads. The others get an error. With `waits_for_memory`, the records wait for memory
+/// Reads the partitions that this node leads, or [follows](followers) in the rack of the client. The others get an error.
+/// With `waits_for_memory`, the records wait for memory
 /// in the read buffer if there is none.
 pub(super) async fn fetch(
     client: Client,
@@ -86,7 +93,7 @@ pub(super) async fn fetch(
     let bytes_min = usize::try_from(request.min_bytes).unwrap_or(0).min(bytes_max);
     let limits = Limits { wait_until, bytes_min, bytes_max };
     let (wanted, found) = loop {
-        let Wanted { partitions, needs } = Wanted::find(&client, &request.topics).await;
+        let Wanted { partitions, needs } = Wanted::find(&client, &request).await;
         tokio::select! {
             found = read_enough(context, &partitions, limits) => break (partitions, found),
             // The client has lost a permission, and gets an error for the topic.
@@ -116,10 +123,10 @@ pub(super) async fn fetch(
 
 impl Wanted {
     /// Finds the partitions of a request, and checks that the client may read them.
-    async fn find(client: &Client, topics: &[FetchTopic]) -> Self {
+    async fn find(client: &Client, request: &FetchRequest) -> Self {
         let context = &client.server.context;
         let mut found = Self { partitions: Vec::new(), needs: Vec::new() };
-        for (position, topic) in topics.iter().enumerate() {
+        for (position, topic) in request.topics.iter().enumerate() {
             let name = match name_of(context, topic.topic.clone(), topic.topic_id).await {
                 Ok(name) => {
                     let allowed = client.may(Permission::Read, &name).await;
@@ -136,7 +143,15 @@ impl Wanted {
                     }
                     Err(code) => Err(*code),
                 };
+                let log =
+                    target.ok().map(|target| target.log).filter(|_| !request.rack_id.is_empty());
+                // A follower cannot serve an offset that even the leader lacks.
+                let is_led = |log: &LogId| matches!(context.route(*log, None), Route::Local(leader) if followers::has_offset(&leader, partition.fetch_offset));
                 found.partitions.push(WantedPartition {
+                    follower: log.and_then(|log| followers::local(client, log, &request.rack_id)),
+                    preferred: log
+                        .filter(is_led)
+                        .and_then(|log| followers::preferred(client, log, &request.rack_id)),
                     topic: position,
                     partition: partition.partition,
                     offset: partition.fetch_offset,
@@ -174,7 +189,8 @@ async fn read_enough(
         };
         let is_enough = bytes >= limits.bytes_min
             || found.iter().flatten().any(has_more)
-            || wanted.iter().zip(&found).any(skips);
+            || wanted.iter().zip(&found).any(skips)
+            || wanted.iter().any(|wanted| wanted.preferred.is_some());
         if is_enough || found.iter().any(Result::is_err) || is_over {
             return found;
         }
@@ -222,11 +238,13 @@ async fn read_one(
     wanted: &WantedPartition,
     bytes_left: usize,
 ) -> Result<Fetched, Error> {
-    let handle = leader(context, target)?;
+    let (handle, is_leader) = replica(context, target, wanted)?;
     // An offset below 0 is below every log start.
     let offset = u64::try_from(wanted.offset).unwrap_or(u64::MAX);
     let status = handle.status();
-    if bytes_left == 0 && (status.log_start..=status.high_watermark).contains(&offset) {
+    if (bytes_left == 0 || wanted.preferred.is_some())
+        && (status.log_start..=status.high_watermark).contains(&offset)
+    {
         return Ok(Fetched {
             batches: Vec::new(),
             next_offset: offset,
@@ -239,17 +257,30 @@ async fn read_one(
         handle.read_index().await?;
     }
     let found = read(context, &handle, offset..u64::MAX, wanted.bytes_max.min(bytes_left)).await;
+    if !is_leader
+        && found.as_ref().is_err_and(|error| error.reason() == Some(ErrorReason::OffsetOutOfRange))
+    {
+        // Retention has overtaken the read. The leader may still have the records.
+        return Err(context.not_leader(target.log));
+    }
     if let Some(log_start) = found.as_ref().err().and_then(Error::log_start) {
         add(&context.counters().records_missed, log_start - offset);
     }
     found
 }
 
-/// Returns the replica of a partition if this node leads it.
-fn leader(context: &Context, target: PartitionRef) -> Result<Handle, Error> {
-    match context.route(target.log, None) {
-        Route::Local(handle) => Ok(handle),
-        Route::Remote(_) | Route::Unknown => Err(context.not_leader(target.log)),
+/// Returns the replica on this node that serves a partition, and true if that replica is the leader.
+fn replica(
+    context: &Context,
+    target: PartitionRef,
+    wanted: &WantedPartition,
+) -> Result<(Handle, bool), Error> {
+    match (context.route(target.log, None), &wanted.follower) {
+        (Route::Local(leader), _) => Ok((leader, true)),
+        (_, Some(follower)) if followers::has_offset(follower, wanted.offset) => {
+            Ok((follower.clone(), false))
+        }
+        _ => Err(context.not_leader(target.log)),
     }
 }
 
@@ -264,7 +295,7 @@ async fn wait_for_records(
     let mut is_unreadable = false;
     for (wanted, found) in wanted.iter().zip(found) {
         let (Ok(target), Ok(found)) = (wanted.target, found) else { continue };
-        let Ok(handle) = leader(context, target) else { return };
+        let Ok((handle, _)) = replica(context, target, wanted) else { return };
         is_unreadable |= found.next_offset < found.high_watermark && found.batches.is_empty();
         let high_watermark = found.high_watermark;
         waits.push(async move { handle.wait_for_offset(high_watermark).await });
@@ -343,6 +374,7 @@ impl Conversion<'_> {
             high_watermark,
             last_stable_offset: high_watermark,
             log_start_offset: log_start as i64,
+            preferred_read_replica: wanted.preferred.unwrap_or(-1),
             records: Some(records),
             ..PartitionData::default()
         })

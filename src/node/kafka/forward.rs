@@ -17,7 +17,7 @@ use super::codec::{Bytes, Malformed, Reader, Value, Writer};
 use super::connection::{Answering, Head, dispatch, numbers};
 use super::messages::apis::Api;
 use crate::api::Error;
-use crate::api::access::{AccessError, Caller, Principal};
+use crate::api::access::{AccessError, Caller, Credential, Principal};
 use crate::peer::{CallSource, RequestContext};
 
 /// Time limit for an answer of the coordinator. Members wait for the others of their group, usually up to five minutes.
@@ -49,14 +49,16 @@ impl Client {
         request: Bytes,
         timeout: Duration,
     ) -> Result<Bytes, Error> {
-        let user = self.caller.as_ref().and_then(|caller| caller.user());
-        let request = ServeKafkaRequest {
+        let address = self.address.to_string();
+        let mut request = ServeKafkaRequest {
             request,
-            address: self.address.to_string(),
-            user: user.map(|user| user.name().to_owned()).unwrap_or_default(),
-            token_sha256: user.map(|user| user.credential().to_vec().into()).unwrap_or_default(),
+            address,
             connection: Some(self.connection),
+            ..Default::default()
         };
+        if let Some(user) = self.caller.as_deref().and_then(Caller::user) {
+            user.pass_on(&mut request);
+        }
         let deadline = Instant::now() + timeout;
         let call =
             RequestContext { deadline, ..RequestContext::for_stream_item(CallSource::INTERNAL) };
@@ -114,7 +116,8 @@ impl Server {
         self,
         request: ServeKafkaRequest,
     ) -> Result<ServeKafkaResponse, Error> {
-        let ServeKafkaRequest { mut request, address, user, token_sha256, connection } = request;
+        let user = Principal::forwarded(&request).map(Credential::Principal);
+        let ServeKafkaRequest { mut request, address, connection, .. } = request;
         let malformed = || Error::field("request", "a request that Kafka clients send");
         let address = address.parse().map_err(|_| Error::field("address", "an IP address"))?;
         let (key, version, number) = numbers(&mut request).map_err(|_| malformed())?;
@@ -123,7 +126,6 @@ impl Server {
         let (client_id, content) = head.split(request).map_err(|_| malformed())?;
         let caller = match self.access.clone() {
             Some(access) => {
-                let user = Principal::forwarded(user, &token_sha256);
                 Some(Caller::admit_kafka(access, head.api.name(), address, Ok(user)).await?)
             }
             None => None,
@@ -132,6 +134,7 @@ impl Server {
         let disconnect = account.disconnect().clone();
         let client = Client {
             server: self,
+            api: head.api,
             account,
             failed_batches: Default::default(),
             leaders: Default::default(),

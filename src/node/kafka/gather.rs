@@ -1,4 +1,5 @@
-//! Fetch for clients that cannot choose a node: gathers the records from the leaders of the partitions.
+//! Fetch: applies the quota, and gathers records from the leaders of partitions. Most requests need no other node. The
+//! exceptions are clients that cannot choose a node, and offsets that a [follower](followers) lacks.
 //!
 //! Each leader first returns the records that it has. If these are too few, all leaders wait for more, and the first one
 //! that has enough ends the wait.
@@ -8,7 +9,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
-use quipu_protocol::types::NodeId;
+use quipu_protocol::types::{LogId, NodeId};
 use tokio::time::Instant;
 
 use super::client::Client;
@@ -20,12 +21,14 @@ use super::messages::records::{
     FetchPartition, FetchRequest, FetchResponse, FetchTopic, FetchableTopicResponse,
 };
 use super::metadata::name_of;
-use super::partition_of;
+use super::{followers, partition_of, throttle_ms};
 use crate::api::Route;
 use crate::api::read_buffer::Space;
 
 /// Maximum size of a response that was waited for. Many clients wait, and only what arrives is counted.
 const AWAITED_BYTES_MAX: usize = 64 << 10;
+/// Longest wait for the quota. Together with the wait for records, it stays below the timeouts of clients.
+const THROTTLE_WAIT_MAX: Duration = Duration::from_secs(5);
 /// Time limit for a response, after its wait.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -50,7 +53,21 @@ struct Limits {
 /// Serves a Fetch request.
 pub(super) async fn fetch(client: Client, mut request: FetchRequest, head: Head) -> FetchResponse {
     fetch::remove_repeated(&mut request);
-    let parts = if client.is_anywhere() { split(&client, &request).await } else { Vec::new() };
+    let throttle = client.throttle();
+    request.max_bytes =
+        request.max_bytes.min(throttle.read_bytes_max().try_into().unwrap_or(i32::MAX));
+    // Like Kafka, the node sends an empty response to a client that is far above its quota.
+    let response = match throttle.wait_to_read(THROTTLE_WAIT_MAX).await {
+        Ok(()) => gather(client, request, head).await,
+        Err(_) => FetchResponse::default(),
+    };
+    let throttle_time_ms = throttle_ms(throttle.count_read(bytes_of(&response)));
+    FetchResponse { throttle_time_ms, ..response }
+}
+
+async fn gather(client: Client, request: FetchRequest, head: Head) -> FetchResponse {
+    let may_need_others = client.is_anywhere() || !request.rack_id.is_empty();
+    let parts = if may_need_others { split(&client, &request).await } else { Vec::new() };
     if parts.iter().all(|part| part.leader.is_none()) {
         return fetch::fetch(client, request, true).await;
     }
@@ -60,7 +77,7 @@ pub(super) async fn fetch(client: Client, mut request: FetchRequest, head: Head)
     let bytes_max = usize::try_from(request.max_bytes).unwrap_or(0).min(RESPONSE_BYTES_MAX);
     let mut found = read_all(&client, head, &parts, bytes_max / parts.len()).await;
     let wait = wait_until.saturating_duration_since(Instant::now());
-    let is_over = wait.is_zero() || found.iter().any(has_error);
+    let is_over = wait.is_zero() || found.iter().any(needs_action);
     if !is_over && found.iter().map(bytes_of).sum::<usize>() < bytes_min {
         let bytes_max = bytes_max.min(AWAITED_BYTES_MAX);
         let limits = Limits { wait, bytes_max, waits_for_memory: false };
@@ -136,9 +153,11 @@ fn bytes_of(found: &FetchResponse) -> usize {
     partitions.filter_map(|partition| partition.records.as_ref()).map(Bytes::len).sum()
 }
 
-fn has_error(found: &FetchResponse) -> bool {
+/// Returns true if a response has an error, or sends the client to a follower.
+fn needs_action(found: &FetchResponse) -> bool {
     let mut partitions = found.responses.iter().flat_map(|topic| &topic.partitions);
-    partitions.any(|partition| partition.error_code != NONE)
+    partitions
+        .any(|partition| partition.error_code != NONE || partition.preferred_read_replica >= 0)
 }
 
 /// Creates the response for all parts of a request.
@@ -160,19 +179,28 @@ fn merge(request: &FetchRequest, parts: &[Part], found: Vec<FetchResponse>) -> F
 /// Splits a request by the leaders of its partitions, this node first.
 async fn split(client: &Client, request: &FetchRequest) -> Vec<Part> {
     let context = &client.server.context;
+    let deadline = Instant::now() + followers::CATCH_UP_TIME;
     let mut parts: BTreeMap<Option<NodeId>, Part> = BTreeMap::new();
     for (position, topic) in request.topics.iter().enumerate() {
         let name = name_of(context, topic.topic.clone(), topic.topic_id).await;
-        let leader = |partition: &FetchPartition| {
-            let target =
-                context.find_target(name.as_ref().ok()?, "", partition_of(partition.partition));
-            match context.route(target.ok()?.log, None) {
-                Route::Remote(node) => Some(node),
-                Route::Local(_) | Route::Unknown => None,
-            }
-        };
         for partition in &topic.partitions {
-            let leader = leader(partition);
+            let target = name
+                .as_ref()
+                .ok()
+                .map(|name| context.find_target(name, "", partition_of(partition.partition)));
+            let leader = match target {
+                Some(Ok(target)) => {
+                    remote_leader(
+                        client,
+                        target.log,
+                        &request.rack_id,
+                        partition.fetch_offset,
+                        deadline,
+                    )
+                    .await
+                }
+                _ => None,
+            };
             let part = parts.entry(leader).or_insert_with(|| {
                 let request = FetchRequest { topics: Vec::new(), ..request.clone() };
                 Part { leader, request, topics: Vec::new() }
@@ -181,6 +209,23 @@ async fn split(client: &Client, request: &FetchRequest) -> Vec<Part> {
         }
     }
     parts.into_values().collect()
+}
+
+/// Returns the leader that this node asks for a partition. `None` if this node answers itself, with records or an error.
+async fn remote_leader(
+    client: &Client,
+    log: LogId,
+    rack: &str,
+    offset: i64,
+    deadline: Instant,
+) -> Option<NodeId> {
+    let Route::Remote(leader) = client.server.context.route(log, None) else { return None };
+    match followers::local(client, log, rack) {
+        Some(follower) => {
+            (!followers::reaches(&follower, offset, deadline).await).then_some(leader)
+        }
+        None => client.is_anywhere().then_some(leader),
+    }
 }
 
 impl Part {

@@ -39,7 +39,6 @@ pub(super) async fn delete_records(
     let mut topics = Vec::with_capacity(request.topics.len());
     for topic in request.topics {
         let name = topic.name;
-        // The log has a line for each check.
         let access = ApiRequest { name: name.clone(), ..ApiRequest::default() };
         let refused = client.check(&access).await.err().map(|error| error::code(context, &error));
         let one = async |partition: DeleteRecordsPartition| {
@@ -90,7 +89,8 @@ async fn delete_before(
         Ok(offset) => offset.min(end.high_watermark),
         Err(_) => end.high_watermark,
     };
-    let deleted = describe::delete_records(context, request, client.call(timeout_ms)).await?;
+    let delete = |request| describe::delete_records(context, request, client.call(timeout_ms));
+    let deleted = client.change(request, delete).await?;
     Ok(deleted.log_start_offset)
 }
 
@@ -125,10 +125,13 @@ fn describe_dir(client: &Client, request: &DescribeLogDirsRequest) -> DescribeLo
         });
         pairs.collect()
     });
+    let view = client.view();
     let mut topics: BTreeMap<String, Vec<DescribeLogDirsPartition>> = BTreeMap::new();
     for handle in node.registry().handles() {
         let Some((topic, partition)) = topic_of(handle.group()) else { continue };
-        let Some(topic) = state.topic(topic) else { continue };
+        let Some(topic) = state.topic(topic).filter(|topic| view.has_topic(&topic.name)) else {
+            continue;
+        };
         let partition_index = partition as i32;
         if wanted.as_ref().is_none_or(|wanted| wanted.contains(&(&*topic.name, partition_index))) {
             let partition_size = size_of(&handle) as i64;

@@ -1,6 +1,7 @@
 //! Metadata: the nodes, the topics, and the leaders of partitions.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::ops::Range;
 use std::time::Duration;
 
 use quipu_engine::cluster::command::{Id, Node, Partition, Topic};
@@ -16,6 +17,10 @@ use super::error::{
     self, INVALID_TOPIC, LEADER_NOT_AVAILABLE, NONE, TOPIC_AUTHORIZATION_FAILED, UNKNOWN_TOPIC_ID,
     UNSUPPORTED_ENDPOINT_TYPE,
 };
+use super::messages::describe::{
+    Cursor, DescribeTopicPartitionsRequest, DescribeTopicPartitionsResponse, PagedPartition,
+    PagedTopic,
+};
 use super::messages::records::{
     DescribeClusterRequest, DescribeClusterResponse, LeaderIdAndEpoch, MetadataRequest,
     MetadataRequestTopic, MetadataResponse, MetadataResponseBroker, MetadataResponsePartition,
@@ -23,7 +28,7 @@ use super::messages::records::{
 };
 use super::{call, remove_repeated};
 use crate::api::convert::{self, check_name};
-use crate::api::{Context, topic};
+use crate::api::{Context, Error, topic};
 
 /// A node that did not answer for this time counts as down.
 const ALIVE_WITHIN: Duration = Duration::from_millis(2_500);
@@ -31,6 +36,8 @@ const ALIVE_WITHIN: Duration = Duration::from_millis(2_500);
 const KNOWN_FOR: Duration = Duration::from_secs(10);
 /// The type of endpoints that a client asks for.
 const BROKERS: i8 = 1;
+/// Maximum number of partitions in a page of DescribeTopicPartitions.
+const PAGE_PARTITIONS_MAX: i32 = 10_000;
 /// Time limit for creating a topic that a client has named.
 const CREATE_TIMEOUT_MS: i32 = 10_000;
 
@@ -74,10 +81,7 @@ pub(super) async fn describe(
     let (brokers, live) = brokers(context, &state, &ids);
     let shown = |topic: &Topic| shown(context, topic, &ids, &live);
     let topics = match named {
-        None => {
-            let topics = state.topics().filter(|topic| !convert::is_internal(&topic.name));
-            topics.map(shown).collect()
-        }
+        None => listed(&client, state.topics()).map(shown).collect(),
         Some(named) => {
             let topic = |name: MetadataRequestTopic| match find(&state, &name) {
                 Some(topic) => shown(topic),
@@ -95,6 +99,85 @@ pub(super) async fn describe(
         controller_id: leader.unwrap_or_else(|| ids.get(context.node().id())),
         topics,
         ..MetadataResponse::default()
+    }
+}
+
+/// Returns those topics that a client sees if it asks for all of them.
+fn listed<'a>(
+    client: &Client,
+    topics: impl Iterator<Item = &'a Topic>,
+) -> impl Iterator<Item = &'a Topic> {
+    let view = client.view();
+    topics.filter(move |topic| !convert::is_internal(&topic.name) && view.has_topic(&topic.name))
+}
+
+/// Serves a DescribeTopicPartitions request: the content of Metadata, in pages.
+pub(super) async fn describe_page(
+    client: Client,
+    request: DescribeTopicPartitionsRequest,
+) -> DescribeTopicPartitionsResponse {
+    let context = &client.server.context;
+    // Tools describe a topic right after they have added partitions through another node.
+    context.refresh().await;
+    let state = context.node().state();
+    let start = request.cursor.unwrap_or_default();
+    let mut names: BTreeSet<_> = request.topics.into_iter().map(|topic| topic.name).collect();
+    if names.is_empty() {
+        names = listed(&client, state.topics_from(&start.topic_name))
+            .map(|topic| topic.name.clone())
+            .collect();
+    }
+    let mut left = request.response_partition_limit.clamp(1, PAGE_PARTITIONS_MAX);
+    let mut page = Vec::new();
+    let mut next_cursor = None;
+    for name in names.split_off(&start.topic_name) {
+        let first = if name == start.topic_name { start.partition_index.max(0) } else { 0 };
+        let count = state.topic_named(&name).map_or(0, |topic| topic.partitions.len() as i32);
+        let end = first.saturating_add(left).min(count).max(first);
+        left -= end - first;
+        if end > first || end >= count {
+            page.push((name.clone(), first..end));
+        }
+        if end < count {
+            next_cursor = Some(Cursor { topic_name: name, partition_index: end });
+            break;
+        }
+    }
+    let named = page
+        .iter()
+        .map(|(name, _)| MetadataRequestTopic { name: Some(name.clone()), ..Default::default() });
+    let request = MetadataRequest {
+        topics: Some(named.collect()),
+        allow_auto_topic_creation: false,
+        ..Default::default()
+    };
+    let found = describe(client, request, 1).await.topics;
+    let topics = found.into_iter().zip(page).map(|(topic, (_, range))| paged_topic(topic, &range));
+    DescribeTopicPartitionsResponse { throttle_time_ms: 0, topics: topics.collect(), next_cursor }
+}
+
+fn paged_topic(topic: MetadataResponseTopic, range: &Range<i32>) -> PagedTopic {
+    let partitions =
+        topic.partitions.into_iter().filter(|partition| range.contains(&partition.partition_index));
+    let partitions = partitions.map(|partition| PagedPartition {
+        error_code: NONE,
+        partition_index: partition.partition_index,
+        leader_id: partition.leader_id,
+        leader_epoch: partition.leader_epoch,
+        replica_nodes: partition.replica_nodes,
+        isr_nodes: partition.isr_nodes,
+        // Java fails at null.
+        eligible_leader_replicas: Some(Vec::new()),
+        last_known_elr: Some(Vec::new()),
+        offline_replicas: partition.offline_replicas,
+    });
+    let MetadataResponseTopic { error_code, name, topic_id, .. } = topic;
+    PagedTopic {
+        error_code,
+        name,
+        topic_id,
+        partitions: partitions.collect(),
+        ..PagedTopic::default()
     }
 }
 
@@ -170,14 +253,18 @@ async fn create_missing(client: &Client, named: &[MetadataRequestTopic]) -> Hash
     for name in named.iter().filter_map(|topic| topic.name.clone()) {
         if context.node().state().topic_named(&name).is_none() && check_name(&name).is_ok() {
             let create = CreateTopicRequest { name: name.clone(), ..CreateTopicRequest::default() };
-            if let Err(error) = client.check(&create).await {
-                refused.insert(name, error::code(context, &error));
-                continue;
-            }
-            if let Err(error) = topic::create(context, create, call(CREATE_TIMEOUT_MS)).await {
-                tracing::debug!(%error, "cannot create the topic that a Kafka client has named");
-                if error.effect() != Effect::Final {
-                    refused.insert(name, LEADER_NOT_AVAILABLE);
+            let created = client
+                .change(create, |create| topic::create(context, create, call(CREATE_TIMEOUT_MS)));
+            match created.await {
+                Ok(_) => {}
+                Err(error @ Error::Access(_)) => {
+                    refused.insert(name, error::code(context, &error));
+                }
+                Err(error) => {
+                    tracing::debug!(%error, "cannot create the topic that a Kafka client has named");
+                    if error.effect() != Effect::Final {
+                        refused.insert(name, LEADER_NOT_AVAILABLE);
+                    }
                 }
             }
         }
@@ -330,7 +417,7 @@ pub(super) fn host_and_port(address: &str) -> (String, i32) {
     (host.to_owned(), port.parse().unwrap_or(0))
 }
 
-fn broker_id(node: NodeId) -> i32 {
+pub(super) fn broker_id(node: NodeId) -> i32 {
     const { assert!(NodeId::MAX <= i32::MAX as u64, "Kafka's node ids have 31 bits") };
     node.0 as i32
 }
@@ -349,7 +436,7 @@ pub(super) async fn name_of(context: &Context, name: String, id: Uuid) -> Result
     }
     let find = || {
         let found = context.node().state().topic(id.into()).map(|topic| topic.name.clone());
-        found.ok_or(crate::api::Error::UnknownTopicId(id.to_string()))
+        found.ok_or(Error::UnknownTopicId(id.to_string()))
     };
     match find() {
         Ok(name) => Ok(name),

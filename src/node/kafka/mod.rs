@@ -4,19 +4,22 @@
 //! |---|---|
 //! | `connection` | reads the requests of a connection and sends the responses, in order |
 //! | `receive` | receives requests, whose memory grows as they arrive |
-//! | `client` | the login of a client, and its permissions |
+//! | `login`, `sasl` | the login of a client, and the messages of its mechanisms |
+//! | `client` | the permissions of a client |
 //! | `codec` | encoding of messages |
 //! | `messages` | the requests and responses that the server knows |
 //! | `metadata` | nodes, topics and leaders |
 //! | `produce`, `fetch`, `offsets` | records |
 //! | `gather` | records of several leaders, for clients that cannot choose a node |
+//! | `followers` | lets clients read from a replica in their own rack |
 //! | `forward` | requests that another node serves |
 //! | `failed` | batches that their producers will repeat |
 //! | `transactions` | records and offsets that become visible together |
 //! | `late` | keeps delayed requests from acting on the next transaction |
 //! | `group` | consumer groups and their offsets |
 //! | `topics`, `configs` | creates, changes and deletes topics |
-//! | `acls` | shows the permissions of users |
+//! | `acls`, `users` | shows the permissions, quotas and SCRAM credentials of users |
+//! | `replicas` | shows the producers and moves of partitions, and the replicas of the metadata |
 //! | `logs` | deletes records, and shows the size of partitions |
 //! | `error` | Kafka's codes for the errors of [`crate::api`] |
 //!
@@ -40,18 +43,23 @@ mod connection;
 mod error;
 mod failed;
 mod fetch;
+mod followers;
 mod forward;
 mod gather;
 mod group;
 mod late;
+mod login;
 mod logs;
 pub mod messages;
 mod metadata;
 mod offsets;
 mod produce;
 mod receive;
+mod replicas;
+mod sasl;
 mod topics;
 mod transactions;
+mod users;
 
 use std::collections::{HashMap, HashSet};
 use std::hash::Hash;
@@ -68,6 +76,7 @@ use self::group::{Consumers, Coordinator};
 use self::late::Bindings;
 use crate::api::Context;
 use crate::api::access::Access;
+use crate::api::quota::WAIT_MAX;
 use crate::peer::{CallSource, RequestContext};
 
 /// Longest time that a client can wait for the result of a request.
@@ -136,6 +145,11 @@ impl Server {
 /// Returns the number of a partition. A negative one becomes a number that no partition has.
 fn partition_of(number: i32) -> u32 {
     u32::try_from(number).unwrap_or(u32::MAX)
+}
+
+/// Converts the delay of a quota for the field `throttle_time_ms`.
+fn throttle_ms(delay: Duration) -> i32 {
+    delay.min(WAIT_MAX).as_millis() as i32
 }
 
 /// Removes repeated elements of a request. Otherwise, a small request could have a response of any size.

@@ -1,6 +1,7 @@
 //! Produce and InitProducerId: stores records.
 
 use std::io;
+use std::time::Duration;
 
 use quipu_protocol::batch::kafka;
 use quipu_protocol::batch::{Limits, plain_bytes, verify};
@@ -16,8 +17,9 @@ use super::messages::records::{
     PartitionProduceResponse, ProduceRequest, ProduceResponse, TopicProduceResponse,
 };
 use super::metadata::current_leader;
-use super::{partition_of, transactions};
+use super::{partition_of, throttle_ms, transactions};
 use crate::api::log::submit::{Submitted, convert, submit as submit_to_leader};
+use crate::api::quota::WAIT_MAX;
 use crate::api::{Context, Error};
 use crate::peer::RequestContext;
 
@@ -90,9 +92,13 @@ impl Failure {
     }
 }
 
-/// Submits all batches of a Produce request.
-pub(super) async fn submit(client: &Client, request: ProduceRequest) -> Submissions {
+/// Waits until the quota allows a Produce request of `bytes` bytes, and submits all its batches.
+pub(super) async fn submit(client: &Client, request: ProduceRequest, bytes: usize) -> Submissions {
     let context = &client.server.context;
+    // A client would send the request again after its timeout, and the quota would go to the copies. A client that wants no
+    // response cannot repeat a refused request.
+    let wait_max = if request.acks == 0 { Duration::MAX } else { WAIT_MAX };
+    let admitted = client.throttle().write(bytes, wait_max).await;
     let acks = match request.acks {
         -1 => Ok(Acks::Quorum),
         0 => Ok(Acks::None),
@@ -103,16 +109,18 @@ pub(super) async fn submit(client: &Client, request: ProduceRequest) -> Submissi
         Some(_) if request.acks != -1 => Err(INVALID_REQUIRED_ACKS),
         _ => acks,
     };
+    let acks =
+        admitted.map_err(|error| Failure::of(context, &error)).and(acks.map_err(Failure::from));
     let call = client.call(request.timeout_ms);
     let mut topics = Vec::with_capacity(request.topic_data.len());
     for topic in request.topic_data {
         let mut submissions = Vec::with_capacity(topic.partition_data.len());
-        let allowed = match acks {
+        let allowed = match acks.clone() {
             Ok(acks) => {
                 let allowed = client.may(Permission::Write, &topic.name).await;
                 allowed.map(|()| acks).map_err(|error| Failure::of(context, &error))
             }
-            Err(code) => Err(code.into()),
+            Err(failure) => Err(failure),
         };
         for data in topic.partition_data {
             let partition = data.index;
@@ -175,7 +183,9 @@ impl Submissions {
         }
         match (self.is_answered, is_stored) {
             (true, _) => {
-                Ok(Some(ProduceResponse { responses, throttle_time_ms: 0, node_endpoints }))
+                // The client sends nothing for this time, so its requests do not time out while they wait here.
+                let throttle_time_ms = throttle_ms(client.throttle().write_delay());
+                Ok(Some(ProduceResponse { responses, throttle_time_ms, node_endpoints }))
             }
             (false, true) => Ok(None),
             (false, false) => Err(io::Error::other("a batch without acknowledgement was rejected")),

@@ -87,8 +87,8 @@ async fn create_one(
         config: translate(topic.configs.into_iter().map(|config| (config.name, config.value)))?,
         validate_only,
     };
-    client.check(&create).await?;
-    let created = topic::create(&client.server.context, create, call).await?;
+    let created =
+        client.change(create, |create| topic::create(&client.server.context, create, call)).await?;
     Ok(created.topic.unwrap_or_default())
 }
 
@@ -129,12 +129,12 @@ async fn add_to_topic(
     let partition_count =
         u32::try_from(topic.count).map_err(|_| Error::field(topic::PARTITIONS, "at least 1"))?;
     let add = AddPartitionsRequest { name: topic.name, partition_count };
-    client.check(&add).await?;
     let context = &client.server.context;
     if validate_only {
+        client.check(&add).await?;
         topic::place_partitions(context, &add).await.map(drop)
     } else {
-        topic::add_partitions(context, add, call).await.map(drop)
+        client.change(add, |add| topic::add_partitions(context, add, call)).await.map(drop)
     }
 }
 
@@ -152,10 +152,7 @@ pub(super) async fn delete(client: Client, request: DeleteTopicsRequest) -> Dele
             Ok(name) => {
                 let id = if topic_id.is_nil() { String::new() } else { topic_id.to_string() };
                 let delete = DeleteTopicRequest { name, id };
-                match client.check(&delete).await {
-                    Ok(()) => topic::delete(context, delete, call).await,
-                    Err(error) => Err(error),
-                }
+                client.change(delete, |delete| topic::delete(context, delete, call)).await
             }
             Err(_) => Err(Error::UnknownTopicId(topic_id.to_string())),
         };

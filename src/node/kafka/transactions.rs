@@ -437,10 +437,12 @@ pub(super) async fn list(
         }
     };
     let now_ms = now_ms();
+    let view = client.view();
     let is_selected = |id: &TransactionalId| {
         let states = &request.state_filters;
         let producers = &request.producer_id_filters;
-        (states.is_empty() || states.contains(&state_of(id)))
+        view.has_user(&id.user)
+            && (states.is_empty() || states.contains(&state_of(id)))
             && (producers.is_empty() || producers.contains(&(id.producer_id as i64)))
             && now_ms.saturating_sub(id.begin_time_ms) >= request.duration_filter
     };

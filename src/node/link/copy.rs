@@ -25,8 +25,8 @@ use tokio::time::{Instant, sleep, timeout};
 use uuid::Uuid;
 
 use super::partner::Partner;
-use super::rate_limit::RateLimit;
 use super::wait_for_change;
+use crate::api::rate_limit::RateLimit;
 use crate::api::{Context, Error};
 use crate::peer::Backoff;
 
@@ -329,7 +329,10 @@ impl Copy {
                 () = sleep(limit) => return Err(Failure::NotCommitted),
             };
             let received_bytes = self.note_contact(None, Some(&response));
-            self.limit.wait(received_bytes).await;
+            let pause = self.limit.add(received_bytes);
+            if !pause.is_zero() {
+                sleep(pause).await;
+            }
             if let Some(start) = response.start {
                 // The start must follow all entries before it.
                 while let Some(copied) = in_flight.next().await {

@@ -26,7 +26,6 @@ pub(crate) mod origin;
 mod partner;
 pub(crate) mod progress;
 pub(crate) mod promote;
-mod rate_limit;
 pub(crate) mod reports;
 pub(crate) mod roles;
 pub mod rules;
@@ -47,6 +46,7 @@ use uuid::Uuid;
 use self::follow::existing_topics;
 use self::partner::{Origin, client_config, connect, unreachable};
 use self::rules::{Counterpart, counterpart, selected};
+use crate::api::access::View;
 use crate::api::page::Page;
 use crate::api::{Context, Error, convert};
 use crate::peer::RequestContext;
@@ -128,12 +128,15 @@ async fn keep_records(context: &Context, link: &Link, origin: &Origin) {
 /// Lists a page of the links, by name.
 pub(crate) async fn list(
     context: &Context,
+    view: &View,
     request: api::ListLinksRequest,
-    _: RequestContext,
 ) -> Result<api::ListLinksResponse, Error> {
     context.refresh().await;
     let state = context.latest_state().await?;
-    let links = state.links().skip_while(|link| link.name < request.page_token);
+    let links = state
+        .links()
+        .skip_while(|link| link.name < request.page_token)
+        .filter(|_| view.is_complete());
     let mut response = api::ListLinksResponse::default();
     let (links, next) = Page::beside(&response).take(links.map(shown), usize::MAX);
     response.links = links;
@@ -301,8 +304,11 @@ fn checked_access(access: Option<api::OriginAccess>) -> Result<Option<LinkAccess
     if Tls::with_authorities(ca.as_bytes()).is_err() {
         return Err(Error::field("access.ca", "certificates in PEM form, like ca.crt"));
     }
-    let token = Token::parse(&token);
-    let token = token.map_err(|_| Error::field("access.token", "a token of the other cluster"))?;
+    // A link stores its token, so a token of an issuer would expire soon.
+    let token = Token::parse(&token).ok().filter(|token| !token.user().is_empty());
+    let token = token.ok_or_else(|| {
+        Error::field("access.token", "a token of the other cluster, which begins with quipu_")
+    })?;
     Ok(Some(LinkAccess { ca, token: token.reveal().to_owned() }))
 }
 

@@ -20,10 +20,12 @@ use tokio::sync::watch;
 use uuid::Uuid;
 
 use super::rules::{addresses, describe_topic, is_own_group, role_of};
+use crate::api::access::Caller;
 use crate::api::lifetime::{Lifetime, Messages, StreamContext};
 use crate::api::page::Page;
 use crate::api::{Context, Error, Route};
 use crate::peer;
+use quipu_protocol::proto::access::{Need, Object, Permission};
 
 /// Number of topics in a page.
 const PAGE_SIZE: usize = 1_000;
@@ -33,13 +35,18 @@ const ENTRIES_BYTES: usize = 128 << 10;
 /// Size of a piece of a partition's state.
 const STATE_BYTES: usize = 1 << 20;
 
-/// Lists the topics and groups of this cluster. `has_user` is true if the permissions of the client were checked.
+/// Lists the topics and groups of this cluster. `caller` is missing on a node without TLS.
 pub(crate) async fn describe(
     context: &Context,
     request: api::DescribeOriginRequest,
-    has_user: bool,
+    caller: Option<&Caller>,
 ) -> Result<api::DescribeOriginResponse, Error> {
-    if request.with_push && !has_user {
+    // DURABILITY: a client that may not see all topics gets an error, not a shorter list. A link would take the missing
+    // topics for deleted ones.
+    if let Some(caller) = caller.filter(|_| !Caller::view(caller).is_complete()) {
+        caller.check(&&[Need::new(Permission::Group, Object::Name, "link.*")][..]).await?;
+    }
+    if request.with_push && caller.is_none() {
         let expected =
             "false, because a cluster without TLS gives the secrets of its webhooks to no client";
         return Err(Error::field("with_push", expected));

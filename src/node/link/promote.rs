@@ -198,8 +198,11 @@ async fn check_access(state: &State, link: &Link, topics: &[MovingTopic]) -> Res
         return Err(refused(error));
     }
     let is_known = |user: &api::User| {
-        let known = state.user(&user.name).map_or(&[][..], |user| &user.tokens[..]);
-        user.tokens.iter().any(|token| known.iter().any(|known| token_id(&known.hash) == token.id))
+        let Some(known) = state.user(&user.name) else { return false };
+        let has_token =
+            |token: &api::Token| known.tokens.iter().any(|known| token_id(&known.hash) == token.id);
+        user.tokens.iter().any(has_token)
+            || user.identities.iter().any(|entry| known.identities.contains(entry))
     };
     let is_for_client = |grant: &api::Grant| match grant.permission() {
         Permission::Write => true,
@@ -207,8 +210,10 @@ async fn check_access(state: &State, link: &Link, topics: &[MovingTopic]) -> Res
         Permission::Group => !grant.name.starts_with(LINK_GROUP_PREFIX),
         _ => false,
     };
-    let has_clients =
-        |user: &api::User| !user.tokens.is_empty() && user.grants.iter().any(is_for_client);
+    let has_clients = |user: &api::User| {
+        !(user.tokens.is_empty() && user.identities.is_empty())
+            && user.grants.iter().any(is_for_client)
+    };
     let users = client.list_users().await.map_err(refused)?;
     let missing: Vec<_> = users
         .into_iter()
@@ -220,7 +225,7 @@ async fn check_access(state: &State, link: &Link, topics: &[MovingTopic]) -> Res
     }
     Err(Error::Precondition(format!(
         "clients of {} could not follow, because their tokens are not valid here: add them with `quipu \
-         user create NAME --existing FILE`",
+         user create NAME --existing FILE`, or add their identities with --identity",
         missing.join(", ")
     )))
 }

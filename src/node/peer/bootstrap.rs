@@ -16,6 +16,7 @@ use quipu_engine::cluster::{ClusterBootstrap, Identity, NextStart, Node};
 use quipu_engine::storage::{self, DataDir};
 use quipu_protocol::types::{Level, NodeId};
 use tokio::sync::watch;
+use uuid::Uuid;
 
 use super::channels::Channels;
 
@@ -122,6 +123,27 @@ impl Bootstrap {
         named.store(&self.dir)?;
         *identity = named.clone();
         Ok(named)
+    }
+
+    /// Gives the data directory a new id, so that the node registers as a new node.
+    ///
+    /// DURABILITY: the old logs go to quarantine, and are not deleted. A node that was removed as dead can have the only
+    /// copy of some records.
+    ///
+    /// # Errors
+    /// The identity could not be stored.
+    pub fn start_over(&self) -> storage::Result<()> {
+        let mut identity = self.identity.lock().expect("no thread panics with the lock");
+        let next_start = NextStart::WithNewReplicas.into();
+        let new = Identity {
+            directory: Uuid::new_v4().into(),
+            incarnation: 0,
+            next_start,
+            ..identity.clone()
+        };
+        new.store(&self.dir)?;
+        *identity = new;
+        Ok(())
     }
 
     /// Returns the node, once it runs.

@@ -63,6 +63,8 @@ pub struct NodeIdentity {
     pub peers: Vec<String>,
     /// True if another process with the caller's node id is connected to it.
     pub runs_already: bool,
+    /// True if the cluster has removed the node with the caller's data directory.
+    pub is_removed: bool,
 }
 
 /// The state of a replica on another node.
@@ -140,6 +142,7 @@ pub async fn identify(address: &str, bootstrap: &Bootstrap) -> Result<NodeIdenti
         cluster: identity.bootstrap.as_ref().and_then(bootstrap_from),
         peers: identity.peers.into_iter().map(|peer| peer.address).collect(),
         runs_already: identity.is_running,
+        is_removed: identity.is_removed,
     })
 }
 

@@ -52,6 +52,13 @@ impl RequestContext {
         self.within(self.timeout.map_or(longest, |timeout| timeout.min(longest)))
     }
 
+    /// Returns the context of a call that has waited for a quota. The wait counts only towards the client's own time limit.
+    #[must_use]
+    pub fn after_wait(self, waited: Duration) -> Self {
+        let timeout = self.timeout.map(|timeout| timeout.saturating_sub(waited));
+        Self { timeout, ..self }.within(timeout.unwrap_or(TIMEOUT_DEFAULT).min(TIMEOUT_MAX))
+    }
+
     fn within(self, timeout: Duration) -> Self {
         let response_time = (timeout / 10).min(RESPONSE_TIME_MAX);
         Self { deadline: Instant::now() + (timeout - response_time), ..self }

@@ -259,7 +259,7 @@ impl PeerServer {
     }
 
     fn get_identity(&self, request: GetIdentityRequest) -> GetIdentityResponse {
-        let GetIdentityRequest { node: from, process, .. } = request;
+        let GetIdentityRequest { node: from, process, directory_id } = request;
         let runs_already = self
             .bootstrap
             .node()
@@ -274,6 +274,11 @@ impl PeerServer {
             peers: peers.map(peer).collect(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             is_running: runs_already,
+            is_removed: self
+                .bootstrap
+                .node()
+                .zip(directory_id)
+                .is_some_and(|(node, id)| node.state().is_removed(id)),
             level: self.bootstrap.level_max().0,
         }
     }

@@ -25,7 +25,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quipu_engine::telemetry::LogLimit;
 use quipu_protocol::proto::stream::{Client, ClientMemory};
-use quipu_protocol::tls::{self, NodeTls, Stream};
+use quipu_protocol::tls::{self, ClientCertificate, NodeTls, Stream};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
@@ -37,8 +37,10 @@ use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tonic::transport::server::Connected;
 
 use super::authority::{AuthorityFilter, Found};
+use crate::api::audit::Actor;
 use crate::api::counters::{Counters, add};
 use crate::api::limits::{Limits, Refusal, Scope, TooManyConnections};
+use crate::api::quota::ConnectionSlots;
 use crate::connection::unread::Unread;
 use crate::connection::{Connection, Listener};
 
@@ -158,6 +160,8 @@ pub(super) struct TcpConnection {
     unread: Option<Arc<Unread>>,
     disconnected: Pin<Box<WaitForCancellationFutureOwned>>,
     address: IpAddr,
+    certificate: Option<Arc<ClientCertificate>>,
+    slots: Arc<ConnectionSlots>,
     open_calls: Arc<Semaphore>,
     open_responses: Arc<Semaphore>,
     /// The number of HTTP/2 requests that have begun.
@@ -189,6 +193,8 @@ impl Connected for TcpConnection {
             unread: self.unread.clone(),
             address: self.address,
             is_encrypted: matches!(self.stream, Either::Right(_)),
+            certificate: self.certificate.clone(),
+            slots: self.slots.clone(),
             open_calls: self.open_calls.clone(),
             open_responses: self.open_responses.clone(),
             is_long_distance,
@@ -389,6 +395,8 @@ impl Acceptor {
                     let unread = (acceptor.kind == Listener::Clients)
                         .then(|| Arc::new(Unread::new(client.clone(), is_http2)));
                     let conn = TcpConnection {
+                        certificate: ClientCertificate::of(&stream).map(Arc::new),
+                        slots: Arc::default(),
                         stream,
                         received,
                         authorities: is_http2.then(AuthorityFilter::default),
@@ -406,10 +414,7 @@ impl Acceptor {
                     // The send fails only while the server shuts down.
                     let _ = acceptor.ready.send(Ok(conn)).await;
                 }
-                Ok(Err(error)) => {
-                    add(&acceptor.counters.connections_silent, 1);
-                    acceptor.log_handshake(&error, from);
-                }
+                Ok(Err(error)) => acceptor.note_failure(&error, from),
                 Err(_) => add(&acceptor.counters.connections_silent, 1),
             }
         });
@@ -448,6 +453,17 @@ impl Acceptor {
         };
         let protocol = read_protocol(&mut stream, &self.others).await?;
         Ok((stream, protocol))
+    }
+
+    /// Reports a connection that has failed before its first request.
+    fn note_failure(&self, error: &io::Error, from: SocketAddr) {
+        add(&self.counters.connections_silent, 1);
+        if error.kind() == io::ErrorKind::PermissionDenied {
+            let actor = Actor::at(from.ip().to_canonical());
+            self.counters.audit.refuse(actor, "TLS/Handshake", "", error.to_string());
+        } else {
+            self.log_handshake(error, from);
+        }
     }
 
     /// Reports nodes and clients that fail to connect with TLS.

@@ -372,6 +372,7 @@ impl PortService {
         Source {
             client: connection.map(|from| from.client.clone()).unwrap_or_default(),
             lacks_tls: refusal == Some(Refusal::NoTls),
+            has_certificate: connection.is_some_and(|from| from.certificate.is_some()),
             node: self.api.get().map(|api| api.state().clone()),
         }
     }

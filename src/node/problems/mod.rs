@@ -32,6 +32,7 @@ use tokio::time::{Instant, sleep, timeout};
 use self::queues::Queue;
 use self::silence::Silences;
 pub use self::summary::Health;
+use crate::api::access::View;
 use crate::api::cluster::{describe, is_alive, node, rebalance};
 use crate::api::group::offsets;
 use crate::api::lookup::owner_of;
@@ -57,7 +58,8 @@ const OFFSETS_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub(crate) struct Found {
     inputs: Inputs,
-    response: api::FindProblemsResponse,
+    health: Health,
+    findings: Vec<api::Finding>,
 }
 
 /// The state for which a result is valid: the index of the metadata, the health of the partitions, and the nodes that
@@ -90,24 +92,28 @@ impl NodeReport {
     }
 }
 
-/// Searches for problems, or returns the result of the last search.
+/// Searches for problems, or takes the result of the last search. Returns the problems that are in the view of the client.
 pub(crate) async fn find(
     context: &Context,
     last: &Shared<Found>,
+    view: &View,
     call: RequestContext,
 ) -> Result<api::FindProblemsResponse, Error> {
-    let search = async {
-        let response = search(context, call).await?;
-        Ok::<_, Error>(Found { inputs: inputs(context), response })
-    };
     let is_current = |found: &Found| found.inputs == inputs(context);
-    Ok(last.get(SHARED_FOR, is_current, search).await?.response.clone())
+    let found = last.get(SHARED_FOR, is_current, search(context, call)).await?;
+    let mut findings = found.findings.clone();
+    view.limit_problems(&mut findings);
+    let problems = findings.iter().filter(|finding| finding.is_problem).count() as u64;
+    let ok = found.health.is_good && problems == 0;
+    let summary = if found.health.is_good && !ok {
+        format!("The cluster works, but has {}.", count(problems, "problem"))
+    } else {
+        found.health.summary.clone()
+    };
+    Ok(api::FindProblemsResponse { ok, summary, findings })
 }
 
-async fn search(
-    context: &Context,
-    call: RequestContext,
-) -> Result<api::FindProblemsResponse, Error> {
+async fn search(context: &Context, call: RequestContext) -> Result<Found, Error> {
     let (described, links) =
         tokio::join!(describe_all(context, call), describe_links(context, call));
     let (cluster, reports) = described?;
@@ -123,7 +129,9 @@ async fn search(
     }));
     findings.extend(groups::check(state.groups()));
     findings.extend(of_offsets(context, &state, call).await?);
-    let open = transaction::list::list(context, api::ListTransactionsRequest::default(), call);
+    let all = View::default();
+    let open =
+        transaction::list::list(context, &all, api::ListTransactionsRequest::default(), call);
     // Without an answer, their partitions have findings of their own.
     let open = timeout(OFFSETS_TIMEOUT, open).await.ok().and_then(Result::ok).unwrap_or_default();
     findings.extend(transactions::check(&open.transactions));
@@ -131,16 +139,11 @@ async fn search(
     if !few.is_empty() {
         findings.extend(balance::check(&few, &rebalance::describe_rebalance(context).await?));
     }
-    let findings = Finding::merge(findings);
-    let Health { is_good, summary } = Health::of(&cluster);
-    let problems = findings.iter().filter(|finding| finding.is_problem).count() as u64;
-    let ok = is_good && problems == 0;
-    let summary = if is_good && !ok {
-        format!("The cluster works, but has {}.", count(problems, "problem"))
-    } else {
-        summary
-    };
-    Ok(api::FindProblemsResponse { ok, summary, findings })
+    Ok(Found {
+        inputs: inputs(context),
+        health: Health::of(&cluster),
+        findings: Finding::merge(findings),
+    })
 }
 
 /// Describes the cluster and its nodes, as soon as no change is in progress or the time limit is over.

@@ -58,6 +58,12 @@ fn of_certificates(about: &str, described: &DescribeNodeResponse) -> Vec<Finding
         let remedy = "correct the files in `tls.dir`; until then the node uses the former ones";
         findings.push(Finding::problem(about, what, remedy));
     }
+    if !described.oidc_error.is_empty() {
+        let what =
+            format!("cannot fetch the keys of the OpenID Connect issuer: {}", described.oidc_error);
+        let remedy = "check the issuer and the settings `oidc.*`; until then, only tokens with known keys work";
+        findings.push(Finding::problem(about, what, remedy));
+    }
     let expires_ms = described.certificate_expires_ms;
     let left_ms = expires_ms - described.clock_ms;
     if expires_ms > 0 && left_ms < CERTIFICATE_VALIDITY_MIN_MS {

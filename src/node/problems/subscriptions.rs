@@ -8,6 +8,7 @@ use quipu_protocol::proto::v1::Finding;
 pub(super) fn check(queue: &Group, lag: &GroupLag) -> Vec<Finding> {
     let name = &queue.name;
     let totals = lag.queue.unwrap_or_default();
+    let about = format!("group {name}");
     let mut findings = Vec::new();
     if totals.open_breakers > 0 {
         let what = format!("the circuit breaker of queue {name} is open, so its records wait");
@@ -15,19 +16,19 @@ pub(super) fn check(queue: &Group, lag: &GroupLag) -> Vec<Finding> {
             "repair the service, and delivery continues by itself; `quipu dlq list {name} --retrying` shows the \
              errors; if the records themselves are bad, use `quipu group alter {name} --breaker 0`"
         );
-        findings.push(Finding::problem("", what, remedy));
+        findings.push(Finding::problem(&about, what, remedy));
     }
     if queue.lacks_push_url() && !queue.has_moved_topics {
         let what =
             format!("queue {name} has come from another cluster without the URL of its webhook");
         let remedy = format!("run `quipu group alter {name} --push URL --secret FILE`");
-        findings.push(Finding::problem("", what, remedy));
+        findings.push(Finding::problem(&about, what, remedy));
     } else if queue.push.is_some() && queue.is_paused {
         let what = format!(
             "the webhook of queue {name} is paused, by an operator or by the answer 410 Gone"
         );
         findings.push(Finding::problem(
-            "",
+            &about,
             what,
             format!("run `quipu group alter {name} --resume`"),
         ));
@@ -38,7 +39,7 @@ pub(super) fn check(queue: &Group, lag: &GroupLag) -> Vec<Finding> {
         let remedy = format!(
             "start more workers, or end the expiry with `quipu group alter {name} --ttl 0`"
         );
-        findings.push(Finding::note("", what, remedy));
+        findings.push(Finding::note(&about, what, remedy));
     }
     for ending in queue.subscriptions.iter().filter(|subscription| subscription.ends.is_some()) {
         let topic = &ending.topic;
@@ -48,7 +49,7 @@ pub(super) fn check(queue: &Group, lag: &GroupLag) -> Vec<Finding> {
             "let workers finish the records and the dead letters, or drop them with `quipu group unsubscribe \
              {name} --topic {topic} --force`"
         );
-        findings.push(Finding::note("", what, remedy));
+        findings.push(Finding::note(&about, what, remedy));
     }
     findings
 }

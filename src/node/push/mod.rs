@@ -8,14 +8,12 @@
 //! |---|---|
 //! | `sender` | leases records, and reports the answers of the endpoint to the queue |
 //! | `request` | builds and signs a request |
-//! | `client` | the connections to endpoints |
 //!
 //! # Invariants
 //! * **Senders wait for no shared resource.** So an endpoint that hangs delays no other queue.
 //! * **A queue has at most one request in each slot**, also while a new sender replaces an old one.
 //! * **No error and no log line has a secret**, the path of a URL, or the body of a response.
 
-mod client;
 mod request;
 mod sender;
 
@@ -29,8 +27,8 @@ use quipu_protocol::types::{Id, NodeId};
 use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout_at};
 
-pub(crate) use self::client::Connector;
 use crate::api::Context;
+use crate::api::http_client::Connector;
 use crate::api::queue::receive::served_partitions;
 use crate::tasks::TasksByKey;
 

@@ -18,11 +18,11 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use super::client::{Connection, Connector};
 use super::{Assignment, Slot, request};
 use crate::api::Context;
 use crate::api::counters::add;
 use crate::api::endpoint::Endpoint;
+use crate::api::http_client::{Connection, Connector};
 use crate::api::queue::key_order::KeyOrders;
 use crate::api::queue::session::Session;
 use crate::api::queue::{receive, settle};

@@ -57,6 +57,9 @@ pub enum BootstrapError {
          a further node, with another --node-id and another, empty data directory"
     )]
     RunsAlready(NodeId),
+    /// The data directory belongs to a node that was decommissioned.
+    #[error("this data directory belongs to a removed node; use another, empty one, or set rejoin")]
+    Removed,
     /// The cluster rejected the registration of the node.
     #[error("the cluster rejected this node: {0}")]
     Rejected(Rejection),
@@ -102,7 +105,8 @@ pub(super) async fn discover_cluster(
             return Ok(bootstrap.join_cluster(&cluster)?);
         }
         let is_first = identities.iter().all(|seed| identity.node_id() < seed.node);
-        if silent.is_empty() && is_first && !config.join {
+        let is_seed = seeds.iter().any(|(node, _)| *node == identity.node_id());
+        if silent.is_empty() && is_first && is_seed && !config.join {
             // No other seed could know the cluster of a node that has lost its disk.
             if identities.is_empty()
                 && let Some(cluster) = find_former_cluster(bootstrap, config.discovery_time).await
@@ -141,15 +145,16 @@ async fn find_former_cluster(bootstrap: &Bootstrap, time: Duration) -> Option<Cl
 }
 
 /// Waits until no other node is connected to another process of this node. A copied data directory
-/// must not join the cluster beside the original.
+/// must not join the cluster beside the original. Returns true if the cluster has removed this node.
 ///
 /// # Errors
 /// [`BootstrapError::RunsAlready`].
 pub(super) async fn expect_alone(
     bootstrap: &Arc<Bootstrap>,
     seeds: &[Seed],
+    config: &ServerConfig,
     readiness: &Readiness,
-) -> Result<(), BootstrapError> {
+) -> Result<bool, BootstrapError> {
     let own = bootstrap.identity().node_id();
     let peers: BTreeSet<_> = bootstrap
         .known_peers()
@@ -162,15 +167,18 @@ pub(super) async fn expect_alone(
         let mut responses: FuturesUnordered<_> =
             peers.iter().map(|(_, address)| peer::identify(address, bootstrap)).collect();
         // One response is sufficient, because running nodes are connected to each other.
-        let runs_already = loop {
+        let answer = loop {
             match responses.next().await {
-                Some(Ok(identity)) => break identity.runs_already,
+                // A node that starts does not know yet whether this one was removed.
+                Some(Ok(answer)) if config.rejoin && !answer.is_removed && !answer.runs_already => {
+                }
+                Some(Ok(answer)) => break Some(answer),
                 Some(Err(_)) => {}
-                None => break false,
+                None => break None,
             }
         };
-        if !runs_already {
-            return Ok(());
+        if !answer.as_ref().is_some_and(|answer| answer.runs_already) {
+            return Ok(answer.is_some_and(|answer| answer.is_removed));
         }
         if started.elapsed() > LAST_PROCESS_TIMEOUT {
             return Err(BootstrapError::RunsAlready(own));

@@ -19,6 +19,7 @@ use quipu_protocol::tls::NodeTls;
 use quipu_protocol::types::{Id, LogId, NodeId, now_ms};
 
 use crate::api::counters::TopicCounters;
+use crate::api::quota::Usage;
 use crate::api::{Context, Counters, code_name};
 use crate::control::IsReady;
 
@@ -273,6 +274,10 @@ impl Snapshot {
             series("committed", load(&counters.transactions_committed)),
             series("aborted", load(&counters.transactions_aborted)),
         ]
+    }
+
+    fn by_user(&self, value: fn(&Usage) -> u64) -> Vec<Series> {
+        self.counters().users.all().iter().map(|(name, usage)| series(name, value(usage))).collect()
     }
 
     /// Returns the traffic of topics. A deleted topic has no name any more, so it is left out.
@@ -668,6 +673,38 @@ static METRICS: &[CollectedMetric<Snapshot>] = &[
         Read::Gauge(|s| {
             s.context.channels().tls().is_some_and(|t| t.reload_error().is_some()).into()
         }),
+    ),
+    CollectedMetric::new(
+        "quipu_oidc_fetch_failed",
+        "1 while the node cannot fetch the keys of the OpenID Connect issuer, so that it uses the known keys",
+        Read::Gauge(|s| {
+            s.context.issuer().is_some_and(|issuer| issuer.fetch_error().is_some()).into()
+        }),
+    ),
+    CollectedMetric::bytes(
+        "quipu_user_written",
+        "Size of the requests with records that a user has sent to this node",
+        Read::Counters(&["user"], |s| s.by_user(|usage| load(&usage.written.bytes))),
+    ),
+    CollectedMetric::bytes(
+        "quipu_user_read",
+        "Size of the responses with records that a user has got from this node",
+        Read::Counters(&["user"], |s| s.by_user(|usage| load(&usage.read.bytes))),
+    ),
+    CollectedMetric::new(
+        "quipu_user_connections",
+        "Open connections of a user",
+        Read::Gauges(&["user"], |s| s.by_user(|usage| load(&usage.connections))),
+    ),
+    CollectedMetric::new(
+        "quipu_user_calls",
+        "Calls and streams of a user that are in progress",
+        Read::Gauges(&["user"], |s| s.by_user(|usage| load(&usage.calls))),
+    ),
+    CollectedMetric::seconds(
+        "quipu_user_throttled",
+        "Time for which the quota of a user has delayed its requests, added up over the requests",
+        Read::Counters(&["user"], |s| s.by_user(|usage| load(&usage.throttled_us) / 1_000_000)),
     ),
     CollectedMetric::new(
         "quipu_produced_batches",

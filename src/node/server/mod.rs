@@ -42,13 +42,15 @@ pub use self::metrics::catalog as metrics_catalog;
 use self::ports::{Listeners, Ports};
 pub use self::run::run;
 pub use self::runtime::start_runtime;
-use crate::api::Context;
+use crate::api::endpoint::AllowList;
+use crate::api::http_client::Connector;
+use crate::api::{Context, audit};
 use crate::config::ServerConfig;
 use crate::control::reassignment::ReassignmentTask;
 use crate::control::{
-    IsReady, Readiness, clock, compaction, coordinator, disk, heartbeat, measurements, membership,
-    readiness, reconciler, records, rejoin, retention, scan, scrub, subscriptions, transactions,
-    upgrade,
+    IsReady, Readiness, clock, compaction, coordinator, disk, heartbeat, issuer, measurements,
+    membership, readiness, reconciler, records, rejoin, retention, scan, scrub, subscriptions,
+    transactions, upgrade,
 };
 use crate::peer::{Bootstrap, Channels, PoolKind, Transport};
 use crate::{link, push};
@@ -127,7 +129,9 @@ impl ServeError {
         match self {
             Self::Tls(_) | Self::Identity(IdentityError::OtherNode { .. }) => true,
             Self::Bootstrap(error) => match error {
-                BootstrapError::TwoClusters(..) | BootstrapError::OtherSeed { .. } => true,
+                BootstrapError::TwoClusters(..)
+                | BootstrapError::OtherSeed { .. }
+                | BootstrapError::Removed => true,
                 BootstrapError::Storage(_)
                 | BootstrapError::RunsAlready(_)
                 | BootstrapError::Rejected(_) => false,
@@ -159,16 +163,14 @@ impl Server {
         capacity.fit_storage(&mut config.storage);
         capacity.fit_connections(&mut config.limits);
         capacity.fit_memory(&mut config.append_buffer_bytes, &mut config.limits);
-        let connector =
-            push::Connector::new(config.limits.push_allow.clone(), config.push_ca.as_deref())?;
+        let connectors = Connectors::new(&config)?;
         let listeners = Listeners::bind(&config)?;
         let addresses = listeners.addresses();
         let (fatal_sender, fatal) = watch::channel(None);
         let opened = Prepared::open(&config, fs).await?;
-        let registration = registration(&config, addresses, &opened.bootstrap.identity());
         let (readiness, ready) = Readiness::starting();
         let mut ports = Ports::serve(&config, listeners, &opened, ready.clone()).await?;
-        join_or_bootstrap(&opened, &config, &registration, &readiness).await?;
+        let registration = join_or_bootstrap(&opened, &config, addresses, &readiness).await?;
         let identity = bootstrap::recover_metadata(&opened.bootstrap, &opened.dir).await?;
         readiness.wait_for("the node does not know the cluster's state yet");
         let peer_address = registration.peer_address.clone();
@@ -179,10 +181,10 @@ impl Server {
         let counters = ports.counters.clone();
         let metrics = ports.metrics.clone();
         let channels = opened.bootstrap.channels().clone();
-        let context = Context::new(node.clone(), channels, limits, counters, metrics);
+        let context = Context::new(node.clone(), channels, limits, &config.oidc, counters, metrics);
         let fatal_sender = Arc::new(fatal_sender);
         let mut tasks =
-            start_tasks(&config, &context, registration, readiness, connector, &fatal_sender);
+            start_tasks(&config, &context, registration, readiness, connectors, &fatal_sender);
         tasks.spawn(capacity.report(node.clone()));
         metrics::connect(&ports.samples, context.clone(), ready.clone());
         ports.open(&context, config.kafka, ready.clone());
@@ -258,6 +260,7 @@ impl Server {
         self.node.start_closing();
         self.ports.stop(SHUTDOWN_GRACE).await;
         self.tasks.shutdown().await;
+        self.context.counters().audit.flush();
         close_logs(self.node).await;
         self.transport.close();
     }
@@ -285,6 +288,25 @@ async fn close_logs(node: Arc<Node>) {
             }
             Err(_) => {}
         }
+    }
+}
+
+/// The HTTP clients of a node. They are created first, so that a wrong file of certificate authorities stops the start.
+struct Connectors {
+    webhooks: Connector,
+    issuer: Connector,
+}
+
+impl Connectors {
+    fn new(config: &ServerConfig) -> Result<Self, TlsError> {
+        Ok(Self {
+            webhooks: Connector::new(
+                config.limits.push_allow.clone(),
+                "push.ca",
+                config.push_ca.as_deref(),
+            )?,
+            issuer: Connector::new(AllowList::trusted(), "oidc.ca", config.oidc.ca.as_deref())?,
+        })
     }
 }
 
@@ -338,12 +360,14 @@ fn registration(
     }
 }
 
+/// Makes the node a member of its cluster, and returns its description for the metadata.
 async fn join_or_bootstrap(
     opened: &Prepared,
     config: &ServerConfig,
-    registration: &cluster::command::Node,
+    addresses: Addresses,
     readiness: &Readiness,
-) -> Result<Identity, BootstrapError> {
+) -> Result<cluster::command::Node, BootstrapError> {
+    let mut registration = registration(config, addresses, &opened.bootstrap.identity());
     let own = (config.node_id, registration.peer_address.clone());
     let is_own = |seed: &&Seed| seed.0 == config.node_id;
     let others = config.seeds.iter().filter(|seed| !is_own(seed)).cloned();
@@ -353,11 +377,23 @@ async fn join_or_bootstrap(
     let bootstrap = &opened.bootstrap;
     let cluster = bootstrap::discover_cluster(bootstrap, &seeds, config, readiness).await?;
     // A node with a new directory waits for the end of its predecessor when it registers.
-    if bootstrap.identity().incarnation != 0 {
-        bootstrap::expect_alone(bootstrap, &seeds, readiness).await?;
+    let has_run = bootstrap.identity().incarnation != 0;
+    if has_run && bootstrap::expect_alone(bootstrap, &seeds, config, readiness).await? {
+        if !config.rejoin {
+            return Err(BootstrapError::Removed);
+        }
+        tracing::warn!("this node was decommissioned; it joins the cluster again as a new node");
+        bootstrap.start_over()?;
+        registration.directory = bootstrap.identity().directory;
     }
-    let joining = bootstrap::Joining { bootstrap, cluster: &cluster, registration, seeds: &seeds };
-    bootstrap::register_node(&opened.dir, &joining, readiness).await
+    let joining = bootstrap::Joining {
+        bootstrap,
+        cluster: &cluster,
+        registration: &registration,
+        seeds: &seeds,
+    };
+    bootstrap::register_node(&opened.dir, &joining, readiness).await?;
+    Ok(registration)
 }
 
 async fn start_node(
@@ -409,7 +445,7 @@ fn start_tasks(
     context: &Context,
     registration: cluster::command::Node,
     readiness: Arc<Readiness>,
-    connector: push::Connector,
+    connectors: Connectors,
     fatal: &Arc<watch::Sender<Option<String>>>,
 ) -> JoinSet<()> {
     let (found, present) = watch::channel(None);
@@ -453,7 +489,9 @@ fn start_tasks(
     tasks.spawn(coordinator::coordinate(context.clone()));
     tasks.spawn(scan::scan_queues(context.clone()));
     tasks.spawn(subscriptions::remove_ended(context.clone()));
-    tasks.spawn(push::push_queues(context.clone(), connector));
+    tasks.spawn(push::push_queues(context.clone(), connectors.webhooks));
+    tasks.spawn(issuer::follow_keys(context.clone(), connectors.issuer));
+    tasks.spawn(audit::flush_regularly(context.clone()));
     tasks.spawn(heartbeat::announce(context.clone()));
     tasks.spawn(ReassignmentTask::new(context.clone()).run());
     tasks.spawn(membership::control(context.clone()));

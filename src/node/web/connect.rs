@@ -10,9 +10,8 @@ use http::header::{CONTENT_ENCODING, CONTENT_TYPE, HeaderMap, HeaderValue};
 use http::request::Parts;
 use http::{Method, Request, Response, StatusCode};
 use prost::Message as _;
+use prost_reflect::MessageDescriptor;
 use prost_reflect::prost_types::Any;
-use prost_reflect::prost_types::method_options::IdempotencyLevel;
-use prost_reflect::{MessageDescriptor, MethodDescriptor};
 use quipu_protocol::proto::limits::MESSAGE_BYTES_MAX;
 use quipu_protocol::proto::stream::{BytesList, Client};
 use quipu_protocol::proto::{self, DESCRIPTORS};
@@ -120,7 +119,7 @@ async fn serve(
             Ok(threads.convert(converted_bytes, move || encoding.encode(&input, content)).await??)
         };
         (encoding, call::encoded(port, &head, method, message).await?)
-    } else if head.method == Method::GET && changes_nothing(&kind) {
+    } else if head.method == Method::GET && method.is_read_only() {
         let (encoding, content) = message_in(&head)?;
         let message = std::future::ready(encoding.encode(&input, content).map_err(Status::from));
         (encoding, call::encoded(port, &head, method, message).await?)
@@ -144,11 +143,6 @@ async fn serve(
         Encoding::Binary => response.copy_to_bytes(bytes),
     };
     Ok(respond(StatusCode::OK, encoding.media_type(), content))
-}
-
-fn changes_nothing(kind: &MethodDescriptor) -> bool {
-    let options = kind.method_descriptor_proto().options.as_ref();
-    options.is_some_and(|options| options.idempotency_level() == IdempotencyLevel::NoSideEffects)
 }
 
 /// Returns the message in the address of a GET.

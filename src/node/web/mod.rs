@@ -99,6 +99,8 @@ pub(crate) struct Source {
     pub client: Client,
     /// True if the node accepts no calls from it, because it does not use TLS.
     pub lacks_tls: bool,
+    /// True if the client has shown a certificate.
+    pub has_certificate: bool,
     /// The node, once it runs.
     pub node: Option<Context>,
 }
@@ -121,7 +123,9 @@ impl Web {
 
     /// Returns the reason why a request is refused that another website may have made a browser send.
     pub(crate) fn refusal(&self, from: &Source, request: &Request<Body>) -> Option<String> {
-        let is_node = (!self.needs_token).then_some(|name: &str| from.is_node(name));
+        // A browser shows its client certificate without a script's help, as if the cluster needed no token.
+        let is_ambient = from.has_certificate && request.headers().contains_key(origin::SITE);
+        let is_node = (!self.needs_token || is_ambient).then_some(|name: &str| from.is_node(name));
         origin::refusal(request, is_node)
     }
 

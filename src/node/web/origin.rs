@@ -14,7 +14,7 @@ use http::header::{HOST, HeaderName, ORIGIN};
 use http::uri::Authority;
 
 /// Names the relation between the page that needs a response and the node. Browsers send it with TLS, and to `localhost`.
-const SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
+pub(super) const SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 /// The use of the response: `document` is a page of its own.
 const USE: HeaderName = HeaderName::from_static("sec-fetch-dest");
 

@@ -48,7 +48,7 @@ macro_rules! peer_methods {
 }
 
 macro_rules! methods {
-    ($($name:ident $path:literal $idempotency:ident $(($request:ty) -> $response:ty)?;)*) => {
+    ($($name:ident $path:literal $idempotency:ident $is_read_only:literal $(($request:ty) -> $response:ty)?;)*) => {
         /// A call.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub enum Method {
@@ -80,6 +80,13 @@ macro_rules! methods {
                     $(Self::$name => Idempotency::$idempotency),*
                 }
             }
+
+            /// Returns true if the call is declared with `NO_SIDE_EFFECTS`.
+            pub const fn is_read_only(self) -> bool {
+                match self {
+                    $(Self::$name => $is_read_only),*
+                }
+            }
         }
 
         $($(impl UnaryRequest for $request {
@@ -100,6 +107,30 @@ impl Method {
     /// Returns true if the call is about users.
     pub fn is_about_users(self) -> bool {
         self.path().starts_with(USER_PREFIX)
+    }
+
+    /// Returns true if the call changes topics, groups, users, links or nodes. Calls that store, read or acknowledge
+    /// records do not count, nor do the reports that links send all the time.
+    pub fn is_administrative(self) -> bool {
+        let is_routine = matches!(
+            self,
+            Self::Produce
+                | Self::ProduceStream
+                | Self::InitProducer
+                | Self::Write
+                | Self::Consume
+                | Self::CommitOffsets
+                | Self::Receive
+                | Self::Ack
+                | Self::Nack
+                | Self::Extend
+                | Self::Work
+                | Self::DescribeOrigin
+                | Self::KeepRecords
+                | Self::ReportCopies
+                | Self::Pull
+        );
+        !is_routine && self.is_public() && !self.is_read_only()
     }
 
     /// Returns the names of the service and the method, like `LogService/Produce`.

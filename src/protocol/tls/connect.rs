@@ -10,8 +10,10 @@ use std::time::Duration;
 use http::Uri;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioIo;
+use rustls::client::Resumption;
 use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, ServerName};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{CertificateError, ClientConfig, RootCertStore};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
@@ -53,15 +55,7 @@ impl Tls {
     /// # Errors
     /// [`TlsError`] if `pem` contains no certificate, or a damaged one.
     pub fn with_authorities(pem: &[u8]) -> Result<Self, TlsError> {
-        let mut roots = RootCertStore::empty();
-        for certificate in CertificateDer::pem_slice_iter(pem) {
-            let certificate = certificate.map_err(|error| TlsError(error.to_string()))?;
-            roots.add(certificate).map_err(|error| TlsError(error.to_string()))?;
-        }
-        if roots.is_empty() {
-            return Err(TlsError("the file contains no certificate".to_owned()));
-        }
-        Ok(Self::with_roots(roots))
+        roots(pem).map(Self::with_roots)
     }
 
     /// Trusts the certificate authorities of the operating system.
@@ -76,6 +70,19 @@ impl Tls {
             return Err(TlsError(text.to_owned()));
         }
         Ok(Self { trusts_public: true, ..Self::with_roots(roots) })
+    }
+
+    /// Logs in with a client certificate. `chain` and `key` are the contents of PEM files.
+    ///
+    /// # Errors
+    /// [`TlsError`] if the certificate or the key is damaged, or if they do not belong together.
+    pub fn with_client_certificate(self, chain: &[u8], key: &[u8]) -> Result<Self, TlsError> {
+        let certified = certified(("the certificate", chain), ("the key", key))?;
+        let mut config = ClientConfig::clone(&self.config());
+        config.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(certified));
+        // A resumed session would keep the certificate of an earlier configuration.
+        config.resumption = Resumption::default();
+        Ok(Self { config: Self::new(config).config, ..self })
     }
 
     fn with_roots(roots: RootCertStore) -> Self {
@@ -108,6 +115,35 @@ impl Tls {
     fn config(&self) -> Arc<ClientConfig> {
         self.config.read().expect("no thread panics with the lock").clone()
     }
+}
+
+/// Reads the certificate authorities in a PEM file.
+pub(super) fn roots(pem: &[u8]) -> Result<RootCertStore, TlsError> {
+    let mut roots = RootCertStore::empty();
+    for certificate in CertificateDer::pem_slice_iter(pem) {
+        let certificate = certificate.map_err(|error| TlsError(error.to_string()))?;
+        roots.add(certificate).map_err(|error| TlsError(error.to_string()))?;
+    }
+    if roots.is_empty() {
+        return Err(TlsError("the file contains no certificate".to_owned()));
+    }
+    Ok(roots)
+}
+
+/// Reads a certificate chain and its key. Each argument has a name for errors, and the content of a PEM file.
+pub(super) fn certified(
+    (chain_name, chain): (&str, &[u8]),
+    (key_name, key): (&str, &[u8]),
+) -> Result<CertifiedKey, TlsError> {
+    let invalid = |name, error| TlsError(format!("{name} is not valid: {error}"));
+    let chain = CertificateDer::pem_slice_iter(chain).collect::<Result<Vec<_>, _>>();
+    let chain = chain.map_err(|error| invalid(chain_name, error))?;
+    if chain.is_empty() {
+        return Err(TlsError(format!("{chain_name} contains no certificate in PEM form")));
+    }
+    let key = PrivateKeyDer::from_pem_slice(key).map_err(|error| invalid(key_name, error))?;
+    CertifiedKey::from_der(chain, key, &provider())
+        .map_err(|error| TlsError(format!("{chain_name} and {key_name} do not fit: {error}")))
 }
 
 /// The TLS handshake with a server failed. No request was sent.

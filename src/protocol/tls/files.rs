@@ -6,6 +6,8 @@
 //! | `ca.crt` | the certificates of these keys, for clients. Nodes do not read it |
 //! | `admin.token` | optional: a token that may do everything, also while the cluster has no majority |
 //! | `tls.crt`, `tls.key` | optional: the certificate for clients, from another authority |
+//! | `clients.crt` | optional: the authorities whose client certificates the node accepts |
+//! | `clients.crl` | optional: the revocation lists of these authorities |
 
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write as _};
@@ -28,6 +30,8 @@ const ADMIN_TOKEN: &str = "admin.token";
 pub const ADMIN: &str = "admin";
 const CERTIFICATE: &str = "tls.crt";
 const CERTIFICATE_KEY: &str = "tls.key";
+pub(super) const CLIENT_AUTHORITIES: &str = "clients.crt";
+pub(super) const REVOCATION_LISTS: &str = "clients.crl";
 
 /// The files that [`create`] has written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -91,6 +95,8 @@ pub(super) struct Files {
     pub(super) certificate: Option<(Vec<u8>, Vec<u8>)>,
     /// The token for administrators, if there is one.
     pub(super) admin: Option<Token>,
+    pub(super) client_authorities: Option<Vec<u8>>,
+    pub(super) revocation_lists: Option<Vec<u8>>,
 }
 
 impl Files {
@@ -103,11 +109,16 @@ impl Files {
         } else {
             None
         };
+        let optional = |name| dir.join(name).exists().then(|| read(dir, name)).transpose();
         let admin =
-            if dir.join(ADMIN_TOKEN).exists() { Some(read(dir, ADMIN_TOKEN)?) } else { None };
-        let admin = admin.map(|text| Token::parse(&String::from_utf8_lossy(&text)));
-        let admin = admin.transpose().map_err(invalid(ADMIN_TOKEN))?;
-        Ok(Self { keys, certificate, admin })
+            optional(ADMIN_TOKEN)?.map(|text| Token::parse(&String::from_utf8_lossy(&text)));
+        Ok(Self {
+            keys,
+            certificate,
+            admin: admin.transpose().map_err(invalid(ADMIN_TOKEN))?,
+            client_authorities: optional(CLIENT_AUTHORITIES)?,
+            revocation_lists: optional(REVOCATION_LISTS)?,
+        })
     }
 
     /// Returns the issuers of the cluster. The first one signs, and nodes trust all of them.

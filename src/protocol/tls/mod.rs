@@ -3,17 +3,18 @@
 //! * [`Tls`] is the side that connects. It trusts certificate authorities.
 //! * [`NodeTls`] is a node. All nodes of a cluster have the same key, the cluster key. It signs the
 //!   certificates that a node issues to itself, in memory, when it starts.
-//! * Connections use TLS 1.3. Nodes use HTTP/2 only, and clients also HTTP/1.1.
+//! * Connections use TLS 1.3, unless a node allows TLS 1.2 for clients. Nodes use HTTP/2 only, and clients also HTTP/1.1.
 //!
 //! Other modules do not name the TLS library.
 
-mod connect;
 #[cfg(feature = "server")]
-mod expiry;
+mod certificate;
+mod connect;
 #[cfg(feature = "server")]
 mod files;
 #[cfg(feature = "server")]
 mod node;
+mod scram;
 mod token;
 
 use std::sync::Arc;
@@ -23,12 +24,15 @@ use rustls::crypto::aws_lc_rs::{default_provider, kx_group};
 use tokio::net::TcpStream;
 use tokio_util::either::Either;
 
+#[cfg(feature = "server")]
+pub use self::certificate::ClientCertificate;
 pub use self::connect::{HandshakeError, Tls, connect, connect_lazy};
 #[cfg(feature = "server")]
 pub use self::files::{ADMIN, Created, create};
 #[cfg(feature = "server")]
 pub use self::node::{NodeTls, TlsConfig, TlsMode};
-pub use self::token::{Token, TokenHash, token_id, user_of};
+pub use self::scram::Scram;
+pub use self::token::{Token, TokenHash, is_jwt, token_id, user_of};
 
 /// A TCP connection, with or without TLS.
 pub type Stream = Either<TcpStream, Box<tokio_rustls::TlsStream<TcpStream>>>;

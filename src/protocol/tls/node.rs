@@ -14,18 +14,26 @@ use rcgen::{
 };
 use rustls::client::verify_server_name;
 use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName};
+use rustls::pki_types::{
+    CertificateDer, CertificateRevocationListDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName,
+    UnixTime,
+};
+use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{ClientHello, ParsedCertificate, ResolvesServerCert, WebPkiClientVerifier};
 use rustls::sign::CertifiedKey;
-use rustls::{ClientConfig, RootCertStore, ServerConfig};
+use rustls::version::TLS13;
+use rustls::{
+    ClientConfig, PeerIncompatible, RootCertStore, ServerConfig, SupportedProtocolVersion,
+};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsAcceptor;
 use tokio_util::either::Either;
 
-use super::connect::Tls;
-use super::expiry::expiry_ms;
-use super::files::{Files, authority, exposed, invalid};
+use super::certificate::{ClientCertificate, expiry_ms};
+use super::connect::{Tls, certified, roots};
+use super::files::{CLIENT_AUTHORITIES, Files, REVOCATION_LISTS, authority, exposed, invalid};
 use super::{HTTP1, HTTP2, Stream, TlsError, Token, TokenHash, provider};
+use crate::proto::v1::NewToken;
 use crate::types::now_ms;
 
 /// The name in the certificates that nodes show to each other. The cluster key is what counts.
@@ -40,6 +48,8 @@ pub struct TlsConfig {
     pub dir: Option<PathBuf>,
     /// The connections that the node accepts.
     pub mode: TlsMode,
+    /// Also accept clients with TLS 1.2.
+    pub allows_tls12: bool,
 }
 
 /// The connections that a node accepts.
@@ -58,6 +68,7 @@ pub enum TlsMode {
 pub struct NodeTls {
     dir: PathBuf,
     is_optional: bool,
+    allows_tls12: bool,
     /// The address in `advertise`, if it is no name.
     advertised: Option<IpAddr>,
     current: RwLock<Arc<Certificates>>,
@@ -82,7 +93,7 @@ impl NodeTls {
     /// [`TlsError`] if a file is missing or not valid.
     pub fn open(config: &TlsConfig, advertise: &str) -> Result<Option<Self>, TlsError> {
         let Some(dir) = config.dir.clone() else { return Ok(None) };
-        let (current, to_peers) = Certificates::new(Files::read(&dir)?)?;
+        let (current, to_peers) = Certificates::new(Files::read(&dir)?, config.allows_tls12)?;
         // Containers often mount files with such permissions, so the node starts all the same.
         for path in exposed(&dir) {
             tracing::warn!(path = %path.display(), "all users of this machine can read a secret");
@@ -97,6 +108,7 @@ impl NodeTls {
         Ok(Some(Self {
             dir,
             is_optional,
+            allows_tls12: config.allows_tls12,
             advertised: host.trim_matches(['[', ']']).parse().ok(),
             current: RwLock::new(Arc::new(current)),
             to_peers,
@@ -112,7 +124,34 @@ impl NodeTls {
 
     /// Returns true for the hash of the token that may do everything.
     pub fn is_admin(&self, token: &TokenHash) -> bool {
-        self.current().admin.is_some_and(|admin| token.is(admin.bytes()))
+        self.current().admin.as_ref().is_some_and(|admin| token.is(&admin.sha256))
+    }
+
+    /// Returns the hashes of the token that may do everything, if the node has such a token.
+    pub fn admin_hashes(&self) -> Option<NewToken> {
+        self.current().admin.clone()
+    }
+
+    /// Checks that the node still accepts a client certificate. The TLS files can have changed since the handshake.
+    ///
+    /// # Errors
+    /// [`TlsError`] if the certificate was revoked, or if the node no longer trusts its authority.
+    pub fn check_client(&self, certificate: &ClientCertificate) -> Result<(), TlsError> {
+        let verifier = self.current().client_verifier.clone();
+        let current = Arc::downgrade(&verifier);
+        let mut accepted_by =
+            certificate.accepted_by.lock().expect("no thread panics with the lock");
+        if !accepted_by.as_ref().is_some_and(|former| former.ptr_eq(&current)) {
+            let (own, others) = certificate.chain.split_first().expect("a chain is not empty");
+            let verified = verifier
+                .offer_client_auth()
+                .then(|| verifier.verify_client_cert(own, others, UnixTime::now()));
+            verified
+                .ok_or_else(|| TlsError(format!("{CLIENT_AUTHORITIES} was removed")))?
+                .map_err(invalid("the client certificate"))?;
+            *accepted_by = Some(current);
+        }
+        Ok(())
     }
 
     /// Returns the side that connects to other nodes.
@@ -157,7 +196,7 @@ impl NodeTls {
             return Ok(false);
         }
         let is_other_certificate = files.certificate != former.files.certificate;
-        let (current, to_peers) = Certificates::new(files)?;
+        let (current, to_peers) = Certificates::new(files, self.allows_tls12)?;
         if let Some(expired) =
             current.expires_ms.filter(|ms| is_other_certificate && *ms <= now_ms())
         {
@@ -184,7 +223,7 @@ impl NodeTls {
         let loopback = [IpAddr::from(Ipv4Addr::LOCALHOST), Ipv6Addr::LOCALHOST.into()];
         let addresses = [address].into_iter().chain(self.advertised).chain(loopback).collect();
         config.cert_resolver = Arc::new(Resolver { certificates, addresses });
-        accept(config.into(), stream).await
+        accept(config.into(), stream).await.map_err(explain)
     }
 
     /// Makes the handshake with another node, which must have the cluster key.
@@ -198,11 +237,30 @@ async fn accept(config: Arc<ServerConfig>, stream: TcpStream) -> io::Result<Stre
     Ok(Either::Right(Box::new(TlsAcceptor::from(config).accept(stream).await?.into())))
 }
 
+/// Replaces the error of a client with an old version of TLS, which the library describes in its own terms.
+fn explain(error: io::Error) -> io::Error {
+    use PeerIncompatible::{
+        SupportedVersionsExtensionRequired, Tls12NotOffered, Tls12NotOfferedOrEnabled,
+    };
+    let text = match error.get_ref().and_then(|cause| cause.downcast_ref()) {
+        Some(rustls::Error::PeerIncompatible(
+            SupportedVersionsExtensionRequired | Tls12NotOfferedOrEnabled | Tls12NotOffered,
+        )) => "the client does not support TLS 1.3; to accept TLS 1.2, set tls.min_version to 1.2",
+        Some(rustls::Error::InvalidCertificate(cause)) => {
+            let text = format!("the client certificate is not valid: {cause}");
+            return io::Error::new(io::ErrorKind::PermissionDenied, text);
+        }
+        _ => return error,
+    };
+    io::Error::other(text)
+}
+
 /// The certificates of a node, made of one state of its files.
 struct Certificates {
     files: Files,
-    /// The hash of the token for administrators.
-    admin: Option<TokenHash>,
+    /// The hashes of the token for administrators.
+    admin: Option<NewToken>,
+    client_verifier: Arc<dyn ClientCertVerifier>,
     issuer: Issuer<'static, KeyPair>,
     /// The key of all certificates that the node issues to itself.
     key: KeyPair,
@@ -219,7 +277,7 @@ struct Certificates {
 
 impl Certificates {
     /// Also returns the configuration for connections to other nodes.
-    fn new(files: Files) -> Result<(Self, ClientConfig), TlsError> {
+    fn new(files: Files, allows_tls12: bool) -> Result<(Self, ClientConfig), TlsError> {
         let issuers = files.issuers()?;
         let mut roots = RootCertStore::empty();
         for issuer in &issuers {
@@ -232,35 +290,38 @@ impl Certificates {
         let given = files
             .certificate
             .as_ref()
-            .map(|(chain, key)| certified(chain, key))
-            .transpose()?
-            .map(Arc::new);
+            .map(|(chain, key)| certified(("tls.crt", chain), ("tls.key", key)));
+        let given = given.transpose()?.map(Arc::new);
         let issuer = issuers.into_iter().next().expect("there is at least one key");
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(invalid("a new key"))?;
         let own = issue(&issuer, &key, &[PEER_NAME.to_owned()])?;
 
         let verifier = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider());
         let verifier = verifier.build().map_err(invalid("cluster.key"))?;
-        let for_peers = server_config().with_client_cert_verifier(verifier);
+        let for_peers = server_config(&[&TLS13]).with_client_cert_verifier(verifier);
         let for_peers = for_peers.with_single_cert(vec![own.clone()], der(&key));
         let for_peers = with_protocols(for_peers.map_err(invalid("cluster.key"))?, &[HTTP2]);
         let no_certificate = Arc::new(rustls::server::ResolvesServerCertUsingSni::new());
-        let for_clients = server_config().with_no_client_auth().with_cert_resolver(no_certificate);
+        let client_verifier = client_verifier(&files)?;
+        let only_tls13 = [&TLS13];
+        let for_clients =
+            server_config(if allows_tls12 { rustls::ALL_VERSIONS } else { &only_tls13 })
+                .with_client_cert_verifier(client_verifier.clone())
+                .with_cert_resolver(no_certificate);
 
         let to_peers = ClientConfig::builder_with_provider(provider())
-            .with_protocol_versions(&[&rustls::version::TLS13])
+            .with_protocol_versions(&[&TLS13])
             .expect("the provider supports TLS 1.3")
             .with_root_certificates(roots)
             .with_client_auth_cert(vec![own], der(&key))
             .map_err(invalid("cluster.key"))?;
         let certificates = Self {
-            admin: files.admin.as_ref().map(Token::hash),
+            admin: files.admin.as_ref().map(Token::hashes),
+            client_verifier,
             files,
             issuer,
             key,
-            expires_ms: given
-                .as_ref()
-                .and_then(|given| given.cert.iter().filter_map(expiry_ms).min()),
+            expires_ms: given.as_ref().and_then(|given| expiry_ms(&given.cert)),
             given,
             issued: Mutex::default(),
             for_clients: with_protocols(for_clients, &[HTTP2, HTTP1]),
@@ -295,10 +356,37 @@ impl Certificates {
     }
 }
 
-fn server_config() -> rustls::ConfigBuilder<ServerConfig, rustls::WantsVerifier> {
+fn server_config(
+    versions: &[&'static SupportedProtocolVersion],
+) -> rustls::ConfigBuilder<ServerConfig, rustls::WantsVerifier> {
     ServerConfig::builder_with_provider(provider())
-        .with_protocol_versions(&[&rustls::version::TLS13])
-        .expect("the provider supports TLS 1.3")
+        .with_protocol_versions(versions)
+        .expect("the provider supports TLS 1.2 and 1.3")
+}
+
+/// Returns the verifier of client certificates. It also accepts clients without a certificate, which then need a token.
+fn client_verifier(files: &Files) -> Result<Arc<dyn ClientCertVerifier>, TlsError> {
+    let Some(authorities) = &files.client_authorities else {
+        return Ok(WebPkiClientVerifier::no_client_auth());
+    };
+    let roots = roots(authorities).map_err(invalid(CLIENT_AUTHORITIES))?;
+    let lists = files
+        .revocation_lists
+        .iter()
+        .flat_map(|pem| CertificateRevocationListDer::pem_slice_iter(pem));
+    let lists = lists.collect::<Result<Vec<_>, _>>().map_err(invalid(REVOCATION_LISTS))?;
+    if lists.is_empty() && files.revocation_lists.is_some() {
+        return Err(TlsError(format!(
+            "{REVOCATION_LISTS} contains no revocation list in PEM form"
+        )));
+    }
+    WebPkiClientVerifier::builder_with_provider(roots.into(), provider())
+        .with_crls(lists)
+        // Not every authority has a list.
+        .allow_unknown_revocation_status()
+        .allow_unauthenticated()
+        .build()
+        .map_err(invalid(REVOCATION_LISTS))
 }
 
 /// Sets the protocols that the node accepts, the preferred one first.
@@ -309,19 +397,6 @@ fn with_protocols(mut config: ServerConfig, protocols: &[&[u8]]) -> ServerConfig
 
 fn der(key: &KeyPair) -> PrivateKeyDer<'static> {
     PrivatePkcs8KeyDer::from(key.serialize_der()).into()
-}
-
-/// Reads a certificate of another authority.
-fn certified(chain: &[u8], key: &[u8]) -> Result<CertifiedKey, TlsError> {
-    let chain = CertificateDer::pem_slice_iter(chain)
-        .collect::<Result<Vec<_>, _>>()
-        .map_err(invalid("tls.crt"))?;
-    if chain.is_empty() {
-        return Err(TlsError("tls.crt contains no certificate".to_owned()));
-    }
-    let key = PrivateKeyDer::from_pem_slice(key).map_err(invalid("tls.key"))?;
-    CertifiedKey::from_der(chain, key, &provider())
-        .map_err(|error| TlsError(format!("tls.crt and tls.key do not fit: {error}")))
 }
 
 /// Issues a certificate for names and addresses. It never expires, because its issuer can always make

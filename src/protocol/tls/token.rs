@@ -1,62 +1,102 @@
 //! Tokens: the secrets with which users identify themselves.
 
 use std::fmt;
+use std::path::Path;
 use std::sync::Arc;
 
 use aws_lc_rs::constant_time::verify_slices_are_equal;
 use aws_lc_rs::digest::{SHA256, digest};
 use uuid::Uuid;
 
-use super::TlsError;
+use super::{Scram, TlsError};
+use crate::proto::v1::NewToken;
 
 const PREFIX: &str = "quipu_";
 /// The random part of a token.
 const SECRET_DIGITS: usize = 32;
 
-/// A token of a user: `quipu_`, the name of the user, `_` and 32 hexadecimal digits.
+/// A token of a user: `quipu_`, the name of the user, `_` and 32 hexadecimal digits. Or a JSON Web Token (JWT) of an
+/// OpenID Connect issuer.
 ///
 /// It has no `Display`, and its `Debug` hides the secret. So it does not get into a log by accident.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Token(Arc<str>);
+pub struct Token {
+    text: Arc<str>,
+    /// The file from which the token was read.
+    file: Option<Arc<Path>>,
+}
 
 impl fmt::Debug for Token {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Token of {}", self.user())
+        write!(f, "Token of {}", user_of(&self.text).unwrap_or("an issuer"))
     }
 }
 
 impl Token {
     /// Creates a token with a new secret.
     pub fn random(user: &str) -> Self {
-        Self(format!("{PREFIX}{user}_{}", Uuid::new_v4().simple()).into())
+        Self { text: format!("{PREFIX}{user}_{}", Uuid::new_v4().simple()).into(), file: None }
     }
 
-    /// Reads a token from a file or a variable. Ignores space around it.
+    /// Parses a token. Ignores space around it.
     ///
     /// # Errors
     /// [`TlsError`] if the text is no token.
     pub fn parse(text: &str) -> Result<Self, TlsError> {
         let text = text.trim();
-        match user_of(text) {
-            Some(_) => Ok(Self(text.into())),
-            None => Err(TlsError("a token has the form quipu_USER_ and 32 digits".to_owned())),
+        if user_of(text).is_none() && !is_jwt(text) {
+            let text = "a token has the form quipu_USER_ and 32 digits, or is a JSON Web Token";
+            return Err(TlsError(text.to_owned()));
         }
+        Ok(Self { text: text.into(), file: None })
     }
 
-    /// Returns the name of the user.
+    /// Reads a token from a file. A client with this token reads the file again from time to time, so another program
+    /// can renew the token, as Kubernetes does for service accounts.
+    ///
+    /// # Errors
+    /// [`TlsError`] if the file cannot be read, or contains no token.
+    pub fn read(path: impl AsRef<Path>) -> Result<Self, TlsError> {
+        let text = std::fs::read_to_string(&path).map_err(|error| TlsError(error.to_string()))?;
+        Ok(Self { file: Some(path.as_ref().into()), ..Self::parse(&text)? })
+    }
+
+    /// Returns the token that is now in the file of [`Self::read`]. `None` without such a file, or if the file is
+    /// incomplete.
+    pub fn renewed(&self) -> Option<Self> {
+        Self::read(self.file.as_ref()?).ok()
+    }
+
+    /// Returns the name of the user. The name is empty for a JWT, because only the cluster knows that user.
     pub fn user(&self) -> &str {
-        user_of(&self.0).expect("it was checked")
+        user_of(&self.text).unwrap_or_default()
     }
 
     /// Returns the text. It must not get into logs and errors.
     pub fn reveal(&self) -> &str {
-        &self.0
+        &self.text
     }
 
     /// Returns the hash that the cluster stores instead of the token.
     pub fn hash(&self) -> TokenHash {
-        TokenHash::of(&self.0)
+        TokenHash::of(&self.text)
     }
+
+    /// Returns the hashes that `CreateUser` and `AlterUser` need, for a token that never expires.
+    pub fn hashes(&self) -> NewToken {
+        NewToken {
+            sha256: self.hash().bytes().to_vec().into(),
+            expires_ms: 0,
+            scram_sha256: Scram::Sha256.keys(self).into(),
+            scram_sha512: Scram::Sha512.keys(self).into(),
+        }
+    }
+}
+
+/// Returns true if a text has the form of a JSON Web Token: three parts in base64url, the first of which is a JSON object.
+pub fn is_jwt(text: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
+    text.starts_with('e') && text.bytes().all(is_allowed) && text.split('.').count() == 3
 }
 
 /// Returns the name of the user in the text of a token. `None` for another text.

@@ -171,6 +171,19 @@ async function work(page) {
   await button('Revoke').click()
   await page.locator('.tag', { hasText: 'payments' }).waitFor({ state: 'detached' })
 
+  console.log('give the user a quota')
+  await button('Quota…').click()
+  await page.getByLabel('Written MB per second').fill('2')
+  await button('Save').click()
+  await page.locator('tr', { hasText: 'shop' }).getByText('2.0 MB/s per node').waitFor()
+
+  console.log('log in with SCRAM and the token that the browser has created')
+  const settings = ['security.protocol=SASL_SSL', 'enable.ssl.certificate.verification=false', 'sasl.username=shop', `sasl.password=${token}`]
+  for (const bits of [256, 512]) {
+    const options = [...settings, `sasl.mechanism=SCRAM-SHA-${bits}`].flatMap(setting => ['-X', setting])
+    require('node:child_process').execFileSync('kcat', ['-L', '-m', '30', '-b', new URL(NODE).host, ...options])
+  }
+
   console.log('see in a new page the records that were stored before')
   await page.goto(`${NODE}/#cluster`)
   await page.reload()

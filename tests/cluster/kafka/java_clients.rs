@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use quipu::batch::Record;
 use quipu::client::{Client, ConsumerConfig, Event, OffsetSpec, ProducerConfig};
-use quipu::proto::v1::CreateTopicRequest;
+use quipu::proto::v1::{AlterUserRequest, CreateTopicRequest, Quota};
 use quipu_testing::{Process, Wait, cache_dir, free_address};
 use rustix::process::Signal;
 use tokio::sync::OnceCell;
@@ -20,6 +20,7 @@ use tokio::time::timeout;
 
 use super::real_clients::kill_in_turn;
 use super::start;
+use crate::logins::Company;
 
 /// Time for a program to start and to do its work on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(600);
@@ -86,6 +87,21 @@ delete the group: done
 delete records: done
 delete the topic: done
 topics: []
+";
+
+const LOGINS_EXPECTED: &str = "\
+PLAIN
+SCRAM-SHA-256
+SCRAM-SHA-512
+OAUTHBEARER
+certificate with TLS 1.2
+logged in again on the same connection: true
+quotas: [{producer_byte_rate=1048576.0}]
+SCRAM: 2
+producers: 6
+group: Consumer, with [orders-0]
+voters: 1
+reassignments: {}
 ";
 
 fn directory() -> PathBuf {
@@ -164,6 +180,23 @@ async fn consoles_can_administrate_topics_and_groups() {
     nodes.client().delete_topic(super::TOPIC).await.unwrap();
     let shown = shell(CONSOLE, nodes.servers().join(",")).await.unwrap();
     assert_eq!(shown, CONSOLE_EXPECTED);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "downloads Kafka"]
+async fn the_java_client_logs_in_with_each_mechanism() {
+    install().await;
+    let company = Company::start().await;
+    let quota = Some(Quota { write_bytes_per_second: Some(1 << 20), ..Quota::default() });
+    company
+        .admin
+        .call(AlterUserRequest { name: "shop".to_owned(), quota, ..Default::default() })
+        .await
+        .unwrap();
+    let variables = company.variables().map(|(name, value)| format!("{name}={value}")).join(" ");
+    let script =
+        format!("{variables} java {} Logins", JAVA.map(|word| format!("'{word}'")).join(" "));
+    assert_eq!(shell(&script, String::new()).await.unwrap(), LOGINS_EXPECTED);
 }
 
 /// The counts are in a topic, so a program without its directory continues with them.

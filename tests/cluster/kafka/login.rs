@@ -1,5 +1,6 @@
 //! Logins and permissions of Kafka clients.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use Permission::{Group, Manage, Read, Write};
@@ -18,6 +19,14 @@ use quipu::kafka::messages::admin::{
     DescribeLogDirsResponse, IncrementalAlterConfigsRequest, ReplacedConfigs,
 };
 use quipu::kafka::messages::apis::{Api, ApiVersionsRequest, ApiVersionsResponse};
+use quipu::kafka::messages::describe::{
+    ConsumerGroupDescribeRequest, ConsumerGroupDescribeResponse, DescribeClientQuotasRequest,
+    DescribeClientQuotasResponse, DescribeProducersRequest, DescribeProducersResponse,
+    DescribeQuorumRequest, DescribeQuorumResponse, DescribeTopicPartitionsRequest,
+    DescribeTopicPartitionsResponse, DescribeUserScramCredentialsRequest,
+    DescribeUserScramCredentialsResponse, ListPartitionReassignmentsRequest,
+    ListPartitionReassignmentsResponse, NamedPartitions,
+};
 use quipu::kafka::messages::groups::{
     ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse, DeleteGroupsRequest,
     DeleteGroupsResponse, DescribeGroupsRequest, DescribeGroupsResponse, FindCoordinatorRequest,
@@ -262,11 +271,14 @@ async fn try_request(client: &mut Client, api: Api) -> (i16, &'static [Permissio
             (done.error_code, &[])
         }
         Api::DescribeAcls => {
-            let principal = Some("User:without-3".to_owned());
-            let request = DescribeAclsRequest { pattern_type: 1, principal, ..Default::default() };
+            let request = DescribeAclsRequest { pattern_type: 1, ..Default::default() };
             let done: DescribeAclsResponse = call(client, api, 2, &request).await;
             let acls = done.resources.iter().flat_map(|shown| &shown.acls);
-            assert_eq!(acls.map(|acl| acl.operation).collect::<Vec<_>>(), [3, 4, 3, 6]);
+            let users: BTreeSet<_> = acls.clone().map(|acl| &acl.principal).collect();
+            assert_eq!(users.len(), 1, "a user sees only its own permissions");
+            if users.contains(&"User:without-3".to_owned()) {
+                assert_eq!(acls.map(|acl| acl.operation).collect::<Vec<_>>(), [3, 4, 3, 6]);
+            }
             (done.error_code, &[])
         }
         Api::CreateAcls => {
@@ -328,6 +340,45 @@ async fn try_request(client: &mut Client, api: Api) -> (i16, &'static [Permissio
         Api::InitProducerId => {
             let request = InitProducerIdRequest::default();
             let done: InitProducerIdResponse = call(client, api, 4, &request).await;
+            (done.error_code, &[])
+        }
+        Api::ConsumerGroupDescribe => {
+            let request =
+                ConsumerGroupDescribeRequest { group_ids: vec![group_id], ..Default::default() };
+            let done: ConsumerGroupDescribeResponse = call(client, api, 1, &request).await;
+            (done.groups[0].error_code, &[])
+        }
+        // One of Read and Write is enough.
+        Api::DescribeProducers => {
+            let topics = vec![NamedPartitions { name: topic(), partition_indexes: vec![0] }];
+            let done: DescribeProducersResponse =
+                call(client, api, 0, &DescribeProducersRequest { topics }).await;
+            (done.topics[0].partitions[0].error_code, &[])
+        }
+        Api::DescribeTopicPartitions => {
+            let request = DescribeTopicPartitionsRequest::default();
+            let done: DescribeTopicPartitionsResponse = call(client, api, 0, &request).await;
+            (done.topics[0].error_code, &[])
+        }
+        Api::DescribeQuorum => {
+            let request = DescribeQuorumRequest::default();
+            let done: DescribeQuorumResponse = call(client, api, 1, &request).await;
+            (done.error_code, &[])
+        }
+        Api::ListPartitionReassignments => {
+            let request = ListPartitionReassignmentsRequest::default();
+            let done: ListPartitionReassignmentsResponse = call(client, api, 0, &request).await;
+            (done.error_code, &[])
+        }
+        Api::DescribeClientQuotas => {
+            let request = DescribeClientQuotasRequest::default();
+            let done: DescribeClientQuotasResponse = call(client, api, 1, &request).await;
+            (done.error_code, &[])
+        }
+        Api::DescribeUserScramCredentials => {
+            let request = DescribeUserScramCredentialsRequest::default();
+            let done: DescribeUserScramCredentialsResponse = call(client, api, 0, &request).await;
+            assert_eq!(done.results.len(), 1, "a user sees only itself");
             (done.error_code, &[])
         }
     }
@@ -413,8 +464,8 @@ async fn only_a_name_with_its_token_logs_in() {
 
     let mut client = Client::connect_with_tls(address, &tls).await;
     assert_eq!(client.authenticate("shop", token.reveal()).await.error_code, 34);
-    let plain = || vec!["PLAIN".to_owned()];
-    assert_eq!(client.choose("SCRAM-SHA-256", 1).await, (33, plain()));
+    let (code, mechanisms) = client.choose("GSSAPI", 1).await;
+    assert_eq!((code, mechanisms.len()), (33, 4));
     let other = Token::random("shop");
     let invalid = "the token is not valid";
     let no_token = "the password is no token";
@@ -423,15 +474,16 @@ async fn only_a_name_with_its_token_logs_in() {
         ("billing", token.reveal(), "use shop as the user name"),
         ("shop", "secret", no_token),
         ("", "", no_token),
-        ("\0", "", no_token),
+        ("\0", "", "does not fit the SASL mechanism"),
     ] {
-        assert_eq!(client.choose("PLAIN", 1).await, (0, plain()));
+        assert_eq!(client.choose("PLAIN", 1).await.0, 0);
         let refused = client.authenticate(name, token).await;
         assert_eq!(refused.error_code, 58, "{name:?}");
         assert!(refused.error_message.unwrap().contains(reason));
     }
     client.log_in(&token).await;
-    assert_eq!(client.choose("PLAIN", 1).await.0, 34, "there is one login");
+    // Clients log in again before their token expires.
+    client.log_in(&token).await;
     assert_eq!(try_request(&mut client, Api::Fetch).await.0, 0);
 
     let mut silent = Client::connect_with_tls(address, &tls).await;

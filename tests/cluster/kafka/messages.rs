@@ -8,6 +8,7 @@ use quipu::kafka::codec::{Bytes, Reader, Value, Writer};
 use quipu::kafka::messages::acls::*;
 use quipu::kafka::messages::admin::*;
 use quipu::kafka::messages::apis::*;
+use quipu::kafka::messages::describe::*;
 use quipu::kafka::messages::groups::*;
 use quipu::kafka::messages::records::*;
 use quipu::kafka::messages::transactions::*;
@@ -124,6 +125,13 @@ types! {
     DescribeTransactions: DescribeTransactionsRequest, DescribeTransactionsResponse;
     ListTransactions: ListTransactionsRequest, ListTransactionsResponse;
     ConsumerGroupHeartbeat: ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse;
+    ListPartitionReassignments: ListPartitionReassignmentsRequest, ListPartitionReassignmentsResponse;
+    DescribeClientQuotas: DescribeClientQuotasRequest, DescribeClientQuotasResponse;
+    DescribeUserScramCredentials: DescribeUserScramCredentialsRequest, DescribeUserScramCredentialsResponse;
+    DescribeQuorum: DescribeQuorumRequest, DescribeQuorumResponse;
+    DescribeProducers: DescribeProducersRequest, DescribeProducersResponse;
+    ConsumerGroupDescribe: ConsumerGroupDescribeRequest, ConsumerGroupDescribeResponse;
+    DescribeTopicPartitions: DescribeTopicPartitionsRequest, DescribeTopicPartitionsResponse;
 }
 
 #[tokio::test]

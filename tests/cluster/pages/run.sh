@@ -13,6 +13,7 @@ if [[ $$ != 1 ]]; then
     # The namespaces have no network.
     [[ $2 != *from-kafka.md ]] || mvn --quiet --batch-mode --file "$ROOT/tests/cluster/pages/pom.xml" \
         dependency:copy-dependencies -DoutputDirectory="$ROOT/target/tools/kafka"
+    [[ $2 != *kubernetes.md ]] || bash "$ROOT/tests/cluster/pages/kubernetes.sh" install
     [[ $(id -u) == 0 ]] || as_root=--map-root-user
     exec env --ignore-environment ROOT="$ROOT" PATH="$ROOT/target/tools/python/bin:$PATH" LANG=C.UTF-8 \
         CARGO_HOME="${CARGO_HOME:-$HOME/.cargo}" RUSTUP_HOME="${RUSTUP_HOME:-$HOME/.rustup}" \

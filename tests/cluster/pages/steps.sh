@@ -24,7 +24,7 @@ serve() {
 
 # Starts some nodes of a cluster of three.
 members() {
-    for n in "$@"; do serve "$n" --node-id "$n" --seeds 1@127.0.0.1:7501,2@127.0.0.1:7502,3@127.0.0.1:7503; done
+    for n in "$@"; do serve "$n" --node-id "$n" --rack "zone-$n" --seeds 1@127.0.0.1:7501,2@127.0.0.1:7502,3@127.0.0.1:7503; done
 }
 
 stop() { for n in "$@"; do kill -9 "${pids[$n]}" && { wait "${pids[$n]}" || true; }; done; }
@@ -38,6 +38,20 @@ fill() {
 
 has_record() { quipu consume orders --until-end --timeout 5s | grep "$1"; }
 generate_client() { python -m grpc_tools.protoc -I proto --python_out=. --grpc_python_out=. proto/quipu/v1/*.proto; }
+
+# Starts a node with users, creates a topic, and selects the context of an administrator.
+serve_with_users() {
+    quipu keygen tls
+    serve 1 --tls-dir tls --advertise log-1:7401 --log-format json
+    ready 1
+    ln -s /run/nodes.log node.log
+    quipu context add prod log-1:7401 --ca tls/ca.crt --token tls/admin.token
+    quipu context use prod
+    quipu topic create orders
+}
+
+# Creates a key and a certificate: `certificate FILE_NAME OPTION...`.
+certificate() { openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -noenc -keyout "$1.key" -out "$1.crt" "${@:2}"; }
 
 # Gives a host name a network namespace of its own, so that its node can use the same ports: `machine NAME NUMBER`.
 machine() {
@@ -89,6 +103,13 @@ prepare() {
     rust) cd "$ROOT" && export CARGO_NET_OFFLINE=true CARGO_TARGET_DIR=$ROOT/target/tmp/pages ;;
     patterns) generate_client; serve 1; ready 1 ;;
     security) generate_client ;;
+    quotas | audit) serve_with_users ;;
+    logins)
+        serve_with_users
+        certificate company -subj /CN=company
+        certificate shop -subj /CN=shop.example.org -CA company.crt -CAkey company.key -addext basicConstraints=CA:FALSE
+        ;;
+    zones) members 1 2 3; ready 1 2 3 ;;
     sizing | monitoring | upgrades | backups) serve 1; ready 1; fill ;;
     disks) members 1 2 3; ready 1 2 3; fill; eventually has_record cup; stop 2 3; rm -r /var/lib/quipu[23]; members 2 3 ;;
     from-kafka) members 1 2 3; start_kafka; ready 1 2 3 ;;
@@ -138,6 +159,9 @@ after() {
     tutorial:'kill -9'*) eventually quipu consume orders --last 1 --server 127.0.0.1:7401,127.0.0.1:7402 ;;
     tutorial:'start_node '*) ready 1 2 3 ;;
     security:'quipu keygen tls') serve 1 --tls-dir tls --advertise log-1:7401; ready 1 ;;
+    logins:'cp company.crt'*) eventually curl --fail -k --cert shop.crt --key shop.key https://log-1:7401/topics/orders ;;
+    audit:'quipu topic delete'*) eventually grep DeleteTopic /run/nodes.log ;;
+    zones:*'quipu produce'*) eventually sh -c "quipu topic describe orders | grep -E '^ +0 +1 +[0-9]+ +1,2,3 +- '" ;;
     disks:'quipu topic recover'*) eventually has_record cup ;;
     cluster:'quipu serve'*)
         for n in 2 3; do
@@ -148,3 +172,5 @@ after() {
         ;;
     esac
 }
+
+[[ $name != kubernetes ]] || source "$ROOT/tests/cluster/pages/kubernetes-steps.sh"

@@ -11,6 +11,11 @@ use quipu::kafka::messages::admin::{
 use quipu::kafka::messages::apis::{
     Api, ApiVersionsRequest, SaslAuthenticateRequest, SaslHandshakeRequest,
 };
+use quipu::kafka::messages::describe::{
+    ConsumerGroupDescribeRequest, DescribeClientQuotasRequest, DescribeProducersRequest,
+    DescribeQuorumRequest, DescribeTopicPartitionsRequest, DescribeUserScramCredentialsRequest,
+    ListPartitionReassignmentsRequest,
+};
 use quipu::kafka::messages::groups::{
     ConsumerGroupHeartbeatRequest, DeleteGroupsRequest, DescribeGroupsRequest,
     FindCoordinatorRequest, HeartbeatRequest, JoinGroupRequest, LeaveGroupRequest,
@@ -73,6 +78,13 @@ pub(crate) fn run(input: &[u8]) {
         Api::EndTxn => check::<EndTxnRequest>,
         Api::ListTransactions => check::<ListTransactionsRequest>,
         Api::DescribeTransactions => check::<DescribeTransactionsRequest>,
+        Api::ListPartitionReassignments => check::<ListPartitionReassignmentsRequest>,
+        Api::DescribeClientQuotas => check::<DescribeClientQuotasRequest>,
+        Api::DescribeUserScramCredentials => check::<DescribeUserScramCredentialsRequest>,
+        Api::DescribeQuorum => check::<DescribeQuorumRequest>,
+        Api::DescribeProducers => check::<DescribeProducersRequest>,
+        Api::ConsumerGroupDescribe => check::<ConsumerGroupDescribeRequest>,
+        Api::DescribeTopicPartitions => check::<DescribeTopicPartitionsRequest>,
     };
     check(Bytes::copy_from_slice(content), version, api.is_flexible(version));
 }

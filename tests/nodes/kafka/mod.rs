@@ -3,6 +3,7 @@
 mod admin;
 mod classic;
 mod consumer;
+pub mod followers;
 pub mod members;
 mod one_address;
 mod storage;
@@ -156,31 +157,41 @@ async fn read_all(client: &mut Client, end: i64) -> Vec<String> {
     while (values.len() as i64) < end {
         let data = fetch(client, TOPIC, values.len() as i64).await.unwrap();
         assert_eq!(data.error_code, 0);
-        let mut records = data.records.unwrap();
-        while !records.is_empty() {
-            let len = 12 + u32::from_be_bytes(records[8..12].try_into().unwrap()) as usize;
-            let batch = records.split_to(len);
-            values.extend(values_of(&batch));
-        }
+        values.extend(batches(data.records.unwrap()).flat_map(|batch| values_of(&batch)));
     }
     values
 }
 
-/// Returns the values of a batch whose records have no key, no headers and short values.
+/// Returns the values of a batch as texts.
 fn values_of(batch: &Bytes) -> Vec<String> {
+    let text = |(_, value): (i64, Bytes)| String::from_utf8(value.into()).unwrap();
+    records_of(batch).into_iter().map(text).collect()
+}
+
+/// Returns the offsets and values of a batch.
+fn records_of(batch: &Bytes) -> Vec<(i64, Bytes)> {
+    let base_offset = i64::from_be_bytes(batch[..8].try_into().unwrap());
     let mut records = &batch[61..];
-    let mut values = Vec::new();
+    let mut found = Vec::new();
     while let Some((len, rest)) = varint(records) {
         let (record, after) = rest.split_at(len as usize);
-        let (_, rest) = varint(&record[1..]).unwrap();
-        let (_, rest) = varint(rest).unwrap();
-        let (key, rest) = varint(rest).unwrap();
-        assert_eq!(key, -1);
-        let (len, rest) = varint(rest).unwrap();
-        values.push(String::from_utf8(rest[..len as usize].to_vec()).unwrap());
+        let (_time, rest) = varint(&record[1..]).unwrap();
+        let (offset_delta, rest) = varint(rest).unwrap();
+        let (key_len, rest) = varint(rest).unwrap();
+        let (len, rest) = varint(&rest[key_len.max(0) as usize..]).unwrap();
+        let value = Bytes::copy_from_slice(&rest[..len.max(0) as usize]);
+        found.push((base_offset + i64::from(offset_delta), value));
         records = after;
     }
-    values
+    found
+}
+
+/// Splits the records of a response into batches.
+fn batches(mut records: Bytes) -> impl Iterator<Item = Bytes> {
+    std::iter::from_fn(move || {
+        let len = u32::from_be_bytes(records.get(8..12)?.try_into().unwrap());
+        Some(records.split_to(12 + len as usize))
+    })
 }
 
 /// Reads a zigzag varint of up to five bytes.

@@ -11,6 +11,8 @@ use quipu::proto::v1::{
     DescribeTopicRequest, ErrorReason, FetchRequest, ListTopicsRequest, ProduceStreamRequest,
 };
 use quipu_testing::http1::get_text;
+use quipu_testing::leader;
+use quipu_testing::load::{Load, TOPIC};
 use quipu_testing::tls::{Channel, channel};
 use quipu_testing::wait_for;
 use tokio::net::TcpStream;
@@ -150,4 +152,34 @@ async fn a_restarted_node_without_a_majority_reports_no_newer_topic_as_unknown()
         // The node has recorded nothing yet.
         cluster.start_all().await;
     }
+}
+
+/// Kubernetes starts a pod with its old volume when a cluster grows again.
+#[apply(simulated)]
+async fn a_removed_node_joins_again_only_with_the_setting_rejoin() {
+    let mut cluster = Cluster::start(3).await;
+    let client = cluster.client();
+    cluster.add().config.join = false;
+    cluster.start_all().await;
+    cluster.create_topic(4, 3).await;
+    let load = Load::start(&client).await;
+    client.decommission_node(4, false).await.unwrap();
+    let has_nodes =
+        async |count| client.describe_cluster().await.is_ok_and(|seen| seen.nodes.len() == count);
+    wait_for("the removal", async || has_nodes(3).await).await;
+    cluster.node(4).kill();
+    cluster.node(4).may_fail = true;
+    cluster.node(4).start();
+    wait_for("the refusal", async || cluster.node(4).note_exit()).await;
+    assert!(cluster.node(4).log().contains("belongs to a removed node"));
+
+    cluster.node(4).config.rejoin = true;
+    cluster.start_all().await;
+    assert!(has_nodes(4).await);
+    client.move_partition(TOPIC, 0, vec![4]).await.unwrap();
+    wait_for("the move", async || leader(&client, TOPIC, 0).await == 4).await;
+    // A node that was not removed keeps its data.
+    cluster.node(4).kill();
+    cluster.start_all().await;
+    load.stop().await.expect_all(&client).await;
 }

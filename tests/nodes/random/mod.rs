@@ -18,13 +18,14 @@ use quipu::raft::Membership;
 use quipu::types::ReplicaId;
 use quipu_testing::workloads::checker::check;
 use quipu_testing::workloads::clients::{PARTITIONS, Shared, TOPIC};
-use quipu_testing::workloads::{Plan, Workloads, check_times, read_all};
+use quipu_testing::workloads::{Plan, Workloads, check_times, read_all, transfers};
 use quipu_testing::{members, wait_for};
 use tokio::task::{JoinHandle, spawn_local};
 use tokio::time::sleep;
 
 use self::faults::{COMMON, DELAYS, Fault, Schedule, WITH_THREE_REPLICAS, WORKERS_HOST};
 use crate::cluster::Cluster;
+use crate::kafka::followers;
 use crate::kernel;
 use crate::node::Node;
 use crate::seeds::Seeds;
@@ -90,6 +91,23 @@ fn transactions_are_stored_as_a_whole_or_not_at_all() {
         }
         if kernel::rng().chance(500) {
             run.add(clients::move_coordinator(run.shared.clone(), run.end));
+        }
+        run.inject_faults().await.unwrap();
+    });
+}
+
+#[test]
+fn followers_give_kafka_clients_only_committed_records() {
+    SEEDS.run(async || {
+        let mut run = Run::start(&[COMMON, WITH_THREE_REPLICAS, &[Fault::LeaderTransfer; 5]]).await;
+        run.plan.transfers = Some((0, 2));
+        for rack in ["rack-1", "rack-2", "rack-3"] {
+            run.add(followers::read_and_compare(
+                run.shared.clone(),
+                transfers::TOPIC,
+                rack,
+                run.end,
+            ));
         }
         run.inject_faults().await.unwrap();
     });

@@ -15,7 +15,7 @@ pub mod clients;
 mod ending;
 pub mod history;
 mod tables;
-mod transfers;
+pub mod transfers;
 pub mod value;
 pub mod workers;
 

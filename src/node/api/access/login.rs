@@ -1,73 +1,257 @@
 //! Turns a login into a user.
 //!
-//! Each login mechanism creates a [`Principal`], and [`Principal::user`] finds the principal's user
+//! Each login mechanism creates a [`Principal`], and [`Access::user`] finds the principal's user
 //! in the metadata. A node repeats that step for each request, so a credential that was revoked or
 //! has expired stops working at once. No other module knows what a credential is.
 
-use std::time::{Duration, UNIX_EPOCH};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use quipu_engine::cluster::State;
 use quipu_engine::cluster::command::User;
-use quipu_protocol::tls::{ADMIN, NodeTls, TokenHash, user_of};
+use quipu_engine::group::subscription::matches;
+use quipu_protocol::proto::internal::ServeKafkaRequest;
+use quipu_protocol::tls::{
+    ADMIN, ClientCertificate, NodeTls, Scram, TokenHash, is_jwt, token_id, user_of,
+};
 use quipu_protocol::types::now_ms;
+use quipu_protocol::types::text::time;
 
-use super::AccessError;
+use super::oidc::Key;
+use super::{Access, AccessError, invalid};
+use crate::api::Error;
 use crate::api::call_limit::Holder;
 
+// A stranger must not learn which users exist, so an unknown user and an unknown token have the same error.
 const UNKNOWN_TOKEN: &str = "the token is not valid: it was revoked, or is not from this cluster";
+/// Time after the expiry of an external credential in which running calls can end in order. New calls get no such time.
+const EXPIRY_GRACE_MS: i64 = 3_000;
 
-/// The user that a client claims to be, and the credential that the client has shown.
+/// What a client shows to log in.
+#[derive(Debug)]
+pub(crate) enum Credential<'a> {
+    /// A token of Quipu, which contains the name of its user, or a JSON Web Token.
+    Token(&'a str),
+    Certificate(Arc<ClientCertificate>),
+    /// The result of an earlier login.
+    Principal(Principal),
+}
+
+/// The user that a client claims to be, and the client's proof.
 #[derive(Debug, Clone)]
 pub(crate) struct Principal {
     name: String,
-    token: TokenHash,
+    proof: Proof,
+}
+
+#[derive(Debug, Clone)]
+enum Proof {
+    Token(TokenHash),
+    /// An external identity like `oidc:alice@example.org`. The user must have this identity.
+    Identity {
+        identity: String,
+        expires_ms: i64,
+        witness: Witness,
+    },
+}
+
+/// The reason why a node believes an external identity.
+#[derive(Debug, Clone)]
+enum Witness {
+    /// The key of the issuer that has signed the client's token.
+    Key(Weak<Key>),
+    Certificate(Arc<ClientCertificate>),
+    /// Another node has the client's connection, and ends it when the credential is no longer valid.
+    Node,
 }
 
 impl Principal {
-    /// The login of gRPC, HTTP and SQS: a bearer token, which contains the name of its user.
-    pub(crate) fn bearer(token: &str) -> Self {
-        Self::plain(user_of(token).unwrap_or_default(), token)
+    /// Returns the principal of a client that has sent a name with a token of Quipu.
+    pub(crate) fn with_token(name: &str, token: &str) -> Self {
+        Self { name: name.to_owned(), proof: Proof::Token(TokenHash::of(token)) }
     }
 
-    /// The login of Kafka clients: SASL/PLAIN with a token as the password.
-    pub(crate) fn plain(name: &str, token: &str) -> Self {
-        Self { name: name.to_owned(), token: TokenHash::of(token) }
+    /// Returns the login that [`Self::pass_on`] has put into a request, if there is one.
+    pub(crate) fn forwarded(request: &ServeKafkaRequest) -> Option<Self> {
+        let proof = match request.identity.clone() {
+            identity if identity.is_empty() => {
+                Proof::Token(TokenHash::from_bytes(&request.token_sha256)?)
+            }
+            identity => Proof::Identity { identity, expires_ms: i64::MAX, witness: Witness::Node },
+        };
+        Some(Self { name: request.user.clone(), proof })
     }
 
-    /// A login that another node has passed on as [`Self::name`] and [`Self::credential`].
-    pub(crate) fn forwarded(name: String, credential: &[u8]) -> Option<Self> {
-        TokenHash::from_bytes(credential).map(|token| Self { name, token })
+    /// Puts the login into a request for another node.
+    pub(crate) fn pass_on(&self, request: &mut ServeKafkaRequest) {
+        request.user.clone_from(&self.name);
+        match &self.proof {
+            Proof::Token(hash) => request.token_sha256 = hash.bytes().to_vec().into(),
+            Proof::Identity { identity, .. } => request.identity.clone_from(identity),
+        }
     }
 
     pub(crate) fn name(&self) -> &str {
         &self.name
     }
 
-    pub(crate) fn credential(&self) -> &[u8] {
-        self.token.bytes()
-    }
-
     pub(crate) fn holder(&self) -> Holder {
         Holder::User(self.name.clone())
     }
 
-    /// Returns true for the token in `admin.token`, which is valid without the metadata.
-    pub(super) fn is_built_in_admin(&self, tls: &NodeTls) -> bool {
-        self.name == ADMIN && tls.is_admin(&self.token)
+    /// Returns the time until a JSON Web Token expires. The client is expected to have a newer token by then.
+    pub(crate) fn lifetime(&self) -> Option<Duration> {
+        let Proof::Identity { expires_ms, witness: Witness::Key(_), .. } = &self.proof else {
+            return None;
+        };
+        Some(Duration::from_millis(expires_ms.saturating_sub(now_ms()).max(1).unsigned_abs()))
     }
 
-    /// Returns the user, if the credential is valid now.
-    pub(super) fn user<'a>(&self, state: &'a State) -> Result<&'a User, AccessError> {
-        // A stranger must not learn which users exist, so both cases have the same error.
-        let unknown = || AccessError::InvalidToken(UNKNOWN_TOKEN.to_owned());
-        let user = state.user(&self.name).ok_or_else(unknown)?;
-        let token =
-            user.tokens.iter().find(|token| self.token.is(&token.hash)).ok_or_else(unknown)?;
-        if token.expires_ms > 0 && token.expires_ms <= now_ms() {
-            let since = UNIX_EPOCH + Duration::from_millis(token.expires_ms.unsigned_abs());
-            let since = humantime::format_rfc3339_seconds(since);
-            return Err(AccessError::InvalidToken(format!("the token has expired at {since}")));
+    /// Names the credential for the audit log, without its secret.
+    pub(super) fn login(&self) -> String {
+        match &self.proof {
+            Proof::Token(hash) => format!("token:{}/{}", self.name, token_id(hash.bytes())),
+            Proof::Identity { identity, .. } => identity.clone(),
         }
-        Ok(user)
     }
+
+    /// Returns true for the token in `admin.token`, which is valid without the metadata.
+    pub(super) fn is_built_in_admin(&self, tls: &NodeTls) -> bool {
+        self.name == ADMIN && matches!(&self.proof, Proof::Token(hash) if tls.is_admin(hash))
+    }
+}
+
+impl Access {
+    /// Returns the principal for a credential. [`Self::user`] checks tokens of Quipu, and this function all other credentials.
+    ///
+    /// # Errors
+    /// [`AccessError::InvalidToken`]; [`Error::Starting`]; [`Error::IssuerUnreachable`].
+    pub(crate) async fn identify(&self, credential: Credential<'_>) -> Result<Principal, Error> {
+        match credential {
+            Credential::Principal(principal) => Ok(principal),
+            Credential::Token(token) if is_jwt(token) => {
+                let no_issuer =
+                    || invalid("this node accepts no tokens of OpenID Connect: set oidc.issuer");
+                let verified = self.state.issuer().ok_or_else(no_issuer)?.verify(token).await?;
+                check_expiry("token", verified.expires_ms, 0)?;
+                let witness = Witness::Key(verified.key.clone());
+                self.find_identity(&verified.identities, verified.expires_ms, witness).await
+            }
+            Credential::Token(token) => {
+                Ok(Principal::with_token(user_of(token).unwrap_or_default(), token))
+            }
+            Credential::Certificate(certificate) => {
+                check_expiry("client certificate", certificate.expires_ms, 0)?;
+                let identities: Vec<_> =
+                    certificate.names.iter().map(|name| format!("certificate:{name}")).collect();
+                self.find_identity(
+                    &identities,
+                    certificate.expires_ms,
+                    Witness::Certificate(certificate),
+                )
+                .await
+            }
+        }
+    }
+
+    async fn find_identity(
+        &self,
+        identities: &[String],
+        expires_ms: i64,
+        witness: Witness,
+    ) -> Result<Principal, Error> {
+        let find = |state: &State| {
+            let (user, identity) = state.user_with_identity(identities)?;
+            Some((user.name.clone(), identity.to_owned()))
+        };
+        let Some((name, identity)) = self.find_newest(find).await? else {
+            let first = identities.first().map_or("certificate:", String::as_str);
+            let text = format!(
+                "no user has the identity {first:?}: see `quipu user grant --help` for --identity"
+            );
+            return Err(invalid(text).into());
+        };
+        Ok(Principal { name, proof: Proof::Identity { identity, expires_ms, witness } })
+    }
+
+    /// Checks the proof of a SCRAM login against all tokens of a user. Returns the principal, and the ServerSignature.
+    ///
+    /// # Errors
+    /// [`AccessError::InvalidToken`]; [`Error::Starting`].
+    pub(crate) async fn identify_scram(
+        &self,
+        name: &str,
+        scram: Scram,
+        message: &str,
+        proof: &[u8],
+    ) -> Result<(Principal, Vec<u8>), Error> {
+        let verify = |hash: &[u8], sha256: &[u8], sha512: &[u8]| {
+            let signature = scram.verify(
+                if scram == Scram::Sha256 { sha256 } else { sha512 },
+                message,
+                proof,
+            )?;
+            let proof = Proof::Token(TokenHash::from_bytes(hash)?);
+            Some((Principal { name: name.to_owned(), proof }, signature))
+        };
+        let of_user = |state: &State| {
+            let mut tokens = state.user(name)?.tokens.iter();
+            tokens.find_map(|token| verify(&token.hash, &token.scram_sha256, &token.scram_sha512))
+        };
+        let found = match self.tls.admin_hashes().filter(|_| name == ADMIN) {
+            Some(admin) => verify(&admin.sha256, &admin.scram_sha256, &admin.scram_sha512),
+            None => self.find_newest(of_user).await?,
+        };
+        let text = "the password is no valid token of this user, or the token has no keys for SCRAM: see `quipu user list`";
+        Ok(found.ok_or_else(|| invalid(text))?)
+    }
+
+    /// Searches the metadata. This node may not know a new user yet, so it asks the leader before it gives up.
+    async fn find_newest<T>(&self, find: impl Fn(&State) -> Option<T>) -> Result<Option<T>, Error> {
+        if let Some(found) = find(&*self.state.latest_state().await?) {
+            return Ok(Some(found));
+        }
+        self.state.refresh_before_refusal().await;
+        Ok(find(&*self.state.local_state()?))
+    }
+
+    /// Returns the user of a principal, if its credential is valid now.
+    pub(super) fn user<'a>(
+        &self,
+        state: &'a State,
+        principal: &Principal,
+    ) -> Result<&'a User, AccessError> {
+        let user = state.user(&principal.name);
+        let (identity, expires_ms, witness) = match &principal.proof {
+            Proof::Identity { identity, expires_ms, witness } => (identity, *expires_ms, witness),
+            Proof::Token(hash) => {
+                let token =
+                    user.and_then(|user| user.tokens.iter().find(|token| hash.is(&token.hash)));
+                let (user, token) = user.zip(token).ok_or_else(|| invalid(UNKNOWN_TOKEN))?;
+                if token.expires_ms > 0 {
+                    check_expiry("token", token.expires_ms, 0)?;
+                }
+                return Ok(user);
+            }
+        };
+        check_expiry("login", expires_ms, EXPIRY_GRACE_MS)?;
+        match witness {
+            Witness::Key(key) if key.strong_count() == 0 => {
+                return Err(invalid("the issuer has withdrawn the key of the token"));
+            }
+            Witness::Certificate(certificate) => {
+                self.tls.check_client(certificate).map_err(invalid)?;
+            }
+            Witness::Key(_) | Witness::Node => {}
+        }
+        let user = user.filter(|user| user.identities.iter().any(|entry| matches(entry, identity)));
+        user.ok_or_else(|| invalid(format!("the identity {identity:?} was revoked")))
+    }
+}
+
+fn check_expiry(what: &str, expires_ms: i64, grace_ms: i64) -> Result<(), AccessError> {
+    if expires_ms.saturating_add(grace_ms) <= now_ms() {
+        return Err(invalid(format!("the {what} has expired at {}", time(expires_ms))));
+    }
+    Ok(())
 }

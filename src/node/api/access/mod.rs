@@ -4,10 +4,14 @@
 //! may do. A [`Caller`] applies both to one call. `grpc::calls` and `kafka::client` create a caller
 //! for each request, so the functions that serve gRPC calls check nothing themselves.
 //!
+//! `oidc` verifies the tokens of an OpenID Connect issuer, and `view` decides what lists show.
+//!
 //! A node does not check the gRPC calls of other nodes: the client's own node has checked them.
 
 mod login;
+mod oidc;
 mod permission;
+mod view;
 
 use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
@@ -19,10 +23,15 @@ use quipu_protocol::proto::access::{Guarded, Need, Permission};
 use quipu_protocol::tls::NodeTls;
 use tokio::time::timeout;
 
-pub(crate) use self::login::Principal;
+pub(crate) use self::login::{Credential, Principal};
+pub(crate) use self::oidc::Issuer;
+pub use self::oidc::OidcConfig;
 pub(crate) use self::permission::dead_letter_queue_in;
 use self::permission::explain_denial;
+pub(crate) use self::view::View;
+use super::audit::Actor;
 use super::call_limit::Holder;
+use super::quota::Throttle;
 use super::{Context, Error};
 
 /// Interval at which open streams are checked if the metadata does not change: tokens expire, and
@@ -34,7 +43,7 @@ const NO_NEEDS: &[Need<'_>] = &[];
 /// An error about a user.
 #[derive(Debug, thiserror::Error)]
 pub enum AccessError {
-    /// The token is missing, unknown, revoked or expired.
+    /// The token or the certificate is missing, unknown, revoked or expired.
     #[error("{0}")]
     InvalidToken(String),
     /// The user lacks a permission.
@@ -51,6 +60,11 @@ pub enum AccessError {
     /// A user with this name exists.
     #[error("user {0:?} already exists")]
     UserExists(String),
+}
+
+/// Returns the error for a credential that is not valid.
+pub(crate) fn invalid(reason: impl std::fmt::Display) -> AccessError {
+    AccessError::InvalidToken(reason.to_string())
 }
 
 /// Decides what clients may do. A cheap clone.
@@ -85,23 +99,24 @@ impl Access {
             return Ok(());
         }
         let state = self.state.latest_state().await?;
-        if check(&state, user, request, false).is_ok() {
+        if self.check(&state, user, request, false).is_ok() {
             return Ok(());
         }
         // This node may not know a new user, token, permission or topic yet.
         let is_newest = self.state.refresh_before_refusal().await;
-        Ok(check(&*self.state.local_state()?, user, request, is_newest)?)
+        Ok(self.check(&*self.state.local_state()?, user, request, is_newest)?)
     }
-}
 
-/// Fails unless the credential of a principal is valid, and its user may send a request.
-fn check(
-    state: &State,
-    principal: &Principal,
-    request: &dyn Guarded,
-    is_newest: bool,
-) -> Result<(), AccessError> {
-    permission::check(state, principal.user(state)?, request, is_newest)
+    /// Fails unless the credential of a principal is valid, and its user may send a request.
+    fn check(
+        &self,
+        state: &State,
+        principal: &Principal,
+        request: &dyn Guarded,
+        is_newest: bool,
+    ) -> Result<(), AccessError> {
+        permission::check(state, self.user(state, principal)?, request, is_newest)
+    }
 }
 
 /// A client that makes a call, or sends a request in Kafka's protocol.
@@ -114,26 +129,26 @@ pub(crate) struct Caller {
     address: IpAddr,
     /// Missing for clients without a valid token, while the cluster changes to TLS.
     user: Option<Principal>,
+    throttle: Throttle,
     /// The permissions that the first request needed. The call ends when the user loses one.
     needs: Arc<OnceLock<Vec<Need<'static>>>>,
 }
 
 impl Caller {
-    /// Checks the token of a call, before its requests are read.
+    /// Checks the credential of a call, before its requests are read.
     ///
     /// # Errors
-    /// [`Error::TlsRequired`], and those of [`Access::authorize`].
+    /// [`Error::TlsRequired`], and those of [`Access::identify`] and [`Access::authorize`].
     pub(crate) async fn admit(
         access: Access,
         method: Method,
         address: IpAddr,
-        token: Result<Option<&str>, Error>,
+        credential: Result<Option<Credential<'_>>, Error>,
     ) -> Result<Arc<Self>, Error> {
-        let user = token.map(|token| token.map(Principal::bearer));
-        Self::new(access, method.name(), method.is_about_users(), address, user).await
+        Self::new(access, method.name(), method.is_about_users(), address, credential).await
     }
 
-    /// Checks the user of a request in Kafka's protocol. The user has logged in before.
+    /// Checks the credential of a request in Kafka's protocol.
     ///
     /// # Errors
     /// As [`Self::admit`].
@@ -141,9 +156,9 @@ impl Caller {
         access: Access,
         request: &'static str,
         address: IpAddr,
-        user: Result<Option<Principal>, Error>,
+        credential: Result<Option<Credential<'_>>, Error>,
     ) -> Result<Arc<Self>, Error> {
-        Self::new(access, request, false, address, user).await
+        Self::new(access, request, false, address, credential).await
     }
 
     async fn new(
@@ -151,20 +166,56 @@ impl Caller {
         method: &'static str,
         is_about_users: bool,
         address: IpAddr,
-        user: Result<Option<Principal>, Error>,
+        credential: Result<Option<Credential<'_>>, Error>,
     ) -> Result<Arc<Self>, Error> {
-        let found = match user {
-            Ok(Some(user)) => access.authorize(&user, &NO_NEEDS).await.map(|()| user),
-            Ok(None) => Err(AccessError::InvalidToken("this call needs a token".to_owned()).into()),
+        let claimed = match credential {
+            Ok(Some(credential)) => access.identify(credential).await,
+            Ok(None) => Err(invalid("this call needs a token").into()),
             Err(error) => Err(error),
         };
-        let needs = Arc::default();
-        let mut caller = Self { access, method, is_about_users, address, user: None, needs };
-        match found {
-            Ok(user) => caller.user = Some(user),
+        let mut caller = Self {
+            access,
+            method,
+            is_about_users,
+            address,
+            user: None,
+            throttle: Throttle::default(),
+            needs: Arc::default(),
+        };
+        match claimed {
+            Ok(user) => match caller.access.authorize(&user, &NO_NEEDS).await {
+                Ok(()) => {
+                    caller.throttle = Throttle::new(&caller.access.state, user.name());
+                    caller.user = Some(user);
+                }
+                Err(error) => {
+                    caller.refuse_as(Actor { login: user.login(), ..Actor::at(address) }, error)?;
+                }
+            },
             Err(error) => caller.refuse(error)?,
         }
         Ok(Arc::new(caller))
+    }
+
+    /// Returns the throttle of a client's user.
+    pub(crate) fn throttle(caller: Option<&Self>) -> Throttle {
+        caller.map(|caller| caller.throttle.clone()).unwrap_or_default()
+    }
+
+    /// Returns the part of the cluster that a client sees in lists.
+    pub(crate) fn view(caller: Option<&Self>) -> View {
+        let Some(Self { access, user: Some(user), .. }) = caller else { return View::default() };
+        if user.is_built_in_admin(&access.tls) || access.tls.is_optional() {
+            return View::default();
+        }
+        View::of_user(access.state.node().state(), user.name())
+    }
+
+    /// Describes a client for the audit log.
+    pub(crate) fn actor(caller: Option<&Self>, address: IpAddr) -> Actor {
+        let of_user =
+            |user: &Principal| Actor { user: user.name().to_owned(), login: user.login(), address };
+        caller.and_then(Self::user).map_or_else(|| Actor::at(address), of_user)
     }
 
     /// Returns the user. `None` for clients without a valid token, while the cluster changes to TLS.
@@ -191,20 +242,13 @@ impl Caller {
         if let Err(error) = self.access.authorize(user, request).await {
             return self.refuse(error);
         }
-        let mut needs = Vec::new();
-        request.needs(&mut |need| {
-            if matches!(need.permission, Permission::Manage | Permission::Admin) {
-                let method = self.method;
-                let name = &*need.name;
-                tracing::info!(user = user.name(), address = %self.address, method, name, "allowed");
+        if self.needs.get().is_none() {
+            let mut needs = Vec::new();
+            request.needs(&mut |need| needs.push(need.into_owned()));
+            if !needs.is_empty() {
+                // Only the first request counts.
+                let _ = self.needs.set(needs);
             }
-            if self.needs.get().is_none() {
-                needs.push(need.into_owned());
-            }
-        });
-        if !needs.is_empty() {
-            // Only the first request counts.
-            let _ = self.needs.set(needs);
         }
         Ok(())
     }
@@ -215,12 +259,19 @@ impl Caller {
         let state = self.access.state.node().state();
         let is_admin = user.is_built_in_admin(&self.access.tls);
         let needs = std::slice::from_ref(need);
-        is_admin || self.access.tls.is_optional() || check(&state, user, &needs, true).is_ok()
+        is_admin
+            || self.access.tls.is_optional()
+            || self.access.check(&state, user, &needs, true).is_ok()
     }
 
     /// Waits until the client may no longer make the call.
     pub(crate) async fn refused(self: Arc<Self>) -> Error {
         self.loses(&*self).await
+    }
+
+    /// Waits until the client's credential is no longer valid.
+    pub(crate) async fn logged_out(self: Arc<Self>) -> Error {
+        self.loses(&NO_NEEDS).await
     }
 
     /// Waits until the client may no longer send `request`.
@@ -239,15 +290,25 @@ impl Caller {
         }
     }
 
+    fn refuse(&self, error: Error) -> Result<(), Error> {
+        self.refuse_as(Self::actor(Some(self), self.address), error)
+    }
+
     /// Returns the error with which the call fails. While the cluster changes to TLS, only calls about users
     /// fail: otherwise any client could make itself an administrator.
-    fn refuse(&self, error: Error) -> Result<(), Error> {
+    fn refuse_as(&self, actor: Actor, error: Error) -> Result<(), Error> {
         let is_accepted = self.access.tls.is_optional() && !self.is_about_users;
         // A starting node refuses calls, too. No permission is missing then, so nothing is noted.
         if matches!(error, Error::Access(_) | Error::TlsRequired) {
-            let name = self.user.as_ref().map(|user| user.name().to_owned());
-            let client = name.unwrap_or_else(|| self.address.to_string());
-            self.access.state.counters().refused.note(client, self.method, &error, is_accepted);
+            let counters = self.access.state.counters();
+            counters.refused.note(actor.client(), self.method, &error, is_accepted);
+            let object = match &error {
+                Error::Access(AccessError::Denied { name, .. }) => name,
+                _ => "",
+            };
+            if !is_accepted {
+                counters.audit.refuse(actor, self.method, object, error.to_string());
+            }
         }
         if is_accepted { Ok(()) } else { Err(error) }
     }

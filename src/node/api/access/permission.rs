@@ -44,12 +44,13 @@ pub(super) fn explain_denial(user: &str, permission: Permission, name: &str) -> 
         Permission::Write => ("write", "topic", "--write"),
         Permission::Manage => ("manage", "topic", "--manage"),
         Permission::Group => ("use", "group", "--group"),
+        Permission::Monitor => ("monitor", "the cluster", "--monitor"),
         Permission::Admin | Permission::Unspecified => ("administer", "the cluster", "--admin"),
     };
     // People copy this command into a shell, and clients choose the name.
     let is_name = |byte: u8| byte.is_ascii_alphanumeric() || b"._-*".contains(&byte);
     let object = match (permission, name) {
-        (Permission::Admin | Permission::Unspecified, _) => String::new(),
+        (Permission::Admin | Permission::Monitor | Permission::Unspecified, _) => String::new(),
         (_, name) if name.is_empty() || !name.bytes().all(is_name) => " NAME".to_owned(),
         (_, name) if name.contains('*') => format!(" '{name}'"),
         (_, name) => format!(" {name}"),

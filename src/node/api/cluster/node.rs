@@ -10,6 +10,7 @@ use quipu_protocol::tls::NodeTls;
 use quipu_protocol::types::{LogId, now_ms};
 
 use super::{ALIVE_WITHIN, quarantine};
+use crate::api::access::Issuer;
 use crate::api::context::Context;
 use crate::api::counters::Obstacle;
 use crate::api::error::Error;
@@ -53,6 +54,7 @@ pub(crate) async fn describe(
         tls_error: tls_error.unwrap_or_default(),
         certificate_expires_ms: tls.and_then(NodeTls::certificate_expires_ms).unwrap_or(0),
         uncompacted_partitions: uncompacted(context),
+        oidc_error: context.issuer().and_then(Issuer::fetch_error).unwrap_or_default(),
     })
 }
 

@@ -26,6 +26,7 @@ use crate::api::convert::parse_filter;
 use crate::api::counters::add;
 use crate::api::log::fetch;
 use crate::api::lookup::PartitionRef;
+use crate::api::quota::Throttle;
 use crate::api::read_buffer::Disconnect;
 use crate::peer::{CallSource, RequestContext};
 
@@ -130,6 +131,7 @@ pub(super) struct MultiFetcher {
     context: Context,
     origin: CallSource,
     client: Disconnect,
+    throttle: Throttle,
     /// The group whose filters apply.
     pub(super) group: Option<Id>,
     parts: BTreeMap<u64, PartitionReader>,
@@ -149,11 +151,13 @@ impl MultiFetcher {
         origin: CallSource,
         credit: i64,
         client: Disconnect,
+        throttle: Throttle,
     ) -> Self {
         Self {
             context,
             origin,
             client,
+            throttle,
             group: None,
             is_stalled: false,
             parts: BTreeMap::new(),
@@ -266,7 +270,7 @@ impl MultiFetcher {
         while self.reading.len() < READS_MAX && self.credit > self.reserved {
             let Some(key) = self.ready.pop_front() else { return };
             let left = u32::try_from(self.credit - self.reserved).unwrap_or(u32::MAX);
-            let bytes = left.min(MESSAGE_BYTES);
+            let bytes = left.min(MESSAGE_BYTES).min(self.throttle.read_bytes_max());
             let Some(part) = self.parts.get_mut(&key).filter(|part| !part.is_paused) else {
                 continue;
             };

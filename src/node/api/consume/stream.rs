@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use futures_util::future::OptionFuture;
 use futures_util::stream::TryStreamExt as _;
 use quipu_protocol::proto::v1 as api;
 use quipu_protocol::proto::v1::consume_request::Message as Request;
@@ -19,6 +20,7 @@ use crate::api::context::Context;
 use crate::api::counters::add;
 use crate::api::error::Error;
 use crate::api::lifetime::{Lifetime, Messages, StreamContext};
+use crate::api::quota::{RECHECK_INTERVAL, Throttle};
 use crate::api::read_buffer::Disconnect;
 use crate::peer::{CallSource, RequestContext};
 
@@ -38,13 +40,14 @@ pub(super) struct Stream {
     client: Disconnect,
     /// IP address of the client.
     address: String,
+    throttle: Throttle,
 }
 
 /// A stream with its own partitions, or with partitions that a group assigns.
 ///
 /// * The fetcher reads only while `outbox` and `unsent` are empty. So a client that does not read
 ///   uses the memory of one turn at most.
-/// * A message with records is sent only if the client has given credit.
+/// * A message with records is sent only if the client has given credit, and if the quota of its user allows it.
 struct Running {
     stream: Stream,
     feed: MultiFetcher,
@@ -59,6 +62,8 @@ struct Running {
     /// When the client last read records or committed.
     active_at: Instant,
     sent_at: Instant,
+    /// The time at which the stream checks again whether the quota of the user allows records. Other responses do not wait.
+    throttled_until: Option<Instant>,
 }
 
 impl Stream {
@@ -72,13 +77,28 @@ impl Stream {
         let client = stream.client.clone();
         let address = stream.address.map(|address| address.to_string()).unwrap_or_default();
         let context = context.clone();
-        Self { context, requests, is_open: true, responses, lifetime, client, address }
+        Self {
+            context,
+            requests,
+            is_open: true,
+            responses,
+            lifetime,
+            client,
+            address,
+            throttle: stream.throttle.clone(),
+        }
     }
 
     /// Returns a fetcher for a client that gave this credit.
     fn fetcher(&self, origin: CallSource, credit_bytes: u32) -> Result<MultiFetcher, Error> {
         let credit = credit(credit_bytes)?;
-        Ok(MultiFetcher::new(self.context.clone(), origin, credit, self.client.clone()))
+        Ok(MultiFetcher::new(
+            self.context.clone(),
+            origin,
+            credit,
+            self.client.clone(),
+            self.throttle.clone(),
+        ))
     }
 
     /// Serves a member of a group until it leaves or disconnects.
@@ -139,7 +159,20 @@ impl Running {
             processing_timeout,
             active_at: Instant::now(),
             sent_at: Instant::now(),
+            throttled_until: None,
         }
+    }
+
+    /// Returns true if records have to wait for the quota, which all streams and calls of the user share.
+    fn is_throttled(&mut self) -> bool {
+        if self.throttled_until.is_none() && self.unsent.is_some() {
+            let delay = self.stream.throttle.count_read(0).min(RECHECK_INTERVAL);
+            if !delay.is_zero() {
+                self.stream.throttle.count_delay(delay);
+                self.throttled_until = Some(Instant::now() + delay);
+            }
+        }
+        self.throttled_until.is_some()
     }
 
     async fn run(mut self) -> Result<(), Error> {
@@ -154,7 +187,7 @@ impl Running {
     /// Processes one event. Returns false if the client has disconnected.
     async fn step(&mut self) -> Result<bool, Error> {
         self.take_outputs();
-        let has_credit = !self.feed.is_stalled(self.unsent.is_some());
+        let has_credit = !self.feed.is_stalled(self.unsent.is_some()) && !self.is_throttled();
         if has_credit && self.outbox.is_empty() {
             self.fill_outbox();
         }
@@ -190,6 +223,7 @@ impl Running {
                 return Err(Error::SlowConsumer);
             }
             () = sleep_until(heartbeat_at), if is_idle => self.send_heartbeat(),
+            Some(()) = OptionFuture::from(self.throttled_until.map(sleep_until)) => self.throttled_until = None,
             prepared = prepare(&mut self.unsent, &self.stream.context), if may_prepare => prepared?,
             (number, event) = self.feed.next(), if may_fetch && !is_leaving => {
                 self.on_fetched(number, event)?;
@@ -307,6 +341,7 @@ impl Running {
         let Some(unsent) = &mut self.unsent else { return };
         if let Some(data) = unsent.next_message(&self.stream.client) {
             self.feed.use_credit(data.credit_used_bytes);
+            self.stream.throttle.count_read(data.credit_used_bytes as usize);
             self.outbox.push_back(Response::Data(data));
         }
         self.unsent.take_if(|unsent| unsent.is_empty());

@@ -17,6 +17,7 @@ use tokio::time::Instant;
 use uuid::Uuid;
 
 use super::{lag, offsets, partitions, push};
+use crate::api::access::View;
 use crate::api::commands::execute;
 use crate::api::context::Context;
 use crate::api::convert;
@@ -290,8 +291,8 @@ fn shown_id(id: Option<Id>) -> String {
 
 pub(crate) async fn list(
     context: &Context,
+    view: &View,
     request: api::ListGroupsRequest,
-    _: RequestContext,
 ) -> Result<api::ListGroupsResponse, Error> {
     context.refresh().await;
     let state = context.local_state()?;
@@ -300,7 +301,7 @@ pub(crate) async fn list(
     let from = request.page_token.as_str().max(request.prefix.as_str());
     let groups = state.groups().named_from(from);
     let found = groups.take_while(|group| group.name.starts_with(&request.prefix));
-    let summaries = found.map(|group| api::GroupSummary {
+    let summaries = found.filter(|group| view.has_group(group)).map(|group| api::GroupSummary {
         name: group.name.clone(),
         id: group.id.uuid().to_string(),
         mode: shown_mode(group).into(),

@@ -61,7 +61,7 @@ pub(crate) async fn fetch(
         target,
         offset: request.offset,
         end_offset: request.end_offset.unwrap_or(u64::MAX),
-        bytes_max: bytes_max(request.max_bytes),
+        bytes_max: bytes_max(request.max_bytes) as usize,
         wait_until: wait_until(wait_of(&request), call),
     };
     let error = match fetch_local(context, &params, request.leader_only).await {
@@ -106,10 +106,11 @@ fn wait_until(wait: Duration, call: RequestContext) -> Instant {
     latest.min(Instant::now() + wait)
 }
 
-fn bytes_max(limit: u32) -> usize {
+/// Returns the size of a read for the `max_bytes` of a request.
+pub(crate) fn bytes_max(limit: u32) -> u32 {
     match limit {
-        0 => BYTES_DEFAULT as usize,
-        limit => limit.min(BYTES_MAX) as usize,
+        0 => BYTES_DEFAULT,
+        limit => limit.min(BYTES_MAX),
     }
 }
 

@@ -14,10 +14,12 @@
 
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
 
-use futures_util::future::{BoxFuture, Either};
-use futures_util::stream::{FuturesUnordered, StreamExt as _, unfold};
-use prost::DecodeError;
+use futures_util::future::{BoxFuture, Either, FutureExt as _, select};
+use futures_util::stream::{FuturesUnordered, StreamExt as _, TryStreamExt as _, unfold};
+use prost::{DecodeError, Message as _};
 use quipu_engine::partition::{PendingAppend, RequestError};
 use quipu_engine::raft::SubmitError;
 use quipu_protocol::proto::Method;
@@ -34,25 +36,56 @@ use super::leader_streams::LeaderStreams;
 use super::oversized;
 use super::produce::{ValidatedRequest, check, check_for, no_partition};
 use crate::api::Error;
+use crate::api::access::{AccessError, Caller};
 use crate::api::context::{Context, Route};
-use crate::api::lifetime::{End, Lifetime, Messages, StreamContext};
+use crate::api::lifetime::{Messages, StreamContext};
 use crate::api::lookup::is_missing;
+use crate::api::quota::Throttle;
 use crate::peer::{CallError, CallSource, RequestContext, ResponseReceiver};
 
-/// Serves a ProduceStream call.
+/// The longest wait of a request for the quota. Clients give up a stream that has not responded for 15 seconds.
+const QUOTA_WAIT_MAX: Duration = Duration::from_secs(10);
+
+/// Serves a ProduceStream call. `caller` is missing on a node without TLS.
 pub(crate) async fn produce_stream(
     context: Context,
-    requests: Messages<StreamRequest>,
+    mut requests: Messages<StreamRequest>,
     stream: StreamContext,
+    caller: Option<Arc<Caller>>,
 ) -> Result<Messages<ProduceStreamResponse>, Error> {
-    let lifetime = stream.lifetime(&context);
-    let StreamContext { source, share, _counted, .. } = stream;
+    let mut lifetime = stream.lifetime(&context).map(Error::from).boxed();
+    let StreamContext { source, share, throttle, _counted, .. } = stream;
+    if let Some(caller) = caller {
+        lifetime = select(lifetime, caller.logged_out().boxed())
+            .map(|first| first.factor_first().0)
+            .boxed();
+        requests = throttled(requests, throttle.clone());
+    }
     let pipeline = ProduceStream::new(context, requests, source, share, lifetime);
     let responses = unfold(Box::new((pipeline, _counted)), |mut open| async {
         let response = open.0.next().await?;
         Some((response, open))
     });
-    Ok(responses.boxed())
+    let mark = move |response| ProduceStreamResponse {
+        throttled: !throttle.write_delay().is_zero(),
+        ..response
+    };
+    Ok(responses.map_ok(mark).boxed())
+}
+
+/// Lets each request wait for the quota of its user.
+fn throttled(requests: Messages<StreamRequest>, throttle: Throttle) -> Messages<StreamRequest> {
+    let wait = move |request: StreamRequest| {
+        let throttle = throttle.clone();
+        async move {
+            let StreamRequest::Complete(complete) = &request else { return Ok(request) };
+            match throttle.write(complete.encoded_len(), QUOTA_WAIT_MAX).await {
+                Ok(()) => Ok(request),
+                Err(error) => request.reject(error),
+            }
+        }
+    };
+    requests.and_then(wait).boxed()
 }
 
 /// A request of a produce stream.
@@ -60,7 +93,7 @@ pub(crate) async fn produce_stream(
 pub(crate) enum StreamRequest {
     /// A request that fits a message.
     Complete(ProduceStreamRequest),
-    /// A request above the message limit, or without the permission for its topic. Its batch was not kept.
+    /// A request above the message limit or the quota, or without the permission for its topic. Its batch was not kept.
     Rejected {
         /// The client's number for the request.
         request_id: u64,
@@ -72,14 +105,17 @@ pub(crate) enum StreamRequest {
 }
 
 impl StreamRequest {
-    /// Rejects a request. The others of its stream continue.
-    pub(crate) fn reject(self, error: Error) -> Self {
+    /// Rejects a request. The others of its stream continue, unless the client's login is no longer valid.
+    pub(crate) fn reject(self, error: Error) -> Result<Self, Error> {
+        if matches!(error, Error::Access(AccessError::InvalidToken(_))) {
+            return Err(error);
+        }
         let Self::Complete(ProduceStreamRequest { request_id, produce }) = self else {
-            return self;
+            return Ok(self);
         };
         let produce = produce.unwrap_or_default();
         let partition = produce.partition.unwrap_or_default();
-        Self::Rejected { request_id, topic: produce.topic, partition, error }
+        Ok(Self::Rejected { request_id, topic: produce.topic, partition, error })
     }
 }
 
@@ -126,8 +162,9 @@ struct ProduceStream {
     /// A request that cannot be sent at once.
     delayed: Option<BoxFuture<'static, Delayed>>,
     leaders: LeaderStreams,
-    lifetime: Lifetime,
-    end: Option<End>,
+    /// Resolves when the stream has to end.
+    lifetime: BoxFuture<'static, Error>,
+    end: Option<Error>,
 }
 
 /// The state of a delayed request.
@@ -144,7 +181,7 @@ impl ProduceStream {
         requests: Messages<StreamRequest>,
         origin: CallSource,
         share: Share,
-        lifetime: Lifetime,
+        lifetime: BoxFuture<'static, Error>,
     ) -> Self {
         Self {
             context,
@@ -171,7 +208,7 @@ impl ProduceStream {
                 return Some(Ok(response));
             }
             if !self.is_open && self.in_flight == 0 {
-                return self.end.take().map(|end| Err(end.into()));
+                return self.end.take().map(Err);
             }
             let may_read = self.is_open && self.delayed.is_none() && self.has_space();
             tokio::select! {
@@ -190,10 +227,7 @@ impl ProduceStream {
                 }
                 request = self.requests.next(), if may_read => match request {
                     Some(Ok(request)) => self.accept(request),
-                    Some(Err(error)) => {
-                        self.is_open = false;
-                        return Some(Err(error));
-                    }
+                    Some(Err(error)) => self.end(error),
                     None => self.is_open = false,
                 },
                 end = &mut self.lifetime, if self.is_open => self.end(end),
@@ -210,7 +244,7 @@ impl ProduceStream {
 
     /// Reads no more requests. The stream then ends after its last response, and the client sends the other requests
     /// again.
-    fn end(&mut self, end: End) {
+    fn end(&mut self, end: Error) {
         self.is_open = false;
         self.end = Some(end);
     }
@@ -219,7 +253,7 @@ impl ProduceStream {
     fn accept(&mut self, request: StreamRequest) {
         // A client that sends all the time would delay the end of the stream.
         if self.context.is_draining() {
-            return self.end(End::Draining);
+            return self.end(Error::Draining);
         }
         self.in_flight += 1;
         let call = RequestContext::for_stream_item(self.origin);
@@ -374,7 +408,11 @@ impl ProduceStream {
             Ok(response) => Outcome::Produced(response),
             Err(error) => Outcome::Error(error.detail()),
         });
-        self.responses.push_back(ProduceStreamResponse { request_id: info.request_id, outcome });
+        self.responses.push_back(ProduceStreamResponse {
+            request_id: info.request_id,
+            outcome,
+            throttled: false,
+        });
     }
 }
 

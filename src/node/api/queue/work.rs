@@ -23,6 +23,7 @@ use super::session::Session;
 use super::{receive, settle};
 use crate::api::access::Caller;
 use crate::api::lifetime::{Messages, StreamContext, error_of};
+use crate::api::quota::WAIT_MAX;
 use crate::api::{Context, Error};
 use crate::peer::RequestContext;
 
@@ -118,7 +119,7 @@ impl WorkStream {
         let _permit = context.admit(&self.stream.holder)?;
         let call = RequestContext::for_stream_item(self.stream.source);
         Ok(match request {
-            Call::Receive(request) => Outcome::Receive(self.receive(session, request, call).await?),
+            Call::Receive(request) => Outcome::Receive(self.receive(session, request).await?),
             Call::Ack(request) => Outcome::Ack(settle::ack(context, request, call).await?),
             Call::Nack(request) => Outcome::Nack(settle::nack(context, request, call).await?),
             Call::Extend(request) => Outcome::Extend(settle::extend(context, request, call).await?),
@@ -130,14 +131,24 @@ impl WorkStream {
         &self,
         session: &Session,
         request: ReceiveRequest,
-        call: RequestContext,
     ) -> Result<ReceiveResponse, Error> {
         let refused = self.caller.as_ref().map(|caller| caller.loses(&request));
+        let throttle = &self.stream.throttle;
+        let receiving = async {
+            tokio::select! {
+                biased;
+                waited = throttle.wait_to_read(WAIT_MAX) => waited?,
+                () = session.ending.cancelled() => return Ok(ReceiveResponse::default()),
+            }
+            let call = RequestContext::for_stream_item(self.stream.source);
+            let received =
+                receive::receive(&self.context, &self.orders, session, &request, call).await?;
+            throttle.count_read(received.encoded_len());
+            Ok(received)
+        };
         tokio::select! {
             biased;
-            received = receive::receive(&self.context, &self.orders, session, &request, call) => {
-                received
-            }
+            received = receiving => received,
             Some(error) = OptionFuture::from(refused) => Err(error),
         }
     }

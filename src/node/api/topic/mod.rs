@@ -20,6 +20,7 @@ use uuid::Uuid;
 
 use self::describe::describe_topic;
 use self::settings::Settings;
+use crate::api::access::View;
 use crate::api::context::Context;
 use crate::api::convert;
 use crate::api::error::Error;
@@ -161,8 +162,8 @@ async fn wait_for_leaders(context: &Context, id: Id, first: u32, deadline: Insta
 
 pub(crate) async fn list(
     context: &Context,
+    view: &View,
     request: api::ListTopicsRequest,
-    _: RequestContext,
 ) -> Result<api::ListTopicsResponse, Error> {
     context.refresh().await;
     let state = context.latest_state().await?;
@@ -176,8 +177,9 @@ pub(crate) async fn list(
     let mut found =
         state.topics_from(from).take_while(|topic| topic.name.starts_with(&request.prefix));
     let has_internal = convert::is_internal(&request.prefix);
-    let mut found =
-        found.by_ref().filter(|topic| has_internal || !convert::is_internal(&topic.name));
+    let is_listed =
+        |name: &str| (has_internal || !convert::is_internal(name)) && view.has_topic(name);
+    let mut found = found.by_ref().filter(|topic| is_listed(&topic.name));
     let stored =
         |topic: &Topic| topic.logs().filter_map(|(log, _)| measured.size(log)).reduce(Size::plus);
     let topics = found.by_ref().take(size).map(|topic| api::TopicSummary {

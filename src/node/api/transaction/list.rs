@@ -13,6 +13,7 @@ use quipu_protocol::types::{LogId, now_ms};
 
 use super::coordinator::{coordinate, coordinator_of, coordinators, deliver_soon};
 use crate::api::Error;
+use crate::api::access::View;
 use crate::api::context::{Context, Route};
 use crate::api::leaders::{Kind, send_to_leader};
 use crate::api::page::{Page, page_size};
@@ -21,12 +22,13 @@ use crate::peer::{RequestContext, forward};
 /// Serves a ListTransactions call.
 pub(crate) async fn list(
     context: &Context,
+    view: &View,
     request: api::ListTransactionsRequest,
     call: RequestContext,
 ) -> Result<api::ListTransactionsResponse, Error> {
     let mut ids = unfinished(context, call).await?;
     ids.sort_by(|a, b| a.name.cmp(&b.name));
-    ids.retain(|id| id.name >= request.page_token);
+    ids.retain(|id| id.name >= request.page_token && view.has_user(&id.user));
     let now_ms = now_ms();
     let shown = ids.into_iter().map(|id| show(context, id, now_ms));
     let mut response = api::ListTransactionsResponse::default();

@@ -109,8 +109,10 @@ pub(super) async fn list(caller: &Caller, request: ListRequest) -> Result<Value,
     let state = newest(caller).await?;
     let topic = request.topic_arn.map(|arn| topics::find(&state, &arn)).transpose()?;
     let first = request.next_token.split_once('/').unwrap_or_default();
+    let view = caller.view();
     let listed = subscribers(&state, first.0).filter(|(queue, subscription)| {
         (&*queue.name, &*subscription.topic) >= first
+            && view.has_group(queue)
             && topic.is_none_or(|topic| topic.name == subscription.topic)
     });
     let items = listed.map(|(queue, subscription)| {

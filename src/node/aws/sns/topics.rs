@@ -161,7 +161,10 @@ pub(super) async fn delete(caller: &Caller, request: Named) -> Result<Nothing, F
 pub(super) async fn list(caller: &Caller, request: ListRequest) -> Result<Value, Fault> {
     let state = newest(caller).await?;
     let first = format!("{PREFIX}{}", request.next_token);
-    let topics = state.topics_from(&first).filter(|topic| !topic.is_retired());
+    let view = caller.view();
+    let topics = state
+        .topics_from(&first)
+        .filter(|topic| !topic.is_retired() && view.has_topic(&topic.name));
     let names = topics.map_while(|topic| topic.name.strip_prefix(PREFIX));
     Ok(page("Topics", names.map(|name| (name.to_owned(), json!({"TopicArn": caller.arn(name)})))))
 }

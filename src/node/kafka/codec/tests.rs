@@ -58,32 +58,7 @@ fn read_again(api: Api, version: i16, content: Bytes) -> Result<Bytes, Malformed
         Api::SyncGroup => again::<SyncGroupRequest>,
         Api::ApiVersions => again::<ApiVersionsRequest>,
         Api::InitProducerId => again::<InitProducerIdRequest>,
-        Api::DescribeGroups
-        | Api::ListGroups
-        | Api::DeleteGroups
-        | Api::CreateTopics
-        | Api::DeleteTopics
-        | Api::DeleteRecords
-        | Api::DescribeAcls
-        | Api::CreateAcls
-        | Api::DeleteAcls
-        | Api::DescribeCluster
-        | Api::DescribeConfigs
-        | Api::DescribeLogDirs
-        | Api::CreatePartitions
-        | Api::AlterConfigs
-        | Api::IncrementalAlterConfigs
-        | Api::OffsetDelete
-        | Api::ConsumerGroupHeartbeat
-        | Api::SaslHandshake
-        | Api::OffsetForLeaderEpoch
-        | Api::SaslAuthenticate
-        | Api::AddPartitionsToTxn
-        | Api::AddOffsetsToTxn
-        | Api::TxnOffsetCommit
-        | Api::EndTxn
-        | Api::ListTransactions
-        | Api::DescribeTransactions => panic!("no client has sent this request"),
+        _ => panic!("no client has sent this request"),
     };
     again(Reader::new(content, version, is_flexible), version, is_flexible)
 }

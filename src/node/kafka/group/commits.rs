@@ -10,6 +10,7 @@ use quipu_engine::group::{Group, LeavePartitions, Mode, TopicPartitions};
 use quipu_engine::partition::{Command, METADATA_BYTES_MAX, NO_START, OffsetCommit};
 use quipu_protocol::proto::access::Permission;
 use quipu_protocol::proto::internal::GroupOffset;
+use quipu_protocol::proto::v1::DeleteGroupRequest;
 use quipu_protocol::proto::v1::ErrorReason;
 use quipu_protocol::types::LogId;
 
@@ -313,7 +314,16 @@ pub(in crate::kafka) async fn delete_offsets(
         let deleted = delete_from(context, &state, &group, logs).await.into_iter();
         deleted.map(|done| done.map_err(|error| error::group_code(context, &error))).collect()
     };
-    let results: Vec<Result<(), i16>> = run_valid(logs, delete).await;
+    // No call of the API deletes offsets. The audit log shows the group, as for its deletion.
+    let logged = DeleteGroupRequest { group: request.group_id.clone(), force: false };
+    let is_change = logs.iter().any(Result::is_ok);
+    let deleting = async { Ok(run_valid(logs, delete).await) };
+    let results =
+        if is_change { client.change(logged, |_| deleting).await } else { deleting.await };
+    let results: Vec<Result<(), i16>> = match results {
+        Ok(results) => results,
+        Err(error) => return refused(error::group_code(context, &error)),
+    };
     let mut codes = results.into_iter().map(|deleted| deleted.err().unwrap_or(NONE));
     let topics = request.topics.iter().map(|topic| {
         let partitions = topic.partitions.iter().zip(&mut codes);

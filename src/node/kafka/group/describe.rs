@@ -1,9 +1,9 @@
-//! FindCoordinator, ListGroups, DescribeGroups and DeleteGroups, also for the groups of gRPC clients.
+//! FindCoordinator, ListGroups, DescribeGroups, ConsumerGroupDescribe and DeleteGroups, also for the groups of gRPC clients.
 
 use std::time::Duration;
 
 use quipu_engine::cluster::State;
-use quipu_engine::group::{Group, Member, Mode};
+use quipu_engine::group::{Assignment, Group, Member, Mode};
 use quipu_protocol::proto::access::Permission;
 use quipu_protocol::proto::v1::DeleteGroupRequest;
 use quipu_protocol::types::NodeId;
@@ -11,11 +11,18 @@ use tokio::time::{Instant, sleep};
 
 use super::classic::CONSUMER;
 use super::consumer::shown_id;
+use super::shown;
 use crate::api::Context;
 use crate::api::group::admin;
 use crate::kafka::client::Client;
 use crate::kafka::codec::{Bytes, Value, Writer};
-use crate::kafka::error::{self, COORDINATOR_NOT_AVAILABLE, NONE, NOT_COORDINATOR};
+use crate::kafka::error::{
+    self, COORDINATOR_NOT_AVAILABLE, GROUP_ID_NOT_FOUND, NONE, NOT_COORDINATOR,
+};
+use crate::kafka::messages::describe::{
+    AssignedPartitions, ConsumerGroup, ConsumerGroupDescribeRequest, ConsumerGroupDescribeResponse,
+    ConsumerGroupMember, MemberAssignment,
+};
 use crate::kafka::messages::groups::{
     AssignedTopic, ConsumerAssignment, Coordinator, DeletableGroupResult, DeleteGroupsRequest,
     DeleteGroupsResponse, DescribeGroupsRequest, DescribeGroupsResponse, DescribedGroup,
@@ -25,6 +32,8 @@ use crate::kafka::messages::groups::{
 use crate::kafka::metadata::{BrokerIds, host_and_port, is_live};
 use crate::kafka::{call, remove_repeated};
 
+/// The type of a member that does not use the classic protocol.
+const CONSUMER_MEMBER: i8 = 1;
 const TIMEOUT_MS: i32 = 10_000;
 const ELECTION_WAIT_MAX: Duration = Duration::from_secs(2);
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(10);
@@ -97,14 +106,19 @@ pub(in crate::kafka) async fn list(
     }
     context.refresh().await;
     let state = context.node().state();
-    let listed = state.groups().named_from("").filter(|group| group.mode() != Mode::Link);
+    let view = client.view();
+    let listed = state
+        .groups()
+        .named_from("")
+        .filter(|group| group.mode() != Mode::Link && view.has_group(group));
     let listed = listed.map(|group| {
         let (protocol_type, group_state) = kind_of(group);
         ListedGroup {
             group_id: group.name.clone(),
             protocol_type,
             group_state: group_state.to_owned(),
-            group_type: "classic".to_owned(),
+            group_type: if is_assigned_by_server(group) { "consumer" } else { "classic" }
+                .to_owned(),
         }
     });
     let is_selected = |filter: &[String], value: &str| {
@@ -188,18 +202,10 @@ fn described_member(state: &State, group: &Group, member: &Member) -> DescribedG
             ..described
         };
     }
-    let mut topics: Vec<AssignedTopic> = Vec::new();
-    for assigned in group.assignments_of(member.id) {
-        let Some(topic) = state.topic(assigned.topic) else { continue };
-        let partition = assigned.partition as i32;
-        match topics.iter_mut().find(|known| known.name == topic.name) {
-            Some(known) => known.partitions.push(partition),
-            None => {
-                topics
-                    .push(AssignedTopic { name: topic.name.clone(), partitions: vec![partition] });
-            }
-        }
-    }
+    let topics = by_topic(state, group.assignments_of(member.id)).topic_partitions.into_iter();
+    let topics = topics
+        .map(|topic| AssignedTopic { name: topic.topic_name, partitions: topic.partitions })
+        .collect();
     let mut assignment = Writer::new(0, false);
     ConsumerAssignment { version: 0, topics, user_data: None }.write(&mut assignment);
     DescribedGroupMember {
@@ -207,6 +213,95 @@ fn described_member(state: &State, group: &Group, member: &Member) -> DescribedG
         member_assignment: Bytes::from(assignment.finish().concat()),
         ..described
     }
+}
+
+/// Returns true for a group that Kafka would call a consumer group: the server assigns its partitions.
+fn is_assigned_by_server(group: &Group) -> bool {
+    group.mode() == Mode::Stream
+}
+
+/// Serves a ConsumerGroupDescribe request. Clients ask DescribeGroups for the groups that it does not find.
+pub(in crate::kafka) async fn describe_consumers(
+    client: Client,
+    request: ConsumerGroupDescribeRequest,
+) -> ConsumerGroupDescribeResponse {
+    let context = &client.server.context;
+    let mut requested = request.group_ids;
+    remove_repeated(&mut requested, String::clone);
+    let mut groups = Vec::with_capacity(requested.len());
+    for group_id in requested {
+        let failed = |error_code, text: String| ConsumerGroup {
+            error_code,
+            error_message: Some(text),
+            ..Default::default()
+        };
+        let described = match admin::find(context, &group_id).await {
+            Ok((state, group)) if is_assigned_by_server(&group) => {
+                consumer_group(&state, &group, client.has(Permission::Group, &group_id))
+            }
+            Ok(_) => failed(GROUP_ID_NOT_FOUND, "this is a classic group or a queue".to_owned()),
+            Err(error) => failed(error::group_code(context, &error), error.to_string()),
+        };
+        groups.push(ConsumerGroup { group_id, ..described });
+    }
+    ConsumerGroupDescribeResponse { throttle_time_ms: 0, groups }
+}
+
+fn consumer_group(state: &State, group: &Group, shows_addresses: bool) -> ConsumerGroup {
+    let text = |text: &String| Some(text.clone()).filter(|text| !text.is_empty());
+    let member = |member: &Member| {
+        let will_have = |assigned: &&Assignment| {
+            assigned.next.or((!assigned.revoking).then_some(assigned.member)) == Some(member.id)
+        };
+        ConsumerGroupMember {
+            member_id: shown_id(member),
+            instance_id: text(&member.instance),
+            rack_id: text(&member.rack),
+            member_epoch: shown(member.session),
+            client_id: member.client_id.clone(),
+            client_host: if shows_addresses {
+                format!("/{}", member.address)
+            } else {
+                String::new()
+            },
+            subscribed_topic_names: member
+                .kafka
+                .as_ref()
+                .map_or(&group.topics, |kafka| &kafka.named_topics)
+                .clone(),
+            subscribed_topic_regex: member.kafka.as_ref().and_then(|kafka| text(&kafka.pattern)),
+            assignment: by_topic(state, group.assignments_of(member.id)),
+            target_assignment: by_topic(state, group.assignments.iter().filter(will_have)),
+            member_type: CONSUMER_MEMBER,
+        }
+    };
+    let is_reconciling = group.assignments.iter().any(Assignment::is_revoked);
+    ConsumerGroup {
+        group_state: if is_reconciling { "Reconciling" } else { kind_of(group).1 }.to_owned(),
+        group_epoch: shown(group.generation),
+        assignment_epoch: shown(group.generation),
+        assignor_name: "uniform".to_owned(),
+        members: group.members.iter().map(member).collect(),
+        ..ConsumerGroup::default()
+    }
+}
+
+/// Lists the partitions of assignments, which are sorted by topic.
+fn by_topic<'a>(
+    state: &State,
+    assignments: impl Iterator<Item = &'a Assignment>,
+) -> MemberAssignment {
+    let assignments: Vec<_> = assignments.collect();
+    let topics = assignments.chunk_by(|a, b| a.topic == b.topic).filter_map(|of_topic| {
+        let topic = state.topic(of_topic[0].topic)?;
+        let partitions = of_topic.iter().map(|assigned| assigned.partition as i32).collect();
+        Some(AssignedPartitions {
+            topic_id: topic.id.uuid(),
+            topic_name: topic.name.clone(),
+            partitions,
+        })
+    });
+    MemberAssignment { topic_partitions: topics.collect() }
 }
 
 /// Serves a DeleteGroups request.
@@ -218,10 +313,8 @@ pub(in crate::kafka) async fn delete(
     let mut results = Vec::with_capacity(request.groups_names.len());
     for group_id in request.groups_names {
         let delete = DeleteGroupRequest { group: group_id.clone(), force: false };
-        let deleted = match client.check(&delete).await {
-            Ok(()) => admin::delete(context, delete, call(TIMEOUT_MS)).await,
-            Err(error) => Err(error),
-        };
+        let deleted =
+            client.change(delete, |delete| admin::delete(context, delete, call(TIMEOUT_MS))).await;
         let error_code = deleted.map_or_else(|error| error::code(context, &error), |_| NONE);
         results.push(DeletableGroupResult { group_id, error_code });
     }

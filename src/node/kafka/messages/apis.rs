@@ -42,11 +42,18 @@ pub enum Api {
     CreatePartitions = 37,
     DeleteGroups = 42,
     IncrementalAlterConfigs = 44,
+    ListPartitionReassignments = 46,
     OffsetDelete = 47,
+    DescribeClientQuotas = 48,
+    DescribeUserScramCredentials = 50,
+    DescribeQuorum = 55,
     DescribeCluster = 60,
+    DescribeProducers = 61,
     DescribeTransactions = 65,
     ListTransactions = 66,
     ConsumerGroupHeartbeat = 68,
+    ConsumerGroupDescribe = 69,
+    DescribeTopicPartitions = 75,
 }
 
 /// The versions of a request.
@@ -62,7 +69,7 @@ struct Versions {
 
 /// Later versions of Produce belong to another protocol for transactions, which the server does not offer.
 #[rustfmt::skip]
-const SERVED: [Versions; 39] = [
+const SERVED: [Versions; 46] = [
     Versions { api: Api::Produce, name: "Kafka/Produce", low: 3, high: 11, flexible: 9 },
     Versions { api: Api::Fetch, name: "Kafka/Fetch", low: 4, high: 16, flexible: 12 },
     Versions { api: Api::ListOffsets, name: "Kafka/ListOffsets", low: 1, high: 8, flexible: 6 },
@@ -97,11 +104,18 @@ const SERVED: [Versions; 39] = [
     Versions { api: Api::CreatePartitions, name: "Kafka/CreatePartitions", low: 0, high: 3, flexible: 2 },
     Versions { api: Api::DeleteGroups, name: "Kafka/DeleteGroups", low: 0, high: 2, flexible: 2 },
     Versions { api: Api::IncrementalAlterConfigs, name: "Kafka/IncrementalAlterConfigs", low: 0, high: 1, flexible: 1 },
+    Versions { api: Api::ListPartitionReassignments, name: "Kafka/ListPartitionReassignments", low: 0, high: 0, flexible: 0 },
     Versions { api: Api::OffsetDelete, name: "Kafka/OffsetDelete", low: 0, high: 0, flexible: i16::MAX },
+    Versions { api: Api::DescribeClientQuotas, name: "Kafka/DescribeClientQuotas", low: 0, high: 1, flexible: 1 },
+    Versions { api: Api::DescribeUserScramCredentials, name: "Kafka/DescribeUserScramCredentials", low: 0, high: 0, flexible: 0 },
+    Versions { api: Api::DescribeQuorum, name: "Kafka/DescribeQuorum", low: 0, high: 1, flexible: 0 },
     Versions { api: Api::DescribeCluster, name: "Kafka/DescribeCluster", low: 0, high: 1, flexible: 0 },
+    Versions { api: Api::DescribeProducers, name: "Kafka/DescribeProducers", low: 0, high: 0, flexible: 0 },
     Versions { api: Api::DescribeTransactions, name: "Kafka/DescribeTransactions", low: 0, high: 0, flexible: 0 },
     Versions { api: Api::ListTransactions, name: "Kafka/ListTransactions", low: 0, high: 1, flexible: 0 },
     Versions { api: Api::ConsumerGroupHeartbeat, name: "Kafka/ConsumerGroupHeartbeat", low: 0, high: 1, flexible: 0 },
+    Versions { api: Api::ConsumerGroupDescribe, name: "Kafka/ConsumerGroupDescribe", low: 0, high: 1, flexible: 0 },
+    Versions { api: Api::DescribeTopicPartitions, name: "Kafka/DescribeTopicPartitions", low: 0, high: 0, flexible: 0 },
 ];
 
 impl Api {

@@ -3,6 +3,7 @@
 pub mod acls;
 pub mod admin;
 pub mod apis;
+pub mod describe;
 pub mod groups;
 pub mod records;
 pub mod transactions;

@@ -86,7 +86,9 @@ function signIn({ message } = {}) {
   }
   return h('form', { onsubmit }, h('h1', {}, 'Sign in'),
     h('label', {}, 'Your token', h('input', { name: 'token', type: 'password', autocomplete: 'current-password' })),
-    h('p.dim', {}, localStorage.token ? message : 'An administrator creates tokens with quipu user create.'),
+    h('p.dim', {}, message),
+    h('p.dim', {}, 'Use a token of quipu user create, or of your OpenID Connect issuer. Leave the field empty if you log in with a ' +
+      'client certificate, or through a proxy that adds your token.'),
     h('button.go', {}, 'Sign in'))
 }
 

@@ -26,7 +26,7 @@ use crate::workloads::TIMEOUT;
 use crate::workloads::clients::Shared;
 use crate::workloads::workers::create;
 
-const TOPIC: &str = "accounts";
+pub const TOPIC: &str = "accounts";
 const PARTITIONS: u32 = 3;
 const READERS: usize = 2;
 

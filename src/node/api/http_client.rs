@@ -1,4 +1,4 @@
-//! The HTTP/1.1 connections to endpoints. They follow no redirect and use no proxy, because both
+//! The HTTP/1.1 connections to webhooks and to the issuer of tokens. They follow no redirect and use no proxy, because both
 //! would lead to addresses that were not checked.
 
 use std::io;
@@ -7,6 +7,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
+use http::header::{AUTHORIZATION, HOST};
 use http::response::Parts;
 use http::{Request, Response};
 use http_body_util::{BodyExt as _, Full, Limited};
@@ -23,10 +24,12 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tokio_rustls::TlsConnector;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use crate::api::endpoint::{AddressError, AllowList, Endpoint};
+use super::endpoint::{AddressError, AllowList, Endpoint};
 
 /// Maximum size of the head of a response, and of its body.
 const RESPONSE_BYTES_MAX: usize = 64 << 10;
+/// Maximum size of a document that [`Connector::get`] reads.
+const DOCUMENT_BYTES_MAX: usize = 1 << 20;
 /// Time limit for the body of a response. The body is only read so that the connection can be used again.
 const BODY_TIMEOUT: Duration = Duration::from_millis(250);
 /// Time after which the next address of an endpoint is tried.
@@ -36,7 +39,7 @@ const IDLE_MAX: Duration = Duration::from_secs(30);
 
 /// The reason why a request got no response.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum SendError {
+pub(crate) enum SendError {
     #[error(transparent)]
     Address(#[from] AddressError),
     #[error("cannot connect: {0}")]
@@ -47,30 +50,36 @@ pub(super) enum SendError {
     Timeout,
 }
 
-/// Opens the connections of all senders of a node.
+/// Opens the connections to one kind of endpoint.
 pub(crate) struct Connector {
     allowed: AllowList,
-    /// The authorities of `push.ca`.
+    /// The authorities in the configuration.
     authorities: RootCertStore,
     /// Most nodes never need the authorities of the operating system, so these are loaded at their first use.
     tls: OnceLock<TlsConnector>,
 }
 
 /// An open connection. It is closed when it is dropped.
-pub(super) struct Connection {
+pub(crate) struct Connection {
     requests: SendRequest<Full<Bytes>>,
     used_at: Instant,
     _task: DropGuard,
 }
 
 impl Connector {
+    /// `setting` is the name of the key that has the file `ca`.
+    ///
     /// # Errors
     /// The file `ca` cannot be read, or has no valid certificate.
-    pub(crate) fn new(allowed: AllowList, ca: Option<&Path>) -> Result<Self, TlsError> {
+    pub(crate) fn new(
+        allowed: AllowList,
+        setting: &str,
+        ca: Option<&Path>,
+    ) -> Result<Self, TlsError> {
         let mut authorities = RootCertStore::empty();
         if let Some(path) = ca {
             let invalid =
-                |reason| TlsError(format!("cannot use push.ca {}: {reason}", path.display()));
+                |reason| TlsError(format!("cannot use {setting} {}: {reason}", path.display()));
             let found = CertificateDer::pem_file_iter(path)
                 .and_then(Iterator::collect::<Result<Vec<_>, _>>);
             authorities
@@ -84,7 +93,7 @@ impl Connector {
 
     /// Sends a request, and returns the head of the response. Uses the `idle` connection if there is one, and leaves
     /// a connection there if the next request can use it.
-    pub(super) async fn send(
+    pub(crate) async fn send(
         &self,
         endpoint: &Endpoint,
         idle: &mut Option<Connection>,
@@ -111,6 +120,24 @@ impl Connector {
             *idle = Some(Connection { used_at: Instant::now(), ..connection });
         }
         Ok(head)
+    }
+
+    /// Returns the response to a GET on a new connection. The caller limits the time.
+    pub(crate) async fn get(
+        &self,
+        endpoint: &Endpoint,
+        bearer: Option<&str>,
+    ) -> Result<Response<Bytes>, SendError> {
+        let mut request = Request::get(endpoint.target.clone()).header(HOST, &endpoint.authority);
+        if let Some(token) = bearer {
+            request = request.header(AUTHORIZATION, format!("Bearer {token}"));
+        }
+        let request = request.body(Full::default()).map_err(io::Error::other)?;
+        let mut connection = self.connect(endpoint).await?;
+        let (head, body) = connection.send(request).await?.into_parts();
+        let body =
+            Limited::new(body, DOCUMENT_BYTES_MAX).collect().await.map_err(io::Error::other)?;
+        Ok(Response::from_parts(head, body.to_bytes()))
     }
 
     async fn connect(&self, endpoint: &Endpoint) -> Result<Connection, SendError> {

@@ -1,0 +1,77 @@
+# The manual explains these values: src/docs/operations/kubernetes.md.
+
+# The number of nodes. Change it with `helm upgrade`, which also moves the replicas. Do not use `kubectl scale`.
+replicas: 3
+
+image: quipu:0.1.0
+imagePullSecrets: []
+
+# Server settings by their names in the configuration file. Quote sizes and other texts that begin with a digit.
+settings:
+  # The size of a partition in topics that are created without a limit. So the volume has space for 90 partitions.
+  # Without this value, topics grow until the volume is full.
+  topics.retention_size: 1GiB
+  log.format: json
+
+# The volume of each node. The chart never deletes a volume.
+storage:
+  size: 100Gi
+  # Empty for the default storage class.
+  className: ""
+
+resources:
+  requests:
+    cpu: "1"
+    memory: 1Gi
+  limits:
+    memory: 4Gi
+
+nodeSelector: {}
+tolerations: []
+affinity: {}
+podAnnotations: {}
+priorityClassName: ""
+
+tls:
+  # The secret with the files of `quipu keygen`.
+  secret: quipu-tls
+  # A secret whose `ca.crt` has the authorities of client certificates. Empty if clients use only tokens.
+  clientAuthoritiesSecret: ""
+
+# A certificate of cert-manager for the port for clients.
+certManager:
+  # For example {kind: ClusterIssuer, name: company}. Empty for the certificates that the nodes issue themselves.
+  issuerRef: {}
+  # Empty for the names of the services and of `external.address`. A public issuer refuses the names of services.
+  dnsNames: []
+
+# Lets pods log in with the tokens of their service accounts. For another OpenID Connect issuer, use `settings`.
+serviceAccountTokens:
+  enabled: false
+  # `kubectl get --raw /.well-known/openid-configuration` shows the issuer of your Kubernetes cluster.
+  issuer: https://kubernetes.default.svc.cluster.local
+
+# Access from outside of Kubernetes.
+external:
+  # The HOST:PORT at which clients reach the cluster. The nodes advertise it to all clients. With `{id}` in the address, each
+  # node gets a service of its own, for example "quipu-{id}.example.org:7401". Empty for no access.
+  address: ""
+  # LoadBalancer or NodePort. The service gets the port of `address`.
+  type: LoadBalancer
+  # `{id}` in a value stands for the node id.
+  annotations: {}
+  loadBalancerSourceRanges: []
+
+monitoring:
+  # A PodMonitor and a PrometheusRule for the Prometheus Operator.
+  prometheusOperator: false
+  # A ConfigMap for the dashboard sidecar of Grafana.
+  dashboard: false
+  # The labels by which your Prometheus selects these resources.
+  labels: {}
+
+networkPolicy:
+  # Only the nodes reach the port for peers, and only these namespaces reach the metrics.
+  enabled: true
+  metricsNamespaceLabels:
+    quipu-metrics: allowed

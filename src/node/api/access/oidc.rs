@@ -1,0 +1,265 @@
+//! Verifies the JSON Web Tokens (JWT) of an OpenID Connect issuer.
+//!
+//! This module has the issuer's public keys in memory, and does no I/O. `control::issuer` fetches the keys. So logins do
+//! not depend on the issuer while its keys stay the same.
+
+use std::collections::HashMap;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
+use std::time::Duration;
+
+use jsonwebtoken::dangerous::insecure_decode_claims;
+use jsonwebtoken::errors::ErrorKind;
+use jsonwebtoken::jwk::{Jwk, PublicKeyUse};
+use jsonwebtoken::{AlgorithmFamily, DecodingKey, Header, Validation, decode, decode_header};
+use quipu_protocol::tls::TokenHash;
+use serde_json::{Value, json};
+use tokio::sync::{Notify, Semaphore, watch};
+use tokio::time::timeout;
+
+use super::{AccessError, invalid};
+use crate::api::Error;
+
+/// Number of verified tokens that a node remembers, so that it does not check a signature for each call.
+const VERIFIED_MAX: usize = 10_000;
+/// Time for which a token with an unknown key waits for the issuer's current keys.
+const FETCH_WAIT_MAX: Duration = Duration::from_secs(5);
+/// Maximum number of such tokens. No other limit covers calls without a valid login.
+const WAITING_MAX: usize = 1_000;
+
+/// The settings `oidc.*`.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct OidcConfig {
+    /// The value that the claim `iss` must have. `None` if the node accepts no JWT.
+    pub issuer: Option<String>,
+    /// The value that the claim `aud` must contain.
+    pub audience: String,
+    /// The claim that names the client.
+    pub claim: String,
+    /// The URL of the issuer's keys. Without it, the node reads the issuer's discovery document.
+    pub keys_url: Option<String>,
+    /// A file with further certificate authorities for the issuer.
+    pub ca: Option<PathBuf>,
+    /// A file with a bearer token for the issuer.
+    pub token_file: Option<PathBuf>,
+}
+
+/// The issuer whose tokens a node accepts.
+#[derive(Debug)]
+pub(crate) struct Issuer {
+    pub(crate) config: OidcConfig,
+    keys: Mutex<Keys>,
+    /// Asks for a fetch of the keys before the next regular one.
+    pub(crate) has_unknown_key: Notify,
+    /// The error of the last fetch. Each fetch counts as a change.
+    fetch_error: watch::Sender<Option<String>>,
+    waiting: Semaphore,
+}
+
+#[derive(Debug, Default)]
+struct Keys {
+    all: Vec<Arc<Key>>,
+    /// By the hash of the token.
+    verified: HashMap<Vec<u8>, Arc<Verified>>,
+}
+
+#[derive(Debug)]
+pub(super) struct Key {
+    jwk: Jwk,
+    decoding: DecodingKey,
+}
+
+/// The content of a token whose signature, issuer and audience are right. The token may have expired.
+#[derive(Debug)]
+pub(super) struct Verified {
+    /// The values of the claim that names the client, each with the prefix `oidc:`.
+    pub(super) identities: Vec<String>,
+    pub(super) expires_ms: i64,
+    /// Dangles once the issuer has withdrawn the key.
+    pub(super) key: Weak<Key>,
+}
+
+impl Issuer {
+    /// Returns `None` if the configuration has no issuer.
+    pub(crate) fn new(config: &OidcConfig) -> Option<Self> {
+        config.issuer.as_ref().map(|_| Self {
+            config: config.clone(),
+            keys: Mutex::default(),
+            has_unknown_key: Notify::new(),
+            fetch_error: watch::Sender::new(None),
+            waiting: Semaphore::new(WAITING_MAX),
+        })
+    }
+
+    pub(crate) fn name(&self) -> &str {
+        self.config.issuer.as_deref().expect("`new` has checked it")
+    }
+
+    /// Replaces the keys by those of a JSON Web Key Set (RFC 7517). Ignores keys that cannot verify signatures.
+    ///
+    /// # Errors
+    /// The set has no usable key. The former keys stay, because an issuer in trouble may send an empty set.
+    pub(crate) fn set_keys(&self, set: &Value) -> Result<(), String> {
+        let mut keys = self.keys();
+        let parse = |jwk: &Value| {
+            let jwk: Jwk = serde_json::from_value(jwk.clone()).ok()?;
+            // A key that stays must keep its allocation: the logins with that key refer to it.
+            if let Some(known) = keys.all.iter().find(|known| known.jwk == jwk) {
+                return Some(known.clone());
+            }
+            // A published secret would let anyone sign tokens.
+            let decoding = DecodingKey::from_jwk(&jwk)
+                .ok()
+                .filter(|key| key.family() != AlgorithmFamily::Hmac)?;
+            let signs = matches!(jwk.common.public_key_use, None | Some(PublicKeyUse::Signature));
+            signs.then(|| Arc::new(Key { jwk, decoding }))
+        };
+        let all: Vec<_> = set["keys"].as_array().into_iter().flatten().filter_map(parse).collect();
+        if all.is_empty() {
+            return Err("the key set has no public key for signatures".to_owned());
+        }
+        *keys = Keys { all, ..Keys::default() };
+        Ok(())
+    }
+
+    /// Notes the end of a fetch, and wakes the logins that wait for it.
+    pub(crate) fn end_fetch(&self, error: Option<String>) {
+        self.fetch_error.send_replace(error);
+    }
+
+    /// Returns the reason why the last fetch of the keys has failed.
+    pub(crate) fn fetch_error(&self) -> Option<String> {
+        self.fetch_error.borrow().clone()
+    }
+
+    /// Checks a token, except for its expiry.
+    ///
+    /// # Errors
+    /// [`AccessError::InvalidToken`] with the reason; [`Error::IssuerUnreachable`].
+    pub(super) async fn verify(&self, token: &str) -> Result<Arc<Verified>, Error> {
+        let hash = TokenHash::of(token);
+        if let Some(verified) = self.keys().verified.get(hash.bytes()) {
+            return Ok(verified.clone());
+        }
+        let header = self.header_of(token)?;
+        let mut candidates = self.keys_for(&header);
+        if candidates.is_empty() {
+            self.wait_for_fetch().await?;
+            candidates = self.keys_for(&header);
+        }
+        let mut result =
+            Err(invalid("the token is signed with a key that the issuer does not publish"));
+        for key in candidates {
+            result = result.or_else(|_| self.verify_with(token, &header, &key));
+        }
+        let verified = Arc::new(result?);
+        let mut keys = self.keys();
+        if keys.verified.len() >= VERIFIED_MAX {
+            keys.verified.clear();
+        }
+        keys.verified.insert(hash.bytes().to_vec(), verified.clone());
+        Ok(verified)
+    }
+
+    /// Returns the header of a token. Refuses tokens for which a key would not help, so that the error names the real cause.
+    fn header_of(&self, token: &str) -> Result<Header, AccessError> {
+        if token.ends_with('.') {
+            return Err(invalid("the token is not signed"));
+        }
+        let header = decode_header(token)
+            .map_err(|_| invalid("the token has an unknown algorithm, or is malformed"))?;
+        if header.alg.family() == AlgorithmFamily::Hmac {
+            return Err(invalid(format!(
+                "the token is signed with the algorithm {:?}, which needs a shared secret",
+                header.alg
+            )));
+        }
+        let claims: Value =
+            insecure_decode_claims(token).map_err(|_| invalid("the token is malformed"))?;
+        if claims["iss"] != self.name() {
+            return Err(invalid(format!(
+                "the token is from the issuer {}, but oidc.issuer is {:?}",
+                claims["iss"],
+                self.name()
+            )));
+        }
+        Ok(header)
+    }
+
+    fn keys_for(&self, header: &Header) -> Vec<Arc<Key>> {
+        let is_named =
+            |key: &&Arc<Key>| header.kid.is_none() || key.jwk.common.key_id == header.kid;
+        self.keys().all.iter().filter(is_named).cloned().collect()
+    }
+
+    /// Asks for the issuer's current keys, and waits for them. Issuers sign with a new key soon after they publish it.
+    async fn wait_for_fetch(&self) -> Result<(), Error> {
+        let _waiting = self.waiting.try_acquire().map_err(|_| Error::Overloaded)?;
+        let mut fetches = self.fetch_error.subscribe();
+        self.has_unknown_key.notify_one();
+        let has_ended = timeout(FETCH_WAIT_MAX, fetches.changed()).await.is_ok();
+        if has_ended && self.fetch_error().is_none() {
+            Ok(())
+        } else {
+            Err(Error::IssuerUnreachable)
+        }
+    }
+
+    fn verify_with(
+        &self,
+        token: &str,
+        header: &Header,
+        key: &Arc<Key>,
+    ) -> Result<Verified, AccessError> {
+        let OidcConfig { audience, claim, .. } = &self.config;
+        let is_other = |algorithm| json!(algorithm) != json!(header.alg);
+        if key.decoding.family() != header.alg.family()
+            || key.jwk.common.key_algorithm.is_some_and(is_other)
+        {
+            return Err(invalid(format!(
+                "the token is signed with the algorithm {:?}, which its key does not use",
+                header.alg
+            )));
+        }
+        let mut validation = Validation::new(header.alg);
+        validation.set_audience(&[audience]);
+        validation.set_required_spec_claims(&["exp", "aud"]);
+        // The caller checks the expiry at each use.
+        validation.validate_exp = false;
+        validation.validate_nbf = true;
+        let decoded =
+            decode::<Value>(token, &key.decoding, &validation).map_err(|error| {
+                match error.kind() {
+                    ErrorKind::InvalidSignature => invalid("the token has a wrong signature"),
+                    ErrorKind::InvalidAudience => {
+                        invalid(format!("the token is for another audience than {audience:?}"))
+                    }
+                    ErrorKind::ImmatureSignature => invalid("the token is not valid yet"),
+                    ErrorKind::MissingRequiredClaim(name) => {
+                        invalid(format!("the token lacks the claim {name}"))
+                    }
+                    _ => invalid(format!("the token is not valid: {error}")),
+                }
+            });
+        let claims = decoded?.claims;
+        // Some issuers let people enter any address.
+        if claim == "email"
+            && (claims["email_verified"] == false || claims["email_verified"] == "false")
+        {
+            return Err(invalid("the issuer has not verified the email address in the token"));
+        }
+        let values =
+            claims[claim].as_array().map_or(std::slice::from_ref(&claims[claim]), Vec::as_slice);
+        let identities: Vec<_> =
+            values.iter().filter_map(Value::as_str).map(|name| format!("oidc:{name}")).collect();
+        if identities.is_empty() {
+            return Err(invalid(format!("the token lacks the claim {claim}")));
+        }
+        let expires_ms = (claims["exp"].as_f64().unwrap_or(0.0) * 1000.0) as i64;
+        Ok(Verified { identities, expires_ms, key: Arc::downgrade(key) })
+    }
+
+    fn keys(&self) -> MutexGuard<'_, Keys> {
+        self.keys.lock().expect("no thread panics with the lock")
+    }
+}

@@ -1,0 +1,130 @@
+//! Decides which topics, groups and users a client sees in lists, so that the teams on one cluster see only their own.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use quipu_engine::cluster::State;
+use quipu_engine::cluster::command::User;
+use quipu_engine::group::Group;
+use quipu_engine::group::subscription::{is_pattern, matches};
+use quipu_protocol::proto::access::Permission::{self, Manage, Read, Write};
+use quipu_protocol::proto::v1::{DescribeNodeResponse, Finding};
+
+/// The part of a cluster that a client sees. The default sees everything.
+#[derive(Debug, Default)]
+pub(crate) struct View(Option<Limited>);
+
+#[derive(Debug)]
+struct Limited {
+    state: Arc<State>,
+    user: User,
+    /// The topics that the user's groups read, by name.
+    topics: BTreeSet<String>,
+    /// The patterns by which the user's groups read further topics.
+    patterns: BTreeSet<String>,
+}
+
+impl View {
+    /// Returns the view of the user with this name. A user that was just deleted sees nothing.
+    pub(super) fn of_user(state: Arc<State>, name: &str) -> Self {
+        let user = state.user(name).cloned().unwrap_or_default();
+        if user.sees_all() {
+            return Self::default();
+        }
+        let groups = state.groups().iter().filter(|group| user.may(Permission::Group, &group.name));
+        let (patterns, topics) =
+            groups.flat_map(|group| group.topics.clone()).partition(|entry| is_pattern(entry));
+        Self(Some(Limited { state, user, topics, patterns }))
+    }
+
+    pub(crate) fn is_complete(&self) -> bool {
+        self.0.is_none()
+    }
+
+    /// Returns true if the user has a permission for a topic, or reads the topic through a group.
+    pub(crate) fn has_topic(&self, name: &str) -> bool {
+        self.0.as_ref().is_none_or(|view| {
+            view.may_use_topic(name)
+                || view.topics.contains(name)
+                || view.patterns.iter().any(|pattern| matches(pattern, name))
+        })
+    }
+
+    /// Returns true if the user may use a group, or manages one of the group's topics: deleting the topic affects the group.
+    pub(crate) fn has_group(&self, group: &Group) -> bool {
+        self.0.as_ref().is_none_or(|view| {
+            let managed = || view.user.grants.iter().filter(|grant| grant.permission() == Manage);
+            let is_managed = |entry: &String| {
+                // Two patterns like `orders-*` and `*-eu` overlap, although neither matches the other.
+                let read = || view.state.topics().filter(|topic| matches(entry, &topic.name));
+                managed().any(|grant| {
+                    matches(&grant.name, entry)
+                        || (is_pattern(entry)
+                            && read().any(|topic| matches(&grant.name, &topic.name)))
+                })
+            };
+            // A queue of SQS has a topic with the same name, to which its senders write.
+            let is_sqs_queue = group.mode().is_queue() && group.topics.contains(&group.name);
+            view.user.may(Permission::Group, &group.name)
+                || group.topics.iter().any(is_managed)
+                || (is_sqs_queue && view.may_use_topic(&group.name))
+        })
+    }
+
+    pub(crate) fn has_user(&self, name: &str) -> bool {
+        self.0.as_ref().is_none_or(|view| view.user.name == name)
+    }
+
+    /// Removes the samples of other teams from metrics in the OpenMetrics format.
+    pub(crate) fn limit_metrics(&self, text: &mut String) {
+        let is_shown = |line: &&str| {
+            // The first label names the object of a sample.
+            let label = line.split_once('{').and_then(|(_, labels)| labels.split_once("=\""));
+            label.is_none_or(|(kind, rest)| {
+                self.has(kind, rest.split('"').next().unwrap_or_default())
+            })
+        };
+        if !self.is_complete() {
+            *text = text.split_inclusive('\n').filter(is_shown).collect();
+        }
+    }
+
+    /// Removes the findings about the objects of other teams.
+    pub(crate) fn limit_problems(&self, findings: &mut Vec<Finding>) {
+        // A subject is like `orders/3`, `group billing` or `cluster`.
+        let is_shown = |about: &String| match (about.split_once(' '), about.split_once('/')) {
+            (Some((kind, name)), _) => self.has(kind, name),
+            (None, Some((topic, _))) => self.has_topic(topic),
+            (None, None) => about == "cluster" || self.has_topic(about),
+        };
+        findings.iter_mut().for_each(|finding| finding.about.retain(is_shown));
+        findings.retain(|finding| self.is_complete() || !finding.about.is_empty());
+    }
+
+    /// Removes the topics and clients of other teams from the description of a node.
+    pub(crate) fn limit_node(&self, node: &mut DescribeNodeResponse) {
+        node.stopped_replicas.retain(|replica| self.has_topic(&replica.topic));
+        node.quarantined_logs.retain(|log| self.has_topic(&log.topic));
+        node.uncompacted_partitions.retain(|partition| self.has_topic(&partition.topic));
+        node.refused_calls.retain(|call| self.has_user(&call.client));
+    }
+
+    /// Returns true if the user sees an object. Objects of other kinds, such as nodes, are the same for all teams.
+    fn has(&self, kind: &str, name: &str) -> bool {
+        let Some(view) = &self.0 else { return true };
+        match kind {
+            "topic" => self.has_topic(name),
+            "group" => view.state.groups().named(name).is_some_and(|group| self.has_group(group)),
+            "user" | "client" => self.has_user(name),
+            "link" => false,
+            _ => true,
+        }
+    }
+}
+
+impl Limited {
+    fn may_use_topic(&self, name: &str) -> bool {
+        !name.is_empty()
+            && [Read, Write, Manage].into_iter().any(|permission| self.user.may(permission, name))
+    }
+}

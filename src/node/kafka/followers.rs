@@ -1,0 +1,96 @@
+//! Lets a Kafka client read from a follower in its own rack (KIP-392), because clouds charge for traffic between zones.
+//!
+//! A client with `client.rack` asks the leader first. The leader names a follower in that rack, and the client reads from the
+//! follower until the follower sends an error.
+//!
+//! # Invariants
+//! * **A follower sends only what it knows to be committed.** It reads below its own high watermark, and removes aborted
+//!   records with the same code as a leader.
+//! * **Only the leader decides that an offset is out of range.** That error makes clients reset their offset, and a follower
+//!   can lag, or have deleted more records. So a follower asks the leader for each offset that it lacks.
+//! * **A follower that does not hear the leader sends its clients back.** They would otherwise wait for records forever.
+
+use std::time::Duration;
+
+use quipu_engine::cluster::command::{Partition, topic_of};
+use quipu_engine::cluster::{PartitionHealth, State};
+use quipu_engine::partition::Handle;
+use quipu_protocol::types::{Level, LogId, ReplicaId};
+use tokio::time::{Instant, timeout_at};
+
+use super::client::Client;
+use super::metadata::BrokerIds;
+use crate::control::reassignment::may_lead;
+
+/// Time for which a request waits until the followers on this node know of the commits that their leaders have shown.
+pub(super) const CATCH_UP_TIME: Duration = Duration::from_millis(300);
+
+/// Returns the broker id of the follower from which a client in `rack` should read a partition that this node leads.
+pub(super) fn preferred(client: &Client, log: LogId, rack: &str) -> Option<i32> {
+    if rack.is_empty() || client.is_forwarded {
+        return None;
+    }
+    let node = client.server.context.node();
+    let state = node.state();
+    let own = state.node(node.id()).filter(|own| own.rack != rack)?;
+    let (partition, health) = health(client, &state, log)?;
+    let others =
+        partition.replicas.iter().filter_map(|replica| state.node(ReplicaId(*replica).node()));
+    let mut near =
+        others.filter(|other| other.rack == rack && other.address != own.address).filter(|other| {
+            let id = other.node_id();
+            // A node of an earlier version would send the client back here, again and again.
+            let serves = other.supported_level() >= Level::SECOND && partition.stays_on(id);
+            serves && health.unavailable(id).is_none() && may_lead(node, id)
+        });
+    near.next().map(|follower| BrokerIds::of(&state).get(follower.node_id()))
+}
+
+/// Returns the follower of a partition on this node, if that follower may serve a client in `rack`.
+pub(super) fn local(client: &Client, log: LogId, rack: &str) -> Option<Handle> {
+    if rack.is_empty() || client.is_forwarded {
+        return None;
+    }
+    let context = &client.server.context;
+    let node = context.node();
+    let state = node.state();
+    // Behind one address, a client cannot choose its node, and any local replica saves a hop.
+    let is_near = client.is_anywhere() || state.node(node.id())?.rack == rack;
+    let (partition, health) = health(client, &state, log)?;
+    let is_in_sync =
+        partition.replica_on(node.id()).is_some() && health.unavailable(node.id()).is_none();
+    let hears_leader = health.leader.is_some_and(|leader| leader.node != node.id());
+    let serves = |handle: &Handle| {
+        handle.status().leader.is_some() && handle.committed().has_latest_records()
+    };
+    node.replica(log)
+        .filter(|_| is_near && is_in_sync && hears_leader && !context.is_draining())
+        .filter(serves)
+}
+
+/// Returns true if a follower can serve a read from `offset`. Waits until `deadline` if the follower lags.
+pub(super) async fn reaches(follower: &Handle, offset: i64, deadline: Instant) -> bool {
+    if let Some(previous) = u64::try_from(offset).ok().and_then(|offset| offset.checked_sub(1)) {
+        // After the deadline, the check below decides.
+        let _ = timeout_at(deadline, follower.wait_for_offset(previous)).await;
+    }
+    has_offset(follower, offset)
+}
+
+/// Returns true if a replica can serve a read from `offset` now.
+pub(super) fn has_offset(replica: &Handle, offset: i64) -> bool {
+    let is_running = replica.watch().has_changed().is_ok();
+    u64::try_from(offset).is_ok_and(|offset| {
+        is_running && (replica.log_start()..=replica.status().high_watermark).contains(&offset)
+    })
+}
+
+fn health<'a>(
+    client: &Client,
+    state: &'a State,
+    log: LogId,
+) -> Option<(&'a Partition, PartitionHealth)> {
+    let (topic, index) = topic_of(log)?;
+    let partition = state.topic(topic)?.partitions.get(index as usize)?;
+    Some((partition, client.server.context.node().health_of(log, partition)))
+}
