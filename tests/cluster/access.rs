@@ -821,6 +821,15 @@ async fn lists_show_a_team_only_its_own_objects() {
             .unwrap();
     }
     create_user(&admin, "personnel", &[]).await;
+    let metrics = api::GetMetricsRequest {
+        names: vec!["quipu_topic_stored_bytes".to_owned()],
+        ..Default::default()
+    };
+    let has_both = |text: &str| text.contains("orders") && text.contains("salaries");
+    wait_for("the metrics of the topics", async || {
+        has_both(&admin.call(metrics.clone()).await.unwrap().text)
+    })
+    .await;
     for (name, grant, sees_all) in
         [("shop", (Group, "shipping"), false), ("auditor", (Monitor, ""), true)]
     {
@@ -832,7 +841,6 @@ async fn lists_show_a_team_only_its_own_objects() {
         let topics: MetadataResponse = kafka.call(Api::Metadata, 9, &all_topics).await.unwrap();
         let groups: ListGroupsResponse =
             kafka.call(Api::ListGroups, 2, &ListGroupsRequest::default()).await.unwrap();
-        let names = vec!["quipu_topic_stored_bytes".to_owned()];
         for (list, own, other) in [
             (format!("{:?}", user.list_topics("").await), "orders", "salaries"),
             (
@@ -841,14 +849,7 @@ async fn lists_show_a_team_only_its_own_objects() {
                 "payroll",
             ),
             (format!("{:?}", user.list_users().await), name, "personnel"),
-            (
-                format!(
-                    "{:?}",
-                    user.call(api::GetMetricsRequest { names, ..Default::default() }).await
-                ),
-                "orders",
-                "salaries",
-            ),
+            (format!("{:?}", user.call(metrics.clone()).await), "orders", "salaries"),
             (format!("{topics:?}"), "orders", "salaries"),
             (format!("{groups:?}"), "shipping", "payroll"),
         ] {

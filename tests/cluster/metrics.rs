@@ -27,7 +27,14 @@ use tokio::net::TcpStream;
 
 const TOPIC: &str = "t";
 /// Metrics that are zero on healthy nodes, or almost always.
-const ZERO_WHEN_HEALTHY: [&str; 38] = [
+const ZERO_WHEN_HEALTHY: [&str; 44] = [
+    // `logins` and `tests/nodes/quotas.rs` check the metrics of clusters with users.
+    "quipu_oidc_fetch_failed",
+    "quipu_user_written_bytes",
+    "quipu_user_read_bytes",
+    "quipu_user_connections",
+    "quipu_user_calls",
+    "quipu_user_throttled_seconds",
     "quipu_group_member_stalled_seconds",
     "quipu_queue_full_partitions",
     "quipu_tls_certificate_validity_seconds",

@@ -280,7 +280,7 @@ async fn each_subscriber_gets_exactly_its_records_while_leaders_are_killed() {
     expect_no_secret(&format!("{:?}", site.admin.describe_group("hook").await.unwrap()));
     expect_no_secret(&format!(
         "{:?}",
-        user.call(api::DescribeOriginRequest::default()).await.unwrap()
+        site.admin.call(api::DescribeOriginRequest::default()).await.unwrap()
     ));
 }
 

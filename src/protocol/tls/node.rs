@@ -386,7 +386,7 @@ fn client_verifier(files: &Files) -> Result<Arc<dyn ClientCertVerifier>, TlsErro
         .allow_unknown_revocation_status()
         .allow_unauthenticated()
         .build()
-        .map_err(invalid(REVOCATION_LISTS))
+        .map_err(|error| TlsError(format!("{REVOCATION_LISTS} is not valid ({error}); a list must have version 2, with a CRL number")))
 }
 
 /// Sets the protocols that the node accepts, the preferred one first.

@@ -232,7 +232,11 @@ impl Issuer {
                 match error.kind() {
                     ErrorKind::InvalidSignature => invalid("the token has a wrong signature"),
                     ErrorKind::InvalidAudience => {
-                        invalid(format!("the token is for another audience than {audience:?}"))
+                        let found: Value = insecure_decode_claims(token).unwrap_or_default();
+                        invalid(format!(
+                            "the token is for another audience than {audience:?}: {}",
+                            found["aud"]
+                        ))
                     }
                     ErrorKind::ImmatureSignature => invalid("the token is not valid yet"),
                     ErrorKind::MissingRequiredClaim(name) => {
