@@ -24,6 +24,7 @@ COPY . .
 RUN CARGO_PROFILE_RELEASE_DEBUG=line-tables-only cargo build --release --locked --bin quipu \
     && ! ldd target/release/quipu 2>/dev/null | grep -q '=>' \
     && mkdir -p /root-fs/tmp /root-fs/var/lib/quipu /root-fs/etc/quipu/tls \
+    && install -D -m 644 /etc/ssl/certs/ca-certificates.crt /root-fs/etc/ssl/certs/ca-certificates.crt \
     && objcopy --only-keep-debug target/release/quipu /quipu.debug \
     && objcopy --strip-all --add-gnu-debuglink=/quipu.debug target/release/quipu /root-fs/quipu
 

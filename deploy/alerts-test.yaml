@@ -111,3 +111,32 @@ tests:
             exp_annotations:
               summary: Node late:7601 does not use the changed files in tls.dir.
               runbook_url: runbooks/QuipuTlsFilesInvalid.md
+  - interval: 1m
+    input_series:
+      # The bucket refuses the first node from minute 10 on.
+      - series: quipu_bucket_restore_age_seconds{instance="refused:7601"}
+        values: "30x9 60+60x50"
+      - series: quipu_bucket_restore_age_seconds{instance="good:7601"}
+        values: "30x60"
+      - series: quipu_bucket_requests_total{instance="refused:7601"}
+        values: "0+10x60"
+      - series: quipu_bucket_errors_total{instance="refused:7601"}
+        values: "0x9 10+10x50"
+    alert_rule_test:
+      - eval_time: 16m
+        alertname: QuipuBackupBehind
+        exp_alerts: []
+      - eval_time: 29m
+        alertname: QuipuBackupBehind
+        exp_alerts:
+          - exp_labels: {severity: critical, instance: "refused:7601"}
+            exp_annotations:
+              summary: The bucket lacks the records that node refused:7601 has stored in the last 20m 0s.
+              runbook_url: runbooks/QuipuBackupBehind.md
+      - eval_time: 40m
+        alertname: QuipuBucketErrors
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: "refused:7601"}
+            exp_annotations:
+              summary: More than a tenth of the requests of node refused:7601 to the bucket fail.
+              runbook_url: runbooks/QuipuBucketErrors.md

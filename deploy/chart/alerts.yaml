@@ -367,3 +367,21 @@ groups:
         annotations:
           summary: "Node {{ $labels.instance }} cannot fetch the keys of the OpenID Connect issuer."
           runbook_url: runbooks/QuipuIssuerUnreachable.md
+      - alert: QuipuBackupBehind
+        expr: >-
+          quipu_bucket_restore_age_seconds > 300
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: "The bucket lacks the records that node {{ $labels.instance }} has stored in the last {{ $value | humanizeDuration }}."
+          runbook_url: runbooks/QuipuBackupBehind.md
+      - alert: QuipuBucketErrors
+        expr: >-
+          rate(quipu_bucket_errors_total[5m]) > 0.1 * rate(quipu_bucket_requests_total[5m])
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "More than a tenth of the requests of node {{ $labels.instance }} to the bucket fail."
+          runbook_url: runbooks/QuipuBucketErrors.md

@@ -32,6 +32,13 @@ affinity: {}
 podAnnotations: {}
 priorityClassName: ""
 
+# The credentials of the nodes for the bucket. `quipu cluster bucket` names the bucket itself.
+bucket:
+  # A secret with environment variables, such as AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_REGION.
+  credentialsSecret: ""
+  # Or a service account to which your cloud provider gives a role.
+  serviceAccountName: ""
+
 tls:
   # The secret with the files of `quipu keygen`.
   secret: quipu-tls

@@ -18,7 +18,7 @@ use super::api_message::ApiMessage;
 use super::confirmation::Confirmation;
 use super::connection::with_topic_hint;
 use super::output::{Color, Format, Output, Table, count, optional, or_dash, time};
-use super::{ExitStatus, completions, rebalance};
+use super::{ExitStatus, bucket, completions, rebalance};
 
 const DRAIN_POLL: Duration = Duration::from_millis(200);
 /// Time without a transferred leadership after which a drained node keeps the others.
@@ -37,6 +37,8 @@ enum Subcommand {
     Status,
     /// List the nodes
     Nodes,
+    /// Show or set the bucket, which has the older records and the backup
+    Bucket(bucket::BucketArgs),
     /// Print metrics of a node, as Prometheus reads them
     Metrics {
         /// Beginnings of names, for example `quipu_group_`. Without any, print all metrics
@@ -127,6 +129,7 @@ pub(super) async fn run(
 ) -> anyhow::Result<ExitStatus> {
     match &args.command {
         Subcommand::Status => return print_status(&client.describe_cluster().await?, output),
+        Subcommand::Bucket(args) => return bucket::run_bucket(args, client, output).await,
         Subcommand::Nodes => print_nodes(&client.describe_cluster().await?.nodes, output)?,
         Subcommand::Metrics { names, node } => {
             let request =

@@ -19,10 +19,12 @@ use quipu_node::api;
 use quipu_node::config::ServerConfig;
 use quipu_node::kafka;
 use quipu_node::server::{ServeError, Server};
+use quipu_protocol::proto::v1::RestoreRequest;
 use quipu_protocol::types::NodeId;
 use serde::Serialize;
 
 use super::ExitStatus;
+use super::bucket;
 use super::output::{Format, Output, count};
 use super::ports::ReservedPort;
 
@@ -40,6 +42,9 @@ pub(super) struct Args {
     #[arg(long, value_name = "PORT", default_value_t = 7401)]
     #[arg(value_parser = value_parser!(u16).range(0..=65_000))]
     port: u16,
+    /// Begin with the newest backup in this bucket, like s3://acme/prod. Changes nothing in the bucket
+    #[arg(long, value_name = "URL")]
+    restore: Option<String>,
 }
 
 const AFTER_HELP: &str = "\
@@ -54,6 +59,7 @@ Examples:
   quipu dev
   quipu dev --nodes 3
   quipu dev --data-dir ./quipu-data
+  quipu dev --restore s3://acme/prod
 
 JSON: {servers: [ADDRESS], console: URL, metrics: [URL], data_dir}, when the cluster is ready";
 
@@ -167,6 +173,19 @@ async fn serve(
             error => error.into(),
         })?;
         wait_until_ready(&servers).await?;
+        // A data directory that is used again has its topics already.
+        if let Some(url) =
+            args.restore.clone().filter(|_| servers[0].node().state().bucket().is_none())
+        {
+            let client =
+                Client::new(ClientConfig::new([servers[0].addresses().clients.to_string()]))?;
+            let restored = bucket::restore(
+                &client,
+                RestoreRequest { url, is_copy: true, ..RestoreRequest::default() },
+            )
+            .await?;
+            eprintln!("restored {}", bucket::summary(&restored));
+        }
         anyhow::Ok(servers)
     };
     let servers = tokio::select! {
@@ -305,7 +324,7 @@ mod tests {
     use super::*;
 
     fn args(nodes: Option<u16>) -> Args {
-        Args { nodes, data_dir: None, port: 7401 }
+        Args { nodes, data_dir: None, port: 7401, restore: None }
     }
 
     #[test]

@@ -25,6 +25,7 @@ use quipu_node::server::ServeError;
 mod api_message;
 mod backup;
 mod bench;
+mod bucket;
 mod cluster;
 mod completions;
 mod config;
@@ -102,6 +103,8 @@ enum Command {
     Cluster(cluster::Args),
     /// Name clusters and select one
     Context(context::Args),
+    /// Restore a cluster or some topics from a bucket, to any recent time
+    Restore(bucket::RestoreArgs),
     /// Create the files with which a cluster uses TLS and has users
     Keygen(keygen::Args),
     /// Create users and tokens, and change permissions and quotas
@@ -118,7 +121,7 @@ enum Command {
     Config(config::Args),
     /// Inspect log files on disk without a server
     Log(log::Args),
-    /// Copy the data directory of a node while it runs
+    /// Copy the data directory of a running node, for clusters without a bucket
     Backup(backup::Args),
     /// Find faults of a cluster or a data directory
     Doctor(doctor::Args),
@@ -198,6 +201,9 @@ impl Cli {
             Command::Link(args) => self.call(async |client| link::run(args, &client, output).await),
             Command::Cluster(args) => {
                 self.call(async |client| cluster::run(args, &client, output).await)
+            }
+            Command::Restore(args) => {
+                self.call(async |client| bucket::run_restore(args, &client, output).await)
             }
             Command::Bench(args) => bench::run(args, &self.remote, output),
             Command::Context(args) => context::run(args, output),

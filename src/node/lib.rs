@@ -3,6 +3,7 @@
 #[doc(hidden)]
 pub mod api;
 mod aws;
+mod bucket;
 pub mod config;
 mod connection;
 mod control;

@@ -1,4 +1,4 @@
-//! All nodes are restored from backups of different moments, as `src/docs/operations/backups.md` describes.
+//! All nodes are restored from backups of different moments, as `src/docs/operations/directory-copies.md` describes.
 //!
 //! Records that were acknowledged after the first backup began can be lost. All earlier ones must be there, and each
 //! partition must continue from one copy.

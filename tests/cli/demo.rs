@@ -12,14 +12,14 @@ fn the_demonstrations_lose_no_record() {
     let dir = temp_dir();
     let file = dir.path().join("lines");
     write(&file, "one\ntwo\nthree\n".repeat(100)).unwrap();
-    for option in ["--leader-kills=1", "--federation"] {
+    for option in ["--leader-kills=1", "--federation", "--restore"] {
         let file = file.to_str().unwrap();
         let output = quipu(&["demo", option, "--partitions", "2", "--file", file, "-o", "json"]);
         let text = String::from_utf8_lossy(&output.stderr);
         assert!(output.status.success(), "{text}\n{}", String::from_utf8_lossy(&output.stdout));
         let summary: Value = serde_json::from_slice(&output.stdout).unwrap();
         assert_eq!(summary["verdict"]["lost"], 0, "{summary}");
-        assert!(summary["verdict"]["read"].as_u64().unwrap() > 300, "{summary}");
+        assert!(summary["verdict"]["read"].as_u64().unwrap() >= 300, "{summary}");
     }
 }
 

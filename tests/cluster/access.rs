@@ -75,6 +75,10 @@ fn rows(method: Method, ids: &Ids) -> Rows {
         Method::RecoverMetadata => one(&[Admin], &api::RecoverMetadataRequest { node_id: 99, validate_only: true }),
         Method::Rebalance => one(&[Admin], &api::RebalanceRequest { action: 99, ..Default::default() }),
         Method::FinalizeUpgrade => one(&[Admin], &api::FinalizeUpgradeRequest {}),
+        Method::SetBucket => one(&[Admin], &api::SetBucketRequest::default()),
+        Method::DescribeBucket => [one(&[], &api::DescribeBucketRequest::default()), one(&[Admin], &api::DescribeBucketRequest { with_details: true })].concat(),
+        Method::Restore => one(&[Admin], &api::RestoreRequest::default()),
+        Method::CancelRestore => one(&[Admin], &api::CancelRestoreRequest {}),
         Method::CreateTopic => one(&[Manage], &api::CreateTopicRequest { name: t(), ..Default::default() }),
         Method::DescribeTopic => one(&[], &api::DescribeTopicRequest { name: t(), ..Default::default() }),
         Method::ListTopics => one(&[], &api::ListTopicsRequest::default()),
@@ -174,7 +178,7 @@ fn rows(method: Method, ids: &Ids) -> Rows {
         Method::AlterUser => one(&[Admin], &api::AlterUserRequest { name: "nobody".to_owned(), ..Default::default() }),
         Method::DeleteUser => one(&[Admin], &api::DeleteUserRequest { name: "nobody".to_owned() }),
         // Clients cannot make these calls.
-        Method::ApplyCommands | Method::FindRecords | Method::ListOpen | Method::GetGroupOffsets | Method::GetMeasurements | Method::ServeKafka | Method::GetTransactionalIds => vec![],
+        Method::ApplyCommands | Method::CheckBucket | Method::UploadTail | Method::FindRecords | Method::ListOpen | Method::GetGroupOffsets | Method::GetMeasurements | Method::ServeKafka | Method::GetTransactionalIds => vec![],
     }
 }
 

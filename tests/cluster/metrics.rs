@@ -27,7 +27,13 @@ use tokio::net::TcpStream;
 
 const TOPIC: &str = "t";
 /// Metrics that are zero on healthy nodes, or almost always.
-const ZERO_WHEN_HEALTHY: [&str; 44] = [
+const ZERO_WHEN_HEALTHY: [&str; 49] = [
+    // `tests/nodes/bucket` checks the metrics of clusters with a bucket.
+    "quipu_bucket_requests",
+    "quipu_bucket_errors",
+    "quipu_bucket_read_bytes",
+    "quipu_bucket_written_bytes",
+    "quipu_bucket_restore_age_seconds",
     // `logins` and `tests/nodes/quotas.rs` check the metrics of clusters with users.
     "quipu_oidc_fetch_failed",
     "quipu_user_written_bytes",

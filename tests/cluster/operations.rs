@@ -1,6 +1,7 @@
 //! Failures and operations of clusters that consist of server processes.
 
 mod addresses;
+mod bucket;
 mod clocks;
 mod directories;
 mod disks;

@@ -53,7 +53,9 @@ pages! {
     audit: "src/docs/operations/audit.md",
     monitoring: "src/docs/operations/monitoring.md",
     upgrades: "src/docs/operations/upgrades.md",
+    tiered_storage: "src/docs/operations/tiered-storage.md",
     backups: "src/docs/operations/backups.md",
+    directory_copies: "src/docs/operations/directory-copies.md",
     disks: "src/docs/operations/disks.md",
     links: "src/docs/operations/links.md",
     #[ignore = "needs Java and Maven"]

@@ -10,7 +10,7 @@ use quipu_testing::{cache_dir, command};
 use tokio::process::Command;
 use tokio::time::timeout;
 
-const TOOLS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/target/tools");
+pub(crate) const TOOLS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/target/tools");
 
 /// Returns a bash script that runs in the directory `name` of the cache, whose path is in `$BUILD`.
 pub(crate) fn script(name: &str, script: &str) -> Command {

@@ -182,6 +182,7 @@ async fn only_calls_that_change_nothing_accept_get() {
     let address = cluster.nodes[0].address;
     let message = "?connect=v1&encoding=json&message=%7B%22name%22%3A%22t%22%7D";
     let reads = [
+        "DescribeB",
         "DescribeC",
         "DescribeG",
         "DescribeL",

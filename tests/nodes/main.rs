@@ -21,6 +21,7 @@ extern crate macro_rules_attribute;
 #[macro_use]
 mod seeds;
 
+mod bucket;
 mod cluster;
 mod disk;
 mod groups;

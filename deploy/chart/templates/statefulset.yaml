@@ -56,6 +56,9 @@ spec:
     spec:
       {{- include "quipu.pod" . | nindent 6 }}
       automountServiceAccountToken: {{ .Values.serviceAccountTokens.enabled }}
+      {{- with .Values.bucket.serviceAccountName }}
+      serviceAccountName: {{ . }}
+      {{- end }}
       # Longer than the preStop hook and drain_timeout together.
       terminationGracePeriodSeconds: 90
       affinity: {{ toJson .Values.affinity }}
@@ -76,6 +79,11 @@ spec:
         - name: quipu
           {{- include "quipu.container" . | nindent 10 }}
           args: [serve]
+          {{- with .Values.bucket.credentialsSecret }}
+          envFrom:
+            - secretRef:
+                name: {{ . }}
+          {{- end }}
           env:
             - name: QUIPU_NODE_ID
               valueFrom:

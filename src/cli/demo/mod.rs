@@ -4,6 +4,7 @@ mod federation;
 mod history;
 mod nodes;
 mod queue;
+mod restore;
 mod senders;
 
 use std::collections::BTreeMap;
@@ -46,6 +47,9 @@ pub(super) struct Args {
     /// Process the records as a queue, with workers and a service that fail
     #[arg(long, conflicts_with_all = ["leader_kills", "federation"])]
     queue: bool,
+    /// Lose all nodes with their disks, and restore the cluster from its bucket
+    #[arg(long, conflicts_with_all = ["leader_kills", "federation", "queue"])]
+    restore: bool,
 }
 
 const AFTER_HELP: &str = "\
@@ -119,6 +123,15 @@ pub(super) fn run(args: &Args, output: &mut Output) -> anyhow::Result<ExitStatus
                 let summary = federation::demonstrate(args.partitions, &lines).await?;
                 summary.print(output)?;
                 return Ok(summary.is_good());
+            }
+            if args.restore {
+                let findings = restore::demonstrate(args.partitions, &lines).await?;
+                if output.format == Format::Json {
+                    output.json(&serde_json::json!({"verdict": findings}))?;
+                } else {
+                    findings.print(output)?;
+                }
+                return Ok(findings.is_good());
             }
             if args.queue {
                 let summary = queue::demonstrate(args.partitions, &lines).await?;

@@ -22,6 +22,8 @@ const LOG_LINES: usize = 5;
 pub(super) struct Nodes {
     nodes: Vec<Node>,
     seeds: String,
+    /// Further options of `quipu serve`.
+    options: &'static [&'static str],
 }
 
 struct Node {
@@ -39,6 +41,15 @@ struct Node {
 impl Nodes {
     /// Starts three nodes with directories below `root` that begin with `name`.
     pub(super) fn start(root: &std::path::Path, name: &str) -> anyhow::Result<Self> {
+        Self::start_with(root, name, &[])
+    }
+
+    /// Like [`Self::start`], with further options of `quipu serve`.
+    pub(super) fn start_with(
+        root: &std::path::Path,
+        name: &str,
+        options: &'static [&'static str],
+    ) -> anyhow::Result<Self> {
         let mut nodes = Vec::new();
         for id in 1..=NODES {
             let ports = [ReservedPort::new()?, ReservedPort::new()?, ReservedPort::new()?];
@@ -60,7 +71,7 @@ impl Nodes {
             .map(|node| format!("{}@{}", node.id, node.addresses[1]))
             .collect::<Vec<_>>()
             .join(",");
-        let mut all = Self { nodes, seeds };
+        let mut all = Self { nodes, seeds, options };
         (1..=NODES).try_for_each(|id| all.spawn(id))?;
         Ok(all)
     }
@@ -72,6 +83,7 @@ impl Nodes {
     /// Starts a node, for the first time or again.
     pub(super) fn spawn(&mut self, id: u64) -> anyhow::Result<()> {
         let seeds = self.seeds.clone();
+        let options = self.options;
         let node = self.node(id);
         let program = std::env::current_exe().context("this program cannot find itself")?;
         let [clients, peers, http] = &node.addresses;
@@ -86,6 +98,7 @@ impl Nodes {
             .arg("serve")
             .args(["--node-id", &id.to_string(), "--seeds", &seeds])
             .args(["--listen", clients, "--peer-listen", peers, "--http-listen", http])
+            .args(options)
             .arg("--data-dir")
             .arg(&node.data_dir)
             .stdin(Stdio::null())

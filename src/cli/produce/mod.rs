@@ -155,7 +155,7 @@ pub(super) fn run(
         }
         let progress = progress::records(None);
         let sender = Sender::new(producer, format, placement, headers, progress);
-        sender.with_times(args.delay, args.ttl).run(lines).await
+        sender.with_details(args.delay, args.ttl).run(lines).await
     })?;
     print_summary(&Summary::of(&args.topic, sent, started.elapsed()), output)?;
     Ok(ExitStatus::Good)

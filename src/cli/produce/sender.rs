@@ -82,7 +82,7 @@ impl<'a> Sender<'a> {
         }
     }
 
-    pub(super) fn with_times(self, delay: Option<Duration>, ttl: Option<Duration>) -> Self {
+    pub(super) fn with_details(self, delay: Option<Duration>, ttl: Option<Duration>) -> Self {
         Self { delay, ttl, ..self }
     }
 

@@ -12,6 +12,7 @@ use quipu_protocol::proto::replicated;
 pub use quipu_protocol::types::Id;
 use quipu_protocol::types::{Level, NodeId, ReplicaId};
 
+pub use super::bucket::{Bucket, FinishPartitions, FinishRestore, RestoreTopic, SetBucket};
 pub use super::links::{Gap, Link, LinkAccess, SetOriginGroups};
 pub use super::role::{
     Follow, HandOverTo, OriginTopic, RemoteTopic, RoleEvent, RoleState, Seal, SealAt, TopicRole,
@@ -555,6 +556,10 @@ commands! {
     Level::SECOND => {
         47 SetSubscription,
         48 DeleteRetiredTopic,
+        49 SetBucket,
+        50 RestoreTopic,
+        51 FinishPartitions,
+        52 FinishRestore,
     }
 }
 
@@ -655,6 +660,8 @@ pub struct Checkpoint {
     /// An upgrade that will be finalized.
     #[prost(message, optional, tag = "18")]
     pub upgrade: Option<SetLevel>,
+    #[prost(message, optional, tag = "19")]
+    pub bucket: Option<Bucket>,
 }
 
 /// Incarnations of nodes and replicas.

@@ -360,7 +360,12 @@ impl State {
 
     /// Creates the groups of another cluster that read some of its topics. `local_ids` has the ids of these topics in
     /// this cluster.
-    fn adopt_groups(&mut self, groups: Vec<Group>, local_ids: &BTreeMap<Id, Id>, time_ms: i64) {
+    pub(super) fn adopt_groups(
+        &mut self,
+        groups: Vec<Group>,
+        local_ids: &BTreeMap<Id, Id>,
+        time_ms: i64,
+    ) {
         let is_adopted = |topic: &&Topic| local_ids.values().any(|id| *id == topic.id);
         let adopted: Vec<_> = self.topics.iter().filter(is_adopted).cloned().collect();
         let names: Vec<_> = adopted.iter().map(|topic| topic.name.as_str()).collect();

@@ -26,6 +26,7 @@
 
 mod addresses;
 pub mod balance;
+pub mod bucket;
 mod clocks;
 pub mod command;
 mod compaction;

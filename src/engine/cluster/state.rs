@@ -2,6 +2,7 @@
 //! log.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -10,9 +11,9 @@ use quipu_protocol::types::{Level, LogId, NodeId, ReplicaId};
 use uuid::Uuid;
 
 use super::command::{
-    AddPartitions, AlterTopic, Checkpoint, Command, CommandKind, CompleteReassignment, CreateTopic,
-    Gap, Id, IncarnationRange, Link, MovePartition, Node, NodeState, Partition, Placement,
-    Rebalance, RecordTime, RecoverMetadata, RecoverPartition, Recovery, RegisterNode,
+    AddPartitions, AlterTopic, Bucket, Checkpoint, Command, CommandKind, CompleteReassignment,
+    CreateTopic, Gap, Id, IncarnationRange, Link, MovePartition, Node, NodeState, Partition,
+    Placement, Rebalance, RecordTime, RecoverMetadata, RecoverPartition, Recovery, RegisterNode,
     RemoteCluster, ReplaceMetadata, ReplaceReplica, RoleState, SetLevel, SetNodeState,
     SetRebalance, Topic,
 };
@@ -64,9 +65,10 @@ pub struct State {
     next_producer_id: u64,
     level: Level,
     upgrade: Option<SetLevel>,
-    timeline: Timeline,
+    pub(super) timeline: Timeline,
     rebalance: Option<Rebalance>,
     pub(super) users: Users,
+    pub(super) bucket: Option<Arc<Bucket>>,
 }
 
 /// Result of a command: an incarnation, a producer id, a session, a generation, or 0.
@@ -92,6 +94,7 @@ impl State {
             timeline: Timeline::default(),
             rebalance: None,
             users: Users::default(),
+            bucket: None,
         }
     }
 
@@ -240,6 +243,7 @@ impl State {
     ///
     /// # Panics
     /// If the entry does not follow the last one.
+    #[allow(clippy::too_many_lines, reason = "it is a table")]
     pub fn apply(
         &mut self,
         index: u64,
@@ -285,6 +289,10 @@ impl State {
                 Ok(first)
             }
             CommandKind::NoteGap(gap) => self.note_gap(gap, time_ms),
+            CommandKind::SetBucket(set) => self.set_bucket(set),
+            CommandKind::RestoreTopic(restore) => self.restore_topic(restore),
+            CommandKind::FinishPartitions(finish) => self.finish_partitions(finish),
+            CommandKind::FinishRestore(finish) => self.finish_restore(finish, time_ms),
             CommandKind::SetUser(set) => self.set_user(set),
             CommandKind::CreateGroup(create) => self.groups.create(create, time_ms),
             CommandKind::SetClassicMembers(set) => {
@@ -588,7 +596,7 @@ impl State {
         Ok(0)
     }
 
-    fn delete_topic(&mut self, id: Id) -> Result<CommandResult, Rejection> {
+    pub(super) fn delete_topic(&mut self, id: Id) -> Result<CommandResult, Rejection> {
         let topic = self.topics.remove(&id).ok_or_else(|| unknown(id))?;
         self.note_deleted_copy(&topic);
         self.groups.forget_topic(id, &topic.name);
@@ -706,6 +714,7 @@ impl State {
             clusters: self.clusters.values().cloned().collect(),
             users: self.users.values().cloned().collect(),
             lost_incarnations: self.lost_incarnations.clone(),
+            bucket: self.bucket().cloned(),
         };
         checkpoint.encode_to_vec().into()
     }
@@ -745,6 +754,7 @@ impl State {
             rebalance: checkpoint.rebalance,
             users: Users::new(users.collect()),
             lost_incarnations: checkpoint.lost_incarnations,
+            bucket: checkpoint.bucket.map(Arc::new),
         })
     }
 }

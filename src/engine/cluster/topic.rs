@@ -6,6 +6,7 @@ use prost::Message;
 use quipu_protocol::types::{Id, LogId, NodeId, ReplicaId};
 use uuid::Uuid;
 
+use super::bucket::TopicRestore;
 use super::role::{OriginTopic, RemoteTopic, RoleState, TopicRole};
 
 /// Configuration of a topic. Missing values have defaults.
@@ -160,6 +161,9 @@ pub struct Topic {
     /// The last additions of partitions, the latest one last. At most [`ADDITIONS_MAX`].
     #[prost(message, repeated, tag = "9")]
     pub additions: Vec<PartitionAddition>,
+    /// Present while a restore fills the topic, which has a hidden name meanwhile.
+    #[prost(message, optional, tag = "10")]
+    pub restore: Option<TopicRestore>,
 }
 
 /// Maximum number of [`PartitionAddition`]s that a topic keeps.

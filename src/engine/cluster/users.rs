@@ -156,6 +156,18 @@ impl State {
         Some((user, identity))
     }
 
+    /// Creates the users whose names are free.
+    pub(super) fn add_missing_users(&mut self, users: &[User]) {
+        for user in users {
+            // A user that exists already stays as it is.
+            let _ = self.set_user(&SetUser {
+                name: user.name.clone(),
+                before: None,
+                after: Some(user.clone()),
+            });
+        }
+    }
+
     pub(super) fn set_user(&mut self, set: &SetUser) -> Result<CommandResult, Rejection> {
         let SetUser { name, before, after } = set;
         if self.users.get(name) != before.as_ref() {

@@ -8,6 +8,7 @@ use bytes::{BufMut as _, Bytes};
 use prost::Message;
 use quipu_protocol::types::Id;
 
+use super::archive::Archive;
 use super::command::Compact;
 use super::groups::{GROUPS_MAX, GroupEntry, Groups};
 use super::message_ids::MessageIds;
@@ -44,6 +45,8 @@ struct Checkpoint {
     message_ids: Bytes,
     #[prost(message, repeated, tag = "12")]
     transactional_ids: Vec<TransactionalId>,
+    #[prost(message, optional, tag = "13")]
+    archive: Option<Archive>,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -74,6 +77,7 @@ impl From<&State> for Checkpoint {
             compaction: Some(state.compaction).filter(|state| *state != Compact::default()),
             message_ids: state.producers.messages().encode(),
             transactional_ids: state.coordinator.entries(),
+            archive: state.archive(),
         }
     }
 }
@@ -112,6 +116,7 @@ impl TryFrom<Checkpoint> for State {
             mirror,
             compaction: checkpoint.compaction.unwrap_or_default(),
             coordinator: Coordinator::from_entries(checkpoint.transactional_ids),
+            archive: checkpoint.archive.map(Box::new),
         })
     }
 }

@@ -9,6 +9,7 @@ use quipu_protocol::proto::internal::{Coordinated, TransactionRef};
 use quipu_protocol::proto::replicated::{self, DecodeError};
 use quipu_protocol::types::{Id, Level};
 
+use super::archive::SetArchive;
 use super::error::CommandError;
 use super::queue::command::{
     AddRecords, ERROR_BYTES_MAX, LeaseRecords, Leased, SETTLED_MAX, SettleRecords, Settled,
@@ -198,11 +199,13 @@ pub enum Command {
     SetRole(SetRole),
     #[prost(message, tag = "15")]
     AddRecords(AddRecords),
+    #[prost(message, boxed, tag = "17")]
+    SetArchive(Box<SetArchive>),
 }
 
 #[derive(Clone, PartialEq, Message)]
 struct Payload {
-    #[prost(oneof = "Command", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16")]
+    #[prost(oneof = "Command", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17")]
     command: Option<Command>,
 }
 
@@ -242,6 +245,8 @@ pub enum Reply {
     Settled(Settled),
     /// The replicas compact the partition.
     Compacting,
+    /// The partition has noted an object in the bucket.
+    Archived,
     /// A transaction has begun or ended in the partition, or holds a command.
     TransactionChanged,
     /// The coordinator of a transaction has executed a command.
@@ -313,6 +318,7 @@ impl Command {
         match self {
             Self::ResetOffsets(ResetOffsets { keeps_dead_letters: true, .. })
             | Self::AddRecords(_)
+            | Self::SetArchive(_)
             | Self::LeaseRecords(LeaseRecords { breaker_failures: 1.., .. })
             | Self::SettleRecords(SettleRecords {
                 settlement: Some(Settlement::Discard(_)), ..

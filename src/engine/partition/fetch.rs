@@ -35,6 +35,9 @@ pub enum FetchError {
         /// High watermark, exclusive.
         high_watermark: u64,
     },
+    /// The record is only in the bucket.
+    #[error("offset {0} is only in the bucket")]
+    Archived(u64),
     /// An error of the storage engine. After [`storage::Error::WouldBlock`], the caller reads again
     /// on a thread that may block.
     #[error(transparent)]
@@ -53,7 +56,24 @@ impl CommittedLog<'_> {
     /// Returns the first readable offset. An entry in the log advances it on all replicas, and a
     /// size limit deletes segments on each replica by itself.
     pub fn log_start(&self) -> u64 {
-        self.status.log_start.max(self.reader.log_start_offset())
+        self.log_start_with(self.reader.log_start_offset())
+    }
+
+    pub(super) fn log_start_with(&self, disk_start: u64) -> u64 {
+        let local_start =
+            disk_start.max(self.status.archived.map_or(0, |archived| archived.inherited_end));
+        // Otherwise, a size limit has deleted records after the archive, and so the archive has expired, too.
+        let archived = self.status.archived.filter(|archived| archived.end_offset >= local_start);
+        self.status
+            .log_start
+            .max(archived.map_or(local_start, |archived| archived.start_offset.min(local_start)))
+    }
+
+    /// Returns the first offset on the disk. Earlier records are deleted, or only in the bucket.
+    pub fn local_start(&self) -> u64 {
+        self.reader
+            .log_start_offset()
+            .max(self.status.archived.map_or(0, |archived| archived.inherited_end))
     }
 
     /// Returns false if the replica has copied compacted records, and lacks later ones that have replaced others. A reader
@@ -76,11 +96,12 @@ impl CommittedLog<'_> {
     ) -> Result<Fetched, FetchError> {
         use storage::Error::{IndexOutOfRange, OffsetOutOfRange};
         loop {
-            let compacted_end = self.reader.compacted_end();
+            let starts = || (self.reader.compacted_end(), self.local_start());
+            let before = starts();
             match self.try_fetch(offsets.clone(), bytes_max, access) {
-                // The records were compacted during the read.
+                // The records were compacted during the read, or have left the disk.
                 Err(FetchError::Storage(OffsetOutOfRange { .. } | IndexOutOfRange { .. }))
-                    if self.reader.compacted_end() > compacted_end => {}
+                    if starts() != before => {}
                 fetched => return fetched,
             }
         }
@@ -103,6 +124,9 @@ impl CommittedLog<'_> {
         // A reader can begin after the first record of an open transaction. It waits like the others.
         if offset < log_start || offset > high_watermark.max(committed_end) {
             return Err(FetchError::OutOfRange { requested: offset, log_start, high_watermark });
+        }
+        if offset < self.local_start() {
+            return Err(FetchError::Archived(offset));
         }
         let mut fetched =
             Fetched { batches: Vec::new(), next_offset: offset, high_watermark, log_start };

@@ -331,6 +331,7 @@ impl Groups {
             Command::SettleRecords(settle) => Some(self.settle(settle, context)),
             Command::InitProducer(_)
             | Command::SetRole(_)
+            | Command::SetArchive(_)
             | Command::Compact(_)
             | Command::BeginTransaction(_)
             | Command::HoldOffset(_)

@@ -17,6 +17,7 @@ use quipu_protocol::types::{CLOCK_TOLERANCE_MS, EARLIEST_TIME_MS, Level, LogId, 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot, watch};
 use uuid::Uuid;
 
+use super::archive::Archive;
 use super::command::{Command, Compact, GroupId, Reply as CommandResult};
 use super::error::Rejection;
 use super::fetch::{CommittedLog, FetchError, Fetched};
@@ -482,6 +483,14 @@ impl Handle {
         self.read(move |state| state.mirror().map_or(0, deleted_before)).await
     }
 
+    /// Returns the objects of the partition.
+    ///
+    /// # Errors
+    /// [`RequestError`].
+    pub async fn archive(&self) -> Result<Option<Archive>, RequestError> {
+        self.read(State::archive).await
+    }
+
     /// Returns the role of the partition.
     ///
     /// # Errors
@@ -580,7 +589,24 @@ impl Handle {
 
     /// Returns the first offset that clients can read.
     pub fn log_start(&self) -> u64 {
-        self.committed().log_start()
+        // The disk comes first. An older status would not know the objects that have let records leave the disk.
+        let disk_start = self.reader().log_start_offset();
+        self.committed().log_start_with(disk_start)
+    }
+
+    /// Like [`Self::log_start`], for a leader that is going to delete the earlier records on all replicas.
+    ///
+    /// DURABILITY: the state is read after the disk, and after all committed entries are applied. Otherwise, records that are
+    /// only in the bucket could count as deleted.
+    ///
+    /// # Errors
+    /// [`RequestError`].
+    pub async fn confirmed_log_start(&self) -> Result<u64, RequestError> {
+        let disk_start = self.reader().log_start_offset();
+        self.read_index().await?;
+        let archived = self.archive().await?.map(|archive| archive.archived());
+        let status = ReplicaStatus { archived, ..self.status() };
+        Ok(CommittedLog { status, ..self.committed() }.log_start_with(disk_start))
     }
 
     /// Returns true if the disk hangs and blocks the replica. Its status is then outdated.
@@ -625,7 +651,7 @@ impl Handle {
         self.reader().offset_after(time_ms, EARLIEST_TIME_MS..end_ms, access)
     }
 
-    /// Returns the offset of the first record that is not older than `time_ms`, or `None` if there
+    /// Returns the offset of the first record on the disk that is not older than `time_ms`, or `None` if there
     /// is none.
     ///
     /// # Errors
@@ -638,7 +664,7 @@ impl Handle {
     ) -> storage::Result<Option<u64>> {
         let ReplicaStatus { high_watermark, log_start, .. } = self.status();
         let older = self.offset_after(time_ms, now_ms, access)?;
-        let log_start = log_start.max(self.reader().log_start_offset());
+        let log_start = log_start.max(self.committed().local_start());
         let offset = older.unwrap_or(log_start).max(log_start);
         Ok((offset < high_watermark).then_some(offset))
     }

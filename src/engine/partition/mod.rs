@@ -39,6 +39,7 @@
 //!
 //! Start with [`State::apply`], then `producers.rs`.
 
+pub mod archive;
 mod checkpoint;
 mod command;
 mod compaction;
@@ -74,7 +75,7 @@ pub use self::handle::{
 };
 pub use self::message_ids::{FIRST_MESSAGE_ID, MESSAGE_ID_MS, MESSAGE_IDS_MAX, set_message_id};
 pub use self::mirror::origin::{
-    LogEnd, NextPart, copy_start, copy_start_at, has_position, next_part,
+    LogEnd, NextPart, copy_start, copy_start_at, has_position, next_part, select as select_records,
 };
 pub use self::mirror::role::Role;
 pub use self::mirror::{

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use quipu_protocol::proto::internal::Coordinated;
 use quipu_protocol::types::{Level, ReplicaId};
 
+use super::archive::Archive;
 use super::command::{Command, FenceGeneration, GroupId, OffsetCommit, Reply};
 use super::error::Rejection;
 use super::groups::{QueueCall, QueueRef};
@@ -20,8 +21,8 @@ use super::state::{Applied, Effect, State};
 use super::transaction::EndTransaction;
 use super::transaction::coordinator::{Ask, Coordinate, Step};
 use crate::raft::{
-    Clock, Durability, Fault, Group, NotProposed, Pending, Read, Reads, RequestId, Responses, Role,
-    StateMachine, Waiter, proposal,
+    Archived, Clock, Durability, Fault, Group, NotProposed, Pending, Read, Reads, RequestId,
+    Responses, Role, StateMachine, Waiter, proposal,
 };
 use crate::storage::{Entry, Kind};
 
@@ -104,7 +105,7 @@ impl Request {
         };
         let is_change = is_for_origin
             || matches!(self, Self::Command(command) if
-                !matches!(command, Command::SetRole(_) | Command::EndTransaction(_)));
+                !matches!(command, Command::SetRole(_) | Command::EndTransaction(_) | Command::SetArchive(_)));
         if state.mirror().is_some() && is_for_origin {
             return Err(Rejection::ReadOnlyMirror);
         }
@@ -703,6 +704,10 @@ impl StateMachine for Replica {
 
     fn unknown_group() -> Response {
         Response::NotLeader { leader: None }
+    }
+
+    fn archived(&self) -> Option<Archived> {
+        self.state.archive.as_deref().map(Archive::archived)
     }
 
     fn log_start(&self) -> Option<u64> {

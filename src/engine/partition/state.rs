@@ -2,6 +2,7 @@
 
 use prost::Message;
 
+use super::archive::Archive;
 use super::command::{Command, Compact, Reply, ResetOffsets, decode_log_start};
 use super::error::{CommandError, Rejection};
 use super::groups::{ApplyContext, Groups};
@@ -27,6 +28,7 @@ pub struct State {
     pub(super) mirror: Option<Box<Mirror>>,
     pub(super) compaction: Compact,
     pub(super) coordinator: Coordinator,
+    pub(super) archive: Option<Box<Archive>>,
 }
 
 /// The time by which producers expire.
@@ -150,6 +152,7 @@ impl State {
             mirror: None,
             compaction: Compact::default(),
             coordinator: Coordinator::default(),
+            archive: None,
         }
     }
 
@@ -262,6 +265,7 @@ impl State {
                 self.compaction = self.compaction.then(*next);
                 Ok(Reply::Compacting)
             }
+            Command::SetArchive(set) => self.set_archive(set),
             Command::BeginTransaction(id) => self.begin_transaction(id),
             Command::HoldOffset(hold) => self.hold_offset(hold, context),
             Command::HoldRecords(hold) => self.hold_records(hold, context),

@@ -12,7 +12,7 @@ use super::log_view::{LogConflict, SnapshotBase};
 use super::membership::Membership;
 use super::message::{PeerMessage, Priority};
 use super::repair::{Repair, RepairRead};
-use super::state_machine::{RequestId, Responses, StateMachine};
+use super::state_machine::{Archived, RequestId, Responses, StateMachine};
 use crate::storage::{Entry, Kind, RecordKind};
 
 /// Payload bytes at which a frame is complete.
@@ -188,6 +188,7 @@ pub struct ReplicaStatus {
     pub log_start: u64,
     /// True if transactions are open.
     pub has_open_transactions: bool,
+    pub archived: Option<Archived>,
 }
 
 impl ReplicaStatus {
@@ -204,6 +205,7 @@ impl ReplicaStatus {
             committed_end: 0,
             log_start: 0,
             has_open_transactions: false,
+            archived: None,
         }
     }
 }

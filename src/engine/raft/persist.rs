@@ -20,9 +20,9 @@ use super::recovery::{
     OpenError, Start, create_replica, hard_state_of, move_to_term, open_replica, start_of,
 };
 use super::shard::Shard;
-use super::state_machine::StateMachine;
+use super::state_machine::{Archived, StateMachine};
 use crate::storage::{
-    self, Access, Change, DataDir, Entry, Log, LogReader, MissingEntries, RecordKind,
+    self, Access, Change, DataDir, DiskUse, Entry, Log, LogReader, MissingEntries, RecordKind,
     RecoveryReport, SyncRequest, Syncer, Tip,
 };
 
@@ -420,7 +420,8 @@ impl Disk {
         else {
             return Ok(None);
         };
-        let index_max = if is_round { found.safe_to_truncate() } else { found.replicated_to_all() };
+        let mut index_max =
+            if is_round { found.safe_to_truncate() } else { found.replicated_to_all() };
         if is_round || !log.deletion_failed() {
             match log.reclaim_in_background() {
                 // The first remaining segment is corrupt, so no segment is deleted.
@@ -430,6 +431,20 @@ impl Disk {
         }
         let reader = log.reader();
         let first_index = reader.first_index();
+        if let Some(archived) = machine.archived() {
+            // DURABILITY: a record that has not expired leaves the disk only after this replica has applied the command that
+            // notes its object. An object alone proves nothing, because it may never become a part of the archive.
+            let DiskUse { evicted_before, skips_uploads } = reader.disk_use();
+            let evicted_before =
+                evicted_before.min(archived.end_offset).min(reader.log_end_offset());
+            if evicted_before > 0 {
+                log.advance_log_start(evicted_before, index_max.min(archived.last_index))?;
+            }
+            if !skips_uploads {
+                // Expired records wait for their upload, because a restore to an earlier time needs them.
+                index_max = index_max.min(archived.last_index);
+            }
+        }
         if let Some(start) = machine.log_start() {
             log.advance_log_start(start.min(reader.log_end_offset()), index_max)?;
         }
@@ -496,6 +511,22 @@ pub fn read_cold(
 /// As [`LogReader::checkpoint_before`].
 pub fn read_base(reader: &LogReader) -> storage::Result<Option<SnapshotBase>> {
     read_checkpoint(reader, reader.first_index() - 1)
+}
+
+/// Reads the checkpoint with which a new replica begins. The replica needs no records that readers get from the bucket.
+///
+/// # Errors
+/// As [`LogReader::checkpoint_before`].
+pub(super) fn read_snapshot(
+    reader: &LogReader,
+    archived: Option<Archived>,
+) -> storage::Result<Option<SnapshotBase>> {
+    let is_near = |archived: &Archived| {
+        archived.end_offset > 0 && archived.last_index >= reader.first_index()
+    };
+    let Some(archived) = archived.filter(is_near) else { return read_base(reader) };
+    let base = read_checkpoint(reader, archived.last_index)?;
+    Ok(base.map(|base| SnapshotBase { records_start: base.tip.end_offset, ..base }))
 }
 
 /// Reads the latest checkpoint at or before `index`.

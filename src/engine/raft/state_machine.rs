@@ -23,6 +23,18 @@ pub struct RequestId(pub u64);
 
 pub type Responses<A> = Vec<(RequestId, A)>;
 
+/// The part of a log that is in a bucket.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Archived {
+    /// The last entry in the bucket. Later entries stay on the disk.
+    pub last_index: u64,
+    /// The offsets that readers can get from the bucket, so that replicas need not have them.
+    pub start_offset: u64,
+    pub end_offset: u64,
+    /// The offset before which the records have never been in this log.
+    pub inherited_end: u64,
+}
+
 /// The state machine of a group, with its waiting requests: a partition or the cluster metadata.
 ///
 /// The state depends only on the log. Only [`StateMachine::advance`] and [`StateMachine::replay`]
@@ -96,6 +108,11 @@ pub trait StateMachine: Sized {
     /// group has forgotten the entry.
     fn readable_end(&self, group: &Group, committed_index: u64) -> Option<u64> {
         group.tip_at(committed_index).map(|tip| tip.end_offset)
+    }
+
+    /// Returns the part of the log that is in a bucket.
+    fn archived(&self) -> Option<Archived> {
+        None
     }
 
     /// Returns true if transactions are open.

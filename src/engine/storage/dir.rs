@@ -157,6 +157,14 @@ impl DataDir {
         self.context.fs.free_bytes(&self.context.root).at("look at", &self.context.root)
     }
 
+    /// Returns the size of the disk, or 0 if it is unknown.
+    ///
+    /// # Errors
+    /// The system's error.
+    pub fn total_bytes(&self) -> Result<u64> {
+        self.context.fs.total_bytes(&self.context.root).at("look at", &self.context.root)
+    }
+
     /// Returns for how long the oldest running call has waited for the disk. A disk that hangs
     /// returns no errors.
     pub fn disk_wait(&self) -> Duration {

@@ -100,6 +100,7 @@ impl Log {
         let sync = store.new_sync(id, tip.index, true);
         sync.note_appended(&segment, tip.index);
         let shared = Shared {
+            disk_use: Mutex::default(),
             segments: ArcSwap::from_pointee(vec![segment]),
             start_offset: tip.end_offset.into(),
             last_index: tip.index.into(),

@@ -111,7 +111,7 @@ pub use self::inspect::{
 };
 pub use self::journal::{Change, Journal, RecordKind};
 pub use self::log::{Log, LostTail};
-pub use self::reader::LogReader;
+pub use self::reader::{DiskUse, LogReader};
 pub use self::recovery::{FaultyRange, RecoveryReport, ShutdownKind, TailState};
 pub use self::segment::{Access, Segment};
 pub(crate) use self::sync::AbortOnPanic;

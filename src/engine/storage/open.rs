@@ -333,6 +333,7 @@ impl Opening {
         }
         let compacted = std::mem::take(&mut self.compacted);
         let shared = Shared {
+            disk_use: Mutex::default(),
             start_offset: AtomicU64::new(start),
             last_index: AtomicU64::new(end.tip.index),
             tip: end.tip.into(),

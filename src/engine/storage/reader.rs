@@ -40,6 +40,16 @@ pub(super) struct Shared {
     /// Incremented when `faulty` or `suspects` changes.
     pub(super) corruption_changes: Arc<AtomicU64>,
     pub(super) compaction: Compaction,
+    pub(super) disk_use: Mutex<DiskUse>,
+}
+
+/// The wishes of a node for a log that has a part in a bucket. The next round of retention applies them.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct DiskUse {
+    /// Records before this offset leave the disk, as far as the bucket has them.
+    pub evicted_before: u64,
+    /// True if expired records leave the disk without an upload.
+    pub skips_uploads: bool,
 }
 
 impl Shared {
@@ -110,6 +120,14 @@ impl LogReader {
         let part = self.shared.compaction.part();
         let offsets = part.offsets();
         if offsets.is_empty() { segments_start } else { offsets.start.min(segments_start) }
+    }
+
+    pub fn disk_use(&self) -> DiskUse {
+        *self.shared.disk_use.lock().expect("no thread panics with the lock")
+    }
+
+    pub fn set_disk_use(&self, disk_use: DiskUse) {
+        *self.shared.disk_use.lock().expect("no thread panics with the lock") = disk_use;
     }
 
     /// Returns the next offset to be assigned.

@@ -660,7 +660,7 @@ impl Segment {
     }
 
     /// Returns the length of the entries with the checkpoint, and of those with records.
-    pub(super) fn used_bytes(&self) -> (u64, u64) {
+    pub fn used_bytes(&self) -> (u64, u64) {
         self.usage.bytes(self.end())
     }
 

@@ -97,6 +97,10 @@ where
     if !targets.iter().any(|(target, _)| target == "audit") {
         targets = targets.with_target("audit", ::tracing::Level::INFO);
     }
+    // That library logs each retry. The node logs the failures that remain.
+    if !targets.iter().any(|(target, _)| target.starts_with("object_store")) {
+        targets = targets.with_target("object_store", ::tracing::Level::ERROR);
+    }
     let lines: Box<dyn Layer<Registry> + Send + Sync> = match log.format {
         LogFormat::Text => fmt::layer().with_ansi(false).with_writer(writer).boxed(),
         LogFormat::Json => {

@@ -144,7 +144,10 @@ async fn apply_local(
         Reply::GroupDeleted { generation } => CommandApplied { generation, ..none },
         Reply::Coordinated(result) => CommandApplied { coordinated: Some(*result), ..none },
         Reply::TransactionChanged => none,
-        Reply::ProducerInitialized { .. } | Reply::RoleSet { .. } | Reply::Compacting => {
+        Reply::ProducerInitialized { .. }
+        | Reply::RoleSet { .. }
+        | Reply::Compacting
+        | Reply::Archived => {
             return Err(Error::Unexpected("a group command returned another response"));
         }
     })

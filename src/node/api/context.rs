@@ -20,6 +20,7 @@ use tokio::sync::{Mutex, MutexGuard, Semaphore};
 use tokio::time::{Instant, sleep};
 
 use super::access::{Issuer, OidcConfig};
+use super::bucket::BucketAccess;
 use super::call_limit::{CallLimit, CallPermit, Holder};
 use super::compute::{Computation, ThreadBudget};
 use super::counters::Counters;
@@ -69,6 +70,7 @@ struct Inner {
     shutdown: Shutdown,
     calls: CallLimit,
     read_buffer: ReadBuffer,
+    bucket: BucketAccess,
     cold_reads: ThreadBudget,
     batch_checks: ThreadBudget,
     copy_checks: ThreadBudget,
@@ -124,6 +126,7 @@ impl Context {
             shutdown: Shutdown::new(),
             calls: CallLimit::new(limits.requests_in_flight_max),
             read_buffer: ReadBuffer::new(limits.client_memory_bytes / 2),
+            bucket: BucketAccess::new(limits.client_memory_bytes / 4),
             cold_reads: ThreadBudget::new(limits.cold_reads_max),
             batch_checks: ThreadBudget::new(limits.batch_checks_max),
             copy_checks: ThreadBudget::new(COPY_CHECKS_MAX),
@@ -230,6 +233,10 @@ impl Context {
         self.0.shutdown.stage() >= Stage::Draining
     }
 
+    pub(crate) fn bucket(&self) -> &BucketAccess {
+        &self.0.bucket
+    }
+
     /// Waits until [`Self::drain`] is called.
     ///
     /// Cancel safe: it has no effect but the wait.
@@ -266,7 +273,7 @@ impl Context {
 
     /// Waits until no other call places new replicas. Topics that are created at the same time would otherwise get the
     /// same nodes.
-    pub(super) async fn lock_placement(&self) -> MutexGuard<'_, ()> {
+    pub(crate) async fn lock_placement(&self) -> MutexGuard<'_, ()> {
         self.0.placing.lock().await
     }
 

@@ -217,6 +217,9 @@ pub enum Error {
         "the node does not know the key of the token, and cannot reach the issuer; try again later"
     )]
     IssuerUnreachable,
+    /// The records are only in the bucket, and the node does not have them now. Nothing was changed.
+    #[error(transparent)]
+    Bucket(#[from] super::bucket::BucketError),
     /// The client does not use TLS, which this node requires. Nothing was changed.
     #[error("this node accepts only TLS: give the client the file ca.crt of the cluster")]
     TlsRequired,

@@ -12,6 +12,7 @@ use quipu_protocol::proto::error::Handling;
 use quipu_protocol::proto::v1::{ErrorDetail, ErrorReason as Reason};
 
 use super::access::AccessError;
+use super::bucket::BucketError;
 use super::error::Error;
 use super::limits::TooManyConnections;
 
@@ -170,6 +171,12 @@ fn reason_and_metadata(error: &Error) -> (Reason, Metadata) {
             (Reason::Overloaded, vec![("limit", text(limit)), ("max", text(max))])
         }
         Error::IssuerUnreachable => (Reason::NodeStarting, vec![]),
+        Error::Bucket(BucketError::Loading | BucketError::Unavailable(_)) => {
+            (Reason::BucketUnavailable, vec![])
+        }
+        Error::Bucket(BucketError::Missing(_) | BucketError::Damaged { .. }) => {
+            (Reason::DataLoss, vec![])
+        }
         Error::Access(error) => of_access(error),
         Error::PartlyStored { error, .. } => reason_and_metadata(error),
         Error::Upstream(error) => (error.reason().unwrap_or(Reason::Internal), vec![]),
@@ -307,6 +314,7 @@ fn of_fetch(error: &FetchError) -> (Reason, Metadata) {
         FetchError::OutOfRange { requested, log_start, high_watermark } => {
             (Reason::OffsetOutOfRange, range(*requested, *log_start, *high_watermark))
         }
+        FetchError::Archived(_) => (Reason::BucketUnavailable, vec![]),
         FetchError::Storage(error) => of_storage(error),
     }
 }

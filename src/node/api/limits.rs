@@ -6,6 +6,7 @@ use quipu_engine::cluster::command::TopicConfig;
 use quipu_engine::storage::PAYLOAD_BYTES_MAX;
 use quipu_protocol::batch;
 
+use super::bucket::BucketConfig;
 use super::endpoint::AllowList;
 
 /// Maximum size of a response with more than one batch, in bytes.
@@ -71,6 +72,8 @@ pub struct Limits {
     pub push_allow: AllowList,
     /// Number of concurrent requests that the webhooks of this node share.
     pub push_requests_max: usize,
+    /// Uploads to the bucket of the cluster.
+    pub bucket: BucketConfig,
 }
 
 impl Default for Limits {
@@ -92,6 +95,7 @@ impl Default for Limits {
             produce_bytes_max: 32 << 20,
             topic_partitions: 1,
             topic_defaults: TopicConfig::default(),
+            bucket: BucketConfig::default(),
             push_allow: AllowList::default(),
             push_requests_max: 1_024,
         }

@@ -56,6 +56,7 @@
 
 pub mod access;
 pub(crate) mod audit;
+pub mod bucket;
 pub(crate) mod call_limit;
 pub(crate) mod clock;
 pub(crate) mod cluster;

@@ -156,6 +156,26 @@ pub static KEYS: &[Key] = &[
         Kind::Word { allowed: &["1.3", "1.2"], set: |c, v| c.tls.allows_tls12 = v == "1.2" },
         "Oldest version of TLS that clients may use. Nodes always use TLS 1.3 with each other",
     ),
+    // The bucket.
+    key(
+        "bucket.tail_interval",
+        Text("30s"),
+        time(100, HOUR, |c, v| c.limits.bucket.tail_interval = v),
+        "Time between two uploads of the newest records. A lost cluster loses this time and 15 seconds. Use the same value \
+         on all nodes",
+    ),
+    key(
+        "bucket.object_interval",
+        Text("1h"),
+        time(100, 24 * HOUR, |c, v| c.limits.bucket.object_interval = v),
+        "Longest time until a slow partition uploads an object. Only records in objects can leave the disk",
+    ),
+    key(
+        "bucket.disk_used_max",
+        Text("80"),
+        count(1, 99, |c, v| c.limits.bucket.disk_used_max = v),
+        "Use of the disk in percent above which the oldest records that the bucket has leave the disk",
+    ),
     // OpenID Connect.
     key(
         "oidc.issuer",

@@ -73,7 +73,7 @@ pub(crate) async fn measure(
                 position.lag(offset, without_match, log_start..status.high_watermark);
             if records > 0 {
                 lag.records += records;
-                lag.seconds = lag.seconds.max(age_seconds(handle.reader(), first).await);
+                lag.seconds = lag.seconds.max(age_seconds(context, &handle, first).await);
             }
             if let Some(counts) = position.queue {
                 lag.queue.get_or_insert_default().add(&totals(group, &counts));
@@ -194,15 +194,22 @@ fn offset_of<'a>(
 }
 
 /// Returns the age of a record; 0 if it cannot be read, for example because retention deleted it.
-async fn age_seconds(reader: &LogReader, offset: u64) -> u64 {
-    let found = match append_time_ms(reader, offset, Access::NonBlocking) {
-        Err(storage::Error::WouldBlock) => {
-            let reader = reader.clone();
-            let read = move || append_time_ms(&reader, offset, Access::Blocking);
-            spawn_blocking(read).await.expect("reading a header does not panic")
-        }
-        found => found,
-    };
+async fn age_seconds(context: &Context, handle: &Handle, mut offset: u64) -> u64 {
+    let reader = handle.reader();
+    let local_start = handle.committed().local_start();
+    let archived =
+        (offset < local_start).then(|| context.archived_time_near(handle, offset)).flatten();
+    // Until the bucket has answered, the oldest record on the disk gives a lower bound.
+    offset = offset.max(local_start);
+    let found =
+        match archived.map_or_else(|| append_time_ms(reader, offset, Access::NonBlocking), Ok) {
+            Err(storage::Error::WouldBlock) => {
+                let reader = reader.clone();
+                let read = move || append_time_ms(&reader, offset, Access::Blocking);
+                spawn_blocking(read).await.expect("reading a header does not panic")
+            }
+            found => found,
+        };
     let age_ms = found.map_or(0, |time_ms| now_ms().saturating_sub(time_ms));
     u64::try_from(age_ms).unwrap_or(0) / 1000
 }

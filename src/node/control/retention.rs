@@ -5,8 +5,10 @@
 //! size itself.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use quipu_engine::cluster::command::topic_of;
 use quipu_engine::cluster::{Rounds, State};
 use quipu_engine::group::Mode;
@@ -18,6 +20,7 @@ use tokio::time::Instant;
 
 use super::group_lag::{GroupOffset, offsets_at};
 use crate::api::Context;
+use crate::api::bucket::Catalog;
 use crate::api::clock::{self, ClockError, ReliableTime};
 use crate::api::group::partitions::{GroupPartition, target};
 use crate::api::queue::content;
@@ -78,30 +81,58 @@ impl Expiry {
             let found = topic_of(handle.group());
             let topic = found.and_then(|(topic, _)| state.topic(topic));
             // A mirror deletes the records that its origin deletes.
-            let Some(topic) = topic.filter(|topic| handle.is_leader() && topic.accepts_records())
-            else {
+            let Some(topic) = topic.filter(|topic| {
+                handle.is_leader() && topic.accepts_records() && topic.restore.is_none()
+            }) else {
                 continue;
             };
             let retention = topic.retention();
             let expired = match (retention.ms, &time) {
                 (Some(age_ms), Some(time)) => {
                     correct_clock(&handle, time.now_ms).await;
-                    expired_offset(&handle, age_ms, time).await
+                    let archived = self
+                        .catalog(&handle)
+                        .and_then(|catalog| catalog.offset_after(time.before(age_ms), time.now_ms));
+                    expired_offset(&handle, age_ms, time).await.max(archived)
                 }
                 (None, _) if retention.is_until_consumed => Some(u64::MAX),
                 _ => None,
             };
-            // Retention by size deletes records on each replica. The queues learn it from an entry.
-            let log_start = handle.reader().log_start_offset();
+            let log_start = self.start_by_size(&handle, retention.bytes).await;
             let free = expired.filter(|_| !retention.is_until_consumed).unwrap_or(0);
             self.delete_before(&handle, free.max(log_start), None).await;
             let consumed = expired.filter(|_| retention.is_until_consumed);
-            let excess =
-                retention.bytes.and_then(|bytes| handle.reader().end_of_excess_commands(bytes));
+            // The commands of an uploaded log leave the disk with their segments.
+            let is_local = handle.status().archived.is_none_or(|archived| archived.end_offset == 0);
+            let excess = retention
+                .bytes
+                .filter(|_| is_local)
+                .and_then(|bytes| handle.reader().end_of_excess_commands(bytes));
             if let Some(end) = consumed.max(excess) {
                 self.delete_consumed(&handle, end).await;
             }
         }
+    }
+
+    /// Returns the objects from which readers get records, if they are known without waiting for the bucket.
+    fn catalog(&self, handle: &Handle) -> Option<Arc<Catalog>> {
+        handle
+            .status()
+            .archived
+            .filter(|archived| archived.end_offset > handle.status().log_start)?;
+        self.context.catalog(handle, u64::MAX).now_or_never()?.ok()
+    }
+
+    /// Returns the log start that the size limit causes. Each replica applies that limit to its disk, and the queues learn it
+    /// from an entry. Only the leader applies it to the bucket.
+    async fn start_by_size(&self, handle: &Handle, kept_bytes: Option<u64>) -> u64 {
+        let mut on_disk = handle.log_start();
+        if on_disk > handle.status().log_start && self.context.node().state().bucket().is_some() {
+            on_disk = handle.confirmed_log_start().await.unwrap_or(0);
+        }
+        on_disk.max(
+            kept_bytes.and_then(|bytes| self.catalog(handle)?.offset_within(bytes)).unwrap_or(0),
+        )
     }
 
     /// Deletes the records before `end` that no group needs.

@@ -9,6 +9,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use quipu_engine::cluster::command::topic_of;
 use quipu_engine::cluster::{IDLE_PAUSE_MAX, Rounds, tick};
 use quipu_engine::partition::Handle;
 use quipu_protocol::proto::internal::TransactionRef;
@@ -60,8 +61,18 @@ pub(crate) async fn resolve_open(context: Context) {
     loop {
         rounds.next(if has_any { INTERVAL } else { IDLE_PAUSE_MAX }).await;
         let mut open = HashMap::new();
-        let has_open =
-            |handle: &Handle| handle.status().has_open_transactions && handle.is_leader();
+        // DURABILITY: a restore ends the transactions of its topics itself. The coordinators here would abort them.
+        let state = context.node().state();
+        let is_visible = |log| {
+            topic_of(log)
+                .and_then(|(id, _)| state.topic(id))
+                .is_some_and(|topic| topic.restore.is_none())
+        };
+        let has_open = |handle: &Handle| {
+            handle.status().has_open_transactions
+                && handle.is_leader()
+                && is_visible(handle.group())
+        };
         let handles = context.node().registry().select(has_open);
         has_any = !handles.is_empty();
         for handle in handles {

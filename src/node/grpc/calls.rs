@@ -43,6 +43,7 @@ use crate::api::{
     Context, Counters, Error, cluster, commands, consume, group, measurements, queue, topic,
     transaction, user,
 };
+use crate::bucket;
 use crate::connection::{Connection, Listener};
 use crate::peer::RequestContext;
 use crate::{kafka, link, problems};
@@ -185,6 +186,12 @@ fn dispatch(call: Call) -> Answering {
         Method::DecommissionNode => unary!(call, cluster::decommission),
         Method::RecoverMetadata => unary!(call, cluster::recover::recover_metadata),
         Method::Rebalance => unary!(call, cluster::rebalance::rebalance),
+        Method::SetBucket => unary!(call, bucket::calls::set),
+        Method::DescribeBucket => unary!(call, bucket::calls::describe),
+        Method::Restore => unary!(call, bucket::calls::restore),
+        Method::CancelRestore => unary!(call, bucket::calls::cancel),
+        Method::CheckBucket => unary!(call, bucket::calls::check),
+        Method::UploadTail => unary!(call, crate::api::bucket::flush::serve),
         Method::FinalizeUpgrade => unary!(call, cluster::upgrade::finalize),
         Method::CreateTopic => unary!(call, topic::create),
         Method::DescribeTopic => unary!(call, topic::describe),
@@ -209,7 +216,7 @@ fn dispatch(call: Call) -> Answering {
             let throttle = Caller::throttle(call.caller.as_deref());
             request.max_bytes = fetch::bytes_max(request.max_bytes).min(throttle.read_bytes_max());
             let context = call.context.waiting(fetch::wait_of(&request));
-            fetch::fetch(&call.state, request, context, call.client.disconnect()).await
+            fetch::serve(&call.state, request, context, call.client.disconnect()).await
         }),
         Method::Consume => call.stream(async |state, request, stream| {
             consume::consume(state, messages(Method::Consume, request)?, stream).await

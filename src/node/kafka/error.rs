@@ -144,7 +144,9 @@ fn code_of(reason: Reason) -> i16 {
         | Reason::TopicMoved => NOT_LEADER_OR_FOLLOWER,
         Reason::OutcomeUnknown => REQUEST_TIMED_OUT,
         Reason::Overloaded | Reason::UnknownProducerId => NOT_ENOUGH_REPLICAS,
-        Reason::DiskFull | Reason::StorageFailed | Reason::DataLoss => STORAGE_ERROR,
+        Reason::DiskFull | Reason::StorageFailed | Reason::DataLoss | Reason::BucketUnavailable => {
+            STORAGE_ERROR
+        }
         Reason::ChecksumMismatch => CORRUPT_MESSAGE,
         Reason::CorruptBatch | Reason::KeyRequired => INVALID_RECORD,
         Reason::UnsupportedCodec => UNSUPPORTED_COMPRESSION,

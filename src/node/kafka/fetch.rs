@@ -30,7 +30,7 @@ use super::messages::records::{
 use super::metadata::{current_leader, name_of};
 use super::{followers, partition_of, remove_repeated_partitions};
 use crate::api::counters::add;
-use crate::api::log::fetch::{count_read, read};
+use crate::api::log::fetch::{count_read, read, waits_for_bucket};
 use crate::api::read_buffer::Disconnect;
 use crate::api::{Context, Error, PartitionRef, Route};
 
@@ -242,21 +242,28 @@ async fn read_one(
     // An offset below 0 is below every log start.
     let offset = u64::try_from(wanted.offset).unwrap_or(u64::MAX);
     let status = handle.status();
+    let nothing = Fetched {
+        batches: Vec::new(),
+        next_offset: offset,
+        high_watermark: status.high_watermark,
+        log_start: status.log_start,
+    };
     if (bytes_left == 0 || wanted.preferred.is_some())
         && (status.log_start..=status.high_watermark).contains(&offset)
     {
-        return Ok(Fetched {
-            batches: Vec::new(),
-            next_offset: offset,
-            high_watermark: status.high_watermark,
-            log_start: status.log_start,
-        });
+        return Ok(nothing);
     }
     if wanted.offset >= 0 && offset > status.high_watermark {
         // Another leader may have more records. The client would begin again elsewhere.
         handle.read_index().await?;
     }
-    let found = read(context, &handle, offset..u64::MAX, wanted.bytes_max.min(bytes_left)).await;
+    let found =
+        read(context, &handle, offset..u64::MAX, wanted.bytes_max.min(bytes_left), Duration::ZERO)
+            .await;
+    if found.as_ref().is_err_and(waits_for_bucket) {
+        // The other partitions of the request must not wait, and the client must keep its offset.
+        return Ok(nothing);
+    }
     if !is_leader
         && found.as_ref().is_err_and(|error| error.reason() == Some(ErrorReason::OffsetOutOfRange))
     {

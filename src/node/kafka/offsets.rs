@@ -14,7 +14,7 @@ use super::messages::records::{
 use super::metadata::epoch;
 use super::{partition_of, remove_repeated_partitions};
 use crate::api::convert::OffsetSpec;
-use crate::api::log::fetch::fetch;
+use crate::api::log::fetch::serve;
 use crate::api::log::offsets::look_up;
 use crate::api::{Error, Route};
 use crate::peer::RequestContext;
@@ -185,7 +185,7 @@ async fn find_record(
     let context = &client.server.context;
     let offset = request.offset;
     let FetchResponse { batches, next_offset, high_watermark, .. } =
-        fetch(context, request, call, client.account.disconnect()).await?;
+        serve(context, request, call, client.account.disconnect()).await?;
     let bytes = batches.iter().map(|stored| plain_bytes(stored.payload())).sum();
     let find = move |scratch: &mut Scratch| {
         for stored in &batches {

@@ -9,7 +9,7 @@ use quipu_engine::cluster::command::{CommandKind, RemoteCluster, topic_of};
 use quipu_engine::group::Group;
 use quipu_engine::partition::{
     CompactError, CopyStart, Handle, LogEnd, NextPart, OriginPosition, copy_start_at,
-    encode_header, has_position, next_part,
+    encode_header, has_position, next_part, select_records,
 };
 use quipu_engine::raft::ReplicaStatus;
 use quipu_engine::storage::{self, Access, Entry, LogReader, Tip};
@@ -260,9 +260,27 @@ impl PullStream {
     async fn replace_deleted(&mut self) -> Result<Vec<Entry>, Error> {
         let log = self.handle.group();
         let end = self.position.tip.end_offset;
-        let log_start = self.handle.reader().log_start_offset();
+        let log_start = self.handle.log_start();
+        let local_start = self.handle.committed().local_start();
         let handle = self.handle.clone();
-        let part = self.context.read_cold(move || next_part(&handle, end)).await?;
+        let part = if end.max(log_start) < local_start {
+            let offsets = end.max(log_start)..local_start;
+            let fetched =
+                self.context.read_archived(&handle, offsets.clone(), ENTRIES_BYTES).await?;
+            let offsets = offsets.start..fetched.next_offset.min(offsets.end);
+            let select = move || {
+                select_records(fetched.batches, &offsets)
+                    .map(|records| Some(NextPart::Records(records, offsets.end)))
+            };
+            self.context.read_cold(select).await?
+        } else {
+            let part = self.context.read_cold(move || next_part(&handle, end)).await?;
+            // DURABILITY: the part would skip records that have left the disk meanwhile.
+            if self.handle.committed().local_start() != local_start {
+                return Ok(Vec::new());
+            }
+            part
+        };
         let part = part.map_err(|error| match error {
             CompactError::Fetch(error) => error.into(),
             CompactError::Storage(error) => error.into(),
@@ -305,7 +323,9 @@ impl PullStream {
         }
         let receiver = LogId(Uuid::try_parse(&end.log_id).unwrap_or_default());
         let has_continued = role.has_continued(receiver, end.offset);
-        if end.offset < self.handle.reader().compacted_end() {
+        let is_archived =
+            (self.handle.log_start()..self.handle.committed().local_start()).contains(&end.offset);
+        if is_archived || end.offset < self.handle.reader().compacted_end() {
             self.position = OriginPosition::after_records(self.handle.group(), end.offset);
             return Ok(has_continued);
         }
@@ -328,7 +348,7 @@ impl PullStream {
             position: position.to_bytes(),
             state: state.slice(n * STATE_BYTES..state.len().min((n + 1) * STATE_BYTES)),
             is_complete: n + 1 == count,
-            log_start_offset: self.handle.reader().log_start_offset(),
+            log_start_offset: self.handle.log_start(),
         };
         self.start = (0..count).map(piece).collect();
     }
@@ -348,6 +368,9 @@ impl PullStream {
             let last_index = committed_index.min(self.handle.reader().last_index());
             let next_index = self.position.tip.index + 1;
             if self.phase != Phase::Entries || next_index < self.handle.reader().first_index() {
+                if let Some(entries) = self.archived_entries().await? {
+                    return Ok(self.response(None, entries));
+                }
                 let records = self.replace_deleted().await?;
                 if !records.is_empty() {
                     return Ok(self.response(None, records));
@@ -367,6 +390,30 @@ impl PullStream {
                 }
             }
         }
+    }
+
+    /// Returns the next entries from the bucket, if it has them. Unlike records alone, entries keep the transactions that are open
+    /// at the position of the receiver.
+    async fn archived_entries(&mut self) -> Result<Option<Vec<Entry>>, Error> {
+        let is_needed =
+            self.phase == Phase::Entries && self.position.tip.end_offset >= self.handle.log_start();
+        if !is_needed
+            || self.handle.status().archived.is_none_or(|archived| archived.end_offset == 0)
+        {
+            return Ok(None);
+        }
+        let Some(mut entries) = self.context.archived_entries(&self.handle, self.position).await?
+        else {
+            return Ok(None);
+        };
+        let mut bytes = 0;
+        let fits = |entry: &&Entry| {
+            bytes += entry.header.frame_bytes() as usize;
+            bytes <= ENTRIES_BYTES
+        };
+        entries.truncate(entries.iter().take_while(fits).count().max(1));
+        self.position.tip = entries.last().map_or(self.position.tip, |last| last.header.tip());
+        Ok(Some(entries))
     }
 
     async fn entries(&mut self, first_index: u64, last_index: u64) -> Result<Vec<Entry>, Error> {

@@ -58,6 +58,10 @@ fn of_certificates(about: &str, described: &DescribeNodeResponse) -> Vec<Finding
         let remedy = "correct the files in `tls.dir`; until then the node uses the former ones";
         findings.push(Finding::problem(about, what, remedy));
     }
+    if !described.bucket_error.is_empty() {
+        let remedy = "see `quipu cluster bucket`; meanwhile, new records have no backup, and stay on the disks until these are full";
+        findings.push(Finding::problem(about, described.bucket_error.clone(), remedy));
+    }
     if !described.oidc_error.is_empty() {
         let what =
             format!("cannot fetch the keys of the OpenID Connect issuer: {}", described.oidc_error);

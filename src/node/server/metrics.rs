@@ -681,6 +681,31 @@ static METRICS: &[CollectedMetric<Snapshot>] = &[
             s.context.issuer().is_some_and(|issuer| issuer.fetch_error().is_some()).into()
         }),
     ),
+    CollectedMetric::new(
+        "quipu_bucket_requests",
+        "Requests of this node to the bucket",
+        Read::Counter(|s| load(&s.context.bucket().counters.requests)),
+    ),
+    CollectedMetric::new(
+        "quipu_bucket_errors",
+        "Requests to the bucket that have failed",
+        Read::Counter(|s| load(&s.context.bucket().counters.errors)),
+    ),
+    CollectedMetric::bytes(
+        "quipu_bucket_read",
+        "Size of the objects and ranges that this node has read from the bucket",
+        Read::Counter(|s| load(&s.context.bucket().counters.read_bytes)),
+    ),
+    CollectedMetric::bytes(
+        "quipu_bucket_written",
+        "Size of the objects that this node has uploaded",
+        Read::Counter(|s| load(&s.context.bucket().counters.written_bytes)),
+    ),
+    CollectedMetric::seconds(
+        "quipu_bucket_restore_age",
+        "Age of the oldest acknowledged record that the bucket may lack, in the partitions that this node leads. 0 without uploads",
+        Read::Gauge(|s| s.context.unsaved_seconds()),
+    ),
     CollectedMetric::bytes(
         "quipu_user_written",
         "Size of the requests with records that a user has sent to this node",

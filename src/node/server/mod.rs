@@ -492,6 +492,9 @@ fn start_tasks(
     tasks.spawn(push::push_queues(context.clone(), connectors.webhooks));
     tasks.spawn(issuer::follow_keys(context.clone(), connectors.issuer));
     tasks.spawn(audit::flush_regularly(context.clone()));
+    crate::bucket::tasks(context, config.storage.segment_bytes)
+        .into_iter()
+        .for_each(|task| tasks.spawn(task));
     tasks.spawn(heartbeat::announce(context.clone()));
     tasks.spawn(ReassignmentTask::new(context.clone()).run());
     tasks.spawn(membership::control(context.clone()));

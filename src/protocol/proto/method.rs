@@ -179,7 +179,7 @@ mod tests {
         };
         let adds = [
             "Add", "Consume", "Create", "Delete", "Drop", "Produce", "Promote", "Recover",
-            "Redrive", "Reset", "Work", "Write",
+            "Redrive", "Reset", "Restore", "Work", "Write",
         ];
         for name in of(Idempotency::Once) {
             assert!(adds.iter().any(|verb| name.starts_with(verb)), "{name} can be repeated");

@@ -2,9 +2,11 @@
 // page is wider than a phone.
 
 const assert = require('node:assert/strict')
+const fs = require('node:fs')
 const { chromium } = require('playwright-core')
 
 const { NODE, TOKEN } = process.env
+const bucket = fs.mkdtempSync('bucket-')
 const PHONE = { width: 390, height: 800 }
 const SCREENS = ['cluster', 'topics', 'topic/orders', 'groups', 'group/billing', 'group/emails', 'links', 'users',
   'trace/other/0/0']
@@ -23,6 +25,7 @@ async function main() {
     assert.deepEqual(errors, [])
   } finally {
     await browser.close()
+    fs.rmSync(bucket, { recursive: true })
   }
 }
 
@@ -126,6 +129,15 @@ async function work(page) {
   await button('Pause').click()
   await button('Resume').click()
   await button('Pause').waitFor()
+
+  console.log('see the bucket')
+  await call(page, 'BucketService/SetBucket', { url: `file://${fs.realpathSync(bucket)}` })
+  await page.goto(`${NODE}/#cluster`)
+  await page.getByText('The nodes upload all records.').waitFor()
+  await page.locator('.figures', { hasText: 'Age of the backup' }).waitFor()
+  await call(page, 'BucketService/SetBucket', { is_paused: true })
+  await page.getByText('The uploads are off.').waitFor()
+  await page.goto(`${NODE}/#group/emails`)
 
   console.log('add a topic with a filter, and a time to live')
   await button('Add a topic…').click()

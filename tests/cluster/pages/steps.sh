@@ -110,7 +110,8 @@ prepare() {
         certificate shop -subj /CN=shop.example.org -CA company.crt -CAkey company.key -addext basicConstraints=CA:FALSE
         ;;
     zones) members 1 2 3; ready 1 2 3 ;;
-    sizing | monitoring | upgrades | backups) serve 1; ready 1; fill ;;
+    sizing | monitoring | upgrades | tiered-storage | directory-copies) serve 1; ready 1; fill ;;
+    backups) serve 1 --bucket-tail-interval 1s; ready 1; fill ;;
     disks) members 1 2 3; ready 1 2 3; fill; eventually has_record cup; stop 2 3; rm -r /var/lib/quipu[23]; members 2 3 ;;
     from-kafka) members 1 2 3; start_kafka; ready 1 2 3 ;;
     cluster)
@@ -136,8 +137,14 @@ before() {
     case $name:$1 in
     # The dependencies of the project are downloaded already.
     rust:'cargo add quipu'*) cp "$ROOT/Cargo.lock" . ;;
-    backups:mv*) stop 1 ;;
-    backups:'quipu doctor') serve 1; ready 1; has_record cup ;;
+    backups:'quipu cluster bucket  '*) eventually sh -c 'quipu cluster bucket | grep "restorable: from"' ;;
+    backups:'quipu restore file'*)
+        quipu restore --topics orders --time 0s --rename other --dry-run
+        stop 1; rm -r /var/lib/quipu; serve 1 --bucket-tail-interval 1s; ready 1
+        eventually quipu restore file:///var/lib/bucket --dry-run
+        ;;
+    directory-copies:mv*) stop 1 ;;
+    directory-copies:'quipu doctor') serve 1; ready 1; has_record cup ;;
     disks:'quipu cluster recover'*) eventually sh -c '! curl --fail 127.0.0.1:7601/readyz' ;;
     disks:'quipu topic recover'*) eventually sh -c 'quipu cluster nodes --server 127.0.0.1:7402 && quipu cluster nodes --server 127.0.0.1:7403' ;;
     links:'quipu link promote'*) eventually sh -c 'quipu link status hq | grep LIVE' ;;

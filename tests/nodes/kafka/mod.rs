@@ -7,7 +7,7 @@ pub mod followers;
 pub mod members;
 mod one_address;
 mod storage;
-mod transactions;
+pub mod transactions;
 
 use std::collections::VecDeque;
 use std::io;
@@ -59,7 +59,7 @@ async fn start() -> (Cluster, Vec<SocketAddr>) {
 }
 
 /// Connects to the leader of the topic, which any of the nodes knows, once it accepts requests.
-async fn connect_to_leader(nodes: &[SocketAddr]) -> Client {
+pub async fn connect_to_leader(nodes: &[SocketAddr]) -> Client {
     let find = async || {
         for node in nodes {
             let Ok(mut client) = Client::connect(*node).await else { continue };
@@ -152,7 +152,7 @@ async fn store_all(nodes: &[SocketAddr], producer: i64, mut kill: impl FnMut()) 
 }
 
 /// Reads the first `end` values of partition 0 in Kafka's format.
-async fn read_all(client: &mut Client, end: i64) -> Vec<String> {
+pub async fn read_all(client: &mut Client, end: i64) -> Vec<String> {
     let mut values = Vec::new();
     while (values.len() as i64) < end {
         let data = fetch(client, TOPIC, values.len() as i64).await.unwrap();

@@ -38,7 +38,7 @@ const NONE: (i64, i16) = (-1, -1);
 const OUT_OF_ORDER_SEQUENCE: i16 = 45;
 
 /// A client that writes to one partition in transactions.
-pub(super) struct Producer {
+pub struct Producer {
     nodes: Vec<SocketAddr>,
     /// The connection to the coordinator.
     client: Client,
@@ -84,7 +84,7 @@ async fn init(
 }
 
 impl Producer {
-    pub(super) async fn start(nodes: &[SocketAddr], timeout_ms: i32) -> Self {
+    pub async fn start(nodes: &[SocketAddr], timeout_ms: i32) -> Self {
         let mut client = connect(nodes).await;
         let InitProducerIdResponse { error_code, producer_id: id, producer_epoch: epoch, .. } =
             init(&mut client, timeout_ms, NONE).await;
@@ -151,7 +151,7 @@ impl Producer {
     }
 
     /// Stores a record in the next transaction, or in the open one.
-    pub(super) async fn write(&mut self, value: &str) {
+    pub async fn write(&mut self, value: &str) {
         assert_eq!((self.add_partition().await, self.produce(value).await), (0, 0), "{value}");
     }
 
@@ -184,7 +184,7 @@ impl Producer {
         EndTxnRequest { transactional_id: ID.to_owned(), producer_id, producer_epoch, committed }
     }
 
-    pub(super) async fn end(&mut self, committed: bool) -> i16 {
+    pub async fn end(&mut self, committed: bool) -> i16 {
         let request = self.end_request(committed);
         self.call(Api::EndTxn, 3, &request, |ended: &EndTxnResponse| ended.error_code).await
     }

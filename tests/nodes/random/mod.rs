@@ -3,9 +3,11 @@
 //! | file | purpose |
 //! |---|---|
 //! | `faults` | the faults and their schedule |
+//! | `bucket` | a bucket that fails, and restores after the run |
 //! | `clients` | clients that only the simulation has. `quipu_testing::workloads` has the others |
 //! | `moves` | clusters that take over a topic from each other |
 
+mod bucket;
 mod clients;
 mod faults;
 mod moves;
@@ -123,6 +125,11 @@ fn reassignments_keep_the_voters() {
 }
 
 #[test]
+fn buckets_keep_each_record() {
+    Seeds { count: 8, ..SEEDS }.run(async || bucket::run().await.unwrap());
+}
+
+#[test]
 fn topics_move_between_clusters() {
     SEEDS.run(async || moves::run().await.unwrap());
 }
@@ -176,8 +183,8 @@ impl Run {
         self.clients.push(spawn_local(client));
     }
 
-    /// Runs the clients while it injects faults, and checks their results.
-    async fn inject_faults(self) -> Result<()> {
+    /// Runs the clients while it injects faults, and checks their results. Returns the running cluster.
+    async fn inject_faults(self) -> Result<Cluster> {
         let Self { mut cluster, shared, mut schedule, plan, end, clients } = self;
         let mut rng = kernel::rng();
         let workloads = Workloads::start(&shared, plan, &mut rng).await?;
@@ -205,7 +212,7 @@ impl Run {
         let report = check(&shared.history.take(), PARTITIONS, Some(&last), RECOVERY_MAX);
         println!("{report}");
         assert!(report.violations.is_empty(), "{} violations", report.violations.len());
-        Ok(())
+        Ok(cluster)
     }
 }
 

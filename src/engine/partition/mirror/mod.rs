@@ -294,7 +294,9 @@ pub(super) fn copy_of(mut entry: Entry) -> Entry {
     payload.put_u8(ENTRY);
     payload.put_slice(&encode_header(&entry.header));
     payload.put_slice(&entry.payload);
-    let mut copy = origin_entry(payload.freeze()).at_time(entry.header.append_time_ms);
+    // If the origin is a copy itself, its entry can skip offsets.
+    let copy = origin_entry(payload.freeze()).with_records(entry.header.base_offset, 0);
+    let mut copy = copy.at_time(entry.header.append_time_ms);
     if entry.header.is_transactional() {
         // Readers look for the end of a transaction.
         copy.header.producer_id = entry.header.producer_id;
@@ -411,7 +413,8 @@ impl State {
         match Payload::decode(payload)? {
             Payload::Start { role_version, log_end, position, state } => {
                 let state = origin_state(state)?;
-                if self.log_start == log_end {
+                let is_restored = self.archive().is_some_and(|archive| archive.inherited_end > 0);
+                if self.log_start == log_end && !is_restored {
                     // There are no records before the start, and none will follow.
                     self.log_start = header.base_offset;
                 }

@@ -48,7 +48,7 @@ pub enum NextPart {
 pub fn next_part(handle: &Handle, offset: u64) -> Result<Option<NextPart>, CompactError> {
     let reader = handle.reader();
     let log = handle.group();
-    let mut next = offset.max(reader.log_start_offset());
+    let mut next = offset.max(handle.committed().local_start());
     loop {
         let start = if next <= reader.segments()[0].base_offset() {
             copy_start(reader, log)?
@@ -76,7 +76,10 @@ pub fn next_part(handle: &Handle, offset: u64) -> Result<Option<NextPart>, Compa
 }
 
 /// Returns entries with the records at these offsets, as compaction writes them.
-fn select(entries: Vec<Entry>, offsets: &Range<u64>) -> Result<Vec<Entry>, CompactError> {
+///
+/// # Errors
+/// A stored batch is invalid.
+pub fn select(entries: Vec<Entry>, offsets: &Range<u64>) -> Result<Vec<Entry>, CompactError> {
     let is_whole = |entry: &Entry| {
         let EntryHeader { base_offset, .. } = entry.header;
         let is_inside = offsets.start <= base_offset && entry.header.end_offset() <= offsets.end;
@@ -188,7 +191,7 @@ fn has_batch(reader: &LogReader, end: &LogEnd, has_continued: bool) -> storage::
 
 /// Returns the position and the state right after the entry `index`. Returns `None` if the log no
 /// longer has it.
-fn copy_start_after(
+pub(in crate::partition) fn copy_start_after(
     reader: &LogReader,
     log: LogId,
     index: u64,

@@ -419,6 +419,12 @@ impl Coordinator {
     }
 
     /// Returns the ids for a checkpoint, by name.
+    /// Returns the producer id and the number of each last transaction that is committed.
+    pub(crate) fn commits(&self) -> impl Iterator<Item = (u64, u64)> {
+        let committed = self.by_name.values().filter(|id| id.status() == Status::Committed);
+        committed.map(|id| (id.last.producer_id, id.number))
+    }
+
     pub(crate) fn entries(&self) -> Vec<TransactionalId> {
         self.by_name.values().cloned().collect()
     }

@@ -160,7 +160,9 @@ impl State {
     /// Returns the level to which the checkpoint of this state belongs. A new field belongs to a new level if it is set.
     pub(super) fn level(&self) -> Level {
         // A transaction that moves a group back is noted with its producer, too.
-        let is_new = self.producers.has_noted_offsets() || self.groups().has_breaker();
+        let is_new = self.producers.has_noted_offsets()
+            || self.groups().has_breaker()
+            || self.archive.is_some();
         let own = if is_new { Level::SECOND } else { Level::FIRST };
         self.mirror().map_or(own, |mirror| own.max(mirror.state().level()))
     }

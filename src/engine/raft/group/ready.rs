@@ -618,7 +618,12 @@ impl Group {
     /// Receives the first checkpoint of the log, for a follower that needs a snapshot.
     pub fn base_fetched(&mut self, base: Option<SnapshotBase>) {
         self.is_fetching_base = false;
-        let Some(base) = base.filter(|base| base.tip == self.start()) else {
+        // A later checkpoint is before the end of the archive, so its entries are committed.
+        let is_in_log = |base: &SnapshotBase| {
+            base.tip == self.start()
+                || (self.start().index + 1..=self.committed()).contains(&base.tip.index)
+        };
+        let Some(base) = base.filter(is_in_log) else {
             return;
         };
         let body = SnapshotBody { membership: self.membership.clone(), base };

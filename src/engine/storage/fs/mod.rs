@@ -71,6 +71,10 @@ pub trait Fs: Send + Sync + fmt::Debug {
     /// Returns the bytes that an unprivileged process can still allocate on the file system of
     /// `path`.
     fn free_bytes(&self, path: &Path) -> io::Result<u64>;
+    /// Returns the size of the file system, or 0 if it is unknown.
+    fn total_bytes(&self, _path: &Path) -> io::Result<u64> {
+        Ok(0)
+    }
     /// Returns how many more files the file system of `path` can hold; `u64::MAX` without a limit.
     fn free_files(&self, _path: &Path) -> io::Result<u64> {
         Ok(u64::MAX)

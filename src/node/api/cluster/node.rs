@@ -54,6 +54,7 @@ pub(crate) async fn describe(
         tls_error: tls_error.unwrap_or_default(),
         certificate_expires_ms: tls.and_then(NodeTls::certificate_expires_ms).unwrap_or(0),
         uncompacted_partitions: uncompacted(context),
+        bucket_error: context.bucket_error().unwrap_or_default(),
         oidc_error: context.issuer().and_then(Issuer::fetch_error).unwrap_or_default(),
     })
 }

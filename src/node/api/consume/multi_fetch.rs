@@ -42,6 +42,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const CHECKS_MAX: u32 = 12;
 /// Pause before a partition is read again after an error.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// Pause between two reads of a partition whose records come from the bucket.
+const BUCKET_POLL: Duration = Duration::from_millis(20);
 /// Time after which an unreadable partition is an error.
 const READ_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -344,13 +346,19 @@ impl MultiFetcher {
     /// long.
     fn back_off(&mut self, key: u64, error: Error) -> Option<FetchEvent> {
         let part = self.parts.get_mut(&key)?;
+        let reads_leader = part.reads_leader;
+        if fetch::waits_for_bucket(&error) {
+            // The stream stays open however long the bucket is down, because its other partitions may not need the bucket.
+            part.failing_since = None;
+            self.wait(key, sleep(BUCKET_POLL).map(move |()| reads_leader));
+            return None;
+        }
         let is_passing = error.effect() != Effect::Final;
         let since = *part.failing_since.get_or_insert_with(Instant::now);
         if !is_passing || since.elapsed() > READ_TIMEOUT {
             part.at = ReadState::Failed;
             return Some(FetchEvent::Failed(error));
         }
-        let reads_leader = part.reads_leader;
         self.wait(key, sleep(RETRY_DELAY).map(move |()| reads_leader));
         None
     }

@@ -1,5 +1,6 @@
 //! Deletes the offsets of deleted groups from the partitions that this node leads.
 
+use quipu_engine::cluster::command::topic_of;
 use quipu_engine::partition::{Command, GroupId, Handle};
 use quipu_protocol::types::LogId;
 
@@ -28,7 +29,13 @@ pub async fn delete_orphaned_offsets(context: &Context) -> Result<(), Error> {
         return Err(Error::NoLeader);
     }
     let state = context.node().state();
-    seen.retain(|(_, group)| state.groups().get(*group).is_none());
+    // A restore creates the groups of its topics last.
+    let is_hidden = |log| {
+        topic_of(log)
+            .and_then(|(id, _)| state.topic(id))
+            .is_some_and(|topic| topic.restore.is_some())
+    };
+    seen.retain(|(log, group)| state.groups().get(*group).is_none() && !is_hidden(*log));
     let commands = seen.into_iter().map(|(log, group)| (log, Command::DeleteGroup(group)));
     for outcome in execute(
         context,

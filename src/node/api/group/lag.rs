@@ -12,7 +12,7 @@ use crate::api::commands::{decode_error, encode_error};
 use crate::api::context::Context;
 use crate::api::error::Error;
 use crate::api::leaders::{self, Kind};
-use crate::api::log::fetch::read;
+use crate::api::log::fetch::{read, waits_for_bucket};
 use crate::peer::RequestContext;
 
 /// The replicas that confirm the state of a partition.
@@ -113,9 +113,13 @@ async fn inspect_local(
     })
 }
 
+/// The time for which a description of a group waits for the bucket.
+const BUCKET_WAIT: std::time::Duration = std::time::Duration::from_millis(200);
+
 /// Returns the time at which the record at `offset` was appended.
 async fn oldest_ms(context: &Context, handle: &Handle, offset: u64) -> Result<Option<i64>, Error> {
-    match read(context, handle, offset..offset + 1, 1).await {
+    match read(context, handle, offset..offset + 1, 1, BUCKET_WAIT).await {
+        Err(error) if waits_for_bucket(&error) => Ok(context.archived_time_near(handle, offset)),
         Ok(found) => Ok(found.batches.first().map(|batch| batch.header.append_time_ms)),
         // Retention deleted the record in the meantime.
         Err(error) if error.log_start().is_some() => Ok(None),

@@ -9,6 +9,7 @@
 use std::ops::Range;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use quipu_engine::partition::{FetchError, Fetched, Handle};
 use quipu_engine::storage::{self, Access};
 use quipu_protocol::proto::error::Effect;
@@ -19,6 +20,7 @@ use uuid::Uuid;
 
 use super::fit::fit;
 use crate::api::Error;
+use crate::api::bucket::BucketError;
 use crate::api::context::{Context, Route};
 use crate::api::convert::{encoded_bytes, stored_batch};
 use crate::api::counters::add;
@@ -47,6 +49,34 @@ struct ReadParams {
     bytes_max: usize,
     /// The time until which the read waits for records.
     wait_until: Instant,
+}
+
+/// Serves the Fetch call. A client waits for records from the bucket as long as its deadline allows.
+pub(crate) async fn serve(
+    context: &Context,
+    request: FetchRequest,
+    call: RequestContext,
+    client: &Disconnect,
+) -> Result<FetchResponse, Error> {
+    let until = wait_until(WAIT_MAX, call);
+    loop {
+        match fetch(context, request.clone(), call, client).await {
+            // A node that has forwarded the request asks again itself.
+            Err(error)
+                if waits_for_bucket(&error)
+                    && call.may_forward
+                    && Instant::now() + 2 * PAUSE < until =>
+            {
+                tokio::time::sleep(PAUSE).await;
+            }
+            fetched => return fetched,
+        }
+    }
+}
+
+/// Returns true if a read can succeed as soon as the bucket has answered.
+pub(crate) fn waits_for_bucket(error: &Error) -> bool {
+    error.reason() == Some(ErrorReason::BucketUnavailable)
 }
 
 /// Serves a fetch request. `client` is the connection of the client that reads the response.
@@ -117,7 +147,10 @@ pub(crate) fn bytes_max(limit: u32) -> u32 {
 /// Returns true if another replica may be able to serve the request.
 fn can_try_other_replica(error: &Error) -> bool {
     let is_failed_disk = error.reason() == Some(ErrorReason::StorageFailed);
-    error.effect() == Effect::NotApplied || error.is_damage() || is_failed_disk
+    // Otherwise, each replica would load the same records.
+    let is_loading = matches!(error, Error::Bucket(BucketError::Loading))
+        || (waits_for_bucket(error) && !matches!(error, Error::Bucket(_)));
+    (error.effect() == Effect::NotApplied && !is_loading) || error.is_damage() || is_failed_disk
 }
 
 /// Returns the nodes that may be able to serve the request, the leader first.
@@ -184,8 +217,10 @@ async fn fetch_local(
         if !has_offset && !matches!(timeout(CONFIRM_TIME, handle.read_index()).await, Ok(Ok(_))) {
             return Err(Error::NoLeader);
         }
+        let bucket_wait = params.wait_until.saturating_duration_since(Instant::now()).max(PAUSE);
         let fetched =
-            read(context, &handle, params.offset..params.end_offset, params.bytes_max).await?;
+            read(context, &handle, params.offset..params.end_offset, params.bytes_max, bucket_wait)
+                .await?;
         let is_late = Instant::now() >= params.wait_until;
         // Without batches, the client continues after records that are not shown.
         let has_more = fetched.next_offset > params.offset;
@@ -208,8 +243,41 @@ async fn wait_for_more(handle: &Handle, offset: u64) {
     }
 }
 
-/// Reads from memory if possible, otherwise on a thread that may wait for a disk.
+/// Reads from the disk or from the bucket. Records from the bucket that take longer than `bucket_wait` continue to load.
 pub(crate) async fn read(
+    context: &Context,
+    handle: &Handle,
+    offsets: Range<u64>,
+    bytes_max: usize,
+    bucket_wait: Duration,
+) -> Result<Fetched, Error> {
+    let offset = offsets.start;
+    let mut fetched = read_local(context, handle, offsets.clone(), bytes_max).await;
+    let is_off_the_disk =
+        fetched.as_ref().is_err_and(|error| error.log_start().is_some_and(|start| offset < start));
+    if is_off_the_disk
+        && offset >= handle.status().log_start
+        && context.node().state().bucket().is_some()
+    {
+        // DURABILITY: a replica that lags may not know the objects with these records, and the client would skip them.
+        let confirmed = timeout(CONFIRM_TIME, handle.read_index()).await;
+        confirmed.ok().and_then(Result::ok).ok_or_else(|| context.not_leader(handle.group()))?;
+        fetched = read_local(context, handle, offsets.clone(), bytes_max).await;
+    }
+    if !matches!(fetched, Err(Error::Fetch(FetchError::Archived(_)))) {
+        return fetched;
+    }
+    let loading = context.read_archived(handle, offsets, bytes_max);
+    let loaded = if bucket_wait.is_zero() {
+        loading.now_or_never()
+    } else {
+        timeout(bucket_wait, loading).await.ok()
+    };
+    Ok(loaded.unwrap_or(Err(BucketError::Loading))?)
+}
+
+/// Reads from memory if possible, otherwise on a thread that may wait for a disk.
+async fn read_local(
     context: &Context,
     handle: &Handle,
     offsets: Range<u64>,

@@ -192,7 +192,11 @@ async fn look_up_local(
         }
         OffsetSpec::Offset(offset) => offset,
         OffsetSpec::Time(time_ms) => {
-            let found = offset_for_time(context, handle, time_ms).await?;
+            let mut found = offset_for_time(context, handle, time_ms).await?;
+            let local_start = handle.committed().local_start();
+            if log_start < local_start && found.unwrap_or(high_watermark) <= local_start {
+                found = context.archived_offset_for_time(handle, time_ms).await?.or(found);
+            }
             found.map_or(high_watermark, |offset| offset.min(high_watermark))
         }
     };

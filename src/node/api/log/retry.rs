@@ -30,6 +30,8 @@ pub(super) async fn check_local(
     let stored = match context.read_cold(move || read_batch(&handle, base_offset)).await? {
         // Retention has deleted the batch, so there is nothing to compare.
         Err(FetchError::OutOfRange { log_start, .. }) if base_offset < log_start => None,
+        // The producer must not depend on the bucket.
+        Err(FetchError::Archived(_)) => None,
         // After a failed read, this error makes the client retry.
         read => read.map_err(|_| Error::OutcomeUnknown)?,
     };

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quipu_engine::cluster::command::{
-    ADDITIONS_MAX, AddPartitions, AlterTopic, CommandKind, CreateTopic, DeleteTopic, Id,
-    PartitionAddition, Topic, log_of,
+    ADDITIONS_MAX, AddPartitions, AlterTopic, CLEANUP_POLICY, CommandKind, CreateTopic,
+    DeleteTopic, Id, PartitionAddition, Topic, is_compacted, log_of,
 };
 use quipu_engine::cluster::{
     PARTITIONS_MAX, REPLICAS_MAX, Rejection, State, TOPIC_PARTITIONS_MAX, placement,
@@ -20,6 +20,7 @@ use uuid::Uuid;
 
 use self::describe::describe_topic;
 use self::settings::Settings;
+use super::bucket::flush::flush_all;
 use crate::api::access::View;
 use crate::api::context::Context;
 use crate::api::convert;
@@ -234,6 +235,14 @@ async fn altered(context: &Context, request: &api::AlterTopicRequest) -> Result<
         context.require_second_level().await?;
     }
     let Settings { config, texts: settings } = settings;
+    // Compaction needs all records on the disks.
+    let becomes_compacted =
+        is_compacted(settings.get(CLEANUP_POLICY)) && !found.topic().is_compacted();
+    if becomes_compacted && context.node().state().bucket().is_some() {
+        let expected =
+            "unchanged: in a cluster with a bucket, only a new topic can be compacted".to_owned();
+        return Err(Error::InvalidConfig { key: CLEANUP_POLICY.to_owned(), expected });
+    }
     if config.is_memory != previous.is_memory {
         let expected = "unchanged: durability is fixed when a topic is created".to_owned();
         return Err(Error::InvalidConfig { key: "durability".to_owned(), expected });
@@ -339,7 +348,10 @@ pub(crate) async fn delete(
     let found = context.lookup(&request.name, &request.id).await?;
     let id = found.topic().id;
     let delete = CommandKind::DeleteTopic(DeleteTopic { id });
+    // DURABILITY: the first tails have the last records of the topic. The second tails have the time of its deletion.
+    flush_all(context, call).await;
     context.propose_until(call.deadline, delete, |state| state.is_deleted(id)).await?;
+    flush_all(context, call).await;
     Ok(api::DeleteTopicResponse { id: id.uuid().to_string() })
 }
 

@@ -150,11 +150,54 @@ pub const SETTINGS: &[Setting] = &[
     Setting::time(CompactionRules::DELETE_RETENTION, "Time for which a tombstone is kept", || {
         CompactionRules::DEFAULT.delete_retention_ms.to_string()
     }),
+    Setting {
+        name: REMOTE_STORAGE,
+        kafka_name: Some(REMOTE_STORAGE),
+        help: "Upload the records, if the cluster has a bucket",
+        allowed: "true or false",
+        storage: Storage::Text {
+            parse: |value| matches!(value, "true" | "false").then(|| value.to_owned()),
+            default: || "true".to_owned(),
+        },
+    },
+    Setting {
+        name: LOCAL_RETENTION_MS,
+        kafka_name: Some(LOCAL_RETENTION_MS),
+        help: "Time after which uploaded records leave the disks",
+        allowed: "milliseconds, a time like 12h, or -2 while the disks have space",
+        storage: Storage::Text {
+            parse: |value| local_limit(Unit::Milliseconds, value),
+            default: || "-2".to_owned(),
+        },
+    },
+    Setting {
+        name: LOCAL_RETENTION_BYTES,
+        kafka_name: Some(LOCAL_RETENTION_BYTES),
+        help: "Size of a replica above which uploaded records leave its disk",
+        allowed: "bytes, a size like 10GiB, or -2 while the disks have space",
+        storage: Storage::Text {
+            parse: |value| local_limit(Unit::Bytes, value),
+            default: || "-2".to_owned(),
+        },
+    },
 ];
+
+pub(crate) const REMOTE_STORAGE: &str = "remote.storage.enable";
+pub(crate) const LOCAL_RETENTION_MS: &str = "local.retention.ms";
+pub(crate) const LOCAL_RETENTION_BYTES: &str = "local.retention.bytes";
+
+/// Parses a limit for the disks. Kafka has two values for no limit.
+fn local_limit(unit: Unit, value: &str) -> Option<String> {
+    if matches!(value, "-1" | "-2") {
+        Some(value.to_owned())
+    } else {
+        unit.parse(value).map(|limit| limit.to_string())
+    }
+}
 
 /// Kafka's settings that have no effect in Quipu. A topic stores them, because Kafka's tools would
 /// otherwise set them again and again.
-const WITHOUT_EFFECT: [&str; 25] = [
+const WITHOUT_EFFECT: [&str; 22] = [
     "compression.gzip.level",
     "compression.lz4.level",
     "compression.type",
@@ -163,8 +206,6 @@ const WITHOUT_EFFECT: [&str; 25] = [
     "flush.messages",
     "flush.ms",
     "index.interval.bytes",
-    "local.retention.bytes",
-    "local.retention.ms",
     "message.downconversion.enable",
     "message.format.version",
     "message.timestamp.after.max.ms",
@@ -174,7 +215,6 @@ const WITHOUT_EFFECT: [&str; 25] = [
     "preallocate",
     "remote.log.copy.disable",
     "remote.log.delete.on.disable",
-    "remote.storage.enable",
     "segment.bytes",
     "segment.index.bytes",
     "segment.jitter.ms",

@@ -16,6 +16,7 @@ use tonic_types::{ErrorDetails, StatusExt as _};
 
 use super::*;
 use crate::api::access::AccessError;
+use crate::api::bucket::BucketError;
 use crate::api::limits::{Scope, TooManyConnections};
 
 /// The reasons for which a call fails on one node and may succeed on another.
@@ -46,6 +47,7 @@ fn all_errors() -> Vec<Error> {
         Error::MessageTooLarge { offset: 5, max: 4 },
         Error::SlowConsumer,
         Error::TlsRequired,
+        Error::Bucket(BucketError::Loading),
         AccessError::InvalidToken("i".into()).into(),
         AccessError::Denied { user: "u".into(), permission: Permission::Read, name: "t".into() }
             .into(),

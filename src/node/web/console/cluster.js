@@ -51,9 +51,33 @@ export async function cluster() {
       { label: 'Slowest 1 % of writes', value: slowestWrite ? duration(slowestWrite) : '–' }),
     table([['Node'], ['State'], ['Leads', 'n'], ['Stores', 'n x'], ['Sends', 'n x'], ['Slowest 1 % of syncs', 'n x'],
       ['Disk free', 'n'], ['Clients', 'n x'], ['Version', 'n x']], page.cluster.nodes.map(node)),
+    await bucket(),
     h('h2', {}, 'Groups that need attention'),
     groupTable(groups.filter(needsAttention), 'None: all groups have read everything.'),
     terminal('quipu doctor'),
+  ]
+}
+
+const BUCKET_STATES = {
+  BUCKET_STATE_ACTIVE: 'The nodes upload all records.',
+  BUCKET_STATE_PAUSED: 'The uploads are off.',
+  BUCKET_STATE_READ_ONLY: 'The bucket belongs to another cluster, so the nodes only read it.',
+}
+
+async function bucket() {
+  const { bucket } = sumOf('quipu_bucket_requests_total') > 0 ? await call('BucketService/DescribeBucket').catch(() => ({})) : {}
+  if (!bucket) return []
+  const ages = page.cluster.nodes.map(({ id }) => sumOf('quipu_bucket_restore_age_seconds', {}, id))
+  const { restore } = bucket
+  return [
+    h('h2', {}, 'Bucket'),
+    h('p', {}, h('code', {}, bucket.url), ' ', BUCKET_STATES[bucket.state]),
+    restore ? h('p', {}, `Restoring: ${restore.complete_partitions} of ${restore.partitions} partitions.`) : [],
+    figures(
+      { label: 'Age of the backup', value: bucket.state === 'BUCKET_STATE_ACTIVE' ? duration(1000 * Math.max(...ages)) : '–' },
+      { label: 'Restores reach back', value: duration(Number(bucket.history_ms)) },
+      { label: 'Uploads', value: `${size(rateOf('quipu_bucket_written_bytes_total'))}/s` },
+      { label: 'Downloads', value: `${size(rateOf('quipu_bucket_read_bytes_total'))}/s` }),
   ]
 }
 

@@ -9,7 +9,7 @@ const RECENT = 5
 // The first part of the names of the metrics that the screens use.
 const NAMES = [
   'quipu_topic_', 'quipu_group', 'quipu_queue_', 'quipu_link_received', 'quipu_storage_disk_free',
-  'quipu_storage_fsync_duration', 'quipu_rpc_connections', 'quipu_rpc_request_duration', 'quipu_user_',
+  'quipu_storage_fsync_duration', 'quipu_rpc_connections', 'quipu_rpc_request_duration', 'quipu_user_', 'quipu_bucket_',
 ]
 
 // A sample has a time and, for each node, its metrics.

@@ -13,9 +13,9 @@ use crate::raft::host::stats::{ShardState, count};
 use crate::raft::input::Input;
 use crate::raft::log_view::LogConflict;
 use crate::raft::outputs::{ColdRead, Fault};
-use crate::raft::persist::{read_base, read_cold};
+use crate::raft::persist::{read_cold, read_snapshot};
 use crate::raft::repair::{RepairRead, read_for_repair};
-use crate::raft::state_machine::StateMachine;
+use crate::raft::state_machine::{Archived, StateMachine};
 use crate::storage::{self, Access, LogReader};
 
 /// Minimum interval of maintenance: idle logs are recorded and writes to full disks are retried.
@@ -32,7 +32,7 @@ pub(crate) struct ColdJob {
 
 enum ReadJob {
     Entries(ColdRead),
-    Base(LogId),
+    Base(LogId, Option<Archived>),
     /// Entries that another replica needs for a repair.
     RepairRead(RepairRead),
     /// Corruption in the segment with this base index.
@@ -56,7 +56,7 @@ impl ColdJob {
                 };
                 Input::Fetched { group, first_index, entries }
             }
-            ReadJob::Base(group) => match read_base(&self.reader) {
+            ReadJob::Base(group, archived) => match read_snapshot(&self.reader, archived) {
                 Ok(Some(base)) => Input::Base { group, base: Some(base) },
                 Ok(None) | Err(storage::Error::Corrupt(_)) => {
                     tracing::error!(%group, "the first checkpoint is corrupt");
@@ -120,7 +120,8 @@ impl<M: StateMachine> EventLoop<M> {
         }
         for group in std::mem::take(&mut self.out.effects.bases) {
             if let Some(reader) = self.disk.reader(group) {
-                self.read_in_background(reader, ReadJob::Base(group));
+                let archived = self.shard.machine(group).and_then(M::archived);
+                self.read_in_background(reader, ReadJob::Base(group, archived));
             }
         }
     }
@@ -132,7 +133,7 @@ impl<M: StateMachine> EventLoop<M> {
             let (Full(job) | Disconnected(job)) = error;
             self.inputs.push(match job.what {
                 ReadJob::Entries(read) => not_read(&read),
-                ReadJob::Base(group) => Input::Base { group, base: None },
+                ReadJob::Base(group, _) => Input::Base { group, base: None },
                 ReadJob::RepairRead(read) if read.is_verification() => {
                     Input::RepairVerified(read, None)
                 }

@@ -1,0 +1,310 @@
+//! `quipu cluster bucket` and `quipu restore`: the object store of a cluster.
+
+use std::time::Duration;
+
+use quipu_client::{Client, ClientConfig, OffsetSpec};
+use quipu_protocol::proto::v1::{
+    BucketState, CancelRestoreRequest, DescribeBucketRequest, DescribeBucketResponse,
+    RestoreRequest, RestoreResponse, SetBucketRequest,
+};
+use quipu_protocol::types::now_ms;
+use serde_json::json;
+use tokio::time::sleep;
+
+use super::api_message::ApiMessage;
+use super::confirmation::Confirmation;
+use super::offset_spec::parse_start;
+use super::output::{Output, count, time};
+use super::{ExitStatus, progress};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const BACKUP_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The age at which a working cluster has uploaded a record.
+const BACKUP_TIME_MAX_MS: i64 = 100_000;
+/// The shortest time limit of a call that waits for the bucket. A store can need long to refuse a request.
+const TIMEOUT_MIN: Duration = Duration::from_secs(60);
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = BUCKET_HELP)]
+pub(super) struct BucketArgs {
+    /// Upload all topics to s3://BUCKET/PREFIX, gs://…, az://… or file:///DIRECTORY. Without it and without options, show the bucket
+    url: Option<String>,
+    /// How far back restores reach; deleted records stay in the bucket so long [default: 3days]
+    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration, conflicts_with = "off")]
+    history: Option<Duration>,
+    /// End the uploads. The records in the bucket stay readable. Name the URL again to continue
+    #[arg(long, conflicts_with = "url")]
+    off: bool,
+    #[command(flatten)]
+    confirmation: Confirmation,
+}
+
+#[derive(Debug, clap::Args)]
+#[command(arg_required_else_help = true, after_help = RESTORE_HELP)]
+pub(super) struct RestoreArgs {
+    /// The bucket [default: that of the cluster]
+    url: Option<String>,
+    /// Restore only these topics, as names or patterns like 'orders*' [default: all topics and users]
+    #[arg(long, value_name = "TOPIC", value_delimiter = ',')]
+    topics: Vec<String>,
+    /// A time in UTC like 2026-01-31T12:00:00Z, or an age like 2h [default: the latest time that all topics have]
+    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    time: Option<i64>,
+    /// Give the topics other names, like 'old.*'; `*` stands for the old name. Such topics get no groups, and no time limit
+    #[arg(long, value_name = "NAME", requires = "topics")]
+    rename: Option<String>,
+    /// Only read the bucket of another cluster, for a drill. Webhooks get no URLs
+    #[arg(long, requires = "url")]
+    copy: bool,
+    /// Accept a time that not all partitions have reached. Transactions can then be incomplete
+    #[arg(long)]
+    partial: bool,
+    /// Only show what would be restored
+    #[arg(long)]
+    dry_run: bool,
+    /// Show the progress of the running restore
+    #[arg(long, conflicts_with_all = ["url", "topics", "time", "partial", "dry_run"])]
+    wait: bool,
+    /// End the running restore, and delete its incomplete topics
+    #[arg(long, conflicts_with_all = ["url", "topics", "time", "partial", "dry_run", "wait"])]
+    cancel: bool,
+    #[command(flatten)]
+    confirmation: Confirmation,
+}
+
+const BUCKET_HELP: &str = "\
+The bucket keeps the records that do not fit on the disks, and is the backup of the cluster.
+Each node takes its credentials from its environment, for S3 from AWS_ACCESS_KEY_ID,
+AWS_SECRET_ACCESS_KEY, AWS_REGION and AWS_ENDPOINT, or from its role. All nodes must share a
+directory of file://.
+
+Examples:
+  quipu cluster bucket s3://acme/prod
+  quipu cluster bucket --history 14days
+  quipu cluster bucket
+
+JSON: DescribeBucketResponse of proto/quipu/v1/bucket.proto";
+
+const RESTORE_HELP: &str = "\
+Restores topics with their groups and queues as they were at a time, with whole transactions.
+A restore overwrites nothing, and continues if you interrupt the command. Restart the clients
+of restored topics, because later offsets are used again.
+
+Examples:
+  quipu restore s3://acme/prod                      in a new cluster, after the old one is lost
+  quipu restore --topics orders --time 2h           a topic that was deleted since
+  quipu restore --topics orders --time 2h --rename 'old.*'
+  quipu restore s3://acme/prod --copy               a drill, which changes nothing in the bucket
+
+JSON: RestoreResponse of proto/quipu/v1/bucket.proto; {was_running} for --wait and --cancel";
+
+fn parse_time(text: &str) -> Result<i64, String> {
+    match parse_start(text) {
+        Ok(OffsetSpec::TimeMs(time_ms)) => Ok(time_ms),
+        _ => Err("use a time like 2026-01-31T12:00:00Z, or an age like 2h".to_owned()),
+    }
+}
+
+fn patient(client: &Client) -> anyhow::Result<Client> {
+    let config = client.config().clone();
+    Ok(Client::new(ClientConfig { timeout: config.timeout.max(TIMEOUT_MIN), ..config })?)
+}
+
+pub(super) async fn run_bucket(
+    args: &BucketArgs,
+    client: &Client,
+    output: &mut Output,
+) -> anyhow::Result<ExitStatus> {
+    // This call fails early if the cluster does not answer.
+    let known = client.call(DescribeBucketRequest::default()).await?.bucket.unwrap_or_default();
+    let client = patient(client)?;
+    let changes = args.url.is_some() || args.history.is_some() || args.off;
+    if changes {
+        let history_ms = args.history.map_or(0, |history| history.as_millis().max(1) as u64);
+        let loss =
+            "Restores to earlier times become impossible, and the cluster deletes their objects.";
+        let shrinks = (1..known.history_ms).contains(&history_ms);
+        args.confirmation.request(async || Ok(shrinks.then(|| loss.to_owned()))).await?;
+        let is_paused = args.off || (args.url.is_none() && known.state() == BucketState::Paused);
+        client
+            .call(SetBucketRequest {
+                url: args.url.clone().unwrap_or_default(),
+                history_ms,
+                is_paused,
+            })
+            .await?;
+    }
+    let mut described = client.call(DescribeBucketRequest { with_details: !args.off }).await?;
+    if changes {
+        // The nodes have just checked the bucket, and their tasks notice that in a moment.
+        described.error.clear();
+    }
+    output.result(&ApiMessage::of(&described), &describe(&described, changes))?;
+    Ok(if described.error.is_empty() { ExitStatus::Good } else { ExitStatus::Bad })
+}
+
+fn describe(described: &DescribeBucketResponse, has_changed: bool) -> String {
+    let Some(bucket) = &described.bucket else {
+        return "this cluster has no bucket, and so no backup: see `quipu cluster bucket --help`"
+            .to_owned();
+    };
+    let state = match bucket.state() {
+        BucketState::Active if !described.error.is_empty() => "the uploads have a problem",
+        BucketState::Active | BucketState::Unspecified => "the nodes upload all records",
+        BucketState::Paused => "the uploads are off",
+        BucketState::ReadOnly => "it belongs to another cluster, so the nodes only read it",
+    };
+    let history = humantime::format_duration(Duration::from_millis(bucket.history_ms));
+    let mut lines = vec![format!("{}: {state}", bucket.url), format!("history: {history}")];
+    if described.newest_ms > 0 {
+        lines.push(format!(
+            "restorable: from {} to {}",
+            time(described.oldest_ms),
+            time(described.newest_ms)
+        ));
+    } else if !has_changed && described.error.is_empty() {
+        lines.push("restorable: nothing yet; the first backup takes about a minute".to_owned());
+    }
+    if let Some(restore) = &bucket.restore {
+        lines.push(format!(
+            "restoring to {}: {} of {} partitions",
+            time(restore.time_ms),
+            restore.complete_partitions,
+            restore.partitions
+        ));
+    }
+    if !described.excluded_topics.is_empty() {
+        lines.push(format!(
+            "no backup, because of remote.storage.enable=false or durability=memory: {}",
+            described.excluded_topics.join(", ")
+        ));
+    }
+    lines.extend((!described.error.is_empty()).then(|| format!("problem: {}", described.error)));
+    lines.join("\n")
+}
+
+pub(super) async fn run_restore(
+    args: &RestoreArgs,
+    client: &Client,
+    output: &mut Output,
+) -> anyhow::Result<()> {
+    let known = client.call(DescribeBucketRequest::default()).await?.bucket.unwrap_or_default();
+    if args.wait || args.cancel {
+        let was_running = known.restore.is_some();
+        let text = match (was_running, args.cancel) {
+            (false, _) => "no restore is in progress",
+            (true, true) => {
+                client.call(CancelRestoreRequest {}).await.map(|_| "cancelled the restore")?
+            }
+            (true, false) => follow(client).await.map(|()| "the restore has ended")?,
+        };
+        return output.result(&json!({"was_running": was_running}), text);
+    }
+    let request = RestoreRequest {
+        url: args.url.clone().unwrap_or_default(),
+        topics: args.topics.clone(),
+        time_ms: args.time.unwrap_or(0),
+        rename: args.rename.clone().unwrap_or_default(),
+        is_copy: args.copy,
+        is_partial: args.partial,
+        validate_only: true,
+    };
+    if let Some(time_ms) =
+        args.time.filter(|_| known.state() == BucketState::Active && !args.partial)
+    {
+        wait_for_backup(&patient(client)?, time_ms).await?;
+    }
+    let waiting = progress::waiting("reading the bucket");
+    let plan = patient(client)?.call(request.clone()).await?;
+    waiting.finish_and_clear();
+    let owner = if plan.takes_over {
+        "\nThis cluster will own the bucket, and its former cluster can no longer use it."
+    } else {
+        ""
+    };
+    if args.dry_run {
+        let names: Vec<_> = plan.topics.iter().map(|topic| topic.name.as_str()).collect();
+        let text = format!("would restore {}\ntopics: {}{owner}", summary(&plan), names.join(", "));
+        return output.result(&ApiMessage::of(&plan), &text);
+    }
+    args.confirmation
+        .request(async || Ok(Some(format!("This will restore {}{owner}", summary(&plan)))))
+        .await?;
+    let done =
+        restore(client, RestoreRequest { time_ms: plan.time_ms, validate_only: false, ..request })
+            .await?;
+    output.result(&ApiMessage::of(&done), &format!("restored {}", summary(&done)))
+}
+
+/// Waits until the bucket has a recent time. Returns false if that takes too long, or if the time is not recent.
+pub(super) async fn wait_for_backup(client: &Client, time_ms: i64) -> anyhow::Result<bool> {
+    let waiting =
+        progress::waiting("waiting until the nodes have uploaded all records of that time");
+    let mut has_time = false;
+    while !has_time && (time_ms..time_ms.saturating_add(BACKUP_TIME_MAX_MS)).contains(&now_ms()) {
+        has_time =
+            client.call(DescribeBucketRequest { with_details: true }).await?.newest_ms >= time_ms;
+        sleep(if has_time { Duration::ZERO } else { BACKUP_POLL_INTERVAL }).await;
+    }
+    waiting.finish_and_clear();
+    Ok(has_time)
+}
+
+/// Runs a restore to its end.
+pub(super) async fn restore(
+    client: &Client,
+    request: RestoreRequest,
+) -> anyhow::Result<RestoreResponse> {
+    let started = patient(client)?.call(request).await?;
+    follow(client).await?;
+    if let Some(first) = started.topics.first() {
+        anyhow::ensure!(
+            client.list_topics(&first.name).await?.iter().any(|topic| topic.name == first.name),
+            "the restore was cancelled"
+        );
+    }
+    Ok(started)
+}
+
+/// Shows the progress of the running restore until it has ended.
+async fn follow(client: &Client) -> anyhow::Result<()> {
+    let bar = progress::steps(0);
+    let mut error = String::new();
+    while let Some(restore) = client
+        .call(DescribeBucketRequest::default())
+        .await?
+        .bucket
+        .and_then(|bucket| bucket.restore)
+    {
+        bar.set_length(restore.partitions.into());
+        bar.set_position(restore.complete_partitions.into());
+        if restore.error != error && !restore.error.is_empty() {
+            bar.suspend(|| eprintln!("waiting: {}\nhint: the cluster keeps trying; `quipu restore --cancel` gives up", restore.error));
+        }
+        error = restore.error;
+        sleep(POLL_INTERVAL).await;
+    }
+    bar.finish_and_clear();
+    Ok(())
+}
+
+pub(super) fn summary(plan: &RestoreResponse) -> String {
+    let mut lines =
+        vec![format!("{} as of {}", count(plan.topics.len() as u64, "topic"), time(plan.time_ms))];
+    for topic in &plan.topics {
+        if topic.empty_partitions > 0 {
+            lines.push(format!(
+                "  {}: the bucket has no records of {}",
+                topic.name,
+                count(topic.empty_partitions.into(), "partition")
+            ));
+        } else if topic.incomplete_partitions > 0 {
+            lines.push(format!(
+                "  {}: the bucket lacks the last records of {}",
+                topic.name,
+                count(topic.incomplete_partitions.into(), "partition")
+            ));
+        }
+    }
+    lines.join("\n")
+}

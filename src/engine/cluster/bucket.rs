@@ -1,0 +1,274 @@
+//! The bucket of the cluster, and restores from it.
+//!
+//! A restore creates each topic under a hidden name, so that no client and no group uses a partition that is incomplete.
+//! One command then gives all topics their real names, and creates their groups.
+
+use std::collections::BTreeMap;
+
+use prost::{Enumeration, Message};
+use quipu_protocol::types::Id;
+
+use super::command::{CreateTopic, PartitionAddition, User};
+use super::error::Rejection;
+use super::state::{CommandResult, State, unknown};
+use crate::group::Group;
+use crate::partition::archive::Cut;
+
+/// The version of a restored partition's role while it copies its source. The next version opens the partition.
+pub const RESTORING_ROLE: u64 = 1;
+
+/// The object store that has the older records of the cluster, and its backup.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Bucket {
+    #[prost(string, tag = "1")]
+    pub url: String,
+    #[prost(enumeration = "BucketMode", tag = "2")]
+    pub mode: i32,
+    /// How far back restores reach.
+    #[prost(uint64, tag = "3")]
+    pub history_ms: u64,
+    #[prost(message, required, tag = "4")]
+    pub lease: Lease,
+    /// The earliest time for a restore. The cleaner deletes what only earlier times need.
+    #[prost(int64, tag = "5")]
+    pub oldest_ms: i64,
+    #[prost(message, optional, tag = "6")]
+    pub restore: Option<Restore>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Enumeration)]
+#[repr(i32)]
+pub enum BucketMode {
+    Active = 0,
+    /// The operator has ended the uploads.
+    Paused = 1,
+    /// The bucket belongs to another cluster, from which this cluster has restored topics.
+    ReadOnly = 2,
+}
+
+/// The right of a cluster to change its bucket. The bucket has a copy.
+///
+/// A cluster that starts from disk snapshots has the same id as the original. So the leader of the metadata renews the lease
+/// all the time, first here and then in the bucket, and a snapshot soon has an outdated lease.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct Lease {
+    /// A random id, which changes when an operator gives the bucket to a cluster.
+    #[prost(message, required, tag = "1")]
+    pub claim: Id,
+    #[prost(uint64, tag = "2")]
+    pub generation: u64,
+    /// A random number, because two copies of a cluster can reach the same generation.
+    #[prost(uint64, tag = "3")]
+    pub token: u64,
+}
+
+/// A restore in progress.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Restore {
+    /// A random id. It becomes the claim of the bucket if the restore takes the bucket over.
+    #[prost(message, required, tag = "1")]
+    pub id: Id,
+    /// The time to which the topics are restored, in milliseconds since 1970.
+    #[prost(int64, tag = "2")]
+    pub time_ms: i64,
+    #[prost(message, repeated, tag = "3")]
+    pub topics: Vec<RestoredName>,
+    /// True if the cluster continues the bucket's former cluster.
+    #[prost(bool, tag = "4")]
+    pub takes_over: bool,
+    /// True for all topics, together with the users.
+    #[prost(bool, tag = "5")]
+    pub is_whole: bool,
+    /// True if the cluster had no bucket before.
+    #[prost(bool, tag = "6")]
+    pub sets_bucket: bool,
+    /// True once all hidden topics exist.
+    #[prost(bool, tag = "7")]
+    pub is_planned: bool,
+    /// The reason why the restore makes no progress. The nodes keep trying.
+    #[prost(string, tag = "8")]
+    pub error: String,
+}
+
+/// A topic in the bucket, and the name that it gets.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct RestoredName {
+    #[prost(message, required, tag = "1")]
+    pub source: Id,
+    #[prost(string, tag = "2")]
+    pub name: String,
+}
+
+/// The part of a hidden topic that a restore has yet to copy.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct TopicRestore {
+    #[prost(message, required, tag = "1")]
+    pub target: RestoredName,
+    /// The incomplete partitions. A partition that the bucket lacks stays empty, and is not here.
+    #[prost(btree_map = "uint32, message", tag = "2")]
+    pub cuts: BTreeMap<u32, Cut>,
+}
+
+/// Changes the bucket, if it is still in the expected state. Deletes the hidden topics if their restore ends.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct SetBucket {
+    #[prost(message, optional, tag = "1")]
+    pub before: Option<Bucket>,
+    #[prost(message, optional, tag = "2")]
+    pub after: Option<Bucket>,
+}
+
+/// Creates a hidden topic.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct RestoreTopic {
+    #[prost(message, required, tag = "1")]
+    pub restore_id: Id,
+    #[prost(message, required, tag = "2")]
+    pub topic: CreateTopic,
+    #[prost(message, required, tag = "3")]
+    pub restore: TopicRestore,
+    #[prost(message, repeated, tag = "4")]
+    pub additions: Vec<PartitionAddition>,
+}
+
+/// Notes that partitions of a hidden topic are complete.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct FinishPartitions {
+    #[prost(message, required, tag = "1")]
+    pub topic: Id,
+    #[prost(uint32, repeated, tag = "2")]
+    pub partitions: Vec<u32>,
+}
+
+/// Gives the hidden topics their names.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct FinishRestore {
+    #[prost(message, required, tag = "1")]
+    pub restore_id: Id,
+    /// Groups and users that the cluster has already stay as they are.
+    #[prost(message, repeated, tag = "2")]
+    pub groups: Vec<Group>,
+    #[prost(message, repeated, tag = "3")]
+    pub users: Vec<User>,
+    /// The earliest time for a restore, if the cluster takes the bucket over.
+    #[prost(int64, tag = "4")]
+    pub oldest_ms: i64,
+}
+
+impl Lease {
+    pub fn new(claim: Id) -> Self {
+        Self { claim, ..Self::default() }
+    }
+
+    /// Returns true if the cluster with this lease has written the lease `stored`. Its last writes may have failed.
+    pub fn continues(&self, stored: &Self) -> bool {
+        stored == self || (stored.claim == self.claim && stored.generation < self.generation)
+    }
+}
+
+impl State {
+    pub fn bucket(&self) -> Option<&Bucket> {
+        self.bucket.as_deref()
+    }
+
+    /// Returns the restore in progress.
+    pub fn restore(&self) -> Option<&Restore> {
+        self.bucket()?.restore.as_ref()
+    }
+
+    fn hidden_topics(&self) -> Vec<(Id, TopicRestore)> {
+        self.topics().filter_map(|topic| Some((topic.id, topic.restore.clone()?))).collect()
+    }
+
+    pub(super) fn set_bucket(&mut self, set: &SetBucket) -> Result<CommandResult, Rejection> {
+        if self.bucket() != set.before.as_ref() {
+            return Err(Rejection::Stale);
+        }
+        let former = self.restore().map(|restore| restore.id);
+        self.bucket = set.after.clone().map(Into::into);
+        if former.is_some() && former != self.restore().map(|restore| restore.id) {
+            for (id, _) in self.hidden_topics() {
+                self.delete_topic(id)?;
+            }
+        }
+        Ok(0)
+    }
+
+    pub(super) fn restore_topic(
+        &mut self,
+        restore: &RestoreTopic,
+    ) -> Result<CommandResult, Rejection> {
+        if !self
+            .restore()
+            .is_some_and(|current| current.id == restore.restore_id && !current.is_planned)
+        {
+            return Err(Rejection::Stale);
+        }
+        self.create_topic(&restore.topic)?;
+        let topic = self.topics.get_mut(&restore.topic.id).expect("the topic was just created");
+        topic.restore = Some(restore.restore.clone());
+        topic.additions.clone_from(&restore.additions);
+        Ok(0)
+    }
+
+    pub(super) fn finish_partitions(
+        &mut self,
+        finish: &FinishPartitions,
+    ) -> Result<CommandResult, Rejection> {
+        let topic = self.topics.get_mut(&finish.topic).ok_or_else(|| unknown(finish.topic))?;
+        let restore = topic.restore.as_mut().ok_or(Rejection::Stale)?;
+        for partition in &finish.partitions {
+            restore.cuts.remove(partition);
+        }
+        Ok(0)
+    }
+
+    pub(super) fn finish_restore(
+        &mut self,
+        finish: &FinishRestore,
+        time_ms: i64,
+    ) -> Result<CommandResult, Rejection> {
+        let hidden = self.hidden_topics();
+        let is_complete = |restore: &&Restore| {
+            let has_all = restore.topics.len() == hidden.len()
+                && hidden.iter().all(|(_, topic)| topic.cuts.is_empty());
+            restore.id == finish.restore_id && restore.is_planned && has_all
+        };
+        let restore = self.restore().filter(is_complete).ok_or(Rejection::Stale)?.clone();
+        if let Some(taken) =
+            restore.topics.iter().find(|topic| self.topic_named(&topic.name).is_some())
+        {
+            return Err(Rejection::TopicExists(taken.name.clone()));
+        }
+        let mut local_ids = BTreeMap::new();
+        for (id, TopicRestore { target, .. }) in hidden {
+            let mut topic = self.topics.remove(&id).expect("the topic was just found");
+            topic.name = target.name;
+            topic.restore = None;
+            topic.role.version = RESTORING_ROLE + 1;
+            self.topics.insert(topic);
+            local_ids.insert(target.source, id);
+        }
+        // A group that has survived its topic keeps its current settings, and gets its start offsets back.
+        let groups = finish.groups.iter().map(|former| match self.groups.get(former.id) {
+            Some(current) => Group { starts: former.starts.clone(), ..Group::clone(current) },
+            None => former.clone(),
+        });
+        self.adopt_groups(groups.collect(), &local_ids, time_ms);
+        local_ids.values().for_each(|id| self.on_lost_records(*id));
+        self.add_missing_users(&finish.users);
+        if restore.is_whole {
+            // DURABILITY: no consumer could read since that time, so retention must not count it.
+            self.timeline.record(time_ms, time_ms.saturating_sub(restore.time_ms));
+        }
+        let mut bucket =
+            Bucket { restore: None, ..self.bucket().expect("it has the restore").clone() };
+        if restore.takes_over {
+            bucket.set_mode(BucketMode::Active);
+            bucket.lease = Lease::new(restore.id);
+            bucket.oldest_ms = finish.oldest_ms;
+        }
+        self.bucket = Some(bucket.into());
+        Ok(0)
+    }
+}

@@ -1,0 +1,70 @@
+//! Uploads of tails ahead of their time.
+//!
+//! The deletion of a topic would otherwise take the records with it that have arrived since the last tail. So nobody could
+//! restore the topic as it was just before its deletion.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use quipu_engine::cluster::bucket::BucketMode;
+use quipu_protocol::proto::internal::{UploadTailRequest, UploadTailResponse};
+use tokio::sync::watch;
+use tokio::time::timeout;
+
+use crate::api::{Context, Error};
+use crate::peer::RequestContext;
+
+/// The longest wait for the uploads. An operator must be able to free a disk while the bucket is down.
+const WAIT_MAX: Duration = Duration::from_secs(3);
+
+/// The numbers of requested and of served uploads. One tail serves all earlier requests.
+#[derive(Debug, Default)]
+pub(crate) struct Flushes(watch::Sender<(u64, u64)>);
+
+impl Flushes {
+    /// Runs the upload of a tail, which serves the requests up to now.
+    pub(crate) async fn serve_with<T>(&self, upload: impl Future<Output = T>) -> T {
+        let (requested, _) = *self.0.borrow();
+        let result = upload.await;
+        self.0.send_modify(|(_, served)| *served = requested);
+        result
+    }
+
+    /// Waits until a request is not served.
+    pub(crate) async fn wait_for_request(&self) {
+        let _ = self.0.subscribe().wait_for(|(requested, served)| requested > served).await;
+    }
+
+    async fn request(&self) {
+        self.0.send_modify(|(requested, _)| *requested += 1);
+        let (number, _) = *self.0.borrow();
+        let _ = self.0.subscribe().wait_for(|(_, served)| *served >= number).await;
+    }
+}
+
+/// Serves UploadTail.
+pub(crate) async fn serve(
+    context: &Context,
+    _: UploadTailRequest,
+    _: RequestContext,
+) -> Result<UploadTailResponse, Error> {
+    let _ = timeout(WAIT_MAX, context.bucket().flushes.request()).await;
+    Ok(UploadTailResponse {})
+}
+
+/// Lets all nodes upload a tail, if the cluster uploads at all. A restore notices by itself if an upload has failed.
+pub(crate) async fn flush_all(context: &Context, call: RequestContext) {
+    let state = context.node().state();
+    if !state.bucket().is_some_and(|bucket| bucket.mode() == BucketMode::Active) {
+        return;
+    }
+    let flushes = state.nodes().map(|node| async move {
+        if node.node_id() == context.node().id() {
+            context.bucket().flushes.request().await;
+        } else {
+            let _ = context.forward(node.node_id(), UploadTailRequest {}, call).await;
+        }
+    });
+    let flushes: Vec<_> = flushes.collect();
+    let _ = timeout(WAIT_MAX.min(call.time_left() / 4), join_all(flushes)).await;
+}

@@ -1,0 +1,480 @@
+//! Reads the records that are only in the bucket. The module `crate::bucket` writes the bucket, and restores from it.
+//!
+//! A read needs three things, each of which is loaded in the background and then cached: the *catalog* of the partition,
+//! which is the chain of its objects; the summary of one object; and one block of that object. So all functions here are
+//! cancel safe, and a caller that must not wait asks again later.
+
+pub(crate) mod flush;
+mod loads;
+pub(crate) mod store;
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::FutureExt as _;
+use quipu_engine::cluster::bucket::BucketMode;
+use quipu_engine::partition::archive::{Archive, ObjectName, Summary, decode_entries};
+use quipu_engine::partition::{Fetched, Handle, OriginPosition};
+use quipu_engine::storage::{Entry, Kind};
+use quipu_protocol::types::{CLOCK_TOLERANCE_MS, EARLIEST_TIME_MS, Id, LogId, ReplicaId, now_ms};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use self::loads::{Load, Loads};
+pub use self::store::BucketError;
+use self::store::{OWNER, Store, StoreCounters, damaged, object_path};
+use super::Context;
+
+/// The number of blocks that are loaded ahead of a reader.
+const BLOCKS_AHEAD: usize = 6;
+/// The time for which an unused block is kept: while memory is short, and otherwise.
+const BLOCK_IDLE_MIN: Duration = Duration::from_secs(1);
+const BLOCK_IDLE_MAX: Duration = Duration::from_secs(30);
+const CATALOG_IDLE_MAX: Duration = Duration::from_secs(60 * 60);
+
+/// The settings `bucket.*`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct BucketConfig {
+    /// The time between two uploads of the newest entries.
+    pub tail_interval: Duration,
+    /// The longest time for which entries wait for their object.
+    pub object_interval: Duration,
+    /// The use of the disk in percent above which uploaded records leave the disk.
+    pub disk_used_max: u64,
+}
+
+/// A node's access to the bucket of its cluster.
+#[derive(Debug)]
+pub(crate) struct BucketAccess {
+    pub(crate) counters: Arc<StoreCounters>,
+    /// The time until which the bucket has the partitions that this node leads, in milliseconds since 1970.
+    pub(crate) saved_until_ms: AtomicI64,
+    pub(crate) flushes: flush::Flushes,
+    store: Mutex<Option<Store>>,
+    /// The current failure of each task.
+    errors: Mutex<BTreeMap<&'static str, String>>,
+    catalogs: Loads<LogId, Arc<Catalog>>,
+    summaries: Loads<ObjectName, Arc<Summary>>,
+    blocks: Loads<(ObjectName, usize), Arc<[Entry]>>,
+    /// A block holds its permits until the last response with its records has been sent.
+    memory: Arc<Semaphore>,
+    memory_bytes: u32,
+}
+
+/// The objects of a partition, the oldest one first. Later objects can be missing.
+#[derive(Debug, Clone)]
+pub(crate) struct Catalog {
+    /// The replica whose state has named the objects. After a recovery, another replica has another chain.
+    replica: Option<ReplicaId>,
+    archive: Archive,
+    pub(crate) objects: Vec<ObjectName>,
+}
+
+/// One object of a catalog, with its summary.
+struct Opened {
+    store: Store,
+    catalog: Arc<Catalog>,
+    number: usize,
+    summary: Arc<Summary>,
+}
+
+struct CountedBytes {
+    bytes: Bytes,
+    _permit: OwnedSemaphorePermit,
+}
+
+impl Default for BucketConfig {
+    fn default() -> Self {
+        Self {
+            tail_interval: Duration::from_secs(30),
+            object_interval: Duration::from_secs(60 * 60),
+            disk_used_max: 80,
+        }
+    }
+}
+
+impl AsRef<[u8]> for CountedBytes {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
+impl BucketAccess {
+    /// `memory_bytes` limits the loaded blocks.
+    pub(super) fn new(memory_bytes: usize) -> Self {
+        let memory_bytes = u32::try_from(memory_bytes).unwrap_or(u32::MAX).max(1);
+        Self {
+            counters: Arc::default(),
+            saved_until_ms: AtomicI64::new(now_ms()),
+            flushes: flush::Flushes::default(),
+            store: Mutex::default(),
+            errors: Mutex::default(),
+            catalogs: Loads::default(),
+            summaries: Loads::default(),
+            blocks: Loads::default(),
+            memory: Arc::new(Semaphore::new(memory_bytes as usize)),
+            memory_bytes,
+        }
+    }
+
+    /// Notes the result of a task for `quipu doctor`, and logs each change.
+    pub(crate) fn report(&self, task: &'static str, error: Option<String>) {
+        let mut errors = self.errors.lock().expect("no thread panics with the lock");
+        match error {
+            Some(error) if errors.get(task) != Some(&error) => {
+                tracing::warn!(task, error, "a task of the bucket has failed; trying again");
+                errors.insert(task, error);
+            }
+            None if errors.remove(task).is_some() => {
+                tracing::info!(task, "a task of the bucket works again");
+            }
+            Some(_) | None => {}
+        }
+    }
+
+    /// Frees the memory of what no reader has used for a while. Must be called about every second.
+    pub(crate) fn sweep(&self) {
+        let is_short = self.memory.available_permits() < self.memory_bytes as usize / 4;
+        self.blocks.sweep(if is_short { BLOCK_IDLE_MIN } else { BLOCK_IDLE_MAX });
+        self.summaries.sweep(BLOCK_IDLE_MAX);
+        self.catalogs.sweep(CATALOG_IDLE_MAX);
+    }
+
+    /// Adds an object that this node has uploaded to the catalog, which saves a listing.
+    pub(crate) fn note_upload(&self, log: LogId, before: Option<Archive>, after: Archive) {
+        self.catalogs.update(&log, |known| {
+            let is_continued = before == Some(known.archive) && after.last.previous_writer != 0;
+            let objects = known.objects.iter().copied().chain([after.last]);
+            is_continued.then(|| {
+                Arc::new(Catalog { archive: after, objects: objects.collect(), ..**known })
+            })
+        });
+    }
+
+    fn summary(&self, store: &Store, directory: Id, name: ObjectName) -> Load<Arc<Summary>> {
+        self.summaries.get(name, || {
+            let store = store.clone();
+            async move {
+                let path = object_path(directory, &name);
+                let bytes = store.get_range(&path, 0..name.summary_bytes).await?;
+                Summary::parse(&bytes).map(Arc::new).map_err(|reason| damaged(&path, reason))
+            }
+        })
+    }
+
+    fn block(
+        &self,
+        store: &Store,
+        directory: Id,
+        name: ObjectName,
+        summary: &Summary,
+        n: usize,
+    ) -> Load<Arc<[Entry]>> {
+        self.blocks.get((name, n), || {
+            let store = store.clone();
+            let range = summary.range_of(&name, n);
+            let permits = (range.end - range.start).min(self.memory_bytes.into()) as u32;
+            let reserved = self.memory.clone().acquire_many_owned(permits);
+            async move {
+                let _permit = reserved.await.expect("the semaphore is never closed");
+                let path = object_path(directory, &name);
+                let bytes = Bytes::from_owner(CountedBytes {
+                    bytes: store.get_range(&path, range).await?,
+                    _permit,
+                });
+                decode_entries(bytes).map(Arc::from).map_err(|reason| damaged(&path, reason))
+            }
+        })
+    }
+
+    /// Returns a block, and starts to load the next blocks if `is_sequential`.
+    async fn read_block(
+        &self,
+        object: &Opened,
+        n: usize,
+        is_sequential: bool,
+    ) -> Result<Arc<[Entry]>, BucketError> {
+        let Opened { store, catalog, number, summary } = object;
+        let directory = catalog.archive.directory;
+        let wanted = self.block(store, directory, object.name(), summary, n);
+        if is_sequential && self.memory.available_permits() > self.memory_bytes as usize / 2 {
+            // The blocks of a later object follow as soon as its summary is there.
+            let later = catalog.objects[number + 1..].iter().take(BLOCKS_AHEAD);
+            let later: Vec<_> =
+                later.map(|name| (*name, self.summary(store, directory, *name))).collect();
+            let later =
+                later.iter().map_while(|(name, load)| Some((*name, load.peek()?.as_ref().ok()?)));
+            let objects = std::iter::once((object.name(), summary)).chain(later);
+            let blocks = objects.flat_map(|(name, summary)| {
+                (0..summary.blocks.len()).map(move |n| (name, summary, n))
+            });
+            for (name, summary, n) in blocks.skip(n + 1).take(BLOCKS_AHEAD) {
+                drop(self.block(store, directory, name, summary, n));
+            }
+        }
+        wanted.await
+    }
+}
+
+impl Opened {
+    fn name(&self) -> ObjectName {
+        self.catalog.objects[self.number]
+    }
+
+    fn damage(&self) -> BucketError {
+        damaged(
+            &object_path(self.catalog.archive.directory, &self.name()),
+            "its content does not match its name",
+        )
+    }
+}
+
+impl Catalog {
+    /// Returns the offset after the last object that is older than `time_ms`. Follows the rules of
+    /// `LogReader::offset_after` for wrong clocks.
+    pub(crate) fn offset_after(&self, time_ms: i64, now_ms: i64) -> Option<u64> {
+        let is_newer = |name: &ObjectName| {
+            (time_ms..=now_ms.max(time_ms) + CLOCK_TOLERANCE_MS).contains(&name.end_ms)
+        };
+        let mut latest_ms = EARLIEST_TIME_MS;
+        let mut found = None;
+        for name in self.objects.iter().take_while(|name| !is_newer(name)) {
+            if (latest_ms..time_ms).contains(&name.end_ms) {
+                latest_ms = name.end_ms;
+                found = Some(name.end_offset);
+            }
+        }
+        found
+    }
+
+    /// Returns the offset after the objects that the partition does not need for its last `kept_bytes` of records.
+    pub(crate) fn offset_within(&self, kept_bytes: u64) -> Option<u64> {
+        let mut later_bytes = 0;
+        let is_excess = |name: &&ObjectName| {
+            let is_excess = later_bytes >= kept_bytes.max(1);
+            later_bytes += name.record_bytes;
+            is_excess
+        };
+        self.objects.iter().rev().find(is_excess).map(|name| name.end_offset)
+    }
+
+    fn position_of(&self, offset: u64) -> usize {
+        self.objects.partition_point(|name| name.end_offset <= offset)
+    }
+}
+
+impl Context {
+    /// Returns the bucket of the cluster.
+    ///
+    /// # Errors
+    /// [`BucketError::Unavailable`] if the cluster has none, or if this node cannot use its URL.
+    pub(crate) fn store(&self) -> Result<Store, BucketError> {
+        let state = self.node().state();
+        let bucket = state
+            .bucket()
+            .ok_or_else(|| BucketError::Unavailable("the node knows none yet".to_owned()))?;
+        let mut known = self.bucket().store.lock().expect("no thread panics with the lock");
+        if let Some(store) = known.as_ref().filter(|store| store.url() == bucket.url) {
+            return Ok(store.clone());
+        }
+        let store = Store::open(&bucket.url, self.bucket().counters.clone())
+            .map_err(BucketError::Unavailable)?;
+        Ok(known.insert(store).clone())
+    }
+
+    /// Returns the reason why this node cannot upload, or why a restore makes no progress.
+    pub(crate) fn bucket_error(&self) -> Option<String> {
+        let state = self.node().state();
+        let bucket = state.bucket()?;
+        let of_restore =
+            bucket.restore.as_ref().map(|restore| &restore.error).filter(|error| !error.is_empty());
+        let errors = self.bucket().errors.lock().expect("no thread panics with the lock");
+        let of_tasks = match bucket.mode() {
+            BucketMode::Active => errors.get(OWNER).or(errors.values().next()),
+            BucketMode::Paused => errors.get(OWNER),
+            BucketMode::ReadOnly => None,
+        };
+        of_restore
+            .map(|error| format!("the restore makes no progress: {error}"))
+            .or_else(|| of_tasks.cloned())
+    }
+
+    /// Returns the time for which the bucket lacks the entries of this node's partitions.
+    pub(crate) fn unsaved_seconds(&self) -> u64 {
+        let uploads =
+            self.node().state().bucket().is_some_and(|bucket| bucket.mode() == BucketMode::Active);
+        let age_ms = now_ms().saturating_sub(self.bucket().saved_until_ms.load(Ordering::Relaxed));
+        u64::try_from(age_ms / 1000).ok().filter(|_| uploads).unwrap_or(0)
+    }
+
+    /// Returns the objects of a partition, at least up to `end_offset` if the archive reaches that far.
+    pub(crate) async fn catalog(
+        &self,
+        handle: &Handle,
+        end_offset: u64,
+    ) -> Result<Arc<Catalog>, BucketError> {
+        let log = handle.group();
+        let archived = handle.status().archived.ok_or(BucketError::Loading)?;
+        let replica = self.node().registry().replica(log);
+        let is_current = |known: &Catalog| {
+            let is_same =
+                known.replica == replica && known.archive.start_offset == archived.start_offset;
+            is_same && known.archive.last.end_offset >= end_offset.min(archived.end_offset)
+        };
+        let store = self.store()?;
+        let load = || {
+            self.bucket().catalogs.get(log, || {
+                let (handle, store) = (handle.clone(), store.clone());
+                async move {
+                    let archive =
+                        handle.archive().await.ok().flatten().ok_or(BucketError::Loading)?;
+                    let objects = store.names(archive.directory).await?.chain(archive.last);
+                    Ok(Arc::new(Catalog { replica, archive, objects }))
+                }
+            })
+        };
+        let known = load().await?;
+        if is_current(&known) {
+            return Ok(known);
+        }
+        self.bucket().catalogs.update(&log, |known| is_current(known).then(|| known.clone()));
+        Some(load().await?).filter(|loaded| is_current(loaded)).ok_or(BucketError::Loading)
+    }
+
+    /// Returns a time that is at most one object later than a record in the bucket, if that is known without waiting.
+    pub(crate) fn archived_time_near(&self, handle: &Handle, offset: u64) -> Option<i64> {
+        let catalog = self.catalog(handle, offset + 1).now_or_never()?.ok()?;
+        catalog.objects.get(catalog.position_of(offset)).map(|name| name.end_ms)
+    }
+
+    async fn open(&self, catalog: Arc<Catalog>, number: usize) -> Result<Opened, BucketError> {
+        let store = self.store()?;
+        let name = *catalog.objects.get(number).ok_or(BucketError::Loading)?;
+        let summary = self.bucket().summary(&store, catalog.archive.directory, name).await?;
+        Ok(Opened { store, catalog, number, summary })
+    }
+
+    /// Reads record batches from the bucket, like [`Handle::fetch`].
+    pub(crate) async fn read_archived(
+        &self,
+        handle: &Handle,
+        offsets: Range<u64>,
+        bytes_max: usize,
+    ) -> Result<Fetched, BucketError> {
+        let offset = offsets.start;
+        let end = offsets.end.max(offset + 1);
+        let catalog = self.catalog(handle, offset + 1).await?;
+        let object = self.open(catalog.clone(), catalog.position_of(offset)).await?;
+        let first = object.summary.position().tip.end_offset;
+        if first > offset {
+            return Err(self.missing_before(handle, &object, first).await);
+        }
+        let n = object.summary.blocks.partition_point(|block| block.end_offset <= offset);
+        let block_end = object.summary.blocks.get(n).ok_or_else(|| object.damage())?.end_offset;
+        let entries =
+            self.bucket().read_block(&object, n, end > offset + 1 && bytes_max > 1).await?;
+        let high_watermark = handle.status().high_watermark;
+        let mut fetched = Fetched {
+            batches: Vec::new(),
+            next_offset: block_end,
+            high_watermark,
+            log_start: handle.log_start(),
+        };
+        let mut bytes = 0;
+        let rest = &entries[entries.partition_point(|entry| entry.header.end_offset() <= offset)..];
+        for entry in rest
+            .iter()
+            .filter(|entry| entry.header.kind == Kind::Records && !object.summary.is_aborted(entry))
+        {
+            bytes += entry.payload.len();
+            if entry.header.base_offset >= end || (bytes > bytes_max && !fetched.batches.is_empty())
+            {
+                fetched.next_offset = entry.header.base_offset;
+                return Ok(fetched);
+            }
+            fetched.batches.push(entry.clone());
+        }
+        if end >= block_end && bytes_max > 1 {
+            // The reader is done with the block, and its memory is needed for the next blocks.
+            self.bucket().blocks.update(&(object.name(), n), |_| None);
+        }
+        Ok(fetched)
+    }
+
+    /// Returns the error for records that no listed object has. The next read lists the objects again, because an operator
+    /// can bring the object back.
+    async fn missing_before(&self, handle: &Handle, next: &Opened, end_offset: u64) -> BucketError {
+        let missing = BucketError::Missing(format!(
+            "the object with the records before offset {end_offset}; put it back, or give up these records with `quipu topic delete-records`"
+        ));
+        let store = next.store.clone();
+        // Like all loads, the confirmation must outlive a caller that does not wait.
+        let key = (next.name(), usize::MAX);
+        let confirmed = self
+            .bucket()
+            .blocks
+            .get(key, || async move { Err(store.confirm(missing).await) })
+            .await;
+        self.bucket().catalogs.update(&handle.group(), |_| None);
+        confirmed.expect_err("the load returns an error")
+    }
+
+    /// Returns the next entries after a position in the log of a partition. Returns `None` if the bucket lacks them.
+    pub(crate) async fn archived_entries(
+        &self,
+        handle: &Handle,
+        after: OriginPosition,
+    ) -> Result<Option<Vec<Entry>>, BucketError> {
+        let index = after.tip.index + 1;
+        let catalog = self.catalog(handle, u64::MAX).await?;
+        // The objects that a restored log has inherited have the indices of another log.
+        let own = catalog.objects.partition_point(|name| name.end_offset < after.tip.end_offset);
+        let Some(number) = catalog.objects[own..].iter().position(|name| name.last_index >= index)
+        else {
+            // The catalog can lack objects without records.
+            self.bucket().catalogs.update(&handle.group(), |_| None);
+            return Ok(None);
+        };
+        let object = self.open(catalog, own + number).await?;
+        let position = object.summary.position();
+        if position.log != after.log || position.tip.index >= index {
+            return Ok(None);
+        }
+        let n = object.summary.blocks.partition_point(|block| block.last_index < index);
+        object.summary.blocks.get(n).ok_or_else(|| object.damage())?;
+        let entries = self.bucket().read_block(&object, n, true).await?;
+        if let Some(previous) = n.checked_sub(1) {
+            self.bucket().blocks.update(&(object.name(), previous), |_| None);
+        }
+        Ok(Some(entries.iter().filter(|entry| entry.header.index >= index).cloned().collect()))
+    }
+
+    /// Returns the offset of the first record in the bucket that is not older than `time_ms`.
+    pub(crate) async fn archived_offset_for_time(
+        &self,
+        handle: &Handle,
+        time_ms: i64,
+    ) -> Result<Option<u64>, BucketError> {
+        let catalog = self.catalog(handle, u64::MAX).await?;
+        let offset = catalog.offset_after(time_ms, now_ms()).unwrap_or(0).max(handle.log_start());
+        let number = catalog.position_of(offset);
+        if number == catalog.objects.len() {
+            return Ok(None);
+        }
+        let object = self.open(catalog, number).await?;
+        let Some(n) = object.summary.blocks.iter().position(|block| block.end_ms >= time_ms) else {
+            return Ok(Some(object.name().end_offset));
+        };
+        let entries = self.bucket().read_block(&object, n, false).await?;
+        let first = entries
+            .iter()
+            .find(|entry| entry.header.append_time_ms >= time_ms)
+            .ok_or_else(|| object.damage())?;
+        // After a missing object, the reader must get its error instead of later records.
+        let is_first = first.header.base_offset == object.summary.position().tip.end_offset;
+        Ok(Some(if is_first { offset } else { first.header.base_offset.max(offset) }))
+    }
+}

@@ -1,0 +1,132 @@
+//! Chooses the uploaded records that leave the disk: by the settings `local.retention.*` of their topic, and the oldest ones
+//! of the node while its disk is too full.
+//!
+//! This module only states wishes. The shard of a replica checks that the bucket has the records.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use quipu_engine::cluster::command::{Topic, topic_of};
+use quipu_engine::cluster::tick;
+use quipu_engine::partition::Handle;
+use quipu_engine::storage::DiskUse;
+use quipu_protocol::types::{LogId, now_ms};
+use tokio::task::spawn_blocking;
+
+use super::{is_active, is_uploaded, wait_for_bucket};
+use crate::api::Context;
+use crate::api::topic::settings::{LOCAL_RETENTION_BYTES, LOCAL_RETENTION_MS};
+
+const INTERVAL: Duration = Duration::from_millis(250);
+/// Without pressure, the replicas are visited in every so many rounds.
+const QUIET_ROUNDS: u32 = 8;
+
+/// A sealed segment whose records the bucket has.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Segment {
+    end_ms: i64,
+    end_offset: u64,
+    log: LogId,
+    bytes: u64,
+    /// The size of the later segments.
+    later_bytes: u64,
+}
+
+/// Runs forever.
+pub(super) async fn run(context: Context) {
+    wait_for_bucket(&context, |_| true).await;
+    for round in 0_u32.. {
+        tick(INTERVAL).await;
+        let is_regular = round.is_multiple_of(QUIET_ROUNDS);
+        if is_regular {
+            context.bucket().sweep();
+        }
+        let context = context.clone();
+        let visit = move || {
+            let excess_bytes = excess_bytes(&context);
+            if is_regular || excess_bytes > 0 {
+                evict(&context, excess_bytes);
+            }
+        };
+        spawn_blocking(visit).await.expect("the choice does not panic");
+    }
+}
+
+/// Returns the number of bytes by which the disk is too full.
+fn excess_bytes(context: &Context) -> u64 {
+    let dir = context.node().dir();
+    let (Ok(total), Ok(free)) = (dir.total_bytes(), dir.free_bytes()) else { return 0 };
+    let wanted = total / 100 * (100 - context.limits().bucket.disk_used_max);
+    // At the limit itself, the node refuses records already.
+    wanted.max(dir.disk_free_limit_bytes().saturating_mul(2)).saturating_sub(free)
+}
+
+fn evict(context: &Context, mut excess_bytes: u64) {
+    let state = context.node().state();
+    let is_uploading = state.bucket().is_some_and(is_active);
+    let is_crowded = excess_bytes > 0;
+    let handles = context.node().registry().select(|handle| handle.status().archived.is_some());
+    let topic = |log| topic_of(log).and_then(|(id, _)| state.topic(id));
+    let mut segments: Vec<_> = handles.iter().flat_map(uploaded_segments).collect();
+    segments.sort_unstable();
+    let now_ms = now_ms();
+    let mut ends = BTreeMap::new();
+    for segment in segments {
+        if excess_bytes > 0
+            || topic(segment.log).is_some_and(|topic| exceeds_limits(topic, &segment, now_ms))
+        {
+            excess_bytes = excess_bytes.saturating_sub(segment.bytes);
+            let end: &mut u64 = ends.entry(segment.log).or_default();
+            *end = segment.end_offset.max(*end);
+        }
+    }
+    let mut changed = Vec::new();
+    for handle in handles {
+        let log = handle.group();
+        // Expired records wait for the bucket only as long as the disk has space.
+        let skips_uploads = (is_crowded && excess_bytes > 0)
+            || !is_uploading
+            || !topic(log).is_some_and(is_uploaded);
+        let wish = DiskUse { evicted_before: ends.get(&log).copied().unwrap_or(0), skips_uploads };
+        if wish != handle.reader().disk_use() || wish.evicted_before > 0 {
+            handle.reader().set_disk_use(wish);
+            changed.push(log);
+        }
+    }
+    context.node().partition_shards().retain(&changed);
+}
+
+fn uploaded_segments(handle: &Handle) -> Vec<Segment> {
+    let Some(archived) = handle.status().archived.filter(|archived| archived.end_offset > 0) else {
+        return Vec::new();
+    };
+    let all = handle.reader().segments();
+    let mut later_bytes: u64 = all.iter().map(|segment| segment.used_bytes().0).sum();
+    let sealed = all.windows(2).map(|pair| {
+        let end = pair[1].header().previous;
+        let bytes = pair[0].used_bytes().0;
+        later_bytes = later_bytes.saturating_sub(bytes);
+        (
+            end.index,
+            Segment {
+                end_ms: end.append_time_ms,
+                end_offset: end.end_offset,
+                log: handle.group(),
+                bytes,
+                later_bytes,
+            },
+        )
+    });
+    sealed
+        .take_while(|(last_index, _)| *last_index <= archived.last_index)
+        .map(|(_, segment)| segment)
+        .collect()
+}
+
+fn exceeds_limits(topic: &Topic, segment: &Segment, now_ms: i64) -> bool {
+    // Kafka's values -1 and -2 stand for no limit.
+    let limit = |name| topic.settings.get(name)?.parse::<u64>().ok();
+    limit(LOCAL_RETENTION_BYTES).is_some_and(|bytes| segment.later_bytes >= bytes)
+        || limit(LOCAL_RETENTION_MS)
+            .is_some_and(|ms| segment.end_ms < now_ms.saturating_sub_unsigned(ms))
+}

@@ -1,0 +1,171 @@
+//! An object store that speaks the part of S3's protocol that the nodes use. It can execute requests late, or never.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::fmt::Write as _;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::{Method, Request, Response};
+use http_body_util::{BodyExt as _, Full};
+use hyper::body::Incoming;
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper_util::rt::TokioIo;
+use quipu::types::now_ms;
+use quipu::types::text::time;
+use tokio::net::TcpListener;
+use tokio::time::sleep;
+
+use crate::kernel;
+
+pub const URL: &str = "s3://acme";
+/// The environment of each simulation.
+pub const ENVIRONMENT: [(&str, &str); 6] = [
+    ("AWS_ENDPOINT", "http://127.0.0.1:9000"),
+    ("AWS_ALLOW_HTTP", "true"),
+    ("AWS_ACCESS_KEY_ID", "test"),
+    ("AWS_SECRET_ACCESS_KEY", "test"),
+    ("AWS_REGION", "test"),
+    ("NO_PROXY", "*"),
+];
+
+#[derive(Clone, Default)]
+pub struct Store(Arc<Mutex<State>>);
+
+#[derive(Default)]
+pub struct State {
+    /// The content of each object, and the time of its upload.
+    pub objects: BTreeMap<String, (Bytes, i64)>,
+    /// The chance of each request to fail, per thousand. A failed upload can still be executed, at once or later.
+    pub failures: u64,
+    /// True to refuse the uploads of objects, but not those of tails.
+    pub refuses_objects: bool,
+    pub requests: u64,
+    /// The number of uploads and deletions.
+    pub changes: u64,
+}
+
+impl Store {
+    pub async fn start() -> Self {
+        let listener = TcpListener::bind("127.0.0.1:9000").await.unwrap();
+        let store = Self::default();
+        let serving = store.clone();
+        tokio::spawn(async move {
+            while let Ok((stream, _)) = listener.accept().await {
+                let store = serving.clone();
+                let service = service_fn(move |request| store.clone().respond(request));
+                tokio::spawn(http1::Builder::new().serve_connection(TokioIo::new(stream), service));
+            }
+        });
+        store
+    }
+
+    pub fn state(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap()
+    }
+
+    /// Returns the paths that begin with a prefix. The objects of a log are ordered by offset.
+    pub fn paths(&self, prefix: &str) -> Vec<String> {
+        self.state().objects.keys().filter(|path| path.starts_with(prefix)).cloned().collect()
+    }
+
+    async fn respond(
+        self,
+        request: Request<Incoming>,
+    ) -> Result<Response<Full<Bytes>>, Infallible> {
+        let (head, body) = request.into_parts();
+        let request = Request::from_parts(
+            head,
+            body.collect().await.map(http_body_util::Collected::to_bytes).ok(),
+        );
+        let mut rng = kernel::rng();
+        self.state().requests += 1;
+        let failures = self.state().failures;
+        if !rng.chance(failures) {
+            return Ok(self.state().execute(&request));
+        }
+        if failures < 1000 && rng.chance(500) {
+            let delay = Duration::from_millis(rng.below(2) * rng.below(10_000));
+            tokio::spawn(async move {
+                sleep(delay).await;
+                self.state().execute(&request);
+            });
+        }
+        Ok(response(503, "<Error><Message>Slow down</Message></Error>"))
+    }
+}
+
+impl State {
+    fn execute(&mut self, request: &Request<Option<Bytes>>) -> Response<Full<Bytes>> {
+        let Some(body) = request.body() else { return response(400, "the upload is incomplete") };
+        let path = request.uri().path().trim_start_matches("/acme").trim_start_matches('/');
+        match *request.method() {
+            Method::PUT if self.refuses_objects && path.starts_with("logs/") => response(403, ""),
+            Method::PUT => {
+                self.changes += 1;
+                self.objects.insert(path.to_owned(), (body.clone(), now_ms()));
+                response(200, "")
+            }
+            Method::POST => self.delete(std::str::from_utf8(body).unwrap()),
+            _ if path.is_empty() => self.list(request.uri().query().unwrap()),
+            _ => {
+                self.get(path, request.headers().get("range").map(|range| range.to_str().unwrap()))
+            }
+        }
+    }
+
+    fn get(&self, path: &str, range: Option<&str>) -> Response<Full<Bytes>> {
+        let Some((content, _)) = self.objects.get(path) else { return response(404, "") };
+        let Some((first, last)) =
+            range.and_then(|range| range.strip_prefix("bytes=")?.split_once('-'))
+        else {
+            return response(200, content.clone());
+        };
+        let range = first.parse().unwrap()..content.len().min(last.parse::<usize>().unwrap() + 1);
+        if range.is_empty() {
+            return response(416, "");
+        }
+        let mut partial = response(206, content.slice(range.clone()));
+        let described = format!("bytes {}-{}/{}", range.start, range.end - 1, content.len());
+        partial.headers_mut().insert("content-range", described.parse().unwrap());
+        partial
+    }
+
+    fn list(&self, query: &str) -> Response<Full<Bytes>> {
+        let prefix = query
+            .split('&')
+            .find_map(|pair| pair.strip_prefix("prefix="))
+            .unwrap_or_default()
+            .replace("%2F", "/");
+        let mut text = String::new();
+        // Local directories list in no order.
+        for (path, (content, time_ms)) in
+            self.objects.iter().rev().filter(|(path, _)| path.starts_with(&prefix))
+        {
+            let (size, time) = (content.len(), time(*time_ms));
+            write!(text, "<Contents><Key>{path}</Key><Size>{size}</Size><LastModified>{time}</LastModified></Contents>").unwrap();
+        }
+        response(200, format!("<ListBucketResult>{text}</ListBucketResult>"))
+    }
+
+    fn delete(&mut self, request: &str) -> Response<Full<Bytes>> {
+        let mut text = String::new();
+        for (path, _) in request.split("<Key>").filter_map(|rest| rest.split_once("</Key>")) {
+            self.changes += 1;
+            self.objects.remove(path);
+            write!(text, "<Deleted><Key>{path}</Key></Deleted>").unwrap();
+        }
+        response(200, format!("<DeleteResult>{text}</DeleteResult>"))
+    }
+}
+
+fn response(status: u16, body: impl Into<Bytes>) -> Response<Full<Bytes>> {
+    let body = body.into();
+    let response = Response::builder()
+        .status(status)
+        .header("etag", "\"0\"")
+        .header("content-length", body.len());
+    response.header("last-modified", "Thu, 01 Jan 2026 00:00:00 GMT").body(Full::new(body)).unwrap()
+}
