@@ -98,7 +98,8 @@ pub(super) async fn add_partitions(
     request: CreatePartitionsRequest,
 ) -> CreatePartitionsResponse {
     let context = &client.server.context;
-    let call = call(request.timeout_ms);
+    // The node needs the ends of the existing partitions, which other nodes lead.
+    let call = RequestContext { may_forward: true, ..call(request.timeout_ms) };
     let mut results = Vec::with_capacity(request.topics.len());
     for topic in request.topics {
         let mut result =

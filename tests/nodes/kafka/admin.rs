@@ -157,6 +157,19 @@ async fn only_other_values_than_the_defaults_count_as_set() {
 }
 
 #[apply(simulated)]
+async fn a_node_adds_partitions_although_others_lead_the_existing_ones() {
+    let (cluster, addresses) = start().await;
+    cluster.client().create_topic(NewTopic::new("wide").partitions(3)).await.unwrap();
+    let mut kafka = connect_to_leader(&addresses).await;
+    let topic = CreatePartitionsTopic { name: "wide".to_owned(), count: 4, assignments: None };
+    let request =
+        CreatePartitionsRequest { topics: vec![topic], timeout_ms: 10_000, validate_only: false };
+    let added: CreatePartitionsResponse =
+        call(&mut kafka, Api::CreatePartitions, 3, &request).await;
+    assert_eq!(added.results[0].error_code, 0);
+}
+
+#[apply(simulated)]
 async fn partitions_are_added_and_records_deleted() {
     let (cluster, addresses) = start().await;
     store(&addresses, &nine_records()).await;

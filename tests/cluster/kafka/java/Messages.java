@@ -112,6 +112,7 @@ public class Messages {
             case "BOOLEAN" -> RANDOM.nextBoolean();
             case "INT8" -> (byte) RANDOM.nextInt();
             case "INT16" -> (short) RANDOM.nextInt();
+            case "UINT16" -> RANDOM.nextInt(1 << 16);
             case "INT32" -> RANDOM.nextInt();
             case "INT64" -> RANDOM.nextLong();
             case "FLOAT64" -> RANDOM.nextDouble();
