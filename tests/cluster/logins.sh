@@ -32,9 +32,10 @@ expect '"offset"' post --header "Authorization: Bearer $JWT"
 expect '"offset"' post --user "shop:$TOKEN"
 expect '"offset"' post --cert shop.crt --key shop.key
 expect '"offset"' post --cert shop.crt --key shop.key --tls-max 1.2
-expect 'no user has the identity' post --cert stranger.crt --key stranger.key
+# The node refuses these requests before it has read their bodies. Over HTTP/2, curl 7 then sometimes drops the response.
+expect 'no user has the identity' post --http1.1 --cert stranger.crt --key stranger.key
 # Another website can point its own name at the node, and a browser would show the certificate.
-expect 'no node has the name' post --cert shop.crt --key shop.key -H 'Host: evil.example' -H 'Sec-Fetch-Site: same-origin'
+expect 'no node has the name' post --http1.1 --cert shop.crt --key shop.key -H 'Host: evil.example' -H 'Sec-Fetch-Site: same-origin'
 expect 'curl: (' post --cert forged.crt --key forged.key
 expect 'status 200' curl --silent --cacert tls/ca.crt --aws-sigv4 aws:amz:eu-1:sqs --user any:any --write-out 'status %{http_code}' \
     --header "X-Amz-Security-Token: $JWT" --header 'X-Amz-Target: AmazonSQS.ListQueues' --data '{}' "https://$NODE/"
