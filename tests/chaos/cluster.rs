@@ -25,6 +25,7 @@ pub(crate) struct Cluster {
     pub(crate) shared: Arc<Shared>,
     /// The nodes by host.
     nodes: BTreeMap<usize, Node>,
+    flags: &'static [&'static str],
     last_id: u64,
     /// The hosts with a fault that can end the node's process.
     pub(crate) may_exit: BTreeSet<usize>,
@@ -37,10 +38,20 @@ pub(crate) struct Cluster {
 impl Cluster {
     /// Starts a node on all hosts except the last one, and creates the topic.
     pub(crate) async fn start(testbed: Testbed, shared: Arc<Shared>) -> Result<Self> {
+        Self::start_with(testbed, shared, &[]).await
+    }
+
+    /// Like [`Cluster::start`], with further flags for all nodes.
+    pub(crate) async fn start_with(
+        testbed: Testbed,
+        shared: Arc<Shared>,
+        flags: &'static [&'static str],
+    ) -> Result<Self> {
         let mut cluster = Self {
             testbed,
             shared,
             nodes: BTreeMap::new(),
+            flags,
             last_id: 0,
             may_exit: BTreeSet::new(),
             survivors: BTreeMap::new(),
@@ -75,6 +86,9 @@ impl Cluster {
         let mut node = self.testbed.create_node(host, id);
         node.log_path = self.log_path(id);
         node.set("--storage-compaction-delay=1s");
+        for flag in self.flags {
+            node.set(flag);
+        }
         node.seeds = seeds(self.nodes.values());
         node
     }

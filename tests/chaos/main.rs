@@ -7,8 +7,8 @@
 //! | Variable | Meaning | Default |
 //! |---|---|---|
 //! | `QUIPU_SEED` | seed of the first run | 1 |
-//! | `QUIPU_CHAOS_SECONDS` | duration of the faults in a run | 25, or 600 at night |
-//! | `QUIPU_CHAOS_RUNS` | number of runs at night, or with backups | 48, or 1 with backups |
+//! | `QUIPU_CHAOS_SECONDS` | duration of the faults in a run | 25, 600 at night, or 300 with a bucket |
+//! | `QUIPU_CHAOS_RUNS` | number of runs at night, with backups, or with a bucket | 48, 1, or 3 |
 //! | `QUIPU_CHAOS_FAULTS` | comma-separated names of faults | all |
 //! | `QUIPU_CHAOS_SERVER` | path of the server program | the program of this build |
 //! | `QUIPU_CHAOS_KEEP` | directory for the histories and logs of failed runs | none |
@@ -19,6 +19,7 @@
 
 mod abuse;
 mod backups;
+mod bucket;
 mod checker_tests;
 mod cluster;
 mod faults;
@@ -35,11 +36,16 @@ use quipu_testing::{number_variable, seed};
 use run::Run;
 
 /// Runs the test with consecutive seeds. Fails at the end if any run had violations.
-async fn run_seeds(count: u64, seconds: u64, recovery_max: Duration) {
+async fn run_seeds(count: u64, seconds: u64, recovery_max: Duration, has_bucket: bool) {
     let first = seed();
     let seconds = number_variable("QUIPU_CHAOS_SECONDS").unwrap_or(seconds);
     let names = std::env::var("QUIPU_CHAOS_FAULTS").unwrap_or_default();
-    let faults = Fault::parse_all(&names).expect("QUIPU_CHAOS_FAULTS is valid");
+    let mut faults = Fault::parse_all(&names).expect("QUIPU_CHAOS_FAULTS is valid");
+    if has_bucket && faults.is_empty() {
+        // A restore to a time needs clocks that agree.
+        let changes_clock = |fault| matches!(fault, Fault::ClockJump | Fault::WrongClockAtStart);
+        faults.extend(Fault::all().filter(|fault| !changes_clock(*fault)));
+    }
     let keep = std::env::var_os("QUIPU_CHAOS_KEEP").map(PathBuf::from);
     let mut total = Report::default();
     for seed in first..first + count {
@@ -50,6 +56,7 @@ async fn run_seeds(count: u64, seconds: u64, recovery_max: Duration) {
             recovery_max,
             faults: faults.clone(),
             keep: keep.clone(),
+            has_bucket,
         };
         let report = run.run().await;
         println!("QUIPU_SEED={seed}: {report}\n");
@@ -63,7 +70,14 @@ async fn run_seeds(count: u64, seconds: u64, recovery_max: Duration) {
 #[tokio::test(flavor = "multi_thread")]
 async fn smoke() {
     // The machine can be busy.
-    run_seeds(1, 25, Duration::from_secs(30)).await;
+    run_seeds(1, 25, Duration::from_secs(30), false).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes minutes"]
+async fn a_bucket_keeps_all_records() {
+    run_seeds(number_variable("QUIPU_CHAOS_RUNS").unwrap_or(3), 300, Duration::from_secs(30), true)
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -92,5 +106,5 @@ async fn a_link_over_a_slow_line() {
 async fn night() {
     let recovery_max = number_variable("QUIPU_CHAOS_RECOVERY_SECONDS").unwrap_or(5);
     let runs = number_variable("QUIPU_CHAOS_RUNS").unwrap_or(48);
-    run_seeds(runs, 600, Duration::from_secs(recovery_max)).await;
+    run_seeds(runs, 600, Duration::from_secs(recovery_max), false).await;
 }

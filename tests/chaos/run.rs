@@ -14,6 +14,7 @@ use quipu_testing::workloads::clients::{PARTITIONS, Shared};
 use quipu_testing::workloads::history::{self, Event};
 use quipu_testing::workloads::{Plan, Workloads, check_times, read_all};
 
+use crate::bucket;
 use crate::cluster::{Cluster, HOSTS};
 use crate::faults::{Fault, Schedule};
 use crate::testbed::{Testbed, enter_network};
@@ -28,6 +29,7 @@ pub(crate) struct Run {
     pub(crate) faults: Vec<Fault>,
     /// The directory for the histories and logs of failed runs.
     pub(crate) keep: Option<PathBuf>,
+    pub(crate) has_bucket: bool,
 }
 
 impl Run {
@@ -35,7 +37,8 @@ impl Run {
         let shared = Arc::new(Shared::default());
         let mut rng = Rng::new(self.seed);
         let testbed = Testbed::new(HOSTS, rng.next()).await.expect("the testbed can be created");
-        let cluster = Cluster::start(testbed, shared.clone()).await;
+        let flags: &[_] = if self.has_bucket { &bucket::FLAGS } else { &[] };
+        let cluster = Cluster::start_with(testbed, shared.clone(), flags).await;
         let mut cluster = cluster.expect("a cluster starts without faults");
         let last = self.inject_faults(&mut cluster, &mut rng).await;
         let last = last.inspect_err(|error| shared.history.report(format!("{error:#}"))).ok();
@@ -54,6 +57,9 @@ impl Run {
 
     /// Runs the workload and the schedule. Returns the content of the topic at the end.
     async fn inject_faults(&self, cluster: &mut Cluster, rng: &mut Rng) -> Result<FinalState> {
+        if self.has_bucket {
+            bucket::attach(cluster).await?;
+        }
         let namespace = File::open(cluster.testbed.workers_network())?;
         let enter = move || enter_network(&namespace).expect("a thread can enter a network");
         let plan = Plan {
@@ -91,6 +97,9 @@ impl Run {
         cluster.wait_until_healthy().await?;
         let last = read_all(&cluster.shared).await?;
         check_times(&cluster.shared, &last, cluster.has_changed_clocks, rng).await?;
+        if self.has_bucket && !cluster.has_changed_clocks {
+            bucket::check_restores(cluster, rng).await?;
+        }
         Ok(last)
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, IsTerminal as _};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use indicatif::ProgressBar;
 use quipu_client::{Client, Consumer, ConsumerConfig, Event, Gap, OffsetSpec, Record};
@@ -134,6 +134,8 @@ not UTF-8.";
 
 /// Time between two checks for the end of the partitions.
 const END_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// Time without a record after which the user is told about existing records that do not arrive.
+const STALL_TIME: Duration = Duration::from_secs(10);
 
 pub(super) fn run(
     args: &Args,
@@ -277,6 +279,7 @@ pub(super) struct Reader {
 impl Reader {
     /// Returns the next event, or `None` at the end.
     pub(super) async fn next(&mut self, output: &mut Output) -> anyhow::Result<Option<Event>> {
+        let mut idle_since = None;
         while !self.is_done() {
             let event = match self.consumer.try_next() {
                 Some(event) => Some(event),
@@ -291,11 +294,32 @@ impl Reader {
                     next.await.ok().transpose()?
                 }
             };
+            if event.is_some() {
+                idle_since = None;
+            } else if idle_since.get_or_insert_with(Instant::now).elapsed() >= STALL_TIME {
+                idle_since = None;
+                self.announce_stall().await?;
+            }
             if let Some(event) = event.filter(|event| self.wants(event)) {
                 return Ok(Some(event));
             }
         }
         Ok(None)
+    }
+
+    /// Warns if a partition has records that the node does not send, as during an outage of the bucket.
+    async fn announce_stall(&mut self) -> anyhow::Result<()> {
+        let positions: Vec<_> = self.consumer.start().await?.collect();
+        let is_behind = |(partition, offset): &(u32, u64)| {
+            self.consumer.high_watermark(*partition).is_some_and(|end| *offset < end)
+        };
+        if let Some((partition, offset)) = positions.into_iter().find(is_behind) {
+            eprintln!(
+                "warning: still waiting for offset {offset} of partition {partition}, although \
+                 the record exists; `quipu doctor` shows whether a node or the bucket has failed"
+            );
+        }
+        Ok(())
     }
 
     fn is_done(&self) -> bool {

@@ -5,7 +5,8 @@
 //!
 //! * the last object of each log, for readers;
 //! * the last object of each log at the horizon, for restores to that time;
-//! * each object that was written since the horizon, for restores to later times, and because it may still join an archive.
+//! * each object that was written since the last rows before the horizon, for restores to later times, and because it may still
+//!   join an archive.
 //!
 //! A root keeps its predecessors back to its log start. After any error, the cleaner deletes nothing.
 
@@ -21,7 +22,7 @@ use tokio::time::sleep;
 
 use super::history::{Before, History, has_log};
 use super::owner::{Owner, Permit};
-use super::tail::Row;
+use super::tail::{Row, TailName};
 use super::{change_bucket, is_active, is_uploaded, wait_for_bucket};
 use crate::api::bucket::store::{Listed, Store, parse_object_path};
 use crate::api::{Context, Error, clock};
@@ -30,6 +31,8 @@ use crate::api::{Context, Error, clock};
 const INTERVAL_MAX: Duration = Duration::from_secs(6 * 60 * 60);
 /// The time by which the horizon is before the earliest time for a restore. A restore begins to read before its time.
 const MARGIN_MS: i64 = 60_000;
+/// The time that can pass between the upload of an object and the command that adds the object to its archive.
+const CONFIRMATION_MS: i64 = 10_000;
 
 /// Runs forever.
 pub(super) async fn run(context: Context, permit: Arc<Permit>) {
@@ -76,10 +79,12 @@ async fn clean(
         if !now.unknown.is_empty() {
             return Ok(());
         }
-        let rows = [&then, &now].into_iter().flat_map(current_rows);
-        doomed = unreachable_objects(&objects, rows, horizon_ms);
-        let first_ms =
-            current_rows(&then).map(|row| row.since_ms).fold(then.metadata.tail.time_ms, i64::min);
+        let rows = [&then, &now].into_iter().flat_map(current_rows).map(|(_, row)| row);
+        // DURABILITY: the first row after the horizon can name compacted records that were uploaded before the horizon.
+        let rows_ms = current_rows(&then).map(|(tail, _)| tail.time_ms).fold(horizon_ms, i64::min);
+        doomed = unreachable_objects(&objects, rows, rows_ms - CONFIRMATION_MS);
+        let since = current_rows(&then).map(|(_, row)| row.since_ms);
+        let first_ms = since.fold(then.metadata.tail.time_ms, i64::min);
         doomed.extend(
             history.tails.iter().filter(|tail| tail.time_ms < first_ms).map(ToString::to_string),
         );
@@ -114,7 +119,7 @@ async fn clean(
 }
 
 /// Returns the rows without those of the topics that were deleted by then.
-fn current_rows(before: &Before) -> impl Iterator<Item = &Row> {
+fn current_rows(before: &Before) -> impl Iterator<Item = &(TailName, Row)> {
     // A row that is newer than the metadata can belong to a newer topic.
     let is_current = |log, time_ms| {
         time_ms >= before.metadata.tail.time_ms || has_log(&before.metadata.state, log)
@@ -123,14 +128,14 @@ fn current_rows(before: &Before) -> impl Iterator<Item = &Row> {
         .rows
         .iter()
         .filter(move |(log, (tail, _))| is_current(**log, tail.time_ms))
-        .map(|(_, (_, row))| row)
+        .map(|(_, found)| found)
 }
 
-/// Returns the paths of the objects that no root keeps.
+/// Returns the paths of the objects that no root keeps. The objects that were written since `recent_ms` are roots.
 fn unreachable_objects<'a>(
     objects: &[Listed],
     rows: impl Iterator<Item = &'a Row>,
-    horizon_ms: i64,
+    recent_ms: i64,
 ) -> Vec<String> {
     let parsed: Vec<_> =
         objects.iter().filter_map(|found| Some((parse_object_path(&found.path)?, found))).collect();
@@ -139,7 +144,7 @@ fn unreachable_objects<'a>(
     let mut roots = Vec::new();
     for ((directory, name), found) in &parsed {
         listed.entry(*directory).or_default().push(*name);
-        roots.extend((found.written_ms >= horizon_ms).then_some((
+        roots.extend((found.written_ms >= recent_ms).then_some((
             name.log_start,
             *directory,
             *name,

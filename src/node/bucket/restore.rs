@@ -57,6 +57,8 @@ struct Job {
     restore: Restore,
     history: History,
     moment: Moment,
+    /// The last rows that are certainly older than each cut.
+    earlier: BTreeMap<LogId, (TailName, Row)>,
 }
 
 /// The objects and tails of a log.
@@ -66,6 +68,8 @@ struct Source<'a> {
     tail: TailName,
     row: Row,
     archive: Archive,
+    /// A log start from before the cut. The cleaner has kept the objects from there on.
+    log_start: u64,
     /// The chain of the archive.
     objects: Vec<ObjectName>,
     /// The chain of the compacted records, and the number of objects that it replaces.
@@ -140,7 +144,9 @@ impl Job {
         let moment = moment.ok_or_else(|| {
             BucketError::Missing(format!("the tails before {}", time(restore.time_ms)))
         })?;
-        Ok(Self { context: context.clone(), restore: restore.clone(), history, moment })
+        let earlier = history.before(restore.time_ms - Replay::WINDOW_MS).await?;
+        let earlier = earlier.map(|before| before.rows).unwrap_or_default();
+        Ok(Self { context: context.clone(), restore: restore.clone(), history, moment, earlier })
     }
 
     async fn step(&self, state: &State, restore: &Restore) -> Result<(), Error> {
@@ -229,7 +235,17 @@ impl Job {
         else {
             return Ok(None);
         };
-        let Some(archive) = row.archive else { return Ok(None) };
+        let Some(mut archive) = row.archive else { return Ok(None) };
+        // DURABILITY: the row is later than the cut, so its compacted records can lack a key that a record after the cut has
+        // replaced. An earlier row of the same chain has compacted records that depend only on records before the cut.
+        let earlier = self.earlier.get(&log).map(|(_, row)| row);
+        (archive.base, archive.replaced_before) = match earlier.and_then(|row| row.archive) {
+            Some(earlier) if earlier.start_offset == archive.start_offset => {
+                (earlier.base, earlier.replaced_before)
+            }
+            _ if archive.start_offset == 0 => (None, 0),
+            _ => (archive.base, archive.replaced_before),
+        };
         let names = self.history.store.names(archive.directory).await?;
         let objects = names.chain(archive.last);
         let base = archive.base.map(|base| names.chain(base)).unwrap_or_default();
@@ -243,6 +259,7 @@ impl Job {
             tail,
             row,
             archive,
+            log_start: earlier.map_or(0, |row| row.log_start),
             objects,
             base,
             replaced,
@@ -458,6 +475,7 @@ impl Source<'_> {
         let mut position = handle.origin_position().await?;
         // DURABILITY: the first object of a restored log begins at offset 0, although the log has inherited records.
         let inherited_end = start.tip.end_offset.max(self.archive.inherited_end);
+        self.check_records_before(n, inherited_end)?;
         if let Some(last) = n
             .checked_sub(1)
             .map(|n| self.objects[n])
@@ -479,7 +497,33 @@ impl Source<'_> {
                 .start_copy(start.check().map_err(|error| Error::Precondition(error.to_string()))?)
                 .await?;
         }
-        self.read((n, first), position.unwrap_or(start), cut.last_index, &mut handle.clone()).await
+        self.read((n, first), position.unwrap_or(start), cut.last_index, &mut handle.clone())
+            .await?;
+        // DURABILITY: after a pause of the uploads, the first compacted records can be newer than the cut.
+        let end_offset = handle.origin_position().await?.map_or(0, |end| end.tip.end_offset);
+        if end_offset < self.archive.replaced_before {
+            let text = format!(
+                "records of the log {} that compaction has removed; choose a later --time",
+                self.log
+            );
+            return Err(BucketError::Missing(text).into());
+        }
+        Ok(())
+    }
+
+    /// Fails unless the older objects, or the compacted records, reach `offset`, at which object `n` begins.
+    ///
+    /// DURABILITY: otherwise, the restored partition would take the missing records for expired or compacted.
+    fn check_records_before(&self, n: usize, offset: u64) -> Result<(), BucketError> {
+        let older = if self.archive.is_backup { &self.base } else { &self.objects[..n] };
+        let older_end = older.last().map_or(0, |name| name.end_offset);
+        if offset <= older_end.max(self.archive.start_offset).max(self.log_start) {
+            return Ok(());
+        }
+        Err(BucketError::Missing(format!(
+            "the object with the records before offset {offset} of the log {}; put it back, or choose another --time",
+            self.log
+        )))
     }
 
     /// Copies the compacted records after `position`.

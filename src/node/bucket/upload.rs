@@ -31,7 +31,8 @@ struct Leader {
     term: u64,
     /// See [`ObjectName`].
     writer: u64,
-    /// True if the last object of the archive is one of this log, and exists. A restore needs its checkpoint.
+    /// True if the last object of the archive is one of this log, exists, and has no [gap](has_gap) after it. A restore needs
+    /// its checkpoint.
     has_object: bool,
     waiting: Waiting,
     /// The time since which news have waited.
@@ -95,7 +96,9 @@ impl Uploads<'_> {
         for handle in handles {
             let status = handle.status();
             let known = former.remove(&handle.group()).filter(|leader| leader.term == status.term);
-            let leader = known.unwrap_or_else(|| Leader::new(status.term));
+            let mut leader = known.unwrap_or_else(|| Leader::new(status.term));
+            leader.has_object &=
+                !has_gap(&handle, status.archived.map_or(0, |archived| archived.last_index));
             if self.is_due(&leader) || status.committed_index > leader.waiting.last_index {
                 busy.push((topic(&handle).is_some_and(Topic::is_compacted), handle, leader));
             } else {
@@ -149,7 +152,8 @@ impl Uploads<'_> {
             // The command of an earlier attempt must be applied or lost before the archive is read.
             handle.read_index().await?;
             let archive = handle.archive().await?.filter(|archive| !archive.is_inherited);
-            leader.has_object = self.exists(archive).await?;
+            let continued = archive.filter(|archive| !has_gap(handle, archive.last_index()));
+            leader.has_object = self.exists(continued).await?;
             leader.waiting = Waiting {
                 last_index: archive.map_or(0, |archive| archive.last_index()),
                 ..Waiting::default()
@@ -246,6 +250,11 @@ impl Uploads<'_> {
             after.base = self.renew_base(handle, &after).await?.or(after.base);
             leader.bytes_since_base = 0;
         }
+        if after.base != continued.and_then(|archive| archive.base) {
+            // A mirror can still lack the records that have replaced others in its origin.
+            let replaced_before = handle.reader().compacted().replaced_before;
+            after.replaced_before = replaced_before.min(handle.status().high_watermark);
+        }
         draft.name.log_start =
             draft.name.log_start.max(after.base.map_or(0, |base| base.end_offset));
         let last = self
@@ -267,7 +276,6 @@ impl Uploads<'_> {
         handle: &Handle,
         archive: &Archive,
     ) -> Result<Option<ObjectName>, Error> {
-        // Compaction leaves the last minutes alone. So the boundary is earlier than any restore that uses this copy.
         let compacted_end = handle.reader().compacted_end();
         let names = self.store.names(archive.directory).await?;
         let boundary = names.back_from(archive.last).find(|name| name.end_offset <= compacted_end);
@@ -349,4 +357,12 @@ impl Uploads<'_> {
 /// Returns false for the failures that a change of the leader causes.
 fn is_worth_reporting(error: &Error) -> bool {
     matches!(error, Error::Bucket(_)) || error.is_damage()
+}
+
+/// Returns true if entries after the last uploaded one have left the disk, as they can while the uploads are off.
+///
+/// The partition then needs a new chain at once, even if it is idle. Until then, the partition has no row in the tails, and so
+/// the cluster has no newer time for a restore.
+fn has_gap(handle: &Handle, uploaded_index: u64) -> bool {
+    uploaded_index + 1 < handle.reader().first_index()
 }

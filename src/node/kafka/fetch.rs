@@ -7,6 +7,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use bytes::BytesMut;
+use futures_util::TryFutureExt as _;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use quipu_engine::partition::{Fetched, Handle};
 use quipu_engine::storage::Entry;
@@ -176,7 +177,7 @@ async fn read_enough(
     limits: Limits,
 ) -> Vec<Result<Fetched, i16>> {
     loop {
-        let found = read_all(context, wanted, limits.bytes_max).await;
+        let mut found = read_all(context, wanted, limits.bytes_max).await;
         let bytes: usize = found.iter().flatten().map(stored_bytes).sum();
         // A read also ends at the limit of its partition, or at the end of a segment.
         let has_more =
@@ -194,7 +195,11 @@ async fn read_enough(
         if is_enough || found.iter().any(Result::is_err) || is_over {
             return found;
         }
-        wait_for_records(context, wanted, &found, limits.wait_until).await;
+        if let Err((n, error)) = wait_for_records(context, wanted, &found, limits.wait_until).await
+        {
+            found[n] = Err(fetch_code(context, &error));
+            return found;
+        }
     }
 }
 
@@ -292,32 +297,50 @@ fn replica(
 }
 
 /// Waits until one of the partitions has more records than `found`.
+///
+/// # Errors
+/// The position of a partition whose next record is missing or damaged, and the error.
 async fn wait_for_records(
     context: &Context,
     wanted: &[WantedPartition],
     found: &[Result<Fetched, i16>],
     wait_until: Instant,
-) {
+) -> Result<(), (usize, Error)> {
     let mut waits = FuturesUnordered::new();
-    let mut is_unreadable = false;
-    for (wanted, found) in wanted.iter().zip(found) {
+    for (n, (wanted, found)) in wanted.iter().zip(found).enumerate() {
         let (Ok(target), Ok(found)) = (wanted.target, found) else { continue };
-        let Ok((handle, _)) = replica(context, target, wanted) else { return };
-        is_unreadable |= found.next_offset < found.high_watermark && found.batches.is_empty();
-        let high_watermark = found.high_watermark;
-        waits.push(async move { handle.wait_for_offset(high_watermark).await });
+        let Ok((handle, _)) = replica(context, target, wanted) else { return Ok(()) };
+        waits.push(wait_for_partition(context, handle, found).map_err(move |error| (n, error)));
     }
-    let pause =
-        async { if is_unreadable { sleep(PAUSE).await } else { std::future::pending().await } };
     let more = async {
         tokio::select! {
-            Some(_) = waits.next() => {}
-            () = pause => {}
-            () = context.draining() => {}
+            Some(result) = waits.next() => result,
+            () = context.draining() => Ok(()),
         }
     };
     // At the end of the time, the client gets the records that there are.
-    let _ = timeout_at(wait_until, more).await;
+    timeout_at(wait_until, more).await.unwrap_or(Ok(()))
+}
+
+/// Waits until a partition may have more records than `found`.
+async fn wait_for_partition(
+    context: &Context,
+    handle: Handle,
+    found: &Fetched,
+) -> Result<(), Error> {
+    let offset = found.next_offset;
+    if offset >= found.high_watermark || !found.batches.is_empty() {
+        handle.wait_for_offset(found.high_watermark).await;
+        return Ok(());
+    }
+    // The next record is committed, but not readable: the node is loading it from the bucket, or the disk is full.
+    match read(context, &handle, offset..offset + 1, 1, WAIT_MAX).await {
+        Ok(next) if next.next_offset > offset => {}
+        // The next read would begin to load again, and so the client would never get this error.
+        Err(error) if error.is_damage() => return Err(error),
+        _ => sleep(PAUSE).await,
+    }
+    Ok(())
 }
 
 fn failed(

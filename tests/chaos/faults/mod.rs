@@ -146,13 +146,16 @@ const EXCLUSIVE: &[(Fault, u64)] = &[
 ];
 
 impl Fault {
+    pub(crate) fn all() -> impl Iterator<Item = Self> {
+        COMBINED.iter().chain(EXCLUSIVE).map(|(fault, _)| *fault)
+    }
+
     /// Parses comma-separated names.
     pub(crate) fn parse_all(names: &str) -> Result<Vec<Self>> {
-        let all = || COMBINED.iter().chain(EXCLUSIVE).map(|(fault, _)| *fault);
         let parse = |name: &str| {
-            let found = all().find(|fault| format!("{fault:?}") == name.trim());
+            let found = Self::all().find(|fault| format!("{fault:?}") == name.trim());
             found.with_context(|| {
-                format!("unknown fault {name}: use one of {:?}", all().collect::<Vec<_>>())
+                format!("unknown fault {name}: use one of {:?}", Self::all().collect::<Vec<_>>())
             })
         };
         names.split(',').filter(|name| !name.is_empty()).map(parse).collect()

@@ -3,9 +3,11 @@
 use std::time::Duration;
 
 use quipu::client::{ConsumerConfig, Error, Event, NewTopic, OffsetSpec};
+use quipu::kafka::messages::apis::Api;
+use quipu::kafka::messages::records::ProduceResponse;
 use quipu::proto::v1::{
     AckRequest, CreateGroupRequest, CreateLinkRequest, DescribeBucketRequest, FetchRequest,
-    FindProblemsRequest, GroupMode, ReceiveRequest, SetBucketRequest,
+    FindProblemsRequest, GroupMode, InitProducerRequest, ReceiveRequest, SetBucketRequest,
 };
 use quipu::types::now_ms;
 use quipu_testing::load::TOPIC;
@@ -175,6 +177,41 @@ async fn an_unreachable_bucket_resets_no_consumer_fails_no_job_and_takes_no_reco
     }
 }
 
+/// The node compares a repeated Kafka batch with the stored one, but only if its disk still has that batch.
+#[apply(simulated)]
+async fn a_kafka_producer_can_repeat_a_batch_that_is_only_in_an_unreachable_bucket() {
+    let site = Site::start(1).await;
+    let producer = site.client.call(InitProducerRequest::default()).await.unwrap().producer_id;
+    let batch = kafka::batch(&["first".to_owned()], Some((producer.cast_signed(), 0)));
+    let request = kafka::produce(TOPIC, batch);
+    let send = async || {
+        let mut kafka = connect_to_leader(&site.cluster.addresses()).await;
+        let response: ProduceResponse = kafka.call(Api::Produce, 9, &request).await.unwrap();
+        let stored = &response.responses[0].partition_responses[0];
+        assert_eq!((stored.error_code, stored.base_offset), (0, 0));
+    };
+    send().await;
+    produce(&site.client, TOPIC, 1..100).await;
+    site.wait_for_eviction(50).await;
+    site.store.state().failures = 1000;
+    send().await;
+}
+
+/// A Kafka response ends at the client's limit, which can be before the end of the records that the node has read for it.
+#[apply(simulated)]
+async fn a_block_stays_in_memory_until_its_reader_asks_for_the_next_one() {
+    let site = Site::start(1).await;
+    produce(&site.client, TOPIC, 0..100).await;
+    site.wait_for_eviction(50).await;
+    let next = site.client.call(fetch_at(0)).await.unwrap().next_offset;
+    site.store.state().failures = 1000;
+    assert_eq!(site.client.call(fetch_at(next - 1)).await.unwrap().next_offset, next);
+    site.store.state().failures = 0;
+    site.client.call(fetch_at(next)).await.unwrap();
+    site.store.state().failures = 1000;
+    site.client.call(fetch_at(next - 1)).await.unwrap_err();
+}
+
 #[apply(simulated)]
 async fn a_new_replica_copies_only_the_end_and_reads_the_rest_from_the_bucket() {
     let mut site = Site::start(3).await;
@@ -208,6 +245,12 @@ async fn a_missing_or_damaged_object_is_an_error_that_hides_no_other_object() {
     for (offset, text) in [(end_of(first), "the bucket lacks"), (end_of(missing), "is damaged")] {
         let error = site.client.call(fetch_at(offset)).await.unwrap_err();
         assert!(matches!(error, Error::DataLoss(_)) && error.to_string().contains(text), "{error}");
+    }
+    let mut kafka = connect_to_leader(&site.cluster.addresses()).await;
+    for offset in [end_of(first), end_of(missing)] {
+        sleep(Duration::from_secs(40)).await;
+        let data = kafka::fetch(&mut kafka, TOPIC, offset.cast_signed()).await.unwrap();
+        assert_eq!(data.error_code, 56, "KAFKA_STORAGE_ERROR");
     }
     for offset in [0, end_of(damaged)] {
         site.client.call(fetch_at(offset)).await.unwrap();

@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quipu::client::{Client, NewTopic, OffsetSpec};
+use bytes::Bytes;
+use quipu::client::{Client, ConsumerConfig, NewTopic, OffsetSpec};
 use quipu::proto::v1::{
-    AckRequest, CancelRestoreRequest, CreateGroupRequest, CreateTopicRequest,
-    DescribeBucketRequest, FetchOffsetsRequest, GroupMode, ReceiveRequest, RestoreRequest,
-    SetBucketRequest,
+    AckRequest, CancelRestoreRequest, CreateGroupRequest, DescribeBucketRequest,
+    FetchOffsetsRequest, GroupMode, ReceiveRequest, RestoreRequest, SetBucketRequest,
 };
 use quipu::types::now_ms;
-use quipu_testing::load::TOPIC;
+use quipu_testing::load::{TOPIC, read_topic};
 use quipu_testing::wait_for;
 use tokio::time::sleep;
 
@@ -30,10 +30,28 @@ fn of_topic(time_ms: i64) -> RestoreRequest {
     RestoreRequest { topics: vec![TOPIC.to_owned()], time_ms, ..RestoreRequest::default() }
 }
 
+fn of_table(time_ms: i64, name: &str) -> RestoreRequest {
+    RestoreRequest {
+        topics: vec!["table".to_owned()],
+        rename: name.to_owned(),
+        ..of_topic(time_ms)
+    }
+}
+
 #[track_caller]
 fn expect_refusal<T: std::fmt::Debug>(result: Result<T, quipu::client::Error>, text: &str) {
     let error = result.unwrap_err().to_string();
     assert!(error.contains(text), "{error}");
+}
+
+/// Waits for the end of a restore, or for its error.
+async fn restore_error(client: &Client) -> Option<String> {
+    wait_for("the end or an error", async || {
+        let bucket = client.call(DescribeBucketRequest::default()).await.unwrap().bucket.unwrap();
+        let error = bucket.restore.map(|restore| restore.error);
+        (error.as_deref() != Some("")).then_some(error)
+    })
+    .await
 }
 
 /// Leases some records of the queue `jobs`, and returns their offsets.
@@ -158,9 +176,88 @@ async fn a_deleted_topic_comes_back_as_it_was_at_any_time() {
     sleep(Duration::from_secs(5)).await;
     expect_refusal(site.client.call(of_topic(0)).await, "before its deletion");
     // The cleaner must keep the objects although the bucket has no trace of the restored log.
-    site.store.state().refuses_objects = true;
+    site.store.state().refused = Some("logs");
     restore(&site.client, of_topic(before_deletion - 1)).await;
     sleep(Duration::from_secs(170)).await;
+    assert_eq!(content(&site.client, TOPIC).await, stored);
+}
+
+/// A restored log begins at offset 0, so its own entries do not show that inherited records are missing.
+#[apply(simulated)]
+async fn missing_inherited_objects_are_an_error_for_restores_and_readers() {
+    let site = Site::start(1).await;
+    let client = &site.client;
+    let first_ms = now_ms();
+    produce(client, TOPIC, 0..200).await;
+    sleep(Duration::from_secs(20)).await;
+    let old = site.objects();
+    produce(client, TOPIC, 200..205).await;
+    let time_ms = wait_for_backup(client).await;
+    sleep(Duration::from_secs(10)).await;
+    let remove = || -> Vec<_> {
+        let objects = &mut site.store.state().objects;
+        old.iter().map(|path| objects.remove_entry(path).unwrap()).collect()
+    };
+
+    let removed = remove();
+    client.call(RestoreRequest { rename: "old".to_owned(), ..of_topic(time_ms) }).await.unwrap();
+    assert!(restore_error(client).await.unwrap().contains("put it back"));
+    site.store.state().objects.extend(removed);
+    wait_for_restore(client).await;
+
+    wait_for_backup(client).await;
+    let removed = remove();
+    let mut cluster = site.cluster;
+    cluster.node(1).kill();
+    cluster.start_all().await;
+    for start in [OffsetSpec::Earliest, OffsetSpec::TimeMs(first_ms)] {
+        let error = client.consumer(ConsumerConfig::new("old", start)).next().await;
+        expect_refusal(error, "the bucket lacks");
+    }
+    site.store.state().objects.extend(removed);
+    sleep(Duration::from_secs(5)).await;
+    assert_eq!(content(client, "old").await[&0].len(), 205);
+}
+
+/// Kafka's consumers ignore a leader whose epoch is lower than that of a record that they have committed.
+#[apply(simulated)]
+async fn the_leader_epochs_of_restored_records_never_decrease() {
+    let mut site = Site::start(1).await;
+    for first in [0, 50, 100, 150] {
+        site.cluster.node(1).kill();
+        site.cluster.start_all().await;
+        produce(&site.client, TOPIC, first..first + 50).await;
+        sleep(Duration::from_secs(20)).await;
+    }
+    wait_for_backup(&site.client).await;
+    let client = &site.client;
+    restore(client, RestoreRequest { rename: "old".to_owned(), ..of_topic(0) }).await;
+    produce(client, "old", 200..201).await;
+    let epochs: Vec<_> =
+        read_topic(client, "old").await[&0].iter().map(|record| record.leader_epoch).collect();
+    assert!(epochs.len() == 201 && epochs.is_sorted(), "{epochs:?}");
+}
+
+/// The cleaner finds the objects of a deleted topic unreachable, and a restore adopts them before the cleaner deletes them.
+#[apply(simulated)]
+async fn the_cleaner_spares_a_topic_that_is_restored_during_its_run() {
+    let site = Site::start(1).await;
+    let keep = |history_ms| site.client.call(SetBucketRequest { history_ms, ..Default::default() });
+    keep(1 << 40).await.unwrap();
+    // A restore copies the last objects, and only refers to the older ones.
+    for first in [0, 100, 200] {
+        produce(&site.client, TOPIC, first..first + 100).await;
+        sleep(Duration::from_secs(20)).await;
+    }
+    let stored = content(&site.client, TOPIC).await;
+    let time_ms = wait_for_backup(&site.client).await;
+    site.client.delete_topic(TOPIC).await.unwrap();
+    sleep(Duration::from_secs(150)).await;
+    site.store.state().delays_listing = true;
+    keep(60_000).await.unwrap();
+    wait_for("the cleaner", async || !site.store.state().delays_listing).await;
+    restore(&site.client, of_topic(time_ms)).await;
+    sleep(Duration::from_secs(60)).await;
     assert_eq!(content(&site.client, TOPIC).await, stored);
 }
 
@@ -225,27 +322,7 @@ async fn a_restore_continues_after_failures_and_a_copy_changes_nothing() {
 #[apply(simulated)]
 async fn a_compacted_topic_is_restored_with_the_latest_record_of_each_key() {
     let site = Site::start(1).await;
-    let config = [
-        ("cleanup.policy", "compact"),
-        ("min.cleanable.dirty.ratio", "0"),
-        ("max.compaction.lag.ms", "1"),
-    ];
-    let config = config.map(|(key, value)| (key.to_owned(), value.to_owned())).into();
-    site.client
-        .create_topic(CreateTopicRequest {
-            name: "table".to_owned(),
-            partition_count: 1,
-            config,
-            ..Default::default()
-        })
-        .await
-        .unwrap();
-    let latest = |content: Content| {
-        content[&0]
-            .iter()
-            .map(|(_, key, value)| (key.clone(), value.clone()))
-            .collect::<BTreeMap<_, _>>()
-    };
+    site.create_table().await;
     // The later rounds leave some keys alone.
     produce(&site.client, "table", 0..200).await;
     for round in 0..12 {
@@ -263,7 +340,139 @@ async fn a_compacted_topic_is_restored_with_the_latest_record_of_each_key() {
     expect_refusal(site.client.alter_topic(TOPIC, policy, Vec::new()).await, "only a new topic");
 }
 
+/// The first backup after an outage has compacted records that are newer than all times during the outage.
+#[apply(simulated)]
+async fn a_compacted_topic_is_restored_with_the_keys_of_any_time() {
+    let site = Site::with_fast_compaction().await;
+    site.client.call(SetBucketRequest { history_ms: 1 << 40, ..Default::default() }).await.unwrap();
+    wait_for_backup(&site.client).await;
+    let mut moments = Vec::new();
+    for round in 0..30 {
+        site.store.state().failures = if (10..20).contains(&round) { 1000 } else { 0 };
+        produce(&site.client, "table", 35 * round..35 * (round + 1)).await;
+        moments.push((now_ms() + 1, 35 * (round + 1)));
+        sleep(Duration::from_secs(2)).await;
+    }
+    wait_for_backup(&site.client).await;
+    for (time_ms, end) in moments {
+        site.expect_table(time_ms, end).await;
+    }
+}
+
+#[apply(simulated)]
+async fn a_compacted_topic_is_not_restored_without_its_first_object() {
+    let site = Site::start(1).await;
+    site.create_table().await;
+    let before = site.store.paths("logs");
+    produce(&site.client, "table", 0..100).await;
+    sleep(Duration::from_secs(25)).await;
+    produce(&site.client, "table", 100..107).await;
+    let time_ms = wait_for_backup(&site.client).await;
+    let has_records = |path: &&String| !path.contains("/00000000000000000000_");
+    let paths = site.store.paths("logs");
+    let first = paths.iter().filter(has_records).find(|path| !before.contains(path)).unwrap();
+    site.store.state().objects.remove(first);
+    site.client.call(of_table(time_ms, "old")).await.unwrap();
+    assert!(restore_error(&site.client).await.unwrap().contains("put it back"));
+}
+
+/// While the uploads are paused, compaction removes records that the bucket has never got. The backups must continue afterwards,
+/// although the topic gets no further record.
+#[apply(simulated)]
+async fn a_restore_to_a_pause_of_the_uploads_has_all_keys_or_fails() {
+    let site = Site::with_fast_compaction().await;
+    let pause = |is_paused| {
+        site.client.call(SetBucketRequest { is_paused, history_ms: 1 << 40, ..Default::default() })
+    };
+    wait_for_backup(&site.client).await;
+    pause(true).await.unwrap();
+    let mut moments = Vec::new();
+    for end in 1..=100 {
+        produce(&site.client, "table", end - 1..end).await;
+        moments.push((now_ms() + 1, end));
+        sleep(Duration::from_millis(100)).await;
+    }
+    sleep(Duration::from_secs(20)).await;
+    pause(false).await.unwrap();
+    sleep(Duration::from_secs(5)).await;
+    moments.push((wait_for_backup(&site.client).await, 100));
+    let mut restored = 0;
+    for (time_ms, end) in moments.into_iter().skip(70) {
+        let name = format!("table-{time_ms}");
+        site.client.call(of_table(time_ms, &name)).await.unwrap();
+        if let Some(error) = restore_error(&site.client).await {
+            assert!(error.contains("choose a later --time"), "{error}");
+            site.client.call(CancelRestoreRequest {}).await.unwrap();
+        } else {
+            site.expect_keys(&name, end).await;
+            restored += 1;
+        }
+    }
+    assert!((1..=30).contains(&restored), "{restored}");
+}
+
+/// No row before the horizon of the cleaner names these compacted records, and the newest row has other ones.
+#[apply(simulated)]
+async fn the_cleaner_keeps_compacted_records_that_were_uploaded_long_before_their_tail() {
+    let site = Site::with_fast_compaction().await;
+    let fill = async |first: u64| {
+        for start in (first..first + 350).step_by(70) {
+            produce(&site.client, "table", start..start + 70).await;
+            sleep(Duration::from_secs(3)).await;
+        }
+    };
+    sleep(Duration::from_secs(30)).await;
+    site.store.state().refused = Some("tails");
+    fill(0).await;
+    sleep(Duration::from_secs(40)).await;
+    site.store.state().refused = None;
+    sleep(Duration::from_secs(60)).await;
+    let time_ms = now_ms();
+    sleep(Duration::from_secs(1)).await;
+    fill(350).await;
+    sleep(Duration::from_secs(35)).await;
+    site.expect_table(time_ms, 350).await;
+}
+
+fn latest(content: Content) -> BTreeMap<Option<Bytes>, Option<Bytes>> {
+    content.into_values().flatten().map(|(_, key, value)| (key, value)).collect()
+}
+
 impl Site {
+    /// Starts a node with the topic `table`, whose replaced records disappear within seconds.
+    async fn with_fast_compaction() -> Self {
+        let mut site = Self::start(1).await;
+        site.cluster.node(1).kill();
+        site.cluster.node(1).config.compaction.delay = Duration::from_secs(1);
+        site.cluster.start_all().await;
+        site.create_table().await;
+        site
+    }
+
+    /// Restores `table` to a time, at which its end offset was `end`.
+    async fn expect_table(&self, time_ms: i64, end: u64) {
+        let name = format!("table-{end}");
+        restore(&self.client, of_table(time_ms, &name)).await;
+        self.expect_keys(&name, end).await;
+    }
+
+    /// Expects the latest record of each of the seven keys before the offset `end`.
+    async fn expect_keys(&self, topic: &str, end: u64) {
+        let restored = content(&self.client, topic).await;
+        let offsets: Vec<_> = restored[&0].iter().map(|(offset, ..)| *offset).collect();
+        assert!(offsets.ends_with(&Vec::from_iter(end - 7..end)), "{end}: {offsets:?}");
+    }
+
+    /// Creates the compacted topic `table`.
+    async fn create_table(&self) {
+        let topic = NewTopic::new("table")
+            .partitions(1)
+            .config("cleanup.policy", "compact")
+            .config("min.cleanable.dirty.ratio", "0")
+            .config("max.compaction.lag.ms", "1");
+        self.client.create_topic(topic).await.unwrap();
+    }
+
     /// Expects that a restore to the newest time has the records that the cluster has.
     async fn expect_backup(&self) {
         let stored = content(&self.client, TOPIC).await;

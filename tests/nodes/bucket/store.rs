@@ -40,8 +40,10 @@ pub struct State {
     pub objects: BTreeMap<String, (Bytes, i64)>,
     /// The chance of each request to fail, per thousand. A failed upload can still be executed, at once or later.
     pub failures: u64,
-    /// True to refuse the uploads of objects, but not those of tails.
-    pub refuses_objects: bool,
+    /// The directory in which all uploads are refused: `logs` or `tails`.
+    pub refused: Option<&'static str>,
+    /// True to delay the response to the next listing of the tails. The cleaner then decides by an old listing.
+    pub delays_listing: bool,
     pub requests: u64,
     /// The number of uploads and deletions.
     pub changes: u64,
@@ -84,7 +86,12 @@ impl Store {
         self.state().requests += 1;
         let failures = self.state().failures;
         if !rng.chance(failures) {
-            return Ok(self.state().execute(&request));
+            let response = self.state().execute(&request);
+            let lists_tails = request.uri().query().is_some_and(|query| query.contains("=tails"));
+            if lists_tails && std::mem::take(&mut self.state().delays_listing) {
+                sleep(Duration::from_secs(15)).await;
+            }
+            return Ok(response);
         }
         if failures < 1000 && rng.chance(500) {
             let delay = Duration::from_millis(rng.below(2) * rng.below(10_000));
@@ -102,7 +109,9 @@ impl State {
         let Some(body) = request.body() else { return response(400, "the upload is incomplete") };
         let path = request.uri().path().trim_start_matches("/acme").trim_start_matches('/');
         match *request.method() {
-            Method::PUT if self.refuses_objects && path.starts_with("logs/") => response(403, ""),
+            Method::PUT if self.refused.is_some_and(|refused| path.starts_with(refused)) => {
+                response(403, "")
+            }
             Method::PUT => {
                 self.changes += 1;
                 self.objects.insert(path.to_owned(), (body.clone(), now_ms()));

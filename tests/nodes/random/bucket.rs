@@ -50,6 +50,7 @@ pub async fn run() -> Result<()> {
             assert!(time_ms > 0 || restored == *stored, "{topic} differs");
             check_earlier(&restored, stored, *topic == transfers::TOPIC);
         }
+        assert_eq!(transfers::sum(&client).await?, 0);
     }
     Ok(())
 }

@@ -54,6 +54,9 @@ pub struct Archive {
     /// index in the name.
     #[prost(message, optional, tag = "7")]
     pub base: Option<ObjectName>,
+    /// The records before this offset can have replaced records of `base`. A restore that ends earlier would lack their keys.
+    #[prost(uint64, tag = "8")]
+    pub replaced_before: u64,
 }
 
 /// Notes that the bucket has an object.

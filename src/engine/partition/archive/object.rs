@@ -37,6 +37,9 @@ pub struct Summary {
     /// The indices of the batches of aborted transactions, ascending. The end of a transaction can be in a later object.
     #[prost(uint64, repeated, tag = "4")]
     aborted: Vec<u64>,
+    /// See [`Archive::inherited_end`](super::Archive::inherited_end).
+    #[prost(uint64, tag = "5")]
+    inherited_end: u64,
 }
 
 /// Consecutive entries of an object.
@@ -96,6 +99,12 @@ impl Summary {
     /// Returns the log that has written the object, and its tip before the first entry.
     pub fn position(&self) -> OriginPosition {
         OriginPosition::from_bytes(&self.position).expect("`parse` has checked it")
+    }
+
+    /// Returns the first offset that the object covers. The first object of a restored log has its position at offset 0, but the
+    /// inherited records are in earlier objects.
+    pub fn start_offset(&self) -> u64 {
+        self.position().tip.end_offset.max(self.inherited_end)
     }
 
     /// Returns the bytes of the object that block `n` takes.
@@ -173,6 +182,7 @@ impl Draft {
         let log_start = State::from_checkpoint(&state).map_or(0, |state| state.log_start());
         let mut draft = Self::new(position, state);
         draft.name.log_start = log_start;
+        draft.summary.inherited_end = status.archived.map_or(0, |archived| archived.inherited_end);
         let last_index = status.committed_index.min(reader.last_index());
         let is_decided = |entry: &Entry| {
             entry.header.kind != Kind::Records || entry.header.base_offset < status.high_watermark

@@ -54,6 +54,11 @@ impl<K: Eq + Hash + Copy, V: Clone + Send + Sync + 'static> Loads<K, V> {
         load
     }
 
+    /// Returns a value if it is loaded already.
+    pub(super) fn peek(&self, key: &K) -> Option<V> {
+        self.lock().get(key)?.load.peek()?.clone().ok()
+    }
+
     /// Replaces a loaded value, or removes it if `change` returns `None`.
     pub(super) fn update(&self, key: &K, change: impl FnOnce(&V) -> Option<V>) {
         let mut slots = self.lock();

@@ -35,6 +35,12 @@ const BLOCK_IDLE_MIN: Duration = Duration::from_secs(1);
 const BLOCK_IDLE_MAX: Duration = Duration::from_secs(30);
 const CATALOG_IDLE_MAX: Duration = Duration::from_secs(60 * 60);
 
+/// The leader epoch of the batches that a restored partition has inherited from its source.
+///
+/// A restored partition counts its epochs from the start again. A Kafka consumer that has committed a record with a higher epoch
+/// would ignore all leaders of the partition as outdated.
+const INHERITED_LEADER_EPOCH: u64 = 1;
+
 /// The settings `bucket.*`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BucketConfig {
@@ -217,6 +223,21 @@ impl BucketAccess {
         }
         wanted.await
     }
+
+    /// Frees the block before block `n`, which a reader has just left. The next blocks need its memory.
+    ///
+    /// It would be too early to free a block when its last record is read: a response can be cut short after the read, and the
+    /// client then asks for the rest of the block again.
+    fn forget_block_before(&self, object: &Opened, n: usize) {
+        let last_of_previous_object = || {
+            let name = object.catalog.objects[object.number.checked_sub(1)?];
+            Some((name, self.summaries.peek(&name)?.blocks.len().checked_sub(1)?))
+        };
+        let previous = n.checked_sub(1).map(|previous| (object.name(), previous));
+        if let Some(key) = previous.or_else(last_of_previous_object) {
+            self.blocks.update(&key, |_| None);
+        }
+    }
 }
 
 impl Opened {
@@ -368,12 +389,16 @@ impl Context {
         let end = offsets.end.max(offset + 1);
         let catalog = self.catalog(handle, offset + 1).await?;
         let object = self.open(catalog.clone(), catalog.position_of(offset)).await?;
-        let first = object.summary.position().tip.end_offset;
+        let first = object.summary.start_offset();
         if first > offset {
             return Err(self.missing_before(handle, &object, first).await);
         }
         let n = object.summary.blocks.partition_point(|block| block.end_offset <= offset);
         let block_end = object.summary.blocks.get(n).ok_or_else(|| object.damage())?.end_offset;
+        let block_start = object.summary.blocks[..n].last().map_or(first, |block| block.end_offset);
+        if offset == block_start && bytes_max > 1 {
+            self.bucket().forget_block_before(&object, n);
+        }
         let entries =
             self.bucket().read_block(&object, n, end > offset + 1 && bytes_max > 1).await?;
         let high_watermark = handle.status().high_watermark;
@@ -383,6 +408,7 @@ impl Context {
             high_watermark,
             log_start: handle.log_start(),
         };
+        let is_inherited = object.summary.position().log != handle.group();
         let mut bytes = 0;
         let rest = &entries[entries.partition_point(|entry| entry.header.end_offset() <= offset)..];
         for entry in rest
@@ -395,11 +421,11 @@ impl Context {
                 fetched.next_offset = entry.header.base_offset;
                 return Ok(fetched);
             }
-            fetched.batches.push(entry.clone());
-        }
-        if end >= block_end && bytes_max > 1 {
-            // The reader is done with the block, and its memory is needed for the next blocks.
-            self.bucket().blocks.update(&(object.name(), n), |_| None);
+            let mut batch = entry.clone();
+            if is_inherited {
+                batch.header.term = INHERITED_LEADER_EPOCH;
+            }
+            fetched.batches.push(batch);
         }
         Ok(fetched)
     }
@@ -445,10 +471,8 @@ impl Context {
         }
         let n = object.summary.blocks.partition_point(|block| block.last_index < index);
         object.summary.blocks.get(n).ok_or_else(|| object.damage())?;
+        self.bucket().forget_block_before(&object, n);
         let entries = self.bucket().read_block(&object, n, true).await?;
-        if let Some(previous) = n.checked_sub(1) {
-            self.bucket().blocks.update(&(object.name(), previous), |_| None);
-        }
         Ok(Some(entries.iter().filter(|entry| entry.header.index >= index).cloned().collect()))
     }
 
@@ -474,7 +498,7 @@ impl Context {
             .find(|entry| entry.header.append_time_ms >= time_ms)
             .ok_or_else(|| object.damage())?;
         // After a missing object, the reader must get its error instead of later records.
-        let is_first = first.header.base_offset == object.summary.position().tip.end_offset;
+        let is_first = first.header.base_offset == object.summary.start_offset();
         Ok(Some(if is_first { offset } else { first.header.base_offset.max(offset) }))
     }
 }

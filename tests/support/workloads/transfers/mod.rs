@@ -14,10 +14,10 @@ use crate::{Rng, Wait};
 use anyhow::{Context as _, Result};
 use prost::Message as _;
 use quipu::batch::{Limits, Scratch, verify};
-use quipu::client::OffsetSpec;
+use quipu::client::{Client, OffsetSpec};
 use quipu::proto::v1::{
-    CreateTopicRequest, FetchRequest, ListTransactionsRequest, LogRecord, PartitionOffset,
-    ProduceRequest, RecordBatch, WriteRequest,
+    CreateTopicRequest, FetchRequest, FetchResponse, ListTransactionsRequest, LogRecord,
+    PartitionOffset, ProduceRequest, RecordBatch, WriteRequest,
 };
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
@@ -125,6 +125,22 @@ impl TransferWorkload {
     }
 }
 
+/// Returns the sum of all amounts in the topic. It is 0 if the topic has only whole transfers.
+pub async fn sum(client: &Client) -> Result<i64> {
+    let mut sum = 0;
+    for end in client.list_offsets(TOPIC, Vec::new(), OffsetSpec::Latest).await? {
+        let mut account = Account::new();
+        let mut next = 0;
+        while next < end.offset {
+            let found = client.call(fetch_request(end.partition, next)).await?;
+            add_amounts(&found, &mut account)?;
+            next = found.next_offset;
+        }
+        sum += account.iter().map(|(_, amount)| amount).sum::<i64>();
+    }
+    Ok(sum)
+}
+
 /// Moves random amounts between two partitions.
 async fn transfer(
     shared: Arc<Shared>,
@@ -195,28 +211,29 @@ async fn read(shared: Arc<Shared>, is_complete: Arc<AtomicBool>) -> Result<Vec<A
             wait.pause((&next, open)).await?;
         }
         for (partition, account) in (0..).zip(&mut accounts) {
-            let from = next[partition as usize];
-            let request = FetchRequest {
-                topic: TOPIC.to_owned(),
-                partition,
-                offset: from,
-                max_wait_ms: 50,
-                ..FetchRequest::default()
-            };
+            let request = fetch_request(partition, next[partition as usize]);
             let Ok(found) = client.call(request).await else { continue };
-            for stored in &found.batches {
-                let mut scratch = Scratch::default();
-                let batch =
-                    verify(&stored.batch, Some(stored.crc), &Limits::default(), &mut scratch);
-                let batch = batch.ok().context("a batch is damaged")?;
-                for record in batch.records() {
-                    let value = std::str::from_utf8(record.value.context("a value")?)?;
-                    let (name, amount) = value.split_once(' ').context("an amount")?;
-                    account.push((name.to_owned(), amount.parse()?));
-                }
-            }
+            add_amounts(&found, account)?;
             next[partition as usize] = found.next_offset;
         }
         shared.think(Duration::from_millis(20)).await;
     }
+}
+
+fn fetch_request(partition: u32, offset: u64) -> FetchRequest {
+    let topic = TOPIC.to_owned();
+    FetchRequest { topic, partition, offset, max_wait_ms: 50, ..FetchRequest::default() }
+}
+
+fn add_amounts(found: &FetchResponse, account: &mut Account) -> Result<()> {
+    for stored in &found.batches {
+        let mut scratch = Scratch::default();
+        let batch = verify(&stored.batch, Some(stored.crc), &Limits::default(), &mut scratch);
+        for record in batch.ok().context("a batch is damaged")?.records() {
+            let value = std::str::from_utf8(record.value.context("a value")?)?;
+            let (name, amount) = value.split_once(' ').context("an amount")?;
+            account.push((name.to_owned(), amount.parse()?));
+        }
+    }
+    Ok(())
 }
