@@ -139,7 +139,8 @@ before() {
     rust:'cargo add quipu'*) cp "$ROOT/Cargo.lock" . ;;
     backups:'quipu cluster bucket  '*) eventually sh -c 'quipu cluster bucket | grep "restorable: from"' ;;
     backups:'quipu restore file'*)
-        quipu restore --topics orders --time 0s --rename other --dry-run
+        # The restored topic is in the bucket only after the next tail.
+        eventually quipu restore --topics orders --time 0s --rename other --dry-run
         stop 1; rm -r /var/lib/quipu; serve 1 --bucket-tail-interval 1s; ready 1
         eventually quipu restore file:///var/lib/bucket --dry-run
         ;;
