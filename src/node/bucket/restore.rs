@@ -57,7 +57,7 @@ struct Job {
     restore: Restore,
     history: History,
     moment: Moment,
-    /// The last rows that are certainly older than each cut.
+    /// The last row of each log from before the earliest possible cut. The rows of `moment` are from after the cut.
     earlier: BTreeMap<LogId, (TailName, Row)>,
 }
 

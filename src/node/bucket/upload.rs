@@ -31,8 +31,8 @@ struct Leader {
     term: u64,
     /// See [`ObjectName`].
     writer: u64,
-    /// True if the last object of the archive is one of this log, exists, and has no [gap](has_gap) after it. A restore needs
-    /// its checkpoint.
+    /// True if the last object of the archive belongs to this log, exists, and is not followed by a [gap](has_gap). A restore
+    /// needs the checkpoint of that object.
     has_object: bool,
     waiting: Waiting,
     /// The time since which news have waited.
@@ -251,7 +251,8 @@ impl Uploads<'_> {
             leader.bytes_since_base = 0;
         }
         if after.base != continued.and_then(|archive| archive.base) {
-            // A mirror can still lack the records that have replaced others in its origin.
+            // DURABILITY: the offset is read after the upload of the base, because compaction can run during the upload. The high
+            // watermark is the limit, because a mirror can still lack the records that have replaced others in its origin.
             let replaced_before = handle.reader().compacted().replaced_before;
             after.replaced_before = replaced_before.min(handle.status().high_watermark);
         }
@@ -361,8 +362,8 @@ fn is_worth_reporting(error: &Error) -> bool {
 
 /// Returns true if entries after the last uploaded one have left the disk, as they can while the uploads are off.
 ///
-/// The partition then needs a new chain at once, even if it is idle. Until then, the partition has no row in the tails, and so
-/// the cluster has no newer time for a restore.
+/// DURABILITY: the partition then needs a new chain at once, even if the partition is idle. Without a new chain, the partition has
+/// no row in the tails, and so the cluster has no newer time for a restore.
 fn has_gap(handle: &Handle, uploaded_index: u64) -> bool {
     uploaded_index + 1 < handle.reader().first_index()
 }

@@ -336,7 +336,7 @@ async fn wait_for_partition(
     // The next record is committed, but not readable: the node is loading it from the bucket, or the disk is full.
     match read(context, &handle, offset..offset + 1, 1, WAIT_MAX).await {
         Ok(next) if next.next_offset > offset => {}
-        // The next read would begin to load again, and so the client would never get this error.
+        // The node forgets a failed load. The next read would start a new load, and so the client would never get this error.
         Err(error) if error.is_damage() => return Err(error),
         _ => sleep(PAUSE).await,
     }
