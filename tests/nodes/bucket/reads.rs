@@ -177,6 +177,18 @@ async fn an_unreachable_bucket_resets_no_consumer_fails_no_job_and_takes_no_reco
     }
 }
 
+/// A directory that is not mounted looks like an empty bucket.
+#[apply(simulated)]
+async fn a_bucket_that_was_empty_for_a_while_lacks_no_object_afterwards() {
+    let site = Site::start(1).await;
+    produce(&site.client, TOPIC, 0..100).await;
+    site.wait_for_eviction(50).await;
+    let objects = std::mem::take(&mut site.store.state().objects);
+    site.client.call(fetch_at(0)).await.unwrap_err();
+    site.store.state().objects.extend(objects);
+    site.client.call(fetch_at(0)).await.unwrap();
+}
+
 /// The node compares a repeated Kafka batch with the stored one, but only if its disk still has that batch.
 #[apply(simulated)]
 async fn a_kafka_producer_can_repeat_a_batch_that_is_only_in_an_unreachable_bucket() {

@@ -180,6 +180,10 @@ impl Store {
     /// Lists the objects of a log.
     pub(crate) async fn names(&self, directory: Id) -> Result<Names, BucketError> {
         let listed = self.list(&format!("logs/{}", directory.uuid())).await?;
+        // A directory that is not mounted looks empty. Readers would cache that listing, and miss the objects afterwards.
+        if listed.is_empty() {
+            self.size(OWNER).await.map_err(|error| BucketError::Unavailable(error.to_string()))?;
+        }
         Ok(listed
             .iter()
             .filter_map(|found| parse_object_path(&found.path))
