@@ -3,6 +3,7 @@
 use std::process::{Output, Stdio};
 
 use quipu::proto::v1::consume_request::Message as ToServer;
+use quipu::proto::v1::consume_response::Message as ToClient;
 use quipu::proto::v1::offset_spec::Spec;
 use quipu::proto::v1::{self as api, LogBoundary};
 use rustix::process::{Pid, Signal, kill_process};
@@ -149,6 +150,34 @@ async fn a_group_is_consumed_to_its_end_and_committed() {
     let output = reading.await.unwrap();
     assert_eq!(out(&output), "orders/0 10\norders/0 11\norders/1 10\norders/1 11\n");
     assert!(text(&output.stderr).contains("reading orders/0 at 10"), "{output:?}");
+}
+
+#[tokio::test]
+async fn a_partition_that_is_revoked_and_then_lost_does_not_hide_the_end() {
+    let mut cluster = GroupCluster::start().await;
+    let mut command = tokio::process::Command::new(assert_cmd::cargo::cargo_bin!("quipu"));
+    command.env("QUIPU_SERVER", cluster.fake.servers()).args(["consume", "--group", GROUP]);
+    command.args(["--until-end", "--auto-commit", "1h"]).stdout(Stdio::piped()).kill_on_drop(true);
+    let mut reader = command.spawn().unwrap();
+    let mut session = cluster.session().await;
+    // The fake describes the member with two partitions, which are left when it has lost the third one.
+    let unread = api::Assignment { high_watermark: 5, ..assignment(3, 2, 0) };
+    let read = |number, partition| api::Assignment {
+        high_watermark: 0,
+        ..assignment(number, partition, 0)
+    };
+    session.join(vec![read(1, 0), read(2, 1), unread]).await;
+    session.send_records(3, 0..1).await;
+    reader.stdout.as_mut().unwrap().read_exact(&mut [0; 101]).await.unwrap();
+    let assignment_ids = vec![3];
+    let revoke = api::ConsumeRevoke { assignment_ids: assignment_ids.clone(), deadline_ms: 60_000 };
+    session.send(ToClient::Revoke(revoke)).await;
+    session.next_commit().await;
+    let lost = api::ConsumeLost { assignment_ids, reason: api::LostReason::Timeout.into() };
+    session.send(ToClient::Lost(lost)).await;
+    assert_eq!(session.next_request().await, Some(ToServer::Leave(api::ConsumeLeave {})));
+    drop(session);
+    assert!(reader.wait().await.unwrap().success());
 }
 
 #[tokio::test]

@@ -3,7 +3,7 @@
 //! A record counts as processed when it is written to standard output. So the output is flushed
 //! before each offset commit.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
@@ -82,7 +82,7 @@ async fn consume_until(
         commit_interval: args.member.commit_interval(),
         committed: Instant::now(),
         ends: args.until_end.then(BTreeMap::new),
-        assigned: 0,
+        assigned: BTreeSet::new(),
         client,
         left: args.max_records.unwrap_or(u64::MAX),
     };
@@ -186,8 +186,8 @@ struct Reader<'a> {
     committed: Instant,
     /// End offsets of the partitions that are not read to their ends yet.
     ends: Option<BTreeMap<TopicPartition, u64>>,
-    /// Number of assigned partitions.
-    assigned: usize,
+    /// The assigned partitions. A partition can be revoked first, and then also lost.
+    assigned: BTreeSet<TopicPartition>,
     client: &'a Client,
     /// Records that may still be printed.
     left: u64,
@@ -227,7 +227,8 @@ impl Reader<'_> {
         // Partitions are assigned one after the other.
         let group = self.client.describe_group(self.group).await?;
         let own = group.members.iter().find(|member| member.member_id == member_id);
-        let has_all = own.is_some_and(|member| member.partition_count as usize == self.assigned);
+        let has_all =
+            own.is_some_and(|member| member.partition_count as usize == self.assigned.len());
         let may_get = |partition: &GroupPartition| {
             partition.target_member_id == member_id || partition.member_id.is_empty()
         };
@@ -262,20 +263,22 @@ impl Reader<'_> {
         };
         let positions: Vec<String> = assigned.iter().map(describe).collect();
         eprintln!("reading {} as {}", positions.join(", "), self.group);
-        self.assigned += assigned.len();
-        if let Some(ends) = &mut self.ends {
-            ends.extend(assigned.iter().map(|assigned| {
-                let topic = assigned.topic.clone();
-                let partition = TopicPartition { topic, partition: assigned.partition };
-                (partition, assigned.high_watermark)
-            }));
+        for assigned in assigned {
+            let topic = assigned.topic.clone();
+            let partition = TopicPartition { topic, partition: assigned.partition };
+            if let Some(ends) = &mut self.ends {
+                ends.insert(partition.clone(), assigned.high_watermark);
+            }
+            self.assigned.insert(partition);
         }
     }
 
     fn forget(&mut self, partitions: &[TopicPartition]) {
-        self.assigned -= partitions.len();
-        if let Some(ends) = &mut self.ends {
-            ends.retain(|at, _| !partitions.contains(at));
+        for partition in partitions {
+            self.assigned.remove(partition);
+            if let Some(ends) = &mut self.ends {
+                ends.remove(partition);
+            }
         }
     }
 
