@@ -39,6 +39,8 @@ const PRODUCER_IDS: u64 = 100;
 const COPY_CHECKS_MAX: usize = 2;
 /// Time limit for following the newest metadata before a look-up.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time for which a node trusts its metadata after a quorum has confirmed it: see [`Context::recent_state`].
+pub(super) const METADATA_LEASE: Duration = Duration::from_secs(1);
 /// Time after a failed refresh in which calls are refused without another one.
 const REFRESH_PAUSE: Duration = Duration::from_secs(5);
 /// Maximum number of calls that wait for a refresh before they are refused. No other limit covers calls without a valid token.
@@ -324,9 +326,22 @@ impl Context {
     /// # Errors
     /// [`Error::NoLeader`].
     pub(crate) async fn newest_state(&self) -> Result<Arc<State>, Error> {
+        self.state_younger_than(Duration::ZERO).await
+    }
+
+    /// Returns metadata that has all changes from more than [`METADATA_LEASE`] before the call. Unlike
+    /// [`Self::newest_state`], this is cheap enough for each batch, because a node asks at most once in that time.
+    ///
+    /// # Errors
+    /// [`Error::NoLeader`].
+    pub(crate) async fn recent_state(&self) -> Result<Arc<State>, Error> {
+        self.state_younger_than(METADATA_LEASE).await
+    }
+
+    async fn state_younger_than(&self, age_max: Duration) -> Result<Arc<State>, Error> {
         let arrived = Instant::now();
         let mut confirmed_at = self.0.confirmed_at.lock().await;
-        if confirmed_at.is_none_or(|at| at <= arrived) {
+        if confirmed_at.is_none_or(|at| at + age_max <= arrived) {
             let began = Instant::now();
             if began - arrived > REFRESH_TIMEOUT || !self.refresh().await {
                 return Err(Error::NoLeader);

@@ -6,9 +6,13 @@ use quipu::client::{Client, GroupStart, OffsetSpec};
 use quipu::proto::v1::{Delivery, GroupMode, NackRequest, ReceiveRequest};
 
 use crate::cluster::Cluster;
+use quipu::proto::v1::log_service_client::LogServiceClient;
 use quipu_testing::queues::{
     QUEUE, TOPIC, ack, create_group, create_topic, next, receive_now, send_one, value,
 };
+use quipu_testing::tls::{Channel, channel};
+use quipu_testing::transactions::records;
+use tokio::time::sleep;
 
 /// Each has a partition of its own after the addition, but for a few.
 const KEYS: [&str; 8] = ["a", "b", "c", "d", "e", "f", "g", "h"];
@@ -85,5 +89,32 @@ async fn a_queue_that_begins_again_keeps_the_order_of_former_partitions() {
         }
         let start = GroupStart::At(OffsetSpec::Earliest);
         client.reset_offsets(QUEUE, vec![], start, false).await.unwrap();
+    }
+}
+
+#[apply(simulated)]
+async fn a_node_that_was_frozen_during_an_addition_places_keys_by_the_new_partitions() {
+    let cluster = Cluster::start(3).await;
+    let client = cluster.nodes[0].client();
+    create_topic(&client, 1, 3).await;
+    let keys = KEYS.map(str::to_owned);
+    let place = async |mut node: LogServiceClient<Channel>| loop {
+        if let Ok(stored) = node.produce(records(TOPIC, None, &keys)).await {
+            break Vec::from_iter(stored.into_inner().positions.iter().map(|at| at.partition));
+        }
+    };
+    let [first, third] = [0, 2].map(|n| LogServiceClient::new(channel(cluster.nodes[n].address())));
+    for count in [2, 4, 8] {
+        place(third.clone()).await;
+        cluster.nodes[2].suspend();
+        sleep(Duration::from_secs(4)).await;
+        client.add_partitions(TOPIC, count).await.unwrap();
+        let expected = place(first.clone()).await;
+        // The request waits in the socket, so that the node gets it before the news of the addition.
+        let resume = async {
+            sleep(Duration::from_millis(100)).await;
+            cluster.nodes[2].resume();
+        };
+        assert_eq!(tokio::join!(place(third.clone()), resume).0, expected);
     }
 }

@@ -59,6 +59,8 @@ async fn split_request(
     context: &Context,
     request: ProduceRequest,
 ) -> Result<(ProduceRequest, SplitBatch), Error> {
+    // With an outdated number of partitions, two records of a key would get into different partitions, in no order.
+    context.recent_state().await?;
     let found = context.lookup(&request.topic, &request.topic_id).await?;
     let count = found.topic().partitions.len() as u32;
     let limits = produce::batch_limits(&found.topic().config);

@@ -22,7 +22,7 @@ use self::describe::describe_topic;
 use self::settings::Settings;
 use super::bucket::flush::flush_all;
 use crate::api::access::View;
-use crate::api::context::Context;
+use crate::api::context::{Context, METADATA_LEASE};
 use crate::api::convert;
 use crate::api::error::Error;
 use crate::api::group;
@@ -279,7 +279,9 @@ pub(crate) async fn add_partitions(
     let count = from as usize + add.partitions.len();
     let is_done = |state: &State| state.topic(id).is_some_and(|it| it.partitions.len() == count);
     context.propose_until(call.deadline, CommandKind::AddPartitions(add), is_done).await?;
-    wait_for_leaders(context, id, from, call.deadline).await;
+    // After the lease, no node places keys by the former number of partitions, even if the node was frozen meanwhile.
+    let lease = tokio::time::sleep(METADATA_LEASE);
+    tokio::join!(wait_for_leaders(context, id, from, call.deadline), lease);
     Ok(api::AddPartitionsResponse { topic: Some(describe_topic(context, id).await?) })
 }
 
