@@ -152,16 +152,18 @@ fn start(source: &Source<'_>, count: usize) -> api::ConsumeAssign {
         Source::Topic(topic) => {
             let position = api::offset_spec::Spec::Boundary(api::LogBoundary::Earliest.into());
             let start = api::OffsetSpec { spec: Some(position), ..Default::default() };
-            let partition = api::PartitionStart { partition: 0, start: Some(start) };
+            let partition = api::PartitionStart { partition: 0, start: Some(start), end: None };
             api::ConsumeAssign {
                 topic: (*topic).to_owned(),
                 partitions: vec![partition],
                 credit_bytes: CREDIT_BYTES,
+                stored_batches: true,
                 ..api::ConsumeAssign::default()
             }
         }
         Source::Bare { batches } => {
-            let message = api::PartitionStart { partition: *batches as u32, start: None };
+            let message =
+                api::PartitionStart { partition: *batches as u32, start: None, end: None };
             let partitions = vec![message; count / batches];
             api::ConsumeAssign { partitions, ..api::ConsumeAssign::default() }
         }

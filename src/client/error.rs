@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quipu_protocol::batch;
-use quipu_protocol::proto::error::{Effect, detail_of, was_sent};
+use quipu_protocol::proto::error::{Effect, detail_of, message_of, was_sent};
 use quipu_protocol::proto::v1::{self as api, ErrorReason};
 use tonic::{Code, Status};
 
@@ -274,7 +274,7 @@ impl ErrorDetail {
 
 impl From<Status> for ErrorDetail {
     fn from(status: Status) -> Self {
-        let message = match (status.message(), innermost(&status)) {
+        let message = match (message_of(&status), innermost(&status)) {
             ("", None) => format!("the server returned {:?}", status.code()),
             ("", Some(cause)) => cause,
             (message, Some(cause)) if !message.contains(&cause) => format!("{message}: {cause}"),

@@ -329,13 +329,29 @@ async fn a_member_with_a_fenced_instance_id_does_not_rejoin() {
 }
 
 #[tokio::test]
-async fn an_unknown_member_joins_as_a_new_one() {
+async fn a_member_whose_session_has_expired_joins_as_a_new_one() {
     let mut cluster = GroupCluster::start().await;
     let (mut consumer, session) = member(&mut cluster, manual()).await;
-    session.fail(ErrorReason::UnknownMemberId).await;
+    session.fail(ErrorReason::SessionExpired).await;
     assert_eq!(next_lost(&mut consumer).await, (vec![partition(0)], LostReason::Reassigned));
     let session = cluster.session().await;
     assert_eq!((session.join.member_id.as_str(), positions(&session)), ("", vec![]));
+}
+
+#[tokio::test]
+async fn a_member_that_gets_another_id_has_lost_its_partitions() {
+    let mut cluster = GroupCluster::start().await;
+    let (mut consumer, session) = member(&mut cluster, manual()).await;
+    session.fail(ErrorReason::NodeDraining).await;
+    let session = cluster.session().await;
+    let joined = api::ConsumeJoined {
+        member_id: "m2".to_owned(),
+        session_timeout_ms: 60_000,
+        heartbeat_interval_ms: 20_000,
+        ..Default::default()
+    };
+    session.send(ToClient::Joined(joined)).await;
+    assert_eq!(next_lost(&mut consumer).await, (vec![partition(0)], LostReason::Reassigned));
 }
 
 #[tokio::test]

@@ -125,6 +125,7 @@ impl Session {
                 assignment_id: (*partition).into(),
                 topic: TOPIC.into(),
                 partition: *partition,
+                records: Vec::new(),
                 batches: vec![batch.clone()],
                 next_offset: *offset,
                 high_watermark: log.next_offset,

@@ -106,8 +106,7 @@ fn protocols(token: &str) -> Vec<Protocol> {
     };
     let empty_items = b"\x0a\x00".repeat(BODY_BYTES / 2);
     let start = Some(OffsetSpec::Earliest.into());
-    let assign =
-        api::ConsumeAssign { topic: topic(), start, plain_batches: true, ..Default::default() };
+    let assign = api::ConsumeAssign { topic: topic(), start, ..Default::default() };
     let consume =
         api::ConsumeRequest { message: Some(api::consume_request::Message::Assign(assign)) };
     let list = "/quipu.v1.TopicService/ListTopics";

@@ -57,7 +57,10 @@ async fn invalid_batches_are_rejected() {
     for (case, bad, expected) in cases {
         let outcome = client.produce(bad).await;
         let code = outcome.as_ref().unwrap_err().code();
-        assert_eq!((reason(outcome), code), (expected, Code::InvalidArgument), "{case}");
+        // The network may have damaged the batch, so a repetition can succeed.
+        let is_damaged = expected == ErrorReason::ChecksumMismatch;
+        let expected_code = if is_damaged { Code::Unavailable } else { Code::InvalidArgument };
+        assert_eq!((reason(outcome), code), (expected, expected_code), "{case}");
         assert_unchanged(&cluster, &mut client).await;
     }
 }
@@ -78,7 +81,12 @@ async fn large_batches_are_rejected() {
     assert_unchanged(&cluster, &mut client).await;
     let good = ProduceRequest { batch: at_limit.clone(), ..request("t", 0, 0) };
     client.produce(good).await.unwrap();
-    let fetch = FetchRequest { topic: "t".into(), max_bytes: 1, ..FetchRequest::default() };
+    let fetch = FetchRequest {
+        topic: "t".into(),
+        max_bytes: 1,
+        stored_batches: true,
+        ..FetchRequest::default()
+    };
     let fetched = client.fetch(fetch).await.unwrap().into_inner();
     assert_eq!(fetched.batches[0].batch, at_limit, "a fetch must return at least one batch");
 }
@@ -157,7 +165,7 @@ async fn numbers_out_of_range_are_clamped_or_rejected() {
     }
     for max_bytes in [0, 1, u32::MAX] {
         let clamped = FetchRequest { max_bytes, ..fetch(0) };
-        assert!(client.fetch(clamped).await.unwrap().into_inner().batches.is_empty());
+        assert!(client.fetch(clamped).await.unwrap().into_inner().records.is_empty());
     }
     let list =
         ListOffsetsRequest { topic: "t".into(), spec: start_at(latest()), ..Default::default() };
@@ -185,7 +193,7 @@ async fn a_fetch_with_a_long_wait_returns_before_its_deadline() {
     let fetch = FetchRequest { topic: "t".into(), max_wait_ms: 86_400_000, ..Default::default() };
     let mut request = Request::new(fetch);
     request.set_timeout(std::time::Duration::from_millis(500));
-    assert!(client.fetch(request).await.unwrap().into_inner().batches.is_empty());
+    assert!(client.fetch(request).await.unwrap().into_inner().records.is_empty());
 }
 
 /// A message that is sent as these bytes.

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use prost::Message as _;
 use quipu::api::Limits;
 use quipu::batch::{BatchBuilder, Codec, Limits as BatchLimits, Record};
 use quipu::proto::v1::consume_request::Message as ToServer;
@@ -61,7 +60,7 @@ async fn committed_records_can_be_read_without_a_leader() {
     let assignment = &assigned.assignments[0];
     assert_eq!((assignment.next_offset, assignment.high_watermark), (0, 3));
     let ToClient::Data(data) = next(&mut responses).await.unwrap() else { panic!("no records") };
-    assert_eq!((data.batches.len(), data.next_offset), (3, 3));
+    assert_eq!((data.records.len(), data.next_offset), (3, 3));
     assert_eq!((data.topic.as_str(), data.partition), ("t", 0));
     // Only the leader knows the end of the log.
     let (_requests, mut responses) = consume(&mut client, assign_from(latest())).await;
@@ -97,7 +96,27 @@ async fn a_stream_that_is_not_read_is_closed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn plain_batches_begin_at_the_start_offset() {
+async fn small_compressed_batches_share_a_message() {
+    let cluster = Cluster::single_node().await;
+    cluster.topic("t", 1).await;
+    let mut client = cluster.nodes[0].client().await;
+    for number in 0..20 {
+        let batch = batch_of([number], 500, Codec::Zstd);
+        client.produce(ProduceRequest { batch, ..request("t", 0, 0) }).await.unwrap();
+    }
+    let assign = ConsumeAssign { end: start_at(latest()), ..assign_from(earliest()) };
+    let (_requests, mut responses) = consume(&mut client, assign).await;
+    let mut counts = Vec::new();
+    while let Some(response) = responses.message().await.unwrap() {
+        if let Some(ToClient::Data(data)) = response.message {
+            counts.push(data.records.len());
+        }
+    }
+    assert_eq!(counts, [20]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stream_returns_the_records_between_its_start_and_its_end() {
     let cluster = Cluster::single_node().await;
     cluster.topic("t", 1).await;
     let mut client = cluster.nodes[0].client().await;
@@ -107,22 +126,29 @@ async fn plain_batches_begin_at_the_start_offset() {
         client.produce(ProduceRequest { batch, ..request("t", 0, 0) }).await.unwrap();
         number += 10;
     }
-    let assign = ConsumeAssign { plain_batches: true, ..assign_from(Spec::Offset(7)) };
-    let (_requests, mut responses) = consume(&mut client, assign).await;
-    let mut offset = 7;
-    while offset < 30 {
-        let ToClient::Data(data) = next(&mut responses).await.unwrap() else { continue };
-        for stored in data.batches {
-            assert_eq!(stored.base_offset, offset);
-            let batch = api::RecordBatch::decode(stored.batch).unwrap();
-            assert_eq!(batch.codec(), api::Codec::Unspecified);
-            for record in batch.records {
-                let value = record.value.unwrap();
-                assert_eq!(u64::from_le_bytes(value[..8].try_into().unwrap()), offset);
+    let tomorrow = Spec::TimeMs(quipu::types::now_ms() + 86_400_000);
+    let ends = [
+        (latest(), 30),
+        (Spec::Offset(23), 23),
+        (Spec::Offset(99), 30),
+        (Spec::Offset(3), 7),
+        (Spec::TimeMs(1), 7),
+        (tomorrow, 30),
+    ];
+    for (end, end_offset) in ends {
+        let assign = ConsumeAssign { end: start_at(end), ..assign_from(Spec::Offset(7)) };
+        let (_requests, mut responses) = consume(&mut client, assign).await;
+        let mut offset = 7;
+        while let Some(response) = responses.message().await.unwrap() {
+            let Some(ToClient::Data(data)) = response.message else { continue };
+            for record in data.records {
+                assert_eq!(record.offset, offset);
+                assert_eq!(record.value.unwrap()[..8], offset.to_le_bytes());
                 offset += 1;
             }
+            assert_eq!(data.next_offset, offset);
         }
-        assert_eq!(data.next_offset, offset);
+        assert_eq!(offset, end_offset);
     }
 }
 
@@ -163,7 +189,7 @@ async fn readers_of_compressed_records_take_little_memory_while_they_do_not_read
     let batch = compressible();
     assert!(batch.len() < 1_000_000);
     client.produce(ProduceRequest { batch, ..request("t", 0, 0) }).await.unwrap();
-    let plain = ConsumeAssign { plain_batches: true, ..assign_from(earliest()) };
+    let plain = assign_from(earliest());
     let small = ConsumeAssign { credit_bytes: 64 << 10, ..plain.clone() };
     let mut stalled = Vec::new();
     for _ in 0..STALLED {
@@ -183,13 +209,13 @@ async fn readers_of_compressed_records_take_little_memory_while_they_do_not_read
         let credit = ConsumeCredit { bytes: 1_100_000 };
         requests.send(to_request(ToServer::Credit(credit))).await.unwrap();
         let data = next_data(responses).await;
-        assert_eq!((data.batches[0].base_offset, data.next_offset), (1, 2));
+        assert_eq!((data.records[0].offset, data.next_offset), (1, 2));
     }
     let (_requests, mut responses) = consume(&mut client, plain).await;
     let mut next_offset = 0;
     while next_offset < 12 {
         let ToClient::Data(data) = next(&mut responses).await.unwrap() else { continue };
-        assert_eq!(data.batches[0].base_offset, next_offset);
+        assert_eq!(data.records[0].offset, next_offset);
         next_offset = data.next_offset;
     }
     drop((stalled, responses));
@@ -221,5 +247,5 @@ async fn the_server_does_not_exceed_the_credit() {
     assert_eq!(heartbeat.positions[0].next_offset, 2);
     requests.send(to_request(ToServer::Credit(ConsumeCredit { bytes: used }))).await.unwrap();
     let ToClient::Data(data) = next(&mut responses).await.unwrap() else { panic!("no records") };
-    assert_eq!(data.batches[0].base_offset, 2);
+    assert_eq!(data.records[0].offset, 2);
 }

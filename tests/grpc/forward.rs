@@ -44,7 +44,7 @@ async fn all_nodes_accept_all_calls() {
         assert_eq!(producer.producer_epoch, 0);
         let fetch = FetchRequest { topic: "t".into(), leader_only: true, ..Default::default() };
         let fetched = client.fetch(fetch).await.unwrap().into_inner();
-        assert_eq!(fetched.batches.len(), n + 1);
+        assert_eq!(fetched.records.len(), n + 1);
     }
 }
 
@@ -94,7 +94,7 @@ async fn a_follower_serves_its_records_and_forwards_other_reads() {
     leader.produce(request("t", 0, 1)).await.unwrap();
     let fetch = FetchRequest { topic: "t".into(), max_wait_ms: 5_000, ..Default::default() };
     let fetched = follower.fetch(not_forwarded(fetch.clone())).await.unwrap().into_inner();
-    assert_eq!(fetched.batches.len(), 1);
+    assert_eq!(fetched.records.len(), 1);
     let beyond = FetchRequest { offset: 9, max_wait_ms: 0, ..fetch };
     let rejected = follower.fetch(not_forwarded(beyond.clone())).await;
     assert_eq!(reason(rejected), ErrorReason::NotLeader, "a follower may lag behind");

@@ -103,7 +103,7 @@ async fn several_hundred_calls_share_a_connection() {
     wait_for("500 calls", async || (in_flight.load(Ordering::Relaxed) >= 500).then_some(())).await;
     finish(client.clone().produce(request("t", 0, 1))).await.unwrap();
     for fetched in waiting {
-        assert_eq!(finish(fetched).await.unwrap().batches.len(), 1);
+        assert_eq!(finish(fetched).await.unwrap().records.len(), 1);
     }
 }
 

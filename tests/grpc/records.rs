@@ -14,7 +14,12 @@ use quipu::proto::v1::{
 use crate::support::{Client, Cluster, batch_of, earliest, latest, reason, request, start_at};
 
 fn fetch_at(topic: &str, offset: u64) -> FetchRequest {
-    FetchRequest { topic: topic.to_owned(), offset, ..FetchRequest::default() }
+    FetchRequest {
+        topic: topic.to_owned(),
+        offset,
+        stored_batches: true,
+        ..FetchRequest::default()
+    }
 }
 
 fn list(topic: &str, position: Spec) -> ListOffsetsRequest {
@@ -56,6 +61,32 @@ async fn fetched_batches_equal_the_produced_ones() {
         let fetched = client.fetch(part).await.unwrap().into_inner();
         let first = fetched.batches[0].base_offset;
         assert_eq!((first, fetched.next_offset), (5, next_offset), "up to {end}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn by_default_a_fetch_returns_exactly_the_requested_records_of_any_batch() {
+    let cluster = Cluster::single_node().await;
+    cluster.topic("t", 1).await;
+    let mut client = cluster.nodes[0].client().await;
+    for (first, codec) in [(0, Codec::Lz4), (10, Codec::None), (20, Codec::Zstd)] {
+        let batch = batch_of(first..first + 10, 100, codec);
+        client.produce(ProduceRequest { batch, ..request("t", 0, 0) }).await.unwrap();
+    }
+    let cases = [(0, None, 0, 30), (7, Some(23), 0, 23), (12, Some(12), 0, 12), (25, None, 1, 26)];
+    for (offset, end_offset, max_bytes, next_offset) in cases {
+        let fetch =
+            FetchRequest { topic: "t".into(), offset, end_offset, max_bytes, ..Default::default() };
+        let fetched = client.fetch(fetch).await.unwrap().into_inner();
+        let offsets = Vec::from_iter(fetched.records.iter().map(|record| record.offset));
+        assert_eq!(
+            (offsets, fetched.next_offset),
+            (Vec::from_iter(offset..next_offset), next_offset)
+        );
+        for record in fetched.records {
+            assert_eq!(record.value.unwrap()[..8], record.offset.to_le_bytes());
+            assert!(record.append_time_ms > 0);
+        }
     }
 }
 

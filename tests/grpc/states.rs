@@ -73,7 +73,7 @@ async fn without_a_quorum_records_can_be_read_but_not_written() {
         }
     })
     .await;
-    let fetch = FetchRequest { topic: "t".into(), ..FetchRequest::default() };
+    let fetch = FetchRequest { topic: "t".into(), stored_batches: true, ..FetchRequest::default() };
     assert_eq!(client.fetch(fetch).await.unwrap().into_inner().next_offset, 1);
 }
 
@@ -125,7 +125,7 @@ async fn a_full_disk_rejects_batches_until_it_has_space() {
         assert_eq!(status.code(), Code::ResourceExhausted, "{status}");
         assert_eq!(reason::<()>(Err(status)), ErrorReason::DiskFull);
     }
-    let fetch = FetchRequest { topic: "t".into(), ..FetchRequest::default() };
+    let fetch = FetchRequest { topic: "t".into(), stored_batches: true, ..FetchRequest::default() };
     assert_eq!(client.fetch(fetch).await.unwrap().into_inner().batches[0].base_offset, 0);
     cluster.nodes[0].is_full.store(false, Ordering::Relaxed);
     let again = client.produce(within(large(7), Duration::from_secs(10))).await;
@@ -216,7 +216,7 @@ async fn corrupt_records_are_read_from_another_replica() {
     let handle = follower.node.replica(cluster.log("t", 0)).unwrap();
     assert_eq!(handle.wait_for_offset(0).await, 1);
     corrupt(&cluster, follower.node.id().0, &batch);
-    let fetch = FetchRequest { topic: "t".into(), ..FetchRequest::default() };
+    let fetch = FetchRequest { topic: "t".into(), stored_batches: true, ..FetchRequest::default() };
     let fetched = client.fetch(fetch).await.unwrap().into_inner();
     assert_eq!(fetched.batches[0].batch, batch, "another replica must return the batch");
 }
@@ -230,7 +230,7 @@ async fn corrupt_records_without_another_replica_return_an_error() {
     client.produce(ProduceRequest { batch: batch.clone(), ..request("t", 0, 0) }).await.unwrap();
     client.produce(request("t", 0, 2)).await.unwrap();
     corrupt(&cluster, 1, &batch);
-    let fetch = FetchRequest { topic: "t".into(), ..FetchRequest::default() };
+    let fetch = FetchRequest { topic: "t".into(), stored_batches: true, ..FetchRequest::default() };
     let status = client.fetch(fetch.clone()).await.unwrap_err();
     assert_eq!(status.code(), Code::DataLoss, "{status}");
     assert_eq!(reason::<()>(Err(status)), ErrorReason::DataLoss);

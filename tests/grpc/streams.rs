@@ -85,6 +85,7 @@ pub async fn numbers(client: &mut Client, topic: &str, partition: u32) -> Vec<u6
     let mut offset = 0;
     loop {
         let fetch = FetchRequest {
+            stored_batches: true,
             topic: topic.into(),
             partition,
             offset,
@@ -230,7 +231,12 @@ async fn a_producer_that_resends_after_failures_stores_each_batch_once_in_order(
                 Outcome::Produced(produced) => panic!("{n} overtook {stored}: {produced:?}"),
                 Outcome::Error(error) => {
                     let is_unknown = error.reason() == ErrorReason::OutcomeUnknown;
-                    assert!(is_unknown || error.retry_after_ms.is_some(), "{error:?}");
+                    let follows_gap =
+                        error.reason() == ErrorReason::OutOfOrderSequence && n > stored;
+                    assert!(
+                        is_unknown || follows_gap || error.retry_after_ms.is_some(),
+                        "{error:?}"
+                    );
                     failures += 1;
                     retry_after = retry_after.max(error.retry_after_ms);
                 }

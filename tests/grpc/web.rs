@@ -8,6 +8,7 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::{Buf as _, Bytes};
 use prost::Message as _;
 use prost_reflect::{DynamicMessage, Kind, MethodDescriptor, ReflectMessage as _, Value};
+use quipu::proto::error::message_of;
 use quipu::proto::limits::MESSAGE_BYTES_MAX;
 use quipu::proto::stream::call_encoded;
 use quipu::proto::{DESCRIPTORS, Method};
@@ -106,7 +107,7 @@ async fn grpc(
             let response = response.copy_to_bytes(response.remaining());
             json_of(&DynamicMessage::decode(kind.output(), response).unwrap())
         }
-        Err(status) => json!(status.message()),
+        Err(status) => json!(message_of(&status)),
     }
 }
 

@@ -92,7 +92,7 @@ async fn records_of_a_topic_with_higher_limits_reach_every_client() {
     let mut next = 2;
     while next < end {
         let found = generated.clone().fetch(request(next)).await.unwrap().into_inner();
-        assert!(found.next_offset > next && found.batches[0].base_offset == next);
+        assert!(found.next_offset > next && found.records[0].offset == next);
         next = found.next_offset;
     }
     let mut accepted = Request::new(request(0));

@@ -67,8 +67,12 @@ async fn produce_through(node: &Node, value: &str) -> u64 {
 /// Reads the records at some offsets through a node, with the client that tonic generates.
 async fn fetch_through(node: &Node, offsets: Range<u64>) -> Vec<String> {
     let mut log = LogServiceClient::new(channel(node.addresses.clients));
-    let request =
-        FetchRequest { topic: TOPIC.to_owned(), offset: offsets.start, ..FetchRequest::default() };
+    let request = FetchRequest {
+        topic: TOPIC.to_owned(),
+        offset: offsets.start,
+        stored_batches: true,
+        ..FetchRequest::default()
+    };
     let fetched = wait_for("all records", async || {
         let fetched = log.fetch(request.clone()).await.ok()?.into_inner();
         (fetched.next_offset == offsets.end).then_some(fetched)

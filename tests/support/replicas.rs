@@ -26,7 +26,13 @@ pub async fn read_replica(
     let mut next = 0;
     while next < end {
         let topic = topic.to_owned();
-        let fetch = FetchRequest { topic, partition, offset: next, ..FetchRequest::default() };
+        let fetch = FetchRequest {
+            topic,
+            partition,
+            offset: next,
+            stored_batches: true,
+            ..FetchRequest::default()
+        };
         let mut request = Request::new(fetch);
         request.metadata_mut().insert(FORWARD_HEADER, FORWARD_OFF.parse().unwrap());
         let fetched =

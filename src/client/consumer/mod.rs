@@ -299,6 +299,7 @@ impl Consumer {
         let at = |partition, start| PartitionStart {
             partition,
             start: Some(api::OffsetSpec::from(start)),
+            end: None,
         };
         let resumed = self
             .positions
@@ -313,7 +314,8 @@ impl Consumer {
             partitions,
             start: Some(self.config.start.into()),
             credit_bytes: self.config.credit_bytes,
-            plain_batches: false,
+            end: None,
+            stored_batches: true,
         }
     }
 

@@ -125,7 +125,7 @@ impl Member {
             positions: self.partitions.positions(),
             // The member checks the processing timeout of the application itself.
             processing_timeout_ms: u32::MAX,
-            plain_batches: false,
+            stored_batches: true,
             group_id: self.group_id.clone(),
         }
     }

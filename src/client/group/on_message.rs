@@ -63,6 +63,9 @@ impl Member {
     }
 
     fn on_joined(&mut self, now: Instant, joined: &ConsumeJoined) {
+        if !self.id.is_empty() && self.id != joined.member_id {
+            self.on_removed();
+        }
         self.id.clone_from(&joined.member_id);
         self.joined_group_id.clone_from(&joined.group_id);
         if let Some(session) = &mut self.session {

@@ -346,7 +346,7 @@ impl Driver {
     /// permanent.
     fn may_continue(&self, failure: &ErrorDetail) -> bool {
         let mut member = self.shared.member();
-        if failure.reason == ErrorReason::UnknownMemberId && !member.id.is_empty() {
+        if failure.reason == ErrorReason::SessionExpired {
             member.on_removed();
             return true;
         }

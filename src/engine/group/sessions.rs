@@ -146,8 +146,8 @@ impl Sessions {
         self.len() == 0
     }
 
-    /// Returns the members of this node, `node`, that have been disconnected for too long. HTTP/2
-    /// pings detect clients that do not respond, and end their streams.
+    /// Returns the members of this node, `node`, that have been disconnected for too long. A client that
+    /// is connected and does not answer pings is removed by its stream.
     ///
     /// A member that has never connected, as after a restart of this node, counts as disconnected
     /// since the first check. `state` returns the latest state. A later one is

@@ -12,12 +12,13 @@ use quipu_protocol::proto::Method;
 use quipu_protocol::proto::error::Code;
 use quipu_protocol::proto::stream::ClientMemory;
 use quipu_protocol::proto::v1::ErrorReason;
-use quipu_protocol::types::LogId;
+use quipu_protocol::types::{Id, LogId, now_ms};
 use uuid::Uuid;
 
 use super::audit::AuditLog;
 use super::call_limit::CallPermit;
 use super::error::Error;
+use super::missed::Missed;
 use super::quota::Usages;
 use super::refused::RefusedCalls;
 
@@ -180,6 +181,8 @@ pub struct Counters {
     pub push_postponed: AtomicU64,
     /// Records that were deleted before a group read them.
     pub records_missed: AtomicU64,
+    /// The groups that have missed these records recently.
+    pub(super) missed: Missed,
     /// Records that compaction has removed.
     pub records_compacted: AtomicU64,
     /// Partitions of this node that keep all records although they should be compacted, with the reasons.
@@ -374,6 +377,14 @@ impl Counters {
         let refused = outcomes.iter().filter(|outcome| outcome.is_err()).count();
         add(&self.offsets_rejected, refused as u64);
         add(&self.offsets_committed, (outcomes.len() - refused) as u64);
+    }
+
+    /// Counts records that were deleted before a group read them.
+    pub(crate) fn count_missed(&self, group: Id, records: u64) {
+        if records > 0 {
+            add(&self.records_missed, records);
+            self.missed.add(group, records, now_ms());
+        }
     }
 
     /// Counts members that were removed after the session timeout.

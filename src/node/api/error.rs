@@ -119,9 +119,17 @@ pub enum Error {
         /// The limit.
         max: u64,
     },
-    /// The client gives no credit, or does not read the records that it gave credit for.
-    #[error("the client reads more slowly than its credit allows")]
+    /// The client has neither read nor committed records within its processing timeout.
+    #[error(
+        "the client has neither read nor committed records within the processing timeout; a member of a group must \
+         commit the next_offset of each data message, or set credit_bytes"
+    )]
     SlowConsumer,
+    /// The group has removed the member of a stream.
+    #[error(
+        "the group has removed the member, because the member or its node did not answer in time; join again"
+    )]
+    SessionExpired,
     /// The queue has records that are leased, delayed or have failed.
     #[error(
         "queue {group:?} has unfinished records ({records}); to delete it with them, use `--force`, or set \

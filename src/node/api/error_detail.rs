@@ -143,6 +143,7 @@ fn reason_and_metadata(error: &Error) -> (Reason, Metadata) {
             (Reason::LimitReached, vec![("limit", text(limit)), ("max", text(max))])
         }
         Error::SlowConsumer => (Reason::SlowConsumer, vec![]),
+        Error::SessionExpired => (Reason::SessionExpired, vec![]),
         Error::TlsRequired => (Reason::TlsRequired, vec![]),
         Error::NotOwner => (Reason::PartitionNotAssigned, vec![]),
         Error::QueueNotEmpty { group, records } => {

@@ -15,6 +15,7 @@ use super::counters::OpenStream;
 use super::error::Error;
 use super::quota::Throttle;
 use super::read_buffer::Disconnect;
+use super::silence::Silence;
 use crate::peer::CallSource;
 
 /// The messages of one side of a stream.
@@ -42,6 +43,8 @@ pub(crate) struct StreamContext {
     pub(crate) address: Option<IpAddr>,
     /// Closes the connection.
     pub(crate) client: Disconnect,
+    /// Shows whether the process of the client still answers.
+    pub(crate) silence: Silence,
     /// Counts what the call holds for the client.
     pub(crate) share: Share,
     /// The user or address whose limit of calls applies.

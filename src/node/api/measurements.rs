@@ -1,16 +1,16 @@
 //! Sizes of partitions and lags of groups, as all nodes have last measured them. The call of a client measures nothing,
 //! so it is fast with any number of partitions and groups.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use quipu_engine::cluster::command::Node;
 use quipu_protocol::proto::internal::{
-    GetMeasurementsRequest, GetMeasurementsResponse, GroupLag, ReplicaSize, Stall,
+    GetMeasurementsRequest, GetMeasurementsResponse, GroupLag, MissedRecords, ReplicaSize, Stall,
 };
-use quipu_protocol::types::{Id, LogId};
+use quipu_protocol::types::{Id, LogId, now_ms};
 use tokio::time::timeout;
 
 use super::context::Context;
@@ -46,6 +46,7 @@ pub(crate) struct Measurements {
     sizes: HashMap<LogId, Size>,
     groups: HashMap<Id, GroupLag>,
     pub(crate) stalls: Vec<Stall>,
+    pub(crate) missed: BTreeMap<Id, MissedRecords>,
 }
 
 impl Measurements {
@@ -74,6 +75,11 @@ impl Measurements {
             }
         }
         self.stalls.extend(node.stalls);
+        for missed in node.missed {
+            let total = self.missed.entry(missed.group_id.unwrap_or_default()).or_default();
+            total.records += missed.records;
+            total.time_ms = total.time_ms.max(missed.time_ms);
+        }
     }
 }
 
@@ -93,7 +99,7 @@ pub(crate) async fn collect(context: &Context) -> Result<Arc<Measurements>, Erro
             timeout(NODE_TIMEOUT, response).await.ok()?.ok()
         });
         let mut all = Measurements::default();
-        all.add((*context.own_measurements()).clone());
+        all.add(of_this_node(context));
         join_all(responses).await.into_iter().flatten().for_each(|node| all.add(node));
         Ok(all)
     };
@@ -106,7 +112,12 @@ pub(crate) async fn serve(
     _: GetMeasurementsRequest,
     _: RequestContext,
 ) -> Result<GetMeasurementsResponse, Error> {
-    Ok((*context.own_measurements()).clone())
+    Ok(of_this_node(context))
+}
+
+fn of_this_node(context: &Context) -> GetMeasurementsResponse {
+    let missed = context.counters().missed.recent(now_ms());
+    GetMeasurementsResponse { missed, ..(*context.own_measurements()).clone() }
 }
 
 #[cfg(test)]
@@ -119,7 +130,7 @@ mod tests {
         let node = |bytes, records, seconds| GetMeasurementsResponse {
             replicas: vec![ReplicaSize { log_id: Some(id), bytes }],
             groups: vec![GroupLag { group_id: Some(id), records, seconds, queue: None }],
-            stalls: Vec::new(),
+            ..GetMeasurementsResponse::default()
         };
         let mut all = Measurements::default();
         all.add(node(10, 3, 60));

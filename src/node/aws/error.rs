@@ -1,7 +1,7 @@
 //! Errors, with the names that AWS clients know.
 
 use http::StatusCode;
-use quipu_protocol::proto::error::{Effect, reason_of};
+use quipu_protocol::proto::error::message_of;
 use serde::Serialize;
 use tonic::{Code, Status};
 
@@ -140,7 +140,6 @@ impl From<serde_json::Error> for Fault {
 impl From<Status> for Fault {
     /// Clients repeat a call that had no effect or an unknown one. Then a message can be stored twice, as in SQS.
     fn from(status: Status) -> Self {
-        let is_final = reason_of(&status).is_some_and(|reason| reason.effect() == Effect::Final);
         let kind = match status.code() {
             Code::NotFound => FaultKind::NotFound,
             Code::PermissionDenied => FaultKind::AccessDenied,
@@ -148,9 +147,8 @@ impl From<Status> for Fault {
             Code::InvalidArgument | Code::OutOfRange => FaultKind::InvalidParameterValue,
             Code::AlreadyExists => FaultKind::QueueNameExists,
             Code::FailedPrecondition | Code::Unimplemented => FaultKind::UnsupportedOperation,
-            Code::ResourceExhausted if is_final => FaultKind::UnsupportedOperation,
             _ => FaultKind::ServiceUnavailable,
         };
-        Self::new(kind, status.message())
+        Self::new(kind, message_of(&status))
     }
 }

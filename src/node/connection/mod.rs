@@ -16,6 +16,7 @@ use tokio::sync::Semaphore;
 use self::unread::Unread;
 use crate::api::limits::Refusal;
 use crate::api::quota::ConnectionSlots;
+use crate::api::silence::Silence;
 
 /// The port that accepted a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -37,6 +38,7 @@ pub(crate) struct Connection {
     pub client: Client,
     /// Counts the bytes that no call has read. `None` for connections of nodes.
     pub unread: Option<Arc<Unread>>,
+    pub silence: Silence,
     /// The address of the client.
     pub address: IpAddr,
     pub is_encrypted: bool,

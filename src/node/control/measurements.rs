@@ -35,7 +35,12 @@ pub(crate) async fn measure(context: Context) {
             [lag.records, queue.leased, queue.retrying, queue.delayed] == [0; 4]
         };
         let pause_max = if groups.iter().all(is_done) { IDLE_INTERVAL } else { INTERVAL };
-        context.set_measurements(GetMeasurementsResponse { replicas, groups, stalls });
+        context.set_measurements(GetMeasurementsResponse {
+            replicas,
+            groups,
+            stalls,
+            ..Default::default()
+        });
         let state = context.node().state();
         context.counters().retain_topics(|id| !state.is_deleted(id.into()));
         context.counters().users.retain(|name| name == ADMIN || state.user(name).is_some());

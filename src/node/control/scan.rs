@@ -209,7 +209,7 @@ impl Scan {
         let applied =
             execute_one(&self.context, self.key.log(), Command::AddRecords(command), call).await?;
         let added = applied.leased.unwrap_or_default();
-        add(&self.context.counters().records_missed, added.skipped);
+        self.context.counters().count_missed(self.key.queue, added.skipped);
         add(&self.context.counters().queue_expired, added.expired);
         Ok(())
     }

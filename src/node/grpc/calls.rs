@@ -406,6 +406,9 @@ impl Call {
                     throttle: Caller::throttle(caller.as_deref()),
                     address: connection(&request).map(|connection| connection.address),
                     client: client.disconnect().clone(),
+                    silence: connection(&request)
+                        .map(|from| from.silence.clone())
+                        .unwrap_or_default(),
                     share: client.share(),
                     holder: permit.holder().clone(),
                     _counted: Counters::open_stream(&counters, method, permit),

@@ -165,7 +165,9 @@ fn code_of(reason: Reason) -> i16 {
         Reason::UnknownGroup => GROUP_ID_NOT_FOUND,
         Reason::GroupNotEmpty => NON_EMPTY_GROUP,
         Reason::LimitReached | Reason::ReadOnlyMirror => POLICY_VIOLATION,
-        Reason::UnknownMemberId | Reason::PartitionNotAssigned => UNKNOWN_MEMBER_ID,
+        Reason::UnknownMemberId | Reason::SessionExpired | Reason::PartitionNotAssigned => {
+            UNKNOWN_MEMBER_ID
+        }
         Reason::IllegalGeneration => ILLEGAL_GENERATION,
         Reason::FencedInstanceId => FENCED_INSTANCE_ID,
         Reason::InvalidField | Reason::FailedPrecondition => INVALID_REQUEST,

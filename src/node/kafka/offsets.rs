@@ -166,6 +166,7 @@ async fn find_offset(
         partition,
         offset: from.max(found.log_start_offset),
         max_bytes: SEARCHED_BYTES,
+        stored_batches: true,
         leader_only: true,
         ..FetchRequest::default()
     };

@@ -41,6 +41,7 @@ use crate::api::audit::Actor;
 use crate::api::counters::{Counters, add};
 use crate::api::limits::{Limits, Refusal, Scope, TooManyConnections};
 use crate::api::quota::ConnectionSlots;
+use crate::api::silence::Silence;
 use crate::connection::unread::Unread;
 use crate::connection::{Connection, Listener};
 
@@ -158,6 +159,7 @@ pub(super) struct TcpConnection {
     expires_at: Option<tokio::time::Instant>,
     client: Client,
     unread: Option<Arc<Unread>>,
+    silence: Silence,
     disconnected: Pin<Box<WaitForCancellationFutureOwned>>,
     address: IpAddr,
     certificate: Option<Arc<ClientCertificate>>,
@@ -191,6 +193,7 @@ impl Connected for TcpConnection {
             expires_at: self.expires_at,
             client: self.client.clone(),
             unread: self.unread.clone(),
+            silence: self.silence.clone(),
             address: self.address,
             is_encrypted: matches!(self.stream, Either::Right(_)),
             certificate: self.certificate.clone(),
@@ -256,8 +259,15 @@ impl AsyncRead for TcpConnection {
         if self.disconnected.as_mut().poll(cx).is_ready() {
             return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
         }
-        ready!(self.client.poll_room(cx));
-        let found = ready!(self.poll_more(cx, buffer))?;
+        if self.client.poll_room(cx).is_pending() {
+            self.silence.end();
+            return Poll::Pending;
+        }
+        let Poll::Ready(found) = self.poll_more(cx, buffer)? else {
+            self.silence.begin();
+            return Poll::Pending;
+        };
+        self.silence.end();
         if found.is_invalid {
             return Poll::Ready(Err(io::ErrorKind::InvalidData.into()));
         }
@@ -410,6 +420,7 @@ impl Acceptor {
                         open_responses: Arc::new(Semaphore::new(OPEN_RESPONSES_MAX)),
                         requests: 0,
                         is_long_distance,
+                        silence: Silence::default(),
                     };
                     // The send fails only while the server shuts down.
                     let _ = acceptor.ready.send(Ok(conn)).await;

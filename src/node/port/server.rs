@@ -11,6 +11,7 @@ use quipu_protocol::proto::limits::{
 use tonic::transport::Server;
 
 use crate::api::Limits;
+use crate::api::silence::PING_INTERVAL;
 use crate::connection::Listener;
 
 /// Maximum number of refused streams of one connection that the client has not closed.
@@ -18,16 +19,18 @@ const REFUSED_STREAMS_MAX: usize = 1024;
 /// Maximum number of calls of one connection that were cancelled before they were processed.
 /// Clients with short deadlines cancel many at once. More cancelled calls end the connection.
 const RESET_STREAMS_MAX: usize = 1024;
-const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(20);
-const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time without bytes from another node after which this node sends a ping.
+const PEER_PING_INTERVAL: Duration = Duration::from_secs(20);
+/// Time without bytes after which a connection is closed.
+const SILENCE_MAX: Duration = Duration::from_secs(30);
 
 /// Creates a server for a port, with all limits set. With `http1`, it also accepts HTTP/1.1.
 ///
 /// The limits of [`super::accept`] are separate.
 pub(super) fn server_builder(listener: Listener, http1: bool, limits: &Limits) -> Server {
-    let streams_per_connection_max = match listener {
-        Listener::Clients => limits.streams_per_connection_max,
-        Listener::Peers => limits.peer_streams_max,
+    let (streams_per_connection_max, ping_interval) = match listener {
+        Listener::Clients => (limits.streams_per_connection_max, PING_INTERVAL),
+        Listener::Peers => (limits.peer_streams_max, PEER_PING_INTERVAL),
     };
     let server = Server::builder()
         .max_concurrent_streams(streams_per_connection_max)
@@ -36,8 +39,8 @@ pub(super) fn server_builder(listener: Listener, http1: bool, limits: &Limits) -
         .http2_max_local_error_reset_streams(Some(REFUSED_STREAMS_MAX))
         .http2_max_pending_accept_reset_streams(Some(RESET_STREAMS_MAX))
         .http2_max_header_list_size(HEADER_BYTES_MAX)
-        .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
-        .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
+        .http2_keepalive_interval(Some(ping_interval))
+        .http2_keepalive_timeout(Some(SILENCE_MAX - ping_interval))
         .http2_adaptive_window(Some(false))
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)

@@ -1,9 +1,9 @@
-//! Rules about consumer groups: their limits, and members that do not advance.
+//! Rules about consumer groups: their limits, missed records, and members that do not advance.
 
 use quipu_engine::cluster::State;
 use quipu_engine::cluster::command::topic_of;
 use quipu_engine::group::{GROUPS_MAX, Group, Groups, KAFKA_TOPICS_MAX, Member, Mode};
-use quipu_protocol::proto::internal::Stall;
+use quipu_protocol::proto::internal::{MissedRecords, Stall};
 use quipu_protocol::proto::v1::Finding;
 use quipu_protocol::types::LogId;
 use quipu_protocol::types::text::{count, time};
@@ -32,6 +32,18 @@ fn of_group(group: &Group) -> Option<Finding> {
     let what = format!("reads {KAFKA_TOPICS_MAX} topics, and none of those that are created later");
     let remedy = "let several groups read the topics, each with its own pattern";
     is_full.then(|| Finding::problem(&format!("group {}", group.name), what, remedy))
+}
+
+/// Returns the finding of a group that has continued after records which it had not read.
+pub(super) fn of_missed(group: &Group, missed: &MissedRecords) -> Finding {
+    let what = format!(
+        "has missed {}, which retention or a user had deleted before the group read them; last at {}",
+        count(missed.records, "record"),
+        time(missed.time_ms)
+    );
+    let remedy = "keep records for longer with `quipu topic alter`, for example with `retention=consumed`, or add \
+                  consumers; this finding ends an hour after the last missed record";
+    Finding::problem(&format!("group {}", group.name), what, remedy)
 }
 
 /// Returns the finding of a member that commits nothing, although there are records for it.

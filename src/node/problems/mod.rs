@@ -278,6 +278,9 @@ async fn of_offsets(
         .iter()
         .filter_map(|stall| groups::of_stall(state, stall, now_ms()))
         .collect();
+    for (id, missed) in &measured.missed {
+        findings.extend(state.groups().get(*id).map(|group| groups::of_missed(group, missed)));
+    }
     let deadline = call.deadline.min(Instant::now() + OFFSETS_TIMEOUT);
     let call = RequestContext { deadline, ..call };
     let offsets = async |group: &Arc<Group>| {

@@ -12,6 +12,7 @@ use http::{Method, Request, Response, StatusCode};
 use prost::Message as _;
 use prost_reflect::MessageDescriptor;
 use prost_reflect::prost_types::Any;
+use quipu_protocol::proto::error::message_of;
 use quipu_protocol::proto::limits::MESSAGE_BYTES_MAX;
 use quipu_protocol::proto::stream::{BytesList, Client};
 use quipu_protocol::proto::{self, DESCRIPTORS};
@@ -167,7 +168,7 @@ pub(super) fn fail(status: &Status) -> Response<Body> {
     let code = code_name(status.code());
     let details = pb::Status::decode(status.details()).unwrap_or_default().details;
     let details = details.iter().map(Detail::of).collect();
-    let failure = Failure { code, message: status.message(), details };
+    let failure = Failure { code, message: message_of(status), details };
     let content = serde_json::to_vec(&failure).expect("it has only text");
     respond(http_status(status.code()), Encoding::Json.media_type(), content)
 }

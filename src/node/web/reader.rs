@@ -1,6 +1,6 @@
 //! Reads the records of partitions through `Consume`, and writes them as lines or as events for browsers.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
@@ -8,18 +8,17 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::request::Parts;
 use memchr::memmem::Finder;
-use quipu_protocol::batch::{
-    HeaderLine, HexOrText, RecordLine, RecordView, Scratch, verify_stored,
-};
+use prost::encoding::message;
+use quipu_protocol::batch::{HeaderLine, HexOrText, RecordLine, Scratch, verify_stored};
 use quipu_protocol::filter::Filter;
 use quipu_protocol::proto::Method;
-use quipu_protocol::proto::error::reason_of;
+use quipu_protocol::proto::error::{message_of, reason_of};
 use quipu_protocol::proto::limits::PEER_MESSAGE_BYTES_MAX;
 use quipu_protocol::proto::stream::{self, Client, Share};
 use quipu_protocol::proto::v1::consume_response::Message;
 use quipu_protocol::proto::v1::{
     Assignment, ConsumeAssign, ConsumeData, ConsumeGap, ConsumeRequest, ConsumeResponse,
-    ErrorReason, StoredBatch, consume_request,
+    ErrorReason, StoredRecord, consume_request,
 };
 use quipu_protocol::types::text::time;
 use serde_json::{Value, json};
@@ -30,6 +29,7 @@ use tonic::{Code, Status, Streaming};
 use super::call::{self, Port};
 use super::{TextThreads, connect};
 use crate::api::Error;
+use crate::api::consume::records::RECORDS_FIELD;
 
 /// Bytes of records after which a position follows. A client that lost its connection gets about as many again.
 const POSITION_BYTES: usize = 64 << 10;
@@ -126,14 +126,21 @@ pub(super) struct Selection {
 }
 
 impl Selection {
-    fn wants(&self, record: &RecordView<'_>) -> bool {
-        if self.filter.as_ref().is_some_and(|filter| !filter.matches(record)) {
-            return false;
+    fn wants(&self, record: &StoredRecord) -> Result<bool, Error> {
+        if let Some(text) = &self.text {
+            let headers = record.headers.iter().filter_map(|header| header.value.as_ref());
+            let mut parts = record.key.iter().chain(&record.value).chain(headers);
+            if !parts.any(|part| text.find(part).is_some()) {
+                return Ok(false);
+            }
         }
-        let Some(text) = &self.text else { return true };
-        let mut parts = record.key.into_iter().chain(record.value);
-        let has_text = |part: &[u8]| text.find(part).is_some();
-        parts.any(has_text) || record.headers().any(|(_, value)| has_text(value))
+        let Some(filter) = &self.filter else { return Ok(true) };
+        // Filters read the records of batches. The first fields of a `StoredRecord` are those of such a record.
+        let mut batch = Vec::new();
+        message::encode(RECORDS_FIELD, record, &mut batch);
+        let mut scratch = Scratch::default();
+        let mut records = verify_stored(&batch, None, 1, &mut scratch)?.records();
+        Ok(records.any(|record| filter.matches(&record)))
     }
 }
 
@@ -162,9 +169,9 @@ pub(super) struct Reader {
 /// The records of a message that are not written yet.
 struct Unwritten {
     partition: u32,
-    batches: VecDeque<StoredBatch>,
-    /// The first record, as an offset within the first batch.
-    first_delta: u64,
+    records: std::vec::IntoIter<StoredRecord>,
+    /// The size of all records of the message.
+    bytes: usize,
     /// The offset after the message.
     next_offset: u64,
 }
@@ -229,8 +236,7 @@ impl Reader {
                 self.receive().await;
                 continue;
             };
-            let bytes: usize = unwritten.batches.iter().map(|stored| stored.payload().len()).sum();
-            let bytes = bytes * self.selection.filter.as_ref().map_or(1, Filter::passes);
+            let bytes = unwritten.bytes * self.selection.filter.as_ref().map_or(1, Filter::passes);
             let threads = self.threads.clone();
             let write = move || {
                 if let Err(error) = self.write_chunk(unwritten) {
@@ -265,10 +271,11 @@ impl Reader {
 
     fn take(&mut self, message: ConsumeResponse) {
         match message.message {
-            Some(Message::Data(ConsumeData { partition, batches, next_offset, .. })) => {
-                let batches = batches.into();
-                self.unwritten =
-                    Some(Unwritten { partition, batches, first_delta: 0, next_offset });
+            Some(Message::Data(data)) => {
+                let ConsumeData { partition, next_offset, .. } = data;
+                let bytes = data.credit_used_bytes as usize;
+                let records = data.records.into_iter();
+                self.unwritten = Some(Unwritten { partition, records, bytes, next_offset });
             }
             Some(Message::Gap(ConsumeGap { assignment_id, from_offset, to_offset })) => {
                 // Without a group, this is the partition.
@@ -284,87 +291,67 @@ impl Reader {
     /// Writes records until the text has [`CHUNK_BYTES`], and keeps the others for later.
     fn write_chunk(&mut self, mut unwritten: Unwritten) -> Result<(), Error> {
         let Unwritten { partition, next_offset, .. } = unwritten;
-        while let Some(stored) = unwritten.batches.front() {
-            let rest = self.write(partition, stored, unwritten.first_delta)?;
+        while let Some(record) = unwritten.records.next() {
+            if record.offset >= self.end_of(partition) {
+                break;
+            }
+            self.write(partition, &record)?;
             if self.has_ended {
                 return Ok(());
             }
-            unwritten.first_delta = rest.unwrap_or(0);
-            if rest.is_some() {
+            if self.out.len() >= CHUNK_BYTES {
                 self.unwritten = Some(unwritten);
                 return Ok(());
             }
-            unwritten.batches.pop_front();
         }
         self.advance(partition, next_offset);
         self.check_ends();
         Ok(())
     }
 
-    /// Writes the selected records of a batch, from an offset within the batch on. If the chunk becomes full, returns the offset
-    /// within the batch at which to continue.
-    fn write(
-        &mut self,
-        partition: u32,
-        stored: &StoredBatch,
-        first_delta: u64,
-    ) -> Result<Option<u64>, Error> {
-        // The request asks for uncompressed batches, so this stays empty.
-        let mut scratch = Scratch::default();
-        let crc = Some(stored.crc);
-        let batch = verify_stored(stored.payload(), crc, stored.record_count, &mut scratch)?;
-        let append_time = time(stored.append_time_ms);
-        let end = self.end_of(partition);
-        let first_new = self.ends.get(&partition).copied().unwrap_or(0);
-        for record in batch.records().skip_to(first_delta) {
-            if self.out.len() >= CHUNK_BYTES {
-                return Ok(Some(record.offset_delta.into()));
-            }
-            let offset = stored.base_offset + u64::from(record.offset_delta);
-            if offset >= end {
-                break;
-            }
-            let key = (stored.append_time_ms, partition, offset);
-            let newest = self.newest.as_ref().filter(|_| offset < first_new);
-            if newest.is_some_and(|newest| newest.is_too_old(key)) || !self.selection.wants(&record)
-            {
-                continue;
-            }
-            let headers =
-                record.headers().map(|(name, value)| HeaderLine { name, value: HexOrText(value) });
-            let line = RecordLine {
-                topic: &self.topic,
-                partition,
-                offset,
-                append_time: append_time.as_str().into(),
-                event_time_ms: record.event_time_ms,
-                key: record.key.map(HexOrText),
-                value: record.value.map(HexOrText),
-                headers: headers.collect(),
-            };
-            let text = self.selection.format.record(&line);
-            match &mut self.newest {
-                Some(newest) if offset < first_new => {
-                    newest.add(key, text);
-                    continue;
-                }
-                // A client that follows gets all new records, also while other partitions are still read to their ends.
-                Some(newest) => self.out.extend(newest.take_partition(partition)),
-                None => {}
-            }
-            self.unmarked += text.len();
-            self.out.extend(text);
-            self.selection.records_max -= 1;
-            self.has_ended = self.selection.records_max == 0;
-            if self.has_ended || self.unmarked >= POSITION_BYTES {
-                self.advance(partition, offset + 1);
-                self.mark();
-            }
-            if self.has_ended {
-                break;
-            }
+    /// Writes a record, if it is selected.
+    fn write(&mut self, partition: u32, record: &StoredRecord) -> Result<(), Error> {
+        let offset = record.offset;
+        let is_new = offset >= self.ends.get(&partition).copied().unwrap_or(0);
+        let key = (record.append_time_ms, partition, offset);
+        let is_too_old =
+            !is_new && self.newest.as_ref().is_some_and(|newest| newest.is_too_old(key));
+        if is_too_old || !self.selection.wants(record)? {
+            return Ok(());
         }
-        Ok(None)
+        let headers = record.headers.iter().map(|header| HeaderLine {
+            name: &header.name,
+            value: HexOrText(header.value.as_deref().unwrap_or_default()),
+        });
+        let line = RecordLine {
+            topic: &self.topic,
+            partition,
+            offset,
+            append_time: time(record.append_time_ms).into(),
+            event_time_ms: record.event_time_ms,
+            key: record.key.as_deref().map(HexOrText),
+            value: record.value.as_deref().map(HexOrText),
+            headers: headers.collect(),
+        };
+        let text = self.selection.format.record(&line);
+        match &mut self.newest {
+            Some(newest) if !is_new => {
+                newest.add(key, text);
+                return Ok(());
+            }
+            // A client that follows gets all new records, also while other partitions are still read to their ends.
+            Some(newest) => self.out.extend(newest.take_partition(partition)),
+            None => {}
+        }
+        self.unmarked += text.len();
+        self.out.extend(text);
+        self.selection.records_max -= 1;
+        self.has_ended = self.selection.records_max == 0;
+        if self.has_ended || self.unmarked >= POSITION_BYTES {
+            self.advance(partition, offset + 1);
+            self.mark();
+        }
+        Ok(())
     }
 
     /// Names records that were deleted. Those before the newest ones do not matter.
@@ -427,7 +414,7 @@ impl Reader {
         };
         if !self.selection.follows || !is_temporary {
             let failure =
-                json!({ "code": connect::code_name(status.code()), "message": status.message() });
+                json!({ "code": connect::code_name(status.code()), "message": message_of(status) });
             self.out.extend(self.selection.format.event("failed", &failure));
         }
     }

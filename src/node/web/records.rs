@@ -239,7 +239,11 @@ async fn assign(
     start: Start,
 ) -> Result<ConsumeAssign, Status> {
     let at = |spec| Some(OffsetSpec { spec: Some(spec), ..OffsetSpec::default() });
-    let from = |(partition, offset)| PartitionStart { partition, start: at(Spec::Offset(offset)) };
+    let from = |(partition, offset)| PartitionStart {
+        partition,
+        start: at(Spec::Offset(offset)),
+        end: None,
+    };
     let look_up = async |partitions, boundary: LogBoundary| {
         let topic = topic.clone();
         let spec = at(Spec::Boundary(boundary.into()));
@@ -248,7 +252,8 @@ async fn assign(
     };
     let (partitions, start) = match start {
         Start::At(spec) => {
-            let start = |partition| PartitionStart { partition, start: at(spec.clone()) };
+            let start =
+                |partition| PartitionStart { partition, start: at(spec.clone()), end: None };
             (partitions.into_iter().map(start).collect(), at(spec.clone()))
         }
         Start::Newest(count) => {
@@ -271,5 +276,5 @@ async fn assign(
             (first.into_iter().map(from).collect(), None)
         }
     };
-    Ok(ConsumeAssign { topic, partitions, start, plain_batches: true, ..Default::default() })
+    Ok(ConsumeAssign { topic, partitions, start, ..Default::default() })
 }

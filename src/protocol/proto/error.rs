@@ -93,8 +93,6 @@ impl Reason {
     pub fn effect(self) -> Effect {
         match self {
             Self::OutcomeUnknown => Effect::Unknown,
-            // Only the producer has the missing batches.
-            Self::OutOfOrderSequence => Effect::Final,
             _ if self.handling().retry_after_ms.is_some() => Effect::NotApplied,
             _ => Effect::Final,
         }
@@ -105,6 +103,15 @@ impl Reason {
 pub fn reason_of(status: &Status) -> Option<Reason> {
     let info = status.get_details_error_info().filter(|info| info.domain == DOMAIN)?;
     Reason::from_str_name(&format!("{NAME_PREFIX}{}", info.reason))
+}
+
+/// Returns the message of a status without the reason at its beginning.
+pub fn message_of(status: &Status) -> &str {
+    let message = status.message();
+    match (reason_of(status), message.split_once(": ")) {
+        (Some(reason), Some((name, text))) if name == reason.name() => text,
+        _ => message,
+    }
 }
 
 /// Returns false if the server has certainly not processed a failed call: there was no connection, or the server was
@@ -143,7 +150,7 @@ pub fn detail_of(status: &Status) -> ErrorDetail {
     ErrorDetail {
         code: status.code().into(),
         reason: reason_of(status).unwrap_or(Reason::Unspecified).into(),
-        message: status.message().to_owned(),
+        message: message_of(status).to_owned(),
         metadata,
         retry_after_ms: retry_after.and_then(|delay| u32::try_from(delay.as_millis()).ok()),
     }
@@ -154,25 +161,58 @@ pub fn detail_of(status: &Status) -> ErrorDetail {
 pub fn to_status(detail: ErrorDetail, more: Option<(&str, Vec<u8>)>) -> Status {
     let code = Code::from(detail.code);
     let mut details = ErrorDetails::new();
-    if detail.reason() != Reason::Unspecified {
-        details.set_error_info(detail.reason().name(), DOMAIN, detail.metadata.clone());
+    let own_detail = detail.encode_to_vec();
+    let reason = detail.reason();
+    let mut message = detail.message;
+    if reason != Reason::Unspecified {
+        // Many gRPC libraries need a further package to read the details, so the message has the reason, too.
+        message = format!("{}: {message}", reason.name());
+        details.set_error_info(reason.name(), DOMAIN, detail.metadata);
     }
     if let Some(delay) = detail.retry_after_ms {
         details.set_retry_info(Some(Duration::from_millis(delay.into())));
     }
-    let standard = Status::with_error_details(code, detail.message.as_str(), details);
+    let standard = Status::with_error_details(code, message.as_str(), details);
     let mut encoded = pb::Status::decode(standard.details()).expect("it was just encoded");
-    for (type_url, value) in [(DETAIL_URL, detail.encode_to_vec())].into_iter().chain(more) {
+    for (type_url, value) in [(DETAIL_URL, own_detail)].into_iter().chain(more) {
         let mut own = encoded.details.first().cloned().unwrap_or_default();
         type_url.clone_into(&mut own.type_url);
         own.value = value;
         encoded.details.push(own);
     }
-    let mut status = Status::with_details(code, detail.message, encoded.encode_to_vec().into());
+    let mut status = Status::with_details(code, message, encoded.encode_to_vec().into());
     if detail.retry_after_ms.is_none() {
         // DURABILITY: the call may have stored records. A gRPC library that retries every UNAVAILABLE
         // would store them twice.
         status.metadata_mut().insert(PUSHBACK_HEADER, MetadataValue::from_static("-1"));
     }
     status
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_status_code_alone_says_whether_a_retry_can_help() {
+        for reason in Reason::ALL {
+            let code = reason.handling().code;
+            let allows_retry = matches!(code, Code::Unavailable | Code::ResourceExhausted);
+            assert_eq!(allows_retry, reason.effect() != Effect::Final, "{reason:?} has {code:?}");
+        }
+    }
+
+    #[test]
+    fn the_message_of_a_status_begins_with_its_reason_once() {
+        let detail = ErrorDetail {
+            code: Code::NotFound.into(),
+            reason: Reason::UnknownTopic.into(),
+            message: "no topic: create it".to_owned(),
+            ..ErrorDetail::default()
+        };
+        let status = to_status(detail.clone(), None);
+        assert_eq!(status.message(), "UNKNOWN_TOPIC: no topic: create it");
+        // A node that forwards a call converts the status of the other node back.
+        assert_eq!(detail_of(&status), detail);
+    }
 }

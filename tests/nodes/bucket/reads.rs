@@ -80,10 +80,7 @@ async fn all_clients_read_from_an_offset_and_from_a_time() {
     for (time_ms, offset) in times {
         let found = site.client.list_offsets(TOPIC, Vec::new(), OffsetSpec::TimeMs(time_ms)).await;
         assert_eq!(found.unwrap()[0].offset, offset);
-        assert_eq!(
-            site.client.call(fetch_at(offset)).await.unwrap().batches[0].base_offset,
-            offset
-        );
+        assert_eq!(site.client.call(fetch_at(offset)).await.unwrap().records[0].offset, offset);
     }
     let addresses = site.cluster.addresses();
     assert_eq!(read_all(&mut connect_to_leader(&addresses).await, 300).await.len(), 300);

@@ -7,6 +7,7 @@ mod lifecycle;
 mod offsets;
 mod pauses;
 mod rebalance;
+pub mod simple;
 
 use quipu::client::NewTopic;
 use quipu::proto::v1::log_service_client::LogServiceClient;

@@ -273,7 +273,7 @@ async fn a_reset_to_a_future_time_needs_a_confirmation() {
     };
     let create = |start| CreateGroupRequest { start, ..group() };
     let error = client.create_group(create(future(false))).await.unwrap_err();
-    assert!(error.message().starts_with("time_ms must be at most"), "{error}");
+    assert!(error.message().contains("time_ms must be at most"), "{error}");
     client.create_group(group()).await.unwrap();
     let reset = |to| ResetOffsetsRequest { group: GROUP.into(), target: to, ..Default::default() };
     client.reset_offsets(reset(future(false))).await.unwrap_err();

@@ -143,9 +143,9 @@ async fn members_are_removed_when_they_are_stuck_or_leave() {
     let error = first.wait_for_error().await;
     assert_eq!(reason(&error), "SLOW_CONSUMER");
     assert_eq!(first.next[&first.assignment_of(0)], 1);
-    let error =
-        Member::join_as(cluster.nodes[0].address(), first.rejoin_request()).await.err().unwrap();
-    assert_eq!(reason(&error), "UNKNOWN_MEMBER_ID");
+    let again = Member::join_as(cluster.nodes[0].address(), first.rejoin_request()).await.unwrap();
+    assert_ne!(again.joined.member_id, first.joined.member_id);
+    again.leave().await;
 
     let mut second = Member::join(cluster.nodes[0].address()).await;
     second.wait_for_partitions(2).await;
@@ -206,7 +206,7 @@ async fn read_and_commit(member: &mut Member, offset: u64) {
                     next_offset: data.next_offset,
                     ..AssignmentCommit::default()
                 };
-                let commit = ConsumeCommit { request_id: 0, offsets: vec![commit] };
+                let commit = ConsumeCommit { request_id: 1, offsets: vec![commit] };
                 member.send(Request::Commit(commit)).await;
             }
             Response::Committed(committed) => {

@@ -12,14 +12,19 @@ use std::time::{Duration, Instant};
 use quipu::client::{
     Client, ConsumerConfig, Event, NewTopic, OffsetSpec, Output, Record, TransformConfig,
 };
+use quipu::proto::error::{Code, reason_of};
 use quipu::proto::v1::queue_service_client::QueueServiceClient;
-use quipu::proto::v1::{AckRequest, CreateGroupRequest, Delivery, GroupMode, ReceiveRequest};
+use quipu::proto::v1::{
+    AckRequest, ConsumeJoin, CreateGroupRequest, Delivery, GroupMode, ReceiveRequest,
+};
 use quipu_testing::load::{Load, numbers, read_topic};
+use quipu_testing::members::WorkLog;
 use quipu_testing::workloads::clients::Shared;
 use quipu_testing::workloads::workers::create;
 use quipu_testing::{Rng, TIMEOUT, tls};
 use tokio::time::{sleep, timeout};
 
+use crate::groups::simple::store_batch;
 use crate::kernel;
 
 const PAUSE: Duration = Duration::from_millis(300);
@@ -85,6 +90,41 @@ pub async fn repeat_receives(shared: Arc<Shared>, end: Instant) {
         let _ = timeout(SEARCH_TIME, any_node(&mut rng).ack(ack)).await;
     }
     load.stop().await;
+}
+
+/// Lets the simple members of the manual join and leave during a backlog. Only a fault may make them process a record
+/// twice, or process a partition at the same time.
+pub async fn simple_members(shared: Arc<Shared>, end: Instant) {
+    const NAME: &str = "backlog";
+    const PARTITIONS: u32 = 4;
+    create_with_group(&shared, NAME, PARTITIONS, GroupMode::Stream).await;
+    for partition in 0..PARTITIONS {
+        // A batch that is stored twice only makes the backlog longer.
+        while store_batch(&shared.client(), NAME, partition, 1_000).await.is_err() {}
+    }
+    let log = WorkLog::default();
+    let members = (0..3).map(async |_| {
+        let mut rng = kernel::rng();
+        while Instant::now() < end || log.work().is_empty() {
+            pause(&mut rng, 5 * PAUSE).await;
+            let leaves_at = Instant::now() + Duration::from_millis(rng.between(1_000, 5_000));
+            let is_done = || Instant::now() > leaves_at;
+            let per_record = Duration::from_millis(*rng.pick(&[10, 70, 700]).unwrap());
+            let mut join = ConsumeJoin { group: NAME.to_owned(), ..ConsumeJoin::default() };
+            while !is_done() {
+                let channel = shared.group.connect(&mut rng).await;
+                let Err(status) = log.consume(channel, &mut join, per_record, is_done).await else {
+                    break;
+                };
+                // Errors without a reason come from the connection.
+                let is_final = reason_of(&status).is_some() && status.code() != Code::Unavailable;
+                assert!(!is_final, "the simple member would stop: {status:?}");
+                sleep(PAUSE).await;
+            }
+        }
+    });
+    futures_util::future::join_all(members).await;
+    log.check();
 }
 
 /// Copies a topic with members of a group that store their results and their offsets in one transaction, and that are killed

@@ -58,6 +58,7 @@ fn groups_skip_no_record() {
         run.plan.members = kernel::rng().pick(&kinds).copied();
         let group = run.shared.group.clone();
         run.add(members::reset_offsets(group, PARTITIONS, kernel::rng(), run.end));
+        run.add(clients::simple_members(run.shared.clone(), run.end));
         run.inject_faults().await.unwrap();
     });
 }

@@ -18,7 +18,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until, tim
 use tonic::transport::Endpoint;
 
 use super::history::{EventKind, History, Owner};
-use super::member::{GROUP, Groups, Member, Request, Response, TOPIC, outcome, reason};
+use super::member::{GROUP, Groups, Member, Request, Response, TOPIC, outcome};
 use crate::rng::Rng;
 use crate::tls::{Channel, connect};
 
@@ -217,13 +217,7 @@ impl Actor {
                         heard_at = Instant::now();
                         self.handle(response).await;
                     }
-                    Err(status) => {
-                        // A removed member cannot join again with its id.
-                        if reason(&status) == "UNKNOWN_MEMBER_ID" {
-                            self.saved.member_id.clear();
-                        }
-                        return End::Disconnected;
-                    }
+                    Err(_) => return End::Disconnected,
                 },
                 // Heartbeats are missing. A machine that has lost its power has not closed the connection.
                 () = sleep_until(heard_at + CALL_TIMEOUT) => return End::Disconnected,

@@ -79,7 +79,8 @@ impl Member {
         let mut client = LogServiceClient::new(channel);
         let (requests, queue) = mpsc::channel(64);
         let credit_bytes = join.credit_bytes.max(1 << 20);
-        let join = ConsumeJoin { group: GROUP.to_owned(), credit_bytes, ..join };
+        let join =
+            ConsumeJoin { group: GROUP.to_owned(), credit_bytes, stored_batches: true, ..join };
         requests.send(ConsumeRequest { message: Some(Request::Join(join)) }).await.unwrap();
         let mut responses = client.consume(ReceiverStream::new(queue)).await?.into_inner();
         let first = timeout(TIMEOUT, responses.message()).await.expect("no response to a join")?;

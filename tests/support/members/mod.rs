@@ -5,6 +5,7 @@ mod checker;
 mod history;
 mod member;
 mod pool;
+mod simple;
 
 use std::fmt::Write as _;
 use std::sync::Arc;
@@ -23,6 +24,7 @@ pub use self::member::{
 };
 use self::pool::{Pool, fetch_offsets, wait_until_read};
 pub use self::pool::{RunMember, reset_offsets};
+pub use self::simple::{Work, WorkLog};
 use crate::rng::Rng;
 
 /// The session timeout, and the time to assign a partition afterwards.

@@ -1,31 +1,44 @@
-//! Resolves the partitions that a client names, with their start offsets.
+//! Resolves the partitions that a client names, with their start and end offsets.
 
-use quipu_protocol::proto::v1::{Assignment, ConsumeAssign, PartitionOffset};
+use quipu_protocol::proto::v1::{self as api, Assignment, ConsumeAssign, PartitionStart};
 
 use super::multi_fetch::Position;
 use crate::api::context::Context;
-use crate::api::convert::{self, OffsetSpec};
+use crate::api::convert::{OffsetSpec, parse_offset_spec};
 use crate::api::error::Error;
 use crate::api::limits::NAMED_PARTITIONS_MAX;
-use crate::api::log::offsets::resolve_start_offsets;
+use crate::api::log::offsets::{look_up, resolve_start_offsets};
 use crate::api::lookup::PartitionRef;
 use crate::peer::RequestContext;
 
-/// Looks up the partitions of a request and their start offsets.
+/// The records that a client wants from one partition.
+struct Wanted {
+    target: PartitionRef,
+    start: OffsetSpec,
+    end: Option<OffsetSpec>,
+}
+
+/// Looks up the partitions of a request, and the offsets at which reading begins and ends.
 pub(super) async fn assign(
     context: &Context,
     request: &ConsumeAssign,
     call: RequestContext,
 ) -> Result<Vec<(PartitionRef, Position)>, Error> {
-    let starts = starts(context, request).await?;
-    let targets: Vec<_> = starts.iter().map(|(_, target)| *target).collect();
-    let found = resolve_start_offsets(context, &request.topic, starts, call).await?;
-    let position = |found: &PartitionOffset| Position {
-        next_offset: found.offset,
-        high_watermark: found.high_watermark,
-        log_start_offset: found.log_start_offset,
-    };
-    Ok(targets.into_iter().zip(found.iter().map(position)).collect())
+    let wanted = wanted(context, request).await?;
+    let starts = wanted.iter().map(|wanted| (wanted.start, wanted.target)).collect();
+    let starts = resolve_start_offsets(context, &request.topic, starts, call).await?;
+    let ends = ends(context, &request.topic, &wanted, call).await?;
+    let mut assigned = Vec::with_capacity(wanted.len());
+    for ((wanted, start), end_offset) in wanted.iter().zip(starts).zip(ends) {
+        let position = Position {
+            next_offset: start.offset,
+            high_watermark: start.high_watermark,
+            log_start_offset: start.log_start_offset,
+            end_offset,
+        };
+        assigned.push((wanted.target, position));
+    }
+    Ok(assigned)
 }
 
 /// Describes a partition as the response does.
@@ -38,35 +51,84 @@ pub(super) fn describe(topic: &str, target: &PartitionRef, position: Position) -
         next_offset: position.next_offset,
         high_watermark: position.high_watermark,
         log_start_offset: position.log_start_offset,
+        end_offset: position.end_offset,
         ..Assignment::default()
     }
 }
 
-async fn starts(
-    context: &Context,
-    request: &ConsumeAssign,
-) -> Result<Vec<(OffsetSpec, PartitionRef)>, Error> {
+async fn wanted(context: &Context, request: &ConsumeAssign) -> Result<Vec<Wanted>, Error> {
     let topic = request.topic.as_str();
     let id = request.topic_id.as_str();
-    let mut partitions = Vec::new();
-    if request.partitions.is_empty() {
-        let start = convert::parse_offset_spec("start", request.start.clone())?;
+    let mut partitions = request.partitions.clone();
+    if partitions.is_empty() {
+        parse_offset_spec("start", request.start.clone())?;
+        if request.end.is_some() {
+            // Otherwise, a replay could succeed without the records of partitions that were just added.
+            context.recent_state().await?;
+        }
         let count = context.lookup(topic, id).await?.topic().partitions.len() as u32;
         for partition in 0..count {
-            partitions.push((start, context.target(topic, id, partition).await?));
+            partitions.push(PartitionStart { partition, start: request.start.clone(), end: None });
         }
     }
-    if request.partitions.len() > NAMED_PARTITIONS_MAX || partitions.len() > NAMED_PARTITIONS_MAX {
+    if partitions.len() > NAMED_PARTITIONS_MAX {
         let expected = format!("at most {NAMED_PARTITIONS_MAX} partitions");
         return Err(Error::field("partitions", expected));
     }
-    for named in &request.partitions {
-        let start = convert::parse_offset_spec("partitions.start", named.start.clone())?;
+    let common_end = parse_end("end", request.end.clone())?;
+    let mut all: Vec<Wanted> = Vec::with_capacity(partitions.len());
+    for named in partitions {
+        let start = parse_offset_spec("partitions.start", named.start)?;
+        let end = parse_end("partitions.end", named.end)?.or(common_end);
         let target = context.target(topic, id, named.partition).await?;
-        if partitions.iter().any(|(_, other)| other.partition == target.partition) {
+        if all.iter().any(|other| other.target.partition == target.partition) {
             return Err(Error::field("partitions", "different from each other"));
         }
-        partitions.push((start, target));
+        all.push(Wanted { target, start, end });
     }
-    Ok(partitions)
+    Ok(all)
+}
+
+fn parse_end(
+    field: &'static str,
+    end: Option<api::OffsetSpec>,
+) -> Result<Option<OffsetSpec>, Error> {
+    let Some(end) = end else { return Ok(None) };
+    // An end in the future skips no record, unlike a start.
+    parse_offset_spec(field, Some(api::OffsetSpec { allow_future_time: true, ..end })).map(Some)
+}
+
+/// Returns the end offset of each partition that has an end.
+async fn ends(
+    context: &Context,
+    topic: &str,
+    wanted: &[Wanted],
+    call: RequestContext,
+) -> Result<Vec<Option<u64>>, Error> {
+    let mut questions = Vec::new();
+    for wanted in wanted {
+        match wanted.end {
+            None => {}
+            // The offset need not exist.
+            Some(OffsetSpec::Offset(_)) => questions.push((OffsetSpec::Latest, wanted.target)),
+            Some(end) => questions.push((end, wanted.target)),
+        }
+    }
+    let mut answers = look_up(context, topic, questions, call).await?.into_iter();
+    let mut ends = Vec::with_capacity(wanted.len());
+    for wanted in wanted {
+        let Some(end) = wanted.end else {
+            ends.push(None);
+            continue;
+        };
+        let found = answers.next().expect("each question has an answer");
+        // Acknowledged records can wait behind an open transaction, above the high watermark. A client that has
+        // stored a record must find the record in its replay.
+        ends.push(Some(match end {
+            OffsetSpec::Latest => found.acknowledged_end,
+            OffsetSpec::Offset(offset) => offset.min(found.acknowledged_end),
+            OffsetSpec::Earliest | OffsetSpec::Time(_) => found.offset,
+        }));
+    }
+    Ok(ends)
 }

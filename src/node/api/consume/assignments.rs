@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use quipu_engine::cluster::State;
 use quipu_engine::cluster::command::Id;
-use quipu_engine::group::session_timeout;
 use quipu_engine::group::{Assignment, Group, ReleasedPartition};
 use quipu_protocol::proto::v1::LostReason;
 use tokio::time::Instant;
@@ -107,20 +106,31 @@ impl Assignments {
         }
     }
 
-    /// Notes a commit of the client.
-    pub(super) fn on_committed(&mut self, number: u64, next_offset: u64) {
-        if let Some(assigned) = self.by_number.get_mut(&number) {
-            assigned.committed = assigned.committed.max(next_offset);
-        }
+    /// Notes a commit of the client. Returns true if the committed offset has increased.
+    pub(super) fn on_committed(&mut self, number: u64, next_offset: u64) -> bool {
+        let Some(assigned) = self.by_number.get_mut(&number) else { return false };
+        let has_increased = next_offset > assigned.committed;
+        assigned.committed = assigned.committed.max(next_offset);
+        has_increased
+    }
+
+    /// Returns true if the stream has ever had an assignment with this id.
+    pub(super) fn has_existed(&self, number: u64) -> bool {
+        (1..=self.last_number).contains(&number)
+    }
+
+    /// Returns the assignments in which the client has records that it has not committed.
+    pub(super) fn uncommitted(&self) -> impl Iterator<Item = (u64, &AssignmentState)> {
+        let all = self.by_number.iter().map(|(number, assigned)| (*number, assigned));
+        all.filter(|(_, assigned)| {
+            matches!(assigned.phase, AssignmentPhase::Active | AssignmentPhase::Revoked(_))
+                && assigned.committed < assigned.delivered
+        })
     }
 
     /// Returns true if the client has records that it has not committed.
     pub(super) fn has_uncommitted(&self) -> bool {
-        let is_uncommitted = |assigned: &AssignmentState| {
-            matches!(assigned.phase, AssignmentPhase::Active | AssignmentPhase::Revoked(_))
-                && assigned.committed < assigned.delivered
-        };
-        self.by_number.values().any(is_uncommitted)
+        self.uncommitted().next().is_some()
     }
 
     /// Releases each revoked assignment whose delivered records are all committed.
@@ -174,20 +184,20 @@ impl Assignments {
         actions
     }
 
-    /// Applies the newest metadata.
+    /// Applies the newest metadata. An assignment that is revoked now has to be released by `release_by`.
     pub(super) fn follow(
         &mut self,
         state: &State,
         group: &Group,
         member: Id,
-        now: Instant,
+        release_by: Instant,
     ) -> Vec<Action> {
         let mut actions = self.remove_unassigned(state, group, member);
         for (number, assigned) in &mut self.by_number {
             let (topic, partition) = assigned.partition_id();
             let assignment = group.assignment(topic, partition);
             if assignment.is_some_and(Assignment::is_revoked) {
-                actions.extend(revoke(*number, assigned, now + session_timeout(group)));
+                actions.extend(revoke(*number, assigned, release_by));
             }
         }
         let current: BTreeSet<_> =
@@ -209,7 +219,7 @@ impl Assignments {
                 committed: 0,
             };
             if new.is_revoked() {
-                actions.extend(revoke(number, &mut assigned, now));
+                actions.extend(revoke(number, &mut assigned, release_by));
             } else {
                 actions.push(Action::Claim(number));
             }
@@ -296,7 +306,7 @@ mod tests {
 
     fn group(assignments: &[Assignment]) -> Group {
         let assignments = assignments.to_vec();
-        Group { session_timeout_ms: 1_000, assignments, ..Group::default() }
+        Group { assignments, ..Group::default() }
     }
 
     fn released(partition: u32, generation: u64) -> Action {
@@ -366,9 +376,9 @@ mod tests {
     #[test]
     fn an_assignment_is_lost_if_it_is_not_released_in_time() {
         let (state, mut assigned, now) = with_one();
-        assigned.follow(&state, &group(&[assignment(0, ME, 5, Some(OTHER))]), ME, now);
-        let until = assigned.deadline().unwrap();
-        assert_eq!(until, now + Duration::from_secs(1));
+        let until = now + Duration::from_secs(1);
+        assigned.follow(&state, &group(&[assignment(0, ME, 5, Some(OTHER))]), ME, until);
+        assert_eq!(assigned.deadline(), Some(until));
         assert!(assigned.expire_revocations(now).is_empty());
         let lost = Action::Lose(1, LostReason::Timeout);
         assert_eq!(assigned.expire_revocations(until), [lost, released(0, 5)]);

@@ -8,7 +8,7 @@ use quipu_engine::cluster::command::{CommandKind, Id};
 use quipu_engine::group::subscription::topics;
 use quipu_engine::group::{Group, JoinGroup, Member, Mode, Session, session_timeout};
 use quipu_protocol::proto::error::Effect;
-use quipu_protocol::proto::v1::ConsumeJoin;
+use quipu_protocol::proto::v1::{ConsumeJoin, ErrorReason};
 use quipu_protocol::types::NAME_BYTES_MAX;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
@@ -44,7 +44,7 @@ pub(super) fn heartbeat_interval(group: &Group) -> Duration {
 /// Adds the client of a request to its group.
 pub(super) async fn join(
     context: &Context,
-    join: ConsumeJoin,
+    mut join: ConsumeJoin,
     address: String,
 ) -> Result<Joined, Error> {
     check(&join)?;
@@ -62,8 +62,24 @@ pub(super) async fn join(
     if !join.group_id.is_empty() && !has_taken_over(context, &group, &join.group_id).await {
         return Err(Rejection::UnknownGroup(join.group).into());
     }
-    let id = requested_id.unwrap_or_else(|| Uuid::new_v4().into());
-    let number = propose(context, &group, &join, id, requested_id.is_some(), address).await?;
+    let mut returned = None;
+    if let Some(id) = requested_id {
+        match propose(context, &group, &join, id, true, address.clone()).await {
+            Ok(number) => returned = Some((id, number)),
+            // The group has removed the member, so the client joins as a new member, at the committed offsets.
+            Err(error) if error.reason() == Some(ErrorReason::UnknownMemberId) => {
+                join.positions.clear();
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    let (id, number) = match returned {
+        Some(returned) => returned,
+        None => {
+            let id = Uuid::new_v4().into();
+            (id, propose(context, &group, &join, id, false, address).await?)
+        }
+    };
     let session = context.sessions().begin(group.id, id, number);
     let mut group_updates = context.sessions().watch(group.id, &context.node().state());
     let is_in = |group: &Option<Arc<Group>>| group.as_ref().is_none_or(|g| g.generation >= number);
@@ -94,6 +110,10 @@ fn check(join: &ConsumeJoin) -> Result<(), Error> {
         if text.len() > NAME_BYTES_MAX {
             return Err(Error::field(field, format!("at most {NAME_BYTES_MAX} bytes")));
         }
+    }
+    if join.stored_batches && join.credit_bytes == 0 {
+        // Commits cannot pace such a member, because one stored batch can be hours of work.
+        return Err(Error::field("credit_bytes", "given, because `stored_batches` is"));
     }
     if join.positions.len() > POSITIONS_MAX {
         return Err(Error::field("positions", format!("at most {POSITIONS_MAX}")));

@@ -5,14 +5,14 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, OptionFuture};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use prost::Message as _;
 use quipu_engine::cluster::Rejection;
 use quipu_engine::cluster::command::{CommandKind, Id};
 use quipu_engine::group::{
     Group, LeaveGroups, LeavingMember, ReleaseAssignments, ReleasedPartition, Session,
-    disconnect_grace,
+    disconnect_grace, session_timeout,
 };
 use quipu_protocol::proto::error::Effect;
 use quipu_protocol::proto::v1::consume_response::Message as Response;
@@ -24,9 +24,13 @@ use super::assignments::{Action, AssignmentPhase, Assignments, left_ms};
 use super::fence::{FencedPartition, fence_and_load};
 use super::join::{Joined, heartbeat_interval};
 use super::multi_fetch::Position;
+use super::pace::Pace;
+use super::records::MESSAGE_RECORDS_MAX;
+use super::unsent::end_of_records;
 use crate::api::context::Context;
 use crate::api::error::Error;
 use crate::api::group::admin::check_cluster;
+use crate::api::group::lag;
 use crate::api::group::offsets::{Commit, check_metadata, commit};
 use crate::api::limits::NAMED_PARTITIONS_MAX;
 use crate::api::lookup::PartitionRef;
@@ -38,9 +42,15 @@ const PAUSE: Duration = Duration::from_millis(50);
 const COMMITS_MAX: usize = 64;
 /// Size of the unanswered commits above which further requests are not read, in bytes.
 const COMMITS_BYTES_MAX: usize = 1 << 20;
+/// Bounds for the pause between two look-ups of offsets that a member may have committed in a transaction.
+const POLL_PAUSE_MIN: Duration = Duration::from_millis(5);
+const POLL_PAUSE_MAX: Duration = Duration::from_secs(1);
 
 type Fencing = BoxFuture<'static, (u64, Result<FencedPartition, Error>)>;
-type Committing = BoxFuture<'static, api::ConsumeCommitted>;
+/// A running commit: its `request_id`, and the outcome for each of its assignments.
+type Committing = BoxFuture<'static, (u64, Vec<(u64, Result<u64, Error>)>)>;
+/// A running look-up of committed offsets: the offset of each assignment.
+type Polling = BoxFuture<'static, Vec<(u64, u64)>>;
 type Releasing = BoxFuture<'static, ()>;
 
 /// An instruction from the member to its stream.
@@ -85,10 +95,23 @@ pub(super) struct Member {
     releasing: FuturesUnordered<Releasing>,
     outputs: Vec<Output>,
     is_leaving: bool,
+    /// `None` if credit limits the records of the member.
+    pace: Option<Pace>,
+    /// The time for which the member may keep a revoked partition.
+    revocation_timeout: Duration,
+    /// The time at which the client last got records or committed.
+    active_at: Instant,
+    /// True once the client has sent a commit on this stream.
+    commits_on_stream: bool,
+    polling: Option<Polling>,
 }
 
 impl Member {
-    pub(super) fn new(context: &Context, joined: Joined) -> Result<Self, Error> {
+    pub(super) fn new(
+        context: &Context,
+        joined: Joined,
+        processing_timeout: Duration,
+    ) -> Result<Self, Error> {
         let Joined { join, group, member, number, session, group_updates } = joined;
         let grace = group.member(member).map(|member| disconnect_grace(&group, member));
         let response = api::ConsumeJoined {
@@ -98,6 +121,11 @@ impl Member {
             heartbeat_interval_ms: heartbeat_interval(&group).as_millis() as u32,
             disconnect_timeout_ms: grace.unwrap_or_default().as_millis() as u32,
         };
+        let is_paced = join.credit_bytes == 0;
+        // A simple member does not know of revocations. It processes all records that it has got, so an earlier end would
+        // let two members process the same partition.
+        let revocation_timeout =
+            if is_paced { processing_timeout } else { session_timeout(&group) };
         let mut member = Self {
             context: context.clone(),
             group,
@@ -115,6 +143,11 @@ impl Member {
             releasing: FuturesUnordered::new(),
             outputs: vec![Output::Send(Response::Joined(response))],
             is_leaving: false,
+            pace: is_paced.then(Pace::default),
+            revocation_timeout,
+            active_at: Instant::now(),
+            commits_on_stream: false,
+            polling: None,
         };
         member.follow()?;
         Ok(member)
@@ -148,9 +181,31 @@ impl Member {
         self.assignments.has_uncommitted()
     }
 
-    /// Notes that the client was sent records below `next_offset`.
-    pub(super) fn on_delivered(&mut self, assignment_id: u64, next_offset: u64) {
-        self.assignments.on_delivered(assignment_id, next_offset);
+    /// Returns true if commits pace the member, and not credit.
+    pub(super) fn is_paced(&self) -> bool {
+        self.pace.is_some()
+    }
+
+    /// Returns the number of single records that the next message may have. 0 means that the member must commit first.
+    pub(super) fn room(&self) -> usize {
+        self.pace.as_ref().map_or(MESSAGE_RECORDS_MAX, Pace::room)
+    }
+
+    /// Returns the time at which the client last got records or committed.
+    pub(super) fn active_at(&self) -> Instant {
+        self.active_at
+    }
+
+    /// Notes that a message with records is sent to the client.
+    pub(super) fn on_delivered(&mut self, data: &api::ConsumeData) {
+        // A client that commits only the records that it gets is not slow, so offsets after the last record do not count.
+        let Some(end_offset) = end_of_records(data) else { return };
+        self.active_at = Instant::now();
+        self.assignments.on_delivered(data.assignment_id, end_offset);
+        if let Some(pace) = &mut self.pace {
+            let bytes = data.credit_used_bytes as usize;
+            pace.on_sent(data.assignment_id, end_offset, data.records.len(), bytes, self.active_at);
+        }
     }
 
     pub(super) fn on_commit(&mut self, commit: api::ConsumeCommit) -> Result<(), Error> {
@@ -158,10 +213,42 @@ impl Member {
             let expected = format!("at most {NAMED_PARTITIONS_MAX} offsets");
             return Err(Error::field("commit.offsets", expected));
         }
-        self.queued_bytes += commit.encoded_len();
-        self.queue.push_back(Queued::Commit(commit));
+        self.active_at = Instant::now();
+        self.commits_on_stream = true;
+        // The next look-up is planned from now on.
+        self.polling = None;
+        for offset in &commit.offsets {
+            if commit.request_id == 0 && !self.assignments.has_existed(offset.assignment_id) {
+                let expected = "the `assignment_id` of a `data` message of this stream";
+                return Err(Error::field("commit.offsets.assignment_id", expected));
+            }
+            if let Some(pace) = &mut self.pace {
+                pace.on_commit(offset.assignment_id, offset.next_offset, self.active_at);
+            }
+        }
+        self.enqueue(commit);
         self.run_queue();
         Ok(())
+    }
+
+    /// Adds a commit to the queue. Commits without an answer are merged while they wait. Otherwise, a member that commits
+    /// each small message could process only as many messages as its partitions can sync.
+    fn enqueue(&mut self, commit: api::ConsumeCommit) {
+        if let Some(Queued::Commit(last)) = self.queue.back_mut()
+            && last.request_id == 0
+            && commit.request_id == 0
+            && last.offsets.len() + commit.offsets.len() <= NAMED_PARTITIONS_MAX
+        {
+            self.queued_bytes -= last.encoded_len();
+            for offset in commit.offsets {
+                last.offsets.retain(|earlier| earlier.assignment_id != offset.assignment_id);
+                last.offsets.push(offset);
+            }
+            self.queued_bytes += last.encoded_len();
+            return;
+        }
+        self.queued_bytes += commit.encoded_len();
+        self.queue.push_back(Queued::Commit(commit));
     }
 
     pub(super) fn on_revoke_ack(&mut self, assignment_ids: Vec<u64>) {
@@ -181,8 +268,11 @@ impl Member {
     /// Cancel safe: work that has begun continues with the next call.
     ///
     /// # Errors
-    /// The client is no longer a member, or a partition cannot be claimed.
+    /// The client is no longer a member, a partition cannot be claimed, or a commit without an answer has failed.
     pub(super) async fn step(&mut self) -> Result<(), Error> {
+        if self.is_paced() && self.polling.is_none() && self.has_uncommitted() {
+            self.polling = Some(self.poll_offsets());
+        }
         let revoked_until = self.assignments.deadline();
         let overdue = async {
             match revoked_until {
@@ -202,7 +292,8 @@ impl Member {
                 Ok(()) => self.follow()?,
                 Err(_) => return Err(Error::Draining),
             },
-            committed = committing => self.on_committed(committed),
+            (request_id, outcomes) = committing => self.on_committed(request_id, outcomes)?,
+            Some(offsets) = OptionFuture::from(self.polling.as_mut()) => self.on_polled(offsets),
             Some((assignment_id, claimed)) = self.fencings.next() => {
                 self.on_claimed(assignment_id, claimed)?;
             }
@@ -237,22 +328,23 @@ impl Member {
                 let text = "the member has joined again on another stream".to_owned();
                 return Err(Error::Precondition(text));
             }
-            None => return Err(self.removal(&group).into()),
+            None => return Err(self.removal(&group)),
         }
         let state = self.context.node().state();
-        let actions = self.assignments.follow(&state, &group, self.id, Instant::now());
+        let release_by = Instant::now() + self.revocation_timeout;
+        let actions = self.assignments.follow(&state, &group, self.id, release_by);
         self.group = group;
         self.apply_actions(actions);
         Ok(())
     }
 
     /// Returns the reason why the member is not in the group any more.
-    fn removal(&self, group: &Group) -> Rejection {
+    fn removal(&self, group: &Group) -> Error {
         let is_replaced = group.members.iter().any(|member| member.instance == self.instance_id);
         if is_replaced && !self.instance_id.is_empty() {
-            Rejection::FencedInstance(self.instance_id.clone())
+            Rejection::FencedInstance(self.instance_id.clone()).into()
         } else {
-            Rejection::UnknownMember(self.id.uuid().to_string())
+            Error::SessionExpired
         }
     }
 
@@ -267,6 +359,7 @@ impl Member {
                     revoked.push(assignment_id);
                 }
                 Action::Lose(assignment_id, reason) => {
+                    self.forget(assignment_id);
                     self.outputs.push(Output::Stop(assignment_id));
                     let assignment_ids = vec![assignment_id];
                     let lost = api::ConsumeLost { assignment_ids, reason: reason.into() };
@@ -283,6 +376,13 @@ impl Member {
         if !released.is_empty() {
             let release = release(self.context.clone(), self.group.id, self.id, released);
             self.releasing.push(Box::pin(release));
+        }
+    }
+
+    /// Stops waiting for the commits of an assignment.
+    fn forget(&mut self, assignment_id: u64) {
+        if let Some(pace) = &mut self.pace {
+            pace.forget(assignment_id);
         }
     }
 
@@ -335,6 +435,7 @@ impl Member {
             next_offset,
             high_watermark: progress.high_watermark,
             log_start_offset: progress.log_start_offset,
+            end_offset: None,
         };
         let assignment = api::Assignment {
             assignment_id,
@@ -347,6 +448,7 @@ impl Member {
             metadata: progress.metadata,
             high_watermark: position.high_watermark,
             log_start_offset: position.log_start_offset,
+            end_offset: None,
         };
         let topic = assignment.topic.clone();
         let target = activated.target;
@@ -370,6 +472,11 @@ impl Member {
                 Queued::Release(assignment_ids) => {
                     let actions = self.assignments.release(&assignment_ids);
                     self.apply_actions(actions);
+                    for assignment_id in assignment_ids {
+                        if self.assignments.committable(assignment_id).is_none() {
+                            self.forget(assignment_id);
+                        }
+                    }
                 }
             }
         }
@@ -381,16 +488,10 @@ impl Member {
         let member = self.id;
         let commits = request.offsets.iter().map(|offset| self.commit_of(offset)).collect();
         self.committing = Some(Box::pin(async move {
-            use api::assignment_commit_outcome::Outcome;
             let call = RequestContext::for_stream_item(CallSource::INTERNAL);
             let outcomes = commit(&context, &group, member, commits, call).await;
-            let outcome = |(offset, outcome): (&api::AssignmentCommit, Result<u64, Error>)| {
-                let error = |error: Error| Outcome::Error(error.detail());
-                let outcome = Some(outcome.map_or_else(error, Outcome::NextOffset));
-                api::AssignmentCommitOutcome { assignment_id: offset.assignment_id, outcome }
-            };
-            let outcomes = request.offsets.iter().zip(outcomes).map(outcome).collect();
-            api::ConsumeCommitted { request_id: request.request_id, outcomes }
+            let assignment_ids = request.offsets.iter().map(|offset| offset.assignment_id);
+            (request.request_id, assignment_ids.zip(outcomes).collect())
         }));
     }
 
@@ -407,22 +508,98 @@ impl Member {
         })
     }
 
-    fn on_committed(&mut self, committed: api::ConsumeCommitted) {
+    fn on_committed(
+        &mut self,
+        request_id: u64,
+        outcomes: Vec<(u64, Result<u64, Error>)>,
+    ) -> Result<(), Error> {
         use api::assignment_commit_outcome::Outcome;
         self.committing = None;
-        for outcome in &committed.outcomes {
-            if let Some(Outcome::NextOffset(next_offset)) = outcome.outcome {
-                self.assignments.on_committed(outcome.assignment_id, next_offset);
+        let mut answers = Vec::new();
+        for (assignment_id, outcome) in outcomes {
+            let outcome = match outcome {
+                Ok(next_offset) => {
+                    self.assignments.on_committed(assignment_id, next_offset);
+                    Outcome::NextOffset(next_offset)
+                }
+                // The client does not read answers, so it would continue as if the offset were committed.
+                Err(error) if request_id == 0 && !is_obsolete(&error) => return Err(error),
+                Err(error) => Outcome::Error(error.detail()),
+            };
+            answers.push(api::AssignmentCommitOutcome { assignment_id, outcome: Some(outcome) });
+        }
+        if request_id != 0 {
+            let committed = api::ConsumeCommitted { request_id, outcomes: answers };
+            self.outputs.push(Output::Send(Response::Committed(committed)));
+        }
+        self.release_processed();
+        self.run_queue();
+        Ok(())
+    }
+
+    /// Looks up the committed offsets of assignments with uncommitted records, after a pause. A member can commit with
+    /// `Write` or `CommitOffsets`, also at another node. Without this, such a member would get no further records.
+    fn poll_offsets(&self) -> Polling {
+        let pause = if self.commits_on_stream {
+            POLL_PAUSE_MAX
+        } else {
+            (self.active_at.elapsed() / 4).clamp(POLL_PAUSE_MIN, POLL_PAUSE_MAX)
+        };
+        let uncommitted = self.assignments.uncommitted();
+        let uncommitted: Vec<_> = uncommitted
+            .map(|(id, assigned)| (id, assigned.target.log, assigned.generation))
+            .collect();
+        let context = self.context.clone();
+        let group = self.group.id;
+        Box::pin(async move {
+            sleep(pause).await;
+            let logs = uncommitted.iter().map(|(_, log, _)| (*log, 0)).collect();
+            // A partition without a leader must not hold up the others for long.
+            let call = RequestContext::for_stream_item(CallSource::INTERNAL);
+            let call = RequestContext { deadline: Instant::now() + POLL_PAUSE_MAX, ..call };
+            let found = lag::measure(&context, group, logs, call).await;
+            let mut offsets = Vec::new();
+            for ((assignment_id, _, generation), found) in uncommitted.into_iter().zip(found) {
+                // After an error, the next look-up asks again. The offset of another generation can come from a reset.
+                if let Ok(found) = found
+                    && found.generation == generation
+                {
+                    offsets.push((assignment_id, found.offset));
+                }
+            }
+            offsets
+        })
+    }
+
+    fn on_polled(&mut self, offsets: Vec<(u64, u64)>) {
+        self.polling = None;
+        for (assignment_id, next_offset) in offsets {
+            if !self.assignments.on_committed(assignment_id, next_offset) {
+                continue;
+            }
+            self.active_at = Instant::now();
+            if let Some(pace) = &mut self.pace {
+                pace.on_commit(assignment_id, next_offset, self.active_at);
             }
         }
-        self.outputs.push(Output::Send(Response::Committed(committed)));
+        self.release_processed();
+    }
+
+    /// Releases the revoked partitions whose records are all committed.
+    fn release_processed(&mut self) {
         let released = self.assignments.release_processed();
         if !released.is_empty() {
             let release = release(self.context.clone(), self.group.id, self.id, released);
             self.releasing.push(Box::pin(release));
         }
-        self.run_queue();
     }
+}
+
+/// Returns true if a member continues after a commit has failed with this error. Either the assignment has ended, for
+/// example by a reset of the offsets, or a transaction of the member has committed a later offset first.
+fn is_obsolete(error: &Error) -> bool {
+    use ErrorReason::{IllegalGeneration, OffsetRegressed, PartitionNotAssigned};
+    matches!(error.reason(), Some(PartitionNotAssigned | IllegalGeneration | OffsetRegressed))
 }
 
 /// Records in the metadata that a member has released partitions. Retries until it succeeds.

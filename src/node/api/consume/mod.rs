@@ -11,12 +11,13 @@
 //! | `join` | adds a member to its group |
 //! | `member` | the assignments and commits of a member |
 //! | `assignments` | the state of the assignments; pure |
+//! | `pace` | limits the uncommitted records of a member without credit; pure |
 //! | `fence` | fences the former owner of a partition |
 //!
 //! # How a partition moves to another member
 //! 1. The metadata names the next member.
 //! 2. The stream of the present member sends no more records, and releases the partition as soon as
-//!    the member has committed what it was sent, or after the session timeout.
+//!    the member has committed what it was sent, or after a time limit.
 //! 3. The metadata assigns the partition to the next member, in a later generation.
 //! 4. The stream of that member appends a fence to the partition's log, reads the committed offset,
 //!    and then sends records. The fence rejects later commits of the former member.
@@ -27,6 +28,7 @@ mod fence;
 mod join;
 mod member;
 mod multi_fetch;
+mod pace;
 pub(crate) mod records;
 mod stream;
 mod unsent;

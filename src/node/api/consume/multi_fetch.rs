@@ -52,10 +52,23 @@ const READ_TIMEOUT: Duration = Duration::from_secs(20);
 pub(super) struct Position {
     /// The next offset to read.
     pub(super) next_offset: u64,
-    /// First offset that is not committed, as of the last response.
+    /// First offset that is not replicated to a majority, as of the last response.
     pub(super) high_watermark: u64,
     /// First offset that can be read, as of the last response.
     pub(super) log_start_offset: u64,
+    /// The offset at which reading ends. `None` to wait for new records forever.
+    pub(super) end_offset: Option<u64>,
+}
+
+impl Position {
+    /// Continues at an offset, but not after the end.
+    fn advance_to(&mut self, offset: u64) {
+        self.next_offset = offset.min(self.end_offset.unwrap_or(u64::MAX));
+    }
+
+    fn is_at_end(&self) -> bool {
+        self.end_offset.is_some_and(|end| self.next_offset >= end)
+    }
 }
 
 /// The result of a partition's turn.
@@ -112,7 +125,7 @@ struct PartitionReader {
     reads_leader: bool,
     /// The time of the first error since the last successful read.
     failing_since: Option<Instant>,
-    /// Ends the wait for records when the partition is removed.
+    /// Ends the wait for records when the partition is removed or rewound.
     waits: Option<oneshot::Sender<()>>,
 }
 
@@ -195,7 +208,12 @@ impl MultiFetcher {
         is_stalled
     }
 
-    /// Adds a partition under a new key.
+    /// Returns true if no partition is left to read.
+    pub(super) fn is_empty(&self) -> bool {
+        self.parts.is_empty()
+    }
+
+    /// Adds a partition under a new key. The partition is removed when it has reached its end.
     pub(super) fn add(
         &mut self,
         key: u64,
@@ -203,6 +221,9 @@ impl MultiFetcher {
         target: PartitionRef,
         position: Position,
     ) {
+        if position.is_at_end() {
+            return;
+        }
         let part = PartitionReader {
             topic,
             target,
@@ -222,6 +243,15 @@ impl MultiFetcher {
     pub(super) fn remove(&mut self, key: u64) {
         self.parts.remove(&key);
         self.ready.retain(|ready| *ready != key);
+    }
+
+    /// Reads a partition again from an offset of its last event, after the other partitions that have records.
+    pub(super) fn rewind(&mut self, key: u64, offset: u64) {
+        let Some(part) = self.parts.get_mut(&key) else { return };
+        assert_ne!(part.at, ReadState::Read, "a running read would move the position of {key}");
+        part.position.next_offset = offset;
+        // This ends a wait for new records.
+        part.waits = None;
     }
 
     /// Pauses or resumes a partition.
@@ -303,9 +333,13 @@ impl MultiFetcher {
             Err(error) => {
                 let from_offset = part.position.next_offset;
                 if let Some(to_offset) = error.log_start().filter(|start| *start > from_offset) {
-                    part.position.next_offset = to_offset;
+                    part.position.advance_to(to_offset);
                     part.position.log_start_offset = to_offset;
                     part.at = ReadState::Ready;
+                    let to_offset = part.position.next_offset;
+                    if part.position.is_at_end() {
+                        self.remove(key);
+                    }
                     self.enqueue(key);
                     return Some(FetchEvent::Gap { from_offset, to_offset });
                 }
@@ -326,13 +360,15 @@ impl MultiFetcher {
             return None;
         }
         let from_offset = position.next_offset;
-        position.next_offset = found.next_offset;
+        position.advance_to(found.next_offset);
         part.at = ReadState::Ready;
         let position = part.position;
         let topic = part.topic.clone();
         let partition = part.target.partition;
-        // At the end of the log, another read would find nothing.
-        if found.next_offset >= found.high_watermark {
+        if position.is_at_end() {
+            self.remove(key);
+        } else if found.next_offset >= found.high_watermark {
+            // At the end of the log, another read would find nothing.
             self.wait_for_more(key);
         } else {
             self.enqueue(key);
@@ -393,10 +429,11 @@ impl MultiFetcher {
         part.at = ReadState::Wait;
         let (waits, removed) = oneshot::channel();
         part.waits = Some(waits);
+        let did_read_leader = part.reads_leader;
         self.waiting.push(Box::pin(async move {
             let reads_leader = tokio::select! {
                 reads_leader = until => reads_leader,
-                _ = removed => false,
+                _ = removed => did_read_leader,
             };
             (key, reads_leader)
         }));
@@ -472,6 +509,7 @@ fn request(part: &PartitionReader, max_bytes: u32, wait: Duration) -> FetchReque
         max_bytes,
         max_wait_ms: wait.as_millis() as u32,
         leader_only: part.reads_leader,
-        end_offset: None,
+        end_offset: part.position.end_offset,
+        stored_batches: true,
     }
 }

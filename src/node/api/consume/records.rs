@@ -1,34 +1,134 @@
-//! Converts batches for readers: removes records before the start offset and records that a filter
-//! leaves out, and decompresses on request.
+//! Converts batches for readers.
 //!
-//! Converted batches have no gaps between their offsets, also those from compacted ones. So clients that ask for plain
-//! batches need not know about compaction.
+//! [`to_plain`] decompresses a batch, and removes the records that the reader does not want. Its batches have no gaps
+//! between their offsets, also if they come from a compacted batch. [`Records`] turns such batches into the single
+//! records that clients get by default.
 
 use std::ops::Range;
 use std::sync::Arc;
 
-use bytes::Bytes;
+use bytes::{Buf as _, Bytes};
+use prost::Message as _;
+use prost::encoding::{DecodeContext, decode_key, message, skip_field};
 use quipu_protocol::batch::{
     PlainBatch, RecordView, Scratch, Splitter, Verified, decompressed_bytes, payload_crc,
     plain_bytes, verify_stored,
 };
 use quipu_protocol::filter::Filter;
-use quipu_protocol::proto::v1::StoredBatch;
+use quipu_protocol::proto::v1::{Header, LogRecord, StoredBatch, StoredRecord};
 
 use crate::api::context::Context;
 use crate::api::convert::encoded_bytes;
 use crate::api::error::Error;
 
 /// The maximum length of a message with several converted records, in bytes.
-const PLAIN_BYTES: usize = 256 << 10;
+pub(super) const PLAIN_BYTES: usize = 256 << 10;
 
-/// Returns true if a reader that starts at `start` needs other bytes than the stored ones.
-pub(super) fn is_to_convert(stored: &StoredBatch, start: u64, wants_plain: bool) -> bool {
-    let is_plain = stored.compacted.is_empty() && decompressed_bytes(&stored.batch).is_none();
-    stored.base_offset < start || wants_plain && !is_plain
+/// The maximum number of single records in a message of a stream. A simple member commits after each message.
+pub(super) const MESSAGE_RECORDS_MAX: usize = 500;
+/// The maximum size of the single records in a message of a stream, in bytes.
+pub(super) const MESSAGE_BYTES: usize = 1 << 20;
+/// Space for the fields of a message besides its records, in bytes.
+pub(crate) const HEAD_BYTES: usize = 1 << 10;
+/// The number of the field `RecordBatch.records`.
+pub(crate) const RECORDS_FIELD: u32 = 2;
+
+/// The form in which a client gets records.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Form {
+    /// Single records with their offsets, in messages of at most `accepted_bytes`.
+    Records { accepted_bytes: usize },
+    /// Batches as the log stores them.
+    StoredBatches,
 }
 
-/// Returns the matching records of a batch from offset `start` on, in uncompressed batches for
+/// Collects the single records of one message.
+#[derive(Debug)]
+pub(crate) struct Records {
+    pub(crate) taken: Vec<StoredRecord>,
+    /// The size of `taken` in the message.
+    pub(crate) encoded_bytes: usize,
+    /// The size of `taken` in the message, and that of its structs. An empty header has 2 bytes in a batch, and
+    /// 56 bytes as a struct.
+    weight: usize,
+    weight_max: usize,
+    records_max: usize,
+    accepted_bytes: usize,
+}
+
+impl Records {
+    /// Begins a message. It gets at least one record, and otherwise stays within both limits.
+    pub(crate) fn new(records_max: usize, bytes_max: usize, accepted_bytes: usize) -> Self {
+        Self {
+            taken: Vec::new(),
+            encoded_bytes: 0,
+            weight: 0,
+            weight_max: bytes_max.min(accepted_bytes.saturating_sub(HEAD_BYTES)),
+            records_max,
+            accepted_bytes,
+        }
+    }
+
+    /// Moves records from the front of an uncompressed batch into the message, without copies of keys and values.
+    /// Returns false if the message is full. The batch then describes its remaining records, except for its checksum.
+    ///
+    /// # Errors
+    /// [`Error::MessageTooLarge`] if the first record of the message is larger than the client accepts.
+    pub(crate) fn take_from(&mut self, plain: &mut StoredBatch) -> Result<bool, Error> {
+        while plain.record_count > 0 {
+            if self.taken.len() >= self.records_max {
+                return Ok(false);
+            }
+            let mut rest = plain.batch.clone();
+            let LogRecord { key, value, headers, event_time_ms } = decode_next(&mut rest)?;
+            let offset = plain.base_offset;
+            let append_time_ms = plain.append_time_ms;
+            let record =
+                StoredRecord { key, value, headers, event_time_ms, offset, append_time_ms };
+            let bytes = message::encoded_len(1, &record);
+            let weight =
+                bytes + size_of::<StoredRecord>() + record.headers.len() * size_of::<Header>();
+            if !self.taken.is_empty() && self.weight + weight > self.weight_max {
+                return Ok(false);
+            }
+            if bytes + HEAD_BYTES > self.accepted_bytes {
+                return Err(Error::MessageTooLarge { offset, max: self.accepted_bytes as u64 });
+            }
+            self.taken.push(record);
+            self.encoded_bytes += bytes;
+            self.weight += weight;
+            plain.batch = rest;
+            plain.base_offset += 1;
+            plain.record_count -= 1;
+        }
+        Ok(true)
+    }
+}
+
+/// Removes the first record from the encoding of an uncompressed batch.
+fn decode_next(batch: &mut Bytes) -> Result<LogRecord, Error> {
+    let invalid = |_| Error::Unexpected("a stored record is invalid");
+    while batch.has_remaining() {
+        let (field, wire_type) = decode_key(batch).map_err(invalid)?;
+        if field == RECORDS_FIELD {
+            return LogRecord::decode_length_delimited(batch).map_err(invalid);
+        }
+        skip_field(wire_type, field, batch, DecodeContext::default()).map_err(invalid)?;
+    }
+    Err(Error::Unexpected("a stored batch has fewer records than its header says"))
+}
+
+/// Returns true if a reader of these offsets needs other bytes than the stored ones.
+pub(crate) fn is_to_convert(stored: &StoredBatch, offsets: &Range<u64>, form: Form) -> bool {
+    let end_offset = stored.base_offset + u64::from(stored.record_count);
+    if stored.base_offset < offsets.start || end_offset > offsets.end {
+        return true;
+    }
+    let is_plain = stored.compacted.is_empty() && decompressed_bytes(&stored.batch).is_none();
+    form != Form::StoredBatches && !is_plain
+}
+
+/// Returns the matching records of a batch at some offsets, in uncompressed batches for
 /// messages of about 256 KiB.
 ///
 /// # Errors
@@ -36,13 +136,13 @@ pub(super) fn is_to_convert(stored: &StoredBatch, start: u64, wants_plain: bool)
 pub(crate) async fn to_plain(
     context: &Context,
     stored: StoredBatch,
-    start: u64,
+    offsets: Range<u64>,
     filter: Option<Arc<Filter>>,
 ) -> Result<Vec<Vec<StoredBatch>>, Error> {
     let bytes = plain_bytes(stored.payload());
     let counters = context.counters().clone();
     let converted = context.compute_filtered(bytes, filter, move |scratch, filter| {
-        convert(&stored, start, scratch, |record| {
+        convert(&stored, offsets, scratch, |record| {
             filter.is_none_or(|filter| counters.count_filtered(filter.matches(record)))
         })
     });
@@ -91,14 +191,14 @@ fn verify<'a>(stored: &'a StoredBatch, scratch: &'a mut Scratch) -> Result<Verif
 
 fn convert(
     stored: &StoredBatch,
-    start: u64,
+    offsets: Range<u64>,
     scratch: &mut Scratch,
     is_wanted: impl Fn(&RecordView<'_>) -> bool,
 ) -> Result<Vec<Vec<StoredBatch>>, Error> {
-    let records = verify(stored, scratch)?.records();
+    let records = records_at(stored, offsets, scratch)?.map(|(_, record)| record);
     let mut splitter = Splitter::new(PLAIN_BYTES);
     let mut next = 0;
-    for record in records.skip_to(start.saturating_sub(stored.base_offset)).filter(is_wanted) {
+    for record in records.filter(is_wanted) {
         if record.offset_delta != next {
             splitter.close();
         }
@@ -135,6 +235,9 @@ mod tests {
 
     use super::*;
     use crate::api::convert::stored_batch;
+
+    const ALL: Range<u64> = 0..u64::MAX;
+    const RECORDS: Form = Form::Records { accepted_bytes: 4 << 20 };
 
     fn stored(codec: Codec, records: u64, len: usize) -> StoredBatch {
         let mut builder = BatchBuilder::new(Limits::default());
@@ -180,19 +283,24 @@ mod tests {
     }
 
     #[test]
-    fn records_before_the_start_are_left_out() {
+    fn records_before_the_start_and_after_the_end_are_left_out() {
         let stored = stored(Codec::None, 10, 20);
-        assert!(is_to_convert(&stored, 107, false) && !is_to_convert(&stored, 100, true));
-        let plain = convert(&stored, 107, &mut Scratch::default(), |_| true).unwrap();
-        assert_eq!(numbers(&plain), [(107, 7), (108, 8), (109, 9)]);
+        assert!(is_to_convert(&stored, &(107..110), Form::StoredBatches));
+        assert!(is_to_convert(&stored, &(100..109), Form::StoredBatches));
+        assert!(!is_to_convert(&stored, &(100..110), RECORDS));
+        let plain = convert(&stored, 106..109, &mut Scratch::default(), |_| true).unwrap();
+        assert_eq!(numbers(&plain), [(106, 6), (107, 7), (108, 8)]);
         assert_eq!((plain[0][0].append_time_ms, plain[0][0].leader_epoch), (5, 6));
     }
 
     #[test]
     fn a_compressed_batch_becomes_several_plain_ones_that_fit_a_message() {
         let stored = stored(Codec::Lz4, 5_000, 1_000);
-        assert!(is_to_convert(&stored, 0, true) && !is_to_convert(&stored, 0, false));
-        let plain = convert(&stored, 0, &mut Scratch::default(), |_| true).unwrap();
+        assert!(
+            is_to_convert(&stored, &ALL, RECORDS)
+                && !is_to_convert(&stored, &ALL, Form::StoredBatches)
+        );
+        let plain = convert(&stored, ALL, &mut Scratch::default(), |_| true).unwrap();
         assert!(
             plain.len() >= 4 && plain.iter().flatten().all(|batch| batch.batch.len() < 3 << 20)
         );
@@ -201,9 +309,33 @@ mod tests {
     }
 
     #[test]
+    fn a_message_takes_as_many_records_as_fit_and_the_next_one_continues() {
+        let mut batch = stored(Codec::None, 10, 1_000);
+        let mut take = |records_max, bytes_max| {
+            let mut records = Records::new(records_max, bytes_max, 4 << 20);
+            let has_all = records.take_from(&mut batch).unwrap();
+            let is_its_own = |record: &StoredRecord| {
+                record.value.as_ref().unwrap()[..8] == (record.offset - 100).to_le_bytes()
+            };
+            assert!(records.taken.iter().all(is_its_own));
+            (Vec::from_iter(records.taken.iter().map(|record| record.offset)), has_all)
+        };
+        assert_eq!(take(3, 1 << 20), (vec![100, 101, 102], false));
+        assert_eq!(take(500, 1), (vec![103], false));
+        assert_eq!(take(500, 3_000), (vec![104, 105], false));
+        assert_eq!(take(500, 1 << 20), (vec![106, 107, 108, 109], true));
+    }
+
+    #[test]
+    fn a_record_that_the_client_does_not_accept_is_an_error() {
+        let taken = Records::new(1, 1, 2_000).take_from(&mut stored(Codec::None, 1, 2_000));
+        assert!(matches!(taken, Err(Error::MessageTooLarge { offset: 100, max: 2_000 })));
+    }
+
+    #[test]
     fn a_corrupt_batch_is_an_error() {
         let damaged = StoredBatch { crc: 1, ..stored(Codec::None, 1, 20) };
-        assert!(convert(&damaged, 0, &mut Scratch::default(), |_| true).is_err());
+        assert!(convert(&damaged, ALL, &mut Scratch::default(), |_| true).is_err());
     }
 
     proptest::proptest! {
@@ -216,8 +348,8 @@ mod tests {
             let mut found = Vec::new();
             for batch in batches {
                 let stored = stored_batch(Entry::of_compacted(1, batch));
-                assert!(is_to_convert(&stored, 0, true));
-                for plain in convert(&stored, start, &mut scratch, |_| true).unwrap().iter().flatten() {
+                assert!(is_to_convert(&stored, &ALL, RECORDS));
+                for plain in convert(&stored, start..u64::MAX, &mut scratch, |_| true).unwrap().iter().flatten() {
                     let (crc, limits) = (Some(plain.crc), Limits::default());
                     let verified = quipu_protocol::batch::verify(&plain.batch, crc, &limits, &mut scratch);
                     let records = verified.unwrap().records();

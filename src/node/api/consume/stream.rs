@@ -3,31 +3,38 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use futures_util::future::OptionFuture;
+use futures_util::future::{BoxFuture, FutureExt as _, OptionFuture, pending};
 use futures_util::stream::TryStreamExt as _;
+use quipu_engine::group::session_timeout;
 use quipu_protocol::proto::v1 as api;
 use quipu_protocol::proto::v1::consume_request::Message as Request;
 use quipu_protocol::proto::v1::consume_response::Message as Response;
-use tokio::sync::mpsc;
+use tokio::sync::mpsc::{self, OwnedPermit};
 use tokio::time::{Instant, sleep_until};
 
 use super::join::join;
 use super::member::{Member, Output};
 use super::multi_fetch::{FetchEvent, MultiFetcher, Position};
+use super::records::{Form, MESSAGE_RECORDS_MAX};
 use super::unsent::Unsent;
 use super::{CREDIT_BYTES_MAX, assign, credit};
 use crate::api::context::Context;
-use crate::api::counters::add;
 use crate::api::error::Error;
-use crate::api::lifetime::{Lifetime, Messages, StreamContext};
+use crate::api::lifetime::{End, Lifetime, Messages, StreamContext};
 use crate::api::quota::{RECHECK_INTERVAL, Throttle};
 use crate::api::read_buffer::Disconnect;
+use crate::api::silence::Silence;
 use crate::peer::{CallSource, RequestContext};
 
 /// Maximum number of responses that wait for the client. At the limit, its requests are not read.
 const OUTBOX_MAX: usize = 64;
 /// The heartbeat interval of streams without a group.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
+/// Time after which a slow member gets the records of its next partition. One read can be hours of work for such a member.
+const TURN_MAX: Duration = Duration::from_secs(1);
+/// Time for which a stream that has to end waits for the last commits of a paced member. The member would otherwise
+/// process these records again on its next stream.
+const LAST_COMMITS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The connection's side of a stream.
 pub(super) struct Stream {
@@ -38,6 +45,7 @@ pub(super) struct Stream {
     responses: mpsc::Sender<Result<api::ConsumeResponse, Error>>,
     lifetime: Lifetime,
     client: Disconnect,
+    silence: Silence,
     /// IP address of the client.
     address: String,
     throttle: Throttle,
@@ -47,7 +55,8 @@ pub(super) struct Stream {
 ///
 /// * The fetcher reads only while `outbox` and `unsent` are empty. So a client that does not read
 ///   uses the memory of one turn at most.
-/// * A message with records is sent only if the client has given credit, and if the quota of its user allows it.
+/// * A message with records is sent only if the client has given credit or has committed enough, and if the quota of its
+///   user allows it.
 struct Running {
     stream: Stream,
     feed: MultiFetcher,
@@ -56,11 +65,15 @@ struct Running {
     outbox: VecDeque<Response>,
     /// Batches that were read and wait for credit or for conversion.
     unsent: Option<Unsent>,
-    plain_batches: bool,
+    /// The time at which the batches in `unsent` were read.
+    read_at: Instant,
+    form: Form,
     heartbeat_interval: Duration,
     processing_timeout: Duration,
-    /// When the client last read records or committed.
-    active_at: Instant,
+    /// Resolves when the process of a member has not answered for the session timeout.
+    session_end: BoxFuture<'static, ()>,
+    /// The reason why the stream has to end, and the time until which the stream waits for commits.
+    ending: Option<(End, Instant)>,
     sent_at: Instant,
     /// The time at which the stream checks again whether the quota of the user allows records. Other responses do not wait.
     throttled_until: Option<Instant>,
@@ -84,6 +97,7 @@ impl Stream {
             responses,
             lifetime,
             client,
+            silence: stream.silence.clone(),
             address,
             throttle: stream.throttle.clone(),
         }
@@ -108,23 +122,25 @@ impl Stream {
         origin: CallSource,
     ) -> Result<(), Error> {
         let mut feed = self.fetcher(origin, request.credit_bytes)?;
-        let plain_batches = request.plain_batches;
+        let form = form_of(request.stored_batches, origin);
         let processing_timeout = match request.processing_timeout_ms {
             0 => self.context.limits().processing_timeout,
             ms => Duration::from_millis(ms.into()),
         };
         let joined = join(&self.context, request, self.address.clone()).await?;
         feed.group = Some(joined.group.id);
-        let member = Member::new(&self.context, joined)?;
+        let session_end = self.silence.clone().lasts(session_timeout(&joined.group));
+        let member = Member::new(&self.context, joined, processing_timeout)?;
         let heartbeat_interval = member.heartbeat_interval();
-        let mut running = Running::new(self, feed, plain_batches);
+        let mut running = Running::new(self, feed, form);
+        running.session_end = session_end.boxed();
         running.member = Some(member);
         running.heartbeat_interval = heartbeat_interval;
         running.processing_timeout = processing_timeout;
         running.run().await
     }
 
-    /// Serves a client that names its partitions, until it disconnects.
+    /// Serves a client that names its partitions, until it disconnects or the partitions have reached their ends.
     pub(super) async fn run_assigned(
         self,
         request: api::ConsumeAssign,
@@ -139,14 +155,14 @@ impl Stream {
             assignments.push(assign::describe(&request.topic, &target, position));
             feed.add(target.partition.into(), request.topic.clone(), target, position);
         }
-        let mut running = Running::new(self, feed, request.plain_batches);
+        let mut running = Running::new(self, feed, form_of(request.stored_batches, origin));
         running.outbox.push_back(Response::Assigned(api::ConsumeAssigned { assignments }));
         running.run().await
     }
 }
 
 impl Running {
-    fn new(stream: Stream, feed: MultiFetcher, plain_batches: bool) -> Self {
+    fn new(stream: Stream, feed: MultiFetcher, form: Form) -> Self {
         let processing_timeout = stream.context.limits().processing_timeout;
         Self {
             stream,
@@ -154,10 +170,12 @@ impl Running {
             member: None,
             outbox: VecDeque::new(),
             unsent: None,
-            plain_batches,
+            read_at: Instant::now(),
+            form,
             heartbeat_interval: HEARTBEAT_INTERVAL,
             processing_timeout,
-            active_at: Instant::now(),
+            session_end: pending().boxed(),
+            ending: None,
             sent_at: Instant::now(),
             throttled_until: None,
         }
@@ -177,8 +195,21 @@ impl Running {
 
     async fn run(mut self) -> Result<(), Error> {
         while self.step().await? {
-            if self.outbox.is_empty() && self.member.as_ref().is_some_and(Member::is_done) {
-                return self.leave().await;
+            if !self.outbox.is_empty() {
+                continue;
+            }
+            match &mut self.member {
+                None if self.feed.is_empty() && self.unsent.is_none() => break,
+                Some(member) if member.is_done() => {
+                    member.leave().await;
+                    break;
+                }
+                Some(member) if !member.has_uncommitted() => {
+                    if let Some((end, _)) = self.ending {
+                        return Err(end.into());
+                    }
+                }
+                Some(_) | None => {}
             }
         }
         Ok(())
@@ -187,22 +218,25 @@ impl Running {
     /// Processes one event. Returns false if the client has disconnected.
     async fn step(&mut self) -> Result<bool, Error> {
         self.take_outputs();
-        let has_credit = !self.feed.is_stalled(self.unsent.is_some()) && !self.is_throttled();
-        if has_credit && self.outbox.is_empty() {
-            self.fill_outbox();
+        let room = self.room();
+        let may_send =
+            room > 0 && !self.feed.is_stalled(self.unsent.is_some()) && !self.is_throttled();
+        if may_send && self.outbox.is_empty() {
+            self.fill_outbox(room)?;
         }
         let is_idle = self.outbox.is_empty();
-        let may_prepare = self
-            .unsent
-            .as_ref()
-            .is_some_and(|unsent| unsent.takes_memory() || is_idle && has_credit);
-        let may_fetch = is_idle && self.unsent.is_none();
+        let may_prepare =
+            self.unsent.as_ref().is_some_and(|unsent| unsent.takes_memory() || is_idle && may_send);
+        let may_fetch = is_idle && room > 0 && self.unsent.is_none();
         let may_read = self.stream.is_open
             && self.outbox.len() < OUTBOX_MAX
             && self.member.as_ref().is_none_or(Member::accepts_requests);
-        let has_uncommitted = self.member.as_ref().is_some_and(Member::has_uncommitted);
-        let waits_since = if has_uncommitted { self.active_at } else { self.sent_at };
-        let is_leaving = self.member.as_ref().is_some_and(Member::is_leaving);
+        let waits_since = match &self.member {
+            Some(member) if member.has_uncommitted() => Some(member.active_at()),
+            _ if !is_idle => Some(self.sent_at),
+            _ => None,
+        };
+        let slow_at = waits_since.map(|since| since + self.processing_timeout);
         let heartbeat_at = self.sent_at + self.heartbeat_interval;
         tokio::select! {
             // Requests and changes of the group take precedence over records.
@@ -212,36 +246,54 @@ impl Running {
                 None => self.stream.is_open = false,
             },
             done = step_member(&mut self.member) => done?,
-            sent = send_first(&self.stream.responses, &mut self.outbox), if !is_idle => {
-                let Some(delivered) = sent else { return Ok(false) };
-                self.on_sent(delivered);
+            permit = self.stream.responses.clone().reserve_owned(), if !is_idle => {
+                let Ok(permit) = permit else { return Ok(false) };
+                self.send_first(permit);
             }
             () = self.stream.responses.closed(), if is_idle => return Ok(false),
-            end = &mut self.stream.lifetime => return Err(end.into()),
-            () = sleep_until(waits_since + self.processing_timeout), if has_uncommitted || !is_idle => {
-                self.leave().await?;
+            end = &mut self.stream.lifetime, if self.ending.is_none() => {
+                if !self.member.as_ref().is_some_and(Member::is_paced) {
+                    return Err(end.into());
+                }
+                self.ending = Some((end, Instant::now() + LAST_COMMITS_TIMEOUT));
+            }
+            end = wait_for_end(self.ending) => return Err(end.into()),
+            Some(()) = OptionFuture::from(slow_at.map(sleep_until)) => {
+                self.leave().await;
                 return Err(Error::SlowConsumer);
+            }
+            () = &mut self.session_end => {
+                let address = &self.stream.address;
+                tracing::info!(%address, "removing a member that has not answered for the session timeout");
+                self.stream.context.counters().count_expired(1);
+                self.leave().await;
+                return Err(Error::SessionExpired);
             }
             () = sleep_until(heartbeat_at), if is_idle => self.send_heartbeat(),
             Some(()) = OptionFuture::from(self.throttled_until.map(sleep_until)) => self.throttled_until = None,
             prepared = prepare(&mut self.unsent, &self.stream.context), if may_prepare => prepared?,
-            (number, event) = self.feed.next(), if may_fetch && !is_leaving => {
-                self.on_fetched(number, event)?;
-            }
+            (number, event) = self.feed.next(), if may_fetch => self.on_fetched(number, event)?,
         }
         Ok(true)
     }
 
-    /// Notes that a response was sent. `delivered` is the assignment and the next offset of its
-    /// records, if it had any.
-    fn on_sent(&mut self, delivered: Option<(u64, u64)>) {
-        self.sent_at = Instant::now();
-        if let Some((assignment_id, next_offset)) = delivered {
-            self.active_at = self.sent_at;
-            if let Some(member) = &mut self.member {
-                member.on_delivered(assignment_id, next_offset);
-            }
+    /// Returns the number of single records that the next message may have. With 0, no records are sent in any form.
+    fn room(&self) -> usize {
+        match &self.member {
+            Some(member) if member.is_leaving() || self.ending.is_some() => 0,
+            Some(member) => member.room(),
+            None => MESSAGE_RECORDS_MAX,
         }
+    }
+
+    /// Sends the first response of the outbox.
+    fn send_first(&mut self, permit: OwnedPermit<Result<api::ConsumeResponse, Error>>) {
+        let message = self.outbox.pop_front();
+        if let (Some(Response::Data(data)), Some(member)) = (&message, &mut self.member) {
+            member.on_delivered(data);
+        }
+        self.sent_at = Instant::now();
+        permit.send(Ok(api::ConsumeResponse { message }));
     }
 
     fn on_request(&mut self, request: Option<Request>) -> Result<(), Error> {
@@ -262,10 +314,7 @@ impl Running {
             (Request::Resume(resume), _) => {
                 resume.assignment_ids.iter().for_each(|id| self.feed.pause(*id, false));
             }
-            (Request::Commit(commit), Some(member)) => {
-                self.active_at = Instant::now();
-                member.on_commit(commit)?;
-            }
+            (Request::Commit(commit), Some(member)) => member.on_commit(commit)?,
             (Request::RevokeAck(ack), Some(member)) => member.on_revoke_ack(ack.assignment_ids),
             (Request::Leave(_), Some(member)) => {
                 member.on_leave();
@@ -320,13 +369,12 @@ impl Running {
                     ..api::ConsumeData::default()
                 };
                 let offsets = from_offset..position.next_offset;
-                let unsent = Unsent::new(batches, offsets, self.plain_batches, filter, data);
-                self.unsent = Some(unsent);
+                self.unsent = Some(Unsent::new(batches, offsets, self.form, filter, data));
+                self.read_at = Instant::now();
             }
             FetchEvent::Gap { from_offset, to_offset } => {
-                if self.member.is_some() {
-                    let missed = to_offset - from_offset;
-                    add(&self.stream.context.counters().records_missed, missed);
+                if let Some(group) = self.feed.group {
+                    self.stream.context.counters().count_missed(group, to_offset - from_offset);
                 }
                 let gap = api::ConsumeGap { assignment_id, from_offset, to_offset };
                 self.outbox.push_back(Response::Gap(gap));
@@ -337,14 +385,22 @@ impl Running {
     }
 
     /// Moves the next message with records to the outbox, unless they need conversion.
-    fn fill_outbox(&mut self) {
-        let Some(unsent) = &mut self.unsent else { return };
-        if let Some(data) = unsent.next_message(&self.stream.client) {
-            self.feed.use_credit(data.credit_used_bytes);
-            self.stream.throttle.count_read(data.credit_used_bytes as usize);
-            self.outbox.push_back(Response::Data(data));
+    fn fill_outbox(&mut self, records_max: usize) -> Result<(), Error> {
+        let Some(unsent) = &mut self.unsent else { return Ok(()) };
+        let Some(data) = unsent.next_message(records_max, &self.stream.client)? else {
+            return Ok(());
+        };
+        self.feed.use_credit(data.credit_used_bytes);
+        self.stream.throttle.count_read(data.credit_used_bytes as usize);
+        self.outbox.push_back(Response::Data(data));
+        let is_paced = self.member.as_ref().is_some_and(Member::is_paced);
+        if unsent.is_empty() {
+            self.unsent = None;
+        } else if is_paced && self.read_at.elapsed() >= TURN_MAX {
+            self.feed.rewind(unsent.assignment_id(), unsent.next_offset());
+            self.unsent = None;
         }
-        self.unsent.take_if(|unsent| unsent.is_empty());
+        Ok(())
     }
 
     fn send_heartbeat(&mut self) {
@@ -364,34 +420,26 @@ impl Running {
         self.outbox.push_back(Response::Heartbeat(api::ConsumeHeartbeat { positions }));
     }
 
-    async fn leave(&mut self) -> Result<(), Error> {
+    async fn leave(&mut self) {
         if let Some(member) = &mut self.member {
             member.leave().await;
         }
-        Ok(())
     }
 }
 
-/// Sends the first response as soon as the connection has space for it. Returns the assignment and
-/// the next offset of its records, if it has any, or `None` if the client has disconnected.
-///
-/// Cancel safe: the response then stays in the outbox.
-async fn send_first(
-    responses: &mpsc::Sender<Result<api::ConsumeResponse, Error>>,
-    outbox: &mut VecDeque<Response>,
-) -> Option<Option<(u64, u64)>> {
-    let permit = responses.reserve().await.ok()?;
-    let message = outbox.pop_front();
-    let delivered = match &message {
-        // A client that commits only the records that it gets is not slow, so offsets after the last record do not count.
-        Some(Response::Data(data)) => data
-            .batches
-            .last()
-            .map(|last| (data.assignment_id, last.base_offset + u64::from(last.record_count))),
-        _ => None,
-    };
-    permit.send(Ok(api::ConsumeResponse { message }));
-    Some(delivered)
+fn form_of(stored_batches: bool, origin: CallSource) -> Form {
+    if stored_batches {
+        Form::StoredBatches
+    } else {
+        Form::Records { accepted_bytes: origin.accepted_bytes }
+    }
+}
+
+/// Waits until the time for the last commits is over. Cancel safe.
+async fn wait_for_end(ending: Option<(End, Instant)>) -> End {
+    let Some((end, until)) = ending else { return std::future::pending().await };
+    sleep_until(until).await;
+    end
 }
 
 /// Cancel safe.

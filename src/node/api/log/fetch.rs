@@ -18,7 +18,7 @@ use quipu_protocol::types::NodeId;
 use tokio::time::{Instant, timeout, timeout_at};
 use uuid::Uuid;
 
-use super::fit::fit;
+use super::fit::{fit, to_records};
 use crate::api::Error;
 use crate::api::bucket::BucketError;
 use crate::api::context::{Context, Route};
@@ -51,8 +51,24 @@ struct ReadParams {
     wait_until: Instant,
 }
 
-/// Serves the Fetch call. A client waits for records from the bucket as long as its deadline allows.
+/// Serves the Fetch call.
 pub(crate) async fn serve(
+    context: &Context,
+    request: FetchRequest,
+    call: RequestContext,
+    client: &Disconnect,
+) -> Result<FetchResponse, Error> {
+    if request.stored_batches {
+        return fetch_patiently(context, request, call, client).await;
+    }
+    let offsets = request.offset..request.end_offset.unwrap_or(u64::MAX);
+    let bytes_max = bytes_max(request.max_bytes) as usize;
+    let response = fetch_patiently(context, request, call.for_node(), client).await?;
+    to_records(context, response, offsets, bytes_max, call, client).await
+}
+
+/// Like [`fetch`], but waits for records from the bucket as long as the deadline allows.
+async fn fetch_patiently(
     context: &Context,
     request: FetchRequest,
     call: RequestContext,
@@ -79,7 +95,7 @@ pub(crate) fn waits_for_bucket(error: &Error) -> bool {
     error.reason() == Some(ErrorReason::BucketUnavailable)
 }
 
-/// Serves a fetch request. `client` is the connection of the client that reads the response.
+/// Returns the stored batches for a fetch request. `client` is the connection of the client that reads the response.
 pub(crate) async fn fetch(
     context: &Context,
     request: FetchRequest,
@@ -102,7 +118,8 @@ pub(crate) async fn fetch(
         return Err(error);
     }
     let others = others(context, &target, request.leader_only);
-    let request = FetchRequest { topic_id: target.topic_id.to_string(), ..request };
+    let topic_id = target.topic_id.to_string();
+    let request = FetchRequest { topic_id, stored_batches: true, ..request };
     // A call that waits for records takes no memory before it gets them.
     let reserved = if params.wait_until > Instant::now() {
         None
@@ -314,6 +331,7 @@ fn respond(context: &Context, params: &ReadParams, fetched: &Fetched) -> FetchRe
     count_read(context, params.target.topic_id, batches.len() as u64, bytes, records);
     FetchResponse {
         topic_id: params.target.topic_id.to_string(),
+        records: Vec::new(),
         batches,
         next_offset,
         high_watermark: fetched.high_watermark,

@@ -1,20 +1,64 @@
-//! Fits records into the messages that a client accepts. The default of the gRPC libraries is 4 MiB, and a batch can be
-//! larger.
+//! Fits records into the messages that a client accepts, and into the form that it has asked for. The default limit of the
+//! gRPC libraries is 4 MiB, and a batch can be larger.
+
+use std::ops::Range;
 
 use quipu_protocol::batch::plain_bytes;
 use quipu_protocol::proto::v1::{FetchResponse, StoredBatch};
 use tokio::time::timeout_at;
 
 use crate::api::Error;
-use crate::api::consume::records::to_plain;
+use crate::api::consume::records::{Form, HEAD_BYTES, Records, is_to_convert, to_plain};
 use crate::api::context::Context;
 use crate::api::convert::encoded_bytes;
 use crate::api::limits::RESPONSE_BYTES_MAX;
 use crate::api::read_buffer::Disconnect;
 use crate::peer::RequestContext;
 
-/// Space for the other fields of a message.
-const HEAD_BYTES: usize = 1 << 10;
+/// Replaces the batches of a response by their records at `offsets`, up to about `bytes_max` bytes.
+///
+/// # Errors
+/// [`Error::MessageTooLarge`]; [`Error::Overloaded`].
+pub(super) async fn to_records(
+    context: &Context,
+    mut response: FetchResponse,
+    offsets: Range<u64>,
+    bytes_max: usize,
+    call: RequestContext,
+    client: &Disconnect,
+) -> Result<FetchResponse, Error> {
+    let form = Form::Records { accepted_bytes: call.accepted_bytes };
+    let mut records = Records::new(usize::MAX, bytes_max, call.accepted_bytes);
+    response.next_offset = response.next_offset.min(offsets.end).max(offsets.start);
+    'batches: for stored in std::mem::take(&mut response.batches) {
+        let mut plain = vec![stored.clone()];
+        if is_to_convert(&stored, &offsets, form) {
+            let bytes = plain_bytes(stored.payload());
+            // A call that has records does not wait for more memory, because other calls wait for the memory that it has.
+            let mut reserved = if records.taken.is_empty() {
+                let reserved = timeout_at(call.deadline, context.read_buffer().reserve(bytes));
+                reserved.await.map_err(|_| Error::Overloaded)?
+            } else if let Some(reserved) = context.read_buffer().try_reserve(bytes) {
+                reserved
+            } else {
+                response.next_offset = stored.base_offset;
+                break;
+            };
+            plain = to_plain(context, stored, offsets.clone(), None).await?.concat();
+            for batch in &mut plain {
+                reserved.split(batch.batch.len()).hold([&mut batch.batch], client);
+            }
+        }
+        for mut batch in plain {
+            if !records.take_from(&mut batch)? {
+                response.next_offset = batch.base_offset;
+                break 'batches;
+            }
+        }
+    }
+    response.records = records.taken;
+    Ok(response)
+}
 
 /// Removes batches that do not fit from the end of a response. A first batch that does not fit is split. `from` is the
 /// requested offset.
@@ -40,7 +84,7 @@ pub(super) async fn fit(
         let reserved = context.read_buffer().reserve(plain_bytes(stored.payload()));
         let mut reserved =
             timeout_at(call.deadline, reserved).await.map_err(|_| Error::Overloaded)?;
-        let plain = to_plain(context, stored, offset, None).await?;
+        let plain = to_plain(context, stored, offset..end, None).await?;
         response.batches = plain.into_iter().flatten().collect();
         let Some(first) = response.batches.first().map(|first| first.base_offset) else {
             // Compaction has deleted the rest of the batch.

@@ -33,6 +33,7 @@ pub(super) async fn fetch_from(
     call: RequestContext,
 ) -> Result<api::FetchResponse, Error> {
     let request = |leader_only| api::FetchRequest {
+        stored_batches: true,
         topic: topic.to_owned(),
         topic_id: target.topic_id.to_string(),
         partition: target.partition,

@@ -177,7 +177,7 @@ impl Lease {
             let text = "a later repetition of this call has its records: see `repetition`";
             return Err(Error::Precondition(text.to_owned()));
         }
-        add(&context.counters().records_missed, leased.skipped);
+        context.counters().count_missed(group.id, leased.skipped);
         add(&context.counters().queue_expired, leased.expired);
         Ok(Self { group: group.clone(), partition: partition.clone(), leased })
     }
@@ -272,10 +272,8 @@ impl Lease {
                 deliveries.push(self.delivery(open.offset, open.append_time_ms, record));
             }
         }
-        add(
-            &context.counters().records_missed,
-            (end - start).saturating_sub(deliveries.len() as u64),
-        );
+        let missed = (end - start).saturating_sub(deliveries.len() as u64);
+        context.counters().count_missed(self.group.id, missed);
         Ok((deliveries, end))
     }
 

@@ -100,7 +100,16 @@ pub(crate) async fn write(
         }
         written
     });
-    written.await.map_err(|_| Error::Unexpected("a transaction has ended early"))?
+    match written.await.map_err(|_| Error::Unexpected("a transaction has ended early"))? {
+        // A slow attempt was aborted, by its timeout or by another attempt of the same call. The other attempt may have
+        // committed, and a repetition finds that out.
+        Err(error) if !own && is_abort(&error) => Err(Error::OutcomeUnknown),
+        written => written,
+    }
+}
+
+fn is_abort(error: &Error) -> bool {
+    matches!(error.reason(), Some(ErrorReason::TransactionAborted | ErrorReason::ProducerFenced))
 }
 
 impl Changes {

@@ -24,6 +24,7 @@ const FAULTS_OF_ONE_NODE: [Reason; 3] =
     [Reason::NodeDraining, Reason::ConnectionExpired, Reason::StorageFailed];
 
 /// Returns one error of each kind.
+#[allow(clippy::too_many_lines, reason = "it is a table")]
 fn all_errors() -> Vec<Error> {
     let damage = Corruption { file: "f".into(), position: 1, what: "w".into() };
     let path = || std::path::PathBuf::from("p");
@@ -46,6 +47,7 @@ fn all_errors() -> Vec<Error> {
         Error::LimitReached { limit: "topics", max: 7 },
         Error::MessageTooLarge { offset: 5, max: 4 },
         Error::SlowConsumer,
+        Error::SessionExpired,
         Error::TlsRequired,
         Error::Bucket(BucketError::Loading),
         AccessError::InvalidToken("i".into()).into(),
@@ -146,7 +148,7 @@ fn a_status_has_the_values_of_its_error() {
     for error in all_errors() {
         let reason = error.reason().unwrap();
         let handling = reason.handling();
-        let message = error.to_string();
+        let message = format!("{}: {error}", reason.name());
         let in_stream = error.detail();
         let leader = error.leader();
         let effect = error.effect();

@@ -217,6 +217,14 @@ impl BytesListBuilder {
         }
     }
 
+    /// Appends a field of the type `optional bytes`, which is also written if it is empty.
+    pub(super) fn put_optional_bytes(&mut self, number: u32, bytes: Option<Bytes>) {
+        if let Some(bytes) = bytes {
+            self.begin_field(number, bytes.len());
+            self.put(bytes);
+        }
+    }
+
     /// Appends a field of messages.
     pub(super) fn put_messages<M: EncodeMessage>(
         &mut self,

@@ -8,7 +8,7 @@ use crate::proto::stream::{BytesListBuilder, EncodeMessage};
 use crate::proto::v1::consume_response::Message;
 use crate::proto::v1::{
     ConsumeData, ConsumeResponse, FetchResponse, ProduceRequest, ProduceStreamRequest, PullEntry,
-    PullResponse, StoredBatch,
+    PullResponse, StoredBatch, StoredRecord,
 };
 
 /// Implements [`EncodeMessage`] for messages, each with the fields that have payloads and their numbers.
@@ -32,8 +32,9 @@ payload_last! {
     ProduceRequest: batch = put_bytes(4);
     ProduceStreamRequest: produce = put_messages(2);
     StoredBatch: batch = put_bytes(6), compacted = put_bytes(7);
-    FetchResponse: batches = put_messages(2);
-    ConsumeData: batches = put_messages(2);
+    StoredRecord: value = put_optional_bytes(2);
+    FetchResponse: batches = put_messages(2), records = put_messages(6);
+    ConsumeData: batches = put_messages(2), records = put_messages(8);
     PullEntry: payload = put_bytes(2);
     PullResponse: entries = put_messages(2);
 }
@@ -71,6 +72,15 @@ mod tests {
         batches
     }
 
+    fn records() -> Vec<StoredRecord> {
+        let record = |bytes: Option<usize>| StoredRecord {
+            offset: 7,
+            value: bytes.map(|bytes| Bytes::from(vec![1; bytes])),
+            ..StoredRecord::default()
+        };
+        Vec::from([Some(100_000), Some(10), Some(0), None].map(record))
+    }
+
     fn comes_in_as_it_went_out<M>(sent: &M)
     where
         M: EncodeMessage + prost::Message + Default + PartialEq + Clone + Debug,
@@ -88,6 +98,7 @@ mod tests {
         let data = ConsumeData {
             assignment_id: 4,
             batches: batches(),
+            records: records(),
             topic: "t".into(),
             partition: 3,
             ..ConsumeData::default()
@@ -98,6 +109,7 @@ mod tests {
         comes_in_as_it_went_out(&FetchResponse {
             topic_id: "t".into(),
             batches: batches(),
+            records: records(),
             next_offset: 9,
             ..FetchResponse::default()
         });

@@ -42,6 +42,7 @@ pub async fn fetch(
     forward: Forward,
 ) -> Result<Fetched, Status> {
     let mut request = Request::new(FetchRequest {
+        stored_batches: true,
         topic: TOPIC.to_owned(),
         partition,
         offset,

@@ -222,7 +222,14 @@ async fn read(shared: Arc<Shared>, is_complete: Arc<AtomicBool>) -> Result<Vec<A
 
 fn fetch_request(partition: u32, offset: u64) -> FetchRequest {
     let topic = TOPIC.to_owned();
-    FetchRequest { topic, partition, offset, max_wait_ms: 50, ..FetchRequest::default() }
+    FetchRequest {
+        topic,
+        partition,
+        offset,
+        max_wait_ms: 50,
+        stored_batches: true,
+        ..FetchRequest::default()
+    }
 }
 
 fn add_amounts(found: &FetchResponse, account: &mut Account) -> Result<()> {
