@@ -1,0 +1,382 @@
+"""The connections to the nodes of a cluster, and the repetition of failed calls."""
+
+from __future__ import annotations
+
+import logging
+import math
+import os
+import queue
+import random
+import re
+import threading
+import time
+from collections.abc import Callable, Iterable, Iterator
+from pathlib import Path
+from typing import Any
+
+import grpc
+from google.protobuf.descriptor_pb2 import MethodOptions
+from google.protobuf.message import Message
+from google.protobuf.message_factory import GetMessageClass
+
+from ._errors import (
+    ClosedError,
+    InvalidArgumentError,
+    OutcomeUnknownError,
+    QuipuError,
+    UnavailableError,
+    from_status,
+    is_temporary,
+)
+from ._monitor import Monitor
+from .v1 import (
+    bucket_pb2,
+    cluster_pb2,
+    group_pb2,
+    link_pb2,
+    log_pb2,
+    queue_pb2,
+    topic_pb2,
+    transaction_pb2,
+    user_pb2,
+)
+from .v1.log_pb2 import ConsumeRequest, ConsumeResponse
+
+log = logging.getLogger("quipu")
+
+File = str | os.PathLike[str]
+Token = File | Callable[[], str]
+
+_ACCEPTED_BYTES = 64 << 20
+# The time limit of one attempt. A node waits for a new leader until then.
+_ATTEMPT_TIMEOUT = 15.0
+# The time for which other nodes are preferred to a node that did not answer.
+_AVOID_FOR = 15.0
+_ADDRESS = re.compile(r"([\w.-]+|\[[\da-fA-F:.]+\])(?::(\d{1,5}))?")
+_OPTIONS = [
+    ("grpc.max_receive_message_length", _ACCEPTED_BYTES),
+    # With these pings, a frozen node is noticed within 4 seconds.
+    ("grpc.keepalive_time_ms", 2_000),
+    ("grpc.keepalive_timeout_ms", 2_000),
+    ("grpc.http2.ping_timeout_ms", 2_000),
+    ("grpc.http2.max_pings_without_data", 0),
+    # Despite its name, the first option is the time limit for connecting.
+    ("grpc.min_reconnect_backoff_ms", 3_000),
+    ("grpc.initial_reconnect_backoff_ms", 100),
+    ("grpc.max_reconnect_backoff_ms", 1_000),
+    ("grpc.use_local_subchannel_pool", 1),
+    ("grpc.enable_retries", 0),
+]
+_FILES = (
+    *(bucket_pb2, cluster_pb2, group_pb2, link_pb2, log_pb2),
+    *(queue_pb2, topic_pb2, transaction_pb2, user_pb2),
+)
+_METHODS = {
+    method.input_type.full_name: method
+    for file in _FILES
+    for service in file.DESCRIPTOR.services_by_name.values()
+    for method in service.methods
+    if not method.client_streaming and not method.server_streaming
+}
+
+
+class _Node:
+    def __init__(self, address: str, credentials: grpc.ChannelCredentials | None) -> None:
+        self.address = address
+        self.avoid_until = 0.0
+        if credentials is None:
+            self.channel = grpc.insecure_channel(address, _OPTIONS)
+        else:
+            self.channel = grpc.secure_channel(address, credentials, _OPTIONS)
+
+
+class Connection:
+    """Sends calls to one node, and changes to another node when a call fails."""
+
+    def __init__(
+        self,
+        servers: str | Iterable[str] | None,
+        ca: File | None,
+        token: Token | None,
+        client_cert: File | None,
+        client_key: File | None,
+        timeout: float,
+    ) -> None:
+        if timeout <= 0:
+            raise InvalidArgumentError(f"timeout must be above 0 seconds, not {timeout}")
+        self.timeout = timeout
+        self.closed = threading.Event()
+        self._pid = os.getpid()
+        self._token = token or os.environ.get("QUIPU_TOKEN")
+        if self._token:
+            _read_token(self._token)
+        credentials = _credentials(ca, client_cert, client_key, has_token=bool(self._token))
+        self._nodes = [_Node(address, credentials) for address in _addresses(servers)]
+        # Otherwise, all clients would use the first node.
+        random.SystemRandom().shuffle(self._nodes)
+        self._current = self._nodes[0]
+
+    def close(self) -> None:
+        """Ends all calls."""
+        self.closed.set()
+        for node in self._nodes:
+            node.channel.close()
+
+    def wait(self, monitor: Monitor, is_done: Callable[[], bool]) -> None:
+        """Waits for the end of some work. Ctrl-C gives up all work, so that the program can end."""
+        try:
+            monitor.wait(is_done)
+        except KeyboardInterrupt:
+            self.close()
+            raise
+
+    def check_open(self) -> None:
+        """Raises an error if the connection cannot be used."""
+        if self.closed.is_set():
+            raise ClosedError("the client is closed")
+        if os.getpid() != self._pid:
+            raise ClosedError("a client does not survive fork(): connect in each process")
+
+    def call(
+        self,
+        request: Message,
+        *,
+        timeout: float | None = None,
+        began: float | None = None,
+        is_repeatable: bool = False,
+        before_retry: Callable[[QuipuError], None] | None = None,
+        what: str | None = None,
+    ) -> Any:
+        """Makes the call of a request, and repeats it after temporary errors.
+
+        After an unknown outcome, the call is repeated only if the API or `is_repeatable` says that
+        this is safe. `what` names the operation in messages, and the timeout counts from `began`.
+        """
+        method = _method_of(request)
+        what = what or method.name
+        level = method.GetOptions().idempotency_level
+        is_repeatable = is_repeatable or level != MethodOptions.IDEMPOTENCY_UNKNOWN
+        retries = Retries(self, what, self.timeout if timeout is None else timeout)
+        retries.began = began or retries.began
+        may_be_done = False
+        while True:
+            try:
+                return self.attempt(request, max(retries.time_left(), 0.1))
+            except QuipuError as error:
+                is_unknown = isinstance(error, OutcomeUnknownError)
+                may_be_done |= is_unknown and level != MethodOptions.NO_SIDE_EFFECTS
+                if not is_temporary(error) or (is_unknown and not is_repeatable):
+                    raise
+                if not retries.wait(error):
+                    if may_be_done:
+                        text = f"{what} may have succeeded or not: {error}"
+                        raise OutcomeUnknownError(text, error.reason) from None
+                    raise retries.give_up(error) from None
+                if before_retry:
+                    before_retry(error)
+
+    def attempt(self, request: Message, timeout: float = math.inf) -> Any:
+        """Makes the call of a request once."""
+        self.check_open()
+        method = _method_of(request)
+        path = f"/{method.containing_service.full_name}/{method.name}"
+        parse = GetMessageClass(method.output_type).FromString
+        # The wait of a Receive or Fetch call does not count.
+        wait_ms = getattr(request, "wait_ms", 0) or getattr(request, "max_wait_ms", 0)
+        timeout = min(timeout, _ATTEMPT_TIMEOUT + wait_ms / 1000)
+        node = self._current
+        try:
+            send = node.channel.unary_unary(path, type(request).SerializeToString, parse)
+            return send(request, timeout=timeout, metadata=self._metadata())
+        except grpc.RpcError as status:
+            raise self.note_failure(node, status) from None
+        except ValueError:
+            self.check_open()  # Another thread has closed the channel.
+            raise
+
+    def open_stream(self, first: ConsumeRequest) -> Stream:
+        """Begins a Consume call."""
+        self.check_open()
+        try:
+            return Stream(self, self._current, first, self._metadata())
+        except ValueError:
+            self.check_open()  # Another thread has closed the channel.
+            raise
+
+    def note_failure(self, node: _Node, status: grpc.RpcError) -> QuipuError:
+        """Converts the error of a call. Changes the node if another node may do better."""
+        error = from_status(status, node.address)
+        if not is_temporary(error):
+            return error
+        now = time.monotonic()
+        if error.reason in ("", "NODE_DRAINING"):
+            node.avoid_until = now + _AVOID_FOR
+        if node is self._current:
+            after = self._nodes.index(node) + 1
+            following = self._nodes[after:] + self._nodes[:after]
+            self._current = min(following, key=lambda other: max(other.avoid_until, now))
+        return error
+
+    def _metadata(self) -> tuple[tuple[str, str], ...]:
+        accepted = ("quipu-accepted-bytes", str(_ACCEPTED_BYTES))
+        if not self._token:
+            return (accepted,)
+        try:
+            return accepted, ("authorization", f"Bearer {_read_token(self._token)}")
+        except Exception as error:
+            # The token could be read before, so its file or its issuer is probably back soon.
+            raise UnavailableError(f"cannot get a token: {error!r}") from error
+
+
+class Stream:
+    """A Consume call. One thread reads it, and any thread can send on it or cancel it."""
+
+    def __init__(
+        self,
+        connection: Connection,
+        node: _Node,
+        first: ConsumeRequest,
+        metadata: tuple[tuple[str, str], ...],
+    ) -> None:
+        self._connection = connection
+        self._node = node
+        # Each request answers records or a revocation, so the node's pacing limits this queue.
+        self._requests: queue.SimpleQueue[ConsumeRequest | None] = queue.SimpleQueue()
+        self._requests.put(first)
+        consume = node.channel.stream_stream(
+            "/quipu.v1.LogService/Consume",
+            ConsumeRequest.SerializeToString,
+            ConsumeResponse.FromString,
+        )
+        self._call = consume(iter(self._requests.get, None), metadata=metadata)
+        self._is_cancelled = False
+
+    def send(self, request: ConsumeRequest) -> None:
+        """Sends a request without waiting."""
+        self._requests.put(request)
+
+    def cancel(self) -> None:
+        """Ends the call, and the iteration in the reading thread."""
+        self._is_cancelled = True
+        self._call.cancel()
+        self._requests.put(None)
+
+    def __iter__(self) -> Iterator[ConsumeResponse]:
+        try:
+            yield from self._call
+        except grpc.RpcError as status:
+            if not self._is_cancelled:
+                raise self._connection.note_failure(self._node, status) from None
+        finally:
+            self.cancel()
+
+
+class Retries:
+    """The pauses between the attempts of one operation."""
+
+    def __init__(self, connection: Connection, what: str, timeout: float = math.inf) -> None:
+        self._connection = connection
+        self._what = what
+        self._timeout = timeout
+        self.reset()
+
+    def reset(self) -> None:
+        """Notes progress, after which the whole time is available again."""
+        self.began = time.monotonic()
+        self._warn_at = math.inf
+        self._pause = 0.02
+
+    def time_left(self) -> float:
+        """Returns the seconds until the operation gives up."""
+        return self.began + self._timeout - time.monotonic()
+
+    def wait(self, error: QuipuError) -> bool:
+        """Pauses after a failed attempt. Returns False if the time is over."""
+        now = time.monotonic()
+        # A change of leaders is routine. A failure that lasts is reported every 10 seconds.
+        if now >= self._warn_at:
+            log.warning("%s: %s; trying again", self._what, error)
+            self._warn_at = now + 10
+        else:
+            log.debug("%s: %s; trying again", self._what, error)
+            self._warn_at = min(self._warn_at, now + 2)
+        pause = random.uniform(0.5, 1) * self._pause
+        self._pause = min(2 * self._pause, 1.0)
+        if self.time_left() <= pause:
+            return False
+        self._connection.closed.wait(pause)
+        return not self._connection.closed.is_set() and self.time_left() > 0
+
+    def give_up(self, error: QuipuError) -> QuipuError:
+        """Returns the error of an operation that has changed nothing, and whose time is over."""
+        if self._connection.closed.is_set():
+            return ClosedError("the client is closed")
+        text = f"{self._what} did not succeed within {self._timeout:g} s: {error}"
+        return UnavailableError(text, error.reason)
+
+
+def _method_of(request: Message) -> Any:
+    method = _METHODS.get(request.DESCRIPTOR.full_name)
+    if method is None:
+        raise InvalidArgumentError(f"{type(request).__name__} is not the request of a unary call")
+    return method
+
+
+def _addresses(servers: str | Iterable[str] | None) -> list[str]:
+    if servers is None:
+        servers = os.environ.get("QUIPU_SERVER") or "127.0.0.1:7401"
+    addresses = []
+    for server in servers.split(",") if isinstance(servers, str) else servers:
+        match = isinstance(server, str) and _ADDRESS.fullmatch(server.strip())
+        if not match or not 0 < int(match[2] or 7401) < 65536:
+            raise InvalidArgumentError(f'invalid server {server!r}: use HOST:PORT, as "log-1:7401"')
+        addresses.append(f"{match[1]}:{match[2] or 7401}")
+    if not addresses:
+        raise InvalidArgumentError("servers is empty: give the address of at least one node")
+    return addresses
+
+
+def _credentials(
+    ca: File | None, cert: File | None, key: File | None, has_token: bool
+) -> grpc.ChannelCredentials | None:
+    ca = ca or os.environ.get("QUIPU_CA")
+    cert = cert or os.environ.get("QUIPU_CLIENT_CERT")
+    key = key or os.environ.get("QUIPU_CLIENT_KEY")
+    if bool(cert) != bool(key):
+        raise InvalidArgumentError("give both client_cert and client_key, or neither")
+    # A token is never sent without TLS.
+    if not (ca or cert or has_token):
+        return None
+    return grpc.ssl_channel_credentials(
+        _read_pem("ca", ca) if ca and ca != "system" else None,
+        _read_pem("client_key", key) if key else None,
+        _read_pem("client_cert", cert) if cert else None,
+    )
+
+
+def _read_pem(name: str, file: File) -> bytes:
+    try:
+        content = Path(file).read_bytes()
+    except OSError as error:
+        raise InvalidArgumentError(f"cannot read the file of {name}: {error.strerror}") from None
+    if b"-----BEGIN " not in content:
+        raise InvalidArgumentError(f"{name} must be a PEM file, and {file} is not one")
+    return content
+
+
+def _read_token(token: Token) -> str:
+    """Returns the present token. A file is read for each call, so that it can be replaced."""
+    if callable(token):
+        text = token()
+    elif isinstance(token, str) and token.startswith(("quipu_", "eyJ")):
+        text = token
+    else:
+        try:
+            text = Path(token).read_text(errors="replace")
+        except OSError as error:
+            # The argument is not shown, because it may be a damaged token.
+            message = f"token is neither a token nor a readable file: {error.strerror}"
+            raise InvalidArgumentError(message) from None
+    if not re.fullmatch(r"[!-~]+", text.strip()):
+        raise InvalidArgumentError("a token must be one word of ASCII characters")
+    return text.strip()

@@ -1,0 +1,123 @@
+"""The exceptions, with one class for each reaction of a caller."""
+
+import re
+
+import grpc
+from grpc import StatusCode
+
+
+class QuipuError(Exception):
+    """The base class of all errors of this library.
+
+    Attributes:
+        reason: The reason that the node has given, for example "UNKNOWN_TOPIC". The manual lists
+            all reasons. Empty if the error does not come from a node.
+    """
+
+    def __init__(self, message: str, reason: str = "") -> None:
+        super().__init__(message)
+        self.reason = reason
+
+
+class InvalidArgumentError(QuipuError, ValueError):
+    """An argument is invalid. The call has changed nothing."""
+
+
+class NotFoundError(QuipuError):
+    """The topic, partition, group or offset does not exist."""
+
+
+class AlreadyExistsError(QuipuError):
+    """A topic or group with this name exists."""
+
+
+class PermissionDeniedError(QuipuError):
+    """The token is missing or invalid, or its user lacks a permission."""
+
+
+class ConflictError(QuipuError):
+    """The state of the cluster does not allow the call. The call has changed nothing."""
+
+
+class UnavailableError(QuipuError):
+    """The cluster could not serve the call in time. The call has changed nothing."""
+
+
+class OutcomeUnknownError(QuipuError):
+    """The cluster did not confirm a change in time. The change may have been made or not."""
+
+
+class NoReplyError(QuipuError, TimeoutError):
+    """A request is stored, but no service has replied in time."""
+
+
+class ClosedError(QuipuError):
+    """The client, producer or consumer is closed."""
+
+
+class Reject(Exception):
+    """Raise this in a handler if no retry can help. The job becomes a dead letter at once."""
+
+
+class Retry(Exception):
+    """Raise this in a handler to get the job again later. That does not count as a failure.
+
+    Attributes:
+        after: The time until the next delivery in seconds, at most 12 hours.
+    """
+
+    def __init__(self, after: float) -> None:
+        if not 0 <= after <= 12 * 3600:
+            raise InvalidArgumentError(f"after must be 0 to 43200 seconds, not {after}")
+        super().__init__(f"the handler asks for a retry in {after} s")
+        self.after = after
+
+
+_CLASSES: dict[StatusCode, type[QuipuError]] = {
+    StatusCode.INVALID_ARGUMENT: InvalidArgumentError,
+    StatusCode.NOT_FOUND: NotFoundError,
+    StatusCode.OUT_OF_RANGE: NotFoundError,
+    StatusCode.ALREADY_EXISTS: AlreadyExistsError,
+    StatusCode.UNAUTHENTICATED: PermissionDeniedError,
+    StatusCode.PERMISSION_DENIED: PermissionDeniedError,
+    StatusCode.FAILED_PRECONDITION: ConflictError,
+    StatusCode.ABORTED: ConflictError,
+    StatusCode.UNAVAILABLE: UnavailableError,
+    StatusCode.RESOURCE_EXHAUSTED: UnavailableError,
+}
+# The gRPC library reports a broken connection with any of these codes.
+_BROKEN = {
+    StatusCode.CANCELLED,
+    StatusCode.DEADLINE_EXCEEDED,
+    StatusCode.INTERNAL,
+    StatusCode.UNAVAILABLE,
+    StatusCode.UNKNOWN,
+}
+_NOT_CONNECTED = ("failed to connect", "DNS resolution failed", "errors resolving")
+_TLS_FAILURE = re.compile("SSL|TLS|Socket closed|Connection reset", re.IGNORECASE)
+_REASON = re.compile(r"([A-Z][A-Z_]+): (.*)", re.DOTALL)
+
+
+def from_status(status: grpc.RpcError, address: str) -> QuipuError:
+    """Converts the error of a gRPC call to a node."""
+    code, text = status.code(), status.details() or ""
+    match = _REASON.fullmatch(text)
+    # The gRPC library can begin its own messages with the name of a code.
+    if match and not (code in _BROKEN and match[1] in StatusCode.__members__):
+        if match[1] == "OUTCOME_UNKNOWN":
+            return OutcomeUnknownError(match[2], match[1])
+        return _CLASSES.get(code, QuipuError)(match[2], match[1])
+    message = f"{address}: {text or code.name}"
+    if code not in _BROKEN:
+        return _CLASSES.get(code, QuipuError)(message)
+    if text.startswith(_NOT_CONNECTED):
+        cause = text.split("last error: ")[-1]
+        if _TLS_FAILURE.search(cause):
+            cause = f"TLS may have failed, so check the argument `ca` of connect ({cause})"
+        return UnavailableError(f"cannot connect to {address}: {cause}")
+    return OutcomeUnknownError(message)
+
+
+def is_temporary(error: QuipuError) -> bool:
+    """Returns True if the same call can succeed later."""
+    return isinstance(error, UnavailableError | OutcomeUnknownError)

@@ -1,0 +1,156 @@
+"""Reads a topic without a group. If the stream breaks, reading continues at the next offsets."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Iterable, Iterator, Mapping
+
+from ._connection import Connection, Retries, Stream
+from ._errors import InvalidArgumentError, NotFoundError, QuipuError, is_temporary
+from ._producer import partition_count
+from ._records import Gap, Record, Start, offset_spec, records_of
+from .v1.log_pb2 import (
+    Assignment,
+    ConsumeAssign,
+    ConsumeRequest,
+    ConsumeResponse,
+    OffsetSpec,
+    PartitionStart,
+)
+
+# The time after which a reader without an end asks whether the topic has more partitions.
+_REFRESH_AFTER = 10.0
+
+
+class Cursor:
+    """The position of a reader. One thread reads, and any thread can close."""
+
+    def __init__(
+        self,
+        connection: Connection,
+        topic: str,
+        start: Start | Mapping[int, int],
+        end: Start | None,
+        partitions: Iterable[int] | None,
+    ) -> None:
+        """Opens the stream, so that "latest" means the time of this call."""
+        self._connection = connection
+        self._assign = ConsumeAssign(topic=topic)
+        if end is not None:
+            self._assign.end.CopyFrom(offset_spec("end", end))
+        self._adds_partitions = end is None and partitions is None
+        self._counted_at = time.monotonic()
+        if partitions is None and not isinstance(start, Mapping):
+            self._assign.start.CopyFrom(offset_spec("start", start))
+        else:
+            self._name_partitions(start, partitions)
+        self._positions: dict[int, PartitionStart] = {}
+        self._stream: Stream | None = None
+        self._responses: Iterator[ConsumeResponse] | None = None
+        self.is_closed = False
+        what = f"reading {topic}"
+        self._retries = Retries(connection, what, connection.timeout)
+        while self._responses is None:
+            self._receive()
+        if end is None:
+            self._retries = Retries(connection, what, math.inf)
+
+    def _name_partitions(
+        self, start: Start | Mapping[int, int], partitions: Iterable[int] | None
+    ) -> None:
+        if isinstance(start, Mapping) and not all(isinstance(key, int) for key in start):
+            raise TypeError("the keys of start must be the numbers of partitions, as in {0: 17}")
+        if partitions is None:
+            assert isinstance(start, Mapping)
+            partitions = {*range(partition_count(self._connection, self._assign.topic)), *start}
+        for partition in partitions:
+            first: Start = "earliest"
+            if not isinstance(start, Mapping):
+                first = start
+            elif partition in start:
+                first = start[partition]
+            self._assign.partitions.add(partition=partition, start=offset_spec("start", first))
+        if not self._assign.partitions:
+            raise InvalidArgumentError("partitions is empty: leave it out to read all partitions")
+
+    def read(self) -> list[Record]:
+        """Waits for the next records. Returns none at the end, and after `close`."""
+        self._retries.reset()
+        while not self.is_closed:
+            if records := self._receive():
+                return records
+        return []
+
+    def close(self) -> None:
+        """Ends the stream."""
+        self.is_closed = True
+        if self._stream:
+            self._stream.cancel()
+
+    def _receive(self) -> list[Record]:
+        """Processes one message or one failure."""
+        try:
+            if self._responses is None:
+                self._open()
+                return []
+            response = next(self._responses, None)
+            if response is None:
+                self.close()
+                return []
+            self._retries.reset()
+            return self._handle(response)
+        except QuipuError as error:
+            self._responses = None
+            if self.is_closed:
+                return []
+            if not is_temporary(error):
+                raise
+            if not self._retries.wait(error):
+                raise self._retries.give_up(error) from None
+            return []
+
+    def _open(self) -> None:
+        if self._positions:
+            del self._assign.partitions[:]
+            self._assign.partitions.extend(self._positions.values())
+        self._stream = self._connection.open_stream(ConsumeRequest(assign=self._assign))
+        if self.is_closed:
+            self._stream.cancel()
+        responses = iter(self._stream)
+        for assignment in next(responses, ConsumeResponse()).assigned.assignments:
+            self._note_assignment(assignment)
+        self._responses = responses
+
+    def _note_assignment(self, assignment: Assignment) -> None:
+        # A topic that is created again has other records at the same offsets.
+        self._assign.topic_id = assignment.topic_id
+        start = OffsetSpec(offset=assignment.next_offset)
+        position = PartitionStart(partition=assignment.partition, start=start)
+        if assignment.HasField("end_offset"):
+            position.end.offset = assignment.end_offset
+        self._positions[assignment.partition] = position
+
+    def _handle(self, response: ConsumeResponse) -> list[Record]:
+        if response.HasField("gap"):
+            gap = response.gap
+            missed = Gap(self._assign.topic, gap.assignment_id, gap.from_offset, gap.to_offset)
+            raise NotFoundError(str(missed), "OFFSET_OUT_OF_RANGE")
+        if response.HasField("data"):
+            self._positions[response.data.partition].start.offset = response.data.next_offset
+        if self._adds_partitions and time.monotonic() >= self._counted_at + _REFRESH_AFTER:
+            self._add_new_partitions()
+        return records_of(response.data)
+
+    def _add_new_partitions(self) -> None:
+        self._counted_at = time.monotonic()
+        try:
+            count = partition_count(self._connection, self._assign.topic, timeout=1)
+        except QuipuError:
+            return  # If the cause lasts, the stream fails, too, and reports it.
+        for partition in range(len(self._positions), count):
+            start = offset_spec("start", "earliest")
+            self._positions[partition] = PartitionStart(partition=partition, start=start)
+            if self._stream:
+                self._stream.cancel()
+            self._responses = None

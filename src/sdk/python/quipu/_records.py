@@ -1,0 +1,206 @@
+"""Records as applications see them, and their conversion from and to messages of the API."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from datetime import datetime, timedelta, timezone
+from typing import Literal, NamedTuple
+
+from ._errors import InvalidArgumentError
+from .v1.log_pb2 import LOG_BOUNDARY_EARLIEST, LOG_BOUNDARY_LATEST, ConsumeData, OffsetSpec
+from .v1.queue_pb2 import Delivery
+from .v1.record_pb2 import Header, LogRecord
+
+Data = bytes | str
+"""A key or a value. Text is encoded as UTF-8."""
+Headers = Mapping[str, Data]
+Start = Literal["earliest", "latest"] | int | datetime | timedelta
+"""A place in a partition: one of its ends, an offset, a time, or an age."""
+
+# About 30 years. A higher number is probably a point in time, and not a duration.
+_DELAY_MAX = 1_000_000_000
+
+
+@dataclass(slots=True)
+class Record:
+    """A record of a topic.
+
+    Attributes:
+        topic: The name of the topic.
+        partition: The index of the partition.
+        offset: The position in the partition.
+        key: The key, or None if the record has no key.
+        value: The value. Empty for a tombstone.
+        is_tombstone: True if the record has no value, which marks its key as deleted.
+        headers: The headers. Of several headers with one name, this has the last one.
+        time_ms: The time at which the cluster stored the record, in milliseconds since 1970.
+        event_time_ms: The time that the producer has given, in milliseconds since 1970, or None.
+    """
+
+    topic: str
+    partition: int
+    offset: int
+    key: bytes | None
+    value: bytes
+    is_tombstone: bool
+    headers: dict[str, bytes]
+    time_ms: int
+    event_time_ms: int | None
+
+    @property
+    def time(self) -> datetime:
+        """The time at which the cluster stored the record, in UTC."""
+        return datetime.fromtimestamp(self.time_ms / 1000, timezone.utc)
+
+
+@dataclass(slots=True)
+class Job(Record):
+    """A record that a queue has leased to a worker.
+
+    Attributes:
+        attempt: The number of the delivery, from 1.
+        receipt: Identifies the delivery in the calls of the gRPC API.
+        is_lost: Becomes True if the lease has ended, so that another worker can get the job. A
+            handler that runs for long should check this attribute from time to time, and return.
+    """
+
+    attempt: int = 1
+    receipt: str = field(default="", repr=False)
+    is_lost: bool = False
+
+
+class Position(NamedTuple):
+    """The place of a stored record."""
+
+    partition: int
+    offset: int
+
+
+class Gap(NamedTuple):
+    """Records that were deleted before they were read. `to_offset` is exclusive."""
+
+    topic: str
+    partition: int
+    from_offset: int
+    to_offset: int
+
+    def __str__(self) -> str:
+        return (
+            f"the records of {self.topic}/{self.partition} from offset {self.from_offset} "
+            f"to {self.to_offset - 1} were deleted before they were read"
+        )
+
+
+def records_of(data: ConsumeData) -> list[Record]:
+    """Returns the records of a message."""
+    topic, partition = data.topic, data.partition
+    records = []
+    for stored in data.records:
+        key, value, headers = stored.key, stored.value, stored.headers
+        record = Record(
+            topic,
+            partition,
+            stored.offset,
+            key if key or stored.HasField("key") else None,
+            value,
+            not value and not stored.HasField("value"),
+            _dict_of(headers) if headers else {},
+            stored.append_time_ms,
+            stored.event_time_ms if stored.HasField("event_time_ms") else None,
+        )
+        records.append(record)
+    return records
+
+
+def job_of(delivery: Delivery) -> Job:
+    """Returns the job of a delivery."""
+    record = delivery.record
+    return Job(
+        delivery.topic,
+        delivery.partition,
+        delivery.offset,
+        record.key if record.HasField("key") else None,
+        record.value,
+        not record.HasField("value"),
+        _dict_of(record.headers),
+        delivery.append_time_ms,
+        record.event_time_ms if record.HasField("event_time_ms") else None,
+        delivery.attempt,
+        delivery.receipt,
+    )
+
+
+def _dict_of(headers: Iterable[Header]) -> dict[str, bytes]:
+    return {header.name: header.value for header in headers}
+
+
+def new_record(
+    value: Data | None,
+    key: Data | None,
+    headers: Headers | None,
+    delay: float | None,
+    event_time: datetime | None,
+) -> LogRecord:
+    """Returns the message for a record that an application sends."""
+    record = LogRecord()
+    if value is not None:
+        record.value = value if type(value) is bytes else _encode("value", value)
+    if key is not None:
+        record.key = key if type(key) is bytes else _encode("key", key)
+    if headers:
+        if not isinstance(headers, Mapping):
+            raise TypeError(f"headers must be a dict, not {type(headers).__name__}")
+        for name, text in headers.items():
+            record.headers.add(name=name, value=_encode(f"the header {name!r}", text))
+    if delay is not None:
+        if not isinstance(delay, int | float) or not 0 <= delay <= _DELAY_MAX:
+            raise InvalidArgumentError(f"delay must be 0 to {_DELAY_MAX} seconds, not {delay!r}")
+        due_ms = int((time.time() + delay) * 1000)
+        record.headers.add(name="deliver-at-ms", value=str(due_ms).encode())
+    if event_time is not None:
+        if not isinstance(event_time, datetime):
+            raise TypeError(f"event_time must be a datetime, not {type(event_time).__name__}")
+        record.event_time_ms = int(event_time.timestamp() * 1000)
+    return record
+
+
+def _encode(name: str, data: object) -> bytes:
+    if isinstance(data, str):
+        return data.encode()
+    if isinstance(data, bytes | bytearray | memoryview):
+        return bytes(data)
+    kind = type(data).__name__
+    raise TypeError(f"{name} must be bytes or str, not {kind}: encode it, e.g. with json.dumps")
+
+
+def offset_spec(name: str, place: Start) -> OffsetSpec:
+    """Returns the message for the argument `name`, which names a place in a partition."""
+    if place == "earliest":
+        return OffsetSpec(boundary=LOG_BOUNDARY_EARLIEST)
+    if place == "latest":
+        return OffsetSpec(boundary=LOG_BOUNDARY_LATEST)
+    if isinstance(place, int) and place >= 0:
+        return OffsetSpec(offset=place)
+    if isinstance(place, timedelta):
+        place = datetime.now(timezone.utc) - place
+    if isinstance(place, datetime):
+        return OffsetSpec(time_ms=int(place.timestamp() * 1000))
+    raise InvalidArgumentError(
+        f'{name} must be "earliest", "latest", an offset, a datetime or a timedelta, not {place!r}'
+    )
+
+
+def hash_key(key: bytes) -> int:
+    """Returns the lower 31 bits of MurmurHash2 with Kafka's seed. All clients place keys by it."""
+    multiplier, mask = 0x5BD1E995, 0xFFFFFFFF
+    value = 0x9747B28C ^ len(key)
+    whole = len(key) & ~3
+    for start in range(0, whole, 4):
+        word = int.from_bytes(key[start : start + 4], "little") * multiplier & mask
+        value = (value * multiplier ^ (word ^ word >> 24) * multiplier) & mask
+    if whole < len(key):
+        value = (value ^ int.from_bytes(key[whole:], "little")) * multiplier & mask
+    value = (value ^ value >> 13) * multiplier & mask
+    return (value ^ value >> 15) & 0x7FFFFFFF

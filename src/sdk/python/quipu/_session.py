@@ -1,0 +1,290 @@
+"""The parts of a client that the blocking API and the API for asyncio share. All calls block."""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+import weakref
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextvars import ContextVar
+
+from ._connection import Connection, log
+from ._errors import (
+    AlreadyExistsError,
+    ConflictError,
+    InvalidArgumentError,
+    NotFoundError,
+    OutcomeUnknownError,
+    PermissionDeniedError,
+    QuipuError,
+)
+from ._member import Member
+from ._producer import Compression, Sender, partition_count
+from ._records import Gap, Start, offset_spec
+from ._requests import Inbox
+from ._transaction import Changes, Writers
+from ._worker import Worker
+from .v1.cluster_pb2 import GetTopologyRequest
+from .v1.group_pb2 import (
+    GROUP_MODE_KEYED_QUEUE,
+    GROUP_MODE_QUEUE,
+    CreateGroupRequest,
+    DescribeGroupRequest,
+    Group,
+)
+from .v1.topic_pb2 import CreateTopicRequest
+
+Topics = str | Iterable[str]
+
+BUFFER_BYTES = 32 << 20
+_CONNECT_TIMEOUT = 10.0
+_QUEUES = (GROUP_MODE_QUEUE, GROUP_MODE_KEYED_QUEUE)
+# The reasons with which a transaction fails if the partition of its offset has moved.
+_MOVED = ("ILLEGAL_GENERATION", "PARTITION_NOT_ASSIGNED")
+# The session whose `work` or `transform` runs the present code.
+_handling: ContextVar[Session | None] = ContextVar("quipu_handling", default=None)
+
+
+class Session:
+    """A connection, with the producers, consumers and workers that use it."""
+
+    def __init__(self, connection: Connection) -> None:
+        self.connection = connection
+        self._writers = Writers(connection)
+        # The lock is reentrant, so that a signal handler can call `stop`.
+        self._lock = threading.RLock()
+        self._senders: set[Sender] = set()
+        self._members: weakref.WeakSet[Member] = weakref.WeakSet()
+        self._workers: weakref.WeakSet[Worker] = weakref.WeakSet()
+        self._shared_senders: dict[str, Sender] = {}
+        self._inboxes: dict[str, Inbox] = {}
+        self._is_stopped = False
+        try:
+            timeout = min(connection.timeout, _CONNECT_TIMEOUT)
+            connection.call(GetTopologyRequest(), timeout=timeout, what="connecting")
+        except BaseException:
+            connection.close()
+            raise
+
+    def stop(self) -> None:
+        """Ends the loops of all workers and consumers after their present records."""
+        with self._lock:
+            self._is_stopped = True
+            loops: list[Worker | Member] = [*self._workers, *self._members]
+        for loop in loops:
+            loop.stop()
+
+    @contextlib.contextmanager
+    def handling(self) -> Iterator[None]:
+        """Marks code for which `close` waits."""
+        token = _handling.set(self)
+        try:
+            yield
+        finally:
+            _handling.reset(token)
+
+    def close(self) -> None:
+        """Stops the workers, closes the consumers and producers, and then the connection."""
+        self.stop()
+        if _handling.get() is self:
+            return  # The handler would wait for itself.
+        with self._lock:
+            workers, members = list(self._workers), list(self._members)
+        # The stack runs all steps, also after an error, in the reverse order.
+        with contextlib.ExitStack() as steps:
+            steps.callback(self.connection.close)
+            for worker in workers:
+                self.connection.wait(worker.monitor, worker.is_done)
+            for member in members:
+                if not member.resumes:  # A transform closes its member after the last transaction.
+                    self.connection.wait(member.monitor, member.is_closed)
+                steps.callback(member.close)
+            with self._lock:
+                senders = list(self._senders)
+            for sender in senders:
+                steps.callback(self.close_sender, sender)
+
+    def create_topic(
+        self,
+        name: str,
+        partitions: int | None,
+        replicas: int | None,
+        config: Mapping[str, str | int] | None,
+        exist_ok: bool,
+    ) -> None:
+        """Creates a topic."""
+        for argument, number in ("partitions", partitions), ("replicas", replicas):
+            if number is not None and number < 1:
+                raise InvalidArgumentError(f"{argument} must be 1 or above, not {number}")
+        request = CreateTopicRequest(
+            name=name,
+            partition_count=partitions,
+            replication_factor=replicas,
+        )
+        for key, value in (config or {}).items():
+            request.config[key] = str(value).lower() if isinstance(value, bool) else str(value)
+        self._create(request, exist_ok)
+
+    def create_group(self, request: CreateGroupRequest, exist_ok: bool) -> None:
+        """Creates a group or a queue. An existing one must be of the requested kind."""
+        if not self._create(request, exist_ok):
+            group = self._describe_group(request.name)
+            _check_group(group, request.topics, is_queue=request.mode in _QUEUES)
+            if request.mode in _QUEUES and request.mode != group.mode:
+                kind = "keyed" if group.mode == GROUP_MODE_KEYED_QUEUE else "not keyed"
+                raise ConflictError(f"queue {group.name!r} exists, and is {kind}")
+
+    def _create(self, request: CreateTopicRequest | CreateGroupRequest, exist_ok: bool) -> bool:
+        """Returns False if the name existed before."""
+        failures: list[QuipuError] = []
+        try:
+            self.connection.call(request, is_repeatable=True, before_retry=failures.append)
+        except AlreadyExistsError:
+            # An attempt without a response may have created it.
+            if not exist_ok and not any(isinstance(it, OutcomeUnknownError) for it in failures):
+                raise
+            return False
+        except PermissionDeniedError:
+            # A user who may only use the topic or the group runs the same program.
+            if not exist_ok or not self._exists(request):
+                raise
+            return False
+        return True
+
+    def _exists(self, request: CreateTopicRequest | CreateGroupRequest) -> bool:
+        try:
+            if isinstance(request, CreateTopicRequest):
+                partition_count(self.connection, request.name)
+            else:
+                self._describe_group(request.name)
+        except (NotFoundError, PermissionDeniedError):
+            return False
+        return True
+
+    def _describe_group(self, name: str) -> Group:
+        group: Group = self.connection.call(DescribeGroupRequest(group=name)).group
+        return group
+
+    def sender(
+        self, topic: str, compression: Compression, buffer_bytes: int, delivery_timeout: float
+    ) -> Sender:
+        """Creates the state of a producer."""
+        sender = Sender(self.connection, topic, compression, buffer_bytes, delivery_timeout)
+        with self._lock:
+            self._senders.add(sender)
+        return sender
+
+    def close_sender(self, sender: Sender) -> None:
+        """Waits for the records of a producer, and raises an error if some have failed."""
+        self.connection.wait(sender.monitor, sender.begin_flush(closes=True))
+        with self._lock:
+            self._senders.discard(sender)
+        sender.end_flush()
+
+    def find_sender(self, topic: str) -> Sender | None:
+        """Returns the client's own producer for a topic, if it exists. Does not block."""
+        return self._shared_senders.get(topic)
+
+    def shared_sender(self, topic: str) -> Sender:
+        """Returns the client's own producer for a topic."""
+        if found := self.find_sender(topic):
+            return found
+        new = self.sender(topic, None, BUFFER_BYTES, min(self.connection.timeout, 240))
+        sender = self._shared_senders.setdefault(topic, new)
+        if sender is not new:  # Another thread was faster.
+            self.close_sender(new)
+        return sender
+
+    def inbox(self, topic: str) -> Inbox:
+        """Returns the reader of the replies in a topic."""
+        with self._lock:
+            if topic not in self._inboxes or self._inboxes[topic].error:
+                self._inboxes[topic] = Inbox(self.connection, topic)
+            return self._inboxes[topic]
+
+    def member(
+        self, topics: Topics, group: str, start: Start, processing_timeout: float, resumes: bool
+    ) -> Member:
+        """Joins a group, and creates the group if necessary."""
+        request = group_request(group, topics, start)
+        try:
+            # This needs fewer permissions than an attempt to create the group.
+            _check_group(self._describe_group(group), request.topics, is_queue=False)
+        except NotFoundError:
+            self.create_group(request, exist_ok=True)
+        member = Member(self.connection, group, processing_timeout, resumes)
+        with self._lock:
+            self._members.add(member)
+            if self._is_stopped:
+                member.stop()
+        return member
+
+    def worker(self, queue: str, concurrency: int, lease: float) -> Worker:
+        """Creates a worker. The caller starts it."""
+        self.connection.check_open()
+        worker = Worker(self.connection, queue, concurrency, lease)
+        with self._lock:
+            self._workers.add(worker)
+            if self._is_stopped:
+                worker.stop()
+        return worker
+
+    def commit(self, changes: Changes, keeps_trying: Callable[[], bool] = lambda: False) -> None:
+        """Stores the changes of a transaction."""
+        request = changes._end()
+        changes.is_repeated = self._writers.write(request, keeps_trying).is_repeated
+        receipts = [receipt for ack in request.acks for receipt in ack.receipts]
+        with self._lock:
+            workers = list(self._workers)
+        for worker in workers:
+            worker.note_acknowledged(receipts)
+
+    def commit_with_offsets(self, changes: Changes, member: Member) -> None:
+        """Stores changes together with the offset after the records that a member has taken."""
+        changes._request.offsets.append(member.offsets_in_hand())
+        try:
+            self.commit(changes, keeps_trying=member.is_running)
+        except ConflictError as error:
+            if error.reason not in _MOVED:
+                raise
+            # Nothing is stored, and the next owner of the partition gets the same records.
+            log.info("a transaction is dropped, because its partition has moved: %s", error)
+            member.drop_partition_in_hand()
+
+
+def group_request(name: str, topics: Topics, start: Start) -> CreateGroupRequest:
+    """Returns the request that creates a consumer group."""
+    topics = [topics] if isinstance(topics, str) else topics
+    return CreateGroupRequest(name=name, topics=topics, start=offset_spec("start", start))
+
+
+def queue_request(
+    name: str, topics: Topics, start: Start, keyed: bool, max_attempts: int | None, filter: str
+) -> CreateGroupRequest:
+    """Returns the request that creates a queue."""
+    if max_attempts is not None and max_attempts < 1:
+        raise InvalidArgumentError(f"max_attempts must be 1 or above, not {max_attempts}")
+    request = group_request(name, topics, start)
+    request.mode = GROUP_MODE_KEYED_QUEUE if keyed else GROUP_MODE_QUEUE
+    request.max_attempts = max_attempts or 0
+    request.filter = filter
+    return request
+
+
+def warn_of_gap(gap: Gap) -> None:
+    """Logs records that a group has missed."""
+    log.warning("%s", gap)
+
+
+def _check_group(group: Group, topics: Iterable[str], is_queue: bool) -> None:
+    if (group.mode in _QUEUES) != is_queue:
+        kind = (
+            "a consumer group: read it with consume" if is_queue else "a queue: read it with work"
+        )
+        raise ConflictError(f"{group.name!r} exists and is {kind}", "WRONG_GROUP_MODE")
+    # Otherwise, the application would wait for records that never come, or commit foreign records.
+    if set(group.topics) != set(topics):
+        raise ConflictError(
+            f"{group.name!r} exists and reads {sorted(group.topics)}, not {sorted(topics)}: "
+            "name these topics, or use another group"
+        )

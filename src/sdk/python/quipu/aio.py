@@ -1,0 +1,526 @@
+"""The API of `quipu` for asyncio.
+
+Example::
+
+    import quipu.aio
+
+    async with quipu.aio.connect("log-1:7401") as client:
+        async with client.producer("orders") as producer:
+            await producer.send("2 cups", key="alice")
+
+        async for record in client.consume("orders", group="audit"):
+            print(record.key, record.value)
+
+The classes and methods have the arguments and errors of their namesakes in `quipu`, and share its
+records and exceptions. No method blocks the event loop. Use the results of `connect`, `producer`,
+`consume`, `replay` and `follow` with `async with`, or await them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import inspect
+from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterable, Mapping
+from datetime import datetime
+from typing import Any, Generic, Protocol, TypeVar
+
+from google.protobuf.message import Message
+
+from ._client import first_reply
+from ._connection import Connection, File, Token
+from ._member import Member, check_max_records
+from ._pool import Pool
+from ._producer import Compression, Delivery, Sender
+from ._reader import Cursor
+from ._records import Data, Gap, Headers, Job, Position, Record, Start, new_record
+from ._requests import reply_address
+from ._session import BUFFER_BYTES, Session, Topics, group_request, queue_request, warn_of_gap
+from ._transaction import Changes
+
+__all__ = ["Client", "Consumer", "Producer", "Reader", "Transaction", "connect"]
+
+
+class _Closeable(Protocol):
+    async def close(self) -> None: ...
+
+
+T = TypeVar("T")
+C = TypeVar("C", bound=_Closeable)
+
+# Each waiting reader takes a thread. The default pool of asyncio is too small for that.
+_threads = Pool("quipu-aio", 1_024, idle=10, daemon=True)
+
+
+async def _in_thread(function: Callable[..., T], *arguments: Any) -> T:
+    context = contextvars.copy_context()
+    return await asyncio.wrap_future(_threads.submit(lambda: context.run(function, *arguments)))
+
+
+class _Opening(Generic[C]):
+    """An object that a thread creates when the application awaits it or enters its block."""
+
+    def __init__(self, create: Callable[[], C]) -> None:
+        self._create = create
+
+    def __await__(self) -> Generator[Any, None, C]:
+        return self._open().__await__()
+
+    async def _open(self) -> C:
+        creating = asyncio.ensure_future(_in_thread(self._create))
+        try:
+            return await asyncio.shield(creating)
+        except asyncio.CancelledError:
+            # The thread cannot be cancelled. A member without an application would hold partitions.
+            creating.add_done_callback(_close_abandoned)
+            raise
+
+    async def __aenter__(self) -> C:
+        self._opened = await self
+        return self._opened
+
+    async def __aexit__(self, *_: object) -> None:
+        await self._opened.close()
+
+
+_closing: set[asyncio.Task[None]] = set()
+
+
+def _close_abandoned(creating: asyncio.Future[C]) -> None:
+    if not creating.cancelled() and creating.exception() is None:
+        task = asyncio.ensure_future(creating.result().close())
+        _closing.add(task)
+        task.add_done_callback(_closing.discard)
+
+
+R = TypeVar("R", "Consumer", "Reader")
+
+
+class _OpeningRecords(_Opening[R]):
+    async def __aiter__(self) -> AsyncIterator[Record]:
+        async with self as source:
+            async for record in source:
+                yield record
+
+
+def connect(
+    servers: str | Iterable[str] | None = None,
+    *,
+    ca: File | None = None,
+    token: Token | None = None,
+    client_cert: File | None = None,
+    client_key: File | None = None,
+    timeout: float = 30,
+) -> _Opening[Client]:
+    """Connects to a cluster: see `quipu.connect`."""
+    arguments = servers, ca, token, client_cert, client_key, timeout
+    return _Opening(lambda: Client(Session(Connection(*arguments))))
+
+
+class Client:
+    """A connection to a cluster: see `quipu.Client`."""
+
+    def __init__(self, session: Session) -> None:
+        self._session = session
+
+    def stop(self) -> None:
+        """Ends all loops after their present records: see `quipu.Client.stop`."""
+        self._session.stop()
+
+    async def close(self) -> None:
+        """Waits for running handlers, closes all producers and consumers, and disconnects."""
+        try:
+            await _in_thread(self._session.close)
+        except asyncio.CancelledError:
+            self._session.connection.close()
+            raise
+
+    async def create_topic(
+        self,
+        name: str,
+        *,
+        partitions: int | None = None,
+        replicas: int | None = None,
+        config: Mapping[str, str | int] | None = None,
+        exist_ok: bool = False,
+    ) -> None:
+        """Creates a topic: see `quipu.Client.create_topic`."""
+        await _in_thread(self._session.create_topic, name, partitions, replicas, config, exist_ok)
+
+    async def create_group(
+        self,
+        name: str,
+        topics: Topics,
+        *,
+        start: Start = "earliest",
+        filter: str = "",
+        session_timeout: float = 30,
+        exist_ok: bool = False,
+    ) -> None:
+        """Creates a consumer group: see `quipu.Client.create_group`."""
+        request = group_request(name, topics, start)
+        request.filter = filter
+        request.session_timeout_ms = int(session_timeout * 1000)
+        await _in_thread(self._session.create_group, request, exist_ok)
+
+    async def create_queue(
+        self,
+        name: str,
+        topics: Topics,
+        *,
+        start: Start = "earliest",
+        keyed: bool = False,
+        max_attempts: int | None = None,
+        filter: str = "",
+        exist_ok: bool = False,
+    ) -> None:
+        """Creates a queue: see `quipu.Client.create_queue`."""
+        request = queue_request(name, topics, start, keyed, max_attempts, filter)
+        await _in_thread(self._session.create_group, request, exist_ok)
+
+    async def send(
+        self,
+        topic: str,
+        value: Data | None,
+        *,
+        key: Data | None = None,
+        headers: Headers | None = None,
+        partition: int | None = None,
+        delay: float | None = None,
+        event_time: datetime | None = None,
+    ) -> Position:
+        """Stores one record, and returns its position: see `quipu.Client.send`.
+
+        If the task is cancelled, the client continues to send the record.
+        """
+        session = self._session
+        sender = session.find_sender(topic) or await _in_thread(session.shared_sender, topic)
+        delivery = await Producer(session, sender).send(
+            value, key=key, headers=headers, partition=partition, delay=delay, event_time=event_time
+        )
+        return await delivery
+
+    def producer(
+        self,
+        topic: str,
+        *,
+        compression: Compression = None,
+        buffer_bytes: int = BUFFER_BYTES,
+        delivery_timeout: float = 120,
+    ) -> _Opening[Producer]:
+        """Opens a producer: see `quipu.Client.producer`."""
+        arguments = topic, compression, buffer_bytes, delivery_timeout
+        return _Opening(lambda: Producer(self._session, self._session.sender(*arguments)))
+
+    def consume(
+        self,
+        topics: Topics,
+        *,
+        group: str,
+        start: Start = "earliest",
+        processing_timeout: float = 300,
+        on_gap: Callable[[Gap], object] = warn_of_gap,
+    ) -> _OpeningRecords[Consumer]:
+        """Joins a consumer group, for `async for`: see `quipu.Client.consume`."""
+        arguments = topics, group, start, processing_timeout
+        member = self._session.member
+        return _OpeningRecords(lambda: Consumer(member(*arguments, resumes=True), on_gap))
+
+    def replay(
+        self,
+        topic: str,
+        *,
+        start: Start | Mapping[int, int] = "earliest",
+        end: Start = "latest",
+        partitions: Iterable[int] | None = None,
+    ) -> _OpeningRecords[Reader]:
+        """Reads stored records, for `async for`: see `quipu.Client.replay`."""
+        connection = self._session.connection
+        return _OpeningRecords(lambda: Reader(Cursor(connection, topic, start, end, partitions)))
+
+    def follow(
+        self,
+        topic: str,
+        *,
+        start: Start | Mapping[int, int] = "latest",
+        partitions: Iterable[int] | None = None,
+    ) -> _OpeningRecords[Reader]:
+        """Like `replay`, but without an end. "latest" is the time at which the reader is opened."""
+        connection = self._session.connection
+        return _OpeningRecords(lambda: Reader(Cursor(connection, topic, start, None, partitions)))
+
+    async def work(
+        self,
+        queue: str,
+        handler: Callable[[Job], Awaitable[object]],
+        *,
+        concurrency: int = 1,
+        lease: float = 30,
+    ) -> None:
+        """Awaits a handler for each job of a queue: see `quipu.Client.work`.
+
+        If the task is cancelled, the worker first lets the running handlers finish.
+        """
+        _check_async(handler)
+        loop = asyncio.get_running_loop()
+
+        async def handle(job: Job) -> object:
+            with self._session.handling():
+                return await handler(job)
+
+        worker = self._session.worker(queue, concurrency, lease)
+        worker.start(lambda job: asyncio.run_coroutine_threadsafe(handle(job), loop))
+        try:
+            await worker.monitor.wait_async(worker.is_done)
+        finally:
+            worker.stop()
+            await worker.monitor.wait_async(worker.is_done)
+        worker.check()
+
+    def transaction(self, *, writer: str | None = None, number: int | None = None) -> Transaction:
+        """Returns a transaction for an `async with` block: see `quipu.Client.transaction`."""
+        return Transaction(self._session, writer, number)
+
+    async def transform(
+        self,
+        topics: Topics,
+        handler: Callable[[Record, Transaction], Awaitable[object]],
+        *,
+        group: str,
+        start: Start = "earliest",
+        on_gap: Callable[[Gap], object] = warn_of_gap,
+    ) -> None:
+        """Stores results for each record exactly once: see `quipu.Client.transform`."""
+        _check_async(handler)
+        session = self._session
+
+        def join() -> Consumer:
+            return Consumer(session.member(topics, group, start, 300, resumes=False), on_gap)
+
+        async with _Opening(join) as consumer:
+            while records := await consumer._take(500, None):
+                transaction = self.transaction()
+                with session.handling():
+                    for record in records:
+                        await handler(record, transaction)
+                await _in_thread(session.commit_with_offsets, transaction, consumer._member)
+
+    async def request(
+        self,
+        topic: str,
+        value: Data,
+        *,
+        reply_topic: str,
+        key: Data | None = None,
+        headers: Headers | None = None,
+        timeout: float = 30,
+    ) -> Record:
+        """Stores a request, and returns the first reply: see `quipu.Client.request`."""
+        replies = await self.gather(
+            topic,
+            value,
+            reply_topic=reply_topic,
+            count=1,
+            key=key,
+            headers=headers,
+            timeout=timeout,
+        )
+        return first_reply(replies, topic, timeout)
+
+    async def gather(
+        self,
+        topic: str,
+        value: Data,
+        *,
+        reply_topic: str,
+        count: int,
+        key: Data | None = None,
+        headers: Headers | None = None,
+        timeout: float = 30,
+    ) -> list[Record]:
+        """Like `request`, but waits for `count` replies. Returns fewer if the time is over."""
+        inbox = await _in_thread(self._session.inbox, reply_topic)
+        with inbox.expect(count) as pending:
+            await self.send(topic, value, key=key, headers={**(headers or {}), **pending.headers})
+            await inbox.monitor.wait_async(pending.is_complete, timeout)
+        return pending.replies
+
+    async def reply(
+        self,
+        request: Record,
+        value: Data,
+        *,
+        key: Data | None = None,
+        headers: Headers | None = None,
+    ) -> None:
+        """Stores the reply to a request: see `quipu.Client.reply`."""
+        topic, partition, own = reply_address(request)
+        headers = {**(headers or {}), **own}
+        await self.send(topic, value, key=key, headers=headers, partition=partition)
+
+    async def call(self, request: Message) -> Any:
+        """Makes any unary call of the gRPC API: see `quipu.Client.call`."""
+        return await _in_thread(self._session.connection.call, request)
+
+
+class Producer:
+    """Sends records to one topic in batches: see `quipu.Producer`."""
+
+    def __init__(self, session: Session, sender: Sender) -> None:
+        self._session = session
+        self._sender = sender
+
+    async def send(
+        self,
+        value: Data | None,
+        *,
+        key: Data | None = None,
+        headers: Headers | None = None,
+        partition: int | None = None,
+        delay: float | None = None,
+        event_time: datetime | None = None,
+    ) -> Delivery:
+        """Begins to send a record, and waits only while the buffer is full.
+
+        Await the returned delivery to wait until the record is stored.
+        """
+        sender = self._sender
+        record = new_record(value, key, headers, delay, event_time)
+        delivery = sender.try_send(record, partition)
+        while delivery is None:
+            delivery = await sender.monitor.wait_async(lambda: sender.try_send(record, partition))
+        return delivery
+
+    async def flush(self) -> None:
+        """Waits for all records that were sent so far: see `quipu.Producer.flush`."""
+        await self._sender.monitor.wait_async(self._sender.begin_flush(closes=False))
+        self._sender.end_flush()
+
+    async def close(self) -> None:
+        """Like `flush`, and accepts no further records."""
+        await self._sender.monitor.wait_async(self._sender.begin_flush(closes=True))
+        self._session.close_sender(self._sender)
+
+
+class Consumer:
+    """A member of a consumer group: see `quipu.Consumer`."""
+
+    def __init__(self, member: Member, on_gap: Callable[[Gap], object]) -> None:
+        self._member = member
+        self._on_gap = on_gap
+        self._taken = 0
+        self._has_loop = False
+
+    async def __aiter__(self) -> AsyncIterator[Record]:
+        await self._check_open()
+        self._has_loop = True
+        try:
+            while records := await self._take(1, None):
+                yield records[0]
+        finally:
+            await self.close()
+
+    async def batches(self, max_records: int = 500) -> AsyncIterator[list[Record]]:
+        """Iterates over lists of records from one partition, and commits each list as a whole."""
+        check_max_records(max_records)
+        await self._check_open()
+        self._has_loop = True
+        try:
+            while records := await self._take(max_records, None):
+                yield records
+        finally:
+            await self.close()
+
+    async def poll(self, timeout: float) -> Record | None:
+        """Commits the last record, and returns the next one, or None after `timeout` seconds."""
+        await self._check_open()
+        records = await self._take(1, timeout)
+        return records[0] if records else None
+
+    def stop(self) -> None:
+        """Ends the loop after the present record, which is committed."""
+        self._member.stop()
+
+    async def close(self) -> None:
+        """Waits for the last commits, and leaves the group."""
+        await _in_thread(self._member.close)
+
+    async def _check_open(self) -> None:
+        # After `break` or an exception, asyncio runs the `finally` of a loop only later. Asking for
+        # a record until then would commit the record at which the loop has failed.
+        if self._has_loop:
+            await self.close()
+        self._member.check_open()
+
+    async def _take(self, count: int, timeout: float | None) -> list[Record]:
+        member = self._member
+        self._taken += count
+        if self._taken >= 100:
+            # During a backlog, a loop without any other `await` would starve all other tasks.
+            self._taken = 0
+            member.finish()
+            await asyncio.sleep(0)
+        while True:
+            taken = await member.monitor.wait_async(lambda: member.take(count), timeout)
+            if isinstance(taken, list):
+                return taken
+            if not isinstance(taken, Gap):
+                return []
+            if inspect.isawaitable(result := self._on_gap(taken)):
+                await result
+
+
+class Reader:
+    """An asynchronous iterator over records, without a group: see `quipu.Reader`."""
+
+    def __init__(self, cursor: Cursor) -> None:
+        self._cursor = cursor
+        self._records = iter(list[Record]())
+        self._reading: asyncio.Future[list[Record]] | None = None
+
+    def __aiter__(self) -> Reader:
+        return self
+
+    async def __anext__(self) -> Record:
+        record = next(self._records, None)
+        if record is None or self._cursor.is_closed:
+            # If this call is cancelled, for example by a timeout, the next call gets its records.
+            self._reading = self._reading or asyncio.ensure_future(_in_thread(self._cursor.read))
+            await asyncio.wait([self._reading])
+            reading, self._reading = self._reading, None
+            self._records = iter(reading.result())
+            record = next(self._records, None)
+        if record is None:
+            raise StopAsyncIteration
+        return record
+
+    async def close(self) -> None:
+        """Ends the iteration."""
+        self._cursor.close()
+
+    def __del__(self) -> None:
+        self._cursor.close()
+
+
+class Transaction(Changes):
+    """Stores its changes at the end of an `async with` block: see `quipu.Transaction`."""
+
+    def __init__(self, session: Session, writer: str | None, number: int | None) -> None:
+        super().__init__(writer, number)
+        self._session = session
+
+    async def __aenter__(self) -> Transaction:
+        return self
+
+    async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        if kind is None:
+            await _in_thread(self._session.commit, self)
+        else:
+            self._end()
+
+
+def _check_async(handler: object) -> None:
+    # A lambda can return a coroutine, so only a named function is known to block.
+    is_named = inspect.isfunction(handler) and handler.__name__ != "<lambda>"
+    if not callable(handler) or (is_named and not inspect.iscoroutinefunction(handler)):
+        raise TypeError("the handler must be declared with `async def`")

@@ -1,0 +1,521 @@
+from quipu.v1 import access_pb2 as _access_pb2
+from quipu.v1 import error_pb2 as _error_pb2
+from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import message as _message
+from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Mapping, Optional as _Optional, Union as _Union
+
+DESCRIPTOR: _descriptor.FileDescriptor
+
+class MirrorState(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    MIRROR_STATE_UNSPECIFIED: _ClassVar[MirrorState]
+    MIRROR_STATE_LIVE: _ClassVar[MirrorState]
+    MIRROR_STATE_COPYING: _ClassVar[MirrorState]
+    MIRROR_STATE_CONNECTING: _ClassVar[MirrorState]
+    MIRROR_STATE_PAUSED: _ClassVar[MirrorState]
+    MIRROR_STATE_STALLED: _ClassVar[MirrorState]
+    MIRROR_STATE_TARGET_FULL: _ClassVar[MirrorState]
+    MIRROR_STATE_ORIGIN_DELETED: _ClassVar[MirrorState]
+    MIRROR_STATE_INCOMPATIBLE: _ClassVar[MirrorState]
+    MIRROR_STATE_DAMAGED: _ClassVar[MirrorState]
+    MIRROR_STATE_DIVERGED: _ClassVar[MirrorState]
+
+class TopicRole(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    TOPIC_ROLE_UNSPECIFIED: _ClassVar[TopicRole]
+    TOPIC_ROLE_OWNER: _ClassVar[TopicRole]
+    TOPIC_ROLE_SEALED: _ClassVar[TopicRole]
+    TOPIC_ROLE_MOVED: _ClassVar[TopicRole]
+    TOPIC_ROLE_COPY: _ClassVar[TopicRole]
+
+class HandOverStep(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    HAND_OVER_STEP_UNSPECIFIED: _ClassVar[HandOverStep]
+    HAND_OVER_STEP_SEAL: _ClassVar[HandOverStep]
+    HAND_OVER_STEP_COMPLETE: _ClassVar[HandOverStep]
+    HAND_OVER_STEP_REOPEN: _ClassVar[HandOverStep]
+MIRROR_STATE_UNSPECIFIED: MirrorState
+MIRROR_STATE_LIVE: MirrorState
+MIRROR_STATE_COPYING: MirrorState
+MIRROR_STATE_CONNECTING: MirrorState
+MIRROR_STATE_PAUSED: MirrorState
+MIRROR_STATE_STALLED: MirrorState
+MIRROR_STATE_TARGET_FULL: MirrorState
+MIRROR_STATE_ORIGIN_DELETED: MirrorState
+MIRROR_STATE_INCOMPATIBLE: MirrorState
+MIRROR_STATE_DAMAGED: MirrorState
+MIRROR_STATE_DIVERGED: MirrorState
+TOPIC_ROLE_UNSPECIFIED: TopicRole
+TOPIC_ROLE_OWNER: TopicRole
+TOPIC_ROLE_SEALED: TopicRole
+TOPIC_ROLE_MOVED: TopicRole
+TOPIC_ROLE_COPY: TopicRole
+HAND_OVER_STEP_UNSPECIFIED: HandOverStep
+HAND_OVER_STEP_SEAL: HandOverStep
+HAND_OVER_STEP_COMPLETE: HandOverStep
+HAND_OVER_STEP_REOPEN: HandOverStep
+
+class Link(_message.Message):
+    __slots__ = ("name", "origin_cluster_id", "servers", "topics", "excluded_topics", "paused", "rename", "rate_bytes", "deleted_topics")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    ORIGIN_CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    SERVERS_FIELD_NUMBER: _ClassVar[int]
+    TOPICS_FIELD_NUMBER: _ClassVar[int]
+    EXCLUDED_TOPICS_FIELD_NUMBER: _ClassVar[int]
+    PAUSED_FIELD_NUMBER: _ClassVar[int]
+    RENAME_FIELD_NUMBER: _ClassVar[int]
+    RATE_BYTES_FIELD_NUMBER: _ClassVar[int]
+    DELETED_TOPICS_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    origin_cluster_id: str
+    servers: _containers.RepeatedScalarFieldContainer[str]
+    topics: _containers.RepeatedScalarFieldContainer[str]
+    excluded_topics: _containers.RepeatedScalarFieldContainer[str]
+    paused: bool
+    rename: str
+    rate_bytes: int
+    deleted_topics: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, name: _Optional[str] = ..., origin_cluster_id: _Optional[str] = ..., servers: _Optional[_Iterable[str]] = ..., topics: _Optional[_Iterable[str]] = ..., excluded_topics: _Optional[_Iterable[str]] = ..., paused: bool = ..., rename: _Optional[str] = ..., rate_bytes: _Optional[int] = ..., deleted_topics: _Optional[_Iterable[str]] = ...) -> None: ...
+
+class CreateLinkRequest(_message.Message):
+    __slots__ = ("name", "servers", "topics", "excluded_topics", "validate_only", "rename", "rate_bytes", "access", "with_push")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    SERVERS_FIELD_NUMBER: _ClassVar[int]
+    TOPICS_FIELD_NUMBER: _ClassVar[int]
+    EXCLUDED_TOPICS_FIELD_NUMBER: _ClassVar[int]
+    VALIDATE_ONLY_FIELD_NUMBER: _ClassVar[int]
+    RENAME_FIELD_NUMBER: _ClassVar[int]
+    RATE_BYTES_FIELD_NUMBER: _ClassVar[int]
+    ACCESS_FIELD_NUMBER: _ClassVar[int]
+    WITH_PUSH_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    servers: _containers.RepeatedScalarFieldContainer[str]
+    topics: _containers.RepeatedScalarFieldContainer[str]
+    excluded_topics: _containers.RepeatedScalarFieldContainer[str]
+    validate_only: bool
+    rename: str
+    rate_bytes: int
+    access: OriginAccess
+    with_push: bool
+    def __init__(self, name: _Optional[str] = ..., servers: _Optional[_Iterable[str]] = ..., topics: _Optional[_Iterable[str]] = ..., excluded_topics: _Optional[_Iterable[str]] = ..., validate_only: bool = ..., rename: _Optional[str] = ..., rate_bytes: _Optional[int] = ..., access: _Optional[_Union[OriginAccess, _Mapping]] = ..., with_push: bool = ...) -> None: ...
+
+class OriginAccess(_message.Message):
+    __slots__ = ("ca", "token")
+    CA_FIELD_NUMBER: _ClassVar[int]
+    TOKEN_FIELD_NUMBER: _ClassVar[int]
+    ca: str
+    token: str
+    def __init__(self, ca: _Optional[str] = ..., token: _Optional[str] = ...) -> None: ...
+
+class CreateLinkResponse(_message.Message):
+    __slots__ = ("link", "topic_count", "partition_count", "existing_topics")
+    LINK_FIELD_NUMBER: _ClassVar[int]
+    TOPIC_COUNT_FIELD_NUMBER: _ClassVar[int]
+    PARTITION_COUNT_FIELD_NUMBER: _ClassVar[int]
+    EXISTING_TOPICS_FIELD_NUMBER: _ClassVar[int]
+    link: Link
+    topic_count: int
+    partition_count: int
+    existing_topics: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, link: _Optional[_Union[Link, _Mapping]] = ..., topic_count: _Optional[int] = ..., partition_count: _Optional[int] = ..., existing_topics: _Optional[_Iterable[str]] = ...) -> None: ...
+
+class ListLinksRequest(_message.Message):
+    __slots__ = ("page_token",)
+    PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    page_token: str
+    def __init__(self, page_token: _Optional[str] = ...) -> None: ...
+
+class ListLinksResponse(_message.Message):
+    __slots__ = ("links", "next_page_token")
+    LINKS_FIELD_NUMBER: _ClassVar[int]
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    links: _containers.RepeatedCompositeFieldContainer[Link]
+    next_page_token: str
+    def __init__(self, links: _Optional[_Iterable[_Union[Link, _Mapping]]] = ..., next_page_token: _Optional[str] = ...) -> None: ...
+
+class AlterLinkRequest(_message.Message):
+    __slots__ = ("name", "servers", "topics", "excluded_topics", "clear_excluded_topics", "paused", "rate_bytes", "copy_again", "access")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    SERVERS_FIELD_NUMBER: _ClassVar[int]
+    TOPICS_FIELD_NUMBER: _ClassVar[int]
+    EXCLUDED_TOPICS_FIELD_NUMBER: _ClassVar[int]
+    CLEAR_EXCLUDED_TOPICS_FIELD_NUMBER: _ClassVar[int]
+    PAUSED_FIELD_NUMBER: _ClassVar[int]
+    RATE_BYTES_FIELD_NUMBER: _ClassVar[int]
+    COPY_AGAIN_FIELD_NUMBER: _ClassVar[int]
+    ACCESS_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    servers: _containers.RepeatedScalarFieldContainer[str]
+    topics: _containers.RepeatedScalarFieldContainer[str]
+    excluded_topics: _containers.RepeatedScalarFieldContainer[str]
+    clear_excluded_topics: bool
+    paused: bool
+    rate_bytes: int
+    copy_again: _containers.RepeatedScalarFieldContainer[str]
+    access: OriginAccess
+    def __init__(self, name: _Optional[str] = ..., servers: _Optional[_Iterable[str]] = ..., topics: _Optional[_Iterable[str]] = ..., excluded_topics: _Optional[_Iterable[str]] = ..., clear_excluded_topics: bool = ..., paused: bool = ..., rate_bytes: _Optional[int] = ..., copy_again: _Optional[_Iterable[str]] = ..., access: _Optional[_Union[OriginAccess, _Mapping]] = ...) -> None: ...
+
+class AlterLinkResponse(_message.Message):
+    __slots__ = ("link",)
+    LINK_FIELD_NUMBER: _ClassVar[int]
+    link: Link
+    def __init__(self, link: _Optional[_Union[Link, _Mapping]] = ...) -> None: ...
+
+class PromoteLinkRequest(_message.Message):
+    __slots__ = ("name", "topics", "force", "validate_only")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    TOPICS_FIELD_NUMBER: _ClassVar[int]
+    FORCE_FIELD_NUMBER: _ClassVar[int]
+    VALIDATE_ONLY_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    topics: _containers.RepeatedScalarFieldContainer[str]
+    force: bool
+    validate_only: bool
+    def __init__(self, name: _Optional[str] = ..., topics: _Optional[_Iterable[str]] = ..., force: bool = ..., validate_only: bool = ...) -> None: ...
+
+class PromoteLinkResponse(_message.Message):
+    __slots__ = ("topics", "missing_records", "missing_ms", "existing_groups", "origin_answers", "unconfirmed", "queues_without_push")
+    TOPICS_FIELD_NUMBER: _ClassVar[int]
+    MISSING_RECORDS_FIELD_NUMBER: _ClassVar[int]
+    MISSING_MS_FIELD_NUMBER: _ClassVar[int]
+    EXISTING_GROUPS_FIELD_NUMBER: _ClassVar[int]
+    ORIGIN_ANSWERS_FIELD_NUMBER: _ClassVar[int]
+    UNCONFIRMED_FIELD_NUMBER: _ClassVar[int]
+    QUEUES_WITHOUT_PUSH_FIELD_NUMBER: _ClassVar[int]
+    topics: _containers.RepeatedScalarFieldContainer[str]
+    missing_records: int
+    missing_ms: int
+    existing_groups: _containers.RepeatedScalarFieldContainer[str]
+    origin_answers: bool
+    unconfirmed: bool
+    queues_without_push: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, topics: _Optional[_Iterable[str]] = ..., missing_records: _Optional[int] = ..., missing_ms: _Optional[int] = ..., existing_groups: _Optional[_Iterable[str]] = ..., origin_answers: bool = ..., unconfirmed: bool = ..., queues_without_push: _Optional[_Iterable[str]] = ...) -> None: ...
+
+class DeleteLinkRequest(_message.Message):
+    __slots__ = ("name", "forget")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    FORGET_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    forget: bool
+    def __init__(self, name: _Optional[str] = ..., forget: bool = ...) -> None: ...
+
+class DeleteLinkResponse(_message.Message):
+    __slots__ = ("origin_error", "group", "cluster_id")
+    ORIGIN_ERROR_FIELD_NUMBER: _ClassVar[int]
+    GROUP_FIELD_NUMBER: _ClassVar[int]
+    CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    origin_error: _error_pb2.ErrorDetail
+    group: str
+    cluster_id: str
+    def __init__(self, origin_error: _Optional[_Union[_error_pb2.ErrorDetail, _Mapping]] = ..., group: _Optional[str] = ..., cluster_id: _Optional[str] = ...) -> None: ...
+
+class MirroredPartition(_message.Message):
+    __slots__ = ("topic", "partition", "state", "end_offset", "origin_high_watermark", "lag_ms", "last_contact_ms", "received_bytes", "error", "seal", "missed_records", "missed_offset", "missed_time_ms", "skipped")
+    TOPIC_FIELD_NUMBER: _ClassVar[int]
+    PARTITION_FIELD_NUMBER: _ClassVar[int]
+    STATE_FIELD_NUMBER: _ClassVar[int]
+    END_OFFSET_FIELD_NUMBER: _ClassVar[int]
+    ORIGIN_HIGH_WATERMARK_FIELD_NUMBER: _ClassVar[int]
+    LAG_MS_FIELD_NUMBER: _ClassVar[int]
+    LAST_CONTACT_MS_FIELD_NUMBER: _ClassVar[int]
+    RECEIVED_BYTES_FIELD_NUMBER: _ClassVar[int]
+    ERROR_FIELD_NUMBER: _ClassVar[int]
+    SEAL_FIELD_NUMBER: _ClassVar[int]
+    MISSED_RECORDS_FIELD_NUMBER: _ClassVar[int]
+    MISSED_OFFSET_FIELD_NUMBER: _ClassVar[int]
+    MISSED_TIME_MS_FIELD_NUMBER: _ClassVar[int]
+    SKIPPED_FIELD_NUMBER: _ClassVar[int]
+    topic: str
+    partition: int
+    state: MirrorState
+    end_offset: int
+    origin_high_watermark: int
+    lag_ms: int
+    last_contact_ms: int
+    received_bytes: int
+    error: _error_pb2.ErrorDetail
+    seal: str
+    missed_records: int
+    missed_offset: int
+    missed_time_ms: int
+    skipped: SkippedRecords
+    def __init__(self, topic: _Optional[str] = ..., partition: _Optional[int] = ..., state: _Optional[_Union[MirrorState, str]] = ..., end_offset: _Optional[int] = ..., origin_high_watermark: _Optional[int] = ..., lag_ms: _Optional[int] = ..., last_contact_ms: _Optional[int] = ..., received_bytes: _Optional[int] = ..., error: _Optional[_Union[_error_pb2.ErrorDetail, _Mapping]] = ..., seal: _Optional[str] = ..., missed_records: _Optional[int] = ..., missed_offset: _Optional[int] = ..., missed_time_ms: _Optional[int] = ..., skipped: _Optional[_Union[SkippedRecords, _Mapping]] = ...) -> None: ...
+
+class SkippedRecords(_message.Message):
+    __slots__ = ("group", "first_offset", "end_offset")
+    GROUP_FIELD_NUMBER: _ClassVar[int]
+    FIRST_OFFSET_FIELD_NUMBER: _ClassVar[int]
+    END_OFFSET_FIELD_NUMBER: _ClassVar[int]
+    group: str
+    first_offset: int
+    end_offset: int
+    def __init__(self, group: _Optional[str] = ..., first_offset: _Optional[int] = ..., end_offset: _Optional[int] = ...) -> None: ...
+
+class OriginGroup(_message.Message):
+    __slots__ = ("id", "name", "lag_records")
+    ID_FIELD_NUMBER: _ClassVar[int]
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    LAG_RECORDS_FIELD_NUMBER: _ClassVar[int]
+    id: str
+    name: str
+    lag_records: int
+    def __init__(self, id: _Optional[str] = ..., name: _Optional[str] = ..., lag_records: _Optional[int] = ...) -> None: ...
+
+class DescribeLinkRequest(_message.Message):
+    __slots__ = ("name", "page_token")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    page_token: str
+    def __init__(self, name: _Optional[str] = ..., page_token: _Optional[str] = ...) -> None: ...
+
+class DescribeLinkResponse(_message.Message):
+    __slots__ = ("link", "partitions", "groups", "existing_topics", "origin_error", "next_page_token", "other_topics")
+    LINK_FIELD_NUMBER: _ClassVar[int]
+    PARTITIONS_FIELD_NUMBER: _ClassVar[int]
+    GROUPS_FIELD_NUMBER: _ClassVar[int]
+    EXISTING_TOPICS_FIELD_NUMBER: _ClassVar[int]
+    ORIGIN_ERROR_FIELD_NUMBER: _ClassVar[int]
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    OTHER_TOPICS_FIELD_NUMBER: _ClassVar[int]
+    link: Link
+    partitions: _containers.RepeatedCompositeFieldContainer[MirroredPartition]
+    groups: _containers.RepeatedCompositeFieldContainer[OriginGroup]
+    existing_topics: _containers.RepeatedScalarFieldContainer[str]
+    origin_error: _error_pb2.ErrorDetail
+    next_page_token: str
+    other_topics: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, link: _Optional[_Union[Link, _Mapping]] = ..., partitions: _Optional[_Iterable[_Union[MirroredPartition, _Mapping]]] = ..., groups: _Optional[_Iterable[_Union[OriginGroup, _Mapping]]] = ..., existing_topics: _Optional[_Iterable[str]] = ..., origin_error: _Optional[_Union[_error_pb2.ErrorDetail, _Mapping]] = ..., next_page_token: _Optional[str] = ..., other_topics: _Optional[_Iterable[str]] = ...) -> None: ...
+
+class DescribeOriginRequest(_message.Message):
+    __slots__ = ("page_token", "cluster_id", "addresses", "with_push")
+    PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    ADDRESSES_FIELD_NUMBER: _ClassVar[int]
+    WITH_PUSH_FIELD_NUMBER: _ClassVar[int]
+    page_token: str
+    cluster_id: str
+    addresses: _containers.RepeatedScalarFieldContainer[str]
+    with_push: bool
+    def __init__(self, page_token: _Optional[str] = ..., cluster_id: _Optional[str] = ..., addresses: _Optional[_Iterable[str]] = ..., with_push: bool = ...) -> None: ...
+
+class OriginTopic(_message.Message):
+    __slots__ = ("name", "id", "partition_count", "config", "role", "role_version", "owner_epoch", "root_id", "owner_cluster_id", "owner_topic_id", "additions")
+    class ConfigEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    ID_FIELD_NUMBER: _ClassVar[int]
+    PARTITION_COUNT_FIELD_NUMBER: _ClassVar[int]
+    CONFIG_FIELD_NUMBER: _ClassVar[int]
+    ROLE_FIELD_NUMBER: _ClassVar[int]
+    ROLE_VERSION_FIELD_NUMBER: _ClassVar[int]
+    OWNER_EPOCH_FIELD_NUMBER: _ClassVar[int]
+    ROOT_ID_FIELD_NUMBER: _ClassVar[int]
+    OWNER_CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    OWNER_TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
+    ADDITIONS_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    id: str
+    partition_count: int
+    config: _containers.ScalarMap[str, str]
+    role: TopicRole
+    role_version: int
+    owner_epoch: int
+    root_id: str
+    owner_cluster_id: str
+    owner_topic_id: str
+    additions: _containers.RepeatedCompositeFieldContainer[PartitionAddition]
+    def __init__(self, name: _Optional[str] = ..., id: _Optional[str] = ..., partition_count: _Optional[int] = ..., config: _Optional[_Mapping[str, str]] = ..., role: _Optional[_Union[TopicRole, str]] = ..., role_version: _Optional[int] = ..., owner_epoch: _Optional[int] = ..., root_id: _Optional[str] = ..., owner_cluster_id: _Optional[str] = ..., owner_topic_id: _Optional[str] = ..., additions: _Optional[_Iterable[_Union[PartitionAddition, _Mapping]]] = ...) -> None: ...
+
+class PartitionAddition(_message.Message):
+    __slots__ = ("log_ends",)
+    LOG_ENDS_FIELD_NUMBER: _ClassVar[int]
+    log_ends: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, log_ends: _Optional[_Iterable[int]] = ...) -> None: ...
+
+class GroupName(_message.Message):
+    __slots__ = ("id", "name", "definition")
+    ID_FIELD_NUMBER: _ClassVar[int]
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    DEFINITION_FIELD_NUMBER: _ClassVar[int]
+    id: str
+    name: str
+    definition: bytes
+    def __init__(self, id: _Optional[str] = ..., name: _Optional[str] = ..., definition: _Optional[bytes] = ...) -> None: ...
+
+class DescribeOriginResponse(_message.Message):
+    __slots__ = ("cluster_id", "topics", "groups", "next_page_token", "servers", "partners", "complete")
+    CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    TOPICS_FIELD_NUMBER: _ClassVar[int]
+    GROUPS_FIELD_NUMBER: _ClassVar[int]
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    SERVERS_FIELD_NUMBER: _ClassVar[int]
+    PARTNERS_FIELD_NUMBER: _ClassVar[int]
+    COMPLETE_FIELD_NUMBER: _ClassVar[int]
+    cluster_id: str
+    topics: _containers.RepeatedCompositeFieldContainer[OriginTopic]
+    groups: _containers.RepeatedCompositeFieldContainer[GroupName]
+    next_page_token: str
+    servers: _containers.RepeatedScalarFieldContainer[str]
+    partners: _containers.RepeatedCompositeFieldContainer[RemoteCluster]
+    complete: bool
+    def __init__(self, cluster_id: _Optional[str] = ..., topics: _Optional[_Iterable[_Union[OriginTopic, _Mapping]]] = ..., groups: _Optional[_Iterable[_Union[GroupName, _Mapping]]] = ..., next_page_token: _Optional[str] = ..., servers: _Optional[_Iterable[str]] = ..., partners: _Optional[_Iterable[_Union[RemoteCluster, _Mapping]]] = ..., complete: bool = ...) -> None: ...
+
+class RemoteCluster(_message.Message):
+    __slots__ = ("cluster_id", "addresses")
+    CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    ADDRESSES_FIELD_NUMBER: _ClassVar[int]
+    cluster_id: str
+    addresses: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, cluster_id: _Optional[str] = ..., addresses: _Optional[_Iterable[str]] = ...) -> None: ...
+
+class MovingTopic(_message.Message):
+    __slots__ = ("topic_id", "successor_id", "role_version", "owner_epoch")
+    TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
+    SUCCESSOR_ID_FIELD_NUMBER: _ClassVar[int]
+    ROLE_VERSION_FIELD_NUMBER: _ClassVar[int]
+    OWNER_EPOCH_FIELD_NUMBER: _ClassVar[int]
+    topic_id: str
+    successor_id: str
+    role_version: int
+    owner_epoch: int
+    def __init__(self, topic_id: _Optional[str] = ..., successor_id: _Optional[str] = ..., role_version: _Optional[int] = ..., owner_epoch: _Optional[int] = ...) -> None: ...
+
+class HandOverRequest(_message.Message):
+    __slots__ = ("step", "topics", "token", "cluster_id", "addresses")
+    STEP_FIELD_NUMBER: _ClassVar[int]
+    TOPICS_FIELD_NUMBER: _ClassVar[int]
+    TOKEN_FIELD_NUMBER: _ClassVar[int]
+    CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    ADDRESSES_FIELD_NUMBER: _ClassVar[int]
+    step: HandOverStep
+    topics: _containers.RepeatedCompositeFieldContainer[MovingTopic]
+    token: str
+    cluster_id: str
+    addresses: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, step: _Optional[_Union[HandOverStep, str]] = ..., topics: _Optional[_Iterable[_Union[MovingTopic, _Mapping]]] = ..., token: _Optional[str] = ..., cluster_id: _Optional[str] = ..., addresses: _Optional[_Iterable[str]] = ...) -> None: ...
+
+class HandOverResponse(_message.Message):
+    __slots__ = ("accepted",)
+    ACCEPTED_FIELD_NUMBER: _ClassVar[int]
+    accepted: bool
+    def __init__(self, accepted: bool = ...) -> None: ...
+
+class KeepRecordsRequest(_message.Message):
+    __slots__ = ("cluster_id", "topics", "excluded_topics", "renamed")
+    CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    TOPICS_FIELD_NUMBER: _ClassVar[int]
+    EXCLUDED_TOPICS_FIELD_NUMBER: _ClassVar[int]
+    RENAMED_FIELD_NUMBER: _ClassVar[int]
+    cluster_id: str
+    topics: _containers.RepeatedScalarFieldContainer[str]
+    excluded_topics: _containers.RepeatedScalarFieldContainer[str]
+    renamed: bool
+    def __init__(self, cluster_id: _Optional[str] = ..., topics: _Optional[_Iterable[str]] = ..., excluded_topics: _Optional[_Iterable[str]] = ..., renamed: bool = ...) -> None: ...
+
+class KeepRecordsResponse(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class CopyProgress(_message.Message):
+    __slots__ = ("topic_id", "partition", "end_offset", "needed_offset")
+    TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
+    PARTITION_FIELD_NUMBER: _ClassVar[int]
+    END_OFFSET_FIELD_NUMBER: _ClassVar[int]
+    NEEDED_OFFSET_FIELD_NUMBER: _ClassVar[int]
+    topic_id: str
+    partition: int
+    end_offset: int
+    needed_offset: int
+    def __init__(self, topic_id: _Optional[str] = ..., partition: _Optional[int] = ..., end_offset: _Optional[int] = ..., needed_offset: _Optional[int] = ...) -> None: ...
+
+class ReportCopiesRequest(_message.Message):
+    __slots__ = ("cluster_id", "copies", "renamed")
+    CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    COPIES_FIELD_NUMBER: _ClassVar[int]
+    RENAMED_FIELD_NUMBER: _ClassVar[int]
+    cluster_id: str
+    copies: _containers.RepeatedCompositeFieldContainer[CopyProgress]
+    renamed: bool
+    def __init__(self, cluster_id: _Optional[str] = ..., copies: _Optional[_Iterable[_Union[CopyProgress, _Mapping]]] = ..., renamed: bool = ...) -> None: ...
+
+class CopyLag(_message.Message):
+    __slots__ = ("high_watermark", "lag_ms", "error")
+    HIGH_WATERMARK_FIELD_NUMBER: _ClassVar[int]
+    LAG_MS_FIELD_NUMBER: _ClassVar[int]
+    ERROR_FIELD_NUMBER: _ClassVar[int]
+    high_watermark: int
+    lag_ms: int
+    error: _error_pb2.ErrorDetail
+    def __init__(self, high_watermark: _Optional[int] = ..., lag_ms: _Optional[int] = ..., error: _Optional[_Union[_error_pb2.ErrorDetail, _Mapping]] = ...) -> None: ...
+
+class ReportCopiesResponse(_message.Message):
+    __slots__ = ("lags",)
+    LAGS_FIELD_NUMBER: _ClassVar[int]
+    lags: _containers.RepeatedCompositeFieldContainer[CopyLag]
+    def __init__(self, lags: _Optional[_Iterable[_Union[CopyLag, _Mapping]]] = ...) -> None: ...
+
+class PullRequest(_message.Message):
+    __slots__ = ("topic", "topic_id", "partition", "after", "end", "deleted_before")
+    TOPIC_FIELD_NUMBER: _ClassVar[int]
+    TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
+    PARTITION_FIELD_NUMBER: _ClassVar[int]
+    AFTER_FIELD_NUMBER: _ClassVar[int]
+    END_FIELD_NUMBER: _ClassVar[int]
+    DELETED_BEFORE_FIELD_NUMBER: _ClassVar[int]
+    topic: str
+    topic_id: str
+    partition: int
+    after: bytes
+    end: LogEnd
+    deleted_before: int
+    def __init__(self, topic: _Optional[str] = ..., topic_id: _Optional[str] = ..., partition: _Optional[int] = ..., after: _Optional[bytes] = ..., end: _Optional[_Union[LogEnd, _Mapping]] = ..., deleted_before: _Optional[int] = ...) -> None: ...
+
+class LogEnd(_message.Message):
+    __slots__ = ("offset", "last_batch", "log_id")
+    OFFSET_FIELD_NUMBER: _ClassVar[int]
+    LAST_BATCH_FIELD_NUMBER: _ClassVar[int]
+    LOG_ID_FIELD_NUMBER: _ClassVar[int]
+    offset: int
+    last_batch: bytes
+    log_id: str
+    def __init__(self, offset: _Optional[int] = ..., last_batch: _Optional[bytes] = ..., log_id: _Optional[str] = ...) -> None: ...
+
+class PullStart(_message.Message):
+    __slots__ = ("position", "state", "is_complete", "log_start_offset")
+    POSITION_FIELD_NUMBER: _ClassVar[int]
+    STATE_FIELD_NUMBER: _ClassVar[int]
+    IS_COMPLETE_FIELD_NUMBER: _ClassVar[int]
+    LOG_START_OFFSET_FIELD_NUMBER: _ClassVar[int]
+    position: bytes
+    state: bytes
+    is_complete: bool
+    log_start_offset: int
+    def __init__(self, position: _Optional[bytes] = ..., state: _Optional[bytes] = ..., is_complete: bool = ..., log_start_offset: _Optional[int] = ...) -> None: ...
+
+class PullEntry(_message.Message):
+    __slots__ = ("header", "payload")
+    HEADER_FIELD_NUMBER: _ClassVar[int]
+    PAYLOAD_FIELD_NUMBER: _ClassVar[int]
+    header: bytes
+    payload: bytes
+    def __init__(self, header: _Optional[bytes] = ..., payload: _Optional[bytes] = ...) -> None: ...
+
+class PullResponse(_message.Message):
+    __slots__ = ("start", "entries", "high_watermark", "time_ms")
+    START_FIELD_NUMBER: _ClassVar[int]
+    ENTRIES_FIELD_NUMBER: _ClassVar[int]
+    HIGH_WATERMARK_FIELD_NUMBER: _ClassVar[int]
+    TIME_MS_FIELD_NUMBER: _ClassVar[int]
+    start: PullStart
+    entries: _containers.RepeatedCompositeFieldContainer[PullEntry]
+    high_watermark: int
+    time_ms: int
+    def __init__(self, start: _Optional[_Union[PullStart, _Mapping]] = ..., entries: _Optional[_Iterable[_Union[PullEntry, _Mapping]]] = ..., high_watermark: _Optional[int] = ..., time_ms: _Optional[int] = ...) -> None: ...

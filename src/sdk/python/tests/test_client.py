@@ -1,0 +1,465 @@
+"""Tests against the cluster in QUIPU_SERVER. `bash tests/run cluster sdk::` starts one."""
+
+import asyncio
+import hashlib
+import os
+import socket
+import subprocess
+import sys
+import threading
+import time
+import unittest
+import uuid
+from collections.abc import Callable
+from datetime import datetime, timedelta, timezone
+from itertools import chain, islice, repeat
+from pathlib import Path
+from unittest import mock
+
+import quipu
+import quipu.aio
+from quipu._records import hash_key
+from quipu.v1.group_pb2 import FetchOffsetsRequest, ResetOffsetsRequest
+from quipu.v1.log_pb2 import ProduceRequest
+from quipu.v1.queue_pb2 import ListFailedRecordsRequest
+from quipu.v1.topic_pb2 import AddPartitionsRequest, DeleteRecordsRequest
+from quipu.v1.transaction_pb2 import WriteRequest
+from quipu.v1.user_pb2 import CreateUserRequest
+
+
+def wait_until(is_done: Callable[[], object]) -> None:
+    deadline = time.monotonic() + 60
+    while not is_done():
+        assert time.monotonic() < deadline, "the condition was not met in time"
+        time.sleep(0.05)
+
+
+class ClusterTest(unittest.TestCase):
+    def setUp(self) -> None:
+        self.client = quipu.connect()
+        self.addCleanup(self.client.close)
+        self.topic = self.new_topic()
+        self.group = f"{self.topic}.group"
+
+    def new_topic(self, partitions: int = 1, **config: str) -> str:
+        name = f"test-{uuid.uuid4()}"
+        settings = {key.replace("__", "."): value for key, value in config.items()}
+        self.client.create_topic(name, partitions=partitions, config=settings)
+        return name
+
+    def fill(self, count: int) -> None:
+        with self.client.producer(self.topic, compression="zstd") as producer:
+            for number in range(count):
+                producer.send(str(number))
+
+    def values(self, topic: str) -> list[bytes]:
+        return [record.value for record in self.client.replay(topic)]
+
+    def committed(self) -> int:
+        return self.client.call(FetchOffsetsRequest(group=self.group)).offsets[0].next_offset
+
+    def in_background(self, run: Callable[[quipu.Client], object]) -> None:
+        """Runs a loop with a client of its own, until the end of the test closes that client."""
+        client = quipu.connect()
+        thread = threading.Thread(target=run, args=[client])
+        thread.start()
+        self.addCleanup(thread.join)
+        self.addCleanup(client.close)
+
+
+class ConnectionTest(ClusterTest):
+    def test_a_cluster_that_is_down_gives_a_clear_error(self) -> None:
+        with socket.create_server(("127.0.0.1", 0)) as server:
+            address = f"127.0.0.1:{server.getsockname()[1]}"
+        with self.assertRaisesRegex(quipu.UnavailableError, f"cannot connect to {address}"):
+            quipu.connect(address, timeout=1)
+
+    def test_a_wrong_token_is_refused(self) -> None:
+        with self.assertRaises(quipu.PermissionDeniedError) as raised:
+            quipu.connect(token=lambda: "quipu_wrong")
+        self.assertEqual(raised.exception.reason, "INVALID_TOKEN")
+
+    def test_a_function_for_tokens_may_fail_for_a_while(self) -> None:
+        token = Path(os.environ["QUIPU_TOKEN"]).read_text()
+        answers = chain([token], [OSError("the issuer is down")] * 3, repeat(token))
+        quipu.connect(token=mock.Mock(side_effect=answers)).close()
+
+    def test_a_user_who_may_not_create_accepts_an_existing_topic(self) -> None:
+        token = f"quipu_{self.topic}_{uuid.uuid4().hex}"
+        grant = {"permission": "PERMISSION_WRITE", "name": self.topic}
+        digest = {"sha256": hashlib.sha256(token.encode()).digest()}
+        self.client.call(CreateUserRequest(name=self.topic, grants=[grant], tokens=[digest]))
+        with quipu.connect(token=token) as client:
+            client.create_topic(self.topic, exist_ok=True)
+            with self.assertRaises(quipu.PermissionDeniedError) as raised:
+                client.create_topic("missing", exist_ok=True)
+        self.assertEqual(raised.exception.reason, "PERMISSION_DENIED")
+
+    def test_bad_input_is_named(self) -> None:
+        client, topic = self.client, self.topic
+        cases = [
+            (quipu.InvalidArgumentError, "HOST:PORT", lambda: quipu.connect("http://log-1")),
+            (quipu.InvalidArgumentError, "readable file", lambda: quipu.connect(token="secret")),
+            (quipu.InvalidArgumentError, "invalid name", lambda: client.create_topic("a b")),
+            (quipu.InvalidArgumentError, "start must", lambda: client.replay(topic, start="first")),
+            (quipu.AlreadyExistsError, topic, lambda: client.create_topic(topic)),
+            (quipu.NotFoundError, "does not exist", lambda: client.producer("missing")),
+            (quipu.NotFoundError, "does not exist", lambda: client.consume("missing", group="g")),
+            (quipu.NotFoundError, "missing", lambda: client.work("missing", print)),
+            (quipu.NotFoundError, "no partition 7", lambda: client.send(topic, "", partition=7)),
+            (quipu.NotFoundError, "99", lambda: client.replay(topic, start=99)),
+            (TypeError, "json.dumps", lambda: client.send(topic, {"cups": 2})),
+            (TypeError, "a dict", lambda: client.send(topic, "", headers=[("a", b"b")])),
+            (TypeError, "keys of start", lambda: client.replay(topic, start={"0": 4})),
+            (quipu.InvalidArgumentError, "delay", lambda: client.send(topic, "", delay=-5)),
+            (TypeError, "quipu.aio", lambda: client.work("queue", asyncio.sleep)),
+        ]
+        for kind, text, call in cases:
+            with self.subTest(text), self.assertRaisesRegex(kind, text):
+                call()
+
+    def test_an_existing_group_must_be_what_the_caller_expects(self) -> None:
+        self.client.create_group(self.group, self.topic)
+        self.client.create_group(self.group, [self.topic], exist_ok=True)
+        with self.assertRaisesRegex(quipu.ConflictError, "reads"):
+            self.client.consume(self.new_topic(), group=self.group)
+        with self.assertRaisesRegex(quipu.ConflictError, "consumer group"):
+            self.client.create_queue(self.group, self.topic, exist_ok=True)
+
+
+class ProducerTest(ClusterTest):
+    def test_a_record_comes_back_as_it_was_sent(self) -> None:
+        when = datetime(2020, 1, 2, tzinfo=timezone.utc)
+        self.client.send(self.topic, "ä", key=b"", headers={"a": "1"}, event_time=when)
+        self.assertEqual(self.client.send(self.topic, None), (0, 1))
+        first, second = self.client.replay(self.topic)
+        self.assertEqual((first.key, first.value, first.headers), (b"", "ä".encode(), {"a": b"1"}))
+        self.assertEqual(first.event_time_ms, when.timestamp() * 1000)
+        self.assertEqual((second.key, second.is_tombstone, first.is_tombstone), (None, True, False))
+
+    def test_keys_are_placed_as_the_node_places_them(self) -> None:
+        topic = self.new_topic(partitions=7)
+        keys = [b"\xffkey-of-any-length"[:length] for length in range(18)]
+        batch = {"records": [{"key": key} for key in keys]}
+        positions = self.client.call(ProduceRequest(topic=topic, batch=batch)).positions
+        self.assertEqual([hash_key(key) % 7 for key in keys], [at.partition for at in positions])
+
+    def test_an_invalid_record_fails_alone_and_close_reports_it(self) -> None:
+        topic = self.new_topic(record_bytes_max="1024")
+        producer = self.client.producer(topic)
+        with self.assertLogs("quipu", "ERROR"):
+            for number in range(100):
+                producer.send("x" * 2000 if number == 50 else str(number))
+            for report in producer.flush, producer.close:
+                self.assertRaisesRegex(quipu.InvalidArgumentError, "1 record for", report)
+        self.assertEqual(self.values(topic), [b"%d" % n for n in range(100) if n != 50])
+        self.assertRaises(quipu.ClosedError, producer.send, "late")
+
+    def test_an_error_that_the_application_has_seen_is_not_raised_again(self) -> None:
+        with self.assertLogs("quipu"), self.client.producer(self.topic) as producer:
+            self.assertRaises(quipu.InvalidArgumentError, producer.send(b"x" * (2 << 20)).result)
+
+    def test_a_full_buffer_makes_send_wait(self) -> None:
+        with self.client.producer(self.topic, buffer_bytes=1) as producer:
+            first = producer.send("first")
+            producer.send("second")
+            self.assertTrue(first.done())
+
+    def test_a_batch_whose_response_is_lost_is_stored_once(self) -> None:
+        connection = self.client._session.connection
+        attempt, lost = connection.attempt, []
+
+        def lose_first_response(request, timeout):
+            response = attempt(request, timeout)
+            if isinstance(request, ProduceRequest) and not lost:
+                lost.append(response)
+                raise quipu.OutcomeUnknownError("the connection broke")
+            return response
+
+        with mock.patch.object(connection, "attempt", lose_first_response):
+            self.assertEqual(self.client.send(self.topic, "once"), (0, 0))
+        self.assertEqual((len(lost), self.values(self.topic)), (1, [b"once"]))
+
+    def test_a_producer_continues_after_it_has_given_up_a_batch(self) -> None:
+        producer = self.client.producer(self.topic, delivery_timeout=5)
+        connection = self.client._session.connection
+        attempt, late = connection.attempt, []
+
+        def hold_back(request, timeout):
+            late.append(request)
+            raise quipu.OutcomeUnknownError("the node is frozen")
+
+        with self.assertLogs("quipu"), mock.patch.object(connection, "attempt", hold_back):
+            self.assertRaises(quipu.OutcomeUnknownError, producer.send("given up").result)
+        producer.send("next").result()
+        self.assertRaises(quipu.ConflictError, attempt, late[0])
+        self.assertEqual(self.values(self.topic), [b"next"])
+
+    def test_each_record_gets_the_whole_delivery_timeout(self) -> None:
+        producer = self.client.producer(self.topic, delivery_timeout=3)
+        connection = self.client._session.connection
+        down = mock.patch.object(connection, "attempt", side_effect=quipu.UnavailableError("down"))
+        with self.assertLogs("quipu"), down:
+            for _ in range(4):
+                time.sleep(0.6)
+                sent_at, last = time.monotonic(), producer.send("waits")
+            self.assertRaisesRegex(quipu.UnavailableError, "3 s", last.result)
+            self.assertGreater(time.monotonic() - sent_at, 2)
+            self.assertRaises(quipu.UnavailableError, producer.close)
+
+    def test_a_program_that_forgets_to_close_loses_no_record(self) -> None:
+        program = f"import quipu\np = quipu.connect().producer({self.topic!r})\n"
+        program += "for n in range(20000): p.send(b'x' * 200)"
+        subprocess.run([sys.executable, "-c", program], check=True)
+        self.assertEqual(len(self.values(self.topic)), 20_000)
+
+
+class ConsumerTest(ClusterTest):
+    def test_only_processed_records_are_committed(self) -> None:
+        self.fill(10)
+        with self.assertRaises(ZeroDivisionError):
+            for record in self.client.consume(self.topic, group=self.group):
+                1 / (record.offset - 4)
+        self.assertEqual(self.committed(), 4)
+        consumer = self.client.consume(self.topic, group=self.group)
+        for record in consumer:
+            if record.offset == 6:
+                consumer.stop()
+        self.assertEqual(self.committed(), 7)
+        self.assertRaises(quipu.ClosedError, consumer.poll, 0)
+
+    def test_a_batch_is_committed_as_a_whole(self) -> None:
+        self.fill(1000)
+        for records in self.client.consume(self.topic, group=self.group).batches(10):
+            if len(records) == 10:
+                break
+        self.assertEqual(self.committed(), records[0].offset)
+
+    def test_a_consumer_follows_a_reset_and_reports_a_gap(self) -> None:
+        self.fill(10)
+        gaps = []
+        with self.client.consume(self.topic, group=self.group, on_gap=gaps.append) as consumer:
+            self.assertEqual([consumer.poll(60).offset for _ in range(10)], list(range(10)))
+            self.assertIsNone(consumer.poll(0.1))
+            self.client.call(ResetOffsetsRequest(group=self.group, target={"offset": 2}))
+            self.assertEqual(consumer.poll(60).offset, 2)
+        self.client.call(DeleteRecordsRequest(name=self.topic, before_offset=8))
+        with self.client.consume(self.topic, group=self.group, on_gap=gaps.append) as consumer:
+            self.assertEqual(consumer.poll(60).offset, 8)
+        self.assertEqual(gaps, [quipu.Gap(self.topic, 0, 2, 8)])
+
+    def test_a_member_that_hangs_leaves_its_partition_to_another_one(self) -> None:
+        self.fill(3)
+        hanging = self.client.consume(self.topic, group=self.group, processing_timeout=1)
+        with self.assertLogs("quipu") as logs, hanging:
+            self.assertEqual(hanging.poll(60).offset, 0)
+            with self.client.consume(self.topic, group=self.group) as other:
+                self.assertEqual(other.poll(60).offset, 0)
+        self.assertIn("processing_timeout", " ".join(logs.output))
+
+    def test_a_replay_has_a_start_and_an_end(self) -> None:
+        self.fill(5)
+        time.sleep(0.01)
+        middle = datetime.now(timezone.utc)
+        self.fill(5)
+
+        def offsets(**bounds):
+            return [record.offset for record in self.client.replay(self.topic, **bounds)]
+
+        self.assertEqual(offsets(start=3, end=6), [3, 4, 5])
+        self.assertEqual(offsets(start=middle), [5, 6, 7, 8, 9])
+        self.assertEqual(offsets(start=timedelta(hours=1), end=middle), [0, 1, 2, 3, 4])
+        self.assertEqual(offsets(start={0: 9}), [9])
+        self.assertEqual(offsets(start="latest"), [])
+
+    def test_a_follower_reads_partitions_that_are_added(self) -> None:
+        self.fill(3)
+        with self.client.follow(self.topic) as records:
+            self.client.call(AddPartitionsRequest(name=self.topic, partition_count=2))
+            self.client.send(self.topic, "new", partition=1)
+            with mock.patch("quipu._reader._REFRESH_AFTER", 0):
+                self.assertEqual([record.value for record in islice(records, 1)], [b"new"])
+
+
+class WorkerTest(ClusterTest):
+    def setUp(self) -> None:
+        super().setUp()
+        self.client.create_queue(self.group, self.topic)
+
+    def test_the_outcome_of_a_handler_decides_what_happens_to_a_job(self) -> None:
+        seen = []
+
+        def handle(job: quipu.Job) -> None:
+            is_first = job.value not in seen
+            seen.append(job.value)
+            if job.value == b"bad":
+                raise quipu.Reject("no such product")
+            if job.value == b"flaky" and is_first:
+                raise ConnectionError("the bank does not answer")
+            if job.value == b"early" and is_first:
+                raise quipu.Retry(after=0.1)
+            if job.value == b"slow":
+                time.sleep(7)
+
+        for value in "bad", "flaky", "early", "slow":
+            self.client.send(self.topic, value)
+        with self.assertLogs("quipu"):
+            self.in_background(lambda it: it.work(self.group, handle, concurrency=3, lease=5))
+            request = FetchOffsetsRequest(group=self.group)
+            wait_until(lambda: len(seen) >= 6 and self.client.call(request).offsets[0].lag == 0)
+        self.assertEqual(sorted(seen), [b"bad", b"early", b"early", b"flaky", b"flaky", b"slow"])
+        failed = self.client.call(ListFailedRecordsRequest(filter={"group": self.group})).records
+        self.assertEqual([record.error for record in failed], ["no such product"])
+
+    def test_ctrl_c_lets_the_running_job_finish(self) -> None:
+        program = f"""if True:
+            import os, signal, time, quipu
+            def handle(job):
+                os.kill(os.getpid(), signal.SIGINT)
+                time.sleep(0.5)
+            signal.signal(signal.SIGINT, signal.default_int_handler)
+            with quipu.connect() as client:
+                client.work({self.group!r}, handle)"""
+        self.fill(2)
+        ended = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True)
+        self.assertIn("KeyboardInterrupt", ended.stderr)
+        offset = self.client.call(FetchOffsetsRequest(group=self.group)).offsets[0]
+        self.assertEqual((offset.lag, offset.leased), (1, 0))
+
+    def test_a_worker_runs_after_the_end_of_the_main_thread(self) -> None:
+        results = self.new_topic()
+        program = f"""if True:
+            import threading, quipu
+            client = quipu.connect()
+            def handle(job):
+                client.send({results!r}, job.value)
+                client.close()
+            threading.Thread(target=client.work, args=[{self.group!r}, handle]).start()"""
+        self.fill(2)
+        subprocess.run([sys.executable, "-c", program], check=True, timeout=120)
+        self.assertEqual(self.values(results), [b"0"])
+
+    def test_an_exit_in_a_handler_ends_the_worker(self) -> None:
+        self.fill(1)
+        with self.assertLogs("quipu"), self.assertRaises(SystemExit):
+            self.client.work(self.group, lambda _: sys.exit(3))
+
+    def test_a_request_gets_its_own_reply(self) -> None:
+        replies = self.new_topic(partitions=3)
+        with self.assertRaises(quipu.NoReplyError):
+            self.client.request(self.topic, "early", reply_topic=replies, timeout=0.1)
+        self.in_background(lambda it: it.work(self.group, lambda job: it.reply(job, job.value * 2)))
+        self.assertEqual(self.client.request(self.topic, "a", reply_topic=replies).value, b"aa")
+
+
+class TransactionTest(ClusterTest):
+    def test_a_block_that_fails_stores_nothing(self) -> None:
+        with self.assertRaises(KeyError), self.client.transaction() as transaction:
+            transaction.send(self.topic, "lost")
+            raise KeyError
+        with self.assertRaises(quipu.NotFoundError), self.client.transaction() as transaction:
+            transaction.send(self.topic, "lost")
+            transaction.send("missing", "lost")
+        self.assertEqual(self.values(self.topic), [])
+
+    def test_a_number_is_stored_once(self) -> None:
+        for is_repeated in False, True:
+            with self.client.transaction(writer=self.topic, number=1) as transaction:
+                transaction.send(self.topic, "row")
+            self.assertEqual(transaction.is_repeated, is_repeated)
+        self.assertEqual(self.values(self.topic), [b"row"])
+
+    def test_a_transform_waits_out_an_outage_and_finishes_its_last_transaction(self) -> None:
+        self.fill(300)
+        results = self.new_topic()
+        connection = self.client._session.connection
+        call, outages = connection.call, [quipu.OutcomeUnknownError("the cluster is down")] * 2
+
+        def fail_first_writes(request, **options):
+            response = call(request, **options)
+            if isinstance(request, WriteRequest) and outages:
+                raise outages.pop()
+            return response
+
+        def copy(record: quipu.Record, transaction: quipu.Transaction) -> None:
+            transaction.send(results, record.value)
+            if record.offset == 299:
+                self.client.stop()
+
+        with mock.patch.object(connection, "call", fail_first_writes):
+            self.client.transform(self.topic, copy, group=self.group)
+        self.assertEqual(self.values(results), [b"%d" % number for number in range(300)])
+
+    def test_a_handler_that_yields_commits_nothing(self) -> None:
+        self.fill(1)
+        with self.assertRaisesRegex(TypeError, "yield"):
+            self.client.transform(self.topic, lambda record, _: (yield record), group=self.group)
+        self.assertEqual(self.committed(), 0)
+
+    def test_a_transform_whose_partition_moves_repeats_no_result(self) -> None:
+        self.fill(20)
+        results, resets = self.new_topic(), []
+
+        def double(record: quipu.Record, transaction: quipu.Transaction) -> None:
+            if record.offset == 10 and not resets:
+                # The reset ends the assignment while the transaction is being filled.
+                target = {"offset": self.committed()}
+                resets.append(
+                    self.client.call(ResetOffsetsRequest(group=self.group, target=target))
+                )
+            transaction.send(results, record.value * 2)
+
+        self.in_background(lambda client: client.transform(self.topic, double, group=self.group))
+        wait_until(lambda: resets and self.committed() == 20)
+        self.assertEqual(self.values(results), [b"%d%d" % (n, n) for n in range(20)])
+
+
+class AsyncioTest(unittest.IsolatedAsyncioTestCase):
+    async def asyncSetUp(self) -> None:
+        asyncio.get_running_loop().set_debug(False)
+        self.client = await quipu.aio.connect()
+        self.addAsyncCleanup(self.client.close)
+        self.topic = f"test-{uuid.uuid4()}"
+        await self.client.create_topic(self.topic)
+
+    async def test_records_are_produced_consumed_and_replayed(self) -> None:
+        async with self.client.producer(self.topic, buffer_bytes=1000) as producer:
+            deliveries = [await producer.send(str(number)) for number in range(100)]
+        self.assertEqual(await deliveries[-1], (0, 99))
+        self.assertEqual(
+            [it.offset async for it in self.client.replay(self.topic, start=98)], [98, 99]
+        )
+        async with self.client.consume(self.topic, group=self.topic) as consumer:
+            async for record in consumer:
+                if record.offset == 50:
+                    break
+            with self.assertRaises(quipu.ClosedError):
+                await consumer.poll(1)
+        offsets = await self.client.call(FetchOffsetsRequest(group=self.topic))
+        self.assertEqual(offsets.offsets[0].next_offset, 50)
+
+    async def test_a_timeout_of_a_follower_loses_no_record(self) -> None:
+        async with self.client.follow(self.topic) as records:
+            with self.assertRaises(asyncio.TimeoutError):
+                await asyncio.wait_for(anext(records), 0.1)
+            await self.client.send(self.topic, "late")
+            self.assertEqual((await anext(records)).value, b"late")
+
+    async def test_a_worker_answers_concurrent_requests_until_it_is_cancelled(self) -> None:
+        replies = f"{self.topic}.replies"
+        await self.client.create_topic(replies)
+        await self.client.create_queue(self.topic, self.topic)
+        working = self.client.work(
+            self.topic, lambda job: self.client.reply(job, job.value), concurrency=8
+        )
+        worker = asyncio.create_task(working)
+        requests = [self.client.request(self.topic, str(n), reply_topic=replies) for n in range(30)]
+        self.assertEqual([int(it.value) for it in await asyncio.gather(*requests)], list(range(30)))
+        worker.cancel()
+        await asyncio.wait([worker])
+        offsets = await self.client.call(FetchOffsetsRequest(group=self.topic))
+        self.assertEqual(offsets.offsets[0].lag, 0)
+
+
+def setUpModule() -> None:
+    assert "QUIPU_SERVER" in os.environ and "QUIPU_CA" in os.environ, __doc__
