@@ -1,0 +1,174 @@
+package quipu
+
+import (
+	"context"
+	"errors"
+	"math"
+	"slices"
+	"time"
+
+	pb "quipu/v1"
+)
+
+// TopicConfig describes a new topic.
+type TopicConfig struct {
+	// Name has 1 to 249 of the characters A-Z a-z 0-9 . _ -
+	Name string
+	// Partitions is the number of partitions. 0 means the default of the node, usually 1.
+	Partitions int
+	// Replicas is the number of copies. 0 means 3, or 1 in a smaller cluster.
+	Replicas int
+	// Settings are further settings, for example "retention.ms": "7days".
+	Settings map[string]string
+	// ExistOK accepts an existing topic. That topic keeps its partitions and settings.
+	ExistOK bool
+}
+
+// CreateTopic creates a topic. It returns [ErrAlreadyExists] if the topic exists.
+func (c *Client) CreateTopic(ctx context.Context, config TopicConfig) error {
+	if !isUint32(int64(config.Partitions)) || !isUint32(int64(config.Replicas)) {
+		return newError(ErrInvalidArgument, "cannot create %d partitions with %d replicas", config.Partitions, config.Replicas)
+	}
+	request := &pb.CreateTopicRequest{
+		Name:              config.Name,
+		PartitionCount:    uint32(config.Partitions),
+		ReplicationFactor: uint32(config.Replicas),
+		Config:            config.Settings,
+	}
+	_, err := c.create(ctx, pb.TopicService_CreateTopic_FullMethodName, request, &pb.CreateTopicResponse{}, config.ExistOK)
+	// A user who may only use the topic runs the same program.
+	if config.ExistOK && errors.Is(err, ErrPermissionDenied) {
+		if _, missing := c.partitionCount(ctx, config.Name); missing == nil {
+			return nil
+		}
+	}
+	return err
+}
+
+// GroupConfig describes a new consumer group.
+type GroupConfig struct {
+	// Name has 1 to 249 of the characters A-Z a-z 0-9 . _ -
+	Name string
+	// Topics are the topics that the group reads. A * in a name matches any text.
+	Topics []string
+	// Start is the place of the first record. The default is [Earliest].
+	Start Place
+	// Filter is a condition for the records of the group, for example "region = 'eu'". Optional.
+	Filter string
+	// SessionTimeout is the time after which a frozen member loses its partitions. 0 means 30 seconds.
+	SessionTimeout time.Duration
+	// ExistOK accepts an existing group with the same topics. That group keeps its settings.
+	ExistOK bool
+}
+
+// CreateGroup creates a consumer group. [Client.Consume] does that, too, with the default settings.
+//
+// CreateGroup returns [ErrAlreadyExists] if the group exists, and [ErrNotFound] if a topic does not.
+// With ExistOK, it returns [ErrConflict] if the existing group is a queue or reads other topics.
+func (c *Client) CreateGroup(ctx context.Context, config GroupConfig) error {
+	if !isUint32(config.SessionTimeout.Milliseconds()) {
+		return newError(ErrInvalidArgument, "SessionTimeout must be 2s to 1h, not %v", config.SessionTimeout)
+	}
+	request := &pb.CreateGroupRequest{
+		Name:             config.Name,
+		Topics:           config.Topics,
+		Filter:           config.Filter,
+		SessionTimeoutMs: uint32(config.SessionTimeout.Milliseconds()),
+	}
+	return c.createGroup(ctx, request, config.Start, config.ExistOK)
+}
+
+// QueueConfig describes a new queue.
+type QueueConfig struct {
+	// Name has 1 to 249 of the characters A-Z a-z 0-9 . _ -
+	Name string
+	// Topics are the topics that the queue reads, the most urgent one first.
+	Topics []string
+	// Start is the place of the first record. The default is [Earliest].
+	Start Place
+	// Keyed delivers the records of each key one after the other, in their order.
+	Keyed bool
+	// MaxAttempts is the number of failures after which a job is a dead letter. 0 means 20.
+	MaxAttempts int
+	// Filter is a condition for the records of the queue, for example "region = 'eu'". Optional.
+	Filter string
+	// ExistOK accepts an existing queue with the same topics. That queue keeps its settings.
+	ExistOK bool
+}
+
+// CreateQueue creates a queue, which gives each record of its topics to one worker: see
+// [Client.Work]. It returns the errors of [Client.CreateGroup].
+func (c *Client) CreateQueue(ctx context.Context, config QueueConfig) error {
+	if !isUint32(int64(config.MaxAttempts)) {
+		return newError(ErrInvalidArgument, "MaxAttempts must be 0 to 1000, not %d", config.MaxAttempts)
+	}
+	request := &pb.CreateGroupRequest{
+		Name:        config.Name,
+		Topics:      config.Topics,
+		Filter:      config.Filter,
+		Mode:        pb.GroupMode_GROUP_MODE_QUEUE,
+		MaxAttempts: uint32(config.MaxAttempts),
+	}
+	if config.Keyed {
+		request.Mode = pb.GroupMode_GROUP_MODE_KEYED_QUEUE
+	}
+	return c.createGroup(ctx, request, config.Start, config.ExistOK)
+}
+
+func (c *Client) createGroup(ctx context.Context, request *pb.CreateGroupRequest, start Place, existOK bool) (err error) {
+	if request.Start, err = start.or(Earliest()); err != nil {
+		return err
+	}
+	isNew, err := c.create(ctx, pb.GroupService_CreateGroup_FullMethodName, request, &pb.CreateGroupResponse{}, existOK)
+	// A user who may only use the group runs the same program.
+	if existOK && errors.Is(err, ErrPermissionDenied) && c.checkGroup(ctx, request) == nil {
+		return nil
+	}
+	if err != nil || isNew {
+		return err
+	}
+	return c.checkGroup(ctx, request)
+}
+
+// create makes a call that creates a topic or a group. It returns false if the name existed before.
+func (c *Client) create(ctx context.Context, method string, request, response any, existOK bool) (bool, error) {
+	// An attempt without a response may have created it.
+	noteUnknown := func(err error) { existOK = existOK || errors.Is(err, ErrOutcomeUnknown) }
+	err := c.invoke(ctx, call{isRepeatable: true, beforeRetry: noteUnknown}, method, request, response)
+	if existOK && errors.Is(err, ErrAlreadyExists) {
+		return false, nil
+	}
+	return err == nil, err
+}
+
+// checkGroup returns an error unless a group exists with the kind and the topics of a request.
+func (c *Client) checkGroup(ctx context.Context, wanted *pb.CreateGroupRequest) error {
+	described, err := pb.NewGroupServiceClient(c).DescribeGroup(ctx, &pb.DescribeGroupRequest{Group: wanted.Name})
+	if err != nil {
+		return err
+	}
+	group := described.Group
+	if kindOf(group.Mode) != kindOf(wanted.Mode) {
+		return newError(ErrConflict, "%q exists and is a %s, not a %s", group.Name, kindOf(group.Mode), kindOf(wanted.Mode))
+	}
+	// Otherwise, the application would wait for records that never come, or commit foreign records.
+	if !slices.Equal(setOf(group.Topics), setOf(wanted.Topics)) {
+		return newError(ErrConflict, "%q exists and reads %q, not %q: name these topics, or use another group",
+			group.Name, group.Topics, wanted.Topics)
+	}
+	return nil
+}
+
+func kindOf(mode pb.GroupMode) string {
+	switch mode {
+	case pb.GroupMode_GROUP_MODE_QUEUE:
+		return "queue"
+	case pb.GroupMode_GROUP_MODE_KEYED_QUEUE:
+		return "keyed queue"
+	}
+	return "consumer group"
+}
+
+func setOf(names []string) []string { return slices.Compact(slices.Sorted(slices.Values(names))) }
+
+func isUint32(number int64) bool { return 0 <= number && number <= math.MaxUint32 }

@@ -1,0 +1,472 @@
+package quipu_test
+
+// These tests need the cluster in QUIPU_SERVER. `bash tests/run cluster sdk::` starts one.
+
+import (
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"iter"
+	"log/slog"
+	"net"
+	"os"
+	"reflect"
+	"runtime"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"quipu"
+	pb "quipu/v1"
+)
+
+func TestMain(m *testing.M) {
+	if os.Getenv("QUIPU_SERVER") == "" || os.Getenv("QUIPU_CA") == "" {
+		fmt.Println("the tests need a cluster with TLS: run `bash tests/run cluster sdk::`")
+		os.Exit(1)
+	}
+	slog.SetDefault(slog.New(slog.DiscardHandler))
+	code := m.Run()
+	// Each test closes its clients.
+	for attempt := 0; code == 0; attempt++ {
+		stacks := make([]byte, 1<<20)
+		text := string(stacks[:runtime.Stack(stacks, true)])
+		if !strings.Contains(text, "quipu.(") && !strings.Contains(text, "grpc") {
+			break
+		}
+		if attempt == 100 {
+			fmt.Printf("goroutines are left after Close:\n%s", text)
+			code = 1
+		}
+		time.Sleep(50 * time.Millisecond)
+	}
+	os.Exit(code)
+}
+
+// fixture is a client with a new topic. Groups and queues get the name of the topic.
+type fixture struct {
+	*testing.T
+	ctx    context.Context
+	client *quipu.Client
+	topic  string
+}
+
+func setUp(t *testing.T) *fixture {
+	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
+	t.Cleanup(cancel)
+	client, err := quipu.Connect(ctx, "")
+	f := &fixture{T: t, ctx: ctx, client: client}
+	f.must(err)
+	t.Cleanup(func() { f.must(client.Close()) })
+	f.topic = f.newTopic(1, nil)
+	return f
+}
+
+func (f *fixture) must(err error) {
+	f.Helper()
+	if err != nil {
+		f.Fatal(err)
+	}
+}
+
+func (f *fixture) equal(found, expected any) {
+	f.Helper()
+	if !reflect.DeepEqual(found, expected) {
+		f.Fatalf("found %+v, expected %+v", found, expected)
+	}
+}
+
+func (f *fixture) fails(err, kind error, text string) {
+	f.Helper()
+	if !errors.Is(err, kind) || !strings.Contains(err.Error(), text) {
+		f.Errorf("found %v, expected %v with %q", err, kind, text)
+	}
+}
+
+func (f *fixture) newTopic(partitions int, settings map[string]string) string {
+	name := "test-" + rand.Text()
+	f.must(f.client.CreateTopic(f.ctx, quipu.TopicConfig{Name: name, Partitions: partitions, Settings: settings}))
+	return name
+}
+
+func (f *fixture) fill(count int) {
+	producer, err := f.client.NewProducer(f.ctx, quipu.ProducerConfig{Topic: f.topic, Compress: true})
+	f.must(err)
+	for number := range count {
+		_, err := producer.Send(f.ctx, text(strconv.Itoa(number)))
+		f.must(err)
+	}
+	f.must(producer.Close())
+}
+
+func (f *fixture) replay(config quipu.ReaderConfig) []string {
+	var values []string
+	for record, err := range f.client.Replay(f.ctx, config) {
+		f.must(err)
+		values = append(values, string(record.Value))
+	}
+	return values
+}
+
+func (f *fixture) group() quipu.ConsumerConfig {
+	return quipu.ConsumerConfig{Group: f.topic, Topics: []string{f.topic}}
+}
+
+func (f *fixture) progress() *pb.GroupOffset {
+	found, err := pb.NewGroupServiceClient(f.client).FetchOffsets(f.ctx, &pb.FetchOffsetsRequest{Group: f.topic})
+	f.must(err)
+	return found.Offsets[0]
+}
+
+func (f *fixture) waitUntil(isDone func() bool) {
+	for !isDone() {
+		f.must(f.ctx.Err())
+		time.Sleep(50 * time.Millisecond)
+	}
+}
+
+// inBackground runs a loop until the end of the test.
+func (f *fixture) inBackground(run func(context.Context) error) {
+	ended := make(chan error)
+	go func() { ended <- run(f.Context()) }()
+	f.Cleanup(func() { f.must(<-ended) })
+}
+
+func text(value string) quipu.Record { return quipu.Record{Value: []byte(value)} }
+
+func first[T any](records iter.Seq2[T, error]) (record T, err error) {
+	for record, err = range records {
+		break
+	}
+	return record, err
+}
+
+func errorOf[T any](_ T, err error) error { return err }
+
+func TestBadInputAndAClusterThatIsDownAreNamed(t *testing.T) {
+	f := setUp(t)
+	ctx, client := f.ctx, f.client
+	listener, err := net.Listen("tcp", "127.0.0.1:0")
+	f.must(err)
+	f.must(listener.Close())
+	down := listener.Addr().String()
+	f.fails(errorOf(quipu.Connect(ctx, down, quipu.WithTimeout(time.Second))), quipu.ErrUnavailable, "cannot connect to "+down)
+	f.fails(errorOf(quipu.Connect(ctx, "http://log-1")), quipu.ErrInvalidArgument, "HOST:PORT")
+	f.fails(errorOf(quipu.Connect(ctx, "", quipu.WithToken("quipu_wrong"))), quipu.ErrPermissionDenied, "token")
+	f.fails(client.CreateTopic(ctx, quipu.TopicConfig{Name: "a b"}), quipu.ErrInvalidArgument, "invalid name")
+	f.fails(client.CreateTopic(ctx, quipu.TopicConfig{Name: f.topic}), quipu.ErrAlreadyExists, f.topic)
+	f.fails(errorOf(client.Send(ctx, "missing", text(""))), quipu.ErrNotFound, "does not exist")
+	f.fails(errorOf(first(client.Replay(ctx, quipu.ReaderConfig{Topic: f.topic, Start: quipu.AtOffset(-1)}))), quipu.ErrInvalidArgument, "-1")
+	f.fails(client.Work(ctx, quipu.WorkerConfig{Queue: "missing"}, func(context.Context, *quipu.Job) error { return nil }), quipu.ErrNotFound, "missing")
+
+	f.must(client.CreateGroup(ctx, quipu.GroupConfig{Name: f.topic, Topics: []string{f.topic}}))
+	other := quipu.ConsumerConfig{Group: f.topic, Topics: []string{f.newTopic(1, nil)}}
+	f.fails(errorOf(first(client.Consume(ctx, other))), quipu.ErrConflict, "reads")
+	queue := quipu.QueueConfig{Name: f.topic, Topics: []string{f.topic}, ExistOK: true}
+	f.fails(client.CreateQueue(ctx, queue), quipu.ErrConflict, "consumer group")
+
+	f.must(client.Close())
+	f.fails(errorOf(client.Send(ctx, f.topic, text(""))), quipu.ErrClosed, "closed")
+	f.fails(errorOf(first(client.Consume(ctx, f.group()))), quipu.ErrClosed, "closed")
+}
+
+func TestARecordComesBackAsItWasSent(t *testing.T) {
+	f := setUp(t)
+	headers := quipu.Headers{{Name: "a", Value: []byte("1")}, {Name: "a", Value: []byte("2")}}
+	sent := []quipu.Record{{Key: []byte{}, Value: []byte{}, Headers: headers, EventTime: time.UnixMilli(5)}, {}}
+	for i, record := range sent {
+		position, err := f.client.Send(f.ctx, f.topic, record)
+		f.must(err)
+		f.equal(position.Offset, int64(i))
+		found, err := first(f.client.Replay(f.ctx, quipu.ReaderConfig{Topic: f.topic, Start: quipu.AtOffset(int64(i))}))
+		f.must(err)
+		record.Topic, record.Offset, record.Time = f.topic, int64(i), found.Time
+		f.equal(found, record)
+	}
+}
+
+func TestKeysArePlacedAsTheNodePlacesThem(t *testing.T) {
+	f := setUp(t)
+	topic := f.newTopic(7, nil)
+	for length := range 10 {
+		key := []byte("\xffany-length")[:length]
+		batch := &pb.RecordBatch{Records: []*pb.LogRecord{{Key: key}}}
+		stored, err := pb.NewLogServiceClient(f.client).Produce(f.ctx, &pb.ProduceRequest{Topic: topic, Batch: batch})
+		f.must(err)
+		position, err := f.client.Send(f.ctx, topic, quipu.Record{Key: key})
+		f.must(err)
+		f.equal(position.Partition, int(stored.Positions[0].Partition))
+	}
+}
+
+func TestAnInvalidRecordFailsAloneAndNoFlushMissesIt(t *testing.T) {
+	f := setUp(t)
+	topic := f.newTopic(1, map[string]string{"record_bytes_max": "1024"})
+	producer, err := f.client.NewProducer(f.ctx, quipu.ProducerConfig{Topic: topic})
+	f.must(err)
+	large := text(strings.Repeat("x", 2000))
+	var deliveries []quipu.Delivery
+	for _, record := range []quipu.Record{text("a"), large, text("b"), large, text("c")} {
+		delivery, err := producer.Send(f.ctx, record)
+		f.must(err)
+		deliveries = append(deliveries, delivery)
+	}
+	f.fails(errorOf(deliveries[1].Wait(f.ctx)), quipu.ErrInvalidArgument, "1024")
+	f.fails(producer.Flush(f.ctx), quipu.ErrInvalidArgument, "1 of the records")
+	f.fails(producer.Close(), quipu.ErrInvalidArgument, "1 of the records")
+	position, err := deliveries[4].Wait(f.ctx)
+	f.must(err)
+	f.equal(position.Offset, int64(2))
+	f.equal(f.replay(quipu.ReaderConfig{Topic: topic}), []string{"a", "b", "c"})
+	f.fails(errorOf(producer.Send(f.ctx, text("late"))), quipu.ErrClosed, "producer")
+}
+
+func TestAFullBufferMakesSendWait(t *testing.T) {
+	f := setUp(t)
+	producer, err := f.client.NewProducer(f.ctx, quipu.ProducerConfig{Topic: f.topic, BufferBytes: 1})
+	f.must(err)
+	delivery, err := producer.Send(f.ctx, text("first"))
+	f.must(err)
+	f.must(errorOf(producer.Send(f.ctx, text("second"))))
+	select {
+	case <-delivery.Done():
+	default:
+		t.Error("the second record did not wait for the first one")
+	}
+}
+
+func TestConcurrentSendersKeepTheOrderOfTheirKeys(t *testing.T) {
+	f := setUp(t)
+	topic := f.newTopic(3, nil)
+	producer, err := f.client.NewProducer(f.ctx, quipu.ProducerConfig{Topic: topic, BufferBytes: 10_000})
+	f.must(err)
+	var senders sync.WaitGroup
+	for sender := range 8 {
+		senders.Go(func() {
+			record := quipu.Record{Key: []byte{byte(sender)}, Value: make([]byte, 1)}
+			for number := range 250 {
+				// The producer has copied the value, so its memory is used again.
+				record.Value[0] = byte(number)
+				if _, err := producer.Send(f.ctx, record); err != nil {
+					t.Error(err)
+				}
+			}
+		})
+	}
+	senders.Wait()
+	f.must(producer.Flush(f.ctx))
+	next := make([]byte, 8)
+	for record, err := range f.client.Replay(f.ctx, quipu.ReaderConfig{Topic: topic}) {
+		f.must(err)
+		f.equal(record.Value[0], next[record.Key[0]])
+		next[record.Key[0]]++
+	}
+	f.equal(next, slices.Repeat([]byte{250}, 8))
+}
+
+func TestOnlyProcessedRecordsAreCommitted(t *testing.T) {
+	f := setUp(t)
+	f.fill(1000)
+	for record, err := range f.client.Consume(f.ctx, f.group()) {
+		f.must(err)
+		if record.Offset == 4 {
+			break
+		}
+	}
+	f.equal(f.progress().NextOffset, uint64(4))
+	ctx, stop := context.WithCancel(f.ctx)
+	defer stop()
+	for record, err := range f.client.Consume(ctx, f.group()) {
+		f.must(err)
+		if record.Offset == 6 {
+			stop()
+		}
+	}
+	f.equal(f.progress().NextOffset, uint64(7))
+	var last []quipu.Record
+	for records, err := range f.client.ConsumeBatches(f.ctx, f.group()) {
+		f.must(err)
+		if last = records; len(records) >= 10 {
+			break
+		}
+	}
+	f.equal(f.progress().NextOffset, uint64(last[0].Offset))
+}
+
+func TestAConsumerReportsAGap(t *testing.T) {
+	f := setUp(t)
+	f.fill(10)
+	f.must(f.client.CreateGroup(f.ctx, quipu.GroupConfig{Name: f.topic, Topics: []string{f.topic}}))
+	f.must(errorOf(pb.NewTopicServiceClient(f.client).DeleteRecords(f.ctx, &pb.DeleteRecordsRequest{Name: f.topic, BeforeOffset: 8})))
+	var gaps []quipu.Gap
+	config := f.group()
+	config.OnGap = func(gap quipu.Gap) { gaps = append(gaps, gap) }
+	record, err := first(f.client.Consume(f.ctx, config))
+	f.must(err)
+	f.equal(record.Offset, int64(8))
+	f.equal(gaps, []quipu.Gap{{Topic: f.topic, To: 8}})
+}
+
+func TestAReplayHasAStartAndAnEnd(t *testing.T) {
+	f := setUp(t)
+	f.fill(3)
+	time.Sleep(10 * time.Millisecond)
+	middle := quipu.AtTime(time.Now())
+	f.fill(2)
+	f.equal(f.replay(quipu.ReaderConfig{Topic: f.topic, Start: quipu.AtOffset(1), End: quipu.AtOffset(4)}), []string{"1", "2", "0"})
+	f.equal(f.replay(quipu.ReaderConfig{Topic: f.topic, Start: middle}), []string{"0", "1"})
+	f.equal(f.replay(quipu.ReaderConfig{Topic: f.topic, End: middle}), []string{"0", "1", "2"})
+	f.equal(f.replay(quipu.ReaderConfig{Topic: f.topic, Offsets: map[int]int64{0: 4}}), []string{"1"})
+
+	ctx, cancel := context.WithCancel(f.ctx)
+	defer cancel()
+	var last error
+	for _, last = range f.client.Replay(ctx, quipu.ReaderConfig{Topic: f.topic}) {
+		cancel()
+	}
+	f.fails(last, context.Canceled, "")
+}
+
+func TestAFollowerBeginsAtTheCallAndNotAtTheLoop(t *testing.T) {
+	f := setUp(t)
+	f.fill(3)
+	events := f.client.Follow(f.ctx, quipu.ReaderConfig{Topic: f.topic})
+	f.fill(2)
+	for offset := int64(3); offset < 5; offset++ {
+		record, err := first(events)
+		f.must(err)
+		f.equal(record.Offset, offset)
+	}
+}
+
+func TestAFunctionForTokensMayFailForAWhile(t *testing.T) {
+	f := setUp(t)
+	token, err := os.ReadFile(os.Getenv("QUIPU_TOKEN"))
+	f.must(err)
+	answers := []string{string(token), "", "", string(token)}
+	client, err := quipu.Connect(f.ctx, "", quipu.WithTokenFunc(func(context.Context) (string, error) {
+		answer := answers[0]
+		if len(answers) > 1 {
+			answers = answers[1:]
+		}
+		return answer, nil
+	}))
+	f.must(err)
+	f.must(client.CreateTopic(f.ctx, quipu.TopicConfig{Name: f.topic, ExistOK: true}))
+	f.must(client.Close())
+}
+
+func TestASendWhoseContextHasEndedStoresNothing(t *testing.T) {
+	f := setUp(t)
+	f.must(errorOf(f.client.Send(f.ctx, f.topic, text("first"))))
+	ended, cancel := context.WithCancel(f.ctx)
+	cancel()
+	f.fails(errorOf(f.client.Send(ended, f.topic, text("late"))), context.Canceled, "")
+	f.must(errorOf(f.client.Send(f.ctx, f.topic, text("last"))))
+	f.equal(f.replay(quipu.ReaderConfig{Topic: f.topic}), []string{"first", "last"})
+}
+
+func TestTheOutcomeOfAHandlerDecidesWhatHappensToAJob(t *testing.T) {
+	f := setUp(t)
+	f.must(f.client.CreateQueue(f.ctx, quipu.QueueConfig{Name: f.topic, Topics: []string{f.topic}}))
+	for _, value := range []string{"bad", "panics", "early", "slow"} {
+		f.must(errorOf(f.client.Send(f.ctx, f.topic, text(value))))
+	}
+	var mu sync.Mutex
+	seen := map[string]int{}
+	handle := func(ctx context.Context, job *quipu.Job) error {
+		mu.Lock()
+		seen[string(job.Value)]++
+		step := fmt.Sprint(string(job.Value), " ", seen[string(job.Value)])
+		mu.Unlock()
+		switch step {
+		case "bad 1":
+			return quipu.Reject(errors.New("no such product"))
+		case "panics 1":
+			panic("a bug")
+		case "early 1":
+			return quipu.RetryAfter(100 * time.Millisecond)
+		case "slow 1":
+			time.Sleep(7 * time.Second)
+		}
+		return ctx.Err()
+	}
+	f.inBackground(func(ctx context.Context) error {
+		return f.client.Work(ctx, quipu.WorkerConfig{Queue: f.topic, Concurrency: 3, Lease: 5 * time.Second}, handle)
+	})
+	f.waitUntil(func() bool { return f.progress().Lag == 0 })
+	f.equal(f.progress().GetDeadLetters(), uint64(1))
+	mu.Lock()
+	defer mu.Unlock()
+	f.equal(seen, map[string]int{"bad": 1, "panics": 2, "early": 2, "slow": 1})
+}
+
+func TestARequestGetsItsOwnReply(t *testing.T) {
+	f := setUp(t)
+	replies := f.newTopic(3, nil)
+	f.must(f.client.CreateQueue(f.ctx, quipu.QueueConfig{Name: f.topic, Topics: []string{f.topic}}))
+	f.inBackground(func(ctx context.Context) error {
+		return f.client.Work(ctx, quipu.WorkerConfig{Queue: f.topic, Concurrency: 4}, func(ctx context.Context, job *quipu.Job) error {
+			if string(job.Value) == "ignored" {
+				return nil
+			}
+			return f.client.Reply(ctx, job.Record, quipu.Record{Value: job.Value})
+		})
+	})
+	var requests sync.WaitGroup
+	for number := range 20 {
+		requests.Go(func() {
+			reply, err := f.client.Request(f.ctx, f.topic, replies, text(strconv.Itoa(number)))
+			if err != nil || string(reply.Value) != strconv.Itoa(number) {
+				t.Errorf("request %d got %q, %v", number, reply.Value, err)
+			}
+		})
+	}
+	requests.Wait()
+	short, cancel := context.WithTimeout(f.ctx, 5*time.Second)
+	defer cancel()
+	f.fails(errorOf(f.client.Request(short, f.topic, replies, text("ignored"))), quipu.ErrNoReply, f.topic)
+}
+
+func TestATransactionStoresAllOrNothingAndANumberOnce(t *testing.T) {
+	f := setUp(t)
+	f.fails(f.client.Transact(f.ctx, func(tx *quipu.Tx) error {
+		tx.Send(f.topic, text("lost"))
+		tx.Send("missing", text("lost"))
+		return nil
+	}), quipu.ErrNotFound, "missing")
+	for range 2 {
+		f.must(f.client.Transact(f.ctx, func(tx *quipu.Tx) error {
+			tx.SetNumber(f.topic, 1)
+			tx.Send(f.topic, text("row"))
+			return nil
+		}))
+	}
+	f.equal(f.replay(quipu.ReaderConfig{Topic: f.topic}), []string{"row"})
+}
+
+func TestATransformWhosePartitionMovesRepeatsNoResult(t *testing.T) {
+	f := setUp(t)
+	f.fill(20)
+	results := f.newTopic(1, nil)
+	f.must(f.client.CreateGroup(f.ctx, quipu.GroupConfig{Name: f.topic, Topics: []string{f.topic}}))
+	isReset := false
+	f.inBackground(func(ctx context.Context) error {
+		return f.client.Transform(ctx, f.group(), func(ctx context.Context, record quipu.Record, tx *quipu.Tx) error {
+			tx.Send(results, record)
+			if record.Offset != 10 || isReset {
+				return nil
+			}
+			// The reset ends the assignment while the transaction is being filled.
+			isReset = true
+			target := &pb.OffsetSpec{Spec: &pb.OffsetSpec_Offset{Offset: f.progress().NextOffset}}
+			return errorOf(pb.NewGroupServiceClient(f.client).ResetOffsets(ctx, &pb.ResetOffsetsRequest{Group: f.topic, Target: target}))
+		})
+	})
+	f.waitUntil(func() bool { return f.progress().NextOffset == 20 })
+	f.equal(f.replay(quipu.ReaderConfig{Topic: results}), f.replay(quipu.ReaderConfig{Topic: f.topic}))
+}

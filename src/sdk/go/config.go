@@ -1,0 +1,135 @@
+package quipu
+
+import (
+	"cmp"
+	"context"
+	"crypto/tls"
+	"crypto/x509"
+	"errors"
+	"io/fs"
+	"log/slog"
+	"net"
+	"os"
+	"regexp"
+	"strconv"
+	"strings"
+	"time"
+)
+
+// Option changes a setting of [Connect].
+type Option func(*config)
+
+type config struct {
+	ca      string
+	tls     *tls.Config
+	token   func(context.Context) (string, error)
+	timeout time.Duration
+	logger  *slog.Logger
+}
+
+// WithCA lets the client use TLS, and trust the file ca.crt of the cluster. "system" stands for the
+// public authorities. The default is the variable QUIPU_CA.
+func WithCA(file string) Option { return func(c *config) { c.ca = file } }
+
+// WithTLS lets the client use TLS with this configuration, for example to log in with a
+// certificate. It replaces QUIPU_CA, QUIPU_CLIENT_CERT and QUIPU_CLIENT_KEY.
+func WithTLS(configuration *tls.Config) Option { return func(c *config) { c.tls = configuration } }
+
+// WithToken logs in with a token, or with a file that has a token. The file is read for each call, so
+// that it can be replaced. The default is the variable QUIPU_TOKEN. A token implies TLS.
+func WithToken(tokenOrFile string) Option {
+	return WithTokenFunc(func(context.Context) (string, error) { return readToken(tokenOrFile) })
+}
+
+// WithTokenFunc logs in with the token that a function returns. The function is called for each call.
+func WithTokenFunc(token func(context.Context) (string, error)) Option {
+	return func(c *config) { c.token = token }
+}
+
+// WithTimeout sets the time for which a call is repeated while the cluster is unavailable, unless
+// its context ends earlier. The default is 30 seconds.
+func WithTimeout(timeout time.Duration) Option { return func(c *config) { c.timeout = timeout } }
+
+// WithLogger sets the logger for failures that the client handles itself. The default is
+// [slog.Default].
+func WithLogger(logger *slog.Logger) Option { return func(c *config) { c.logger = logger } }
+
+func newConfig(options []Option) (*config, error) {
+	c := &config{ca: os.Getenv("QUIPU_CA"), timeout: 30 * time.Second}
+	if token := os.Getenv("QUIPU_TOKEN"); token != "" {
+		WithToken(token)(c)
+	}
+	for _, option := range options {
+		option(c)
+	}
+	c.logger = cmp.Or(c.logger, slog.Default())
+	if c.timeout <= 0 {
+		return nil, newError(ErrInvalidArgument, "the timeout must be above 0, not %v", c.timeout)
+	}
+	if c.tls != nil {
+		return c, nil
+	}
+	return c, c.loadTLS()
+}
+
+func (c *config) loadTLS() error {
+	certFile, keyFile := os.Getenv("QUIPU_CLIENT_CERT"), os.Getenv("QUIPU_CLIENT_KEY")
+	// A token is never sent without TLS.
+	if c.ca == "" && c.token == nil && certFile == "" {
+		return nil
+	}
+	c.tls = &tls.Config{}
+	if c.ca != "" && c.ca != "system" {
+		pem, err := os.ReadFile(c.ca)
+		if err != nil {
+			return newError(ErrInvalidArgument, "cannot read the certificate authority: %v", err)
+		}
+		c.tls.RootCAs = x509.NewCertPool()
+		if !c.tls.RootCAs.AppendCertsFromPEM(pem) {
+			return newError(ErrInvalidArgument, "%s has no certificate: use the ca.crt of the cluster", c.ca)
+		}
+	}
+	if certFile != "" {
+		certificate, err := tls.LoadX509KeyPair(certFile, keyFile)
+		if err != nil {
+			return newError(ErrInvalidArgument, "cannot use QUIPU_CLIENT_CERT and QUIPU_CLIENT_KEY: %v", err)
+		}
+		c.tls.Certificates = []tls.Certificate{certificate}
+	}
+	return nil
+}
+
+func readToken(tokenOrFile string) (string, error) {
+	if strings.HasPrefix(tokenOrFile, "quipu_") || strings.HasPrefix(tokenOrFile, "eyJ") {
+		return tokenOrFile, nil
+	}
+	content, err := os.ReadFile(tokenOrFile)
+	var failure *fs.PathError
+	if errors.As(err, &failure) {
+		// The path is not shown, because it may be a damaged token.
+		return "", errors.New("it is neither a token nor a readable file: " + failure.Err.Error())
+	}
+	return string(content), err
+}
+
+var (
+	addressPattern = regexp.MustCompile(`^(?:([\w.-]+)|\[([\da-fA-F:.]+)\])(?::(\d{1,5}))?$`)
+	tokenPattern   = regexp.MustCompile(`^[!-~]+$`)
+)
+
+func parseServers(servers string) ([]string, error) {
+	var addresses []string
+	for server := range strings.SplitSeq(cmp.Or(servers, os.Getenv("QUIPU_SERVER"), "127.0.0.1"), ",") {
+		invalid := newError(ErrInvalidArgument, `invalid server %q: use HOST:PORT, as "log-1:7401"`, server)
+		match := addressPattern.FindStringSubmatch(strings.TrimSpace(server))
+		if match == nil {
+			return nil, invalid
+		}
+		port := cmp.Or(match[3], "7401")
+		if number, err := strconv.ParseUint(port, 10, 16); err != nil || number == 0 {
+			return nil, invalid
+		}
+		addresses = append(addresses, net.JoinHostPort(match[1]+match[2], port))
+	}
+	return addresses, nil
+}

@@ -1,0 +1,129 @@
+package quipu
+
+import (
+	"errors"
+	"fmt"
+	"regexp"
+	"strings"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+)
+
+// The kinds of errors, with one for each reaction of a caller. Test for them with [errors.Is].
+var (
+	// ErrInvalidArgument means that an argument is invalid. The call has changed nothing.
+	ErrInvalidArgument = errors.New("quipu: invalid argument")
+	// ErrNotFound means that the topic, partition, group or offset does not exist.
+	ErrNotFound = errors.New("quipu: not found")
+	// ErrAlreadyExists means that a topic or group with this name exists.
+	ErrAlreadyExists = errors.New("quipu: already exists")
+	// ErrPermissionDenied means that the token is missing or invalid, or that its user lacks a
+	// permission.
+	ErrPermissionDenied = errors.New("quipu: permission denied")
+	// ErrConflict means that the state of the cluster does not allow the call. The call has changed
+	// nothing.
+	ErrConflict = errors.New("quipu: conflict")
+	// ErrUnavailable means that the cluster could not serve the call in time. The call has changed
+	// nothing.
+	ErrUnavailable = errors.New("quipu: unavailable")
+	// ErrOutcomeUnknown means that the cluster did not confirm a change in time. The change may have
+	// been made or not.
+	ErrOutcomeUnknown = errors.New("quipu: outcome unknown")
+	// ErrNoReply means that a request is stored, but no service has replied in time.
+	ErrNoReply = errors.New("quipu: no reply")
+	// ErrClosed means that the client or the producer is closed.
+	ErrClosed = errors.New("quipu: closed")
+)
+
+// Error is the type of the errors of this package.
+type Error struct {
+	// Kind is one of the values such as [ErrNotFound], or nil for an unexpected error.
+	Kind error
+	// Reason is the reason that the node has given, for example "UNKNOWN_TOPIC". The manual lists
+	// all reasons. It is empty if the error does not come from a node.
+	Reason string
+	// Message describes the error for people.
+	Message string
+
+	cause error
+}
+
+// Error returns the message.
+func (e *Error) Error() string { return "quipu: " + e.Message }
+
+// Is reports whether the error is of the kind target.
+func (e *Error) Is(target error) bool { return target == e.Kind }
+
+// Unwrap returns the error of the context, or the gRPC status, that has caused the error.
+func (e *Error) Unwrap() error { return e.cause }
+
+func newError(kind error, format string, arguments ...any) *Error {
+	return &Error{Kind: kind, Message: fmt.Sprintf(format, arguments...)}
+}
+
+var kinds = map[codes.Code]error{
+	codes.InvalidArgument:    ErrInvalidArgument,
+	codes.NotFound:           ErrNotFound,
+	codes.OutOfRange:         ErrNotFound,
+	codes.AlreadyExists:      ErrAlreadyExists,
+	codes.Unauthenticated:    ErrPermissionDenied,
+	codes.PermissionDenied:   ErrPermissionDenied,
+	codes.FailedPrecondition: ErrConflict,
+	codes.Aborted:            ErrConflict,
+	codes.Unavailable:        ErrUnavailable,
+	codes.ResourceExhausted:  ErrUnavailable,
+}
+
+var reasonAndMessage = regexp.MustCompile(`(?s)^([A-Z][A-Z_]+): (.*)$`)
+
+// fromStatus converts the error of a gRPC call to a node.
+func fromStatus(err error, address string) *Error {
+	found := status.Convert(err)
+	if match := reasonAndMessage.FindStringSubmatch(found.Message()); match != nil {
+		kind := kinds[found.Code()]
+		if match[1] == "OUTCOME_UNKNOWN" {
+			kind = ErrOutcomeUnknown
+		}
+		return &Error{Kind: kind, Reason: match[1], Message: match[2], cause: err}
+	}
+	converted := &Error{Kind: kinds[found.Code()], Message: address + ": " + found.Message(), cause: err}
+	switch found.Code() {
+	// The gRPC library reports a broken connection with any of these codes.
+	case codes.Canceled, codes.DeadlineExceeded, codes.Internal, codes.Unavailable, codes.Unknown:
+		if !isNotConnected(found.Message()) {
+			converted.Kind = ErrOutcomeUnknown
+		} else {
+			converted.Kind = ErrUnavailable
+			converted.Message = "cannot connect to " + converted.Message
+		}
+	}
+	return converted
+}
+
+func isNotConnected(message string) bool {
+	for _, sign := range []string{"Error while dialing", "handshake failed", "server preface"} {
+		if strings.Contains(message, sign) {
+			return true
+		}
+	}
+	return false
+}
+
+// isTemporary reports whether the same call can succeed later.
+func isTemporary(err error) bool {
+	return errors.Is(err, ErrUnavailable) || errors.Is(err, ErrOutcomeUnknown)
+}
+
+func reasonOf(err error) string {
+	var found *Error
+	if errors.As(err, &found) {
+		return found.Reason
+	}
+	return ""
+}
+
+// describe returns the message of an error, without the name of this package.
+func describe(err error) string {
+	return strings.TrimPrefix(err.Error(), "quipu: ")
+}

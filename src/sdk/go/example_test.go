@@ -1,0 +1,27 @@
+package quipu_test
+
+import (
+	"context"
+	"fmt"
+	"log"
+
+	"quipu"
+)
+
+func Example() {
+	ctx := context.Background()
+	client, err := quipu.Connect(ctx, "log-1:7401,log-2:7401,log-3:7401")
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer client.Close()
+	if _, err := client.Send(ctx, "orders", quipu.Record{Key: []byte("alice"), Value: []byte("2 cups")}); err != nil {
+		log.Fatal(err)
+	}
+	for record, err := range client.Consume(ctx, quipu.ConsumerConfig{Group: "audit", Topics: []string{"orders"}}) {
+		if err != nil {
+			log.Fatal(err)
+		}
+		fmt.Printf("%s ordered %s\n", record.Key, record.Value)
+	}
+}

@@ -1,0 +1,132 @@
+package quipu
+
+import (
+	"context"
+	"net"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/backoff"
+	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/health/grpc_health_v1"
+)
+
+const (
+	// acceptedBytes is the size of the largest message that the client accepts.
+	acceptedBytes = 64 << 20
+	// A connection that has been silent for probeAfter gets a health check, and is closed if it then
+	// stays silent for probeTimeout. The keepalive of the gRPC library waits for at least 10 seconds.
+	probeAfter   = 2500 * time.Millisecond
+	probeTimeout = 2 * time.Second
+)
+
+// node is the gRPC channel to one address.
+type node struct {
+	address string
+	channel *grpc.ClientConn
+	// avoidUntil is the time until which other nodes are preferred. The client's mutex protects it.
+	avoidUntil time.Time
+	// watchers counts the goroutines that watch connections.
+	watchers sync.WaitGroup
+}
+
+func newNode(address string, config *config) (*node, error) {
+	n := &node{address: address}
+	security := insecure.NewCredentials()
+	if config.tls != nil {
+		security = credentials.NewTLS(config.tls)
+	}
+	pauses := backoff.Config{BaseDelay: 100 * time.Millisecond, Multiplier: 2, Jitter: 0.2, MaxDelay: time.Second}
+	var err error
+	n.channel, err = grpc.NewClient("passthrough:///"+address,
+		grpc.WithTransportCredentials(security),
+		grpc.WithContextDialer(n.dial),
+		grpc.WithConnectParams(grpc.ConnectParams{Backoff: pauses, MinConnectTimeout: 3 * time.Second}),
+		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(acceptedBytes)),
+		grpc.WithWriteBufferSize(256<<10),
+		grpc.WithReadBufferSize(256<<10),
+	)
+	if err != nil {
+		return nil, newError(ErrInvalidArgument, "cannot use the server %s: %v", address, err)
+	}
+	return n, nil
+}
+
+func (n *node) close() {
+	// The only error says that the channel was closed before.
+	_ = n.channel.Close()
+	n.watchers.Wait()
+}
+
+func (n *node) dial(ctx context.Context, address string) (net.Conn, error) {
+	conn, err := (&net.Dialer{}).DialContext(ctx, "tcp", address)
+	if err != nil {
+		return nil, err
+	}
+	open, markClosed := context.WithCancel(context.Background())
+	watched := &watchedConn{Conn: conn, markClosed: markClosed}
+	watched.noteActivity()
+	n.watchers.Go(func() { n.watch(open, watched) })
+	return watched, nil
+}
+
+// watch closes a connection when its node is frozen or cut off, so that calls fail and move on.
+func (n *node) watch(open context.Context, conn *watchedConn) {
+	for sleep(open, probeAfter-conn.silence()) {
+		if conn.silence() < probeAfter {
+			continue
+		}
+		probing, cancel := context.WithTimeout(open, probeTimeout)
+		// Any bytes from the node count as an answer, also an error.
+		_, _ = grpc_health_v1.NewHealthClient(n.channel).Check(probing, &grpc_health_v1.HealthCheckRequest{})
+		if conn.silence() >= probeAfter {
+			<-probing.Done()
+		}
+		cancel()
+		if conn.silence() >= probeAfter {
+			conn.Close()
+		}
+	}
+}
+
+// watchedConn is a connection that knows when it last received bytes.
+type watchedConn struct {
+	net.Conn
+	markClosed context.CancelFunc
+	// activeAt is the time of the last bytes, as a duration since clockStart.
+	activeAt atomic.Int64
+}
+
+var clockStart = time.Now()
+
+func (c *watchedConn) Read(buffer []byte) (int, error) {
+	n, err := c.Conn.Read(buffer)
+	c.noteActivity()
+	return n, err
+}
+
+func (c *watchedConn) Close() error {
+	c.markClosed()
+	return c.Conn.Close()
+}
+
+func (c *watchedConn) noteActivity() { c.activeAt.Store(int64(time.Since(clockStart))) }
+
+func (c *watchedConn) silence() time.Duration {
+	return time.Since(clockStart) - time.Duration(c.activeAt.Load())
+}
+
+// sleep waits for a time. It returns false if the context ends first.
+func sleep(ctx context.Context, duration time.Duration) bool {
+	timer := time.NewTimer(duration)
+	defer timer.Stop()
+	select {
+	case <-ctx.Done():
+		return false
+	case <-timer.C:
+		return ctx.Err() == nil
+	}
+}

@@ -1,0 +1,546 @@
+package quipu
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"math/rand/v2"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/klauspost/compress/zstd"
+	"google.golang.org/protobuf/encoding/protowire"
+	"google.golang.org/protobuf/proto"
+
+	pb "quipu/v1"
+)
+
+const (
+	batchBytesMax = 1 << 20
+	// recordOverhead is the memory of a record besides its content. It also limits the number of
+	// records in a batch.
+	recordOverhead = 32
+	// deliveryTimeoutMax is below the five minutes for which a partition recognizes a repeated batch.
+	deliveryTimeoutMax = 4 * time.Minute
+	// batchOpenFor is the time for which a waiting batch accepts records. They share the deadline of
+	// the last one.
+	batchOpenFor = time.Second
+	// recordsField is the number of the field RecordBatch.records.
+	recordsField = 2
+)
+
+// ProducerConfig describes a producer.
+type ProducerConfig struct {
+	// Topic is the name of the topic.
+	Topic string
+	// Compress compresses the batches with Zstandard.
+	Compress bool
+	// BufferBytes is the size of the records that may wait. Above it, Send blocks. 0 means 32 MiB.
+	BufferBytes int
+	// DeliveryTimeout is the time after which the producer gives up a record, at most 4 minutes.
+	// 0 means 2 minutes.
+	DeliveryTimeout time.Duration
+}
+
+// Producer sends records to one topic in batches. It is safe for concurrent use.
+//
+// The producer stores each record once, and the records of a key in their order, also if it has to
+// repeat a batch. Check the error of [Producer.Flush] or [Producer.Close] to learn of failed records.
+type Producer struct {
+	// Each partition has at most one batch on its way. Records that are sent meanwhile form the next
+	// batch, so batches grow with the load, and no record waits for a timer.
+
+	client *Client
+	config ProducerConfig
+	id     uint64
+	// senders counts the goroutines that store batches.
+	senders sync.WaitGroup
+
+	mu        sync.Mutex
+	lanes     map[int]*lane
+	count     int
+	countedAt time.Time
+	// keyless is the partition for records without a key.
+	keyless   int
+	freeBytes int
+	// freed is closed and replaced when freeBytes grows, or when the producer is closed.
+	freed      chan struct{}
+	unfinished map[*batch]struct{}
+	// unreported is the number of records that have failed without the application's knowledge.
+	unreported int
+	lastError  error
+	isClosed   bool
+}
+
+// lane has the batches of one partition. Only its goroutine uses sequence and needsFence.
+type lane struct {
+	waiting   []*batch
+	isSending bool
+	sequence  *pb.ProducerSequence
+	// needsFence is true if a batch with the present sequence number may still arrive at the partition.
+	needsFence bool
+}
+
+type batch struct {
+	partition int
+	openUntil time.Time
+	deadline  time.Time
+	// encoded has the records as a RecordBatch. Record i is encoded[starts[i]:starts[i+1]].
+	encoded []byte
+	starts  []int
+	bytes   int
+	// done is closed when outcomes is set.
+	done     chan struct{}
+	outcomes []outcome
+	// reported has the failed records whose error the application has seen.
+	reported map[int]bool
+}
+
+// outcome is the result for the records of a batch from first to end.
+type outcome struct {
+	first, end int
+	baseOffset int64
+	err        error
+}
+
+// buffers keeps the memory of finished batches for later ones.
+var buffers = sync.Pool{New: func() any { return new([]byte) }}
+
+// NewProducer returns a producer. It returns [ErrNotFound] if the topic does not exist.
+func (c *Client) NewProducer(ctx context.Context, config ProducerConfig) (*Producer, error) {
+	config.BufferBytes = cmp.Or(config.BufferBytes, 32<<20)
+	config.DeliveryTimeout = cmp.Or(config.DeliveryTimeout, 2*time.Minute)
+	if config.BufferBytes < 0 {
+		return nil, newError(ErrInvalidArgument, "BufferBytes must be 0 or above, not %d", config.BufferBytes)
+	}
+	if config.DeliveryTimeout < 0 || config.DeliveryTimeout > deliveryTimeoutMax {
+		return nil, newError(ErrInvalidArgument, "DeliveryTimeout must be 0 to 4m, not %v", config.DeliveryTimeout)
+	}
+	count, err := c.partitionCount(ctx, config.Topic)
+	if err != nil {
+		return nil, err
+	}
+	begun, err := pb.NewLogServiceClient(c).InitProducer(ctx, &pb.InitProducerRequest{})
+	if err != nil {
+		return nil, err
+	}
+	p := &Producer{
+		client:     c,
+		config:     config,
+		id:         begun.ProducerId,
+		lanes:      map[int]*lane{},
+		count:      count,
+		countedAt:  time.Now(),
+		keyless:    rand.N(count),
+		freeBytes:  config.BufferBytes,
+		freed:      make(chan struct{}),
+		unfinished: map[*batch]struct{}{},
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.running.Err() != nil {
+		return nil, errClientClosed
+	}
+	c.producers[p] = struct{}{}
+	return p, nil
+}
+
+// Send stores one record exactly once, waits for that, and returns the record's position. For many
+// records from one goroutine, a [Producer] is much faster.
+//
+// Send returns [ErrNotFound] if the topic does not exist. If the context ends first, Send returns
+// [ErrOutcomeUnknown], and the client continues to send the record.
+func (c *Client) Send(ctx context.Context, topic string, record Record) (Position, error) {
+	return c.sendTo(ctx, topic, byKey, record)
+}
+
+func (c *Client) sendTo(ctx context.Context, topic string, partition int, record Record) (Position, error) {
+	producer, err := c.sharedProducer(ctx, topic)
+	if err != nil {
+		return Position{}, err
+	}
+	delivery, err := producer.send(ctx, partition, &record)
+	if err != nil {
+		return Position{}, err
+	}
+	return delivery.Wait(ctx)
+}
+
+// sharedProducer returns the client's own producer for a topic.
+func (c *Client) sharedProducer(ctx context.Context, topic string) (*Producer, error) {
+	c.mu.Lock()
+	producer := c.shared[topic]
+	c.mu.Unlock()
+	if producer != nil {
+		return producer, nil
+	}
+	config := ProducerConfig{Topic: topic, DeliveryTimeout: min(c.config.timeout, deliveryTimeoutMax)}
+	producer, err := c.NewProducer(ctx, config)
+	if err != nil {
+		return nil, err
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if faster := c.shared[topic]; faster != nil {
+		delete(c.producers, producer)
+		return faster, nil
+	}
+	c.shared[topic] = producer
+	return producer, nil
+}
+
+// byKey stands for the partition that the key of a record selects.
+const byKey = -1
+
+// Send begins to send a record, and copies its bytes. It blocks only while the buffer is full, and
+// the context limits only that wait. An error of Send means that the record is not stored.
+//
+// The caller may ignore the [Delivery], because Flush and Close report the records that fail later.
+func (p *Producer) Send(ctx context.Context, record Record) (Delivery, error) {
+	return p.send(ctx, byKey, &record)
+}
+
+// SendTo is like Send, but the caller chooses the partition.
+func (p *Producer) SendTo(ctx context.Context, partition int, record Record) (Delivery, error) {
+	if !isUint32(int64(partition)) {
+		return Delivery{}, newError(ErrInvalidArgument, "the partition must be 0 or above, not %d", partition)
+	}
+	return p.send(ctx, partition, &record)
+}
+
+func (p *Producer) send(ctx context.Context, partition int, record *Record) (Delivery, error) {
+	if err := record.check(); err != nil {
+		return Delivery{}, err
+	}
+	if err := ctx.Err(); err != nil {
+		return Delivery{}, err
+	}
+	message := record.message()
+	size := proto.Size(message)
+	p.mu.Lock()
+	for p.freeBytes <= 0 && !p.isClosed {
+		freed := p.freed
+		p.mu.Unlock()
+		select {
+		case <-freed:
+		case <-ctx.Done():
+			return Delivery{}, ctx.Err()
+		}
+		p.mu.Lock()
+	}
+	defer p.mu.Unlock()
+	if p.isClosed {
+		return Delivery{}, newError(ErrClosed, "the producer or its client is closed")
+	}
+	if partition == byKey {
+		partition = p.place(record.Key)
+	}
+	now := time.Now()
+	b := p.openBatch(partition, size+recordOverhead, now)
+	b.deadline = now.Add(p.config.DeliveryTimeout)
+	encoded := protowire.AppendTag(b.encoded, recordsField, protowire.BytesType)
+	encoded = protowire.AppendVarint(encoded, uint64(size))
+	// Encoding fails only for invalid UTF-8, which check has refused.
+	b.encoded, _ = proto.MarshalOptions{UseCachedSize: true}.MarshalAppend(encoded, message)
+	b.starts = append(b.starts, len(b.encoded))
+	b.bytes += size + recordOverhead
+	p.freeBytes -= size + recordOverhead
+	return Delivery{p, b, len(b.starts) - 2}, nil
+}
+
+func (p *Producer) place(key []byte) int {
+	if key != nil {
+		return hashKey(key) % p.count
+	}
+	// Records without a key fill one batch, and then move on to the next partition.
+	l := p.lanes[p.keyless]
+	if l == nil || len(l.waiting) == 0 || l.waiting[len(l.waiting)-1].bytes >= batchBytesMax/2 {
+		p.keyless = (p.keyless + 1) % p.count
+	}
+	return p.keyless
+}
+
+// openBatch returns a waiting batch of a partition that has room for a record.
+func (p *Producer) openBatch(partition, bytes int, now time.Time) *batch {
+	l := p.lanes[partition]
+	if l == nil {
+		l = &lane{sequence: &pb.ProducerSequence{ProducerId: p.id}}
+		p.lanes[partition] = l
+	}
+	if n := len(l.waiting); n > 0 && l.waiting[n-1].bytes+bytes <= batchBytesMax && now.Before(l.waiting[n-1].openUntil) {
+		return l.waiting[n-1]
+	}
+	b := &batch{
+		partition: partition,
+		openUntil: now.Add(batchOpenFor),
+		encoded:   *buffers.Get().(*[]byte),
+		starts:    []int{0},
+		done:      make(chan struct{}),
+	}
+	l.waiting = append(l.waiting, b)
+	p.unfinished[b] = struct{}{}
+	if !l.isSending {
+		l.isSending = true
+		p.senders.Go(func() { p.drain(l) })
+	}
+	return b
+}
+
+// Flush waits until all records that were sent so far are stored or have failed.
+//
+// Flush returns an error if any record of the producer has failed, unless [Delivery.Wait] has returned
+// the error of that record. So all later calls return an error, too, and goroutines that share the
+// producer cannot miss a failure. To continue without the failed records, create another producer.
+func (p *Producer) Flush(ctx context.Context) error {
+	p.mu.Lock()
+	batches := slices.Collect(maps.Keys(p.unfinished))
+	p.mu.Unlock()
+	for _, b := range batches {
+		if err := b.wait(ctx); err != nil {
+			return err
+		}
+	}
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	count := p.unreported
+	if count == 0 {
+		return nil
+	}
+	var last *Error
+	if !errors.As(p.lastError, &last) {
+		return p.lastError
+	}
+	failure := *last
+	failure.Message = fmt.Sprintf("%d of the records for %s failed: %s", count, p.config.Topic, last.Message)
+	return &failure
+}
+
+// Close is like Flush, and accepts no further records. It waits for at most the delivery timeout.
+func (p *Producer) Close() error {
+	p.mu.Lock()
+	p.isClosed = true
+	p.wakeSenders()
+	p.mu.Unlock()
+	p.senders.Wait()
+	p.client.mu.Lock()
+	delete(p.client.producers, p)
+	p.client.mu.Unlock()
+	return p.Flush(context.Background())
+}
+
+func (p *Producer) wakeSenders() {
+	close(p.freed)
+	p.freed = make(chan struct{})
+}
+
+// drain stores the waiting batches of a partition, one after the other.
+func (p *Producer) drain(l *lane) {
+	for {
+		p.refreshCount()
+		p.mu.Lock()
+		if len(l.waiting) == 0 {
+			l.isSending = false
+			p.mu.Unlock()
+			return
+		}
+		b := l.waiting[0]
+		l.waiting = slices.Delete(l.waiting, 0, 1)
+		p.mu.Unlock()
+		p.finish(b, p.storeOrSplit(l, b, 0, len(b.starts)-1))
+	}
+}
+
+func (p *Producer) refreshCount() {
+	p.mu.Lock()
+	isDue := time.Since(p.countedAt) >= refreshAfter
+	if isDue {
+		p.countedAt = time.Now()
+	}
+	p.mu.Unlock()
+	if !isDue {
+		return
+	}
+	ctx, cancel := context.WithTimeout(context.Background(), time.Second)
+	defer cancel()
+	// If the cause of an error lasts, the batches fail, too, and report it.
+	if count, err := p.client.partitionCount(ctx, p.config.Topic); err == nil {
+		p.mu.Lock()
+		p.count = count
+		p.mu.Unlock()
+	}
+}
+
+// storeOrSplit stores the records of a batch from first to end.
+func (p *Producer) storeOrSplit(l *lane, b *batch, first, end int) []outcome {
+	baseOffset, err := p.store(l, b, first, end)
+	switch reasonOf(err) {
+	case "BATCH_TOO_LARGE", "KEY_REQUIRED", "RECORD_TOO_LARGE":
+		// One invalid record must not fail the others.
+		if middle := (first + end) / 2; middle > first {
+			outcomes := p.storeOrSplit(l, b, first, middle)
+			return append(outcomes, p.storeOrSplit(l, b, middle, end)...)
+		}
+	default:
+		l.needsFence = l.needsFence || err != nil
+	}
+	return []outcome{{first, end, baseOffset, err}}
+}
+
+// store stores records in one call, and returns the offset of the first one.
+func (p *Producer) store(l *lane, b *batch, first, end int) (int64, error) {
+	partition := uint32(b.partition)
+	request := &pb.ProduceRequest{Topic: p.config.Topic, Partition: &partition}
+	request.Batch = newRecordBatch(b.encoded[b.starts[first]:b.starts[end]], end-first, p.config.Compress)
+	for {
+		if !time.Now().Before(b.deadline) {
+			return 0, newError(ErrUnavailable, "the cluster accepted no records for %v", p.config.DeliveryTimeout)
+		}
+		if l.needsFence {
+			if err := p.fence(l, b); err != nil {
+				return 0, err
+			}
+		}
+		request.Producer = l.sequence
+		var stored pb.ProduceResponse
+		settings := call{what: "sending", timeout: time.Until(b.deadline), isRepeatable: true}
+		err := p.client.invoke(context.Background(), settings, pb.LogService_Produce_FullMethodName, request, &stored)
+		if reasonOf(err) == "UNKNOWN_PRODUCER_ID" {
+			// The partition has forgotten an idle producer. It would know the producer if an earlier
+			// attempt had stored this batch.
+			l.needsFence = true
+			continue
+		}
+		if err != nil {
+			return 0, err
+		}
+		l.sequence.BaseSequence = (l.sequence.BaseSequence + uint32(end-first)) % (1 << 31)
+		return int64(stored.BaseOffset), nil
+	}
+}
+
+// fence begins a new epoch, so that a batch that was given up cannot arrive after later ones.
+func (p *Producer) fence(l *lane, b *batch) error {
+	request := &pb.InitProducerRequest{Topic: p.config.Topic, Partition: uint32(b.partition), ProducerId: l.sequence.ProducerId}
+	var begun pb.InitProducerResponse
+	settings := call{what: "sending", timeout: time.Until(b.deadline)}
+	err := p.client.invoke(context.Background(), settings, pb.LogService_InitProducer_FullMethodName, request, &begun)
+	if errors.Is(err, ErrOutcomeUnknown) {
+		// Only the outcome of the fence is unknown. The records were not sent.
+		return newError(ErrUnavailable, "%s", describe(err))
+	}
+	if err != nil {
+		return err
+	}
+	l.sequence = &pb.ProducerSequence{ProducerId: begun.ProducerId, ProducerEpoch: begun.ProducerEpoch, BaseSequence: begun.NextSequence}
+	l.needsFence = false
+	return nil
+}
+
+func (p *Producer) finish(b *batch, outcomes []outcome) {
+	failed := 0
+	var failure error
+	for _, o := range outcomes {
+		if o.err != nil {
+			failed, failure = failed+o.end-o.first, o.err
+		}
+	}
+	if failed > 0 {
+		p.client.log.Error("quipu: records have failed", "topic", p.config.Topic, "partition", b.partition,
+			"records", failed, "error", describe(failure))
+	}
+	buffer := b.encoded[:0]
+	buffers.Put(&buffer)
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if failed > 0 {
+		p.unreported += failed
+		// The topic may have been created again with fewer partitions.
+		p.countedAt = time.Time{}
+		p.lastError = failure
+		b.reported = map[int]bool{}
+	}
+	b.encoded, b.starts = nil, nil
+	b.outcomes = outcomes
+	close(b.done)
+	delete(p.unfinished, b)
+	p.freeBytes += b.bytes
+	p.wakeSenders()
+}
+
+func (b *batch) wait(ctx context.Context) error {
+	select {
+	case <-b.done:
+	case <-ctx.Done():
+	}
+	select {
+	case <-b.done:
+		return nil
+	default:
+		message := "the wait has ended, and the producer is still sending: " + ctx.Err().Error()
+		return &Error{Kind: ErrOutcomeUnknown, Message: message, cause: ctx.Err()}
+	}
+}
+
+// Delivery is the outcome of sending one record.
+type Delivery struct {
+	producer *Producer
+	batch    *batch
+	index    int
+}
+
+// Done returns a channel that is closed when the record is stored or has failed.
+func (d Delivery) Done() <-chan struct{} { return d.batch.done }
+
+// Wait waits until a majority of the replicas has the record, and returns the record's position.
+//
+// After [ErrOutcomeUnknown], the record may be stored: the producer has given up, or the context has
+// ended first. After any other error, the record is not stored.
+func (d Delivery) Wait(ctx context.Context) (Position, error) {
+	b := d.batch
+	if b == nil {
+		return Position{}, newError(ErrInvalidArgument, "the record was not sent: check the error of Send")
+	}
+	if err := b.wait(ctx); err != nil {
+		return Position{}, err
+	}
+	o := b.outcomes[slices.IndexFunc(b.outcomes, func(o outcome) bool { return d.index < o.end })]
+	if o.err == nil {
+		return Position{b.partition, o.baseOffset + int64(d.index-o.first)}, nil
+	}
+	d.producer.mu.Lock()
+	defer d.producer.mu.Unlock()
+	if !b.reported[d.index] {
+		b.reported[d.index] = true
+		d.producer.unreported--
+	}
+	return Position{}, o.err
+}
+
+// The encoder starts no goroutine for EncodeAll. Its only errors are those of invalid options.
+var encoder = sync.OnceValue(func() *zstd.Encoder {
+	encoder, _ := zstd.NewWriter(nil, zstd.WithEncoderLevel(zstd.SpeedFastest), zstd.WithWindowSize(1<<20))
+	return encoder
+})
+
+// newRecordBatch returns the message for records that are encoded already.
+func newRecordBatch(encoded []byte, count int, compress bool) *pb.RecordBatch {
+	if compress {
+		compressed := encoder().EncodeAll(encoded, nil)
+		// Nodes refuse batches that expand more than 100 times, or to more than 16 MiB.
+		if len(compressed) < len(encoded) && len(encoded) <= min(100*len(compressed), 16<<20) {
+			return &pb.RecordBatch{
+				Codec:             pb.Codec_CODEC_ZSTD,
+				RecordCount:       uint32(count),
+				UncompressedBytes: uint32(len(encoded)),
+				Compressed:        compressed,
+			}
+		}
+	}
+	// Protobuf writes unknown fields as they are, so the records need not be encoded again.
+	batch := &pb.RecordBatch{}
+	batch.ProtoReflect().SetUnknown(encoded)
+	return batch
+}

@@ -1,0 +1,246 @@
+package quipu
+
+import (
+	"context"
+	"iter"
+	"maps"
+	"slices"
+	"time"
+
+	pb "quipu/v1"
+)
+
+// ReaderConfig selects records of a topic.
+type ReaderConfig struct {
+	// Topic is the name of the topic.
+	Topic string
+	// Start is the first record of each partition. The default is [Earliest] for Replay, and [Latest]
+	// for Follow.
+	Start Place
+	// Offsets replaces Start for some partitions. If it is not nil, the default of Start is [Earliest].
+	Offsets map[int]int64
+	// End is the place before which Replay ends. The default is [Latest], which includes all records
+	// that were stored before the loop began. It must be the zero value for Follow.
+	End Place
+	// Partitions are the partitions to read. Empty means all.
+	Partitions []int
+}
+
+// Replay returns an iterator over stored records, without a group. The records of each partition are
+// in order. The loop is complete if it ends without an error.
+//
+// Any error is final: [ErrNotFound] if the topic or a start offset does not exist, or if records were
+// deleted before they were read; [ErrUnavailable] after the client's timeout; or the context's error.
+func (c *Client) Replay(ctx context.Context, config ReaderConfig) iter.Seq2[Record, error] {
+	return func(yield func(Record, error) bool) {
+		reading, cancel := c.whileRunning(ctx)
+		defer cancel()
+		r, err := c.newCursor(reading, config, true)
+		if err == nil {
+			err = r.read(reading, yield)
+		}
+		if err != nil && ctx.Err() == nil && reading.Err() != nil {
+			err = errClientClosed
+		}
+		if err != nil {
+			yield(Record{}, err)
+		}
+	}
+}
+
+// Follow is like [Client.Replay], but waits for new records, also while the cluster is unavailable.
+// When the context ends or the client is closed, the loop ends without an error.
+//
+// Follow asks the cluster for the start before it returns. So by default, the loop gets all records
+// that are sent after the call.
+func (c *Client) Follow(ctx context.Context, config ReaderConfig) iter.Seq2[Record, error] {
+	r, startErr := c.subscribe(ctx, config)
+	return func(yield func(Record, error) bool) {
+		ctx, cancel := c.whileRunning(ctx)
+		defer cancel()
+		err := startErr
+		if err == nil {
+			err = r.read(ctx, yield)
+		}
+		if err := unlessStopped(ctx, err); err != nil {
+			yield(Record{}, err)
+		}
+	}
+}
+
+// subscribe returns a cursor without an end whose start offsets are fixed.
+func (c *Client) subscribe(ctx context.Context, config ReaderConfig) (*cursor, error) {
+	ctx, cancel := c.whileRunning(ctx)
+	defer cancel()
+	r, err := c.newCursor(ctx, config, false)
+	if err != nil {
+		return nil, err
+	}
+	return r, r.read(ctx, nil)
+}
+
+// cursor is the position of a reader. If its stream breaks, reading continues at the next offsets.
+type cursor struct {
+	client *Client
+	assign *pb.ConsumeAssign
+	// positions has the rest of each partition. It is empty before the first response.
+	positions map[uint32]*pb.PartitionStart
+	// addsPartitions is true if the reader also reads partitions that are added to the topic.
+	addsPartitions bool
+	countedAt      time.Time
+	activeAt       time.Time
+	pauses         *retries
+}
+
+func (c *Client) newCursor(ctx context.Context, config ReaderConfig, hasEnd bool) (*cursor, error) {
+	assign, err := c.newAssign(ctx, config, hasEnd)
+	if err != nil {
+		return nil, err
+	}
+	return &cursor{
+		client:         c,
+		assign:         assign,
+		positions:      map[uint32]*pb.PartitionStart{},
+		addsPartitions: !hasEnd && len(config.Partitions) == 0,
+		countedAt:      time.Now(),
+		activeAt:       time.Now(),
+		pauses:         c.newRetries("reading " + config.Topic),
+	}, nil
+}
+
+// read passes records to yield, until yield returns false. Without yield, it returns as soon as the
+// start offsets are fixed.
+func (r *cursor) read(ctx context.Context, yield func(Record, error) bool) error {
+	c := r.client
+	for {
+		err := r.readStream(ctx, yield)
+		if err == errMorePartitions {
+			continue
+		}
+		if err == nil || !isTemporary(err) {
+			return err
+		}
+		mayWaitForever := r.assign.End == nil && len(r.positions) > 0
+		if !mayWaitForever && time.Since(r.activeAt) > c.config.timeout {
+			return c.giveUp(ctx, r.pauses.what, err, false)
+		}
+		if !r.pauses.wait(ctx, err) {
+			return ctx.Err()
+		}
+	}
+}
+
+func (c *Client) newAssign(ctx context.Context, config ReaderConfig, hasEnd bool) (assign *pb.ConsumeAssign, err error) {
+	assign = &pb.ConsumeAssign{Topic: config.Topic}
+	start := Earliest()
+	switch {
+	case hasEnd:
+		if assign.End, err = config.End.or(Latest()); err != nil {
+			return nil, err
+		}
+	case config.End != Place{}:
+		return nil, newError(ErrInvalidArgument, "Follow has no end: use Replay")
+	case config.Offsets == nil:
+		start = Latest()
+	}
+	if assign.Start, err = config.Start.or(start); err != nil {
+		return nil, err
+	}
+	partitions := config.Partitions
+	if len(partitions) == 0 && len(config.Offsets) > 0 {
+		count, err := c.partitionCount(ctx, config.Topic)
+		if err != nil {
+			return nil, err
+		}
+		partitions = slices.Collect(maps.Keys(config.Offsets))
+		for partition := range count {
+			partitions = append(partitions, partition)
+		}
+	}
+	for _, partition := range slices.Compact(slices.Sorted(slices.Values(partitions))) {
+		if !isUint32(int64(partition)) {
+			return nil, newError(ErrInvalidArgument, "a partition must be 0 or above, not %d", partition)
+		}
+		named := &pb.PartitionStart{Partition: uint32(partition), Start: assign.Start}
+		if offset, ok := config.Offsets[partition]; ok {
+			if named.Start, err = AtOffset(offset).or(start); err != nil {
+				return nil, err
+			}
+		}
+		assign.Partitions = append(assign.Partitions, named)
+	}
+	return assign, nil
+}
+
+// errMorePartitions ends a stream, so that the next stream also reads the new partitions.
+var errMorePartitions = newError(ErrUnavailable, "the topic has more partitions")
+
+// readStream reads one stream. It returns nil at the end of the records, or if yield returns false.
+func (r *cursor) readStream(ctx context.Context, yield func(Record, error) bool) error {
+	if len(r.positions) > 0 {
+		r.assign.Partitions = slices.Collect(maps.Values(r.positions))
+	}
+	s, err := r.client.openStream(ctx, &pb.ConsumeRequest{Message: &pb.ConsumeRequest_Assign{Assign: r.assign}})
+	if err != nil {
+		return err
+	}
+	defer s.cancel()
+	for {
+		response, err := s.receive()
+		if response == nil {
+			return err
+		}
+		switch content := response.Message.(type) {
+		case *pb.ConsumeResponse_Assigned:
+			r.noteAssignments(content.Assigned.Assignments)
+			if yield == nil {
+				return nil
+			}
+			continue
+		case *pb.ConsumeResponse_Gap:
+			gap := Gap{r.assign.Topic, int(content.Gap.AssignmentId), int64(content.Gap.FromOffset), int64(content.Gap.ToOffset)}
+			return &Error{Kind: ErrNotFound, Reason: "OFFSET_OUT_OF_RANGE", Message: gap.String()}
+		case *pb.ConsumeResponse_Data:
+			for _, record := range recordsOf(content.Data) {
+				if ctx.Err() != nil {
+					return ctx.Err()
+				}
+				if !yield(record, nil) {
+					r.positions[content.Data.Partition].Start = offsetSpec(uint64(record.Offset) + 1)
+					return nil
+				}
+			}
+			r.positions[content.Data.Partition].Start = offsetSpec(content.Data.NextOffset)
+		}
+		r.activeAt = time.Now()
+		r.pauses.reset()
+		if r.addsPartitions && time.Since(r.countedAt) >= refreshAfter && r.addNewPartitions(ctx) {
+			return errMorePartitions
+		}
+	}
+}
+
+func (r *cursor) noteAssignments(assignments []*pb.Assignment) {
+	for _, assignment := range assignments {
+		// A topic that is created again has other records at the same offsets.
+		r.assign.TopicId = assignment.TopicId
+		position := &pb.PartitionStart{Partition: assignment.Partition, Start: offsetSpec(assignment.NextOffset)}
+		if assignment.EndOffset != nil {
+			position.End = offsetSpec(*assignment.EndOffset)
+		}
+		r.positions[assignment.Partition] = position
+	}
+}
+
+func (r *cursor) addNewPartitions(ctx context.Context) bool {
+	r.countedAt = time.Now()
+	ctx, cancel := context.WithTimeout(ctx, time.Second)
+	defer cancel()
+	// If the cause of an error lasts, the stream fails, too, and reports it.
+	count, _ := r.client.partitionCount(ctx, r.assign.Topic)
+	known := len(r.positions)
+	for partition := uint32(known); partition < uint32(count); partition++ {
+		r.positions[partition] = &pb.PartitionStart{Partition: partition, Start: Earliest().spec}
+	}
+	return count > known
+}

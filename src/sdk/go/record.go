@@ -1,0 +1,210 @@
+package quipu
+
+import (
+	"encoding/binary"
+	"fmt"
+	"strconv"
+	"time"
+	"unicode/utf8"
+
+	pb "quipu/v1"
+)
+
+// Record is a record of a topic. To send one, set Value, and any of the other fields above Topic.
+type Record struct {
+	// Key selects the partition, so that records with the same key keep their order. Nil means no key.
+	Key []byte
+	// Value is the content. Nil deletes the key in a compacted topic.
+	Value []byte
+	// Headers are named values, for example "traceparent".
+	Headers Headers
+	// EventTime is the time of the event by the producer's clock. Optional.
+	EventTime time.Time
+	// Delay lets queues deliver the record later. Other readers get the record at once.
+	Delay time.Duration
+
+	// Topic, Partition and Offset are the place of a record that was read. Sending ignores them.
+	Topic     string
+	Partition int
+	Offset    int64
+	// Time is the time at which the cluster stored the record. Sending ignores it.
+	Time time.Time
+}
+
+// Header is a named value of a record.
+type Header struct {
+	Name  string
+	Value []byte
+}
+
+// Headers are the headers of a record, in their order. A name can occur several times.
+type Headers []Header
+
+// Get returns the value of the last header with this name, or "" if there is none.
+func (h Headers) Get(name string) string {
+	for i := len(h) - 1; i >= 0; i-- {
+		if h[i].Name == name {
+			return string(h[i].Value)
+		}
+	}
+	return ""
+}
+
+// Set replaces all headers with this name by one header. It does not change copies of the record.
+func (h *Headers) Set(name, value string) {
+	kept := make(Headers, 0, len(*h)+1)
+	for _, header := range *h {
+		if header.Name != name {
+			kept = append(kept, header)
+		}
+	}
+	*h = append(kept, Header{name, []byte(value)})
+}
+
+// Keys returns the names of the headers. With Get and Set, this lets *Headers carry the trace
+// context of OpenTelemetry.
+func (h Headers) Keys() []string {
+	names := make([]string, len(h))
+	for i, header := range h {
+		names[i] = header.Name
+	}
+	return names
+}
+
+// Position is the place of a stored record in its topic.
+type Position struct {
+	Partition int
+	Offset    int64
+}
+
+// Gap describes records that were deleted before they were read.
+type Gap struct {
+	Topic     string
+	Partition int
+	// From is the first missing offset, and To is the offset at which reading continues.
+	From, To int64
+}
+
+// String describes the gap for people.
+func (g Gap) String() string {
+	return fmt.Sprintf("the records of %s/%d from offset %d to %d were deleted before they were read",
+		g.Topic, g.Partition, g.From, g.To-1)
+}
+
+// Place is a place in a partition, at which reading begins or ends. The zero value selects the
+// default of the field that has it.
+type Place struct {
+	spec *pb.OffsetSpec
+	err  error
+}
+
+// Earliest is the place of the first record that can be read.
+func Earliest() Place { return boundary(pb.LogBoundary_LOG_BOUNDARY_EARLIEST) }
+
+// Latest is the place after the last record.
+func Latest() Place { return boundary(pb.LogBoundary_LOG_BOUNDARY_LATEST) }
+
+// AtOffset is the place of the record with this offset.
+func AtOffset(offset int64) Place {
+	if offset < 0 {
+		return Place{err: newError(ErrInvalidArgument, "an offset must be 0 or above, not %d", offset)}
+	}
+	return Place{spec: offsetSpec(uint64(offset))}
+}
+
+// AtTime is the place of the first record that the cluster stored at this time or later.
+func AtTime(t time.Time) Place {
+	return Place{spec: &pb.OffsetSpec{Spec: &pb.OffsetSpec_TimeMs{TimeMs: t.UnixMilli()}}}
+}
+
+func boundary(end pb.LogBoundary) Place {
+	return Place{spec: &pb.OffsetSpec{Spec: &pb.OffsetSpec_Boundary{Boundary: end}}}
+}
+
+func offsetSpec(offset uint64) *pb.OffsetSpec {
+	return &pb.OffsetSpec{Spec: &pb.OffsetSpec_Offset{Offset: offset}}
+}
+
+// or returns the message for the place, or that for fallback if the place is the zero value.
+func (p Place) or(fallback Place) (*pb.OffsetSpec, error) {
+	if p == (Place{}) {
+		return fallback.spec, nil
+	}
+	return p.spec, p.err
+}
+
+// check returns an error if the record cannot be encoded.
+func (r *Record) check() error {
+	for _, header := range r.Headers {
+		if !utf8.ValidString(header.Name) {
+			return newError(ErrInvalidArgument, "the name of a header must be UTF-8, not %q", header.Name)
+		}
+	}
+	return nil
+}
+
+// message returns the message for a record that the application sends. It shares the record's bytes.
+func (r *Record) message() *pb.LogRecord {
+	message := &pb.LogRecord{Key: r.Key, Value: r.Value}
+	for _, header := range r.Headers {
+		message.Headers = append(message.Headers, &pb.Header{Name: header.Name, Value: header.Value})
+	}
+	if r.Delay > 0 {
+		due := strconv.AppendInt(nil, time.Now().Add(r.Delay).UnixMilli(), 10)
+		message.Headers = append(message.Headers, &pb.Header{Name: "deliver-at-ms", Value: due})
+	}
+	if !r.EventTime.IsZero() {
+		ms := r.EventTime.UnixMilli()
+		message.EventTimeMs = &ms
+	}
+	return message
+}
+
+func recordsOf(data *pb.ConsumeData) []Record {
+	records := make([]Record, len(data.GetRecords()))
+	for i, stored := range data.GetRecords() {
+		records[i] = Record{
+			Key:       stored.Key,
+			Value:     stored.Value,
+			Headers:   headersOf(stored.Headers),
+			EventTime: eventTimeOf(stored.EventTimeMs),
+			Topic:     data.Topic,
+			Partition: int(data.Partition),
+			Offset:    int64(stored.Offset),
+			Time:      time.UnixMilli(stored.AppendTimeMs),
+		}
+	}
+	return records
+}
+
+func headersOf(messages []*pb.Header) Headers {
+	var headers Headers
+	for _, message := range messages {
+		headers = append(headers, Header{message.Name, message.Value})
+	}
+	return headers
+}
+
+func eventTimeOf(ms *int64) time.Time {
+	if ms == nil {
+		return time.Time{}
+	}
+	return time.UnixMilli(*ms)
+}
+
+// hashKey returns the lower 31 bits of MurmurHash2 with Kafka's seed. All clients place keys by it.
+func hashKey(key []byte) int {
+	const multiplier = 0x5bd1e995
+	hash := 0x9747b28c ^ uint32(len(key))
+	for ; len(key) >= 4; key = key[4:] {
+		word := binary.LittleEndian.Uint32(key) * multiplier
+		hash = hash*multiplier ^ (word^word>>24)*multiplier
+	}
+	if len(key) > 0 {
+		var rest [4]byte
+		copy(rest[:], key)
+		hash = (hash ^ binary.LittleEndian.Uint32(rest[:])) * multiplier
+	}
+	hash = (hash ^ hash>>13) * multiplier
+	return int((hash ^ hash>>15) & 0x7fffffff)
+}

@@ -1,0 +1,170 @@
+package quipu
+
+import (
+	"context"
+	"crypto/rand"
+	"math"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "quipu/v1"
+)
+
+// Tx collects the changes of a transaction. They are sent to the cluster only when the transaction
+// ends. A Tx is not safe for concurrent use, and is valid only in the function that gets it.
+type Tx struct {
+	request pb.WriteRequest
+	// batches has the last batch for each topic, and sizes has its size.
+	batches map[string]*pb.RecordBatch
+	sizes   map[string]int
+	jobs    []*Job
+	err     error
+}
+
+func newTx() *Tx { return &Tx{batches: map[string]*pb.RecordBatch{}, sizes: map[string]int{}} }
+
+// Send adds a record to the transaction, and copies its bytes. An invalid record lets the
+// transaction fail.
+func (tx *Tx) Send(topic string, record Record) {
+	if err := record.check(); err != nil {
+		tx.err = err
+		return
+	}
+	message := proto.CloneOf(record.message())
+	size := proto.Size(message) + recordOverhead
+	if tx.batches[topic] == nil || tx.sizes[topic]+size > batchBytesMax {
+		tx.batches[topic], tx.sizes[topic] = &pb.RecordBatch{}, 0
+		tx.request.Records = append(tx.request.Records, &pb.ProduceRequest{Topic: topic, Batch: tx.batches[topic]})
+	}
+	tx.batches[topic].Records = append(tx.batches[topic].Records, message)
+	tx.sizes[topic] += size
+}
+
+// Ack finishes a job together with the other changes. If another worker has got the job meanwhile,
+// the transaction fails with [ErrConflict].
+func (tx *Tx) Ack(job *Job) {
+	tx.request.Acks = append(tx.request.Acks, &pb.AckRequest{Receipts: []string{job.receipt}})
+	tx.jobs = append(tx.jobs, job)
+}
+
+// SetNumber lets a program repeat the transaction after a restart, as the relay of an outbox does.
+// The writer is a name that the program keeps, and the number increases with each transaction. A
+// transaction with the same number as the last one succeeds without an effect, and one with a lower
+// number fails with [ErrConflict].
+func (tx *Tx) SetNumber(writer string, number uint64) {
+	if writer == "" {
+		tx.err = newError(ErrInvalidArgument, "the name of a writer must not be empty")
+	}
+	tx.request.Writer, tx.request.Number = writer, number
+}
+
+// Transact calls a function once, and stores all changes that the function has added to the
+// transaction, or none. If the function returns an error, Transact stores nothing and returns that
+// error.
+//
+// After [ErrOutcomeUnknown], the changes may be stored. After any other error, they are not.
+func (c *Client) Transact(ctx context.Context, fill func(*Tx) error) error {
+	tx := newTx()
+	if err := fill(tx); err != nil {
+		return err
+	}
+	return c.commit(ctx, call{}, tx)
+}
+
+// Transform stores results for each record of a group exactly once, until the context ends or the
+// client is closed.
+//
+// The handler adds its results to a transaction, which also commits the offset of the record. Up to
+// 500 records share a transaction. After a failure or a stop, the handler can get these records again,
+// but its results are stored only once. Transform
+// waits while the cluster is unavailable. It returns the first error of the handler, and the other
+// errors of [Client.Consume] and [Client.Transact].
+func (c *Client) Transform(ctx context.Context, config ConsumerConfig, handler func(context.Context, Record, *Tx) error) error {
+	running, cancel := c.whileRunning(ctx)
+	defer cancel()
+	// After the end of the context, the last transaction still gets the time of one call.
+	committing, giveUp := context.WithCancel(context.WithoutCancel(ctx))
+	defer giveUp()
+	defer context.AfterFunc(running, func() { time.AfterFunc(c.config.timeout, giveUp) })()
+
+	var failure error
+	err := c.consume(ctx, config, batchRecordsMax, false, func(m *member, records []Record) bool {
+		tx := newTx()
+		for _, record := range records {
+			if running.Err() != nil {
+				return false
+			}
+			if failure = handler(ctx, record, tx); failure != nil {
+				return false
+			}
+		}
+		tx.request.Offsets = []*pb.CommitOffsetsRequest{m.offsetsInHand()}
+		err := c.commit(committing, call{timeout: math.MaxInt64}, tx)
+		switch reason := reasonOf(err); {
+		case err == nil:
+			return true
+		case reason == "ILLEGAL_GENERATION" || reason == "PARTITION_NOT_ASSIGNED":
+			// Nothing is stored, and the next owner of the partition gets the same records.
+			m.dropPartitionInHand()
+			return true
+		case running.Err() != nil:
+			// The results and the offset are stored together or not at all, so the next run is correct.
+			c.log.Warn("quipu: the last transaction is not confirmed", "group", config.Group, "error", describe(err))
+		default:
+			failure = err
+		}
+		return false
+	})
+	if err != nil {
+		return err
+	}
+	return failure
+}
+
+// writer is a name with the number of its next transaction. They make a Write call safe to repeat.
+type writer struct {
+	name   string
+	number uint64
+}
+
+func (c *Client) commit(ctx context.Context, settings call, tx *Tx) error {
+	request := &tx.request
+	if tx.err != nil || len(request.Records)+len(request.Acks)+len(request.Offsets) == 0 {
+		return tx.err
+	}
+	if request.Writer == "" {
+		borrowed := c.borrowWriter()
+		defer c.returnWriter(writer{borrowed.name, borrowed.number + 1})
+		request.Writer, request.Number = borrowed.name, borrowed.number
+	}
+	settings.isRepeatable = true
+	err := c.invoke(ctx, settings, pb.TransactionService_Write_FullMethodName, request, &pb.WriteResponse{})
+	if err != nil {
+		return err
+	}
+	for _, job := range tx.jobs {
+		job.isFinished.Store(true)
+	}
+	return nil
+}
+
+// borrowWriter returns a writer for one call at a time. The cluster remembers each name for days, so
+// names are used again.
+func (c *Client) borrowWriter() writer {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	last := len(c.writers) - 1
+	if last < 0 {
+		return writer{"go-" + rand.Text(), 1}
+	}
+	borrowed := c.writers[last]
+	c.writers = c.writers[:last]
+	return borrowed
+}
+
+func (c *Client) returnWriter(w writer) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.writers = append(c.writers, w)
+}
