@@ -33,6 +33,8 @@ pages! {
     groups: "src/docs/concepts/groups.md",
     queues: "src/docs/concepts/queues.md",
     subscriptions: "src/docs/concepts/subscriptions.md",
+    python: "src/docs/clients/python.md",
+    go: "src/docs/clients/go.md",
     grpc: "src/docs/clients/grpc.md",
     #[ignore = "builds the client and its dependencies once more"]
     rust: "src/docs/clients/rust.md",

@@ -96,6 +96,13 @@ fn no_link_is_broken() {
     assert!(count > 200, "only {count} links were found");
 }
 
+/// The conformance test runs the file, and readers copy the page.
+#[test]
+fn the_manual_prints_the_example_with_generated_code() {
+    let example = include_str!("../../proto/examples/python/orders.py");
+    assert!(include_str!("../../src/docs/clients/grpc.md").contains(example));
+}
+
 #[test]
 fn each_page_is_in_the_summary_and_has_a_test_for_its_examples() {
     let manual = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/docs");

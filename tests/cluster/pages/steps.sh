@@ -37,7 +37,7 @@ fill() {
 }
 
 has_record() { quipu consume orders --until-end --timeout 5s | grep "$1"; }
-generate_client() { python -m grpc_tools.protoc -I proto --python_out=. --grpc_python_out=. proto/quipu/v1/*.proto; }
+install_library() { PYTHONPATH+=:$ROOT/src/sdk/python; }
 
 # Starts a node with users, creates a topic, and selects the context of an administrator.
 serve_with_users() {
@@ -101,8 +101,8 @@ prepare() {
         docker() { podman --runtime runc --root /run/images --storage-driver vfs --cgroup-manager cgroupfs --events-backend none "$@"; }
         ;;
     rust) cd "$ROOT" && export CARGO_NET_OFFLINE=true CARGO_TARGET_DIR=$ROOT/target/tmp/pages ;;
-    patterns) generate_client; serve 1; ready 1 ;;
-    security) generate_client ;;
+    patterns) install_library; serve 1; ready 1 ;;
+    security) install_library ;;
     quotas | audit) serve_with_users ;;
     logins)
         serve_with_users
@@ -164,7 +164,7 @@ after() {
     README:'quipu group create shipping'*) eventually has_event 2 0 failed ;;
     webhooks:'python shipping.py'*) eventually curl 127.0.0.1:8000 ;;
     webhooks:*'quipu produce'*) eventually has_event 0 0 finished ;;
-    tutorial:'kill -9'*) eventually quipu consume orders --last 1 --server 127.0.0.1:7401,127.0.0.1:7402 ;;
+    python:'python invoices.py'*) eventually quipu topic describe invoices ;;
     tutorial:'start_node '*) ready 1 2 3 ;;
     security:'quipu keygen tls') serve 1 --tls-dir tls --advertise log-1:7401; ready 1 ;;
     logins:'cp company.crt'*) eventually curl --fail -k --cert shop.crt --key shop.key https://log-1:7401/topics/orders ;;

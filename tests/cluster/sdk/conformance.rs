@@ -1,0 +1,355 @@
+//! The conformance test, which is the same for all clients.
+//!
+//! Each client has a program. Its first argument has the addresses of the nodes, and the next ones its task:
+//!
+//! | Arguments | Task |
+//! |---|---|
+//! | `produce` | Stores each line `KEY:VALUE` of its input in the topic `orders`, and succeeds if all are stored |
+//! | `consume GROUP NAME SECONDS` | Prints `NAME PARTITION OFFSET VALUE` after the work on each record. Leaves after SIGTERM |
+//! | `follow` | Prints all records in the same form, without a group |
+//! | `transform GROUP TOPIC` | Copies each value to a topic, in a transaction with its offset |
+//! | `work QUEUE TOPIC` | Copies each value to a topic, in a transaction with its acknowledgement |
+//!
+//! Only libraries have the last three tasks. All members of a group append to one file, so its lines have the order in
+//! which the records were processed.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File};
+use std::io::Write as _;
+use std::path::PathBuf;
+use std::process::Stdio;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use quipu::batch::{Codec, Record};
+use quipu::client::{Client, OffsetSpec, ProducerConfig};
+use quipu::proto::v1::{CreateGroupRequest, FetchRequest, GroupMode};
+use quipu_testing::{Cluster, Process, TIMEOUT, wait_for};
+use rustix::process::Signal;
+
+use super::ROOT;
+use crate::programs::script;
+
+const TOPIC: &str = "orders";
+const PARTITIONS: u32 = 6;
+/// At 20 ms for each record, the backlog lasts while the members come and go.
+const BACKLOG: usize = 20_000;
+
+/// The program of a client.
+pub(super) struct Program {
+    /// The directory in the cache in which the program runs.
+    pub directory: &'static str,
+    /// The script that starts the program.
+    pub run: &'static str,
+    pub is_library: bool,
+}
+
+pub(super) async fn check(program: Program) {
+    let cluster = Cluster::start(3).await;
+    let client = cluster.client();
+    let mut test = Test { program, cluster, client };
+    test.members_come_and_go_during_a_backlog().await;
+    test.client.delete_group("calm", false).await.unwrap();
+    test.client.delete_topic(TOPIC).await.unwrap();
+    test.nodes_and_members_fail().await;
+}
+
+struct Test {
+    program: Program,
+    cluster: Cluster,
+    client: Client,
+}
+
+/// A line of a member.
+#[derive(Debug)]
+struct Processed {
+    member: String,
+    partition: u32,
+    offset: u64,
+    value: String,
+}
+
+impl Test {
+    async fn members_come_and_go_during_a_backlog(&mut self) {
+        self.cluster.create(TOPIC, PARTITIONS, 3).await;
+        self.create_group("calm", GroupMode::Stream).await;
+        self.store_compressed_backlog().await;
+        let mut members = BTreeMap::new();
+        for name in ["a", "b", "c"] {
+            members.insert(name, self.start("calm", &["consume", "calm", name, "0.02"]));
+            self.wait_for_progress("calm", name).await;
+        }
+        for name in ["a", "b"] {
+            leave(members.remove(name).unwrap()).await;
+            self.wait_for_progress("calm", "c").await;
+        }
+        let fast = self.start("calm", &["consume", "calm", "d", "0"]);
+        self.wait_for_progress("calm", "d").await;
+        leave(members.remove("c").unwrap()).await;
+        wait_for("the whole backlog", async || self.processed("calm").len() >= BACKLOG).await;
+        self.wait_for_commits("calm").await;
+        leave(fast).await;
+        // A record that is skipped or repeated breaks this order, and so does a partition that two members process at once.
+        self.expect_each_record_once_in_order("calm", BACKLOG);
+    }
+
+    async fn nodes_and_members_fail(&mut self) {
+        self.cluster.create(TOPIC, PARTITIONS, 3).await;
+        self.create_group("stormy", GroupMode::Stream).await;
+        let mut producer = self.start("producer", &["produce"]);
+        let feeder = Feeder::start(&mut producer);
+        let mut members = ["e", "f"].map(|name| self.start_member("stormy", name));
+        let mut others = self.start_tasks_of_libraries().await;
+        self.wait_for_members(&["e", "f"]).await;
+        for id in 1..=3 {
+            self.cluster.node(id).suspend();
+            self.wait_for_members(&["e", "f"]).await;
+            self.cluster.node(id).resume();
+            self.cluster.wait_until_healthy().await;
+        }
+        members[0] = self.start_member("stormy", "g");
+        if self.program.is_library {
+            // The former processes are killed, maybe during a transaction.
+            others.splice(1.., self.start_copiers());
+        }
+        for id in 1..=3 {
+            self.cluster.node(id).kill();
+            self.wait_for_members(&["f", "g"]).await;
+            self.cluster.node(id).start();
+            self.cluster.wait_until_healthy().await;
+        }
+        let sent = feeder.stop();
+        wait_for_success("the producer", producer).await;
+        self.expect_stored_once(&sent).await;
+        self.wait_for_commits("stormy").await;
+        let processed: BTreeSet<_> =
+            self.processed("stormy").into_iter().map(|it| it.value).collect();
+        assert_eq!(processed, sent.iter().map(|(_, value)| value.clone()).collect());
+        if self.program.is_library {
+            self.check_tasks_of_libraries(&sent).await;
+        }
+        for process in members.iter_mut().chain(&mut others) {
+            assert_eq!(process.exit_status(), None, "a program has not survived the faults");
+        }
+    }
+
+    async fn start_tasks_of_libraries(&self) -> Vec<Process> {
+        if !self.program.is_library {
+            return Vec::new();
+        }
+        for (name, mode) in [("transformed", GroupMode::Stream), ("worked", GroupMode::Queue)] {
+            self.cluster.create(name, 2, 3).await;
+            self.create_group(name, mode).await;
+        }
+        let mut processes = vec![self.start("followed", &["follow"])];
+        processes.extend(self.start_copiers());
+        processes
+    }
+
+    fn start_copiers(&self) -> [Process; 2] {
+        [("transform", "transformed"), ("work", "worked")]
+            .map(|(task, name)| self.start(name, &[task, name, name]))
+    }
+
+    async fn check_tasks_of_libraries(&self, sent: &[(String, String)]) {
+        wait_for("all records of the follower", async || {
+            self.processed("followed").len() >= sent.len()
+        })
+        .await;
+        self.expect_each_record_once_in_order("followed", sent.len());
+        let mut expected: Vec<_> = sent.iter().map(|(_, value)| value.clone()).collect();
+        expected.sort();
+        for name in ["transformed", "worked"] {
+            self.wait_for_commits(name).await;
+            let mut copied: Vec<_> =
+                self.read(name).await.into_iter().map(|(_, value)| value).collect();
+            copied.sort();
+            assert!(copied == expected, "{name} has {} records, not {}", copied.len(), sent.len());
+        }
+    }
+
+    async fn create_group(&self, name: &str, mode: GroupMode) {
+        let request = CreateGroupRequest {
+            name: name.to_owned(),
+            mode: mode.into(),
+            topics: vec![TOPIC.to_owned()],
+            start: Some(OffsetSpec::Earliest.into()),
+            ..CreateGroupRequest::default()
+        };
+        self.client.create_group(request).await.unwrap();
+    }
+
+    async fn store_compressed_backlog(&self) {
+        for codec in [Codec::Lz4, Codec::Zstd] {
+            let config = ProducerConfig { codec, ..ProducerConfig::new(TOPIC) };
+            let producer = self.client.producer(config).await.unwrap();
+            for number in 0..BACKLOG as u32 / 2 {
+                let value = format!("order-{number}-of-the-backlog");
+                let record = Record { value: Some(value.as_bytes()), ..Record::default() };
+                drop(producer.send_to(number % PARTITIONS, &record).await.unwrap());
+            }
+            producer.close().await;
+        }
+    }
+
+    fn path(&self, output: &str) -> PathBuf {
+        self.cluster.root().join(format!("{output}.txt"))
+    }
+
+    /// Starts the program. It appends its output to a file with the name `output`.
+    fn start(&self, output: &str, arguments: &[&str]) -> Process {
+        let append =
+            |name| File::options().create(true).append(true).open(self.path(name)).unwrap();
+        let mut shell = script(self.program.directory, self.program.run);
+        shell.env("ROOT", ROOT).arg(self.cluster.servers().join(",")).args(arguments);
+        // With this variable, Python would write a line and its end separately.
+        shell.env_remove("PYTHONUNBUFFERED");
+        shell.stdin(Stdio::piped()).stdout(append(output)).stderr(append("errors"));
+        Process::start(shell.as_std_mut())
+    }
+
+    fn start_member(&self, group: &str, name: &str) -> Process {
+        self.start(group, &["consume", group, name, "0.002"])
+    }
+
+    fn processed(&self, output: &str) -> Vec<Processed> {
+        let text = fs::read_to_string(self.path(output)).unwrap();
+        // The last line can be incomplete.
+        let complete = text.rfind('\n').map_or("", |end| &text[..end]);
+        let parse = |line: &str| {
+            let [member, partition, offset, value] = Vec::from_iter(line.split(' '))[..] else {
+                panic!("an invalid line in {output}: {line}")
+            };
+            Processed {
+                member: member.to_owned(),
+                partition: partition.parse().unwrap(),
+                offset: offset.parse().unwrap(),
+                value: value.to_owned(),
+            }
+        };
+        complete.lines().map(parse).collect()
+    }
+
+    /// Waits until a member has processed 20 further records.
+    async fn wait_for_progress(&self, group: &str, member: &str) {
+        let count = || self.processed(group).iter().filter(|it| it.member == member).count();
+        let before = count();
+        wait_for(&format!("records for member {member}"), async || count() >= before + 20).await;
+    }
+
+    /// Waits for new records at each member. So the producer has made progress, too.
+    async fn wait_for_members(&self, members: &[&str]) {
+        for member in members {
+            self.wait_for_progress("stormy", member).await;
+        }
+    }
+
+    async fn wait_for_commits(&self, group: &str) {
+        wait_for(&format!("the commits of {group}"), async || {
+            let offsets = self.client.fetch_offsets(group, Vec::new()).await.unwrap_or_default();
+            let is_done = offsets.iter().all(|found| found.error.is_none() && found.lag == 0);
+            if is_done && !offsets.is_empty() { Ok(()) } else { Err(offsets) }
+        })
+        .await;
+    }
+
+    #[track_caller]
+    fn expect_each_record_once_in_order(&self, output: &str, count: usize) {
+        let all = self.processed(output);
+        let mut last: BTreeMap<u32, &Processed> = BTreeMap::new();
+        for processed in &all {
+            let before = last.insert(processed.partition, processed);
+            // Aborted transactions of the producer leave gaps between the offsets.
+            let is_later = before.is_none_or(|before| before.offset < processed.offset);
+            assert!(is_later, "{processed:?} follows {before:?}");
+        }
+        assert_eq!(all.len(), count);
+    }
+
+    /// Returns the keys and values of a topic, in the order of each partition.
+    async fn read(&self, topic: &str) -> Vec<(String, String)> {
+        let text = |bytes: Option<bytes::Bytes>| {
+            String::from_utf8(bytes.unwrap_or_default().into()).unwrap()
+        };
+        let mut records = Vec::new();
+        for end in self.client.list_offsets(topic, Vec::new(), OffsetSpec::Latest).await.unwrap() {
+            let mut request = FetchRequest {
+                topic: topic.into(),
+                partition: end.partition,
+                ..Default::default()
+            };
+            while request.offset < end.offset {
+                let fetched = self.client.call(request.clone()).await.unwrap();
+                request.offset = fetched.next_offset;
+                for record in fetched.records {
+                    records.push((text(record.key), text(record.value)));
+                }
+            }
+        }
+        records
+    }
+
+    /// Checks that the topic has each record once, and the records of each key in their order.
+    async fn expect_stored_once(&self, sent: &[(String, String)]) {
+        let mut stored = self.read(TOPIC).await;
+        let mut sent = sent.to_vec();
+        for records in [&mut stored, &mut sent] {
+            records.sort_by(|one, other| one.0.cmp(&other.0));
+        }
+        let difference = stored.iter().zip(&sent).find(|(stored, sent)| stored != sent);
+        assert_eq!((difference, stored.len()), (None, sent.len()));
+    }
+}
+
+impl Drop for Test {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            let errors = fs::read_to_string(self.path("errors")).unwrap_or_default();
+            println!("errors of the programs:\n{errors}");
+        }
+    }
+}
+
+async fn leave(member: Process) {
+    member.signal(Signal::TERM);
+    wait_for_success("a member", member).await;
+}
+
+async fn wait_for_success(what: &str, mut process: Process) {
+    let status = tokio::task::spawn_blocking(move || process.wait(2 * TIMEOUT)).await.unwrap();
+    assert!(status.as_ref().is_ok_and(std::process::ExitStatus::success), "{what}: {status:?}");
+}
+
+/// Writes 40 lines a second to a producer.
+struct Feeder {
+    stop: Arc<AtomicBool>,
+    thread: std::thread::JoinHandle<Vec<(String, String)>>,
+}
+
+impl Feeder {
+    fn start(producer: &mut Process) -> Self {
+        let mut input = producer.0.stdin.take().unwrap();
+        let stop = Arc::new(AtomicBool::new(false));
+        let is_stopped = stop.clone();
+        let thread = std::thread::spawn(move || {
+            let mut sent = Vec::new();
+            while !is_stopped.load(Ordering::Relaxed) {
+                // The repetitions let a producer compress even a single record.
+                let value = format!("{}{}", "order-".repeat(20), sent.len());
+                let key = format!("customer-{}", sent.len() % 50);
+                input.write_all(format!("{key}:{value}\n").as_bytes()).expect("the producer runs");
+                sent.push((key, value));
+                std::thread::sleep(Duration::from_millis(25));
+            }
+            sent
+        });
+        Self { stop, thread }
+    }
+
+    /// Closes the input, and returns the key and the value of each line.
+    fn stop(self) -> Vec<(String, String)> {
+        self.stop.store(true, Ordering::Relaxed);
+        self.thread.join().unwrap()
+    }
+}
