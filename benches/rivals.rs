@@ -12,6 +12,7 @@ mod chart;
 mod comparison;
 mod directory;
 mod kafka;
+mod libraries;
 mod nats;
 mod peers;
 #[allow(dead_code, reason = "another bench measures nodes alone")]
@@ -62,7 +63,7 @@ const MANY_KEPT_BYTES: usize = 1 << 20;
 /// Measures a part of the bench.
 type Part = fn(&mut Scoreboard, &BenchDirectory, &Runtime);
 
-const PARTS: [(&str, Part); 13] = [
+const PARTS: [(&str, Part); 14] = [
     ("streams", streams),
     ("keys-256", |board, directory, runtime| keys(board, directory, runtime, 256)),
     ("keys-1000", |board, directory, runtime| keys(board, directory, runtime, 1_000)),
@@ -73,6 +74,7 @@ const PARTS: [(&str, Part); 13] = [
     ("settings", other_settings),
     ("partitions", partition_counts),
     ("kafka-client", with_kafka_client),
+    ("libraries", libraries::compare),
     ("transactions", transactions),
     ("compaction", compaction),
     ("pauses", pauses),

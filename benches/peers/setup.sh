@@ -12,6 +12,18 @@ python3 -m pip install --quiet --no-deps --upgrade --target target/peers/python 
 cargo build --locked --release --manifest-path benches/peers/Cargo.toml --target-dir target/peers
 find target/peers -name nats-server -type f -perm -u+x
 
+# Run this script again after a change of the libraries.
+build_library_drivers() {
+    local built=$PWD/target/peers/libraries source=$PWD/benches/peers/libraries
+    python3 -m venv "$built/env" || return
+    "$built/env/bin/pip" install --quiet confluent-kafka==2.16.2 ./src/sdk/python || return
+    printf '#!/bin/sh\nexec %q %q "$@"\n' "$built/env/bin/python" "$source/driver.py" >"$built/python"
+    chmod +x "$built/python"
+    go build -C "$source" -o "$built/go"
+}
+
+build_library_drivers || echo "the drivers for Python and Go could not be built: the benches go on without them" >&2
+
 fetch_kafka() {
     command -v java && command -v mvn || return
     mkdir -p target/peers/kafka && cd target/peers/kafka || return
