@@ -172,9 +172,10 @@ async fn a_partition_that_is_revoked_and_then_lost_does_not_hide_the_end() {
     let assignment_ids = vec![3];
     let revoke = api::ConsumeRevoke { assignment_ids: assignment_ids.clone(), deadline_ms: 60_000 };
     session.send(ToClient::Revoke(revoke)).await;
-    session.next_commit().await;
+    let commit = session.next_commit().await;
     let lost = api::ConsumeLost { assignment_ids, reason: api::LostReason::Timeout.into() };
     session.send(ToClient::Lost(lost)).await;
+    session.respond_to_commit(&commit, &[(3, api::ErrorReason::PartitionNotAssigned)]).await;
     assert_eq!(session.next_request().await, Some(ToServer::Leave(api::ConsumeLeave {})));
     drop(session);
     assert!(reader.wait().await.unwrap().success());
