@@ -25,6 +25,7 @@ use tonic::{Code, Status, Streaming};
 
 use super::create_topic;
 use crate::cluster::Cluster;
+use crate::kernel;
 
 /// Stores one compressed batch.
 pub async fn store_batch(
@@ -197,6 +198,17 @@ impl Stream {
         self.requests.send(ConsumeRequest { message }).await.unwrap();
     }
 
+    /// Returns a transaction that commits an offset of the only partition.
+    fn transaction(&self, next_offset: u64) -> WriteRequest {
+        let topic = TOPIC.to_owned();
+        let generation = self.generation;
+        let offset = OffsetCommit { topic, next_offset, generation, ..Default::default() };
+        let member_id = self.member_id.clone();
+        let offsets =
+            CommitOffsetsRequest { group: GROUP.to_owned(), member_id, offsets: vec![offset] };
+        WriteRequest { offsets: vec![offsets], ..Default::default() }
+    }
+
     /// Reads messages until the stream fails.
     async fn failure(&mut self) -> Status {
         loop {
@@ -216,14 +228,34 @@ async fn a_member_that_commits_in_transactions_gets_further_records() {
     while next_offset < 1_000 {
         let data = timeout(Duration::from_secs(5), stream.next_data()).await.unwrap().unwrap();
         next_offset = data.next_offset;
-        let generation = stream.generation;
-        let offset =
-            OffsetCommit { topic: data.topic, next_offset, generation, ..Default::default() };
-        let member_id = stream.member_id.clone();
-        let offsets =
-            CommitOffsetsRequest { group: GROUP.to_owned(), member_id, offsets: vec![offset] };
-        client.call(WriteRequest { offsets: vec![offsets], ..Default::default() }).await.unwrap();
+        client.call(stream.transaction(next_offset)).await.unwrap();
     }
+}
+
+/// The new stream reads the committed offset at about the time at which the transaction of the old stream commits.
+#[apply(simulated)]
+async fn a_member_that_joins_again_during_its_transaction_gets_no_committed_record() {
+    let cluster = with_backlog(1, 1_000).await;
+    let client = cluster.client();
+    let mut rng = kernel::rng();
+    let mut stream = Stream::open(cluster.nodes[0].address(), join()).await;
+    let mut data = stream.next_data().await.unwrap();
+    let mut commits = 0;
+    for round in 0..400 {
+        let again = ConsumeJoin { member_id: stream.member_id.clone(), ..join() };
+        let rejoin = async {
+            sleep(Duration::from_micros(rng.between(0, 10_000))).await;
+            let mut stream = Stream::open(cluster.nodes[round % 3].address(), again).await;
+            (stream.next_data().await.unwrap(), stream)
+        };
+        let (written, rejoined) =
+            tokio::join!(client.call(stream.transaction(data.next_offset)), rejoin);
+        let expected = if written.is_ok() { data.next_offset } else { data.records[0].offset };
+        commits += usize::from(written.is_ok());
+        (data, stream) = rejoined;
+        assert_eq!(data.records[0].offset, expected, "after {written:?}");
+    }
+    assert!(commits > 0, "no transaction was early enough");
 }
 
 #[apply(simulated)]

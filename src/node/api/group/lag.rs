@@ -77,10 +77,13 @@ async fn inspect_local(
         Confirmation::Leader if handle.is_leader() => handle.status().high_watermark,
         Confirmation::Leader => return Err(context.not_leader(handle.group())),
     };
+    // DURABILITY: the held offset is read before the committed one. In the other order, a transaction that commits in
+    // between would appear in neither, and the next member would process its records again.
+    let may_be_held =
+        matches!(confirmation, Confirmation::Majority) || handle.status().has_open_transactions;
+    let held = if may_be_held { handle.held_offset(group).await? } else { None };
     let progress = handle.group_progress(group).await?;
     let queue = handle.queue_counts(QueueRef { group, start }).await?;
-    let held =
-        if handle.status().has_open_transactions { handle.held_offset(group).await? } else { None };
     let log_start_offset = handle.log_start();
     let generation = progress.as_ref().map_or(0, |progress| progress.generation);
     let reset_id = progress.as_ref().map_or(0, |progress| progress.reset_id);
