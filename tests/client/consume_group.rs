@@ -528,6 +528,21 @@ async fn close_commits_and_leaves_unless_the_member_is_static() {
 }
 
 #[tokio::test]
+async fn an_unanswered_commit_of_a_lost_partition_does_not_delay_closing() {
+    let mut cluster = GroupCluster::start().await;
+    let (mut consumer, mut session) = member(&mut cluster, manual()).await;
+    session.send_records(1, 0..1).await;
+    let record = next_record(&mut consumer).await;
+    let committing = consumer.commit_async(&record).await.unwrap();
+    session.next_commit().await;
+    session.revoke(1, 60_000).await;
+    session.fail(ErrorReason::NodeDraining).await;
+    committing.await.unwrap_err();
+    cluster.session().await.join(Vec::new()).await;
+    consumer.close().await.unwrap();
+}
+
+#[tokio::test]
 async fn a_member_that_stops_processing_leaves_and_rejoins_as_a_new_one() {
     let mut cluster = GroupCluster::start().await;
     let processing_timeout = Some(Duration::from_millis(300));

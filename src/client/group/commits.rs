@@ -82,6 +82,8 @@ struct Entry {
     /// The time at which the commit fails if it has no outcome.
     deadline: Instant,
     waiters: Vec<Waiter>,
+    /// True if the member has lost the partition after it had sent the commit.
+    is_lost: bool,
 }
 
 impl Entry {
@@ -154,7 +156,8 @@ impl Commits {
         deadline: Instant,
         waiter: Option<Waiter>,
     ) {
-        self.wait(key, Entry { request, deadline, waiters: waiter.into_iter().collect() });
+        let waiters = waiter.into_iter().collect();
+        self.wait(key, Entry { request, deadline, waiters, is_lost: false });
     }
 
     fn wait(&mut self, key: PartitionKey, entry: Entry) {
@@ -257,6 +260,10 @@ impl Commits {
 
     /// Queues a sent entry again. A waiting entry of the partition is newer.
     fn put_back(&mut self, key: PartitionKey, entry: Entry) {
+        // The entry could never be sent, and a member that leaves would wait for it.
+        if entry.is_lost {
+            return;
+        }
         let entry = match self.waiting.remove(&key) {
             Some(later) => later.merge(entry),
             None => entry,
@@ -289,12 +296,9 @@ impl Commits {
         for entries in self.in_flight.values_mut() {
             for (_, entry) in entries.iter_mut().filter(|(of, _)| *of == key) {
                 // The entry stays, because outcomes are matched to entries by their order.
+                entry.is_lost = true;
                 let waiters = std::mem::take(&mut entry.waiters);
-                failed.push(Entry {
-                    request: entry.request.clone(),
-                    deadline: entry.deadline,
-                    waiters,
-                });
+                failed.push(Entry { request: entry.request.clone(), waiters, ..*entry });
             }
         }
         failed.into_iter().for_each(|entry| entry.resolve(&Err(error.clone())));
