@@ -1,5 +1,8 @@
 //! A running node: its ports, the protocols on them, and its background tasks.
 
+// Nothing fails in silence: a result is handled, or ignored with a stated reason.
+#![cfg_attr(not(test), warn(clippy::let_underscore_must_use, clippy::unused_result_ok))]
+
 #[doc(hidden)]
 pub mod api;
 mod aws;
@@ -20,6 +23,7 @@ pub mod port;
 pub mod problems;
 mod push;
 pub mod server;
-mod tasks;
+#[doc(hidden)]
+pub mod tasks;
 #[doc(hidden)]
 pub mod web;

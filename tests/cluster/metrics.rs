@@ -27,7 +27,8 @@ use tokio::net::TcpStream;
 
 const TOPIC: &str = "t";
 /// Metrics that are zero on healthy nodes, or almost always.
-const ZERO_WHEN_HEALTHY: [&str; 49] = [
+const ZERO_WHEN_HEALTHY: [&str; 50] = [
+    "quipu_task_failures",
     // `tests/nodes/bucket` checks the metrics of clusters with a bucket.
     "quipu_bucket_requests",
     "quipu_bucket_errors",

@@ -301,6 +301,7 @@ async fn start(
         &OidcConfig::default(),
         counters.clone(),
         metrics,
+        Default::default(),
     );
     let (shutdown, stopped) = watch::channel(false);
     let address = listener.local_addr().unwrap();

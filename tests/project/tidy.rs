@@ -17,7 +17,7 @@ const LAYERS: [&[&str]; 11] = [
     &["partition"],
     &["raft"],
     &["storage"],
-    &["tasks", "telemetry", "shutdown"],
+    &["tasks", "telemetry", "shutdown", "wait"],
 ];
 
 /// Crates, and the parts of the tree that may use them.
@@ -146,6 +146,28 @@ fn crates_are_used_by_their_owners_only() {
         }
         if source.path.starts_with("engine/storage/") && text.contains("async ") {
             breaches.push(format!("src/{}: storage is synchronous", source.path));
+        }
+    }
+    expect_none(&breaches);
+}
+
+/// Operators do not read the debug level. Clippy covers the results that are ignored altogether.
+#[test]
+fn an_error_at_the_debug_level_has_a_comment_that_says_why() {
+    let mut breaches = Vec::new();
+    for source in sources().iter().filter(|source| source.module().is_some()) {
+        for (n, line) in source.code.iter().enumerate() {
+            let has_error =
+                ["%error", "%failure", " error,"].iter().any(|field| line.contains(field));
+            let has_comment =
+                source.code[n.saturating_sub(3)..n].iter().any(|line| line.contains("// "));
+            if line.contains("debug!(") && has_error && !has_comment {
+                breaches.push(format!(
+                    "src/{}:{}: say who learns of this error",
+                    source.path,
+                    n + 1
+                ));
+            }
         }
     }
     expect_none(&breaches);

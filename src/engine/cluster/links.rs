@@ -499,7 +499,8 @@ impl State {
         let all = self.groups.iter();
         let deleted: Vec<_> = all.filter(|group| is_deleted(group)).map(|group| group.id).collect();
         for id in deleted {
-            let _ = self.groups.delete(DeleteGroup { id, force: true, generation: None });
+            let deleted = self.groups.delete(DeleteGroup { id, force: true, generation: None });
+            deleted.expect("a forced deletion of an existing group succeeds");
         }
     }
 

@@ -27,6 +27,7 @@ use crate::raft::{
     open_replica,
 };
 use crate::storage::{self, DataDir};
+use crate::wait;
 
 /// Size limit of the metadata log. Nodes that need older entries get the state instead.
 const METADATA_BYTES_MAX: u64 = 16 << 20;
@@ -567,8 +568,7 @@ impl Node {
     ///
     /// Cancel safe: changes nothing.
     pub async fn restarting(&self) {
-        // The node owns the sender.
-        let _ = self.is_restarting.subscribe().wait_for(|is_restarting| *is_restarting).await;
+        wait::for_value(self.is_restarting.subscribe(), |is_restarting| *is_restarting).await;
     }
 
     /// Ends all long-lived streams.
@@ -580,8 +580,7 @@ impl Node {
     ///
     /// Cancel safe: changes nothing.
     pub async fn closing(&self) {
-        // The node owns the sender.
-        let _ = self.is_closing.subscribe().wait_for(|is_closing| *is_closing).await;
+        wait::for_value(self.is_closing.subscribe(), |is_closing| *is_closing).await;
     }
 
     /// Stops all replicas and closes their logs. Blocks on the disk.

@@ -258,6 +258,7 @@ pub fn after_recovery(
     let (absent, present): (Vec<u64>, Vec<u64>) = others.partition(|node| dead.contains(node));
     loads.nodes.retain(|node, _| !dead.contains(node));
     let mut chosen: Vec<u64> = std::iter::once(first).chain(present).collect();
+    #[expect(clippy::let_underscore_must_use, reason = "absent nodes fill the remaining places")]
     let _ = loads.choose(&Counts::default(), &mut chosen, desired.len());
     // DURABILITY: a node may only restart. Without it, the partition would keep fewer replicas and count as healthy.
     let missing = desired.len().saturating_sub(chosen.len());

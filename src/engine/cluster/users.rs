@@ -159,7 +159,7 @@ impl State {
     /// Creates the users whose names are free.
     pub(super) fn add_missing_users(&mut self, users: &[User]) {
         for user in users {
-            // A user that exists already stays as it is.
+            #[expect(clippy::let_underscore_must_use, reason = "an existing user stays as it is")]
             let _ = self.set_user(&SetUser {
                 name: user.name.clone(),
                 before: None,

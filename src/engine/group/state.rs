@@ -204,8 +204,11 @@ impl Groups {
     ) {
         let Some(known) = self.by_id.get_mut(&group.id).map(Arc::make_mut) else {
             group.take_over(0);
-            // Fails if there is a local group of its name.
-            let _ = self.create(&CreateGroup { group }, time_ms);
+            // A hand-over must not fail here, because the other cluster has given up the topics already.
+            let name = group.name.clone();
+            if let Err(error) = self.create(&CreateGroup { group }, time_ms) {
+                tracing::warn!(group = name, %error, "a group of another cluster is not taken over");
+            }
             return;
         };
         known.take_over(group.generation);

@@ -493,6 +493,7 @@ fn check_empty(fs: &dyn Fs, root: &Path) -> Result<()> {
 fn write_marker(fs: &dyn Fs, root: &Path, level: Level) -> Result<()> {
     let marker = root.join(MARKER);
     let temporary = root.join(format!("{MARKER}.tmp"));
+    #[expect(clippy::let_underscore_must_use, reason = "if the file stays, its creation fails")]
     let _ = fs.remove_file(&temporary);
     let file = fs.open(&temporary, OpenMode::Create).at("create", &temporary)?;
     let text = format!("{MARKER_TEXT}{}\n", level.0);

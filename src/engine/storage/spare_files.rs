@@ -88,6 +88,7 @@ impl SegmentPool {
 
     /// Registers the calling thread for [`Self::wake_cleaner`].
     pub(super) fn set_cleaner(&self) {
+        #[expect(clippy::let_underscore_must_use, reason = "a directory has only one cleaner")]
         let _ = self.cleaner.set(thread::current());
     }
 

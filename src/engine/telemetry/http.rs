@@ -24,10 +24,11 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
-use tokio::time::{Instant, Sleep, sleep, timeout};
+use tokio::time::{Instant, Sleep, sleep};
 
 use super::metrics::{MEDIA_TYPE, Metrics};
 use crate::shutdown::{Shutdown, Stage};
+use crate::wait;
 
 const TEXT: &str = "text/plain; charset=utf-8";
 /// Pause after an error that concerns all connections, such as too many open files.
@@ -128,7 +129,7 @@ async fn serve_connection(connection: Connection, metrics: Arc<Metrics>, probes:
         _ = &mut serving => {}
         () = shutdown.stopping() => {
             Pin::new(&mut serving).graceful_shutdown();
-            let _ = timeout(STOP_GRACE, serving).await;
+            wait::at_most(STOP_GRACE, serving).await;
         }
     }
 }
@@ -246,6 +247,7 @@ mod tests {
     use std::net::SocketAddr;
 
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::time::timeout;
 
     use super::*;
 

@@ -76,7 +76,10 @@ impl Output {
             std::mem::swap(&mut lines, &mut pending.lines);
             pending.is_writing = true;
             drop(pending);
-            // A closed standard error takes no report of its own failure.
+            #[expect(
+                clippy::let_underscore_must_use,
+                reason = "there is no other place for a report"
+            )]
             let _ = writer.write_all(&lines);
             lines.clear();
             lines.shrink_to(PENDING_BYTES_KEPT);

@@ -58,6 +58,7 @@ impl Logger {
 
     /// Writes a line to standard error, whatever the level.
     pub fn print(&self, line: &str) {
+        #[expect(clippy::let_underscore_must_use, reason = "there is no other place for a report")]
         let _ = (&STDERR).write_all(format!("{line}\n").as_bytes());
     }
 }

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use quipu_engine::cluster::command::{AllocateProducerIds, CommandKind, Id, Topic};
+use quipu_engine::cluster::command::{AllocateProducerIds, CommandKind, Id, Topic, topic_of};
 use quipu_engine::cluster::{CommandResult, Copies, Node, Rejection, State};
 use quipu_engine::group::Sessions;
 use quipu_engine::partition::Handle;
@@ -32,6 +32,7 @@ use super::read_buffer::ReadBuffer;
 use super::scanned::Scanned;
 use super::shared::Shared;
 use crate::peer::{self, Backoff, Channel, Channels, ProposeError, Proposer, RequestContext};
+use crate::tasks::Runner;
 
 /// Number of producer ids that a node reserves at once. Few, so that reserved ids are not far ahead of the clock.
 const PRODUCER_IDS: u64 = 100;
@@ -65,6 +66,7 @@ struct Inner {
     issuer: Option<Issuer>,
     counters: Arc<Counters>,
     metrics: Arc<Metrics>,
+    runner: Runner,
     /// The last measurements of this node.
     own_measurements: ArcSwap<GetMeasurementsResponse>,
     all_measurements: Shared<Measurements>,
@@ -114,6 +116,7 @@ impl Context {
         oidc: &OidcConfig,
         counters: Arc<Counters>,
         metrics: Arc<Metrics>,
+        runner: Runner,
     ) -> Self {
         Self(Arc::new(Inner {
             proposer: Proposer::new(node.clone(), channels.clone()),
@@ -122,6 +125,7 @@ impl Context {
             issuer: Issuer::new(oidc),
             counters,
             metrics,
+            runner,
             own_measurements: ArcSwap::default(),
             all_measurements: Shared::default(),
             history: std::sync::Mutex::default(),
@@ -217,6 +221,22 @@ impl Context {
     /// Returns the metrics of this node.
     pub(crate) fn metrics(&self) -> &Arc<Metrics> {
         &self.0.metrics
+    }
+
+    /// Returns the runner of the node's background tasks.
+    pub(crate) fn runner(&self) -> &Runner {
+        &self.0.runner
+    }
+
+    /// Returns the name of a partition for findings, such as `orders/3`.
+    pub(crate) fn partition_name(&self, log: LogId) -> String {
+        let state = self.node().state();
+        if let Some((id, partition)) = topic_of(log)
+            && let Some(topic) = state.topic(id)
+        {
+            return format!("{}/{partition}", topic.name);
+        }
+        format!("log {log}")
     }
 
     /// Ends all waits for records and all long streams. Further calls are served: their clients have not noticed yet

@@ -96,7 +96,6 @@ pub(crate) mod user;
 pub use self::context::{Context, Route};
 pub use self::counters::{Counters, code_name};
 pub use self::error::Error;
-pub use self::group::delete_orphaned_offsets;
 pub use self::limits::Limits;
 pub use self::lookup::{PartitionRef, TopicRef};
 pub use self::topic::settings as topic_settings;

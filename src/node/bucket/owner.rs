@@ -8,10 +8,11 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use quipu_engine::cluster::bucket::{Bucket, BucketMode, Lease};
+use quipu_engine::wait;
 use quipu_protocol::types::text::time;
 use quipu_protocol::types::{Level, now_ms};
 use serde::{Deserialize, Serialize};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
 use super::{change_bucket, is_active, random, wait_for_bucket};
@@ -166,7 +167,7 @@ async fn wait_until_established(context: &Context, interval: Duration) {
     };
     let wait = (2 * interval).saturating_sub(Duration::from_millis(silent.unsigned_abs()));
     // After the timeout, the regular check decides.
-    let _ = timeout(wait, wait_for_bucket(context, |current| current.lease != bucket.lease)).await;
+    wait::at_most(wait, wait_for_bucket(context, |current| current.lease != bucket.lease)).await;
 }
 
 async fn check(context: &Context, permit: &Permit, interval: Duration) -> Result<(), Error> {

@@ -20,8 +20,9 @@ use quipu_engine::cluster::command::{Checkpoint, topic_of};
 use quipu_engine::partition::Handle;
 use quipu_engine::partition::archive::{Archive, encode_entries, is_news, seal};
 use quipu_engine::storage::{self, Access, Entry, LogReader};
+use quipu_engine::wait;
 use quipu_protocol::types::{Id, LogId};
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep};
 
 use super::owner::Permit;
 use super::{is_active, is_uploaded, random, wait_for_bucket};
@@ -145,7 +146,7 @@ pub(super) async fn run(context: Context, permit: Arc<Permit>, object_bytes: u64
         let result = flushes.serve_with(tails.upload(&store, now_ms)).await;
         context.bucket().report("tail", result.as_ref().err().map(Error::to_string));
         let next = if result.is_ok() { next } else { next.min(Instant::now() + 5 * RETRY_PAUSE) };
-        let _ = timeout_at(next, flushes.wait_for_request()).await;
+        wait::until(next, flushes.wait_for_request()).await;
     }
 }
 

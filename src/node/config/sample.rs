@@ -23,9 +23,9 @@ pub fn sample() -> String {
     for key in KEYS {
         if key.section() != section {
             section = key.section();
-            let _ = write!(text, "\n[{section}]\n");
+            write!(text, "\n[{section}]\n").expect("a string takes any text");
         }
-        let _ = write!(text, "\n{}{}\n", comment(key), assignment(key));
+        write!(text, "\n{}{}\n", comment(key), assignment(key)).expect("a string takes any text");
     }
     text
 }

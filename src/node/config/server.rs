@@ -55,6 +55,8 @@ pub struct ServerConfig {
     pub drain_timeout: Duration,
     /// The time between two runs of retention. No key sets it.
     pub retention_interval: Duration,
+    /// Makes each step of each background task count as failed, for tests. No key sets it.
+    pub injects_task_failures: bool,
     /// Compaction by key.
     pub compaction: CompactionConfig,
     /// The time in which every segment is read once.
@@ -102,6 +104,7 @@ impl ServerConfig {
             append_buffer_bytes: 0,
             drain_timeout: Duration::ZERO,
             retention_interval: Duration::from_secs(10),
+            injects_task_failures: false,
             compaction: CompactionConfig::default(),
             scrub_interval: Duration::ZERO,
             http_connections_max: 0,

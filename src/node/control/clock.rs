@@ -8,45 +8,60 @@ use quipu_protocol::types::CLOCK_TOLERANCE_MS;
 
 use crate::api::Context;
 use crate::api::clock::read_confirmed;
+use crate::tasks::{Failures, Task};
 
 /// Interval at which the leader of the metadata checks its clock for jumps.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval until the first time is recorded, which must be before the first record of a client.
 const FIRST_CHECK_INTERVAL: Duration = Duration::from_millis(50);
-const DEADLINE: Duration = Duration::from_secs(5);
 
-/// Records the time in the metadata while this node leads it. Runs forever.
-pub(crate) async fn record(context: Context) {
-    let mut last: Option<Reading> = None;
-    loop {
-        let node = context.node();
+/// Records the time in the metadata while this node leads it.
+pub(crate) struct Recorder {
+    context: Context,
+    /// The last time that this node has recorded.
+    last: Option<Reading>,
+}
+
+impl Recorder {
+    pub(crate) fn new(context: &Context) -> Self {
+        Self { context: context.clone(), last: None }
+    }
+}
+
+impl Task for Recorder {
+    const NAME: &'static str = "clock";
+    const EFFECT: &'static str = "no record is deleted by its age";
+
+    async fn step(&mut self) -> Result<(), Failures> {
+        let node = self.context.node();
+        // `quipu doctor` has a rule of its own for clocks that differ.
+        let Ok(now_ms) = read_confirmed(node) else { return Ok(()) };
+        if !node.leads_metadata() {
+            return Ok(());
+        }
+        let reading = Reading { at: Instant::now(), now_ms };
+        let state = node.state();
+        let Some(jumped_ms) = reading.to_record(state.timeline(), self.last) else { return Ok(()) };
+        let previous_ms = state.timeline().last_ms;
+        let record = RecordTime { previous_ms, now_ms, jumped_ms };
+        self.context.propose(CommandKind::RecordTime(record)).await?;
+        // After a change of leader, a part of the last interval counts as a jump.
+        if jumped_ms > 2 * RECORD_INTERVAL_MS {
+            let jumped = Duration::from_millis(jumped_ms.unsigned_abs());
+            tracing::warn!(
+                ?jumped,
+                "old records are kept longer: the clocks have jumped, or the cluster was off"
+            );
+        }
+        self.last = Some(reading);
+        Ok(())
+    }
+
+    async fn wait(&mut self) {
+        let node = self.context.node();
         let is_agreed = node.compare_clocks();
         let is_first = !is_agreed || node.state().timeline().last_ms.is_none();
         tick(if is_first { FIRST_CHECK_INTERVAL } else { CHECK_INTERVAL }).await;
-        let Some(now_ms) = read_confirmed(node).ok().filter(|_| node.leads_metadata()) else {
-            continue;
-        };
-        let reading = Reading { at: Instant::now(), now_ms };
-        let state = node.state();
-        let Some(jumped_ms) = reading.to_record(state.timeline(), last) else { continue };
-        let previous_ms = state.timeline().last_ms;
-        let record = CommandKind::RecordTime(RecordTime { previous_ms, now_ms, jumped_ms });
-        let deadline = tokio::time::Instant::now() + DEADLINE;
-        match context.proposer().propose(record, deadline).await {
-            Ok(_) => {
-                // After a change of leader, a part of the last interval counts as a jump.
-                if jumped_ms > 2 * RECORD_INTERVAL_MS {
-                    let jumped = Duration::from_millis(jumped_ms.unsigned_abs());
-                    tracing::warn!(
-                        ?jumped,
-                        "old records are kept longer: the clocks have jumped, or \
-                        the cluster was off"
-                    );
-                }
-                last = Some(reading);
-            }
-            Err(error) => tracing::debug!(%error, "cannot record the time yet; trying again"),
-        }
     }
 }
 

@@ -17,7 +17,7 @@ use quipu_engine::storage::{self, LogReader};
 use quipu_protocol::types::{LogId, NodeId};
 use tokio::task::spawn_blocking;
 use tokio::task::{JoinError, JoinSet};
-use tokio::time::{Instant, MissedTickBehavior, interval};
+use tokio::time::{Instant, Interval, MissedTickBehavior, interval};
 
 use super::group_lag::group_offsets;
 use super::retention::offset_before;
@@ -25,43 +25,26 @@ use crate::api::Context;
 use crate::api::clock::{self, ReliableTime};
 use crate::api::counters::{Cause, Obstacle, add};
 use crate::peer;
+use crate::tasks::{Failures, Task};
 
 /// A node that has not answered for this time is not asked.
 const SILENT: Duration = Duration::from_secs(3);
 /// Longest time for which a leader delays a pass, so that a follower can catch up.
 const CATCH_UP_TIME: Duration = Duration::from_secs(30);
 
-/// Compacts the partitions of this node. Runs forever.
-pub(crate) async fn compact(context: Context, config: CompactionConfig) {
-    let mut ticks = interval(config.interval());
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut compaction = Compaction {
-        context,
-        config,
-        due: HashMap::new(),
-        delayed: HashMap::new(),
-        pass: JoinSet::new(),
-        obstacles: Problems::default(),
-        failures: Problems::default(),
-    };
-    loop {
-        tokio::select! {
-            _ = ticks.tick() => compaction.run_round().await,
-            Some(pass) = compaction.pass.join_next() => compaction.finish(pass),
-        }
-        compaction.start_pass().await;
-        let failures = compaction.failures.lasting(config.delay);
-        let problems = failures.chain(compaction.obstacles.lasting(config.delay)).collect();
-        compaction.context.counters().not_compacted.store(Arc::new(problems));
-    }
-}
-
 /// Result of a pass over a partition.
 type PassResult = (LogId, Result<CompactReport, CompactError>);
 
-struct Compaction {
+/// Compacts the partitions of this node.
+///
+/// The problems of single partitions are no failures of the task. They count only after `storage.compaction_delay`, and
+/// have a metric and a finding of their own.
+pub(crate) struct Compaction {
     context: Context,
     config: CompactionConfig,
+    ticks: Interval,
+    /// False if the next step only follows the end of a pass.
+    is_round_due: bool,
     /// The partitions that wait for a pass, and since when.
     due: HashMap<LogId, Instant>,
     /// The partitions whose pass waits for a follower, and since when.
@@ -108,7 +91,47 @@ impl Problems {
     }
 }
 
+impl Task for Compaction {
+    const NAME: &'static str = "compaction";
+    const EFFECT: &'static str = "compacted topics keep their replaced records";
+
+    async fn step(&mut self) -> Result<(), Failures> {
+        if self.is_round_due {
+            self.run_round().await;
+        }
+        self.start_pass().await;
+        let failures = self.failures.lasting(self.config.delay);
+        let problems = failures.chain(self.obstacles.lasting(self.config.delay)).collect();
+        self.context.counters().not_compacted.store(Arc::new(problems));
+        Ok(())
+    }
+
+    async fn wait(&mut self) {
+        self.is_round_due = false;
+        tokio::select! {
+            _ = self.ticks.tick() => self.is_round_due = true,
+            Some(pass) = self.pass.join_next() => self.finish(pass),
+        }
+    }
+}
+
 impl Compaction {
+    pub(crate) fn new(context: &Context, config: CompactionConfig) -> Self {
+        let mut ticks = interval(config.interval());
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        Self {
+            context: context.clone(),
+            config,
+            ticks,
+            is_round_due: false,
+            due: HashMap::new(),
+            delayed: HashMap::new(),
+            pass: JoinSet::new(),
+            obstacles: Problems::default(),
+            failures: Problems::default(),
+        }
+    }
+
     /// Looks at all partitions, while a pass may be running.
     async fn run_round(&mut self) {
         let time = clock::read(self.context.node()).ok();
@@ -225,12 +248,14 @@ impl Compaction {
         let Ok(state) = handle.compaction().await else { return Ok(()) };
         let lag_ms = rules.lag_min_ms.max(self.config.delay.as_millis() as u64);
         let end = |age_ms| offset_before(handle, time.before(age_ms), time.now_ms);
-        let before = end(lag_ms).await.unwrap_or(0);
+        let unreadable =
+            |error| Cause::Disk.with(format!("cannot read the age of records: {error}"));
+        let before = end(lag_ms).await.map_err(unreadable)?;
         let facts = CompactFacts {
             before,
             is_quiet: before >= handle.status().high_watermark,
-            overdue_before: end(rules.lag_max_ms.max(lag_ms)).await.unwrap_or(0),
-            late_before: end(CompactFacts::DIRTY_MS.max(lag_ms)).await.unwrap_or(0),
+            overdue_before: end(rules.lag_max_ms.max(lag_ms)).await.map_err(unreadable)?,
+            late_before: end(CompactFacts::DIRTY_MS.max(lag_ms)).await.map_err(unreadable)?,
             bytes: bytes(handle.reader()),
             // The last record of a log stays, so that Kafka clients reach its end.
             last_record: handle.status().high_watermark.saturating_sub(1).min(copied_before),
@@ -345,9 +370,13 @@ fn bytes(reader: &LogReader) -> (u64, u64) {
 fn retain(reader: &LogReader, log_start: u64, kept_bytes: Option<u64>) -> storage::Result<()> {
     let mut start = log_start;
     if let Some(kept_bytes) = kept_bytes {
-        let (clean, dirty) = bytes(reader);
-        let mut left = clean + dirty;
-        for file in reader.compacted_files() {
+        // DURABILITY: the list is read once. A pass can replace the files at any time, and the sizes of two lists
+        // would not add up.
+        let files = reader.compacted_files();
+        let clean: u64 = files.iter().map(|file| file.bytes()).sum();
+        let clean_end = files.last().map_or(0, |file| file.offsets().end);
+        let mut left = clean + reader.bytes_from(clean_end.max(reader.compacted_end()));
+        for file in files {
             left -= file.bytes();
             if left < kept_bytes {
                 break;

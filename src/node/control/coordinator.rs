@@ -17,13 +17,16 @@ use quipu_engine::group::{
     DeleteGroup, Group, LeaveGroups, LeavingMember, Member, Mode, subscription,
 };
 use quipu_engine::group::{disconnect_grace, plan};
+use quipu_engine::wait;
 use quipu_protocol::types::NodeId;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep_until};
 
 use crate::api::clock;
-use crate::api::{Context, delete_orphaned_offsets};
+use crate::api::group::delete_orphaned_offsets;
+use crate::api::{Context, Error};
 use crate::peer::ProposeError;
+use crate::tasks::{Failures, Task};
 
 /// A node that sent nothing for this time counts as failed.
 const ALIVE_WITHIN: Duration = Duration::from_millis(2_500);
@@ -49,20 +52,36 @@ pub(crate) async fn publish_groups(context: Context) {
     }
 }
 
-/// Removes this node's members after the session timeout. Runs forever.
-pub(crate) async fn expire_members(context: Context) {
-    loop {
-        tick(WATCH_EVERY).await;
-        let node = context.node();
-        let overdue =
-            context.sessions().expired(|| node.state(), node.id(), std::time::Instant::now());
-        remove_members(&context, overdue).await;
+/// Removes this node's members after the session timeout.
+pub(crate) struct SessionExpiry {
+    context: Context,
+}
+
+impl SessionExpiry {
+    pub(crate) fn new(context: &Context) -> Self {
+        Self { context: context.clone() }
     }
 }
 
-async fn remove_members(context: &Context, leaving: Vec<LeavingMember>) {
+impl Task for SessionExpiry {
+    const NAME: &'static str = "group_sessions";
+    const EFFECT: &'static str = "members that are gone keep their partitions";
+
+    async fn step(&mut self) -> Result<(), Failures> {
+        let node = self.context.node();
+        let now = std::time::Instant::now();
+        let overdue = self.context.sessions().expired(|| node.state(), node.id(), now);
+        Ok(remove_members(&self.context, overdue).await?)
+    }
+
+    async fn wait(&mut self) {
+        tick(WATCH_EVERY).await;
+    }
+}
+
+async fn remove_members(context: &Context, leaving: Vec<LeavingMember>) -> Result<(), Error> {
     if leaving.is_empty() {
-        return;
+        return Ok(());
     }
     for LeavingMember { group, member, .. } in &leaving {
         let group = group.uuid();
@@ -70,49 +89,33 @@ async fn remove_members(context: &Context, leaving: Vec<LeavingMember>) {
         tracing::info!(%group, %member, "removing a member after the session timeout");
     }
     let count = leaving.len() as u64;
-    let leave = CommandKind::LeaveGroups(LeaveGroups { leaving });
-    match context.proposer().propose(leave, Instant::now() + DEADLINE).await {
-        Ok(_) => context.counters().count_expired(count),
-        Err(error) => {
-            tracing::warn!(%error, "cannot remove expired members; trying again");
-        }
+    context.propose(CommandKind::LeaveGroups(LeaveGroups { leaving })).await?;
+    context.counters().count_expired(count);
+    Ok(())
+}
+
+/// Deletes the offsets of deleted groups in partitions that this node leads.
+pub(crate) struct OffsetCleanup {
+    context: Context,
+    rounds: Rounds,
+}
+
+impl OffsetCleanup {
+    pub(crate) fn new(context: &Context) -> Self {
+        Self { context: context.clone(), rounds: Rounds::new(context.node(), FORGET_EVERY) }
     }
 }
 
-/// Deletes the offsets of deleted groups in partitions that this node leads. Runs forever.
-pub(crate) async fn forget(context: Context) {
-    let mut rounds = Rounds::new(context.node(), FORGET_EVERY);
-    loop {
-        rounds.next(IDLE_PAUSE_MAX).await;
-        if let Err(error) = delete_orphaned_offsets(&context).await {
-            tracing::debug!(%error, "cannot delete the offsets of deleted groups; trying again");
-        }
-    }
-}
+impl Task for OffsetCleanup {
+    const NAME: &'static str = "offset_cleanup";
+    const EFFECT: &'static str = "the offsets of deleted groups stay in their partitions";
 
-/// Coordinates all groups while this node leads the metadata. Runs forever.
-pub(crate) async fn coordinate(context: Context) {
-    let mut states = context.node().watch_state();
-    let mut coordinator = Coordinator::new(context.clone());
-    let mut last_check = Instant::now();
-    loop {
-        if !context.node().leads_metadata() {
-            // Another leader may have assigned partitions in the meantime.
-            coordinator.seen.clear();
-            tick(WATCH_EVERY).await;
-            continue;
-        }
-        let state = states.borrow_and_update().clone();
-        let next_plan = coordinator.plan(&state).await;
-        if last_check.elapsed() >= CHECK_INTERVAL {
-            last_check = Instant::now();
-            coordinator.expire_groups(&state).await;
-        }
-        let earliest = Instant::now() + BREATH;
-        // The groups are checked after this time even without changes.
-        let next_check = next_plan.min(next_tick(WATCH_EVERY));
-        let _ = timeout_at(next_check, changed(&mut states)).await;
-        sleep_until(earliest).await;
+    async fn step(&mut self) -> Result<(), Failures> {
+        delete_orphaned_offsets(&self.context).await
+    }
+
+    async fn wait(&mut self) {
+        self.rounds.next(IDLE_PAUSE_MAX).await;
     }
 }
 
@@ -122,9 +125,15 @@ async fn changed(states: &mut watch::Receiver<Arc<State>>) {
     }
 }
 
-/// The state of the coordinator.
-struct Coordinator {
+/// Coordinates all groups while this node leads the metadata.
+pub(crate) struct Coordinator {
     context: Context,
+    states: watch::Receiver<Arc<State>>,
+    /// The time at which the next group can be assigned that has to wait.
+    next_plan: Instant,
+    /// The time of the last search for expired members and groups, and its result.
+    expired_at: Instant,
+    expired: Result<(), Failures>,
     /// The state of each group for which partitions were last assigned.
     seen: HashMap<Id, (u64, u64)>,
     /// The metadata of the last call of [`Self::plan`].
@@ -135,12 +144,47 @@ struct Coordinator {
     gone: HashMap<u64, Instant>,
 }
 
+impl Task for Coordinator {
+    const NAME: &'static str = "group_coordinator";
+    const EFFECT: &'static str = "groups get no new assignments, and idle groups stay";
+
+    async fn step(&mut self) -> Result<(), Failures> {
+        if !self.context.node().leads_metadata() {
+            // Another leader may have assigned partitions in the meantime.
+            self.seen.clear();
+            return Ok(());
+        }
+        let state = self.states.borrow_and_update().clone();
+        let mut failures = self.plan(&state).await;
+        if self.expired_at.elapsed() >= CHECK_INTERVAL {
+            self.expired_at = Instant::now();
+            self.expired = self.expire_groups(&state).await;
+        }
+        failures.merge(self.expired.clone());
+        failures.into_result()
+    }
+
+    async fn wait(&mut self) {
+        if !self.context.node().leads_metadata() {
+            return tick(WATCH_EVERY).await;
+        }
+        let earliest = Instant::now() + BREATH;
+        // The groups are checked after this time even without changes.
+        let next_check = self.next_plan.min(next_tick(WATCH_EVERY));
+        wait::until(next_check, changed(&mut self.states)).await;
+        sleep_until(earliest).await;
+    }
+}
+
 impl Coordinator {
-    fn new(context: Context) -> Self {
-        let seen = HashMap::new();
+    pub(crate) fn new(context: &Context) -> Self {
         Self {
-            context,
-            seen,
+            context: context.clone(),
+            states: context.node().watch_state(),
+            next_plan: Instant::now(),
+            expired_at: Instant::now(),
+            expired: Ok(()),
+            seen: HashMap::new(),
             planned_with: None,
             assigned_at: HashMap::new(),
             gone: HashMap::new(),
@@ -148,11 +192,11 @@ impl Coordinator {
     }
 
     /// Assigns the partitions of the groups that have changed, or whose topics may have changed.
-    /// Returns the time at which the next group can be assigned that has to wait.
-    async fn plan(&mut self, state: &Arc<State>) -> Instant {
+    async fn plan(&mut self, state: &Arc<State>) -> Failures {
+        let mut failures = Failures::default();
         let earlier = self.planned_with.replace(state.clone());
         let has_same_topics = earlier.is_some_and(|earlier| state.has_same_replicas(&earlier));
-        let mut next_plan = Instant::now() + ASSIGN_INTERVAL;
+        self.next_plan = Instant::now() + ASSIGN_INTERVAL;
         self.seen.retain(|id, _| state.groups().get(*id).is_some());
         self.assigned_at.retain(|_, at| at.elapsed() < ASSIGN_INTERVAL);
         // Queues and idle groups have no members.
@@ -165,7 +209,7 @@ impl Coordinator {
             }
             self.seen.remove(&group.id);
             if let Some(at) = self.assigned_at.get(&group.id) {
-                next_plan = next_plan.min(*at + ASSIGN_INTERVAL);
+                self.next_plan = self.next_plan.min(*at + ASSIGN_INTERVAL);
                 continue;
             }
             self.seen.insert(group.id, (group.generation, *digest));
@@ -185,21 +229,21 @@ impl Coordinator {
                     self.assigned_at.remove(&group.id);
                 }
                 Err(error) => {
-                    tracing::warn!(%error, group = %group.name, "cannot assign partitions yet");
+                    failures.add(format!("group {}", group.name), error);
                     self.seen.remove(&group.id);
                 }
             }
         }
-        next_plan
+        failures
     }
 
     /// Removes the members of failed nodes, and deletes groups after their idle timeout.
-    async fn expire_groups(&mut self, state: &State) {
+    async fn expire_groups(&mut self, state: &State) -> Result<(), Failures> {
         self.update_nodes(state);
         let orphans =
             state.groups().iter().flat_map(|group| self.members_of_lost_nodes(state, group));
-        remove_members(&self.context, orphans.collect()).await;
-        self.delete_expired(state).await;
+        remove_members(&self.context, orphans.collect()).await?;
+        self.delete_expired(state).await
     }
 
     fn update_nodes(&mut self, state: &State) {
@@ -232,8 +276,9 @@ impl Coordinator {
     }
 
     /// Deletes groups after their idle timeout, if the clock is reliable.
-    async fn delete_expired(&self, state: &State) {
-        let Ok(time) = clock::read(self.context.node()) else { return };
+    async fn delete_expired(&self, state: &State) -> Result<(), Failures> {
+        let Ok(time) = clock::read(self.context.node()) else { return Ok(()) };
+        let mut failures = Failures::default();
         for group in state.groups().iter().filter(|group| is_expired(group, |age| time.before(age)))
         {
             tracing::info!(group = %group.name, "deleting an idle group");
@@ -243,9 +288,10 @@ impl Coordinator {
             let deleted = self.context.proposer().propose(delete, Instant::now() + DEADLINE).await;
             match deleted {
                 Ok(_) | Err(ProposeError::Rejected(Rejection::Stale)) => {}
-                Err(error) => tracing::warn!(%error, "cannot delete an idle group; trying again"),
+                Err(error) => failures.add(format!("group {}", group.name), error),
             }
         }
+        failures.into_result()
     }
 }
 

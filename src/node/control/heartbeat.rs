@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use quipu_engine::cluster::{Node, Outdated, ReplicaReport, next_tick, tick};
 use quipu_engine::raft::ChangedLogs;
+use quipu_engine::wait;
 use quipu_protocol::types::{LogId, NodeId};
-use tokio::time::{Instant, MissedTickBehavior, interval, timeout, timeout_at};
+use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use crate::api::Context;
 use crate::peer::{self, Heartbeat};
@@ -97,7 +98,7 @@ pub(crate) async fn announce_shutdown(context: &Context) {
         let heartbeat = Heartbeat { identity, is_stopping: true, ..Heartbeat::default() };
         let response = peer::announce(channel, node, heartbeat);
         // A node that misses it detects the stop by the missing heartbeats.
-        let _ = timeout(HEARTBEAT_INTERVAL / 2, response).await;
+        wait::at_most(HEARTBEAT_INTERVAL / 2, response).await;
     }
 }
 
@@ -112,7 +113,7 @@ async fn send_heartbeat(context: &Context, to: NodeId) {
     let mut all_at: Option<Instant> = None;
     while node.state().node(to).is_some() {
         if all_at.is_some() {
-            let _ = timeout_at(due, changes.changed()).await;
+            wait::until(due, changes.changed()).await;
         }
         ticks.tick().await;
         if node.outdated() == Some(Outdated::Directory) {

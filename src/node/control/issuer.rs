@@ -6,59 +6,86 @@
 use std::path::Path;
 use std::time::Duration;
 
+use quipu_engine::wait;
 use serde_json::{Value, json};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::api::Context;
 use crate::api::access::Issuer;
 use crate::api::endpoint::Endpoint;
 use crate::api::http_client::Connector;
+use crate::tasks::{Failures, Task};
 
 /// Time between two fetches. A key that the issuer withdraws works for this long.
 const INTERVAL: Duration = Duration::from_secs(5 * 60);
-const INTERVAL_AFTER_FAILURE: Duration = Duration::from_secs(10);
 /// Minimum time between two fetches. Any client can send tokens with unknown keys.
 const PAUSE: Duration = Duration::from_secs(2);
 const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 const SAVED_KEYS: &str = "oidc-keys.json";
 
-/// Keeps the keys of the node's issuer current. Runs forever, unless the node has no issuer.
-pub(crate) async fn follow_keys(context: Context, connector: Connector) {
-    let Some(issuer) = context.issuer() else { return };
-    let path = context.node().dir().root().join(SAVED_KEYS);
-    let mut saved = tokio::fs::read(&path)
-        .await
-        .ok()
-        .and_then(|text| serde_json::from_slice(&text).ok())
-        .unwrap_or(Value::Null);
-    // A missing or damaged file only means that logins wait for the first fetch.
-    if saved["issuer"] == issuer.name() {
-        let _ = issuer.set_keys(&saved);
+/// Keeps the keys of the node's issuer current. The node must have an issuer.
+pub(crate) struct KeyFetcher {
+    context: Context,
+    connector: Connector,
+    /// The content of the file with the keys. `None` until the first step has read the file.
+    saved: Option<Value>,
+    /// The earliest time for the next fetch.
+    next_fetch: Instant,
+}
+
+impl KeyFetcher {
+    pub(crate) fn new(context: &Context, connector: Connector) -> Self {
+        Self { context: context.clone(), connector, saved: None, next_fetch: Instant::now() }
     }
-    loop {
-        let fetched = timeout(FETCH_TIMEOUT, fetch(issuer, &connector)).await;
+}
+
+impl Task for KeyFetcher {
+    const NAME: &'static str = "oidc_keys";
+    const EFFECT: &'static str =
+        "only tokens with known keys work; check the issuer and the settings `oidc.*`";
+    const RETRY_PAUSE_MAX: Duration = Duration::from_secs(10);
+
+    async fn step(&mut self) -> Result<(), Failures> {
+        let issuer = self.context.issuer().expect("the node has an issuer");
+        let path = self.context.node().dir().root().join(SAVED_KEYS);
+        if self.saved.is_none() {
+            self.saved = Some(load(issuer, &path).await);
+        }
+        sleep_until(self.next_fetch).await;
+        let fetched = timeout(FETCH_TIMEOUT, fetch(issuer, &self.connector)).await;
         let fetched =
             fetched.unwrap_or_else(|_| Err(format!("no response within {FETCH_TIMEOUT:?}")));
-        let error = fetched.as_ref().err().cloned();
-        if let Some(error) = error.as_ref().filter(|_| issuer.fetch_error() != error) {
-            tracing::warn!(
-                error,
-                "cannot fetch the keys of the OpenID Connect issuer; known keys stay valid"
-            );
+        self.next_fetch = Instant::now() + PAUSE;
+        issuer.end_fetch(fetched.as_ref().err().cloned());
+        let keys = fetched.map_err(|error| {
+            Failures::of(format!("cannot fetch the keys of the OpenID Connect issuer: {error}"))
+        })?;
+        if self.saved.as_ref() != Some(&keys) {
+            let saved = save(&path, &keys).await;
+            saved.map_err(|error| {
+                Failures::of(format!("cannot write {}: {error}", path.display()))
+            })?;
+            self.saved = Some(keys);
         }
-        let interval = if error.is_some() { INTERVAL_AFTER_FAILURE } else { INTERVAL };
-        issuer.end_fetch(error);
-        if let Some(keys) = fetched.ok().filter(|keys| *keys != saved) {
-            match save(&path, &keys).await {
-                Ok(()) => saved = keys,
-                Err(error) => {
-                    tracing::warn!(%error, path = %path.display(), "cannot save the keys of the issuer");
-                }
-            }
-        }
-        sleep(PAUSE).await;
-        // After the timeout, the regular fetch is due.
-        let _ = timeout(interval, issuer.has_unknown_key.notified()).await;
+        Ok(())
+    }
+
+    async fn wait(&mut self) {
+        let issuer = self.context.issuer().expect("the node has an issuer");
+        wait::at_most(INTERVAL, issuer.has_unknown_key.notified()).await;
+    }
+}
+
+/// Gives the issuer the saved keys, and returns the content of their file.
+///
+/// A missing or damaged file is no error: logins then wait for the first fetch, which replaces the file.
+async fn load(issuer: &Issuer, path: &Path) -> Value {
+    let text = tokio::fs::read(path).await.unwrap_or_default();
+    let saved: Value = serde_json::from_slice(&text).unwrap_or_default();
+    if saved["issuer"] == issuer.name() && issuer.set_keys(&saved).is_ok() {
+        saved
+    } else {
+        Value::Null
     }
 }
 

@@ -6,10 +6,12 @@ use quipu_engine::cluster::{Rounds, tick};
 use quipu_engine::partition::Handle;
 use quipu_protocol::proto::internal::{GetMeasurementsResponse, GroupLag, ReplicaSize};
 use quipu_protocol::tls::ADMIN;
+use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 
 use super::group_lag::{self, Progress};
 use crate::api::Context;
+use crate::tasks::{Failures, Task};
 
 const INTERVAL: Duration = Duration::from_secs(5);
 /// The longest interval of an idle node.
@@ -17,24 +19,46 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(60);
 /// Interval while replicas change.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// Measures this node. Runs forever.
-pub(crate) async fn measure(context: Context) {
-    let mut progress = Progress::default();
-    let mut rounds = Rounds::new(context.node(), INTERVAL);
-    let mut changes = context.node().partition_shards().counters().watch_changes();
-    loop {
+/// Measures this node.
+pub(crate) struct Measurer {
+    context: Context,
+    progress: Progress,
+    rounds: Rounds,
+    changes: watch::Receiver<u64>,
+    /// The longest time until the next measurement.
+    pause_max: Duration,
+}
+
+impl Measurer {
+    pub(crate) fn new(context: &Context) -> Self {
+        Self {
+            context: context.clone(),
+            progress: Progress::default(),
+            rounds: Rounds::new(context.node(), INTERVAL),
+            changes: context.node().partition_shards().counters().watch_changes(),
+            pause_max: INTERVAL,
+        }
+    }
+}
+
+impl Task for Measurer {
+    const NAME: &'static str = "measurements";
+    const EFFECT: &'static str = "the sizes of topics and the lags of groups are outdated";
+
+    async fn step(&mut self) -> Result<(), Failures> {
+        let context = &self.context;
         let node = context.node().clone();
-        changes.mark_unchanged();
+        self.changes.mark_unchanged();
         // The sizes of segments that were not used since the start are in files.
         let sizes = move || node.registry().handles().iter().map(size_of).collect();
         let replicas = spawn_blocking(sizes).await.expect("measuring a log does not panic");
-        let (groups, stalls) = group_lag::measure(&context, &mut progress).await;
+        let (groups, stalls) = group_lag::measure(context, &mut self.progress).await;
         // Without any change, unread records become older, leases end, and delayed records become due.
         let is_done = |lag: &GroupLag| {
             let queue = lag.queue.unwrap_or_default();
             [lag.records, queue.leased, queue.retrying, queue.delayed] == [0; 4]
         };
-        let pause_max = if groups.iter().all(is_done) { IDLE_INTERVAL } else { INTERVAL };
+        self.pause_max = if groups.iter().all(is_done) { IDLE_INTERVAL } else { INTERVAL };
         context.set_measurements(GetMeasurementsResponse {
             replicas,
             groups,
@@ -44,11 +68,15 @@ pub(crate) async fn measure(context: Context) {
         let state = context.node().state();
         context.counters().retain_topics(|id| !state.is_deleted(id.into()));
         context.counters().users.retain(|name| name == ADMIN || state.user(name).is_some());
+        Ok(())
+    }
+
+    async fn wait(&mut self) {
         tick(PAUSE).await;
         tokio::select! {
-            () = rounds.next(pause_max) => {}
+            () = self.rounds.next(self.pause_max) => {}
             // Until a new leader has measured its partitions, they are missing in the lags.
-            _ = changes.changed() => {}
+            _ = self.changes.changed() => {}
         }
     }
 }

@@ -20,11 +20,11 @@ use quipu_engine::cluster::{INITIAL_INCARNATION, Node, Outdated, Slots, State, t
 use quipu_engine::partition::TRANSACTIONS_TOPIC;
 use quipu_engine::raft::{Operation, ReplicaStats, Role};
 use quipu_protocol::types::{NodeId, ReplicaId};
-use tokio::time::Instant;
 
-use super::reassignment::may_lead;
-use crate::api::Context;
+use super::reassignment::{change_replicas, may_lead};
 use crate::api::topic::REPLICAS_DEFAULT;
+use crate::api::{Context, Error};
+use crate::tasks::{Failures, Task};
 
 const STEP_EVERY: Duration = Duration::from_millis(200);
 /// Maximum number of partitions that move at a time because their node is decommissioned.
@@ -33,47 +33,60 @@ const MOVES_AT_ONCE_MAX: usize = 16;
 const BALANCED_AT_ONCE_MAX: usize = 4;
 /// A node that has not answered for this long counts as down.
 const ALIVE_WITHIN: Duration = Duration::from_secs(3);
-const DEADLINE: Duration = Duration::from_secs(5);
 
-/// Runs forever, and acts while this node leads the metadata.
-pub(crate) async fn control(context: Context) {
-    let node = context.node().clone();
-    let proposer = context.proposer();
-    loop {
-        tick(STEP_EVERY).await;
+/// Acts while this node leads the metadata.
+pub(crate) struct Controller {
+    context: Context,
+}
+
+impl Controller {
+    pub(crate) fn new(context: &Context) -> Self {
+        Self { context: context.clone() }
+    }
+}
+
+impl Task for Controller {
+    const NAME: &'static str = "controller";
+    const EFFECT: &'static str =
+        "no node joins or leaves the cluster, and a rebalance stands still";
+
+    async fn step(&mut self) -> Result<(), Failures> {
+        let node = self.context.node();
         if !node.leads_metadata() {
-            continue;
+            return Ok(());
         }
-        let Some(group) = node.inspect_metadata().await else { continue };
+        let group = node.inspect_metadata().await.ok_or(Error::Overloaded)?;
         if group.role != Role::Leader {
-            continue;
+            return Ok(());
         }
+        let mut failures = Failures::default();
         let state = node.state();
-        if let Some(operations) = next_operations(&state, &group, |id| is_alive(&node, id.node())) {
+        if let Some(operations) = next_operations(&state, &group, |id| is_alive(node, id.node())) {
             tracing::info!(?operations, "changing the metadata's replicas");
-            let shards = node.metadata_shards();
-            if let Ok(begun) = shards.change(node.metadata_log(), group.term, operations) {
-                // The next step checks the result.
-                let _ = shards.response(node.metadata_log(), begun).await;
-            }
+            let log = node.metadata_log();
+            let changed = change_replicas(node.metadata_shards(), log, group.term, operations);
+            failures.merge(changed.await.map_err(Failures::of));
         }
         // The first leader may not be registered yet.
-        let is_unable = state.node(node.id()).is_some() && !may_lead(&node, node.id());
-        if is_unable || is_outdated(&node) {
-            hand_over(&node, &group);
+        let is_unable = state.node(node.id()).is_some() && !may_lead(node, node.id());
+        if is_unable || is_outdated(node) {
+            hand_over(node, &group);
         }
         let mut slots = node.all_replica_slots();
         // A move to a dead node would never end.
-        for dead in state.nodes().filter(|other| !is_alive(&node, other.node_id())) {
+        for dead in state.nodes().filter(|other| !is_alive(node, other.node_id())) {
             slots.entry(dead.id).or_default().free = 0;
         }
         let next =
             next_command(&state, &slots, &group).or_else(|| next_of_coordinators(&state, &slots));
-        if let Some(kind) = next.or_else(|| next_of_rebalance(&node, &state, &slots))
-            && let Err(error) = proposer.propose(kind, Instant::now() + DEADLINE).await
-        {
-            tracing::warn!(%error, "cannot move replicas or remove a node yet; trying again");
+        if let Some(kind) = next.or_else(|| next_of_rebalance(node, &state, &slots)) {
+            failures.merge(self.context.propose(kind).await.map(drop));
         }
+        failures.into_result()
+    }
+
+    async fn wait(&mut self) {
+        tick(STEP_EVERY).await;
     }
 }
 
@@ -97,7 +110,7 @@ pub(crate) fn hand_over(node: &Node, group: &ReplicaStats) {
         is_voter && (is_outdated(node) || may_lead(node, follower.replica.node()))
     });
     if let Some(to) = able.max_by_key(|follower| (follower.matched, follower.is_active)) {
-        // Repeated while the transfer is necessary.
+        #[expect(clippy::let_underscore_must_use, reason = "the next step repeats the transfer")]
         let _ = node.metadata_shards().transfer(node.metadata_log(), to.replica);
     }
 }

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use quipu_engine::cluster::command::{Partition, Topic};
 use quipu_engine::cluster::{Node, Outdated, PartitionHealth, State, Unavailable, tick};
+use quipu_engine::wait;
 use quipu_protocol::types::ReplicaId;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -65,8 +66,7 @@ impl Readiness {
 
     /// Publishes whether the node is ready. Runs forever.
     pub(crate) async fn follow(&self, node: &Node) {
-        // `self` has the sender.
-        let _ = self.has_started.subscribe().wait_for(|has_started| *has_started).await;
+        wait::for_value(self.has_started.subscribe(), |has_started| *has_started).await;
         let started_at = Instant::now();
         if shares_partitions(node) {
             self.set(Err("waiting for the reports of other nodes".to_owned()));

@@ -9,6 +9,7 @@
 //! wrong clock, or whose disk hangs.
 
 use std::collections::{BTreeSet, HashMap};
+use std::fmt::Display;
 use std::mem;
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +19,9 @@ use quipu_engine::cluster::command::{
 };
 use quipu_engine::cluster::{Node, Resource, State, tick};
 use quipu_engine::partition::Handle;
-use quipu_engine::raft::{Operation, ReplicaStats, Role, Step};
+use quipu_engine::raft::{
+    ChangedLogs, Operation, ReplicaStats, Role, ShardPool, StateMachine, Step,
+};
 use quipu_protocol::types::{LogId, NodeId, ReplicaId};
 use tokio::time::Instant;
 
@@ -26,6 +29,7 @@ use super::transfers::Transfers;
 use super::verification::Verifications;
 use crate::api::Context;
 use crate::peer::{self, ReplicaStatus};
+use crate::tasks::{Failures, Task};
 
 const STEP_EVERY: Duration = Duration::from_millis(200);
 /// Time for which a leader leads before it transfers the partition to the preferred leader.
@@ -34,7 +38,6 @@ const BALANCE_DELAY: Duration = Duration::from_secs(5);
 const SILENT: Duration = Duration::from_secs(3);
 /// Maximum number of leaderships that one step transfers to preferred leaders.
 const BALANCED_AT_ONCE_MAX: usize = 32;
-const FINISH_DEADLINE: Duration = Duration::from_secs(5);
 
 /// A term in which this node leads a partition.
 #[derive(Debug, Clone, Copy)]
@@ -53,6 +56,17 @@ struct Ongoing {
     unfinished: BTreeSet<LogId>,
     transfers: Transfers,
     verifications: Verifications,
+    /// The failures of the running step.
+    failures: Failures,
+}
+
+/// Visits the partitions that have changed, or that did not match the metadata in the last step.
+pub(crate) struct Reassignments {
+    task: ReassignmentTask,
+    ongoing: Ongoing,
+    changed: ChangedLogs,
+    /// False while this node must not lead.
+    may_keep: bool,
 }
 
 /// Reassigns replicas and leaders.
@@ -62,29 +76,48 @@ pub(crate) struct ReassignmentTask {
     context: Context,
 }
 
+impl Reassignments {
+    pub(crate) fn new(context: &Context) -> Self {
+        Self {
+            task: ReassignmentTask::new(context.clone()),
+            ongoing: Ongoing::default(),
+            changed: context.node().partition_shards().counters().changed_logs(),
+            may_keep: true,
+        }
+    }
+}
+
+impl Task for Reassignments {
+    const NAME: &'static str = "reassignment";
+    const EFFECT: &'static str = "partitions do not move to other nodes";
+
+    async fn step(&mut self) -> Result<(), Failures> {
+        let node = &self.task.node;
+        let could_keep = mem::replace(&mut self.may_keep, may_lead(node, node.id()));
+        let mut unfinished = mem::take(&mut self.ongoing.unfinished);
+        // `None` stands for all partitions.
+        let mut logs = self.changed.take();
+        if self.may_keep != could_keep {
+            logs = None;
+        }
+        if let Some(logs) = &mut logs {
+            logs.append(&mut unfinished);
+            if logs.is_empty() {
+                return Ok(());
+            }
+        }
+        self.task.step_all(logs.as_ref(), self.may_keep, &mut self.ongoing).await;
+        mem::take(&mut self.ongoing.failures).into_result()
+    }
+
+    async fn wait(&mut self) {
+        tick(STEP_EVERY).await;
+    }
+}
+
 impl ReassignmentTask {
     pub(crate) fn new(context: Context) -> Self {
         Self { node: context.node().clone(), context }
-    }
-
-    /// Runs forever.
-    pub(crate) async fn run(self) {
-        let mut ongoing = Ongoing::default();
-        let mut changed = self.node.partition_shards().counters().changed_logs();
-        let mut may_keep = true;
-        loop {
-            tick(STEP_EVERY).await;
-            let before = mem::replace(&mut may_keep, may_lead(&self.node, self.node.id()));
-            let mut logs = changed.take().filter(|_| may_keep == before);
-            let mut unfinished = mem::take(&mut ongoing.unfinished);
-            if let Some(logs) = &mut logs {
-                logs.append(&mut unfinished);
-                if logs.is_empty() {
-                    continue;
-                }
-            }
-            self.step_all(logs.as_ref(), may_keep, &mut ongoing).await;
-        }
     }
 
     /// Moves the partitions that this node leads a step further: those of `logs`, or all.
@@ -170,14 +203,21 @@ impl ReassignmentTask {
                     }
                     let handle = self.node.replica(log);
                     let verifications = &mut ongoing.verifications;
-                    if handle.is_some_and(|handle| verifications.is_verified(&handle, group.term)) {
-                        self.change(log, group.term, operations).await;
+                    let Some(handle) = handle else { return false };
+                    if verifications.is_verified(&self.context, &handle, group.term) {
+                        ongoing.failures.merge(self.change(log, group.term, operations).await);
                     }
                 }
-                Step::Change(operations) => self.change(log, group.term, operations).await,
+                Step::Change(operations) => {
+                    ongoing.failures.merge(self.change(log, group.term, operations).await);
+                }
                 Step::Complete if self.is_on_disks(log, &group).await => {
                     let partition_epoch = partition.epoch;
-                    self.finish(CompleteReassignment { id, partition: n, partition_epoch }).await;
+                    let finish = CompleteReassignment { id, partition: n, partition_epoch };
+                    let kind = CommandKind::CompleteReassignment(finish);
+                    if let Err(error) = self.context.propose(kind).await {
+                        ongoing.failures.add(self.context.partition_name(log), error);
+                    }
                 }
                 Step::Complete | Step::Wait => {}
             }
@@ -207,12 +247,15 @@ impl ReassignmentTask {
         self.node.partition_shards().transfer(log, to).is_ok()
     }
 
-    async fn change(&self, log: LogId, term: u64, operations: Vec<Operation>) {
+    async fn change(
+        &self,
+        log: LogId,
+        term: u64,
+        operations: Vec<Operation>,
+    ) -> Result<(), Failures> {
         tracing::info!(%log, ?operations, "changing the replicas");
-        let Ok(begun) = self.node.partition_shards().change(log, term, operations) else { return };
-        if let Some(Err(error)) = self.node.partition_shards().response(log, begun).await {
-            tracing::debug!(%log, %error, "cannot change the replicas yet; trying again");
-        }
+        let changed = change_replicas(self.node.partition_shards(), log, term, operations).await;
+        changed.map_err(|error| Failures::about(self.context.partition_name(log), error))
     }
 
     /// Returns true if a majority of the voters [`confirms`] the membership.
@@ -230,18 +273,6 @@ impl ReassignmentTask {
             }
         }
         group.membership.is_quorum(|voter| have.contains(&voter))
-    }
-
-    async fn finish(&self, finish: CompleteReassignment) {
-        let deadline = Instant::now() + FINISH_DEADLINE;
-        if let Err(error) = self
-            .context
-            .proposer()
-            .propose(CommandKind::CompleteReassignment(finish), deadline)
-            .await
-        {
-            tracing::debug!(%error, "cannot record the end of a reassignment yet; trying again");
-        }
     }
 
     /// Returns the voter with the most entries on a node that may lead.
@@ -267,7 +298,7 @@ impl ReassignmentTask {
                     waiting += 1;
                 } else if let Some(to) = self.best_follower(&group) {
                     waiting += 1;
-                    // Repeated shortly if it fails.
+                    #[expect(clippy::let_underscore_must_use, reason = "the loop repeats it")]
                     let _ = self.node.partition_shards().transfer(handle.group(), to);
                 }
             }
@@ -276,6 +307,27 @@ impl ReassignmentTask {
             }
             tokio::time::sleep(STEP_EVERY).await;
         }
+    }
+}
+
+/// Begins to change the replicas of a Raft group that this node leads in `term`.
+///
+/// # Errors
+/// The reason why the change has not begun.
+pub(super) async fn change_replicas<
+    M: StateMachine<Request: Send, Response: Send> + Send + 'static,
+>(
+    shards: &ShardPool<M>,
+    log: LogId,
+    term: u64,
+    operations: Vec<Operation>,
+) -> Result<(), String> {
+    let failure = |reason: &dyn Display| format!("cannot change the replicas: {reason}");
+    let begun = shards.change(log, term, operations).map_err(|error| failure(&error))?;
+    match shards.response(log, begun).await {
+        Some(Ok(_)) => Ok(()),
+        Some(Err(error)) => Err(failure(&error)),
+        None => Err(failure(&"the replica does not answer")),
     }
 }
 

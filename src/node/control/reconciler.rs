@@ -12,121 +12,201 @@ use quipu_engine::cluster::{
 use quipu_engine::storage;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
 use super::Readiness;
-use crate::peer::{Channels, ProposeError, Proposer};
+use crate::api::Context;
+use crate::peer::{ProposeError, Proposer};
+use crate::tasks::{Failures, Task};
 
 const DEADLINE: Duration = Duration::from_secs(5);
 const PAUSE: Duration = Duration::from_millis(200);
-/// Time after which a failed step is repeated without changes.
+/// Time after which a replica that does not run is opened again.
 const RETRY: Duration = Duration::from_secs(5);
 /// Interval at which the running replicas are searched for diverged ones.
 const DIVERGED_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Waits for the committed index of the metadata. A state with at least that index is current.
-pub(crate) async fn wait_for_metadata(
-    proposer: Proposer,
-    channels: Arc<Channels>,
-    present: watch::Sender<Option<u64>>,
+/// The first steps of a node that has started: it learns which metadata is current, and then registers itself.
+pub(crate) struct Registration {
+    context: Context,
+    registration: command::Node,
+    /// Gets the committed index of the metadata. A state with at least that index is current.
+    current_index: watch::Sender<Option<u64>>,
     readiness: Arc<Readiness>,
-) {
-    loop {
-        match proposer.committed(Instant::now() + DEADLINE).await {
-            Ok(index) => {
-                present.send_replace(Some(index));
-                return;
-            }
-            Err(error) => tracing::info!(%error, "waiting for the leader of the metadata"),
-        }
-        if let Err(error) = channels.check_key() {
-            tracing::error!("{error}");
-            readiness.wait_for(error.to_string());
-        }
-        sleep(PAUSE).await;
+}
+
+/// Creates and deletes replicas as the metadata specifies. The node has started once all replicas run.
+pub(crate) struct Reconciler {
+    context: Context,
+    states: watch::Receiver<Arc<State>>,
+    /// See [`Registration::current_index`].
+    current_index: watch::Receiver<Option<u64>>,
+    readiness: Arc<Readiness>,
+    /// The metadata of the last step, and the replicas that had diverged before that step.
+    state: Arc<State>,
+    diverged: Vec<StoppedReplica>,
+    /// True if the last step knew the current index.
+    knew_index: bool,
+    /// True if `state` is current, and all replicas correspond to it.
+    is_matched: bool,
+    /// True if the last step has opened all replicas.
+    is_whole: bool,
+    /// True if the next step needs to visit only the replicas that have changed since `state`.
+    has_only_news: bool,
+    visit_all_at: Instant,
+}
+
+impl Registration {
+    pub(crate) fn new(
+        context: &Context,
+        registration: command::Node,
+        current_index: watch::Sender<Option<u64>>,
+        readiness: &Arc<Readiness>,
+    ) -> Self {
+        Self { context: context.clone(), registration, current_index, readiness: readiness.clone() }
     }
 }
 
-/// Creates and deletes replicas as the metadata specifies. Runs forever. The node has started once
-/// all replicas run.
-pub(crate) async fn reconcile(
-    node: Arc<Node>,
-    proposer: Proposer,
-    mut present: watch::Receiver<Option<u64>>,
-    readiness: Arc<Readiness>,
-    on_fatal: impl Fn(&str),
-) {
-    let mut states = node.watch_state();
-    // The state to which all replicas correspond, if any.
-    let mut matched: Option<Arc<State>> = None;
-    let mut visit_all_at = Instant::now();
-    loop {
-        let state = states.borrow_and_update().clone();
-        let current_index = *present.borrow_and_update();
+impl Task for Registration {
+    const NAME: &'static str = "registration";
+    const EFFECT: &'static str = "the node does not become ready";
+    const RETRY_PAUSE_MAX: Duration = PAUSE;
+    const STEP_TIME_MAX: Duration = Duration::from_secs(60);
+
+    async fn step(&mut self) -> Result<(), Failures> {
+        let index = match self.context.proposer().committed(Instant::now() + DEADLINE).await {
+            Ok(index) => index,
+            Err(error) => {
+                tracing::info!(%error, "waiting for the leader of the metadata");
+                if let Err(wrong_key) = self.context.channels().check_key() {
+                    tracing::error!("{wrong_key}");
+                    self.readiness.wait_for(wrong_key.to_string());
+                }
+                return Err(error.into());
+            }
+        };
+        self.current_index.send_replace(Some(index));
+        let node = self.context.node();
+        let state = node.wait_for_state(index).await;
+        if let Err(rejection) =
+            register(node, self.context.proposer(), &self.registration, &state).await
+        {
+            self.context.runner().end_node(rejection.to_string());
+        }
+        Ok(())
+    }
+
+    async fn wait(&mut self) {
+        // A node registers once.
+        std::future::pending::<()>().await;
+    }
+}
+
+impl Reconciler {
+    pub(crate) fn new(
+        context: &Context,
+        current_index: watch::Receiver<Option<u64>>,
+        readiness: Arc<Readiness>,
+    ) -> Self {
+        Self {
+            context: context.clone(),
+            states: context.node().watch_state(),
+            current_index,
+            readiness,
+            state: context.node().state(),
+            diverged: Vec::new(),
+            knew_index: false,
+            is_matched: false,
+            is_whole: false,
+            has_only_news: false,
+            visit_all_at: Instant::now(),
+        }
+    }
+
+    /// Returns the metadata to which all replicas correspond, or `None` if this step has to visit all replicas.
+    fn matched_state(&mut self, state: &State) -> Option<Arc<State>> {
+        let has_only_news = std::mem::take(&mut self.has_only_news);
+        if has_only_news && self.diverged.is_empty() && Instant::now() < self.visit_all_at {
+            return Some(self.state.clone());
+        }
+        self.visit_all_at = Instant::now() + IDLE_PAUSE_MAX;
+        // Other nodes may name leaders before this node knows their topics, and do not repeat that
+        // soon. So only the leaders of deleted topics are removed.
+        let exists = |log| topic_of(log).is_some_and(|(topic, _)| !state.is_deleted(topic));
+        self.context.node().reports().retain(exists);
+        None
+    }
+}
+
+impl Task for Reconciler {
+    const NAME: &'static str = "replicas";
+    const EFFECT: &'static str =
+        "this node lacks replicas of new partitions, and keeps those of deleted partitions";
+
+    async fn step(&mut self) -> Result<(), Failures> {
+        let node = self.context.node().clone();
+        let state = self.states.borrow_and_update().clone();
+        let current_index = *self.current_index.borrow_and_update();
         let is_current = current_index.is_some_and(|index| state.applied_index() >= index);
-        let diverged = node.registry().diverged();
-        let at = node.clone();
-        let target = state.clone();
-        let earlier =
-            matched.take().filter(|_| diverged.is_empty() && Instant::now() < visit_all_at);
-        if earlier.is_none() {
-            visit_all_at = Instant::now() + IDLE_PAUSE_MAX;
-            // Other nodes may name leaders before this node knows their topics, and do not repeat that
-            // soon. So only the leaders of deleted topics are removed.
-            node.reports()
-                .retain(|log| topic_of(log).is_some_and(|(topic, _)| !state.is_deleted(topic)));
-        }
-        let done = spawn_blocking(move || {
-            at.registry().reconcile(&target, is_current, earlier.as_deref())
-        });
-        let mut is_whole = false;
-        let mut is_blocked = true;
-        match done.await.expect("reconciling does not panic") {
-            Ok(stopped) => {
-                is_whole = stopped.is_empty() && node.dir().level() >= state.level();
-                let blocked = stopped.iter().find(|replica| !replica.is_lost);
-                is_blocked = blocked.is_some();
-                if let Some(StoppedReplica { log, reason, .. }) = blocked {
-                    readiness.wait_for(format!("cannot open the replica of log {log}: {reason}"));
-                }
-                for replica in stopped.into_iter().filter(|replica| replica.is_lost && is_current) {
-                    replace(&node, &proposer, &replica).await;
-                }
-            }
-            Err(ReconcileError::Rejected(_)) => return,
-            Err(ReconcileError::Storage(error @ storage::Error::Failed { .. })) => {
-                on_fatal(&error.to_string());
-                return;
-            }
+        self.diverged = node.registry().diverged();
+        let earlier = self.matched_state(&state);
+        self.state = state.clone();
+        self.knew_index = current_index.is_some();
+        self.is_whole = false;
+        self.is_matched = false;
+
+        let (at, target) = (node.clone(), state.clone());
+        let reconcile = move || at.registry().reconcile(&target, is_current, earlier.as_deref());
+        let stopped = match spawn_blocking(reconcile).await.expect("reconciling does not panic") {
+            Ok(stopped) => stopped,
+            // The shards have stopped, because the node ends.
+            Err(ReconcileError::Rejected(_)) => return Ok(()),
             Err(ReconcileError::Storage(error)) => {
+                if matches!(error, storage::Error::Failed { .. }) {
+                    self.context.runner().end_node(error.to_string());
+                }
                 tracing::error!(%error, "cannot create or delete replicas; trying again");
-                readiness.wait_for(error.to_string());
+                self.readiness.wait_for(error.to_string());
+                return Err(error.into());
+            }
+        };
+        self.is_whole = stopped.is_empty() && node.dir().level() >= state.level();
+        self.is_matched = is_current && self.is_whole;
+
+        // `quipu doctor` reports each stopped replica.
+        let blocked = stopped.iter().find(|replica| !replica.is_lost);
+        if let Some(StoppedReplica { log, reason, .. }) = blocked {
+            self.readiness.wait_for(format!("cannot open the replica of log {log}: {reason}"));
+        }
+        let mut failures = Failures::default();
+        for replica in stopped.iter().filter(|replica| replica.is_lost && is_current) {
+            if let Err(error) = replace(&node, self.context.proposer(), replica).await {
+                let error = format!("cannot replace a lost replica: {error}");
+                failures.add(self.context.partition_name(replica.log), error);
             }
         }
-        if is_current && !is_blocked && state.node(node.id()).is_some() {
-            readiness.finish_start();
+        if is_current && blocked.is_none() && state.node(node.id()).is_some() {
+            self.readiness.finish_start();
         }
+        failures.into_result()
+    }
+
+    async fn wait(&mut self) {
         // Most commands are about groups.
         let is_news = |now: &Arc<State>| {
-            if is_current && is_whole {
-                !now.has_same_replicas(&state)
+            if self.is_matched {
+                !now.has_same_replicas(&self.state)
             } else {
-                now.applied_index() != state.applied_index()
+                now.applied_index() != self.state.applied_index()
             }
         };
-        let update = async {
-            tokio::select! {
-                _ = states.wait_for(is_news) => {
-                    matched = (is_current && is_whole).then(|| state.clone());
-                }
-                // After its only value the channel is closed, and `changed` would return at once.
-                _ = present.changed(), if current_index.is_none() => {}
-                () = wait_for_diverged(&node, &diverged) => {}
-            }
-        };
-        let limit = if is_whole && diverged.is_empty() { IDLE_PAUSE_MAX } else { RETRY };
-        // Failed steps are repeated after this time.
-        let _ = timeout(limit, update).await;
+        let limit = if self.is_whole && self.diverged.is_empty() { IDLE_PAUSE_MAX } else { RETRY };
+        tokio::select! {
+            _ = self.states.wait_for(is_news) => self.has_only_news = self.is_matched,
+            _ = self.current_index.changed(), if !self.knew_index => {}
+            () = wait_for_diverged(self.context.node(), &self.diverged) => {}
+            () = sleep(limit) => {}
+        }
     }
 }
 
@@ -141,25 +221,27 @@ async fn wait_for_diverged(node: &Node, known: &[StoppedReplica]) {
 ///
 /// DURABILITY: this needs a leader that answers, which proves that a majority exists without this
 /// replica. Without a leader, the rest of its log may be necessary for a recovery.
-async fn replace(node: &Node, proposer: &Proposer, lost: &StoppedReplica) {
-    let Some((id, partition)) = topic_of(lost.log) else { return };
+async fn replace(
+    node: &Node,
+    proposer: &Proposer,
+    lost: &StoppedReplica,
+) -> Result<(), ProposeError> {
+    let Some((id, partition)) = topic_of(lost.log) else { return Ok(()) };
     let state = node.state();
     let found = state.topic(id).and_then(|topic| topic.partitions.get(partition as usize));
     if found.is_some_and(|found| !found.stays_on(node.id())) {
-        return;
+        return Ok(());
     }
     if found.is_none_or(|found| node.health_of(lost.log, found).is_offline()) {
         tracing::error!(log = %lost.log, replica = %lost.replica, reason = %lost.reason,
             "a replica is lost, and its partition has no leader; waiting for the other replicas");
-        return;
+        return Ok(());
     }
     tracing::warn!(log = %lost.log, replica = %lost.replica, reason = %lost.reason,
         "replacing a lost replica");
     let kind =
         CommandKind::ReplaceReplica(ReplaceReplica { id, partition, replica: lost.replica.0 });
-    if let Err(error) = proposer.propose(kind, Instant::now() + DEADLINE).await {
-        tracing::warn!(%error, "cannot replace a lost replica yet; trying again");
-    }
+    proposer.propose(kind, Instant::now() + DEADLINE).await.map(drop)
 }
 
 /// Registers this node if its entry in the metadata is missing or outdated. After a recovery of the
@@ -167,14 +249,12 @@ async fn replace(node: &Node, proposer: &Proposer, lost: &StoppedReplica) {
 ///
 /// # Errors
 /// The cluster does not accept this node.
-pub(crate) async fn register(
-    node: Arc<Node>,
-    proposer: Proposer,
-    registration: command::Node,
-    mut present: watch::Receiver<Option<u64>>,
+async fn register(
+    node: &Node,
+    proposer: &Proposer,
+    registration: &command::Node,
+    state: &State,
 ) -> Result<(), Rejection> {
-    let index = present.wait_for(Option::is_some).await.map_or(None, |index| *index);
-    let state = node.wait_for_state(index.unwrap_or(0)).await;
     let cluster = node.identity().cluster.as_ref();
     let is_initial = cluster
         .is_some_and(|cluster| cluster.has_initial_node(node.id(), node.identity().directory));
@@ -198,10 +278,10 @@ pub(crate) async fn register(
     if registered > 0 && registered < incarnation {
         let directory = node.identity().directory;
         let recover = RecoverMetadata { node: node.id().0, incarnation, directory };
-        propose(&proposer, &CommandKind::RecoverMetadata(recover)).await?;
+        propose(proposer, &CommandKind::RecoverMetadata(recover)).await?;
     }
-    let register = RegisterNode { node: registration, is_initial, replaces: None };
-    match propose(&proposer, &CommandKind::RegisterNode(register)).await {
+    let register = RegisterNode { node: registration.clone(), is_initial, replaces: None };
+    match propose(proposer, &CommandKind::RegisterNode(register)).await {
         Err(Rejection::NodeInUse(_)) => {
             node.note_outdated(Outdated::Directory);
             Ok(())

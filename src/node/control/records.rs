@@ -16,6 +16,7 @@ use tokio::time::sleep;
 
 use crate::api::Context;
 use crate::peer;
+use crate::tasks::{Failures, Task};
 
 const INTERVAL: Duration = Duration::from_millis(500);
 /// Pause after a failed copy.
@@ -23,44 +24,63 @@ const RETRY: Duration = Duration::from_secs(5);
 /// Number of partitions whose records are copied at the same time.
 const COPIED_TOGETHER: usize = 4;
 
-/// Copies missing records. Runs forever.
-pub(crate) async fn copy_missing(context: Context) {
-    let mut rounds = Rounds::new(context.node(), INTERVAL);
-    let permits = Arc::new(Semaphore::new(COPIED_TOGETHER));
-    let mut copies = JoinSet::new();
-    let mut running = HashSet::new();
-    // The last error of each partition. Each is logged once.
-    let mut errors: HashMap<LogId, String> = HashMap::new();
-    let mut has_missing = true;
-    loop {
-        let pause_max = if has_missing { INTERVAL } else { IDLE_PAUSE_MAX };
-        tokio::select! {
-            () = rounds.next(pause_max) => {}
-            Some(copied) = copies.join_next() => {
-                let (log, error): (LogId, Option<String>) = copied.expect("a copy does not panic");
-                running.remove(&log);
-                match error {
-                    Some(error) if errors.get(&log) != Some(&error) => {
-                        tracing::warn!(%log, error, "cannot copy compacted records yet");
-                        errors.insert(log, error);
-                    }
-                    Some(_) => {}
-                    None => drop(errors.remove(&log)),
-                }
-                continue;
-            }
+/// Copies missing records.
+pub(crate) struct RecordCopies {
+    context: Context,
+    rounds: Rounds,
+    permits: Arc<Semaphore>,
+    copies: JoinSet<(LogId, Option<String>)>,
+    running: HashSet<LogId>,
+    /// The partitions that lack records, each with the error of its last copy.
+    lacking: HashMap<LogId, Option<String>>,
+}
+
+impl RecordCopies {
+    pub(crate) fn new(context: &Context) -> Self {
+        Self {
+            context: context.clone(),
+            rounds: Rounds::new(context.node(), INTERVAL),
+            permits: Arc::new(Semaphore::new(COPIED_TOGETHER)),
+            copies: JoinSet::new(),
+            running: HashSet::new(),
+            lacking: HashMap::new(),
         }
+    }
+}
+
+impl Task for RecordCopies {
+    const NAME: &'static str = "record_copies";
+    const EFFECT: &'static str = "the replica on this node lacks compacted records";
+
+    async fn step(&mut self) -> Result<(), Failures> {
+        let mut earlier = std::mem::take(&mut self.lacking);
+        while let Some(copied) = self.copies.try_join_next() {
+            let (log, error) = copied.expect("a copy does not panic");
+            self.running.remove(&log);
+            earlier.insert(log, error);
+        }
+        let mut failures = Failures::default();
         let lacks_records = |handle: &Handle| !handle.reader().missing_records().is_empty();
-        let lacking = context.node().registry().select(lacks_records);
-        has_missing = !lacking.is_empty();
-        for handle in lacking {
+        for handle in self.context.node().registry().select(lacks_records) {
             let log = handle.group();
-            if running.insert(log) {
-                let context = context.clone();
-                let permits = permits.clone();
-                copies.spawn(async move { (log, copy_all(&context, &handle, &permits).await) });
+            let error = earlier.remove(&log).flatten();
+            if let Some(error) = &error {
+                failures.add(self.context.partition_name(log), error);
+            }
+            self.lacking.insert(log, error);
+            if self.running.insert(log) {
+                let context = self.context.clone();
+                let permits = self.permits.clone();
+                self.copies
+                    .spawn(async move { (log, copy_all(&context, &handle, &permits).await) });
             }
         }
+        failures.into_result()
+    }
+
+    async fn wait(&mut self) {
+        let is_idle = self.lacking.is_empty() && self.running.is_empty();
+        self.rounds.next(if is_idle { IDLE_PAUSE_MAX } else { INTERVAL }).await;
     }
 }
 

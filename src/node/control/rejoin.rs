@@ -12,6 +12,7 @@ use uuid::Uuid;
 
 use crate::api::Context;
 use crate::peer::{self, ProposeError};
+use crate::tasks::{Failures, Task};
 
 const PAUSE: Duration = Duration::from_secs(1);
 /// Time after which the former metadata has lost its majority. With slow disks, an election takes several seconds.
@@ -21,16 +22,39 @@ const LEADERLESS_LATER: Duration = Duration::from_secs(600);
 
 /// Waits until other nodes reject the data of this one, or until its metadata contradicts theirs. Then prepares the node
 /// for a new start with empty replicas, and requests this start.
-pub(crate) async fn rejoin(context: Context, registration: command::Node) {
-    let node = context.node().clone();
-    let identity = tokio::select! {
-        identity = replace_outdated(&context, registration) => identity,
-        identity = replace_diverged_metadata(&context) => identity,
-    };
-    let at = node.clone();
-    let restarted = spawn_blocking(move || at.restart(&identity)).await;
-    if let Err(error) = restarted.expect("storing an identity does not panic") {
-        tracing::error!(%error, "cannot prepare a new start");
+pub(crate) struct Rejoin {
+    context: Context,
+    registration: command::Node,
+    /// The identity for the next start, once the node has to start again.
+    next_identity: Option<Identity>,
+}
+
+impl Rejoin {
+    pub(crate) fn new(context: &Context, registration: command::Node) -> Self {
+        Self { context: context.clone(), registration, next_identity: None }
+    }
+}
+
+impl Task for Rejoin {
+    const NAME: &'static str = "rejoin";
+    const EFFECT: &'static str = "the node cannot join its cluster again";
+
+    async fn step(&mut self) -> Result<(), Failures> {
+        let Some(identity) = self.next_identity.clone() else { return Ok(()) };
+        let node = self.context.node().clone();
+        let restarted = spawn_blocking(move || node.restart(&identity)).await;
+        Ok(restarted.expect("storing an identity does not panic")?)
+    }
+
+    async fn wait(&mut self) {
+        if self.next_identity.is_some() {
+            return std::future::pending().await;
+        }
+        let identity = tokio::select! {
+            identity = replace_outdated(&self.context, self.registration.clone()) => identity,
+            identity = replace_diverged_metadata(&self.context) => identity,
+        };
+        self.next_identity = Some(identity);
     }
 }
 

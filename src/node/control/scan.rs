@@ -15,8 +15,10 @@ use quipu_engine::cluster::command::log_of;
 use quipu_engine::cluster::{Rejection, State};
 use quipu_engine::group::{Group, Subscription};
 use quipu_engine::partition::{AddRecords, Command, Handle, QueueRef, ScanStart, Upcoming};
-use quipu_engine::raft::Role;
+use quipu_engine::raft::{ReplicaStatus, Role};
+use quipu_engine::wait;
 use quipu_protocol::types::{Id, LogId, NodeId};
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::api::commands::execute_one;
@@ -28,7 +30,7 @@ use crate::api::queue::receive::served_partitions;
 use crate::api::queue::upcoming::{self, Listing};
 use crate::api::{Context, Error};
 use crate::peer::{CallSource, RequestContext};
-use crate::tasks::TasksByKey;
+use crate::tasks::{Failures, Task, TasksByKey};
 
 /// Time after which progress without a match is stored. The next leader repeats at most this much.
 const STORE_INTERVAL: Duration = Duration::from_secs(10);
@@ -44,9 +46,15 @@ pub(crate) async fn scan_queues(context: Context) {
     loop {
         let state = states.borrow_and_update().clone();
         scans.update(needed(&state, context.node().id()), |key, stop| {
-            let scan =
-                Scan { context: context.clone(), orders: orders.clone(), key, unstored: None };
-            stop.run_until_cancelled_owned(scan.run())
+            let scan = Scan {
+                context: context.clone(),
+                orders: orders.clone(),
+                key,
+                unstored: None,
+                replica: None,
+                next: Next::Pause,
+            };
+            stop.run_until_cancelled_owned(context.runner().run(scan))
         });
         sleep(DEBOUNCE).await;
         if states.changed().await.is_err() {
@@ -90,6 +98,24 @@ struct Scan {
     orders: Arc<KeyOrders>,
     key: ScanKey,
     unstored: Option<Progress>,
+    /// The replica of this node, and the changes of its status.
+    replica: Option<(Handle, watch::Receiver<ReplicaStatus>)>,
+    next: Next,
+}
+
+/// The event that a scan waits for.
+#[derive(Debug, Clone, Copy)]
+enum Next {
+    /// The replica does not run, or the last step has failed.
+    Pause,
+    Leadership,
+    /// Further records are there already.
+    Nothing,
+    /// A change of the partition, or the end of `wait_max`.
+    Change {
+        high_watermark: u64,
+        wait_max: Duration,
+    },
 }
 
 /// The progress of a scan since its last command.
@@ -109,41 +135,74 @@ struct Basis {
     subscription: Subscription,
 }
 
-impl Scan {
-    async fn run(mut self) {
-        loop {
-            if let Some(handle) = self.context.node().replica(self.key.log())
-                && let Err(error) = self.follow(&handle).await
-            {
-                tracing::debug!(log = %handle.group(), %error, "cannot scan for a filtered queue now");
-            }
-            self.set_progress(None);
-            sleep(RETRY_PAUSE).await;
-        }
-    }
+impl Task for Scan {
+    const NAME: &'static str = "queue_scan";
+    const EFFECT: &'static str = "the queue gets no new records that match its filter";
 
-    /// Scans the new records of a replica, until the replica stops.
-    async fn follow(&mut self, handle: &Handle) -> Result<(), Error> {
-        let mut status = handle.watch();
-        while status.wait_for(|status| status.role == Role::Leader).await.is_ok() {
-            let high_watermark = handle.status().high_watermark;
-            let Some(wait) = self.step(handle).await? else {
-                // A long backlog in memory has no other point at which the task waits.
-                tokio::task::yield_now().await;
-                continue;
-            };
-            match timeout(wait, status.changed()).await {
-                Ok(Err(_)) => break,
-                Ok(Ok(())) => drop(timeout(DEBOUNCE, handle.wait_for_offset(high_watermark)).await),
-                Err(_) => {}
+    async fn step(&mut self) -> Result<(), Failures> {
+        self.next = Next::Pause;
+        if self.replica.is_none() {
+            let handle = self.context.node().replica(self.key.log());
+            self.replica = handle.map(|handle| (handle.clone(), handle.watch()));
+        }
+        let Some((handle, statuses)) = &mut self.replica else { return Ok(()) };
+        let ReplicaStatus { role, high_watermark, .. } = *statuses.borrow_and_update();
+        if role != Role::Leader {
+            self.next = Next::Leadership;
+            return Ok(());
+        }
+        let handle = handle.clone();
+        match self.scan(&handle).await {
+            Ok(None) => self.next = Next::Nothing,
+            Ok(Some(wait_max)) => self.next = Next::Change { high_watermark, wait_max },
+            Err(error) => {
+                let state = self.context.node().state();
+                let Some(queue) = state.groups().get(self.key.queue) else { return Ok(()) };
+                self.forget_replica();
+                return Err(Failures::about(format!("group {}", queue.name), error));
             }
         }
         Ok(())
     }
 
+    async fn wait(&mut self) {
+        let is_running = match (self.next, &mut self.replica) {
+            (Next::Pause, _) | (_, None) => false,
+            (Next::Leadership, Some((_, statuses))) => {
+                statuses.wait_for(|status| status.role == Role::Leader).await.is_ok()
+            }
+            (Next::Nothing, _) => {
+                // A long backlog in memory has no other point at which the task waits.
+                tokio::task::yield_now().await;
+                true
+            }
+            (Next::Change { high_watermark, wait_max }, Some((handle, statuses))) => {
+                match timeout(wait_max, statuses.changed()).await {
+                    Ok(Ok(())) => {
+                        wait::at_most(DEBOUNCE, handle.wait_for_offset(high_watermark)).await;
+                        true
+                    }
+                    Ok(Err(_)) => false,
+                    Err(_) => true,
+                }
+            }
+        };
+        if !is_running {
+            self.forget_replica();
+            sleep(RETRY_PAUSE).await;
+        }
+    }
+}
+
+impl Scan {
+    fn forget_replica(&mut self) {
+        self.replica = None;
+        self.set_progress(None);
+    }
+
     /// Reads the next records, and stores the result if that is due. If there is nothing to read, returns the longest
     /// time to wait for a change of the partition.
-    async fn step(&mut self, handle: &Handle) -> Result<Option<Duration>, Error> {
+    async fn scan(&mut self, handle: &Handle) -> Result<Option<Duration>, Error> {
         let context = &self.context.clone();
         let ScanKey { topic, partition: number, .. } = self.key;
         let state = context.node().state();

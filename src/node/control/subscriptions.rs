@@ -12,21 +12,41 @@ use crate::api::group::subscribe::remove_if_finished;
 use crate::api::group::{buffered, lag, partitions};
 use crate::api::topic::settings::SNS_PREFIX;
 use crate::peer::{CallSource, RequestContext};
+use crate::tasks::{Failures, Task};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Removes finished subscriptions and abandoned topics while this node leads the metadata. Runs forever.
-pub(crate) async fn remove_ended(context: Context) {
-    loop {
-        tick(CHECK_INTERVAL).await;
-        if context.node().leads_metadata() {
-            remove_subscriptions(&context, &context.node().state()).await;
-            delete_topics(&context, &context.node().state()).await;
-        }
+/// Removes finished subscriptions and abandoned topics while this node leads the metadata.
+pub(crate) struct Removals {
+    context: Context,
+}
+
+impl Removals {
+    pub(crate) fn new(context: &Context) -> Self {
+        Self { context: context.clone() }
     }
 }
 
-async fn remove_subscriptions(context: &Context, state: &State) {
+impl Task for Removals {
+    const NAME: &'static str = "subscription_removal";
+    const EFFECT: &'static str = "queues keep the topics from which they have unsubscribed";
+
+    async fn step(&mut self) -> Result<(), Failures> {
+        let node = self.context.node();
+        if !node.leads_metadata() {
+            return Ok(());
+        }
+        let mut failures = remove_subscriptions(&self.context, &node.state()).await;
+        failures.merge(delete_topics(&self.context, &node.state()).await);
+        failures.into_result()
+    }
+
+    async fn wait(&mut self) {
+        tick(CHECK_INTERVAL).await;
+    }
+}
+
+async fn remove_subscriptions(context: &Context, state: &State) -> Failures {
     let mut removals = Vec::new();
     for queue in state.groups().iter() {
         for ending in queue.subscriptions.iter().filter(|subscription| subscription.ends.is_some())
@@ -39,16 +59,20 @@ async fn remove_subscriptions(context: &Context, state: &State) {
             }
             removals.push(async move {
                 let call = RequestContext::for_stream_item(CallSource::INTERNAL);
-                if let Err(error) = remove_if_finished(context, state, queue, ending, call).await {
-                    tracing::debug!(%error, queue = queue.name, "cannot remove a subscription yet");
-                }
+                let removed = remove_if_finished(context, state, queue, ending, call).await;
+                removed.map_err(|error| Failures::about(format!("group {}", queue.name), error))
             });
         }
     }
-    buffered(removals.into_iter()).await;
+    let mut failures = Failures::default();
+    for removed in buffered(removals.into_iter()).await {
+        failures.merge(removed);
+    }
+    failures
 }
 
-async fn delete_topics(context: &Context, state: &State) {
+async fn delete_topics(context: &Context, state: &State) -> Result<(), Failures> {
+    let mut failures = Failures::default();
     let of_sns =
         state.topics_from(SNS_PREFIX).take_while(|topic| topic.name.starts_with(SNS_PREFIX));
     let abandoned: Vec<_> = of_sns.filter(|topic| is_abandoned(state, topic)).collect();
@@ -58,9 +82,10 @@ async fn delete_topics(context: &Context, state: &State) {
         }
         match context.propose(CommandKind::DeleteRetiredTopic(DeleteTopic { id: topic.id })).await {
             Ok(_) => tracing::info!(topic = topic.name, "deleted a topic for an SNS client"),
-            Err(error) => tracing::debug!(%error, topic = topic.name, "cannot delete a topic yet"),
+            Err(error) => failures.add(format!("topic {}", topic.name), error),
         }
     }
+    failures.into_result()
 }
 
 /// Returns true if another cluster may still need records of a topic whose only remaining groups are those of links.

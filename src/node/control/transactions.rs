@@ -8,7 +8,6 @@ use std::collections::HashMap;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use quipu_engine::cluster::command::topic_of;
 use quipu_engine::cluster::{IDLE_PAUSE_MAX, Rounds, tick};
 use quipu_engine::partition::Handle;
@@ -18,6 +17,7 @@ use tokio::time::Instant;
 
 use crate::api::Context;
 use crate::api::transaction::coordinator::{ask_outcome, coordinators, finish_old};
+use crate::tasks::{Failures, Task, join_limited};
 
 /// Interval between two questions. The first one follows in the round after a transaction was found.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -26,41 +26,80 @@ const LOOK_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum number of questions at a time.
 const AT_ONCE_MAX: usize = 100;
 
-/// Finishes the transactions of coordinators that this node leads, if the node that ran them has failed. Runs forever.
-pub(crate) async fn finish_unfinished(context: Context) {
-    // The time since which this node knows each transaction: its coordinator, its producer and its number.
-    let mut known: HashMap<(LogId, u64, u64), Instant> = HashMap::new();
-    loop {
-        tick(LOOK_INTERVAL).await;
-        let before = std::mem::take(&mut known);
+/// The time since which this node knows each transaction, by its log, its producer and its number.
+type KnownSince = HashMap<(LogId, u64, u64), Instant>;
+
+/// Finishes the transactions of coordinators that this node leads, if the node that ran them has failed.
+pub(crate) struct UnfinishedTransactions {
+    context: Context,
+    known: KnownSince,
+}
+
+impl UnfinishedTransactions {
+    pub(crate) fn new(context: &Context) -> Self {
+        Self { context: context.clone(), known: KnownSince::new() }
+    }
+}
+
+impl Task for UnfinishedTransactions {
+    const NAME: &'static str = "transaction_coordinators";
+    const EFFECT: &'static str = "the transactions of failed clients stay unfinished";
+
+    async fn step(&mut self) -> Result<(), Failures> {
+        let context = &self.context;
+        let before = std::mem::take(&mut self.known);
         let now = Instant::now();
-        let here = coordinators(&context).into_iter().filter_map(|log| context.node().replica(log));
+        let mut failures = Failures::default();
+        let here = coordinators(context).into_iter().filter_map(|log| context.node().replica(log));
         for handle in here.filter(Handle::is_leader) {
             let log = handle.group();
-            for id in handle.transactional_ids().await.unwrap_or_default() {
+            let ids = handle.transactional_ids().await.unwrap_or_else(|error| {
+                failures.add(context.partition_name(log), error);
+                Vec::new()
+            });
+            for id in ids {
                 let key = (log, id.producer_id, id.number);
                 let since = *before.get(&key).unwrap_or(&now);
-                known.insert(key, since);
+                self.known.insert(key, since);
                 let age = now.duration_since(since);
                 if !age.is_zero()
-                    && let Err(error) = finish_old(&context, log, &id, age).await
+                    && let Err(error) = finish_old(context, log, &id, age).await
                 {
-                    tracing::debug!(%log, %error, id = id.name, "a transaction is not finished yet");
+                    failures.add(context.partition_name(log), error);
                 }
             }
+        }
+        failures.into_result()
+    }
+
+    async fn wait(&mut self) {
+        tick(LOOK_INTERVAL).await;
+    }
+}
+
+/// Asks for the outcomes of open transactions.
+pub(crate) struct OpenTransactions {
+    context: Context,
+    rounds: Rounds,
+    known: KnownSince,
+}
+
+impl OpenTransactions {
+    pub(crate) fn new(context: &Context) -> Self {
+        Self {
+            context: context.clone(),
+            rounds: Rounds::new(context.node(), INTERVAL),
+            known: KnownSince::new(),
         }
     }
 }
 
-/// Asks for the outcomes of open transactions. Runs forever.
-pub(crate) async fn resolve_open(context: Context) {
-    let mut rounds = Rounds::new(context.node(), INTERVAL);
-    // The time since which this node knows each transaction: its partition, its producer and its number.
-    let mut known: HashMap<(LogId, u64, u64), Instant> = HashMap::new();
-    let mut has_any = true;
-    loop {
-        rounds.next(if has_any { INTERVAL } else { IDLE_PAUSE_MAX }).await;
-        let mut open = HashMap::new();
+impl Task for OpenTransactions {
+    const NAME: &'static str = "open_transactions";
+    const EFFECT: &'static str = "consumers get no records from the first open transaction on";
+
+    async fn step(&mut self) -> Result<(), Failures> {
+        let context = &self.context;
         // DURABILITY: a restore ends the transactions of its topics itself. The coordinators here would abort them.
         let state = context.node().state();
         let is_visible = |log| {
@@ -73,32 +112,41 @@ pub(crate) async fn resolve_open(context: Context) {
                 && handle.is_leader()
                 && is_visible(handle.group())
         };
-        let handles = context.node().registry().select(has_open);
-        has_any = !handles.is_empty();
-        for handle in handles {
-            let found = handle.open_transactions().await.unwrap_or_default();
+        let mut failures = Failures::default();
+        let mut open = HashMap::new();
+        for handle in context.node().registry().select(has_open) {
             let log = handle.group();
-            let key = |id: &TransactionRef| (log, id.producer_id, id.number);
-            open.extend(found.into_iter().map(|found| (key(&found.id), found.id)));
-        }
-        known.retain(|key, _| open.contains_key(key));
-        let now = Instant::now();
-        let ages = open.iter().map(|(key, transaction)| {
-            let age = now.duration_since(*known.entry(*key).or_insert(now));
-            (key.0, *transaction, age)
-        });
-        let old: Vec<_> = ages.filter(|(_, _, age)| !age.is_zero()).collect();
-        let oldest =
-            known.values().min().map_or(Duration::ZERO, |since| now.duration_since(*since));
-        let oldest_ms = oldest.as_millis() as u64;
-        context.counters().transaction_open_ms.store(oldest_ms, Ordering::Relaxed);
-        for questions in old.chunks(AT_ONCE_MAX) {
-            let questions = questions.iter().map(async |(log, transaction, age)| {
-                if let Err(error) = ask_outcome(&context, *log, transaction, *age, false).await {
-                    tracing::debug!(%log, %error, "the outcome of a transaction is not known yet");
+            match handle.open_transactions().await {
+                Ok(found) => {
+                    let key = |id: &TransactionRef| (log, id.producer_id, id.number);
+                    open.extend(found.into_iter().map(|found| (key(&found.id), found.id)));
                 }
-            });
-            join_all(questions).await;
+                Err(error) => failures.add(context.partition_name(log), error),
+            }
         }
+        self.known.retain(|key, _| open.contains_key(key));
+        let now = Instant::now();
+        let mut old = Vec::new();
+        for (key, transaction) in open {
+            let age = now.duration_since(*self.known.entry(key).or_insert(now));
+            if !age.is_zero() {
+                old.push((key.0, transaction, age));
+            }
+        }
+        let oldest = old.iter().map(|(.., age)| *age).max().unwrap_or_default();
+        context.counters().transaction_open_ms.store(oldest.as_millis() as u64, Ordering::Relaxed);
+        let questions = old.into_iter().map(|(log, transaction, age)| async move {
+            (log, ask_outcome(context, log, &transaction, age, false).await)
+        });
+        for (log, answer) in join_limited(AT_ONCE_MAX, questions).await {
+            if let Err(error) = answer {
+                failures.add(context.partition_name(log), error);
+            }
+        }
+        failures.into_result()
+    }
+
+    async fn wait(&mut self) {
+        self.rounds.next(if self.known.is_empty() { IDLE_PAUSE_MAX } else { INTERVAL }).await;
     }
 }

@@ -8,40 +8,55 @@ use std::time::Duration;
 use quipu_engine::cluster::command::{CommandKind, Node as Registered, SetLevel};
 use quipu_engine::cluster::{Node, State, tick};
 use quipu_protocol::types::Level;
-use tokio::time::Instant;
 
 use crate::api::Context;
 use crate::api::clock;
 use crate::api::cluster::upgrade::confirm_level;
+use crate::tasks::{Failures, Task};
 
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 /// Minimum time by which the end of the day is delayed. Each delay is an entry of the metadata.
 const DELAY_MS_MIN: i64 = 60 * 1000;
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-const DEADLINE: Duration = Duration::from_secs(5);
 
-/// Runs forever, and acts while this node leads the metadata.
-pub(crate) async fn finalize(context: Context) {
-    let node = context.node();
-    loop {
-        tick(CHECK_INTERVAL).await;
-        let Some(time) = clock::read(node).ok().filter(|_| node.leads_metadata()) else { continue };
+/// Acts while this node leads the metadata.
+pub(crate) struct Finalizer {
+    context: Context,
+}
+
+impl Finalizer {
+    pub(crate) fn new(context: &Context) -> Self {
+        Self { context: context.clone() }
+    }
+}
+
+impl Task for Finalizer {
+    const NAME: &'static str = "upgrade";
+    const EFFECT: &'static str = "the cluster keeps the formats of the earlier version";
+
+    async fn step(&mut self) -> Result<(), Failures> {
+        let node = self.context.node();
+        if !node.leads_metadata() {
+            return Ok(());
+        }
+        // `quipu doctor` has a rule of its own for clocks that differ.
+        let Ok(time) = clock::read(node) else { return Ok(()) };
         let is_healthy = || is_healthy(node);
         let next = next_command(&node.state(), is_healthy, time.now_ms, time.before(DAY_MS));
-        let Some(set) = next else { continue };
-        if set.at_ms.is_none()
-            && let Err(error) = confirm_level(&context, Level(set.level)).await
-        {
-            tracing::warn!(%error, "cannot finalize the upgrade yet; trying again");
-            continue;
+        let Some(set) = next else { return Ok(()) };
+        if set.at_ms.is_none() {
+            confirm_level(&self.context, Level(set.level)).await?;
         }
-        let proposed =
-            context.proposer().propose(CommandKind::SetLevel(set), Instant::now() + DEADLINE).await;
-        match proposed {
-            Ok(_) if set.at_ms.is_none() => tracing::info!(set.level, "finalized the upgrade"),
-            Ok(_) => tracing::info!(set.at_ms, "all nodes have the new version"),
-            Err(error) => tracing::debug!(%error, "cannot finalize the upgrade yet; trying again"),
+        self.context.propose(CommandKind::SetLevel(set)).await?;
+        match set.at_ms {
+            None => tracing::info!(set.level, "finalized the upgrade"),
+            Some(_) => tracing::info!(set.at_ms, "all nodes have the new version"),
         }
+        Ok(())
+    }
+
+    async fn wait(&mut self) {
+        tick(CHECK_INTERVAL).await;
     }
 }
 

@@ -10,6 +10,7 @@ use quipu_protocol::types::LogId;
 use tokio::task::JoinHandle;
 
 use super::scrub;
+use crate::api::Context;
 
 /// The logs that this node verifies as their leader.
 #[derive(Debug, Default)]
@@ -23,10 +24,11 @@ struct Verification {
 
 impl Verifications {
     /// Returns true if the whole log was read in this term and has no corrupt entries. Starts to read it if necessary.
-    pub(super) fn is_verified(&mut self, handle: &Handle, term: u64) -> bool {
+    pub(super) fn is_verified(&mut self, context: &Context, handle: &Handle, term: u64) -> bool {
         let start = || {
             tracing::info!(log = %handle.group(), "verifying the log before replicas are removed");
-            let reading = tokio::spawn(scrub::verify(handle.reader().clone()));
+            let verifying = scrub::verify(context.clone(), handle.clone());
+            let reading = tokio::spawn(context.runner().guard("log_verification", verifying));
             Verification { term, reading }
         };
         let verification = self.0.entry(handle.group()).or_insert_with(start);

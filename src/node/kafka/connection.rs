@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use bytes::{Buf as _, BufMut as _, BytesMut};
 use futures_util::future::{BoxFuture, FutureExt as _};
+use quipu_engine::wait;
 use quipu_protocol::proto;
 use quipu_protocol::proto::stream::Share;
 use quipu_protocol::tls::Stream;
@@ -105,7 +106,7 @@ pub(super) async fn serve(
     stream: Stream,
     received: Vec<u8>,
     account: proto::stream::Client,
-    mut stops: watch::Receiver<bool>,
+    stops: watch::Receiver<bool>,
 ) {
     let disconnect = account.disconnect().clone();
     let admission = Admission::new(server, &stream);
@@ -122,7 +123,7 @@ pub(super) async fn serve(
     let (unanswered, queue) = mpsc::channel(UNANSWERED_MAX);
     let stopping = async move {
         // A dropped sender stops the server as well.
-        let _ = stops.wait_for(|stops| *stops).await;
+        wait::for_value(stops, |stops| *stops).await;
     };
     let served = async {
         let write = write(&server.context, queue, output);
@@ -130,6 +131,7 @@ pub(super) async fn serve(
     };
     tokio::select! {
         ended = served => if let Err(error) = ended {
+            // The client sees the end of its connection. Any client can cause this line at any rate.
             tracing::debug!(%error, "closing the connection of a Kafka client");
         },
         error = logged_out => tracing::debug!(%error, "closing the connection of a Kafka client"),

@@ -15,8 +15,9 @@ use std::time::Duration;
 use quipu_engine::cluster::command::{Partition, topic_of};
 use quipu_engine::cluster::{PartitionHealth, State};
 use quipu_engine::partition::Handle;
+use quipu_engine::wait;
 use quipu_protocol::types::{Level, LogId, ReplicaId};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::Instant;
 
 use super::client::Client;
 use super::metadata::BrokerIds;
@@ -72,7 +73,7 @@ pub(super) fn local(client: &Client, log: LogId, rack: &str) -> Option<Handle> {
 pub(super) async fn reaches(follower: &Handle, offset: i64, deadline: Instant) -> bool {
     if let Some(previous) = u64::try_from(offset).ok().and_then(|offset| offset.checked_sub(1)) {
         // After the deadline, the check below decides.
-        let _ = timeout_at(deadline, follower.wait_for_offset(previous)).await;
+        wait::until(deadline, follower.wait_for_offset(previous)).await;
     }
     has_offset(follower, offset)
 }

@@ -34,6 +34,7 @@ pub(super) fn to_coordinator(client: Client, request: Bytes, here: Answering) ->
         match client.forward(coordinator, request, COORDINATOR_TIMEOUT).await {
             Ok(response) => Ok(Some(vec![response])),
             Err(error) => {
+                // This node answers instead, and tells the client to find the coordinator again.
                 tracing::debug!(%error, "the coordinator does not answer the request of a Kafka client");
                 here.await
             }

@@ -261,6 +261,7 @@ async fn create_missing(client: &Client, named: &[MetadataRequestTopic]) -> Hash
                     refused.insert(name, error::code(context, &error));
                 }
                 Err(error) => {
+                    // The client gets an error code. Kafka has no field for the text.
                     tracing::debug!(%error, "cannot create the topic that a Kafka client has named");
                     if error.effect() != Effect::Final {
                         refused.insert(name, LEADER_NOT_AVAILABLE);

@@ -10,6 +10,7 @@ use std::time::Duration;
 use bytes::BytesMut;
 use futures_util::stream::{BoxStream, FuturesOrdered, StreamExt as _};
 use quipu_client::{self as client, Client};
+use quipu_engine::cluster::State;
 use quipu_engine::cluster::command::{CommandKind, Gap, Link, Topic, log_of, topic_of};
 use quipu_engine::partition::{
     CopyError, CopyStart, Handle, LogEnd, OriginPosition, RequestError, decode_entry,
@@ -19,6 +20,7 @@ use quipu_protocol::proto::v1::{
     self as api, ErrorDetail, ErrorReason, MirrorState, PullRequest, PullResponse, PullStart,
 };
 use quipu_protocol::types::LogId;
+use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep, timeout};
@@ -29,6 +31,7 @@ use super::wait_for_change;
 use crate::api::rate_limit::RateLimit;
 use crate::api::{Context, Error};
 use crate::peer::Backoff;
+use crate::tasks::{Failures, Task};
 
 /// Pauses after failed attempts. Each is twice as long as the one before.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
@@ -43,17 +46,6 @@ const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of streams of a connection. Servers limit it to 1,000.
 const COPIES_PER_CLIENT: usize = 500;
 
-/// Copies the mirrored partitions that this node leads. Runs forever.
-pub(crate) async fn copy_partitions(context: Context) {
-    let mut states = context.node().watch_state();
-    let mut tasks =
-        CopyTasks { context, limits: HashMap::new(), running: HashMap::new(), set: JoinSet::new() };
-    loop {
-        tasks.adjust();
-        wait_for_change(&mut states).await;
-    }
-}
-
 type Responses = BoxStream<'static, Result<PullResponse, client::Error>>;
 
 /// A partition to copy.
@@ -67,9 +59,10 @@ struct Job {
     role_version: u64,
 }
 
-/// The running copies.
-struct CopyTasks {
+/// Runs a copy for each mirrored partition that this node leads.
+pub(crate) struct CopyTasks {
     context: Context,
+    states: watch::Receiver<Arc<State>>,
     /// The limits by link.
     limits: HashMap<String, Arc<RateLimit>>,
     running: HashMap<LogId, RunningCopy>,
@@ -90,9 +83,33 @@ impl RunningCopy {
     }
 }
 
+impl Task for CopyTasks {
+    const NAME: &'static str = "link_copies";
+    const EFFECT: &'static str = "the link copies no records";
+
+    async fn step(&mut self) -> Result<(), Failures> {
+        self.states.mark_unchanged();
+        self.adjust()
+    }
+
+    async fn wait(&mut self) {
+        wait_for_change(&mut self.states).await;
+    }
+}
+
 impl CopyTasks {
+    pub(crate) fn new(context: &Context) -> Self {
+        Self {
+            context: context.clone(),
+            states: context.node().watch_state(),
+            limits: HashMap::new(),
+            running: HashMap::new(),
+            set: JoinSet::new(),
+        }
+    }
+
     /// Starts the missing copies, and ends those of partitions that this node no longer leads.
-    fn adjust(&mut self) {
+    fn adjust(&mut self) -> Result<(), Failures> {
         let jobs = self.jobs();
         let copies = self.context.copies();
         self.running.retain(|log, running| {
@@ -110,20 +127,28 @@ impl CopyTasks {
         });
         while self.set.try_join_next().is_some() {}
         self.set_limits(&jobs);
+        let mut failures = Failures::default();
         for (log, job) in jobs {
             if self.running.contains_key(&log) {
                 continue;
             }
-            let Ok(client) = self.client(&job.link) else { continue };
+            let client = match self.client(&job.link) {
+                Ok(client) => client,
+                Err(error) => {
+                    failures.add(format!("link {}", job.link.name), error);
+                    continue;
+                }
+            };
             self.context.copies().start(log, &job.link.name);
             let link = job.link.clone();
             let limit = self.limits[&link.name].clone();
             let topic_id = job.topic_id;
             let role_version = job.role_version;
             let copy = Copy { context: self.context.clone(), client: client.clone(), job, limit };
-            let task = self.set.spawn(copy.run());
+            let task = self.set.spawn(self.context.runner().guard(Self::NAME, copy.run()));
             self.running.insert(log, RunningCopy { link, topic_id, role_version, client, task });
         }
+        failures.into_result()
     }
 
     /// Gives this node its share of each link's limit: the share of the partitions that it copies.
@@ -265,6 +290,7 @@ impl Copy {
             if started.elapsed() > PAUSE_MAX {
                 backoff.reset();
             }
+            // `quipu link status` and `quipu doctor` show the failure from the status of the copy.
             tracing::debug!(%log, link = self.job.link.name, %failure, "a copy was interrupted");
             let failed = (failure.state(), failure.detail());
             let is_lasting = matches!(failure, Failure::Diverged { .. });

@@ -24,7 +24,7 @@ use super::{CHECK_INTERVAL, change};
 use crate::api::topic::settings::Settings;
 use crate::api::topic::{self};
 use crate::api::{Context, Error, convert};
-use crate::tasks::TasksByKey;
+use crate::tasks::{Failures, Task, TasksByKey};
 
 /// Interval at which the topics of an origin are compared with the local ones.
 const FOLLOW_INTERVAL: Duration = Duration::from_secs(2);
@@ -48,76 +48,142 @@ pub(crate) async fn follow_clusters(context: Context) {
         let current = partners(&context).into_iter().filter(|_| is_leader).collect();
         // A cluster that does not answer must not delay the others.
         tasks.update(current, |partner, stop| {
-            stop.run_until_cancelled_owned(follow_cluster(context.clone(), partner))
+            let follower =
+                Follower { context: context.clone(), partner, client: None, is_reachable: true };
+            stop.run_until_cancelled_owned(context.runner().run(follower))
         });
         tick(CHECK_INTERVAL).await;
     }
 }
 
-async fn follow_cluster(context: Context, partner: Partner) {
-    let Ok(client) = partner.connect() else { return };
-    let mut is_failing = false;
-    loop {
-        let compared = compare(&context, &client, partner.link.as_deref()).await;
-        if let Err(error) = &compared
-            && !is_failing
-        {
-            let servers = partner.servers.join(",");
-            tracing::warn!(servers, link = partner.link, error, "cannot follow another cluster");
-        }
-        is_failing = compared.is_err();
+/// Gives up topics that another cluster has taken over, and creates and changes the copies of a link like
+/// its topics.
+struct Follower {
+    context: Context,
+    partner: Partner,
+    client: Option<Client>,
+    /// False while the other cluster does not answer.
+    is_reachable: bool,
+}
+
+impl Task for Follower {
+    const NAME: &'static str = "link_follower";
+    const EFFECT: &'static str =
+        "the copies of topics do not follow the changes in the other cluster";
+
+    async fn step(&mut self) -> Result<(), Failures> {
+        let subject = match &self.partner.link {
+            Some(link) => format!("link {link}"),
+            None => format!("link {}", self.partner.cluster.uuid()),
+        };
+        let client = match &self.client {
+            Some(client) => client,
+            None => {
+                let connected = self.partner.connect();
+                self.client
+                    .insert(connected.map_err(|error| Failures::about(subject.clone(), error))?)
+            }
+        };
+        let origin = match Origin::of_partner(client, &own_cluster(&self.context)).await {
+            Ok(origin) => origin,
+            Err(error) => {
+                // `quipu doctor` asks the origin of each link itself. A cluster without a link may be gone for good.
+                if std::mem::replace(&mut self.is_reachable, false) {
+                    let servers = self.partner.servers.join(",");
+                    tracing::warn!(servers, link = self.partner.link, %error, "cannot follow another cluster");
+                }
+                return Ok(());
+            }
+        };
+        self.is_reachable = true;
+        let compared = compare(&self.context, client, self.partner.link.as_deref(), &origin).await;
+        compared.map_err(|error| Failures::about(subject, error))
+    }
+
+    async fn wait(&mut self) {
         sleep(FOLLOW_INTERVAL).await;
     }
 }
 
-/// Gives up topics that another cluster has taken over, and creates and changes the copies of a link like
-/// its topics.
-async fn compare(context: &Context, client: &Client, link: Option<&str>) -> Result<(), String> {
-    let origin = Origin::of_partner(client, &own_cluster(context))
-        .await
-        .map_err(|error| error.to_string())?;
-    yield_topics(context, &origin).await.map_err(|error| error.to_string())?;
+async fn compare(
+    context: &Context,
+    client: &Client,
+    link: Option<&str>,
+    origin: &Origin,
+) -> Result<(), Error> {
+    yield_topics(context, origin).await?;
     let state = context.node().state();
     let followed = match link.and_then(|link| state.link(link)) {
-        Some(link) => follow(context, client, link, &origin).await,
+        Some(link) => follow(context, client, link, origin).await,
         None => Ok(()),
     };
-    let noted = follow_partners(context, &origin).await;
-    followed.and(noted).map_err(|error| error.to_string())
+    followed.and(follow_partners(context, origin).await)
 }
 
 /// Asks the other clusters after the start of this node whether they have taken over topics. Until then,
 /// the node accepts no records for topics that they can share.
-pub(crate) async fn check_owners(context: Context) {
+pub(crate) struct OwnerCheck {
+    context: Context,
+    /// The clusters that have answered. `None` before the first step.
+    origins: Option<Vec<Origin>>,
+}
+
+impl OwnerCheck {
+    pub(crate) fn new(context: &Context) -> Self {
+        Self { context: context.clone(), origins: None }
+    }
+}
+
+impl Task for OwnerCheck {
+    const NAME: &'static str = "link_owner_check";
+    const EFFECT: &'static str =
+        "this node accepts no records for topics that it shares with other clusters";
+    const RETRY_PAUSE_MAX: Duration = CHECK_INTERVAL;
+
+    async fn step(&mut self) -> Result<(), Failures> {
+        if self.origins.is_none() {
+            self.origins = Some(ask_partners(&self.context).await);
+        }
+        let mut failures = Failures::default();
+        for origin in self.origins.iter().flatten() {
+            failures.merge(yield_topics(&self.context, origin).await);
+        }
+        failures.into_result()?;
+        self.context.confirm_ownership();
+        self.origins = Some(Vec::new());
+        Ok(())
+    }
+
+    async fn wait(&mut self) {
+        // After this check, the leader of the metadata follows the other clusters.
+        std::future::pending::<()>().await;
+    }
+}
+
+/// Returns the descriptions of the other clusters that answer.
+async fn ask_partners(context: &Context) -> Vec<Origin> {
     let started = Instant::now();
     // Without a quorum of the metadata, this node uses the clusters that it knows.
     while !context.refresh().await && started.elapsed() < METADATA_TIMEOUT {
         sleep(REFRESH_PAUSE).await;
     }
-    let partners = partners(&context);
-    let checked = partners.iter().map(async |Partner { cluster, servers, access, .. }| {
-        let described = Origin::describe(servers, access.as_ref());
-        let Ok(Ok(origin)) = timeout(OWNER_TIMEOUT, described).await else {
-            // `follow_clusters` continues to ask it.
-            let servers = servers.join(",");
-            let hint = format!(
-                "if it is gone for good, run `quipu link delete {} --forget`",
-                cluster.uuid()
-            );
-            tracing::warn!(
-                servers,
-                hint,
-                "cannot ask another cluster whether it has taken over topics"
-            );
-            return;
-        };
-        while let Err(error) = yield_topics(&context, &origin).await {
-            tracing::debug!(%error, "cannot give up topics yet");
-            sleep(CHECK_INTERVAL).await;
+    let questions = partners(context).into_iter().map(|partner| async move {
+        let described = Origin::describe(&partner.servers, partner.access.as_ref());
+        if let Ok(Ok(origin)) = timeout(OWNER_TIMEOUT, described).await {
+            return Some(origin);
         }
+        // `follow_clusters` continues to ask it.
+        let servers = partner.servers.join(",");
+        let id = partner.cluster.uuid();
+        let hint = format!("if it is gone for good, run `quipu link delete {id} --forget`");
+        tracing::warn!(
+            servers,
+            hint,
+            "cannot ask another cluster whether it has taken over topics"
+        );
+        None
     });
-    join_all(checked).await;
-    context.confirm_ownership();
+    join_all(questions).await.into_iter().flatten().collect()
 }
 
 /// Returns up to 1,000 selected topics that cannot be copied, because a local topic has the same name.

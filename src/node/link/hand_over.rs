@@ -15,6 +15,7 @@
 //! The leader of the metadata takes the steps, so a hand-over continues if a node fails.
 
 use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -22,6 +23,7 @@ use quipu_client::{Client, ClientConfig, OffsetSpec};
 use quipu_engine::cluster::command::{HandOver, HandOverPhase, Id, Link, MovingTopic};
 use quipu_engine::cluster::{Rejection, State};
 use quipu_protocol::proto::v1::{self as api, ErrorReason, MirroredPartition};
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
@@ -34,6 +36,7 @@ use super::rules::{
 use super::{describe, wait_for_change};
 use crate::api::{Context, Error};
 use crate::peer::RequestContext;
+use crate::tasks::{Failures, Task};
 
 /// Time after which the origin accepts records again if the other cluster has not taken over.
 const SEAL_TIMEOUT: Duration = Duration::from_secs(8);
@@ -45,57 +48,84 @@ const OWNER_TIMEOUT: Duration = Duration::from_secs(3);
 const STEP_INTERVAL: Duration = Duration::from_millis(50);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Continues hand-overs while this node leads the metadata. Runs forever.
-pub(crate) async fn continue_hand_overs(context: Context) {
-    let mut states = context.node().watch_state();
-    let mut started: HashMap<HandOver, Instant> = HashMap::new();
-    let mut sealed: HashMap<(Id, Id), Instant> = HashMap::new();
-    loop {
-        let state = states.borrow_and_update().clone();
-        let is_leader = context.node().leads_metadata();
-        release_seals(&context, &state, &mut sealed, is_leader).await;
-        let pending: Vec<_> = state
-            .links()
-            .filter(|_| is_leader)
-            .flat_map(|link| link.hand_overs.iter().map(move |hand_over| (link, hand_over.clone())))
-            .collect();
-        started.retain(|hand_over, _| pending.iter().any(|(_, other)| other == hand_over));
-        if pending.is_empty() {
-            wait_for_change(&mut states).await;
-            continue;
+/// Continues hand-overs while this node leads the metadata.
+pub(crate) struct HandOvers {
+    context: Context,
+    states: watch::Receiver<Arc<State>>,
+    /// The time since which this node knows each running hand-over.
+    started: HashMap<HandOver, Instant>,
+    /// The time since which this node knows each seal, by its topic and its token.
+    sealed: HashMap<(Id, Id), Instant>,
+}
+
+impl HandOvers {
+    pub(crate) fn new(context: &Context) -> Self {
+        Self {
+            context: context.clone(),
+            states: context.node().watch_state(),
+            started: HashMap::new(),
+            sealed: HashMap::new(),
         }
-        let steps = pending.into_iter().map(|(link, hand_over)| {
-            let since = *started.entry(hand_over.clone()).or_insert_with(Instant::now);
-            let context = &context;
-            async move {
-                let config = client_config(&link.servers, link.access.as_ref());
-                let config = ClientConfig { timeout: REQUEST_TIMEOUT, ..config };
-                let Ok(client) = Client::new(config) else { return };
-                if let Err(error) = advance(context, &client, link, &hand_over, since).await {
-                    tracing::debug!(link = link.name, %error, "a hand-over has to wait");
-                }
+    }
+
+    /// Accepts records again for topics that another cluster has not taken over in time.
+    async fn release_seals(&mut self, state: &State) -> Failures {
+        let current: HashSet<_> = sealed_topics(state).collect();
+        self.sealed.retain(|seal, _| current.contains(seal));
+        let mut failures = Failures::default();
+        for (topic, token) in current {
+            let since = self.sealed.entry((topic, token)).or_insert_with(Instant::now);
+            if since.elapsed() > SEAL_TIMEOUT {
+                tracing::warn!(topic = %topic.uuid(), "the other cluster has not taken over a topic");
+                failures.merge(self.context.propose(release(topic, token)).await.map(drop));
             }
-        });
-        join_all(steps).await;
-        sleep(STEP_INTERVAL).await;
+        }
+        failures
     }
 }
 
-/// Accepts records again for topics that another cluster has not taken over in time. `sealed` has the time
-/// since which this node knows each seal.
-async fn release_seals(
-    context: &Context,
-    state: &State,
-    sealed: &mut HashMap<(Id, Id), Instant>,
-    is_leader: bool,
-) {
-    let current: HashSet<_> = sealed_topics(state).filter(|_| is_leader).collect();
-    sealed.retain(|seal, _| current.contains(seal));
-    for (topic, token) in current {
-        if sealed.entry((topic, token)).or_insert_with(Instant::now).elapsed() > SEAL_TIMEOUT {
-            tracing::warn!(topic = %topic.uuid(), "the other cluster has not taken over a topic");
-            // If this fails, the next round repeats it.
-            let _ = context.propose(release(topic, token)).await;
+impl Task for HandOvers {
+    const NAME: &'static str = "link_hand_overs";
+    const EFFECT: &'static str = "topics that move between clusters accept no records";
+
+    async fn step(&mut self) -> Result<(), Failures> {
+        let state = self.states.borrow_and_update().clone();
+        if !self.context.node().leads_metadata() {
+            self.started.clear();
+            self.sealed.clear();
+            return Ok(());
+        }
+        let mut failures = self.release_seals(&state).await;
+        let pending: Vec<_> = state
+            .links()
+            .flat_map(|link| link.hand_overs.iter().map(move |hand_over| (link, hand_over)))
+            .collect();
+        self.started.retain(|hand_over, _| pending.iter().any(|(_, other)| *other == hand_over));
+        let context = &self.context;
+        let mut steps = Vec::new();
+        for (link, hand_over) in pending {
+            let since = *self.started.entry(hand_over.clone()).or_insert_with(Instant::now);
+            steps.push(async move {
+                let subject = || format!("link {}", link.name);
+                let config = client_config(&link.servers, link.access.as_ref());
+                let config = ClientConfig { timeout: REQUEST_TIMEOUT, ..config };
+                let client =
+                    Client::new(config).map_err(|error| Failures::about(subject(), error))?;
+                let advanced = advance(context, &client, link, hand_over, since).await;
+                advanced.map_err(|error| Failures::about(subject(), error))
+            });
+        }
+        for advanced in join_all(steps).await {
+            failures.merge(advanced);
+        }
+        failures.into_result()
+    }
+
+    async fn wait(&mut self) {
+        if self.started.is_empty() {
+            wait_for_change(&mut self.states).await;
+        } else {
+            sleep(STEP_INTERVAL).await;
         }
     }
 }

@@ -54,8 +54,8 @@ pub(crate) async fn describe(
     let complete = context.refresh().await;
     let state = context.latest_state().await?;
     if request.page_token.is_empty() && !request.cluster_id.is_empty() {
-        // If this fails, the next request repeats it.
         if let Err(error) = note_cluster(context, &state, &request).await {
+            // The next request repeats it. A lasting cause is a metadata without a leader, which `quipu doctor` reports.
             tracing::debug!(cluster = request.cluster_id, %error, "cannot remember another cluster");
         }
     }

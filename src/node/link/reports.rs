@@ -8,6 +8,7 @@
 //! there on.
 
 use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use quipu_client::{Client, ClientConfig};
@@ -16,6 +17,7 @@ use quipu_engine::cluster::command::{Link, Topic, topic_of};
 use quipu_engine::partition::Handle;
 use quipu_protocol::proto::v1::{CopyLag, CopyProgress, ErrorReason, ReportCopiesRequest};
 use quipu_protocol::types::LogId;
+use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep};
 
@@ -23,6 +25,7 @@ use super::partner::Partner;
 use super::wait_for_change;
 use crate::api::Context;
 use crate::control::group_lag::group_offsets;
+use crate::tasks::{Failures, Task};
 
 /// Time limit for the answer of the origin.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -34,35 +37,65 @@ const COPIES_MAX: usize = 1_000;
 /// origin. Lower offsets are reported at once.
 const NEEDED_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Reports the copies of each link. Runs forever.
-pub(crate) async fn report_copies(context: Context) {
-    let mut states = context.node().watch_state();
-    let mut running: HashMap<String, (Partner, AbortHandle)> = HashMap::new();
-    let mut tasks = JoinSet::new();
-    loop {
-        let state = states.borrow_and_update().clone();
-        context.copies().retain_links(|name| state.link(name).is_some());
-        running.retain(|name, (partner, task)| {
+/// Runs a [`Reporter`] for each link.
+pub(crate) struct Reporters {
+    context: Context,
+    states: watch::Receiver<Arc<State>>,
+    running: HashMap<String, (Partner, AbortHandle)>,
+    tasks: JoinSet<()>,
+}
+
+impl Reporters {
+    pub(crate) fn new(context: &Context) -> Self {
+        Self {
+            context: context.clone(),
+            states: context.node().watch_state(),
+            running: HashMap::new(),
+            tasks: JoinSet::new(),
+        }
+    }
+}
+
+impl Task for Reporters {
+    const NAME: &'static str = "link_reports";
+    const EFFECT: &'static str = "the lag of the link is unknown, and its origin keeps all records that this cluster may need";
+
+    async fn step(&mut self) -> Result<(), Failures> {
+        let state = self.states.borrow_and_update().clone();
+        self.context.copies().retain_links(|name| state.link(name).is_some());
+        self.running.retain(|name, (partner, task)| {
             let is_current = state.link(name).is_some_and(|link| Partner::of(link) == *partner);
             if !is_current {
                 task.abort();
             }
             is_current
         });
-        while tasks.try_join_next().is_some() {}
+        while self.tasks.try_join_next().is_some() {}
+        let mut failures = Failures::default();
         for link in state.links() {
+            if self.running.contains_key(&link.name) {
+                continue;
+            }
             let partner = Partner::of(link);
             let config = ClientConfig { timeout: RESPONSE_TIMEOUT, ..partner.client_config() };
-            let Ok(client) = Client::new(config) else { continue };
-            if !running.contains_key(&link.name) {
-                let context = context.clone();
-                let name = link.name.clone();
-                let reporter = Reporter { context, link: name, client, reported: HashMap::new() };
-                let task = tasks.spawn(reporter.run());
-                running.insert(link.name.clone(), (partner, task));
+            match Client::new(config) {
+                Ok(client) => {
+                    let context = self.context.clone();
+                    let name = link.name.clone();
+                    let reporter =
+                        Reporter { context, link: name, client, reported: HashMap::new() };
+                    let task =
+                        self.tasks.spawn(self.context.runner().guard(Self::NAME, reporter.run()));
+                    self.running.insert(link.name.clone(), (partner, task));
+                }
+                Err(error) => failures.add(format!("link {}", link.name), error),
             }
         }
-        wait_for_change(&mut states).await;
+        failures.into_result()
+    }
+
+    async fn wait(&mut self) {
+        wait_for_change(&mut self.states).await;
     }
 }
 
@@ -118,6 +151,7 @@ impl Reporter {
                     answers.for_each(|((copy, sent), lag)| self.note(copy, sent, lag));
                 }
                 Err(error) => {
+                    // Without answers, the lag of the link grows, and `quipu doctor` reports that.
                     tracing::debug!(link = link.name, %error, "cannot measure what copies lack");
                 }
             }

@@ -6,6 +6,7 @@
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 
+use quipu_engine::wait;
 use quipu_protocol::proto::limits::MESSAGE_BYTES_MAX;
 use quipu_protocol::proto::v1::produce_stream_response::Outcome;
 use quipu_protocol::proto::v1::{
@@ -42,7 +43,7 @@ impl Unsent {
 impl Drop for Unsent {
     fn drop(&mut self) {
         if let Some(response) = self.0.take() {
-            let _ = response.send(Err(CallError::unsent()));
+            wait::answer(response, Err(CallError::unsent()));
         }
     }
 }
@@ -91,6 +92,10 @@ impl ForwardStream {
         let requests = self.requests.clone();
         async move {
             let (response, outcome) = oneshot::channel();
+            #[expect(
+                clippy::let_underscore_must_use,
+                reason = "a dropped `Unsent` answers the caller"
+            )]
             let _ = requests.send((request, Unsent(Some(response)))).await;
             outcome
         }
@@ -107,7 +112,7 @@ async fn run(
     let left = waiting.lock().expect("no thread panics with the lock").take();
     for response in left.into_iter().flat_map(HashMap::into_values) {
         // The send fails only if the caller no longer waits.
-        let _ = response.send(Err(end.clone().into()));
+        wait::answer(response, Err(end.clone().into()));
     }
 }
 
@@ -153,7 +158,7 @@ fn complete(waiting: &Waiting, response: ProduceStreamResponse) {
     };
     if let Some(waiter) = waiter {
         // The send fails only if the caller no longer waits.
-        let _ = waiter.send(outcome);
+        wait::answer(waiter, outcome);
     }
 }
 

@@ -31,6 +31,7 @@ use super::backoff::Backoff;
 use super::bootstrap::Bootstrap;
 use super::channels::endpoint_of;
 use super::error::is_refused;
+use crate::tasks::Runner;
 
 /// Maximum number of frames that wait for one stream.
 const QUEUE_FRAMES_MAX: usize = 64;
@@ -91,6 +92,7 @@ struct Inner {
     bootstrap: Weak<Bootstrap>,
     arrivals: watch::Receiver<u64>,
     runtime: runtime::Handle,
+    runner: Runner,
     senders: RwLock<HashMap<(NodeId, PoolKind, Priority), mpsc::Sender<Frame>>>,
     refusals: LogLimit,
 }
@@ -115,6 +117,7 @@ impl Transport {
         own_address: String,
         bootstrap: &Arc<Bootstrap>,
         runtime: runtime::Handle,
+        runner: Runner,
     ) -> Self {
         let inner = Inner {
             cluster,
@@ -123,6 +126,7 @@ impl Transport {
             bootstrap: Arc::downgrade(bootstrap),
             arrivals: bootstrap.watch_arrivals(),
             runtime,
+            runner,
             senders: RwLock::default(),
             refusals: LogLimit::default(),
         };
@@ -155,7 +159,7 @@ impl Transport {
         let (sender, frames) = mpsc::channel(QUEUE_FRAMES_MAX);
         let inner = Arc::downgrade(&self.inner);
         let mut arrivals = self.inner.arrivals.clone();
-        self.inner.runtime.spawn(async move {
+        let stream = async move {
             let frames = Arc::new(Mutex::new(frames));
             let mut backoff = Backoff::new(RETRY_MIN, RETRY_MAX);
             let mut closed = None;
@@ -180,7 +184,8 @@ impl Transport {
                     Err(_) => {}
                 }
             }
-        });
+        };
+        self.inner.runtime.spawn(self.inner.runner.guard("raft_stream", stream));
         sender
     }
 }
@@ -201,6 +206,7 @@ impl Inner {
             }
             End::Broken { status, .. } if note_outdated(&node, status) => {}
             End::Broken { address, status } => {
+                // The heartbeats fail as well, and `quipu doctor` reports their error.
                 tracing::debug!(%to, %address, %status, "a stream to another node ended");
                 *closed = Some(address.clone());
             }

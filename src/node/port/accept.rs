@@ -296,7 +296,7 @@ impl AsyncWrite for TcpConnection {
     ) -> Poll<io::Result<usize>> {
         if self.is_long_distance.load(Ordering::Relaxed) {
             self.is_long_distance.store(false, Ordering::Relaxed);
-            // Not every kernel has BBR. The connection also works without it.
+            #[expect(clippy::let_underscore_must_use, reason = "not every kernel has BBR")]
             let _ = SockRef::from(tls::tcp(&self.stream)).set_tcp_congestion(b"bbr");
         }
         let written = Pin::new(&mut self.stream).poll_write_vectored(cx, slices);
@@ -422,7 +422,7 @@ impl Acceptor {
                         is_long_distance,
                         silence: Silence::default(),
                     };
-                    // The send fails only while the server shuts down.
+                    #[expect(clippy::let_underscore_must_use, reason = "the server shuts down")]
                     let _ = acceptor.ready.send(Ok(conn)).await;
                 }
                 Ok(Err(error)) => acceptor.note_failure(&error, from),
@@ -447,7 +447,7 @@ impl Acceptor {
         if let Decision::Admitted { permit } = decision
             && let Some(kafka) = self.others.kafka.get()
         {
-            // The send fails only while the server shuts down.
+            #[expect(clippy::let_underscore_must_use, reason = "the server shuts down")]
             let _ = kafka.send(KafkaConnection { stream, received, permit }).await;
         }
     }

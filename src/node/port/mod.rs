@@ -27,6 +27,7 @@ use std::time::Duration;
 
 use futures_util::future::{FutureExt as _, NeverError};
 use http_body_util::BodyExt as _;
+use quipu_engine::wait;
 use quipu_protocol::proto::Method;
 use quipu_protocol::tls::NodeTls;
 use quipu_protocol::types::NodeId;
@@ -235,9 +236,9 @@ fn services() -> impl Iterator<Item = &'static str> {
     Method::public_services().into_iter().chain([""])
 }
 
-async fn stopped(mut stops: watch::Receiver<bool>) {
+async fn stopped(stops: watch::Receiver<bool>) {
     // A dropped sender stops the port as well.
-    let _ = stops.wait_for(|stop| *stop).await;
+    wait::for_value(stops, |stop| *stop).await;
 }
 
 /// The services of one port: the API once the node runs, and the others from the start.
@@ -359,7 +360,7 @@ impl PortService {
             let response = answering.await;
             // The closure owns the permit, so the call counts until its response is dropped.
             let hold = move |status: Status| {
-                let _ = &permit;
+                let _held = &permit;
                 status
             };
             response.map(|body| Body::new(body.map_err(hold)))

@@ -2,7 +2,7 @@
 
 use quipu_protocol::proto::v1::{
     DescribeNodeResponse, ErrorReason, Finding, OffsetRange, QuarantinedLog, RefusedCall,
-    StoppedReplica, UncompactedPartition,
+    StoppedReplica, TaskFailure, UncompactedPartition,
 };
 use quipu_protocol::types::text::{bytes, count, time};
 
@@ -45,6 +45,7 @@ pub(super) fn check(described: &DescribeNodeResponse) -> Vec<Finding> {
     let stopped = described.stopped_replicas.iter();
     findings.extend(stopped.map(|stopped| of_stopped(&about, stopped)));
     findings.extend(described.uncompacted_partitions.iter().map(of_uncompacted));
+    findings.extend(described.task_failures.iter().map(|failure| of_task(&about, failure)));
     findings.extend(of_quarantine(&about, &described.quarantined_logs));
     findings.extend(of_limits(&about, described));
     findings.extend(described.refused_calls.iter().map(of_refused));
@@ -56,16 +57,6 @@ fn of_certificates(about: &str, described: &DescribeNodeResponse) -> Vec<Finding
     if !described.tls_error.is_empty() {
         let what = format!("changed TLS files are not used: {}", described.tls_error);
         let remedy = "correct the files in `tls.dir`; until then the node uses the former ones";
-        findings.push(Finding::problem(about, what, remedy));
-    }
-    if !described.bucket_error.is_empty() {
-        let remedy = "see `quipu cluster bucket`; meanwhile, new records have no backup, and stay on the disks until these are full";
-        findings.push(Finding::problem(about, described.bucket_error.clone(), remedy));
-    }
-    if !described.oidc_error.is_empty() {
-        let what =
-            format!("cannot fetch the keys of the OpenID Connect issuer: {}", described.oidc_error);
-        let remedy = "check the issuer and the settings `oidc.*`; until then, only tokens with known keys work";
         findings.push(Finding::problem(about, what, remedy));
     }
     let expires_ms = described.certificate_expires_ms;
@@ -120,6 +111,16 @@ fn of_stopped(node: &str, stopped: &StoppedReplica) -> Finding {
         "remove the cause, then restart the node"
     };
     Finding::problem(&about, what, remedy)
+}
+
+fn of_task(node: &str, failure: &TaskFailure) -> Finding {
+    let TaskFailure { task, subject, error, effect, .. } = failure;
+    let remedy = format!("remove the cause, and the task continues by itself; meanwhile, {effect}");
+    if subject.is_empty() {
+        Finding::problem(node, format!("the task {task} fails: {error}"), remedy)
+    } else {
+        Finding::problem(subject, format!("the task {task} fails on {node}: {error}"), remedy)
+    }
 }
 
 fn of_uncompacted(partition: &UncompactedPartition) -> Finding {
@@ -197,7 +198,8 @@ mod tests {
     #[test]
     fn a_sound_node_gives_no_findings_and_each_fault_one() {
         assert_eq!(check(&described(1)), []);
-        let faults: [fn(&mut DescribeNodeResponse); 11] = [
+        let faults: [fn(&mut DescribeNodeResponse); 12] = [
+            |node| node.task_failures = vec![Default::default()],
             |node| node.disk_failed = true,
             |node| node.disk_hanging = true,
             |node| node.disk_free_bytes = 15,

@@ -63,7 +63,8 @@ pub(crate) async fn push_queues(context: Context, connector: Connector) {
         senders.update(assignments(&context, &state), |assignment, stop| {
             let slot = |n| slots.entry((assignment.queue, n)).or_default().clone();
             let slots = (0..assignment.slots).map(slot).collect();
-            sender::run(context.clone(), connector.clone(), assignment, slots, stop)
+            let sending = sender::run(context.clone(), connector.clone(), assignment, slots, stop);
+            context.runner().guard(sender::TASK, sending)
         });
         slots.retain(|_, slot| Arc::strong_count(slot) > 1);
         if timeout_at(next_tick(CHECK_INTERVAL), states.changed()).await.is_ok() {

@@ -19,15 +19,18 @@ use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 use super::{Assignment, Slot, request};
-use crate::api::Context;
 use crate::api::counters::add;
 use crate::api::endpoint::Endpoint;
 use crate::api::http_client::{Connection, Connector};
 use crate::api::queue::key_order::KeyOrders;
 use crate::api::queue::session::Session;
 use crate::api::queue::{receive, settle};
+use crate::api::{Context, Error};
 use crate::peer::{CallSource, RequestContext};
+use crate::tasks::{Failures, Status};
 
+/// The name of a sender among the tasks of a node.
+pub(super) const TASK: &str = "webhook";
 /// Pause after a call to the queue has failed.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// Limits for the pause that an endpoint requests.
@@ -42,14 +45,19 @@ pub(super) async fn run(
     slots: Vec<Slot>,
     stop: CancellationToken,
 ) {
+    let status = context.runner().register(TASK, "the webhook gets no records, or gets some twice");
     let Ok(endpoint) = Endpoint::parse(&assignment.push.url) else {
-        return tracing::error!(queue = assignment.name, "the URL of a webhook is invalid");
+        tracing::error!(queue = assignment.name, "the URL of a webhook is invalid");
+        let subject = format!("group {}", assignment.name);
+        status.end_step(Err(Failures::about(subject, "the URL is invalid; set it again")));
+        return stop.cancelled().await;
     };
     let memory =
         context.counters().client_memory.get().cloned().unwrap_or_else(ClientMemory::unlimited);
     let sender = Sender {
         context,
         connector,
+        status,
         assignment,
         endpoint: Arc::new(endpoint),
         orders: KeyOrders::default(),
@@ -68,6 +76,8 @@ pub(super) async fn run(
 struct Sender {
     context: Context,
     connector: Arc<Connector>,
+    /// The results of the calls to the queue. The queue itself has the failures of the endpoint.
+    status: Arc<Status>,
     assignment: Assignment,
     endpoint: Arc<Endpoint>,
     orders: KeyOrders,
@@ -137,13 +147,12 @@ impl Sender {
             ..ReceiveRequest::default()
         };
         while !self.is_stopping() {
-            match receive::receive(&self.context, &self.orders, &self.session, &request, call())
-                .await
-            {
-                Ok(mut response) => return response.deliveries.pop(),
-                Err(error) => {
-                    tracing::debug!(%error, queue = request.group, "cannot lease a record for a webhook now");
-                }
+            let received =
+                receive::receive(&self.context, &self.orders, &self.session, &request, call())
+                    .await;
+            self.report(&received);
+            if let Ok(mut response) = received {
+                return response.deliveries.pop();
             }
             request.repetition += 1;
             sleep(RETRY_PAUSE).await;
@@ -248,11 +257,19 @@ impl Sender {
                     settle::nack(&self.context, nack, call()).await.map(drop)
                 }
             };
+            self.report(&settled);
             if settled.is_ok() || Instant::now() >= until {
                 return;
             }
             sleep(RETRY_PAUSE).await;
         }
+    }
+
+    fn report<T>(&self, result: &Result<T, Error>) {
+        self.status.end_step(match result {
+            Ok(_) => Ok(()),
+            Err(error) => Err(Failures::about(format!("group {}", self.assignment.name), error)),
+        });
     }
 
     /// Returns false if the queue was paused, or its webhook was changed or removed.

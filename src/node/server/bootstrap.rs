@@ -368,6 +368,7 @@ async fn join(joining: &Joining<'_>, readiness: &Readiness) -> Result<u64, Boots
                     readiness.wait_for(format!("waiting for the registration: {rejection}"));
                 }
                 Err(error) => {
+                    // The readiness probe and `quipu doctor` show the error.
                     tracing::debug!(%address, %error, "cannot join the cluster yet; trying again");
                     readiness.wait_for(format!("waiting for the registration: {error}"));
                 }

@@ -83,6 +83,11 @@ impl Snapshot {
         self.raft().dropped().into_iter().map(|(reason, n)| series(reason.name(), n)).collect()
     }
 
+    fn task_failures(&self) -> Vec<Series> {
+        let counts = self.context.runner().count_failures();
+        counts.into_iter().map(|(task, count)| series(task, count)).collect()
+    }
+
     fn is_alive(&self, id: NodeId) -> bool {
         self.node().liveness().is_alive(id, ALIVE_WITHIN)
     }
@@ -680,6 +685,11 @@ static METRICS: &[CollectedMetric<Snapshot>] = &[
         Read::Gauge(|s| {
             s.context.issuer().is_some_and(|issuer| issuer.fetch_error().is_some()).into()
         }),
+    ),
+    CollectedMetric::new(
+        "quipu_task_failures",
+        "Failures of a background task that have lasted for ten seconds, one for each partition, group or link. `quipu doctor` shows the errors",
+        Read::Gauges(&["task"], Snapshot::task_failures),
     ),
     CollectedMetric::new(
         "quipu_bucket_requests",

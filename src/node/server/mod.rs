@@ -9,8 +9,7 @@
 //! | `metrics` | collects the metrics of the node |
 //! | `runtime` | starts all threads of the async runtime |
 //! | `service_manager` | tells systemd when the node is ready |
-//!
-//! `control` has the background tasks.
+//! | `tasks` | lists and starts the background tasks |
 
 mod bootstrap;
 mod capacity;
@@ -19,6 +18,7 @@ mod ports;
 mod run;
 mod runtime;
 mod service_manager;
+mod tasks;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -30,8 +30,8 @@ use quipu_engine::raft::{AgreedClock, OnFatal, ShardPoolConfig};
 use quipu_engine::storage::fs::Fs;
 use quipu_engine::storage::fs::os::OsFs;
 use quipu_engine::storage::{self, DataDir};
+use quipu_engine::wait;
 use quipu_protocol::tls::{NodeTls, TlsError};
-use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout};
@@ -42,18 +42,14 @@ pub use self::metrics::catalog as metrics_catalog;
 use self::ports::{Listeners, Ports};
 pub use self::run::run;
 pub use self::runtime::start_runtime;
+use crate::api::Context;
 use crate::api::endpoint::AllowList;
 use crate::api::http_client::Connector;
-use crate::api::{Context, audit};
 use crate::config::ServerConfig;
 use crate::control::reassignment::ReassignmentTask;
-use crate::control::{
-    IsReady, Readiness, clock, compaction, coordinator, disk, heartbeat, issuer, measurements,
-    membership, readiness, reconciler, records, rejoin, retention, scan, scrub, subscriptions,
-    transactions, upgrade,
-};
+use crate::control::{IsReady, Readiness, heartbeat, membership, readiness};
 use crate::peer::{Bootstrap, Channels, PoolKind, Transport};
-use crate::{link, push};
+use crate::tasks::Runner;
 
 /// Time for which running calls may continue when a node stops.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(2);
@@ -117,7 +113,6 @@ pub struct Server {
     addresses: Addresses,
     drain_timeout: Duration,
     ready: IsReady,
-    fatal: watch::Receiver<Option<String>>,
     ports: Ports,
     transport: Transport,
     tasks: JoinSet<()>,
@@ -166,7 +161,6 @@ impl Server {
         let connectors = Connectors::new(&config)?;
         let listeners = Listeners::bind(&config)?;
         let addresses = listeners.addresses();
-        let (fatal_sender, fatal) = watch::channel(None);
         let opened = Prepared::open(&config, fs).await?;
         let (readiness, ready) = Readiness::starting();
         let mut ports = Ports::serve(&config, listeners, &opened, ready.clone()).await?;
@@ -174,18 +168,16 @@ impl Server {
         let identity = bootstrap::recover_metadata(&opened.bootstrap, &opened.dir).await?;
         readiness.wait_for("the node does not know the cluster's state yet");
         let peer_address = registration.peer_address.clone();
-        let (node, transport) =
-            start_node(&config, &opened, identity, peer_address, &fatal_sender).await?;
+        let (node, transport) = start_node(&config, &opened, identity, peer_address).await?;
         opened.bootstrap.open(node.clone());
         let limits = config.limits.clone();
         let counters = ports.counters.clone();
         let metrics = ports.metrics.clone();
         let channels = opened.bootstrap.channels().clone();
-        let context = Context::new(node.clone(), channels, limits, &config.oidc, counters, metrics);
-        let fatal_sender = Arc::new(fatal_sender);
-        let mut tasks =
-            start_tasks(&config, &context, registration, readiness, connectors, &fatal_sender);
-        tasks.spawn(capacity.report(node.clone()));
+        let runner = opened.runner.clone();
+        let context =
+            Context::new(node.clone(), channels, limits, &config.oidc, counters, metrics, runner);
+        let tasks = tasks::start(&config, &context, registration, readiness, connectors, capacity);
         metrics::connect(&ports.samples, context.clone(), ready.clone());
         ports.open(&context, config.kafka, ready.clone());
         let reassignment = ReassignmentTask::new(context.clone());
@@ -197,7 +189,6 @@ impl Server {
             addresses,
             drain_timeout,
             ready,
-            fatal,
             ports,
             transport,
             tasks,
@@ -219,9 +210,8 @@ impl Server {
     ///
     /// Cancel safe: it has no effect but the wait.
     pub async fn wait_until_ready(&self) {
-        let mut ready = self.ready.clone();
         // The sender is dropped only if the node has failed, which `failed` reports.
-        let _ = ready.wait_for(Result::is_ok).await;
+        wait::for_value(self.ready.clone(), Result::is_ok).await;
     }
 
     /// Waits until the node has to be stopped and started again with the same configuration, because
@@ -236,11 +226,7 @@ impl Server {
     ///
     /// Cancel safe: it has no effect but the wait.
     pub async fn failed(&self) -> String {
-        let mut fatal = self.fatal.clone();
-        match fatal.wait_for(Option::is_some).await {
-            Ok(reason) => reason.clone().expect("the wait ended with a reason"),
-            Err(_) => "the node's tasks ended".to_owned(),
-        }
+        self.context.runner().node_ended().await
     }
 
     /// Stops the node: waits for replicas on other nodes that have to catch up, transfers leaderships, lets
@@ -315,6 +301,7 @@ struct Prepared {
     dir: Arc<DataDir>,
     bootstrap: Arc<Bootstrap>,
     tls: Option<Arc<NodeTls>>,
+    runner: Runner,
 }
 
 impl Prepared {
@@ -331,7 +318,7 @@ impl Prepared {
         let (dir, identity) = opened.await.expect("opening a directory does not panic")?;
         let channels = Arc::new(Channels::new(tls.clone()));
         let bootstrap = Arc::new(Bootstrap::new(dir.clone(), identity, channels));
-        Ok(Self { dir, bootstrap, tls })
+        Ok(Self { dir, bootstrap, tls, runner: Runner::new(config.injects_task_failures) })
     }
 }
 
@@ -401,17 +388,16 @@ async fn start_node(
     opened: &Prepared,
     identity: Identity,
     peer_address: String,
-    fatal: &watch::Sender<Option<String>>,
 ) -> Result<(Arc<Node>, Transport), ServeError> {
     let cluster = identity.cluster.as_ref().expect("the node has just joined a cluster");
     let cluster = cluster.cluster_id();
     let node = config.node_id;
     let runtime = tokio::runtime::Handle::current();
-    let transport = Transport::new(cluster, peer_address, &opened.bootstrap, runtime);
-    let fatal = fatal.clone();
-    let on_fatal: OnFatal = Arc::new(move |error: &storage::Error| {
-        fatal.send_replace(Some(error.to_string()));
-    });
+    let runner = opened.runner.clone();
+    let transport =
+        Transport::new(cluster, peer_address, &opened.bootstrap, runtime, runner.clone());
+    let on_fatal: OnFatal =
+        Arc::new(move |error: &storage::Error| runner.end_node(error.to_string()));
     let has_several_workers = tokio::runtime::Handle::current().metrics().num_workers() > 1;
     let clock = AgreedClock::default();
     clock.set_ahead_ms(None);
@@ -438,99 +424,4 @@ async fn start_node(
     let node = started.await.expect("starting a node does not panic")?;
     node.addresses().set_seeds(config.seeds.iter().cloned());
     Ok((Arc::new(node), transport))
-}
-
-fn start_tasks(
-    config: &ServerConfig,
-    context: &Context,
-    registration: cluster::command::Node,
-    readiness: Arc<Readiness>,
-    connectors: Connectors,
-    fatal: &Arc<watch::Sender<Option<String>>>,
-) -> JoinSet<()> {
-    let (found, present) = watch::channel(None);
-    let node = context.node();
-    let proposer = context.proposer().clone();
-    let mut tasks = Tasks { set: JoinSet::new(), fatal: fatal.clone() };
-    let at = node.clone();
-    tasks.spawn(async move { at.follow().await });
-    let channels = context.channels().clone();
-    let ready = readiness.clone();
-    tasks.spawn(reconciler::wait_for_metadata(proposer.clone(), channels, found, ready));
-    let failing = fatal.clone();
-    let fail = move |reason: &str| drop(failing.send_replace(Some(reason.to_owned())));
-    let current = present.clone();
-    let published = readiness.clone();
-    tasks.spawn(reconciler::reconcile(node.clone(), proposer.clone(), current, published, fail));
-    let at = node.clone();
-    tasks.spawn(async move { readiness.follow(&at).await });
-    tasks.spawn(rejoin::rejoin(context.clone(), registration.clone()));
-    let at = node.clone();
-    let failing = fatal.clone();
-    tasks.spawn(async move {
-        if let Err(rejection) = reconciler::register(at, proposer, registration, present).await {
-            failing.send_replace(Some(rejection.to_string()));
-        }
-    });
-    tasks.spawn(clock::record(context.clone()));
-    tasks.spawn(retention::retain(context.clone(), config.retention_interval));
-    tasks.spawn(compaction::compact(context.clone(), config.compaction));
-    tasks.spawn(records::copy_missing(context.clone()));
-    tasks.spawn(transactions::resolve_open(context.clone()));
-    tasks.spawn(transactions::finish_unfinished(context.clone()));
-    let at = node.clone();
-    let scrub_interval = config.scrub_interval;
-    tasks.spawn(async move { scrub::scrub(&at, scrub_interval).await });
-    tasks.spawn(disk::watch(node.clone(), config.raft.slow_disk_timeout));
-    tasks.spawn(measurements::measure(context.clone()));
-    tasks.spawn(coordinator::publish_groups(context.clone()));
-    tasks.spawn(coordinator::expire_members(context.clone()));
-    tasks.spawn(coordinator::forget(context.clone()));
-    tasks.spawn(coordinator::coordinate(context.clone()));
-    tasks.spawn(scan::scan_queues(context.clone()));
-    tasks.spawn(subscriptions::remove_ended(context.clone()));
-    tasks.spawn(push::push_queues(context.clone(), connectors.webhooks));
-    tasks.spawn(issuer::follow_keys(context.clone(), connectors.issuer));
-    tasks.spawn(audit::flush_regularly(context.clone()));
-    crate::bucket::tasks(context, config.storage.segment_bytes)
-        .into_iter()
-        .for_each(|task| tasks.spawn(task));
-    tasks.spawn(heartbeat::announce(context.clone()));
-    tasks.spawn(ReassignmentTask::new(context.clone()).run());
-    tasks.spawn(membership::control(context.clone()));
-    tasks.spawn(upgrade::finalize(context.clone()));
-    tasks.spawn(link::follow::check_owners(context.clone()));
-    tasks.spawn(link::follow::follow_clusters(context.clone()));
-    tasks.spawn(link::copy::copy_partitions(context.clone()));
-    tasks.spawn(link::reports::report_copies(context.clone()));
-    tasks.spawn(link::hand_over::continue_hand_overs(context.clone()));
-    tasks.spawn(link::roles::follow_roles(context.clone()));
-    tasks.set
-}
-
-/// The tasks that a node needs.
-struct Tasks {
-    set: JoinSet<()>,
-    fatal: Arc<watch::Sender<Option<String>>>,
-}
-
-impl Tasks {
-    fn spawn(&mut self, task: impl Future<Output = ()> + Send + 'static) {
-        let alarm = StopOnPanic(self.fatal.clone());
-        self.set.spawn(async move {
-            task.await;
-            drop(alarm);
-        });
-    }
-}
-
-/// Stops the node if one of its tasks panics.
-struct StopOnPanic(Arc<watch::Sender<Option<String>>>);
-
-impl Drop for StopOnPanic {
-    fn drop(&mut self) {
-        if std::thread::panicking() {
-            self.0.send_replace(Some("a task of the node panicked".to_owned()));
-        }
-    }
 }

@@ -7,6 +7,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use quipu_engine::shutdown::Shutdown;
 use quipu_engine::telemetry::http::Probes;
 use quipu_engine::telemetry::{self, Metrics, SampleSource};
+use quipu_engine::wait;
 use quipu_protocol::tls::NodeTls;
 use quipu_protocol::types::now_ms;
 use tokio::net::TcpListener;
@@ -118,23 +119,30 @@ impl Ports {
         );
         let api = api.await;
         let (stop, stops) = watch::channel(false);
+        let runner = &opened.runner;
         let mut tasks = JoinSet::new();
         if let Some(tls) = opened.tls.clone() {
-            tasks.spawn(reload_tls(tls, stops.clone()));
+            tasks.spawn(runner.guard("tls_reload", reload_tls(tls, stops.clone())));
         }
-        tasks.spawn(api.serve_peers(peers, stops));
+        tasks.spawn(runner.guard("peer_port", api.serve_peers(peers, stops)));
         let (release, released) = watch::channel(false);
         let mut open = JoinSet::new();
-        open.spawn(api.serve_clients(clients, released));
+        open.spawn(runner.guard("client_port", api.serve_clients(clients, released)));
         let bootstrap = opened.bootstrap.clone();
         let state = is_ready.clone();
         let drain_timeout = config.drain_timeout;
-        tasks.spawn(service_manager::report(bootstrap, state, shutdown.clone(), drain_timeout));
+        tasks.spawn(runner.guard(
+            "systemd",
+            service_manager::report(bootstrap, state, shutdown.clone(), drain_timeout),
+        ));
         if let (Some(listener), Some(address)) = (listeners.http, addresses.http) {
             let listener = tokio_listener(listener, address)?;
             let connections_max = config.http_connections_max;
             let limits = telemetry::http::Limits { connections_max, ..Default::default() };
-            tasks.spawn(telemetry::http::serve(listener, limits, metrics.clone(), probes));
+            tasks.spawn(runner.guard(
+                "http_port",
+                telemetry::http::serve(listener, limits, metrics.clone(), probes),
+            ));
         }
         let tls = opened.tls.clone();
         Ok(Self {
@@ -159,9 +167,11 @@ impl Ports {
         self.api.open(context, access, server.clone());
         if let Some(server) = server {
             let connections = self.api.accept_kafka();
-            self.tasks.spawn(serve_kafka(server, connections, self.stop.subscribe()));
+            let serving = serve_kafka(server, connections, self.stop.subscribe());
+            self.tasks.spawn(context.runner().guard("kafka", serving));
         }
-        self.tasks.spawn(self.api.report_health(context.clone(), is_ready));
+        let reporting = self.api.report_health(context.clone(), is_ready);
+        self.tasks.spawn(context.runner().guard("health", reporting));
     }
 
     /// Reports on the HTTP port that the node is about to stop.
@@ -198,7 +208,7 @@ impl Ports {
         self.stop.send_replace(true);
         let ended = async { while self.tasks.join_next().await.is_some() {} };
         // Streams that do not end in time are aborted.
-        let _ = tokio::time::timeout(limit, ended).await;
+        wait::at_most(limit, ended).await;
         self.tasks.shutdown().await;
         // The metrics and the node hold each other. Both would stay in memory when the node starts again.
         self.samples.clear();
@@ -217,8 +227,7 @@ async fn reload_tls(tls: Arc<NodeTls>, mut stops: watch::Receiver<bool>) {
         let files = tls.clone();
         // The disk can hang.
         let reloaded = spawn_blocking(move || files.reload()).await;
-        let Ok(reloaded) = reloaded else { return };
-        match reloaded {
+        match reloaded.expect("reading the TLS files does not panic") {
             Ok(true) => tracing::info!("new connections use the changed TLS files"),
             Ok(false) => {}
             Err(error) => {

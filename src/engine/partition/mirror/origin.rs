@@ -204,7 +204,7 @@ pub(in crate::partition) fn copy_start_after(
         reader.read(tip.index + 1, index, READ_BYTES, Access::Blocking, &mut entries)?;
         for entry in entries {
             // A rejected command has no effect, as when the replicas applied it.
-            let _ = state.apply(&entry.header, &entry.payload);
+            let _applied = state.apply(&entry.header, &entry.payload);
             tip = entry.header.tip();
         }
     }

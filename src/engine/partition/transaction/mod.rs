@@ -257,7 +257,7 @@ impl State {
             } else {
                 Settlement::Release(NEXT_LEASE_MS)
             };
-            // The queue may have been reset or deleted in the meantime.
+            #[expect(clippy::let_underscore_must_use, reason = "the queue was reset or deleted")]
             let _ = self.groups.set_leases(&settle, settlement, context);
         }
         for commit in offsets.into_iter().filter(|_| end.is_committed) {

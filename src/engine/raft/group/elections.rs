@@ -146,7 +146,7 @@ impl Group {
     fn end_change(&mut self, now_ms: i64) {
         let stays = self.membership.voters.contains(&self.replica);
         if stays {
-            // If the proposal is rejected, the next tick tries again.
+            #[expect(clippy::let_underscore_must_use, reason = "the next tick tries again")]
             let _ = self.propose_step(&Change::Leave, now_ms);
         } else {
             self.rare_events.leaving_hand_overs += u64::from(self.transfer_leadership(0));
@@ -337,7 +337,7 @@ impl Group {
         let is_due = self.ticks >= candidacy.next_tick && !is_candidate;
         if is_due && self.is_running() && self.node.raft.promotable() && self.may_campaign() {
             self.candidacy = Some(Candidacy { next_tick: self.ticks + 1, ..candidacy });
-            // The library only logs its refusals.
+            #[expect(clippy::let_underscore_must_use, reason = "the next tick tries again")]
             let _ = self.node.campaign();
         }
     }

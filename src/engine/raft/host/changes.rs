@@ -27,7 +27,7 @@ impl Default for ChangeFeed {
 
 impl ChangeFeed {
     pub(super) fn send(&self, log: Option<LogId>) {
-        // Fails if no task has subscribed.
+        #[expect(clippy::let_underscore_must_use, reason = "no task has subscribed")]
         let _ = self.0.send(log);
     }
 

@@ -46,6 +46,7 @@ use crate::raft::persist::Disk;
 use crate::raft::shard::Shard;
 use crate::raft::state_machine::{RequestId, StateMachine};
 use crate::storage::{self, AbortOnPanic, DataDir};
+use crate::wait;
 
 /// Maximum number of steps in one run, so that inline callers can continue soon.
 const STEPS_MAX: usize = 4;
@@ -289,11 +290,11 @@ impl<M: StateMachine> EventLoop<M> {
             if let Some(permit) = reply.permit.filter(|_| !M::is_final(&response)) {
                 self.permits.insert(request_id, permit);
             }
-            let _ = reply.sender.send(response);
+            wait::answer(reply.sender, response);
         }
         for (request_id, decision) in self.out.decisions.drain(..) {
             if let Some(reply) = self.decisions.remove(&request_id) {
-                let _ = reply.send(decision);
+                wait::answer(reply, decision);
             }
         }
     }

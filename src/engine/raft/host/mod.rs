@@ -279,6 +279,7 @@ where
     /// so the caller must repeat it as long as the node refuses connections.
     pub fn node_ended(&self, node: NodeId) {
         for mailbox in &self.mailboxes {
+            #[expect(clippy::let_underscore_must_use, reason = "the caller repeats the notice")]
             let _ = mailbox.send(Command::Input(Input::Ended(node)));
         }
     }
@@ -286,6 +287,7 @@ where
     /// Makes a new group on this node elect its leader without waiting for a timeout. If the shard
     /// is overloaded, the timeout applies.
     pub fn campaign(&self, group: LogId) {
+        #[expect(clippy::let_underscore_must_use, reason = "the election timeout applies")]
         let _ = self.mailbox(group).send(Command::Input(Input::Campaign(group)));
     }
 
@@ -335,6 +337,7 @@ where
             let is_here = |group: &LogId| shard_of(*group, self.mailboxes.len()) == shard;
             let groups: Vec<_> = groups.iter().copied().filter(is_here).collect();
             if !groups.is_empty() && !mailbox.is_blocked() {
+                #[expect(clippy::let_underscore_must_use, reason = "the next round repeats it")]
                 let _ = mailbox.send(Command::Retain(groups));
             }
         }
@@ -397,7 +400,7 @@ impl<M: StateMachine> ShardPool<M> {
     pub fn stop(&self) {
         let mut threads = self.threads.lock().expect("no thread panics while it holds the lock");
         for mailbox in &self.mailboxes {
-            // A shard that has stopped already ignores this.
+            #[expect(clippy::let_underscore_must_use, reason = "the shard has stopped already")]
             let _ = mailbox.send_blocking(Command::Stop);
         }
         for thread in threads.drain(..) {
@@ -448,7 +451,7 @@ fn report_to<M: StateMachine>(mailboxes: Vec<Arc<Mailbox<M>>>) -> impl Fn(storag
             } else {
                 mailbox.send_blocking(command)
             };
-            // A stopped shard needs no result.
+            #[expect(clippy::let_underscore_must_use, reason = "a stopped shard needs no result")]
             let _ = sent;
         }
     }
@@ -462,8 +465,8 @@ fn read_in_background<M: StateMachine>(
     loop {
         let job = jobs.lock().expect("no reader thread panics while it holds the lock").recv();
         let Ok(job) = job else { return };
-        // A stopped shard needs no result.
         if let Some(input) = job.read() {
+            #[expect(clippy::let_underscore_must_use, reason = "a stopped shard needs no result")]
             let _ = mailboxes[job.shard].send_blocking(Command::Input(input));
         }
     }

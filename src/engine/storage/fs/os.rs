@@ -245,6 +245,7 @@ impl Drop for OsLock {
     fn drop(&mut self) {
         // Closing the file is not enough. If another thread starts a program, the child has a copy of the descriptor
         // until it calls exec, and the lock lasts as long as any copy.
+        #[expect(clippy::let_underscore_must_use, reason = "closing the file unlocks it later")]
         let _ = rustix::fs::flock(&self.0, FlockOperation::Unlock);
     }
 }

@@ -18,10 +18,10 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use quipu_engine::cluster::State;
+use quipu_engine::wait;
 use quipu_protocol::proto::Method;
 use quipu_protocol::proto::access::{Guarded, Need, Permission};
 use quipu_protocol::tls::NodeTls;
-use tokio::time::timeout;
 
 pub(crate) use self::login::{Credential, Principal};
 pub(crate) use self::oidc::Issuer;
@@ -246,7 +246,7 @@ impl Caller {
             let mut needs = Vec::new();
             request.needs(&mut |need| needs.push(need.into_owned()));
             if !needs.is_empty() {
-                // Only the first request counts.
+                #[expect(clippy::let_underscore_must_use, reason = "only the first request counts")]
                 let _ = self.needs.set(needs);
             }
         }
@@ -286,7 +286,7 @@ impl Caller {
                 return error;
             }
             // `changed` cannot fail, because this call keeps the node alive.
-            let _ = timeout(CHECK_INTERVAL, states.changed()).await;
+            wait::at_most(CHECK_INTERVAL, states.changed()).await;
         }
     }
 

@@ -91,13 +91,9 @@ impl View {
 
     /// Removes the findings about the objects of other teams.
     pub(crate) fn limit_problems(&self, findings: &mut Vec<Finding>) {
-        // A subject is like `orders/3`, `group billing` or `cluster`.
-        let is_shown = |about: &String| match (about.split_once(' '), about.split_once('/')) {
-            (Some((kind, name)), _) => self.has(kind, name),
-            (None, Some((topic, _))) => self.has_topic(topic),
-            (None, None) => about == "cluster" || self.has_topic(about),
-        };
-        findings.iter_mut().for_each(|finding| finding.about.retain(is_shown));
+        for finding in findings.iter_mut() {
+            finding.about.retain(|subject| self.has_subject(subject));
+        }
         findings.retain(|finding| self.is_complete() || !finding.about.is_empty());
     }
 
@@ -107,6 +103,17 @@ impl View {
         node.quarantined_logs.retain(|log| self.has_topic(&log.topic));
         node.uncompacted_partitions.retain(|partition| self.has_topic(&partition.topic));
         node.refused_calls.retain(|call| self.has_user(&call.client));
+        node.task_failures
+            .retain(|failure| failure.subject.is_empty() || self.has_subject(&failure.subject));
+    }
+
+    /// Returns true if the user sees the subject of a finding, such as `orders/3`, `group billing` or `cluster`.
+    fn has_subject(&self, subject: &str) -> bool {
+        match (subject.split_once(' '), subject.split_once('/')) {
+            (Some((kind, name)), _) => self.has(kind, name),
+            (None, Some((topic, _))) => self.has_topic(topic),
+            (None, None) => subject == "cluster" || self.has_topic(subject),
+        }
     }
 
     /// Returns true if the user sees an object. Objects of other kinds, such as nodes, are the same for all teams.
@@ -116,7 +123,7 @@ impl View {
             "topic" => self.has_topic(name),
             "group" => view.state.groups().named(name).is_some_and(|group| self.has_group(group)),
             "user" | "client" => self.has_user(name),
-            "link" => false,
+            "link" | "backup" => false,
             _ => true,
         }
     }

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use quipu_engine::cluster::bucket::BucketMode;
+use quipu_engine::wait;
 use quipu_protocol::proto::internal::{UploadTailRequest, UploadTailResponse};
 use tokio::sync::watch;
-use tokio::time::timeout;
 
 use crate::api::{Context, Error};
 use crate::peer::RequestContext;
@@ -32,13 +32,13 @@ impl Flushes {
 
     /// Waits until a request is not served.
     pub(crate) async fn wait_for_request(&self) {
-        let _ = self.0.subscribe().wait_for(|(requested, served)| requested > served).await;
+        wait::for_value(self.0.subscribe(), |(requested, served)| requested > served).await;
     }
 
     async fn request(&self) {
         self.0.send_modify(|(requested, _)| *requested += 1);
         let (number, _) = *self.0.borrow();
-        let _ = self.0.subscribe().wait_for(|(_, served)| *served >= number).await;
+        wait::for_value(self.0.subscribe(), |(_, served)| *served >= number).await;
     }
 }
 
@@ -48,7 +48,7 @@ pub(crate) async fn serve(
     _: UploadTailRequest,
     _: RequestContext,
 ) -> Result<UploadTailResponse, Error> {
-    let _ = timeout(WAIT_MAX, context.bucket().flushes.request()).await;
+    wait::at_most(WAIT_MAX, context.bucket().flushes.request()).await;
     Ok(UploadTailResponse {})
 }
 
@@ -62,9 +62,10 @@ pub(crate) async fn flush_all(context: &Context, call: RequestContext) {
         if node.node_id() == context.node().id() {
             context.bucket().flushes.request().await;
         } else {
+            #[expect(clippy::let_underscore_must_use, reason = "a restore names missing records")]
             let _ = context.forward(node.node_id(), UploadTailRequest {}, call).await;
         }
     });
     let flushes: Vec<_> = flushes.collect();
-    let _ = timeout(WAIT_MAX.min(call.time_left() / 4), join_all(flushes)).await;
+    wait::at_most(WAIT_MAX.min(call.time_left() / 4), join_all(flushes)).await;
 }

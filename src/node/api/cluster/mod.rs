@@ -321,12 +321,16 @@ pub(crate) async fn transfer(
 async fn request_transfer(context: &Context, log: LogId, to: ReplicaId) {
     match context.route(log, None) {
         Route::Local(_) => {
-            // Repeats the transfer until it is done or the deadline is over.
+            #[expect(clippy::let_underscore_must_use, reason = "the caller repeats the transfer")]
             let _ = context.node().partition_shards().transfer(log, to);
         }
         Route::Remote(node) => {
             if let Ok(channel) = context.channel(node) {
                 let cluster = context.node().cluster();
+                #[expect(
+                    clippy::let_underscore_must_use,
+                    reason = "the caller repeats the transfer"
+                )]
                 let _ = peer::transfer_replica(channel, cluster, log, to).await;
             }
         }

@@ -10,14 +10,15 @@ use quipu_protocol::tls::NodeTls;
 use quipu_protocol::types::{LogId, now_ms};
 
 use super::{ALIVE_WITHIN, quarantine};
-use crate::api::access::Issuer;
 use crate::api::context::Context;
 use crate::api::counters::Obstacle;
 use crate::api::error::Error;
 use crate::peer::RequestContext;
+use crate::tasks::{Failure, LASTING};
 
 /// Maximum number of stopped replicas in a response, and of partitions that are not compacted.
 const REPLICAS_MAX: usize = 100;
+const TASK_FAILURES_MAX: usize = 1_000;
 
 /// Describes the node of `context`.
 pub(crate) async fn describe(
@@ -54,9 +55,23 @@ pub(crate) async fn describe(
         tls_error: tls_error.unwrap_or_default(),
         certificate_expires_ms: tls.and_then(NodeTls::certificate_expires_ms).unwrap_or(0),
         uncompacted_partitions: uncompacted(context),
-        bucket_error: context.bucket_error().unwrap_or_default(),
-        oidc_error: context.issuer().and_then(Issuer::fetch_error).unwrap_or_default(),
+        task_failures: task_failures(context),
     })
+}
+
+fn task_failures(context: &Context) -> Vec<api::TaskFailure> {
+    let mut described = Vec::new();
+    for failure in context.runner().failures(LASTING).into_iter().take(TASK_FAILURES_MAX) {
+        let Failure { task, effect, subject, error, age } = failure;
+        described.push(api::TaskFailure {
+            task: task.to_owned(),
+            subject,
+            error,
+            effect: effect.to_owned(),
+            duration_ms: age.as_millis() as u64,
+        });
+    }
+    described
 }
 
 /// Returns the replicas on this node that do not run.

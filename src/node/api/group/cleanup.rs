@@ -8,6 +8,7 @@ use crate::api::commands::execute;
 use crate::api::context::Context;
 use crate::api::error::Error;
 use crate::peer::{CallSource, RequestContext};
+use crate::tasks::Failures;
 
 /// Deletes the offsets of deleted groups from the partitions that this node leads.
 ///
@@ -15,8 +16,8 @@ use crate::peer::{CallSource, RequestContext};
 /// existed before. If the newest metadata does not contain it, it was deleted.
 ///
 /// # Errors
-/// The newest metadata is unavailable. No offsets were deleted.
-pub async fn delete_orphaned_offsets(context: &Context) -> Result<(), Error> {
+/// The newest metadata is unavailable, or some partitions keep their offsets.
+pub(crate) async fn delete_orphaned_offsets(context: &Context) -> Result<(), Failures> {
     let mut seen: Vec<(LogId, GroupId)> = Vec::new();
     for handle in context.node().registry().select(Handle::is_leader) {
         let positions = handle.group_positions().await?;
@@ -26,28 +27,24 @@ pub async fn delete_orphaned_offsets(context: &Context) -> Result<(), Error> {
         return Ok(());
     }
     if !context.refresh().await {
-        return Err(Error::NoLeader);
+        return Err(Error::NoLeader.into());
     }
     let state = context.node().state();
-    // A restore creates the groups of its topics last.
-    let is_hidden = |log| {
-        topic_of(log)
-            .and_then(|(id, _)| state.topic(id))
-            .is_some_and(|topic| topic.restore.is_some())
+    // A restore creates the groups of its topics last. A topic that has moved to another cluster accepts no commands.
+    let is_left_alone = |log| {
+        topic_of(log).and_then(|(id, _)| state.topic(id)).is_some_and(|topic| {
+            topic.restore.is_some() || (!topic.accepts_records() && topic.origin().is_none())
+        })
     };
-    seen.retain(|(log, group)| state.groups().get(*group).is_none() && !is_hidden(*log));
-    let commands = seen.into_iter().map(|(log, group)| (log, Command::DeleteGroup(group)));
-    for outcome in execute(
-        context,
-        commands.collect(),
-        RequestContext::for_stream_item(CallSource::LOCAL_ONLY),
-    )
-    .await
-    {
+    seen.retain(|(log, group)| state.groups().get(*group).is_none() && !is_left_alone(*log));
+    let commands = seen.iter().map(|(log, group)| (*log, Command::DeleteGroup(*group)));
+    let call = RequestContext::for_stream_item(CallSource::LOCAL_ONLY);
+    let outcomes = execute(context, commands.collect(), call).await;
+    let mut failures = Failures::default();
+    for ((log, _), outcome) in seen.into_iter().zip(outcomes) {
         if let Err(error) = outcome {
-            // The next leader of the partition deletes the offsets.
-            tracing::debug!(%error, "cannot delete the offsets of a deleted group yet");
+            failures.add(context.partition_name(log), error);
         }
     }
-    Ok(())
+    failures.into_result()
 }

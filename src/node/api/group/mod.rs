@@ -23,7 +23,7 @@ pub(crate) mod trace;
 
 use crate::tasks::join_limited;
 
-pub use self::cleanup::delete_orphaned_offsets;
+pub(crate) use self::cleanup::delete_orphaned_offsets;
 
 /// Maximum number of concurrent requests to leaders.
 const AT_ONCE_MAX: usize = 32;

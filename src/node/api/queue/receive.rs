@@ -9,9 +9,10 @@ use std::time::Duration;
 use quipu_engine::cluster::{Rejection, State};
 use quipu_engine::group::subscription::is_elsewhere;
 use quipu_engine::group::{Group, Mode};
+use quipu_engine::wait;
 use quipu_protocol::proto::v1::{self as api, ErrorReason};
 use quipu_protocol::types::Id;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
 use super::key_order::{self, KeyOrders, KeyOrdersByTopic, POLL};
@@ -62,7 +63,7 @@ pub(crate) async fn receive(
         let mut response = api::ReceiveResponse { group_id, ..Default::default() };
         if group.is_paused {
             let next = until.min(Instant::now() + PAUSED_POLL);
-            let _ = timeout_at(next, context.draining()).await;
+            wait::until(next, context.draining()).await;
         } else if request.dead_letters {
             let partitions = own_partitions(&*context.local_state()?, &group);
             response.deliveries = failed::lease(context, &group, partitions, demand, call).await?;
@@ -126,7 +127,7 @@ impl Attempt<'_> {
     }
 
     async fn changed(&self) {
-        let _ = self.context.node().watch_state().wait_for(|state| !self.is_current(state)).await;
+        wait::for_value(self.context.node().watch_state(), |state| !self.is_current(state)).await;
     }
 
     fn priority(&self, partition: &GroupPartition) -> Option<usize> {

@@ -6,6 +6,7 @@ use std::time::Duration;
 use futures_util::future::{BoxFuture, FutureExt as _};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use quipu_engine::partition::{Handle, QueueCall, QueueRef, ScanStart};
+use quipu_engine::wait;
 use quipu_protocol::proto::internal::{FindRecordsRequest, FindRecordsResponse, GroupPartition};
 use quipu_protocol::types::{Id, LogId, NodeId};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
@@ -162,7 +163,7 @@ impl Search<'_> {
             }
             let now = Instant::now();
             if std::mem::take(&mut may_lack_scan) {
-                let _ = timeout_at(now + SCAN_WAIT_MAX, self.wait_for_scan(&handle, queue)).await;
+                wait::until(now + SCAN_WAIT_MAX, self.wait_for_scan(&handle, queue)).await;
                 continue;
             }
             if now >= until {

@@ -14,6 +14,7 @@ use quipu_engine::cluster::command::{
 use quipu_engine::cluster::{
     PARTITIONS_MAX, REPLICAS_MAX, Rejection, State, TOPIC_PARTITIONS_MAX, placement,
 };
+use quipu_engine::wait;
 use quipu_protocol::proto::v1 as api;
 use tokio::time::{Instant, sleep, timeout_at};
 use uuid::Uuid;
@@ -133,7 +134,7 @@ async fn wait_for_seeds(context: &Context, deadline: Instant) {
     let mut states = node.watch_state();
     let has_all = states.wait_for(|state| state.nodes().len() >= voters);
     // Then the topic gets the nodes that are there.
-    let _ = timeout_at(deadline.min(Instant::now() + SEEDS_TIMEOUT), has_all).await;
+    wait::until(deadline.min(Instant::now() + SEEDS_TIMEOUT), has_all).await;
 }
 
 /// Creates a topic with a new id, and returns the id.

@@ -11,13 +11,13 @@ use quipu_engine::cluster::command::topic_of;
 use quipu_engine::partition::{
     Ask, Command, Confirm, Coordinate, EndTransaction, Step, TRANSACTIONS_TOPIC,
 };
+use quipu_engine::wait;
 use quipu_protocol::batch::key;
 use quipu_protocol::proto::internal::{
     Coordinated, TransactionEnd, TransactionRef, TransactionalId,
 };
 use quipu_protocol::types::LogId;
 use tokio::sync::oneshot;
-use tokio::time::timeout;
 
 use crate::api::Error;
 use crate::api::commands::{execute, execute_one};
@@ -144,7 +144,7 @@ pub(crate) async fn deliver_soon(context: &Context, coordinator: LogId, end: Tra
         join(confirmed, async { drop(delivering) }).await;
     });
     // Without a response, the partitions ask for the outcome.
-    let _ = timeout(DELIVERY_WAIT_MAX, delivered).await;
+    wait::at_most(DELIVERY_WAIT_MAX, delivered).await;
 }
 
 /// Returns the context of a call that the node makes itself.

@@ -570,6 +570,7 @@ async fn fill_in(
                 if let Err(error) =
                     ask_outcome(context, log, &transaction, Duration::ZERO, is_urgent).await
                 {
+                    // The task `open_transactions` asks as well, and reports a lasting failure.
                     tracing::debug!(%log, %error, "the outcome of a transaction is not known yet");
                 }
             }

@@ -17,6 +17,7 @@ use crate::raft::persist::{read_cold, read_snapshot};
 use crate::raft::repair::{RepairRead, read_for_repair};
 use crate::raft::state_machine::{Archived, StateMachine};
 use crate::storage::{self, Access, LogReader};
+use crate::wait;
 
 /// Minimum interval of maintenance: idle logs are recorded and writes to full disks are retried.
 const MAINTENANCE_MS: u64 = 90;
@@ -177,7 +178,7 @@ impl<M: StateMachine> EventLoop<M> {
             self.published.remove(&group);
             let closed = self.disk.close(group);
             let result = closed.clone();
-            let _ = reply.send(closed);
+            wait::answer(reply, closed);
             result?;
         }
         Ok(())

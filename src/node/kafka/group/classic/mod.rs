@@ -22,8 +22,9 @@ use quipu_engine::group::subscription::reads_name;
 use quipu_engine::group::{
     Assignment, ClassicProtocol, CreateGroup, Group, Mode, SetClassicMembers,
 };
+use quipu_engine::wait;
 use tokio::sync::{Notify, oneshot};
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, sleep_until};
 use uuid::Uuid;
 
 use self::protocol::{Classic, Joining, Outcome, Reply};
@@ -358,7 +359,7 @@ impl Coordinator {
         let is_stored = |state: &Arc<State>| {
             state.groups().named(name).is_none_or(|group| group.generation >= generation)
         };
-        let _ = timeout(LEAVE_TIMEOUT, states.wait_for(is_stored)).await;
+        wait::at_most(LEAVE_TIMEOUT, states.wait_for(is_stored)).await;
     }
 
     /// Returns true if the members of a group are joining again.

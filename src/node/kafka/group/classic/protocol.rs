@@ -16,6 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quipu_engine::group::{self, Assignment, ClassicMember, ClassicProtocol, Group};
+use quipu_engine::wait;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -126,7 +127,7 @@ impl Member {
     fn answer_sync(&mut self, error_code: i16, group: (&str, &str), now: Instant) {
         if let Some(reply) = self.sync.take() {
             self.expires_at = now + self.session_timeout;
-            let _ = reply.send(self.synced(error_code, group));
+            wait::answer(reply, self.synced(error_code, group));
         }
     }
 
@@ -270,7 +271,7 @@ impl Classic {
                 protocol_name: Some(String::new()),
                 ..JoinGroupResponse::default()
             };
-            let _ = reply.send(refused);
+            wait::answer(reply, refused);
         };
         if self.ended.remove(&id).is_some() {
             return refuse(reply, UNKNOWN_MEMBER_ID);
@@ -318,7 +319,7 @@ impl Classic {
                 joined.leader = String::new();
                 joined.members = Vec::new();
             }
-            let _ = reply.send(joined);
+            wait::answer(reply, joined);
             return;
         }
         member.join = Some(reply);
@@ -371,7 +372,7 @@ impl Classic {
         member.answer_sync(FENCED_INSTANCE_ID, (&self.protocol_type, &self.protocol), now);
         if let Some(reply) = member.join.take() {
             let error_code = FENCED_INSTANCE_ID;
-            let _ = reply.send(JoinGroupResponse { error_code, ..JoinGroupResponse::default() });
+            wait::answer(reply, JoinGroupResponse { error_code, ..JoinGroupResponse::default() });
         }
         if self.leader == from {
             to.clone_into(&mut self.leader);
@@ -442,7 +443,7 @@ impl Classic {
             let member = self.members.get_mut(&id).expect("the members have not changed");
             if let Some(reply) = member.join.take() {
                 member.expires_at = now + member.session_timeout;
-                let _ = reply.send(joined);
+                wait::answer(reply, joined);
             }
         }
     }
@@ -521,7 +522,7 @@ impl Classic {
                 return;
             }
         };
-        let _ = reply.send(SyncGroupResponse { error_code, ..SyncGroupResponse::default() });
+        wait::answer(reply, SyncGroupResponse { error_code, ..SyncGroupResponse::default() });
     }
 
     fn assign(&mut self, request: SyncGroupRequest) {

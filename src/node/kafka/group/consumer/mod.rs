@@ -22,9 +22,10 @@ use quipu_engine::group::{
     Assignment, CreateGroup, Group, JoinGroup, KAFKA_TOPICS_MAX, KafkaMember, LeaveGroups,
     LeavingMember, Member, Mode, ReleaseAssignments, Session,
 };
+use quipu_engine::wait;
 use quipu_protocol::proto::access::Permission;
 use quipu_protocol::proto::internal::CommandApplied;
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 use uuid::Uuid;
 
 pub(super) use self::held::Generations;
@@ -488,7 +489,7 @@ impl Consumers {
     async fn wait_until(&self, condition: impl Fn(&State) -> bool) {
         let mut states = self.context.node().watch_state();
         // The client asks again soon.
-        let _ = timeout(FIRST_ASSIGNMENT_WAIT, states.wait_for(|state| condition(state))).await;
+        wait::at_most(FIRST_ASSIGNMENT_WAIT, states.wait_for(|state| condition(state))).await;
     }
 
     /// Compares the partitions of a client with its assignments, and tells it the difference.
@@ -516,7 +517,7 @@ impl Consumers {
         })?;
         if !released.is_empty() {
             let release = ReleaseAssignments { group: group.id, member, released };
-            // The next heartbeat repeats a release that fails.
+            #[expect(clippy::let_underscore_must_use, reason = "the next heartbeat repeats it")]
             let _ = self.context.propose(CommandKind::ReleaseAssignments(release)).await;
         }
         let fenced = self.fence(group, new).await.into_iter();

@@ -46,9 +46,7 @@ impl<K: Clone + Eq + Hash> TasksByKey<K> {
     }
 
     /// Starts a task for each new key, and cancels the token of each task whose key is gone.
-    ///
-    /// # Panics
-    /// If a task has panicked.
+    /// The futures must come from a [`Runner`](super::Runner), which ends the node after a panic.
     pub(crate) fn update<F>(
         &mut self,
         keys: HashSet<K>,
@@ -56,9 +54,7 @@ impl<K: Clone + Eq + Hash> TasksByKey<K> {
     ) where
         F: Future<Output: Send> + Send + 'static,
     {
-        while let Some(ended) = self.tasks.try_join_next() {
-            assert!(!ended.is_err_and(|error| error.is_panic()), "a task has panicked");
-        }
+        while self.tasks.try_join_next().is_some() {}
         self.running.retain(|key, _| keys.contains(key));
         for key in keys {
             self.running.entry(key).or_insert_with_key(|key| {
