@@ -140,3 +140,17 @@ tests:
             exp_annotations:
               summary: More than a tenth of the requests of node refused:7601 to the bucket fail.
               runbook_url: runbooks/QuipuBucketErrors.md
+  - interval: 1m
+    input_series:
+      - series: quipu_task_failures{instance="a:7601", task="retention"}
+        values: "0x4 3x30"
+      - series: quipu_task_failures{instance="a:7601", task="scrub"}
+        values: "0x4 1x4 0x25"
+    alert_rule_test:
+      - eval_time: 20m
+        alertname: QuipuTaskFailing
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: "a:7601", task: retention}
+            exp_annotations:
+              summary: The background task retention of node a:7601 keeps failing.
+              runbook_url: runbooks/QuipuTaskFailing.md

@@ -385,3 +385,12 @@ groups:
         annotations:
           summary: "More than a tenth of the requests of node {{ $labels.instance }} to the bucket fail."
           runbook_url: runbooks/QuipuBucketErrors.md
+      - alert: QuipuTaskFailing
+        expr: >-
+          quipu_task_failures > 0
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The background task {{ $labels.task }} of node {{ $labels.instance }} keeps failing."
+          runbook_url: runbooks/QuipuTaskFailing.md
