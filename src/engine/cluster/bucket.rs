@@ -11,7 +11,9 @@ use quipu_protocol::types::Id;
 use super::command::{CreateTopic, PartitionAddition, User};
 use super::error::Rejection;
 use super::state::{CommandResult, State, unknown};
-use crate::group::Group;
+use super::timeline::ClockJump;
+use crate::group::subscription::reads;
+use crate::group::{GROUPS_MAX, Group};
 use crate::partition::archive::Cut;
 
 /// The version of a restored partition's role while it copies its source. The next version opens the partition.
@@ -34,6 +36,25 @@ pub struct Bucket {
     pub oldest_ms: i64,
     #[prost(message, optional, tag = "6")]
     pub restore: Option<Restore>,
+    /// The result of the last restore.
+    #[prost(message, optional, tag = "7")]
+    pub last_restore: Option<RestoreReport>,
+    /// The tails have the entries of the metadata log up to this index. 0 if they have none.
+    #[prost(uint64, tag = "8")]
+    pub metadata_index: u64,
+    /// Raised to make all nodes check their objects and tails.
+    #[prost(uint64, tag = "9")]
+    pub check_number: u64,
+    /// The paths of the last objects and tails that were found damaged. An operator may have put them back since.
+    #[prost(string, repeated, tag = "10")]
+    pub suspects: Vec<String>,
+}
+
+/// Changes whenever the earlier checks of a bucket no longer count.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct CheckEpoch {
+    claim: Id,
+    number: u64,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Enumeration)]
@@ -88,6 +109,37 @@ pub struct Restore {
     /// The reason why the restore makes no progress. The nodes keep trying.
     #[prost(string, tag = "8")]
     pub error: String,
+    /// True if the operator has accepted losses.
+    #[prost(bool, tag = "9")]
+    pub is_partial: bool,
+    /// The parts that the restore cannot bring back, as texts for the operator.
+    #[prost(string, repeated, tag = "10")]
+    pub losses: Vec<String>,
+}
+
+/// The differences between a restored cluster and the cluster of that time, as texts for the operator.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct RestoreReport {
+    #[prost(int64, tag = "1")]
+    pub time_ms: i64,
+    #[prost(string, repeated, tag = "2")]
+    pub losses: Vec<String>,
+    #[prost(string, repeated, tag = "3")]
+    pub notes: Vec<String>,
+}
+
+/// The place of a restored group among the present groups.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum GroupPlace {
+    Free,
+    /// The group still exists, because only its topic was deleted.
+    Survived,
+    /// The group with this id has the name, but no topic to read, and so no offsets. The restored group replaces it.
+    ///
+    /// Kafka clients create such a group if they join a new cluster before its restore.
+    Unused(Id),
+    /// Another group has the name, and reads topics.
+    Taken,
 }
 
 /// A topic in the bucket, and the name that it gets.
@@ -107,6 +159,12 @@ pub struct TopicRestore {
     /// The incomplete partitions. A partition that the bucket lacks stays empty, and is not here.
     #[prost(btree_map = "uint32, message", tag = "2")]
     pub cuts: BTreeMap<u32, Cut>,
+    /// The log end offsets of the complete partitions.
+    #[prost(btree_map = "uint32, uint64", tag = "3")]
+    pub ends: BTreeMap<u32, u64>,
+    /// The start of [`Topic::downtime`](super::command::Topic::downtime).
+    #[prost(int64, optional, tag = "4")]
+    pub downtime_start_ms: Option<i64>,
 }
 
 /// Changes the bucket, if it is still in the expected state. Deletes the hidden topics if their restore ends.
@@ -138,6 +196,9 @@ pub struct FinishPartitions {
     pub topic: Id,
     #[prost(uint32, repeated, tag = "2")]
     pub partitions: Vec<u32>,
+    /// The log end offset of each of these partitions.
+    #[prost(uint64, repeated, tag = "3")]
+    pub ends: Vec<u64>,
 }
 
 /// Gives the hidden topics their names.
@@ -145,19 +206,50 @@ pub struct FinishPartitions {
 pub struct FinishRestore {
     #[prost(message, required, tag = "1")]
     pub restore_id: Id,
-    /// Groups and users that the cluster has already stay as they are.
+    /// The groups in the first format of this command, which has no `outcome`. Old logs still have such commands.
     #[prost(message, repeated, tag = "2")]
-    pub groups: Vec<Group>,
+    pub unmapped_groups: Vec<Group>,
+    /// Users that the cluster has already stay as they are.
     #[prost(message, repeated, tag = "3")]
     pub users: Vec<User>,
     /// The earliest time for a restore, if the cluster takes the bucket over.
     #[prost(int64, tag = "4")]
     pub oldest_ms: i64,
+    #[prost(message, optional, tag = "5")]
+    pub outcome: Option<RestoreOutcome>,
+}
+
+/// The decisions of the node that ends a restore.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct RestoreOutcome {
+    /// The restored groups. Their start offsets name the hidden topics.
+    #[prost(message, repeated, tag = "1")]
+    pub groups: Vec<Group>,
+    /// The first generation of the lease, if the cluster takes the bucket over.
+    #[prost(uint64, tag = "2")]
+    pub generation: u64,
+    #[prost(message, required, tag = "3")]
+    pub report: RestoreReport,
+}
+
+impl Bucket {
+    pub fn check_epoch(&self) -> CheckEpoch {
+        CheckEpoch { claim: self.lease.claim, number: self.check_number }
+    }
+}
+
+impl TopicRestore {
+    /// Lowers the offset of each partition to the end of its restored log.
+    pub fn limit(&self, offsets: &mut [u64]) {
+        for (partition, offset) in (0..).zip(offsets) {
+            *offset = self.ends.get(&partition).map_or(0, |end| *end.min(offset));
+        }
+    }
 }
 
 impl Lease {
-    pub fn new(claim: Id) -> Self {
-        Self { claim, ..Self::default() }
+    pub fn new(claim: Id, generation: u64) -> Self {
+        Self { claim, generation, token: 0 }
     }
 
     /// Returns true if the cluster with this lease has written the lease `stored`. Its last writes may have failed.
@@ -174,6 +266,19 @@ impl State {
     /// Returns the restore in progress.
     pub fn restore(&self) -> Option<&Restore> {
         self.bucket()?.restore.as_ref()
+    }
+
+    /// Returns the place that a group of the restored time would get.
+    pub fn place_of(&self, former: &Group) -> GroupPlace {
+        if self.groups.get(former.id).is_some() {
+            return GroupPlace::Survived;
+        }
+        let Some(present) = self.groups.named(&former.name) else { return GroupPlace::Free };
+        if self.topics().any(|topic| topic.restore.is_none() && reads(present, topic)) {
+            GroupPlace::Taken
+        } else {
+            GroupPlace::Unused(present.id)
+        }
     }
 
     fn hidden_topics(&self) -> Vec<(Id, TopicRestore)> {
@@ -220,6 +325,7 @@ impl State {
         for partition in &finish.partitions {
             restore.cuts.remove(partition);
         }
+        restore.ends.extend(finish.partitions.iter().copied().zip(finish.ends.iter().copied()));
         Ok(0)
     }
 
@@ -240,35 +346,94 @@ impl State {
         {
             return Err(Rejection::TopicExists(taken.name.clone()));
         }
+        let groups = finish.outcome.as_ref().map_or(&[][..], |outcome| &outcome.groups);
+        let places: Vec<_> = groups.iter().map(|group| self.place_of(group)).collect();
+        self.check_places(groups, &places, restore.is_partial)?;
+
+        // Nothing below can fail.
         let mut local_ids = BTreeMap::new();
-        for (id, TopicRestore { target, .. }) in hidden {
-            let mut topic = self.topics.remove(&id).expect("the topic was just found");
-            topic.name = target.name;
-            topic.restore = None;
-            topic.role.version = RESTORING_ROLE + 1;
-            self.topics.insert(topic);
-            local_ids.insert(target.source, id);
+        for (id, hidden) in hidden {
+            self.reveal_topic(id, &hidden, time_ms);
+            local_ids.insert(hidden.target.source, id);
         }
-        // A group that has survived its topic keeps its current settings, and gets its start offsets back.
-        let groups = finish.groups.iter().map(|former| match self.groups.get(former.id) {
-            Some(current) => Group { starts: former.starts.clone(), ..Group::clone(current) },
-            None => former.clone(),
-        });
-        self.adopt_groups(groups.collect(), &local_ids, time_ms);
+        let names: Vec<_> = restore.topics.iter().map(|topic| topic.name.as_str()).collect();
+        for (group, place) in groups.iter().zip(places) {
+            self.groups.restore(group, place, &names, time_ms);
+        }
+        self.adopt_unmapped_groups(&finish.unmapped_groups, &local_ids, time_ms);
         local_ids.values().for_each(|id| self.on_lost_records(*id));
         self.add_missing_users(&finish.users);
         if restore.is_whole {
-            // DURABILITY: no consumer could read since that time, so retention must not count it.
+            // DURABILITY: the cluster was gone since that time, so neither queues nor the history of the bucket may count it.
             self.timeline.record(time_ms, time_ms.saturating_sub(restore.time_ms));
         }
-        let mut bucket =
-            Bucket { restore: None, ..self.bucket().expect("it has the restore").clone() };
+        self.end_restore(&restore, finish);
+        Ok(0)
+    }
+
+    /// Fails if a restored group would be lost without the consent of the operator.
+    fn check_places(
+        &self,
+        groups: &[Group],
+        places: &[GroupPlace],
+        is_partial: bool,
+    ) -> Result<(), Rejection> {
+        if let Some(n) = places.iter().position(|place| *place == GroupPlace::Taken)
+            && !is_partial
+        {
+            return Err(Rejection::GroupExists(groups[n].name.clone()));
+        }
+        let new = places.iter().filter(|place| **place == GroupPlace::Free).count();
+        if self.groups.iter().len() + new > GROUPS_MAX {
+            return Err(Rejection::LimitReached(GROUPS_MAX as u64));
+        }
+        Ok(())
+    }
+
+    fn reveal_topic(&mut self, id: Id, hidden: &TopicRestore, time_ms: i64) {
+        let mut topic = self.topics.remove(&id).expect("the topic was just found");
+        topic.name.clone_from(&hidden.target.name);
+        topic.restore = None;
+        topic.role.version = RESTORING_ROLE + 1;
+        // The first format of a restore knows neither the downtime nor the ends of the logs.
+        if let Some(from_ms) = hidden.downtime_start_ms {
+            topic.downtime =
+                Some(ClockJump { from_ms, by_ms: time_ms.saturating_sub(from_ms).max(0) });
+            // A keyed queue would otherwise wait for records that never come.
+            for addition in &mut topic.additions {
+                hidden.limit(&mut addition.log_ends);
+            }
+        }
+        self.topics.insert(topic);
+    }
+
+    /// Applies [`FinishRestore::unmapped_groups`].
+    fn adopt_unmapped_groups(
+        &mut self,
+        groups: &[Group],
+        local_ids: &BTreeMap<Id, Id>,
+        time_ms: i64,
+    ) {
+        let groups = groups.iter().map(|former| match self.groups.get(former.id) {
+            Some(current) => Group { starts: former.starts.clone(), ..Group::clone(current) },
+            None => former.clone(),
+        });
+        self.adopt_groups(groups.collect(), local_ids, time_ms);
+    }
+
+    fn end_restore(&mut self, restore: &Restore, finish: &FinishRestore) {
+        let mut bucket = self.bucket().expect("it has the restore").clone();
+        bucket.restore = None;
+        bucket.last_restore = finish.outcome.as_ref().map(|outcome| outcome.report.clone());
         if restore.takes_over {
             bucket.set_mode(BucketMode::Active);
-            bucket.lease = Lease::new(restore.id);
+            bucket.lease = Lease::new(restore.id, 0);
             bucket.oldest_ms = finish.oldest_ms;
+            if let Some(outcome) = &finish.outcome {
+                bucket.lease.generation = outcome.generation;
+                bucket.metadata_index = self.applied_index();
+            }
         }
         self.bucket = Some(bucket.into());
-        Ok(0)
     }
 }

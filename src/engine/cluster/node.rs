@@ -163,6 +163,11 @@ impl Node {
         self.metadata_log
     }
 
+    /// Returns the reader of this node's log of the metadata.
+    pub fn metadata_reader(&self) -> &storage::LogReader {
+        &self.metadata_group.reader
+    }
+
     /// Returns the shards that run the metadata.
     pub fn metadata_shards(&self) -> &Arc<ShardPool<Metadata>> {
         &self.metadata

@@ -29,6 +29,11 @@ impl ClockJump {
     fn end_ms(self) -> i64 {
         self.from_ms.saturating_add(self.by_ms)
     }
+
+    /// Moves a time back by this jump, unless the time is after the jump.
+    pub(super) fn skip(self, time_ms: i64) -> i64 {
+        if time_ms < self.end_ms() { time_ms.saturating_sub(self.by_ms) } else { time_ms }
+    }
 }
 
 /// The last known time of the cluster, and the jumps before it.
@@ -88,9 +93,7 @@ impl Timeline {
     /// Returns the time at which data was written that reaches the age `age_ms` at `now_ms`.
     pub fn time_before(&self, now_ms: i64, age_ms: u64) -> i64 {
         let jumps = self.jumps.iter().rev();
-        jumps.fold(now_ms.saturating_sub_unsigned(age_ms), |time_ms, jump| {
-            if time_ms < jump.end_ms() { time_ms.saturating_sub(jump.by_ms) } else { time_ms }
-        })
+        jumps.fold(now_ms.saturating_sub_unsigned(age_ms), |time_ms, jump| jump.skip(time_ms))
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use super::timeline::{ClockJump, Timeline};
 use prost::Message;
 use quipu_protocol::types::{Id, LogId, NodeId, ReplicaId};
 use uuid::Uuid;
@@ -164,6 +165,9 @@ pub struct Topic {
     /// Present while a restore fills the topic, which has a hidden name meanwhile.
     #[prost(message, optional, tag = "10")]
     pub restore: Option<TopicRestore>,
+    /// For a restored topic, the period that does not count towards the age of its records, because the topic was gone.
+    #[prost(message, optional, tag = "11")]
+    pub downtime: Option<ClockJump>,
 }
 
 /// Maximum number of [`PartitionAddition`]s that a topic keeps.
@@ -192,6 +196,16 @@ impl Topic {
     /// Returns the partitions in order, each with its log.
     pub fn logs(&self) -> impl Iterator<Item = (LogId, &Partition)> {
         (0..).zip(&self.partitions).map(|(n, partition)| (self.log_id(n), partition))
+    }
+
+    /// Returns the time at which a record was stored that reaches the age `age_ms` at `now_ms`.
+    pub fn time_before(&self, timeline: &Timeline, now_ms: i64, age_ms: u64) -> i64 {
+        let in_cluster = timeline.time_before(now_ms, age_ms);
+        match self.downtime {
+            // The two can cover the same period, so they are not added.
+            Some(downtime) => in_cluster.min(downtime.skip(now_ms.saturating_sub_unsigned(age_ms))),
+            None => in_cluster,
+        }
     }
 
     /// Returns true if this cluster accepts the records of the topic.

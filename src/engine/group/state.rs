@@ -14,6 +14,7 @@ use super::command::{
 };
 use super::subscription::{Subscription, is_pattern, matches, reads};
 use crate::cluster::Rejection;
+use crate::cluster::bucket::GroupPlace;
 use crate::cluster::command::{Id, Topic};
 
 /// Maximum number of groups in a cluster. Each partition can have the offsets of all of them.
@@ -218,6 +219,40 @@ impl Groups {
                 known.starts.push(start);
             }
         }
+    }
+
+    /// Brings back a group of an earlier time, together with the restored `topics`.
+    ///
+    /// # Panics
+    /// If `place` is outdated, or if there is no room for another group.
+    pub(crate) fn restore(
+        &mut self,
+        former: &Group,
+        place: GroupPlace,
+        topics: &[&str],
+        time_ms: i64,
+    ) {
+        let mut group = match place {
+            // The operator has accepted this loss.
+            GroupPlace::Taken => return,
+            GroupPlace::Survived => {
+                let mut present = Group::clone(&self.by_id[&former.id]);
+                present.read_again(former, topics);
+                present
+            }
+            GroupPlace::Unused(id) => {
+                self.by_id.remove(&id).expect("the place names a group");
+                Group { idle_since_ms: time_ms, ..former.clone() }
+            }
+            GroupPlace::Free => Group { idle_since_ms: time_ms, ..former.clone() },
+        };
+        group.take_over(former.generation);
+        self.by_name.insert(group.name.clone(), group.id);
+        self.by_id.insert(group.id, Arc::new(group));
+        assert!(
+            self.by_id.len() <= GROUPS_MAX && self.by_id.len() == self.by_name.len(),
+            "{place:?} is wrong"
+        );
     }
 
     /// Updates the subscriptions to a topic whose log may have lost its last records.

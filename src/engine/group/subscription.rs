@@ -204,6 +204,18 @@ impl Group {
         }
     }
 
+    /// Lets a group read restored topics as it did when it was `former`, even if it has unsubscribed since.
+    pub(super) fn read_again(&mut self, former: &Self, topics: &[&str]) {
+        for topic in topics.iter().filter(|topic| former.entry_for(topic).is_some()) {
+            // A pattern stays as it is, because it also stands for topics that were not restored.
+            if self.entry_for(topic).is_none_or(|entry| entry == topic) {
+                let then = former.subscription(topic).cloned().unwrap_or_default();
+                self.put_subscription(Subscription { topic: (*topic).to_owned(), ..then });
+            }
+        }
+        self.starts.extend_from_slice(&former.starts);
+    }
+
     pub(super) fn remove_topic(&mut self, topic: &str) {
         self.topics.retain(|known| known != topic);
         self.subscriptions.retain(|known| known.topic != topic);

@@ -295,7 +295,7 @@ impl Groups {
     /// A local group can have the same id, because it had moved here before, or because its members were
     /// faster than the hand-over. The later commit counts: generations increase when a group moves, and
     /// offsets increase within a generation.
-    pub(super) fn merge(&mut self, mut origin: Self, is_complete: bool) {
+    pub(super) fn merge(&mut self, mut origin: Self) {
         for (id, copied) in origin.by_id {
             let local = self.by_id.remove(&id);
             if let Some(local) = local.filter(|local| local.groups() > copied.groups()) {
@@ -305,13 +305,24 @@ impl Groups {
             self.queues.remove(&id);
             if self.by_id.len() < GROUPS_MAX {
                 self.put(id, copied);
-                let mut queue = origin.queues.remove(&id);
-                queue.iter_mut().for_each(|queue| queue.leave_leader(is_complete));
-                if let Some(queue) = queue {
+                if let Some(mut queue) = origin.queues.remove(&id) {
+                    queue.leave_leader();
                     self.queues.insert(id, queue);
                 }
             }
         }
+    }
+
+    /// Raises the epoch of each queue by 1, and returns the former epochs.
+    pub(super) fn raise_queue_epochs(&mut self) -> BTreeMap<GroupId, u64> {
+        let mut former = BTreeMap::new();
+        for id in self.by_id.keys() {
+            if let Some(mut queue) = self.queues.remove(id) {
+                former.insert(*id, queue.raise_epoch());
+                self.queues.insert(*id, queue);
+            }
+        }
+        former
     }
 
     /// Applies a command to a group. Returns `None` if the command is not for a group.

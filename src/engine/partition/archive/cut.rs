@@ -20,8 +20,12 @@ use prost::Message;
 use quipu_protocol::proto::internal::TransactionEnd;
 use quipu_protocol::types::CLOCK_TOLERANCE_MS;
 
+use super::is_news;
 use crate::partition::{Command, Effect, Reply, State};
-use crate::storage::{Entry, Kind};
+use crate::storage::{Entry, EntryHeader, Kind};
+
+/// The difference from which a time counts as the reading of a wrong clock, and no longer as a delay.
+pub const CLOCK_JUMP_MS: i64 = 60_000;
 
 /// The id of a producer, and the number of its transaction.
 type Transaction = (u64, u64);
@@ -38,13 +42,48 @@ pub struct Cut {
     /// The producers whose open transactions are committed. All other open transactions are aborted.
     #[prost(uint64, repeated, tag = "3")]
     pub committed: Vec<u64>,
+    /// True if the plan has read the log from its newest row, because the row of that time needs lost objects or tails.
+    #[prost(bool, tag = "4")]
+    pub is_from_newest_row: bool,
+}
+
+/// Decides which entries of a log were there at the time of a restore.
+#[derive(Debug, Clone, Copy)]
+pub struct Boundary {
+    pub time_ms: i64,
+    /// The part of the log that the bucket had at that time, if it had any.
+    pub uploaded: Option<Uploaded>,
+    /// The first part of the log that the bucket has got after that time.
+    pub completed: Uploaded,
+}
+
+/// The place of an entry in relation to the time of a restore.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Side {
+    Before,
+    After,
+    /// The entry is from between the two uploads around the time, and its append time is from a wrong clock.
+    Unknown,
+}
+
+/// The entries of a log up to `last_index`, which are all that were committed before `complete_ms`.
+#[derive(Debug, Clone, Copy)]
+pub struct Uploaded {
+    pub last_index: u64,
+    pub complete_ms: i64,
 }
 
 /// Replays the entries of a log around the time of a restore, and notes where its transactions are.
 #[derive(Debug)]
 pub struct Replay {
     state: State,
-    time_ms: i64,
+    boundary: Boundary,
+    /// The latest believable append time so far.
+    latest_ms: i64,
+    /// True if the replay has passed an entry from after the time.
+    has_passed_time: bool,
+    is_uncertain: bool,
+    is_complete: bool,
     facts: Facts,
 }
 
@@ -68,12 +107,41 @@ struct Span {
     end: Option<(u64, bool)>,
 }
 
+impl Boundary {
+    /// Returns the side of an entry.
+    ///
+    /// The append time decides, unless it is impossible, because all clocks of the cluster were wrong for a while.
+    pub fn side_of(&self, index: u64, append_time_ms: i64) -> Side {
+        if let Some(uploaded) = self.uploaded {
+            // The bucket had the entry at that time, so the entry cannot be from the far future.
+            if index <= uploaded.last_index && append_time_ms > self.time_ms + CLOCK_JUMP_MS {
+                return Side::Before;
+            }
+            // The bucket lacked the entry at that time, so the entry cannot be from the distant past.
+            if (uploaded.last_index + 1..=self.completed.last_index).contains(&index)
+                && append_time_ms < uploaded.complete_ms - CLOCK_JUMP_MS
+            {
+                return Side::Unknown;
+            }
+        }
+        if index > self.completed.last_index {
+            Side::After
+        } else if append_time_ms <= self.time_ms {
+            Side::Before
+        } else if append_time_ms > self.completed.complete_ms + CLOCK_JUMP_MS {
+            Side::Unknown
+        } else {
+            Side::After
+        }
+    }
+}
+
 impl Replay {
     /// A replay must begin this long before the time of the restore.
     pub const WINDOW_MS: i64 = 2 * CLOCK_TOLERANCE_MS;
 
     /// Begins with the state of a log whose next offset is `offset`.
-    pub fn new(state: State, offset: u64, time_ms: i64) -> Self {
+    pub fn new(state: State, offset: u64, boundary: Boundary) -> Self {
         let open = state.producers.open_transactions();
         let facts = Facts {
             last_index: state.applied_index,
@@ -83,7 +151,25 @@ impl Replay {
                 .collect(),
             decisions: state.coordinator.commits().map(|transaction| (transaction, 0)).collect(),
         };
-        Self { state, time_ms, facts }
+        Self {
+            state,
+            boundary,
+            latest_ms: i64::MIN,
+            has_passed_time: false,
+            is_uncertain: false,
+            is_complete: false,
+            facts,
+        }
+    }
+
+    /// Returns true if the last entries before the cut can be from a moment after the time, because a clock was wrong.
+    pub fn is_uncertain(&self) -> bool {
+        self.is_uncertain
+    }
+
+    /// Returns true once the replay has passed all entries on which the cuts can depend.
+    pub fn is_complete(&self) -> bool {
+        self.is_complete
     }
 
     /// Returns the index of the last replayed entry.
@@ -92,12 +178,14 @@ impl Replay {
     }
 
     /// Replays the entry after [`Self::last_index`].
-    pub fn apply(&mut self, Entry { header, payload }: &Entry) {
+    pub fn apply(&mut self, entry: &Entry) {
+        let Entry { header, payload } = entry;
         let index = header.index;
         let applied = self.state.apply(header, payload);
-        if header.append_time_ms <= self.time_ms {
-            self.facts.last_index = index;
+        if self.is_complete {
+            return;
         }
+        self.place(entry);
         if let Effect::Control(Ok(Reply::Coordinated(result))) = &applied.effect
             && let Some(TransactionEnd { producer_id, number, is_committed: true, .. }) =
                 result.ended
@@ -127,6 +215,38 @@ impl Replay {
             // A late command can open a transaction again after its end. Such a command has no effect.
             if is_part && span.end.is_none() {
                 span.last_part = index;
+            }
+        }
+    }
+
+    /// Moves the cut behind an entry, unless the entry is from after the time.
+    fn place(&mut self, entry: &Entry) {
+        let EntryHeader { index, append_time_ms, .. } = entry.header;
+        let mut side = self.boundary.side_of(index, append_time_ms);
+        // A new log has no earlier upload, so only its own entries show that the clock has jumped back.
+        let has_jumped_back = append_time_ms < self.latest_ms.saturating_sub(CLOCK_JUMP_MS);
+        if side == Side::Before && self.boundary.uploaded.is_none() && has_jumped_back {
+            side = Side::Unknown;
+        }
+        match side {
+            // The order of the log shows that this entry is later, too.
+            Side::Unknown if self.has_passed_time => {}
+            // DURABILITY: the entry may have been acknowledged before the time, so the restored log has it.
+            Side::Unknown => {
+                self.facts.last_index = index;
+                // The other entries cause no upload, so they can be much older than an upload that lacks them.
+                self.is_uncertain |= is_news(entry);
+            }
+            Side::Before => {
+                self.facts.last_index = index;
+                self.is_uncertain = false;
+                self.has_passed_time = false;
+                self.latest_ms = self.latest_ms.max(append_time_ms);
+            }
+            Side::After => {
+                self.has_passed_time = true;
+                self.latest_ms = self.latest_ms.max(append_time_ms);
+                self.is_complete = append_time_ms > self.boundary.time_ms + CLOCK_TOLERANCE_MS;
             }
         }
     }
@@ -171,7 +291,12 @@ fn cuts_of(logs: &[Facts]) -> Vec<Cut> {
         };
         let committed = log.spans.iter().filter(|(id, span)| is_open(span) && is_decided(id));
         let committed = committed.map(|((producer_id, _), _)| *producer_id).collect();
-        Cut { last_index: *last_index, first_offset: log.first_offset, committed }
+        Cut {
+            last_index: *last_index,
+            first_offset: log.first_offset,
+            committed,
+            is_from_newest_row: false,
+        }
     };
     logs.iter().zip(&ends).map(cut).collect()
 }

@@ -20,7 +20,7 @@ mod object;
 use prost::Message;
 use quipu_protocol::types::Id;
 
-pub use self::cut::{Cut, Replay, choose_cuts};
+pub use self::cut::{Boundary, CLOCK_JUMP_MS, Cut, Replay, Side, Uploaded, choose_cuts};
 pub use self::name::{Names, ObjectName};
 pub use self::object::{
     Block, Draft, Object, Summary, Waiting, decode_entries, encode_entries, is_news, seal, unseal,

@@ -83,6 +83,10 @@ impl FromIterator<ObjectName> for Names {
 }
 
 impl Names {
+    pub fn contains(&self, name: ObjectName) -> bool {
+        self.0.get(&(name.writer, name.number)) == Some(&name)
+    }
+
     /// Returns an object and its predecessors, the newest one first. Passes over missing objects, so that one missing
     /// object does not hide all earlier ones.
     pub fn back_from(&self, last: ObjectName) -> impl Iterator<Item = ObjectName> {
@@ -93,9 +97,15 @@ impl Names {
         })
     }
 
-    /// Returns the chain that ends with an object, the oldest object first.
+    /// Returns the chain that ends with an object, the oldest object first. The end offsets never fall.
     pub fn chain(&self, last: ObjectName) -> Vec<ObjectName> {
-        let mut chain: Vec<_> = self.back_from(last).collect();
+        let mut chain: Vec<ObjectName> = Vec::new();
+        for name in self.back_from(last) {
+            // After a repair, an object that an operator has put back can reach beyond the start of its successors.
+            if chain.last().is_none_or(|next| name.end_offset <= next.end_offset) {
+                chain.push(name);
+            }
+        }
         chain.reverse();
         chain
     }

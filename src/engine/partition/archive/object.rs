@@ -132,6 +132,9 @@ impl Object {
         };
         let summary = Summary::parse(&take(name.summary_bytes)?)?;
         let checkpoint = take(summary.checkpoint_bytes)?;
+        if !checkpoint.is_empty() {
+            State::from_checkpoint(&checkpoint)?;
+        }
         let mut entries = Vec::new();
         for block in &summary.blocks {
             entries.extend(decode_entries(take(block.bytes)?)?);

@@ -51,6 +51,11 @@ pub struct ContinuedLog {
 }
 
 impl Role {
+    /// Returns the offset after the last record that the partition has copied before it took over, or 0.
+    pub fn continued_end(&self) -> u64 {
+        self.continued.map_or(0, |continued| continued.end_offset)
+    }
+
     /// Returns true if the partition has continued this log after the record before `end_offset`.
     pub fn has_continued(&self, log: LogId, end_offset: u64) -> bool {
         self.continued.is_some_and(|known| {
@@ -91,7 +96,10 @@ impl State {
         self.compaction.deleted_before = self.compaction.deleted_before.max(deleted_before);
         self.time.now_ms = self.time.now_ms.max(copied.time.now_ms);
         self.log_start = self.log_start.max(copied.log_start);
+        if !is_complete {
+            copied.raise_queue_epochs();
+        }
         self.producers = copied.producers;
-        self.groups.merge(copied.groups, is_complete);
+        self.groups.merge(copied.groups);
     }
 }

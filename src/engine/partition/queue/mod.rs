@@ -245,11 +245,15 @@ impl Queue {
         *self = kept;
     }
 
-    /// Stops the time until the next command, for a queue that has moved to another log. If its last
-    /// commands may be missing there, outcomes of earlier deliveries no longer count.
-    pub(super) fn leave_leader(&mut self, is_complete: bool) {
+    /// Stops the time until the next command, for a queue that has moved to another log.
+    pub(super) fn leave_leader(&mut self) {
         self.state.leader_epoch = 0;
-        self.state.epoch += u64::from(!is_complete);
+    }
+
+    /// Begins a new epoch, so that the outcomes of earlier deliveries no longer count. Returns the former epoch.
+    pub(super) fn raise_epoch(&mut self) -> u64 {
+        self.state.epoch += 1;
+        self.state.epoch - 1
     }
 
     fn time_at(&self, leader: LeaderTime) -> u64 {

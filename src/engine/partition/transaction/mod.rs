@@ -266,6 +266,23 @@ impl State {
         Ok(Reply::TransactionChanged)
     }
 
+    /// Makes the receipts of all deliveries invalid, because the last commands of the log may be missing. A lost command can
+    /// have given a record to another worker.
+    ///
+    /// DURABILITY: the deliveries that transactions hold stay valid. Their records went to no other worker, and only the end of
+    /// the transaction frees them.
+    pub(super) fn raise_queue_epochs(&mut self) {
+        let former = self.groups.raise_queue_epochs();
+        self.producers.change_transactions(|transaction| {
+            for held in &mut transaction.records {
+                let epoch = former.get(&held.group);
+                for delivery in held.deliveries.iter_mut().filter(|id| Some(&id.epoch) == epoch) {
+                    delivery.epoch += 1;
+                }
+            }
+        });
+    }
+
     /// Drops the offsets that transactions hold for a group, because it was reset or deleted.
     pub(super) fn drop_held_offsets(&mut self, group: &GroupId) {
         self.producers.change_transactions(|transaction| transaction.drop_offset(group));
