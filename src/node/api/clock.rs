@@ -46,8 +46,7 @@ impl ReliableTime {
 
     /// Like [`Self::before`], for the records of a topic. A restored topic has not aged while it was gone.
     pub(crate) fn before_in(&self, topic: &Topic, age_ms: u64) -> i64 {
-        let _topic = topic;
-        self.before(age_ms)
+        topic.time_before(self.state.timeline(), self.now_ms, age_ms)
     }
 }
 

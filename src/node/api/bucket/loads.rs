@@ -65,7 +65,11 @@ impl<K: Eq + Hash + Copy, V: Clone + Send + Sync + 'static> Loads<K, V> {
         let Some(slot) = slots.get_mut(key) else { return };
         let Some(Ok(value)) = slot.load.peek() else { return };
         match change(value) {
-            Some(value) => slot.load = std::future::ready(Ok(value)).boxed().shared(),
+            Some(value) => {
+                slot.load = std::future::ready(Ok(value)).boxed().shared();
+                // `peek` sees the value of a shared future only after a poll.
+                drop(slot.load.clone().now_or_never());
+            }
             None => drop(slots.remove(key)),
         }
     }
@@ -79,5 +83,20 @@ impl<K: Eq + Hash + Copy, V: Clone + Send + Sync + 'static> Loads<K, V> {
 
     fn lock(&self) -> MutexGuard<'_, HashMap<K, Slot<V>>> {
         self.0.lock().expect("no thread panics with the lock")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn each_of_several_updates_counts() {
+        let loads = Loads::default();
+        loads.get("key", || async { Ok(1) }).await.unwrap();
+        for _ in 0..2 {
+            loads.update(&"key", |count| Some(count + 1));
+        }
+        assert_eq!(loads.peek(&"key"), Some(3));
     }
 }

@@ -11,7 +11,7 @@ pub(crate) mod store;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::atomic::{AtomicI64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -21,11 +21,12 @@ use quipu_engine::partition::archive::{Archive, ObjectName, Summary, decode_entr
 use quipu_engine::partition::{Fetched, Handle, OriginPosition};
 use quipu_engine::storage::{Entry, Kind};
 use quipu_protocol::types::{CLOCK_TOLERANCE_MS, EARLIEST_TIME_MS, Id, LogId, ReplicaId, now_ms};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
+use tokio::time::Instant;
 
 use self::loads::{Load, Loads};
 pub use self::store::BucketError;
-use self::store::{OWNER, Store, StoreCounters, damaged, object_path};
+use self::store::{Store, StoreCounters, damaged, directory_path, object_path};
 use super::Context;
 
 /// The number of blocks that are loaded ahead of a reader.
@@ -34,6 +35,8 @@ const BLOCKS_AHEAD: usize = 6;
 const BLOCK_IDLE_MIN: Duration = Duration::from_secs(1);
 const BLOCK_IDLE_MAX: Duration = Duration::from_secs(30);
 const CATALOG_IDLE_MAX: Duration = Duration::from_secs(60 * 60);
+/// The time for which a fault counts after the last read that has run into it.
+const FAULT_TIME: Duration = Duration::from_secs(60);
 
 /// The leader epoch of the batches that a restored partition has inherited from its source.
 ///
@@ -60,8 +63,11 @@ pub(crate) struct BucketAccess {
     pub(crate) saved_until_ms: AtomicI64,
     pub(crate) flushes: flush::Flushes,
     store: Mutex<Option<Store>>,
-    /// The current failure of each task.
-    errors: Mutex<BTreeMap<&'static str, String>>,
+    /// The last missing or damaged object that a reader of each partition has run into, and when.
+    faults: Mutex<BTreeMap<LogId, (BucketError, Instant)>>,
+    has_new_fault: Notify,
+    /// The partitions whose compacted records are being uploaded, once for each upload.
+    tombstone_holds: Mutex<Vec<LogId>>,
     catalogs: Loads<LogId, Arc<Catalog>>,
     summaries: Loads<ObjectName, Arc<Summary>>,
     blocks: Loads<(ObjectName, usize), Arc<[Entry]>>,
@@ -87,6 +93,12 @@ struct Opened {
     summary: Arc<Summary>,
 }
 
+/// See [`BucketAccess::keep_tombstones`].
+pub(crate) struct TombstoneHold<'a> {
+    access: &'a BucketAccess,
+    log: LogId,
+}
+
 struct CountedBytes {
     bytes: Bytes,
     _permit: OwnedSemaphorePermit,
@@ -99,6 +111,14 @@ impl Default for BucketConfig {
             object_interval: Duration::from_secs(60 * 60),
             disk_used_max: 80,
         }
+    }
+}
+
+impl Drop for TombstoneHold<'_> {
+    fn drop(&mut self) {
+        let mut holds = lock(&self.access.tombstone_holds);
+        let n = holds.iter().position(|log| *log == self.log).expect("the hold was added");
+        holds.swap_remove(n);
     }
 }
 
@@ -117,7 +137,9 @@ impl BucketAccess {
             saved_until_ms: AtomicI64::new(now_ms()),
             flushes: flush::Flushes::default(),
             store: Mutex::default(),
-            errors: Mutex::default(),
+            faults: Mutex::default(),
+            has_new_fault: Notify::new(),
+            tombstone_holds: Mutex::default(),
             catalogs: Loads::default(),
             summaries: Loads::default(),
             blocks: Loads::default(),
@@ -126,19 +148,37 @@ impl BucketAccess {
         }
     }
 
-    /// Notes the result of a task for `quipu doctor`, and logs each change.
-    pub(crate) fn report(&self, task: &'static str, error: Option<String>) {
-        let mut errors = self.errors.lock().expect("no thread panics with the lock");
-        match error {
-            Some(error) if errors.get(task) != Some(&error) => {
-                tracing::warn!(task, error, "a task of the bucket has failed; trying again");
-                errors.insert(task, error);
-            }
-            None if errors.remove(task).is_some() => {
-                tracing::info!(task, "a task of the bucket works again");
-            }
-            Some(_) | None => {}
+    /// Notes that a reader has run into a missing or damaged object. Many clients hide such an error, and only stop.
+    fn note_fault(&self, log: LogId, error: &BucketError) {
+        let earlier = lock(&self.faults).insert(log, (error.clone(), Instant::now()));
+        if earlier.is_none() {
+            tracing::warn!(%log, %error, "a reader cannot continue");
+            self.has_new_fault.notify_one();
         }
+    }
+
+    /// Returns the faults that readers have run into recently.
+    pub(crate) fn recent_faults(&self) -> Vec<(LogId, BucketError)> {
+        let mut faults = lock(&self.faults);
+        faults.retain(|_, (_, at)| at.elapsed() < FAULT_TIME);
+        faults.iter().map(|(log, (error, _))| (*log, error.clone())).collect()
+    }
+
+    /// Waits until a reader has run into a new fault.
+    ///
+    /// Cancel safe: the next call returns instead.
+    pub(crate) async fn wait_for_fault(&self) {
+        self.has_new_fault.notified().await;
+    }
+
+    /// Keeps compaction from removing tombstones of a partition that this node leads, until the result is dropped.
+    pub(crate) fn keep_tombstones(&self, log: LogId) -> TombstoneHold<'_> {
+        lock(&self.tombstone_holds).push(log);
+        TombstoneHold { access: self, log }
+    }
+
+    pub(crate) fn keeps_tombstones(&self, log: LogId) -> bool {
+        lock(&self.tombstone_holds).contains(&log)
     }
 
     /// Frees the memory of what no reader has used for a while. Must be called about every second.
@@ -150,14 +190,19 @@ impl BucketAccess {
     }
 
     /// Adds an object that this node has uploaded to the catalog, which saves a listing.
-    pub(crate) fn note_upload(&self, log: LogId, before: Option<Archive>, after: Archive) {
+    pub(crate) fn note_upload(&self, log: LogId, before: Archive, after: Archive) {
         self.catalogs.update(&log, |known| {
-            let is_continued = before == Some(known.archive) && after.last.previous_writer != 0;
-            let objects = known.objects.iter().copied().chain([after.last]);
-            is_continued.then(|| {
-                Arc::new(Catalog { archive: after, objects: objects.collect(), ..**known })
-            })
+            if known.archive != before {
+                return None;
+            }
+            let objects = known.objects.iter().copied().chain([after.last]).collect();
+            Some(Arc::new(Catalog { archive: after, objects, ..**known }))
         });
+    }
+
+    /// Makes the next reader of a partition list its objects again.
+    pub(crate) fn forget_catalog(&self, log: LogId) {
+        self.catalogs.update(&log, |_| None);
     }
 
     fn summary(&self, store: &Store, directory: Id, name: ObjectName) -> Load<Arc<Summary>> {
@@ -297,30 +342,13 @@ impl Context {
         let bucket = state
             .bucket()
             .ok_or_else(|| BucketError::Unavailable("the node knows none yet".to_owned()))?;
-        let mut known = self.bucket().store.lock().expect("no thread panics with the lock");
+        let mut known = lock(&self.bucket().store);
         if let Some(store) = known.as_ref().filter(|store| store.url() == bucket.url) {
             return Ok(store.clone());
         }
         let store = Store::open(&bucket.url, self.bucket().counters.clone())
             .map_err(BucketError::Unavailable)?;
         Ok(known.insert(store).clone())
-    }
-
-    /// Returns the reason why this node cannot upload, or why a restore makes no progress.
-    pub(crate) fn bucket_error(&self) -> Option<String> {
-        let state = self.node().state();
-        let bucket = state.bucket()?;
-        let of_restore =
-            bucket.restore.as_ref().map(|restore| &restore.error).filter(|error| !error.is_empty());
-        let errors = self.bucket().errors.lock().expect("no thread panics with the lock");
-        let of_tasks = match bucket.mode() {
-            BucketMode::Active => errors.get(OWNER).or(errors.values().next()),
-            BucketMode::Paused => errors.get(OWNER),
-            BucketMode::ReadOnly => None,
-        };
-        of_restore
-            .map(|error| format!("the restore makes no progress: {error}"))
-            .or_else(|| of_tasks.cloned())
     }
 
     /// Returns the time for which the bucket lacks the entries of this node's partitions.
@@ -385,9 +413,42 @@ impl Context {
         offsets: Range<u64>,
         bytes_max: usize,
     ) -> Result<Fetched, BucketError> {
+        let catalog = self.catalog(handle, offsets.start + 1).await?;
+        let read = self.read_in(handle, &catalog, offsets, bytes_max).await;
+        self.report_fault(handle, &catalog, read)
+    }
+
+    /// Passes on the result of a read, and reports a missing or damaged object to the operator.
+    fn report_fault<T>(
+        &self,
+        handle: &Handle,
+        catalog: &Catalog,
+        read: Result<T, BucketError>,
+    ) -> Result<T, BucketError> {
+        match read {
+            Err(error) if error.is_loss() => {
+                let last_index = handle.status().archived.map(|archived| archived.last_index);
+                if last_index != Some(catalog.archive.last_index()) {
+                    // The leader may have uploaded the records again since the listing.
+                    self.bucket().forget_catalog(handle.group());
+                    return Err(BucketError::Loading);
+                }
+                self.bucket().note_fault(handle.group(), &error);
+                Err(error)
+            }
+            read => read,
+        }
+    }
+
+    async fn read_in(
+        &self,
+        handle: &Handle,
+        catalog: &Arc<Catalog>,
+        offsets: Range<u64>,
+        bytes_max: usize,
+    ) -> Result<Fetched, BucketError> {
         let offset = offsets.start;
         let end = offsets.end.max(offset + 1);
-        let catalog = self.catalog(handle, offset + 1).await?;
         let object = self.open(catalog.clone(), catalog.position_of(offset)).await?;
         let first = object.summary.start_offset();
         if first > offset {
@@ -433,8 +494,10 @@ impl Context {
     /// Returns the error for records that no listed object has. The next read lists the objects again, because an operator
     /// can bring the object back.
     async fn missing_before(&self, handle: &Handle, next: &Opened, end_offset: u64) -> BucketError {
+        // The name of an object begins with its end offset.
+        let directory = directory_path(next.catalog.archive.directory);
         let missing = BucketError::Missing(format!(
-            "the object with the records before offset {end_offset}; put it back, or give up these records with `quipu topic delete-records`"
+            "the object {directory}/{end_offset:020}_* with the records before offset {end_offset}; put it back, or give up these records with `quipu topic delete-records`"
         ));
         let store = next.store.clone();
         // Like all loads, the confirmation must outlive a caller that does not wait.
@@ -444,7 +507,7 @@ impl Context {
             .blocks
             .get(key, || async move { Err(store.confirm(missing).await) })
             .await;
-        self.bucket().catalogs.update(&handle.group(), |_| None);
+        self.bucket().forget_catalog(handle.group());
         confirmed.expect_err("the load returns an error")
     }
 
@@ -461,7 +524,7 @@ impl Context {
         let Some(number) = catalog.objects[own..].iter().position(|name| name.last_index >= index)
         else {
             // The catalog can lack objects without records.
-            self.bucket().catalogs.update(&handle.group(), |_| None);
+            self.bucket().forget_catalog(handle.group());
             return Ok(None);
         };
         let object = self.open(catalog, own + number).await?;
@@ -501,4 +564,8 @@ impl Context {
         let is_first = first.header.base_offset == object.summary.start_offset();
         Ok(Some(if is_first { offset } else { first.header.base_offset.max(offset) }))
     }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().expect("no thread panics with the lock")
 }

@@ -6,27 +6,42 @@
 //! tails/<name>            the newest entries, and the metadata
 //! ```
 
+use std::fs::Permissions;
+use std::future::poll_fn;
 use std::ops::Range;
+use std::os::unix::fs::PermissionsExt as _;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use object_store::aws::AmazonS3Builder;
-use object_store::azure::MicrosoftAzureBuilder;
-use object_store::gcp::GoogleCloudStorageBuilder;
+use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
+use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
+use object_store::azure::{AzureConfigKey, MicrosoftAzureBuilder};
+use object_store::gcp::{GoogleCloudStorageBuilder, GoogleConfigKey};
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;
-use object_store::{ObjectStore, ObjectStoreExt as _, PutPayload, RetryConfig};
+use object_store::{
+    ClientConfigKey, GetOptions, ObjectStore, ObjectStoreExt as _, PutPayload, RetryConfig,
+};
 use quipu_engine::partition::archive::{Names, ObjectName};
 use quipu_protocol::types::Id;
+use tokio::runtime::{Handle, RuntimeFlavor};
+use tokio::task::block_in_place;
+use tokio::time::timeout;
+use uuid::Uuid;
 
 use crate::api::counters::add;
 
 const URL_FORMS: &str =
     "use s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX or file:///DIRECTORY";
+/// The time for which a request may make no progress.
+const SILENCE_MAX: Duration = Duration::from_secs(30);
+/// The HTTP library does not show the progress of an upload. So an upload gets the time that it needs at this rate.
+const UPLOAD_BYTES_PER_SECOND_MIN: u64 = 64 << 10;
+/// The size from which the checksum of an upload would block a thread of the runtime for too long.
+const LARGE_UPLOAD_BYTES: usize = 1 << 20;
 
 /// The reason why a node has not got what it needs from the bucket.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -44,6 +59,13 @@ pub enum BucketError {
     Damaged { path: String, reason: String },
 }
 
+impl BucketError {
+    /// Returns true if the store works, but an object is missing or damaged.
+    pub(crate) fn is_loss(&self) -> bool {
+        matches!(self, Self::Missing(_) | Self::Damaged { .. })
+    }
+}
+
 /// The requests of a node to its bucket.
 #[derive(Debug, Default)]
 pub(crate) struct StoreCounters {
@@ -59,6 +81,8 @@ pub(crate) struct Store {
     url: Arc<str>,
     objects: Arc<dyn ObjectStore>,
     counters: Arc<StoreCounters>,
+    /// See [`Self::accepting_lost_owner`].
+    accepts_lost_owner: bool,
 }
 
 /// An object in a listing.
@@ -89,6 +113,8 @@ impl Store {
             retry_timeout: Duration::from_secs(5),
             ..RetryConfig::default()
         };
+        // The library would end each request after 30 seconds, even if it makes progress. The methods below have the limits.
+        let no_limit = "1day";
         let root = format!("{scheme}://{name}");
         let objects: object_store::Result<Box<dyn ObjectStore>> = match (scheme, name) {
             ("file", "") if !prefix.is_empty() => {
@@ -99,20 +125,26 @@ impl Store {
                     url: url.into(),
                     objects: Arc::new(directory.with_fsync(true)),
                     counters,
+                    accepts_lost_owner: false,
                 });
             }
             (_, "") => return Err(URL_FORMS.to_owned()),
-            ("s3", _) => {
-                // Objects have checksums of their own. A signature of the content would block the thread for long.
-                let builder = AmazonS3Builder::from_env().with_unsigned_payload(true);
-                builder.with_url(root).with_retry(retry).build().map(|store| Box::new(store) as _)
-            }
+            // DURABILITY: the signature covers a SHA-256 of the content, so the store refuses an upload that was damaged on its way.
+            ("s3", _) => AmazonS3Builder::from_env()
+                .with_unsigned_payload(false)
+                .with_config(AmazonS3ConfigKey::Client(ClientConfigKey::Timeout), no_limit)
+                .with_url(root)
+                .with_retry(retry)
+                .build()
+                .map(|store| Box::new(store) as _),
             ("gs", _) => GoogleCloudStorageBuilder::from_env()
+                .with_config(GoogleConfigKey::Client(ClientConfigKey::Timeout), no_limit)
                 .with_url(root)
                 .with_retry(retry)
                 .build()
                 .map(|store| Box::new(store) as _),
             ("az", _) => MicrosoftAzureBuilder::from_env()
+                .with_config(AzureConfigKey::Client(ClientConfigKey::Timeout), no_limit)
                 .with_url(root)
                 .with_retry(retry)
                 .build()
@@ -121,27 +153,72 @@ impl Store {
         };
         let prefix = Path::parse(prefix).map_err(|error| error.to_string())?;
         let objects = PrefixStore::new(objects.map_err(|error| error.to_string())?, prefix);
-        Ok(Self { url: url.into(), objects: Arc::new(objects), counters })
+        Ok(Self {
+            url: url.into(),
+            objects: Arc::new(objects),
+            counters,
+            accepts_lost_owner: false,
+        })
+    }
+
+    /// Returns a store that takes the bucket for present if it has a tail, although it lacks the object [`OWNER`].
+    ///
+    /// A restore must work after the loss of any object. Uploads and consumers must not use this store, because a node can
+    /// have written a tail into an empty mount point.
+    pub(crate) fn accepting_lost_owner(self) -> Self {
+        Self { accepts_lost_owner: true, ..self }
     }
 
     pub(crate) fn url(&self) -> &str {
         &self.url
     }
 
-    /// Stores an object as a whole. DURABILITY: the store has synced the object when this returns.
+    /// Returns true for a directory of a file system.
+    pub(crate) fn is_directory(&self) -> bool {
+        self.url.starts_with("file:")
+    }
+
+    /// Stores an object as a whole.
+    ///
+    /// DURABILITY: when this returns, the store has synced the object, and has the right bytes. S3 checks the bytes itself.
+    /// From all other stores, the node reads the object back.
     pub(crate) async fn put(&self, path: &str, parts: Vec<Bytes>) -> Result<(), BucketError> {
         let payload = PutPayload::from_iter(parts);
-        let bytes = payload.content_length() as u64;
+        let bytes = payload.content_length();
+        let limit = SILENCE_MAX + Duration::from_secs(bytes as u64 / UPLOAD_BYTES_PER_SECOND_MIN);
+        let location = path.into();
+        let mut storing = self.objects.put(&location, payload.clone()).boxed();
+        let is_s3 = self.url.starts_with("s3:");
+        let may_block = Handle::current().runtime_flavor() == RuntimeFlavor::MultiThread;
+        let storing = poll_fn(|cx| {
+            if is_s3 && may_block && bytes >= LARGE_UPLOAD_BYTES {
+                block_in_place(|| storing.poll_unpin(cx))
+            } else {
+                storing.poll_unpin(cx)
+            }
+        });
         // A missing bucket is no missing object.
-        let stored = self.objects.put(&path.into(), payload).await;
-        self.count(stored).map_err(|error| unavailable(&error))?;
-        add(&self.counters.written_bytes, bytes);
+        self.count(within(limit, storing).await).map_err(|error| unavailable(&error))?;
+        add(&self.counters.written_bytes, bytes as u64);
+        // Several nodes can write the object `owner` at the same time, and each reader of that object checks it.
+        if !is_s3 && path != OWNER && !self.has_content(path, &payload).await? {
+            return Err(damaged(path, "the store returns other bytes than it has got"));
+        }
         Ok(())
     }
 
+    async fn has_content(&self, path: &str, payload: &PutPayload) -> Result<bool, BucketError> {
+        let mut expected = crc32fast::Hasher::new();
+        for part in payload {
+            expected.update(part);
+        }
+        let mut found = crc32fast::Hasher::new();
+        self.read(path, None, |part| found.update(&part)).await?;
+        Ok(found.finalize() == expected.finalize())
+    }
+
     pub(crate) async fn get(&self, path: &str) -> Result<Bytes, BucketError> {
-        let read = async { self.objects.get(&path.into()).await?.bytes().await };
-        self.count_read(path, read.await).await
+        self.get_part(path, None).await
     }
 
     pub(crate) async fn get_range(
@@ -150,8 +227,7 @@ impl Store {
         range: Range<u64>,
     ) -> Result<Bytes, BucketError> {
         let truncated = || damaged(path, "it is truncated");
-        let read = self.objects.get_range(&path.into(), range.clone()).await;
-        let bytes = match self.count_read(path, read).await {
+        let bytes = match self.get_part(path, Some(range.clone())).await {
             // Stores refuse a range that begins after the end.
             Err(BucketError::Unavailable(_))
                 if self.size(path).await.is_ok_and(|size| size < range.end) =>
@@ -163,26 +239,80 @@ impl Store {
         if bytes.len() as u64 == range.end - range.start { Ok(bytes) } else { Err(truncated()) }
     }
 
+    async fn get_part(&self, path: &str, range: Option<Range<u64>>) -> Result<Bytes, BucketError> {
+        let mut parts = Vec::new();
+        self.read(path, range, |part| parts.push(part)).await?;
+        // A payload with one part is not copied.
+        Ok(PutPayload::from_iter(parts).into())
+    }
+
+    /// Passes the bytes of an object to `take`, as long as the store keeps sending them.
+    async fn read(
+        &self,
+        path: &str,
+        range: Option<Range<u64>>,
+        mut take: impl FnMut(Bytes),
+    ) -> Result<(), BucketError> {
+        let read = async {
+            let options = GetOptions { range: range.map(Into::into), ..GetOptions::default() };
+            let found = within(SILENCE_MAX, self.objects.get_opts(&path.into(), options)).await?;
+            let mut parts = if self.is_directory() {
+                // The stream of a file would have parts of 8 KiB.
+                stream::once(found.bytes()).boxed()
+            } else {
+                found.into_stream()
+            };
+            while let Some(part) = within(SILENCE_MAX, parts.try_next()).await? {
+                add(&self.counters.read_bytes, part.len() as u64);
+                take(part);
+            }
+            Ok(())
+        };
+        match self.count(read.await).map_err(|error| error_of(path, &error)) {
+            Err(missing @ BucketError::Missing(_)) if path != OWNER => {
+                Err(self.confirm(missing).await)
+            }
+            read => read,
+        }
+    }
+
     pub(crate) async fn size(&self, path: &str) -> Result<u64, BucketError> {
-        let found = self.count(self.objects.head(&path.into()).await);
+        let found = self.count(within(SILENCE_MAX, self.objects.head(&path.into())).await);
         found.map(|found| found.size).map_err(|error| error_of(path, &error))
     }
 
     /// Lists all objects below a directory, in any order.
     pub(crate) async fn list(&self, directory: &str) -> Result<Vec<Listed>, BucketError> {
-        let listed = self.objects.list(Some(&directory.into())).map_ok(|found| Listed {
-            path: found.location.into(),
-            written_ms: found.last_modified.timestamp_millis(),
-        });
-        self.count(listed.try_collect().await).map_err(|error| unavailable(&error))
+        let listing = async {
+            let mut objects = self.objects.list(Some(&directory.into()));
+            let mut listed = Vec::new();
+            while let Some(found) = within(SILENCE_MAX, objects.try_next()).await? {
+                let written_ms = found.last_modified.timestamp_millis();
+                listed.push(Listed { path: found.location.into(), written_ms });
+            }
+            Ok(listed)
+        };
+        self.count(listing.await).map_err(|error| unavailable(&error))
+    }
+
+    /// Lists the directories of all logs.
+    pub(crate) async fn directories(&self) -> Result<Vec<Id>, BucketError> {
+        let logs = "logs".into();
+        // The library collects all pages of this listing.
+        let listed = within(10 * SILENCE_MAX, self.objects.list_with_delimiter(Some(&logs))).await;
+        let listed = self.count(listed).map_err(|error| unavailable(&error))?;
+        let parse = |path: &Path| Some(Id::from(Uuid::try_parse(path.filename()?).ok()?));
+        Ok(listed.common_prefixes.iter().filter_map(parse).collect())
     }
 
     /// Lists the objects of a log.
     pub(crate) async fn names(&self, directory: Id) -> Result<Names, BucketError> {
-        let listed = self.list(&format!("logs/{}", directory.uuid())).await?;
+        let listed = self.list(&directory_path(directory)).await?;
         // A directory that is not mounted looks empty. Readers would cache that listing, and miss the objects afterwards.
         if listed.is_empty() {
-            self.size(OWNER).await.map_err(|error| BucketError::Unavailable(error.to_string()))?;
+            self.check_is_there()
+                .await
+                .map_err(|error| BucketError::Unavailable(error.to_string()))?;
         }
         Ok(listed
             .iter()
@@ -194,39 +324,60 @@ impl Store {
     pub(crate) async fn delete(&self, paths: Vec<String>) -> Result<(), BucketError> {
         let paths = stream::iter(paths).map(|path| Ok(path.into())).boxed();
         let mut results = self.objects.delete_stream(paths);
-        while let Some(result) = results.next().await {
-            match self.count(result) {
-                Ok(_) | Err(object_store::Error::NotFound { .. }) => {}
+        loop {
+            match self.count(within(SILENCE_MAX, results.try_next()).await) {
+                Ok(None) => return Ok(()),
+                Ok(Some(_)) | Err(object_store::Error::NotFound { .. }) => {}
                 Err(error) => return Err(unavailable(&error)),
             }
+        }
+    }
+
+    /// Keeps other users of the machine out of a directory's records, as the data directory does. Other stores have
+    /// permissions of their own.
+    pub(crate) async fn make_private(&self) -> Result<(), BucketError> {
+        let Some(root) = self.url.strip_prefix("file://") else { return Ok(()) };
+        for name in ["logs", "tails"] {
+            let path = std::path::Path::new(root).join(name);
+            let restricted = async {
+                tokio::fs::create_dir_all(&path).await?;
+                let mode = tokio::fs::metadata(&path).await?.permissions().mode();
+                if mode & 0o007 != 0 {
+                    tokio::fs::set_permissions(&path, Permissions::from_mode(mode & !0o007))
+                        .await?;
+                }
+                std::io::Result::Ok(())
+            };
+            restricted.await.map_err(|error| {
+                let path = path.display();
+                BucketError::Unavailable(format!(
+                    "cannot hide {path} from other users: {error}; run `chmod o= {path}`"
+                ))
+            })?;
         }
         Ok(())
     }
 
-    /// Counts a read. A directory that is not mounted, or a deleted bucket, must not look like the loss of single objects:
-    /// queues would count failures. So an object counts as missing only while the bucket has its owner.
-    async fn count_read(
-        &self,
-        path: &str,
-        read: object_store::Result<Bytes>,
-    ) -> Result<Bytes, BucketError> {
-        match self.count(read).map_err(|error| error_of(path, &error)) {
-            Ok(bytes) => {
-                add(&self.counters.read_bytes, bytes.len() as u64);
-                Ok(bytes)
-            }
-            Err(missing @ BucketError::Missing(_)) if path != OWNER => {
-                Err(self.confirm(missing).await)
-            }
-            Err(error) => Err(error),
+    /// Returns the error of a missing object if the bucket itself is there.
+    ///
+    /// A directory that is not mounted, or a deleted bucket, must not look like the loss of single objects: queues would
+    /// count failures.
+    pub(crate) async fn confirm(&self, missing: BucketError) -> BucketError {
+        match self.check_is_there().await {
+            Ok(()) => missing,
+            Err(error) => BucketError::Unavailable(format!("{missing}, and {error}")),
         }
     }
 
-    /// Returns the error of a missing object if the bucket itself is there.
-    pub(crate) async fn confirm(&self, missing: BucketError) -> BucketError {
+    /// Fails unless the bucket is there.
+    async fn check_is_there(&self) -> Result<(), BucketError> {
         match self.size(OWNER).await {
-            Ok(_) => missing,
-            Err(error) => BucketError::Unavailable(format!("{missing}, and {error}")),
+            Err(BucketError::Missing(_))
+                if self.accepts_lost_owner && !self.list("tails").await?.is_empty() =>
+            {
+                Ok(())
+            }
+            found => found.map(drop),
         }
     }
 
@@ -243,17 +394,34 @@ impl Store {
 /// The object that names the cluster of the bucket.
 pub(crate) const OWNER: &str = "owner";
 
+pub(crate) fn directory_path(directory: Id) -> String {
+    format!("logs/{}", directory.uuid())
+}
+
 pub(crate) fn object_path(directory: Id, name: &ObjectName) -> String {
-    format!("logs/{}/{name}", directory.uuid())
+    format!("{}/{name}", directory_path(directory))
 }
 
 pub(crate) fn parse_object_path(path: &str) -> Option<(Id, ObjectName)> {
     let (directory, name) = path.strip_prefix("logs/")?.split_once('/')?;
-    Some((uuid::Uuid::try_parse(directory).ok()?.into(), ObjectName::parse(name)?))
+    Some((Uuid::try_parse(directory).ok()?.into(), ObjectName::parse(name)?))
 }
 
 pub(crate) fn damaged(path: &str, reason: impl Into<String>) -> BucketError {
     BucketError::Damaged { path: path.to_owned(), reason: reason.into() }
+}
+
+/// Runs a request, or a part of it, with a time limit.
+async fn within<T>(
+    limit: Duration,
+    request: impl Future<Output = object_store::Result<T>>,
+) -> object_store::Result<T> {
+    timeout(limit, request).await.unwrap_or_else(|_| {
+        Err(object_store::Error::Generic {
+            store: "bucket",
+            source: "the request has timed out".into(),
+        })
+    })
 }
 
 fn error_of(path: &str, error: &object_store::Error) -> BucketError {

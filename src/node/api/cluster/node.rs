@@ -1,6 +1,7 @@
 //! Describes this node: the facts that other nodes cannot know.
 
 use std::collections::HashMap;
+use std::time::Duration;
 
 use quipu_engine::cluster::command::{self, topic_of};
 use quipu_engine::cluster::{Node, StoppedReplica};
@@ -14,11 +15,12 @@ use crate::api::context::Context;
 use crate::api::counters::Obstacle;
 use crate::api::error::Error;
 use crate::peer::RequestContext;
-use crate::tasks::{Failure, LASTING};
+use crate::tasks::Failure;
 
 /// Maximum number of stopped replicas in a response, and of partitions that are not compacted.
 const REPLICAS_MAX: usize = 100;
 const TASK_FAILURES_MAX: usize = 1_000;
+const TASK_FAILURE_AGE_MIN: Duration = Duration::from_secs(1);
 
 /// Describes the node of `context`.
 pub(crate) async fn describe(
@@ -59,9 +61,12 @@ pub(crate) async fn describe(
     })
 }
 
-fn task_failures(context: &Context) -> Vec<api::TaskFailure> {
+/// Returns the failures of the background tasks of this node, except those that have only just begun.
+pub(crate) fn task_failures(context: &Context) -> Vec<api::TaskFailure> {
     let mut described = Vec::new();
-    for failure in context.runner().failures(LASTING).into_iter().take(TASK_FAILURES_MAX) {
+    for failure in
+        context.runner().failures(TASK_FAILURE_AGE_MIN).into_iter().take(TASK_FAILURES_MAX)
+    {
         let Failure { task, effect, subject, error, age } = failure;
         described.push(api::TaskFailure {
             task: task.to_owned(),
