@@ -1,35 +1,47 @@
-//! The calls of the bucket service.
+//! The calls that set and describe the bucket. `restore` and `verify` have the other calls of the service.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quipu_engine::cluster::bucket::{Bucket, BucketMode, Lease, Restore, RestoredName};
-use quipu_engine::cluster::command::{Node, Topic};
-use quipu_engine::cluster::{Rejection, State};
-use quipu_engine::group::subscription::{is_linked, is_pattern};
-use quipu_engine::partition::TRANSACTIONS_TOPIC;
+use quipu_engine::cluster::State;
+use quipu_engine::cluster::bucket::{Bucket, BucketMode, Lease, Restore};
+use quipu_engine::cluster::command::Node;
 use quipu_protocol::proto::internal::{CheckBucketRequest, CheckBucketResponse};
 use quipu_protocol::proto::v1 as api;
-use quipu_protocol::types::now_ms;
-use quipu_protocol::types::text::time;
+use quipu_protocol::types::NodeId;
+use tokio::time::timeout;
 use uuid::Uuid;
 
-use super::history::{History, Moment};
+use super::history::History;
 use super::owner::Owner;
-use super::{change_bucket, is_uploaded};
+use super::{TASK_PREFIX, is_uploaded, replace_bucket};
+use crate::api::access::View;
 use crate::api::bucket::BucketError;
-use crate::api::bucket::store::{OWNER, Store};
-use crate::api::convert::check_name;
+use crate::api::bucket::store::Store;
+use crate::api::cluster::{is_alive, node};
 use crate::api::{Context, Error};
 use crate::peer::RequestContext;
 use crate::tasks::join_limited;
 
-const HISTORY_DEFAULT: Duration = Duration::from_secs(3 * 24 * 60 * 60);
+pub(super) const HISTORY_DEFAULT: Duration = Duration::from_secs(3 * 24 * 60 * 60);
 const HISTORY_MIN: Duration = Duration::from_secs(60);
-const CHECKED_NODES_MAX: usize = 16;
-const EXCLUDED_MAX: usize = 100;
+/// The number of nodes that are called at a time.
+const CALLED_NODES_MAX: usize = 16;
+/// The time limit for the description of another node.
+const NODE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The maximum number of topics and of problems in a description.
+const LISTED_MAX: usize = 100;
 const CREDENTIALS_ADVICE: &str = "check that the bucket exists, and the credentials in the node's environment, such as AWS_ACCESS_KEY_ID, \
     AWS_SECRET_ACCESS_KEY, AWS_REGION, AWS_ENDPOINT and AWS_ALLOW_HTTP";
+
+/// The result of taking a bucket whose object `owner` does not name this cluster's lease.
+#[derive(Debug, Clone, Copy)]
+struct Claim {
+    lease: Lease,
+    /// The earliest time for a restore under the former owner.
+    oldest_ms: i64,
+}
 
 pub(crate) async fn set(
     context: &Context,
@@ -41,80 +53,134 @@ pub(crate) async fn set(
     }
     context.require_second_level().await?;
     let state = context.newest_state().await?;
-    let url = url_of(&state, &request.url)?;
-    if state.restore().is_some() {
-        return Err(restore_runs());
-    }
+    let url = check_settings(&state, &request)?;
     // Pausing must work while the bucket does not.
     let store = if request.is_paused { None } else { Some(open(context, &url)?) };
     let claim = match &store {
-        Some(store) => claim(context, &state, store, call).await?,
+        Some(store) => claim(context, &state, store, request.force, call).await?,
         None => None,
     };
     let change = |state: &State| {
-        let new = || Bucket {
-            url: url.clone(),
-            history_ms: HISTORY_DEFAULT.as_millis() as u64,
-            ..Bucket::default()
-        };
+        check_settings(state, &request)?;
+        let new = || Bucket { history_ms: HISTORY_DEFAULT.as_millis() as u64, ..Bucket::default() };
         let mut bucket = state.bucket().cloned().unwrap_or_else(new);
-        url_of(state, &url)?;
-        if request.is_paused
-            && state.bucket().is_none_or(|bucket| bucket.mode() == BucketMode::ReadOnly)
-        {
-            return Err(Error::Precondition("this cluster uploads nothing anyway".to_owned()));
+        if bucket.url != url {
+            bucket.url.clone_from(&url);
+            bucket.check_number += 1;
         }
         bucket.set_mode(if request.is_paused { BucketMode::Paused } else { BucketMode::Active });
-        bucket.history_ms =
-            Some(request.history_ms).filter(|ms| *ms > 0).unwrap_or(bucket.history_ms);
-        if let Some((lease, oldest_ms)) = claim {
+        if request.history_ms > 0 {
+            bucket.history_ms = request.history_ms;
+        }
+        if let Some(Claim { lease, oldest_ms }) = claim {
             bucket.lease = lease;
             bucket.oldest_ms = bucket.oldest_ms.max(oldest_ms);
+            if bucket.metadata_index == 0 {
+                bucket.metadata_index = state.applied_index();
+            }
         }
         Ok(Some(bucket))
     };
-    let bucket = change_bucket(context, change).await?.expect("the change returns a bucket");
-    if let Some(store) = store.filter(|_| claim.is_some()) {
+    let bucket = replace_bucket(context, change).await?.expect("the change returns a bucket");
+    if let (Some(store), Some(_)) = (store, claim) {
         Owner::write(context, &store, &bucket).await?;
+        // The audit log hides the URL of a request, because a refused URL can have a password.
+        tracing::info!(url, "this cluster owns the bucket now");
     }
     Ok(api::SetBucketResponse { bucket: Some(show(&state, &bucket)) })
 }
 
-/// Checks that this cluster may write to a bucket, and that all nodes can. Returns a new lease, and the earliest time for a
-/// restore, unless the cluster is the owner already.
+/// Checks a request against the metadata, and returns the URL of its bucket.
+fn check_settings(state: &State, request: &api::SetBucketRequest) -> Result<String, Error> {
+    if state.restore().is_some() {
+        return Err(restore_runs());
+    }
+    let uploads = state.bucket().is_some_and(|bucket| bucket.mode() != BucketMode::ReadOnly);
+    if request.is_paused && !uploads {
+        return Err(Error::Precondition("this cluster uploads nothing anyway".to_owned()));
+    }
+    if request.force && !request.is_paused && !request.url.is_empty() {
+        return Ok(request.url.trim_end_matches('/').to_owned());
+    }
+    url_of(state, &request.url)
+}
+
+/// Checks that this cluster may write to a bucket, and that all nodes can. Returns `None` if the cluster is the owner already.
 async fn claim(
     context: &Context,
     state: &State,
     store: &Store,
+    is_forced: bool,
     call: RequestContext,
-) -> Result<Option<(Lease, i64)>, Error> {
+) -> Result<Option<Claim>, Error> {
     let url = store.url();
-    let owner = Owner::read(store).await.map_err(|error| unusable(context, url, &error))?;
-    let is_own = owner.as_ref().zip(state.bucket()).is_some_and(|(owner, bucket)| owner.is(bucket));
-    if let Some(owner) = owner.as_ref().filter(|_| !is_own) {
-        if owner.cluster != context.node().cluster().0.to_string() {
-            return Err(Error::Precondition(format!(
-                "{url} belongs to the cluster {}; choose another prefix, or take over its topics with `quipu restore {url}`",
-                owner.cluster
-            )));
-        }
-        owner.check_is_gone("")?;
+    let unusable = |error| unusable(context, url, &error);
+    let known = state.bucket();
+    let stored = Owner::read(store).await.map_err(unusable)?;
+    let is_own = stored.zip(known).is_some_and(|(owner, bucket)| owner.is(bucket));
+    let mut owner = None;
+    if !is_own {
+        let history = History::list(store.clone()).await.map_err(unusable)?;
+        owner = Owner::find(context, &history).await.map_err(unusable)?;
     }
+    if let Some(owner) = &owner {
+        check_may_replace(
+            context,
+            owner,
+            url,
+            known.is_some_and(|bucket| bucket.url == url),
+            is_forced,
+        )?;
+    }
+
     let path = format!("checks/{}", Uuid::new_v4());
-    store.put(&path, vec![Bytes::new()]).await.map_err(|error| unusable(context, url, &error))?;
-    let checked = check_nodes(
-        context,
-        CheckBucketRequest { url: url.to_owned(), path: path.clone(), writes: true },
-        call,
-    )
-    .await;
-    store.delete(vec![path]).await.map_err(|error| unusable(context, url, &error))?;
+    store.put(&path, vec![Bytes::new()]).await.map_err(unusable)?;
+    let request = CheckBucketRequest { url: url.to_owned(), path: path.clone(), writes: true };
+    let checked = check_nodes(context, request, call).await;
+    store.delete(vec![path]).await.map_err(unusable)?;
     checked?;
-    Ok((!is_own)
-        .then(|| (Lease::new(Uuid::new_v4().into()), owner.map_or(0, |owner| owner.oldest_ms))))
+    if is_own {
+        return Ok(None);
+    }
+    // The generations order the tails, so they continue those of the former owner.
+    let owner = owner.unwrap_or_default();
+    let generation = owner.generation.max(known.map_or(0, |bucket| bucket.lease.generation)) + 1;
+    Ok(Some(Claim {
+        lease: Lease::new(Uuid::new_v4().into(), generation),
+        oldest_ms: owner.oldest_ms,
+    }))
 }
 
-async fn check_nodes(
+/// Fails unless this cluster may take a bucket from its owner. `is_known` is true if this cluster uses the bucket already.
+fn check_may_replace(
+    context: &Context,
+    owner: &Owner,
+    url: &str,
+    is_known: bool,
+    is_forced: bool,
+) -> Result<(), Error> {
+    if owner.is_cluster_of(context) {
+        // Without the object `owner`, no copy of this cluster can have a permit.
+        return if owner.has_object() { owner.check_is_gone(is_forced, "") } else { Ok(()) };
+    }
+    let cluster = &owner.cluster;
+    if !is_known {
+        // DURABILITY: the cleaner would delete the backup of that cluster.
+        return Err(Error::Precondition(format!(
+            "{url} belongs to the cluster {cluster}; choose another prefix, or take over its topics with `quipu restore {url}`"
+        )));
+    }
+    if !is_forced {
+        return Err(Error::Precondition(format!(
+            "{url} belongs to the cluster {cluster} now; if that cluster is gone, and you need nothing that only it has stored, \
+             take the bucket with --force"
+        )));
+    }
+    owner.check_is_gone(is_forced, "")
+}
+
+/// Fails unless all nodes can use a bucket.
+pub(super) async fn check_nodes(
     context: &Context,
     request: CheckBucketRequest,
     call: RequestContext,
@@ -123,14 +189,21 @@ async fn check_nodes(
     let checks = nodes.into_iter().map(|node| {
         let request = request.clone();
         async move {
-            let checked = if node == context.node().id() { check(context, request, call).await } else { context.forward(node, request, call).await };
-            checked.map(drop).map_err(|error| match error.reason() {
-                Some(api::ErrorReason::FailedPrecondition) => error,
-                _ => Error::Precondition(format!("node {node} must check the bucket, but does not answer ({error}); start the node, or remove it")),
-            })
+            let checked = if node == context.node().id() {
+                check(context, request, call).await
+            } else {
+                context.forward(node, request, call).await
+            };
+            match checked {
+                Ok(_) => Ok(()),
+                Err(error) if error.reason() == Some(api::ErrorReason::FailedPrecondition) => Err(error),
+                Err(error) => Err(Error::Precondition(format!(
+                    "node {node} must check the bucket, but does not answer ({error}); start the node, or remove it"
+                ))),
+            }
         }
     });
-    join_limited(CHECKED_NODES_MAX, checks).await.into_iter().collect()
+    join_limited(CALLED_NODES_MAX, checks).await.into_iter().collect()
 }
 
 /// Serves CheckBucket.
@@ -154,7 +227,7 @@ pub(crate) async fn check(
     checked.await.map_err(|error| unusable(context, &request.url, &error))
 }
 
-fn open(context: &Context, url: &str) -> Result<Store, Error> {
+pub(super) fn open(context: &Context, url: &str) -> Result<Store, Error> {
     // The URL can have a password.
     let refuse = |reason| {
         Error::Precondition(format!("node {} cannot use this URL: {reason}", context.node().id()))
@@ -162,7 +235,7 @@ fn open(context: &Context, url: &str) -> Result<Store, Error> {
     Store::open(url, context.bucket().counters.clone()).map_err(refuse)
 }
 
-fn unusable(context: &Context, url: &str, error: &BucketError) -> Error {
+pub(super) fn unusable(context: &Context, url: &str, error: &BucketError) -> Error {
     let node = context.node().id();
     Error::Precondition(match error {
         BucketError::Missing(_) => format!(
@@ -176,7 +249,7 @@ fn unusable(context: &Context, url: &str, error: &BucketError) -> Error {
 }
 
 /// Returns the URL of a request, or else that of the cluster.
-fn url_of(state: &State, requested: &str) -> Result<String, Error> {
+pub(super) fn url_of(state: &State, requested: &str) -> Result<String, Error> {
     match (state.bucket(), requested.trim_end_matches('/')) {
         (None, "") => Err(Error::Precondition(
             "this cluster has no bucket; name one, like s3://acme/prod".to_owned(),
@@ -184,31 +257,19 @@ fn url_of(state: &State, requested: &str) -> Result<String, Error> {
         (None, url) => Ok(url.to_owned()),
         (Some(bucket), url) if url.is_empty() || url == bucket.url => Ok(bucket.url.clone()),
         (Some(bucket), _) => Err(Error::Precondition(format!(
-            "this cluster has its records in {}, and cannot use another bucket",
+            "this cluster has its records in {}; to move to another bucket, copy the objects there, and run \
+             `quipu cluster bucket URL --force`",
             bucket.url
         ))),
     }
 }
 
-fn restore_runs() -> Error {
-    Error::Precondition("a restore is in progress; wait for it with `quipu restore --wait`, or end it with `quipu restore --cancel`".to_owned())
+pub(super) fn restore_runs() -> Error {
+    let text = "a restore is in progress; wait for it with `quipu restore --wait`, or end it with `quipu restore --cancel`";
+    Error::Precondition(text.to_owned())
 }
 
 fn show(state: &State, bucket: &Bucket) -> api::Bucket {
-    let progress = |restore: &Restore| {
-        let hidden = state
-            .topics()
-            .filter(|_| restore.is_planned)
-            .filter_map(|topic| Some((topic.partitions.len(), topic.restore.as_ref()?.cuts.len())));
-        let (all, left) =
-            hidden.fold((0, 0), |sums, (all, left)| (sums.0 + all as u32, sums.1 + left as u32));
-        api::RestoreProgress {
-            time_ms: restore.time_ms,
-            partitions: all,
-            complete_partitions: all - left,
-            error: restore.error.clone(),
-        }
-    };
     let mode = match bucket.mode() {
         BucketMode::Active => api::BucketState::Active,
         BucketMode::Paused => api::BucketState::Paused,
@@ -218,247 +279,115 @@ fn show(state: &State, bucket: &Bucket) -> api::Bucket {
         url: bucket.url.clone(),
         state: mode.into(),
         history_ms: bucket.history_ms,
-        restore: bucket.restore.as_ref().map(progress),
+        restore: bucket.restore.as_ref().map(|restore| progress(state, restore)),
+        last_restore: bucket.last_restore.clone().map(|report| api::RestoreReport {
+            time_ms: report.time_ms,
+            losses: report.losses,
+            notes: report.notes,
+        }),
     }
+}
+
+fn progress(state: &State, restore: &Restore) -> api::RestoreProgress {
+    let mut progress = api::RestoreProgress {
+        time_ms: restore.time_ms,
+        error: restore.error.clone(),
+        losses: restore.losses.clone(),
+        is_partial: restore.is_partial,
+        ..Default::default()
+    };
+    if restore.is_planned {
+        for topic in state.topics() {
+            if let Some(hidden) = &topic.restore {
+                progress.partitions += topic.partitions.len() as u32;
+                progress.complete_partitions += (topic.partitions.len() - hidden.cuts.len()) as u32;
+            }
+        }
+    }
+    progress
 }
 
 pub(crate) async fn describe(
     context: &Context,
+    view: &View,
     request: api::DescribeBucketRequest,
-    _: RequestContext,
+    call: RequestContext,
 ) -> Result<api::DescribeBucketResponse, Error> {
     let state = context.newest_state().await?;
     let Some(bucket) = state.bucket() else { return Ok(api::DescribeBucketResponse::default()) };
-    let error = context.bucket_error().unwrap_or_default();
-    let mut response = api::DescribeBucketResponse {
-        bucket: Some(show(&state, bucket)),
-        error,
-        ..Default::default()
-    };
-    if request.with_details {
-        let excluded =
-            state.topics().filter(|topic| topic.restore.is_none() && !is_uploaded(topic));
-        response.excluded_topics =
-            excluded.take(EXCLUDED_MAX).map(|topic| topic.name.clone()).collect();
-        let times = async {
-            let history = History::list(context.store()?).await?;
-            let first_ms = history.first_ms().await?.unwrap_or(i64::MAX).max(bucket.oldest_ms);
-            let latest_ms =
-                history.latest(i64::MAX).await?.filter(|latest_ms| first_ms <= *latest_ms);
-            Ok::<_, BucketError>(latest_ms.map(|latest_ms| (first_ms, latest_ms)))
-        };
-        match times.await {
-            Ok(times) => (response.oldest_ms, response.newest_ms) = times.unwrap_or_default(),
-            Err(error) => response.error = error.to_string(),
+    let mut shown = show(&state, bucket);
+    if !view.is_complete() {
+        // These texts name the topics and groups of all teams.
+        shown.last_restore = None;
+        if let Some(restore) = &mut shown.restore {
+            restore.error.clear();
+            restore.losses.clear();
         }
+    }
+    let mut response = api::DescribeBucketResponse { bucket: Some(shown), ..Default::default() };
+    if !request.with_details {
+        return Ok(response);
+    }
+    let excluded = state.topics().filter(|topic| topic.restore.is_none() && !is_uploaded(topic));
+    response.excluded_topics = excluded.take(LISTED_MAX).map(|topic| topic.name.clone()).collect();
+    response.problems = problems(context, &state, call).await;
+    match times(context, bucket).await {
+        Ok(times) => (response.oldest_ms, response.newest_ms) = times.unwrap_or_default(),
+        Err(error) => response.problems.insert(0, error.to_string()),
     }
     Ok(response)
 }
 
-pub(crate) async fn restore(
-    context: &Context,
-    request: api::RestoreRequest,
-    call: RequestContext,
-) -> Result<api::RestoreResponse, Error> {
-    context.require_second_level().await?;
-    let state = context.newest_state().await?;
-    let url = url_of(&state, &request.url)?;
-    let store = open(context, &url)?;
-    let owner = Owner::read(&store).await.map_err(|error| unusable(context, &url, &error))?;
-    let owner = owner.ok_or_else(|| {
-        Error::Precondition(format!(
-            "no cluster has written to {url}; check the URL, including its prefix"
-        ))
-    })?;
-    let is_foreign = state.bucket().is_none_or(|bucket| bucket.mode() == BucketMode::ReadOnly);
-    // A cluster that has begun as a copy stays one, unless the request names the bucket again.
-    let takes_over = is_foreign && !request.is_copy && !request.url.is_empty();
-    if takes_over && !request.topics.is_empty() {
-        // DURABILITY: the cleaner of the new owner would delete the other topics.
-        return Err(Error::Precondition(format!(
-            "{url} belongs to another cluster; take it over with all topics, or only read some topics with --copy"
-        )));
-    }
-    if takes_over {
-        owner.check_is_gone("; to only read the bucket, use --copy")?;
-    }
-    check_nodes(
-        context,
-        CheckBucketRequest { url: url.clone(), path: OWNER.to_owned(), writes: false },
-        call,
-    )
-    .await?;
-    let history = History::list(store).await?;
-    let (time_ms, moment) = find_moment(&history, &request, owner.oldest_ms).await?;
-    let (names, topics) = select(&request, &moment, time_ms)?;
-    let id = Uuid::new_v4().into();
-    let start = |state: &State| {
-        check_target(state, &request, &names, time_ms)?;
-        let history_ms = moment.states[0]
-            .bucket()
-            .map_or(HISTORY_DEFAULT.as_millis() as u64, |bucket| bucket.history_ms);
-        let new = || Bucket {
-            url: url.clone(),
-            mode: BucketMode::ReadOnly.into(),
-            history_ms,
-            ..Bucket::default()
-        };
-        let is_whole = request.topics.is_empty();
-        let sets_bucket = state.bucket().is_none();
-        let restore = Restore {
-            id,
-            time_ms,
-            topics: names.clone(),
-            takes_over,
-            is_whole,
-            sets_bucket,
-            ..Restore::default()
-        };
-        Ok(Some(Bucket { restore: Some(restore), ..state.bucket().cloned().unwrap_or_else(new) }))
+/// Returns the earliest and the latest time for a restore.
+async fn times(context: &Context, bucket: &Bucket) -> Result<Option<(i64, i64)>, BucketError> {
+    let history = History::list(context.store()?).await?;
+    let (Some(first_ms), Some(latest_ms)) =
+        (history.first_ms().await?, history.latest(i64::MAX).await?)
+    else {
+        return Ok(None);
     };
-    if request.validate_only {
-        start(&state)?;
-    } else {
-        change_bucket(context, start).await?;
-    }
-    Ok(api::RestoreResponse { time_ms, topics, takes_over })
+    let first_ms = first_ms.max(bucket.oldest_ms);
+    Ok((first_ms <= latest_ms).then_some((first_ms, latest_ms)))
 }
 
-async fn find_moment(
-    history: &History,
-    request: &api::RestoreRequest,
-    oldest_ms: i64,
-) -> Result<(i64, Moment), Error> {
-    let too_early = || {
-        Error::Precondition(
-            "the bucket has no complete backup yet; try again in a minute".to_owned(),
-        )
-    };
-    let newest_ms = history.latest(i64::MAX).await?.ok_or_else(too_early)?;
-    let first_ms = history.first_ms().await?.ok_or_else(too_early)?.max(oldest_ms);
-    let time_ms = match request.time_ms {
-        0 if request.is_partial => history.tails.last().map_or(newest_ms, |tail| tail.time_ms),
-        0 => newest_ms,
-        requested => requested,
-    };
-    if !(first_ms..=now_ms().max(newest_ms)).contains(&time_ms) {
-        if newest_ms < first_ms {
-            return Err(too_early());
+/// Returns the failures of the uploads and of the checks on all running nodes.
+///
+/// A node that is down leads no partition. If its partitions have no other leader, the latest time shows that.
+async fn problems(context: &Context, state: &State, call: RequestContext) -> Vec<String> {
+    let own = context.node().id();
+    let nodes: Vec<NodeId> = state
+        .nodes()
+        .map(Node::node_id)
+        .filter(|id| *id == own || is_alive(context, *id))
+        .collect();
+    let descriptions = nodes.into_iter().map(|id| async move {
+        if id == own {
+            return (id, Ok(node::task_failures(context)));
         }
-        return Err(Error::Precondition(format!(
-            "cannot restore to {}; choose a time from {} to {}",
-            time(time_ms),
-            time(first_ms),
-            time(newest_ms)
-        )));
+        let described =
+            timeout(NODE_TIMEOUT, context.forward(id, api::DescribeNodeRequest {}, call)).await;
+        (id, described.unwrap_or(Err(Error::Overloaded)).map(|node| node.task_failures))
+    });
+    // One cause often fails all partitions, so each error is listed once.
+    let mut subjects: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    for (id, described) in join_limited(CALLED_NODES_MAX, descriptions).await {
+        let failures = described.unwrap_or_else(|error| {
+            let error = format!("the results of its checks are unknown: {error}");
+            vec![api::TaskFailure { task: TASK_PREFIX.to_owned(), error, ..Default::default() }]
+        });
+        for api::TaskFailure { task, subject, error, .. } in failures {
+            if task.starts_with(TASK_PREFIX) {
+                let subject = if subject.is_empty() { format!("node {id}") } else { subject };
+                subjects.entry(error).or_default().push(subject);
+            }
+        }
     }
-    let is_selected =
-        |topic: &Topic| topic.name == TRANSACTIONS_TOPIC || is_named(request, &topic.name);
-    let moment = history.at(time_ms, is_selected).await?.ok_or_else(too_early)?;
-    if !moment.incomplete.is_empty() && !request.is_partial {
-        return Err(Error::Precondition(format!(
-            "some partitions have not been uploaded up to {}; choose a time up to {}, or accept missing records and incomplete transactions with --partial",
-            time(time_ms),
-            time(history.latest(time_ms).await?.unwrap_or(first_ms)),
-        )));
-    }
-    Ok((time_ms, moment))
-}
-
-fn is_named(request: &api::RestoreRequest, name: &str) -> bool {
-    let all = ["*".to_owned()];
-    check_name(name).is_ok()
-        && is_linked(if request.topics.is_empty() { &all } else { &request.topics }, &[], name)
-}
-
-/// Returns the topics of a restore, for the metadata and for the response.
-fn select(
-    request: &api::RestoreRequest,
-    moment: &Moment,
-    time_ms: i64,
-) -> Result<(Vec<RestoredName>, Vec<api::RestoredTopic>), Error> {
-    let topics: Vec<_> =
-        moment.topics.iter().filter(|topic| is_named(request, &topic.name)).collect();
-    let is_unknown = |name: &&String| {
-        !topics.iter().any(|topic| is_linked(std::slice::from_ref(name), &[], &topic.name))
+    let describe = |(error, mut subjects): (String, Vec<String>)| {
+        subjects.dedup();
+        match subjects.len() {
+            1 => format!("{}: {error}", subjects[0]),
+            count => format!("{} and {} more: {error}", subjects[0], count - 1),
+        }
     };
-    if let Some(name) = request.topics.iter().find(is_unknown) {
-        return Err(Error::Precondition(format!(
-            "there was no topic {name:?} at {}; for a deleted topic, choose a --time before its deletion",
-            time(time_ms)
-        )));
-    }
-    if topics.len() > 1 && !request.rename.is_empty() && !is_pattern(&request.rename) {
-        return Err(Error::field(
-            "rename",
-            "a name with *, which stands for the old name, because there are several topics",
-        ));
-    }
-    let describe = |topic: &Topic| {
-        let name = if request.rename.is_empty() {
-            topic.name.clone()
-        } else {
-            request.rename.replace('*', &topic.name)
-        };
-        check_name(&name)?;
-        let count = |is_counted: &dyn Fn(_) -> bool| {
-            topic.logs().filter(|(log, _)| is_counted(*log)).count() as u32
-        };
-        let shown = api::RestoredTopic {
-            name: name.clone(),
-            partitions: topic.partitions.len() as u32,
-            incomplete_partitions: count(&|log| moment.incomplete.contains(&log)),
-            empty_partitions: count(&|log| {
-                moment.rows.get(&log).is_none_or(|(_, row)| row.writer == 0)
-            }),
-        };
-        Ok((RestoredName { source: topic.id, name }, shown))
-    };
-    topics.into_iter().map(describe).collect()
-}
-
-/// Checks that a restore can begin in this cluster, and would overwrite nothing.
-fn check_target(
-    state: &State,
-    request: &api::RestoreRequest,
-    names: &[RestoredName],
-    time_ms: i64,
-) -> Result<(), Error> {
-    url_of(state, &request.url)?;
-    if state.restore().is_some() {
-        return Err(restore_runs());
-    }
-    if request.topics.is_empty() && state.topics().any(|topic| check_name(&topic.name).is_ok()) {
-        return Err(Error::Precondition("this cluster has topics; restore everything into a new cluster, or name some topics with --topics".to_owned()));
-    }
-    if let Some(taken) = names.iter().find(|topic| state.topic_named(&topic.name).is_some()) {
-        let text = format!(
-            "the topic {} exists, and a restore overwrites nothing; give the restored topic another name, like --rename 'old.*'",
-            taken.name
-        );
-        return Err(Error::Precondition(text));
-    }
-    // DURABILITY: the cleaner has moved this time since the request has read the bucket.
-    if state.bucket().is_some_and(|bucket| time_ms < bucket.oldest_ms) {
-        return Err(Rejection::Invalid(format!(
-            "the history of the bucket no longer reaches back to {}",
-            time(time_ms)
-        ))
-        .into());
-    }
-    Ok(())
-}
-
-pub(crate) async fn cancel(
-    context: &Context,
-    _: api::CancelRestoreRequest,
-    _: RequestContext,
-) -> Result<api::CancelRestoreResponse, Error> {
-    let was_running = context.newest_state().await?.restore().is_some();
-    let end = |state: &State| {
-        let stays = |_: &&Bucket| !state.restore().is_some_and(|restore| restore.sets_bucket);
-        Ok(state.bucket().filter(stays).map(|bucket| Bucket { restore: None, ..bucket.clone() }))
-    };
-    change_bucket(context, end).await?;
-    Ok(api::CancelRestoreResponse { was_running })
+    subjects.into_iter().take(LISTED_MAX).map(describe).collect()
 }

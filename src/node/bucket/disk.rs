@@ -9,13 +9,14 @@ use std::time::Duration;
 use quipu_engine::cluster::command::{Topic, topic_of};
 use quipu_engine::cluster::tick;
 use quipu_engine::partition::Handle;
-use quipu_engine::storage::DiskUse;
+use quipu_engine::storage::{self, DiskUse};
 use quipu_protocol::types::{LogId, now_ms};
 use tokio::task::spawn_blocking;
 
 use super::{is_active, is_uploaded, wait_for_bucket};
 use crate::api::Context;
 use crate::api::topic::settings::{LOCAL_RETENTION_BYTES, LOCAL_RETENTION_MS};
+use crate::tasks::{Failures, Task};
 
 const INTERVAL: Duration = Duration::from_millis(250);
 /// Without pressure, the replicas are visited in every so many rounds.
@@ -32,33 +33,55 @@ struct Segment {
     later_bytes: u64,
 }
 
-/// Runs forever.
-pub(super) async fn run(context: Context) {
-    wait_for_bucket(&context, |_| true).await;
-    for round in 0_u32.. {
-        tick(INTERVAL).await;
-        let is_regular = round.is_multiple_of(QUIET_ROUNDS);
-        if is_regular {
-            context.bucket().sweep();
+/// The task that removes uploaded records from the disk.
+pub(super) struct Eviction {
+    context: Context,
+    round: u32,
+}
+
+impl Eviction {
+    pub(super) fn new(context: &Context) -> Self {
+        Self { context: context.clone(), round: 0 }
+    }
+}
+
+impl Task for Eviction {
+    const NAME: &'static str = "bucket_eviction";
+    const EFFECT: &'static str = "the node does not notice when its disk becomes too full";
+
+    async fn step(&mut self) -> Result<(), Failures> {
+        if self.context.node().state().bucket().is_none() {
+            return Ok(());
         }
-        let context = context.clone();
+        let is_regular = self.round.is_multiple_of(QUIET_ROUNDS);
+        self.round = self.round.wrapping_add(1);
+        if is_regular {
+            self.context.bucket().sweep();
+        }
+        let context = self.context.clone();
         let visit = move || {
-            let excess_bytes = excess_bytes(&context);
+            let measured = excess_bytes(&context);
+            let excess_bytes = *measured.as_ref().unwrap_or(&0);
             if is_regular || excess_bytes > 0 {
                 evict(&context, excess_bytes);
             }
+            measured.map(drop)
         };
-        spawn_blocking(visit).await.expect("the choice does not panic");
+        Ok(spawn_blocking(visit).await.expect("the choice does not panic")?)
+    }
+
+    async fn wait(&mut self) {
+        wait_for_bucket(&self.context, |_| true).await;
+        tick(INTERVAL).await;
     }
 }
 
 /// Returns the number of bytes by which the disk is too full.
-fn excess_bytes(context: &Context) -> u64 {
+fn excess_bytes(context: &Context) -> storage::Result<u64> {
     let dir = context.node().dir();
-    let (Ok(total), Ok(free)) = (dir.total_bytes(), dir.free_bytes()) else { return 0 };
-    let wanted = total / 100 * (100 - context.limits().bucket.disk_used_max);
+    let wanted = dir.total_bytes()? / 100 * (100 - context.limits().bucket.disk_used_max);
     // At the limit itself, the node refuses records already.
-    wanted.max(dir.disk_free_limit_bytes().saturating_mul(2)).saturating_sub(free)
+    Ok(wanted.max(dir.disk_free_limit_bytes().saturating_mul(2)).saturating_sub(dir.free_bytes()?))
 }
 
 fn evict(context: &Context, mut excess_bytes: u64) {

@@ -1,35 +1,47 @@
 //! Finds the metadata and the ends of the logs for a time, by reading the indexes of tails.
+//!
+//! A tail that is missing or damaged counts as never uploaded. That is safe, because each user of a tail checks what it
+//! gets: rows say up to which time they are complete, and entries and changes must continue each other.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
-use prost::Message as _;
 use quipu_engine::cluster::State;
-use quipu_engine::cluster::command::{Checkpoint, Topic, topic_of};
-use quipu_engine::partition::archive::{decode_entries, unseal};
+use quipu_engine::cluster::command::{Topic, topic_of};
+use quipu_engine::partition::archive::{CLOCK_JUMP_MS, decode_entries, unseal};
 use quipu_engine::storage::Entry;
 use quipu_protocol::types::{CLOCK_TOLERANCE_MS, Id, LogId};
-use tokio::sync::OnceCell;
 
-use super::tail::{Index, LEADERSHIP_DELAY_MS, Row, TailName};
+use super::changes::{Changes, MetadataReplay, has_same_definitions};
+use super::is_uploaded;
+use super::order::Tails;
+use super::tail::{Index, LEADERSHIP_DELAY_MS, TailName, TailRow, decode_metadata};
 use crate::api::bucket::BucketError;
 use crate::api::bucket::store::{Store, damaged};
 
-/// The number of requests at a time.
+/// The number of indexes that are requested at a time, and that stay in memory.
 const REQUESTS_MAX: usize = 8;
+const CACHED_INDEXES_MAX: usize = 64;
+/// The number of tails whose entries are requested at a time.
+const TAILS_IN_MEMORY_MAX: usize = 3;
+/// Each change of the metadata is in the next tails of the metadata's leader, but at most in this many.
+const REPETITIONS_MAX: usize = 3;
 
-type RowsByLog = HashMap<Id, Row>;
+/// The last row of each log.
+pub(super) type Rows = BTreeMap<LogId, TailRow>;
 
 /// The tails of a bucket, as they were listed once.
 #[derive(Debug)]
 pub(super) struct History {
     pub(super) store: Store,
-    /// The oldest one first.
-    pub(super) tails: Vec<TailName>,
-    /// The rows with entries, by tail. All partitions of a restore need the same tails.
-    pieces: Mutex<HashMap<TailName, Arc<OnceCell<RowsByLog>>>>,
+    pub(super) tails: Tails,
+    /// The time of each upload by the clock of the store.
+    written_ms: HashMap<TailName, i64>,
+    indexes: Mutex<HashMap<TailName, Arc<Index>>>,
+    /// The listed tails that could not be read.
+    unreadable: Mutex<BTreeSet<TailName>>,
 }
 
 /// The metadata in a tail.
@@ -40,102 +52,144 @@ pub(super) struct Metadata {
     pub(super) state: State,
 }
 
-/// The last metadata before a time, and the last row of each of its logs that has one.
+/// The last metadata up to a time, and the last row of each of its logs that has one.
 #[derive(Debug)]
 pub(super) struct Before {
     pub(super) metadata: Metadata,
-    pub(super) rows: BTreeMap<LogId, (TailName, Row)>,
-    /// The logs without a row that are too old for that.
-    pub(super) unknown: BTreeSet<LogId>,
-    /// The time of a copy of the metadata that has none of the other logs without a row.
-    unborn_ms: i64,
+    pub(super) rows: Rows,
+    /// The logs that have no row, although they are as old as the oldest tail.
+    pub(super) without_rows: BTreeSet<LogId>,
+    /// A time at which the other logs without a row did not exist yet.
+    before_new_logs_ms: i64,
 }
 
-/// All that a restore to one time needs.
+/// The cluster at one time.
 #[derive(Debug)]
 pub(super) struct Moment {
-    /// The topics that existed at the time, and those that were created shortly afterwards.
+    pub(super) time_ms: i64,
+    pub(super) metadata: State,
+    /// The time up to which the changes of the metadata are known, if that is earlier than `time_ms`.
+    pub(super) metadata_known_ms: Option<i64>,
+    /// The selected topics.
     pub(super) topics: Vec<Topic>,
-    /// The metadata after the time, if there is some, and the metadata before the time.
-    pub(super) states: Vec<State>,
-    /// See [`Before::unborn_ms`].
-    unborn_ms: i64,
-    pub(super) rows: BTreeMap<LogId, (TailName, Row)>,
-    /// The logs whose rows end too early.
+    /// The last row of each log up to the time.
+    pub(super) earlier_rows: Rows,
+    /// The first row of each log that has all entries for the time. For an incomplete log, its last row.
+    pub(super) rows: Rows,
+    /// The uploaded logs whose rows end too early.
     pub(super) incomplete: BTreeSet<LogId>,
+    /// True if the clocks of the cluster were wrong around the time.
+    pub(super) has_wrong_clocks: bool,
+    /// A time at which the logs without a row did not exist yet.
+    before_new_logs_ms: i64,
+}
+
+/// Consecutive entries of some logs, from one tail.
+#[derive(Debug, Default)]
+pub(super) struct Pieces {
+    pub(super) by_log: Vec<(LogId, Vec<Entry>)>,
+    /// The size of the buffer that the entries share.
+    pub(super) bytes: u64,
 }
 
 impl History {
     pub(super) async fn list(store: Store) -> Result<Self, BucketError> {
-        let listed = store.list("tails").await?;
-        let mut tails: Vec<_> =
-            listed.iter().filter_map(|found| TailName::parse(&found.path)).collect();
-        tails.sort_unstable();
-        Ok(Self { store, tails, pieces: Mutex::default() })
-    }
-
-    /// Returns the state of the bucket at a time. Returns `None` if no earlier tail has metadata.
-    pub(super) async fn before(&self, time_ms: i64) -> Result<Option<Before>, BucketError> {
-        let earlier = self.tails.iter().copied().rev().filter(|tail| tail.time_ms <= time_ms);
-        let mut indexes = std::pin::pin!(self.indexes(earlier.collect()));
-        let mut rows = BTreeMap::new();
-        let mut unborn_ms = i64::MIN;
-        let mut found: Option<(Metadata, BTreeSet<LogId>)> = None;
-        while let Some((tail, index)) = indexes.try_next().await? {
-            for row in &index.rows {
-                rows.entry(LogId(row.log.uuid())).or_insert((tail, *row));
-            }
-            if let Some(metadata) = self.metadata(tail, &index).await? {
-                match &mut found {
-                    // A log that did not exist yet has no earlier row.
-                    Some((_, unknown)) => {
-                        let count = unknown.len();
-                        unknown.retain(|log| has_log(&metadata.state, *log));
-                        unborn_ms = if unknown.len() < count { tail.time_ms } else { unborn_ms };
-                    }
-                    None => {
-                        let logs = logs_of(metadata.state.topics());
-                        found = Some((metadata, logs));
-                    }
-                }
-            }
-            if let Some((_, unknown)) = &mut found {
-                unknown.retain(|log| !rows.contains_key(log));
-                if unknown.is_empty() {
-                    break;
-                }
+        let mut written_ms = HashMap::new();
+        for listed in store.list("tails").await? {
+            if let Some(tail) = TailName::parse(&listed.path) {
+                written_ms.insert(tail, listed.written_ms);
             }
         }
-        Ok(found.map(|(metadata, unknown)| Before { metadata, rows, unknown, unborn_ms }))
+        let tails = Tails::of(written_ms.keys().copied().collect());
+        Ok(Self {
+            store: store.accepting_lost_owner(),
+            tails,
+            written_ms,
+            indexes: Mutex::default(),
+            unreadable: Mutex::default(),
+        })
+    }
+
+    /// Returns the time of a listed tail by the clock of its node or by that of the store, whichever is earlier.
+    pub(super) fn earliest_time_of(&self, tail: TailName) -> i64 {
+        tail.time_ms.min(self.written_ms[&tail])
+    }
+
+    /// Returns the tails that this history has failed to read so far.
+    pub(super) fn unreadable(&self) -> Vec<TailName> {
+        lock(&self.unreadable).iter().copied().collect()
+    }
+
+    /// Returns the newest tail, with the cluster that has written it.
+    pub(super) async fn last_writer(&self) -> Result<Option<(TailName, Id)>, BucketError> {
+        for tail in self.tails.valid.iter().rev() {
+            if let Some(index) = self.index(*tail).await? {
+                return Ok(Some((*tail, index.cluster)));
+            }
+        }
+        Ok(None)
     }
 
     /// Returns the time of the oldest metadata.
     pub(super) async fn first_ms(&self) -> Result<Option<i64>, BucketError> {
-        let mut indexes = std::pin::pin!(self.indexes(self.tails.clone()));
-        while let Some((tail, index)) = indexes.try_next().await? {
-            if index.metadata_bytes > 0 {
+        for tail in &self.tails.valid {
+            if let Some(index) = self.index(*tail).await?
+                && self.metadata(*tail, &index).await?.is_some()
+            {
                 return Ok(Some(tail.time_ms));
             }
         }
         Ok(None)
     }
 
-    /// Returns the latest time up to `time_ms` to which all topics can be restored.
+    /// Returns the state of the bucket at a time. Returns `None` if no tail up to that time has metadata.
+    pub(super) async fn before(&self, time_ms: i64) -> Result<Option<Before>, BucketError> {
+        let earlier = self.tails.valid.iter().copied().rev().filter(|tail| tail.time_ms <= time_ms);
+        let mut indexes = std::pin::pin!(self.indexes(earlier.collect()));
+        let mut rows = Rows::new();
+        let mut newest: Option<Metadata> = None;
+        let mut without_rows = BTreeSet::new();
+        let mut before_new_logs_ms = i64::MIN;
+        while let Some((tail, index)) = indexes.try_next().await? {
+            for row in &index.rows {
+                rows.entry(row.log_id()).or_insert(TailRow { tail, row: *row });
+            }
+            if let Some(metadata) = self.metadata(tail, &index).await? {
+                if newest.is_none() {
+                    without_rows = logs_of(metadata.state.topics());
+                    newest = Some(metadata);
+                } else {
+                    // A log that did not exist yet has no earlier row.
+                    let count = without_rows.len();
+                    without_rows.retain(|log| has_log(&metadata.state, *log));
+                    if without_rows.len() < count {
+                        before_new_logs_ms = tail.time_ms;
+                    }
+                }
+            }
+            without_rows.retain(|log| !rows.contains_key(log));
+            if newest.is_some() && without_rows.is_empty() {
+                break;
+            }
+        }
+        Ok(newest.map(|metadata| Before { metadata, rows, without_rows, before_new_logs_ms }))
+    }
+
+    /// Returns the latest time up to `time_ms` for which the nodes have uploaded everything.
     pub(super) async fn latest(&self, time_ms: i64) -> Result<Option<i64>, BucketError> {
         let Some(Before { metadata, rows, .. }) = self.before(i64::MAX).await? else {
             return Ok(None);
         };
-        let current = rows.iter().filter(|(log, _)| has_log(&metadata.state, **log));
-        let complete_ms =
-            current.map(|(_, (_, row))| row.complete_ms).fold(metadata.tail.time_ms, i64::min);
+        let mut complete_ms = metadata.tail.time_ms;
+        for (log, found) in &rows {
+            if is_backed_up(&metadata.state, *log) {
+                complete_ms = complete_ms.min(found.row.complete_ms);
+            }
+        }
         let mut time_ms = time_ms.min(complete_ms - CLOCK_TOLERANCE_MS);
         // A new topic can lack its first rows, and the rows of a lost cluster end before those of its successor begin.
         while let Some(moment) = self.at(time_ms, |_| true).await? {
-            let limit = |log| {
-                let row = moment.rows.get(log);
-                row.map_or(moment.unborn_ms, |(_, row)| row.complete_ms - CLOCK_TOLERANCE_MS)
-            };
-            match moment.incomplete.iter().map(limit).min() {
+            match moment.earlier_complete_time() {
                 Some(earlier_ms) => time_ms = earlier_ms.min(time_ms - 1),
                 None => return Ok(Some(time_ms)),
             }
@@ -143,118 +197,203 @@ impl History {
         Ok(None)
     }
 
-    /// Finds the rows for a restore of the selected topics. Returns `None` if no earlier tail has metadata.
-    ///
-    /// A log needs a row that is complete until [`CLOCK_TOLERANCE_MS`] after the time. By then, all entries have been committed
-    /// on which an earlier entry of any log can depend.
+    /// Finds the metadata of a time, and the rows of the selected topics. Returns `None` if no earlier tail has metadata.
     pub(super) async fn at(
         &self,
         time_ms: i64,
         is_selected: impl Fn(&Topic) -> bool,
     ) -> Result<Option<Moment>, BucketError> {
-        let Some(Before { metadata: before, mut rows, unborn_ms, .. }) =
-            self.before(time_ms).await?
-        else {
-            return Ok(None);
-        };
-        let is_wanted = |topic: &&Topic| topic.restore.is_none() && is_selected(topic);
-        let mut topics: Vec<_> = before.state.topics().filter(is_wanted).cloned().collect();
-        let mut incomplete = logs_of(&topics);
-        let mut after: Option<State> = None;
-        let mut complete = BTreeSet::new();
-        let mut deleted = BTreeSet::new();
-        let later = self.tails.iter().copied().filter(|tail| tail.time_ms > time_ms);
-        let mut indexes = std::pin::pin!(self.indexes(later.collect()));
-        while !(incomplete.is_empty() && after.is_some())
-            && let Some((tail, index)) = indexes.try_next().await?
-        {
-            if index.cluster != before.cluster {
-                // A restored cluster has taken the bucket over.
-                break;
-            }
-            for row in &index.rows {
-                let log = LogId(row.log.uuid());
-                if !complete.contains(&log) {
-                    rows.insert(log, (tail, *row));
-                    complete
-                        .extend((row.complete_ms >= time_ms + CLOCK_TOLERANCE_MS).then_some(log));
-                }
-            }
-            if let Some(Metadata { state, .. }) = self.metadata(tail, &index).await? {
-                if after.is_none() {
-                    add_changes(&mut topics, &before.state, state.topics().filter(is_wanted));
-                    incomplete = logs_of(&topics);
-                }
-                deleted.extend(incomplete.extract_if(.., |log| !has_log(&state, *log)));
-                after.get_or_insert(state);
-            }
-            incomplete.retain(|log| !complete.contains(log));
-        }
-        // A deleted topic has no further rows. Its last row was written just before the deletion, unless that upload has failed.
-        let has_time =
-            |(_, row): &(TailName, Row)| row.complete_ms + LEADERSHIP_DELAY_MS >= time_ms;
-        incomplete.extend(deleted.into_iter().filter(|log| !rows.get(log).is_some_and(has_time)));
-        // A log that was created after the time is empty anyway.
-        incomplete.retain(|log| has_log(&before.state, *log) || rows.contains_key(log));
+        let Some(before) = self.before(time_ms).await? else { return Ok(None) };
+        let replay = self.replay_metadata(&before.metadata, time_ms).await?;
+        let topics =
+            replay.state.topics().filter(|topic| topic.restore.is_none() && is_selected(topic));
+        let topics: Vec<_> = topics.cloned().collect();
+        let logs = logs_of(topics.iter().filter(|topic| is_uploaded(topic)));
+        let mut earlier_rows = before.rows;
+        earlier_rows.retain(|log, _| logs.contains(log));
+        let mut rows = earlier_rows.clone();
+        rows.retain(|_, found| found.row.is_backed_up());
+        let incomplete = self.complete_rows(&before.metadata, time_ms, logs, &mut rows).await?;
+
+        let first_tail = earlier_rows.values().map(|found| found.tail.generation);
+        let first = first_tail.fold(before.metadata.tail.generation, u64::min);
+        let next = self.tails.valid.iter().find(|tail| tail.time_ms > time_ms);
+        let around = first..next.map_or(u64::MAX, |tail| tail.generation);
+        // Ignored tails that fill a pause of the valid tails can have had the right time after all.
+        let pause = before.metadata.tail.time_ms + CLOCK_JUMP_MS..time_ms + CLOCK_JUMP_MS;
+        let is_near =
+            |tail: &TailName| around.contains(&tail.generation) || pause.contains(&tail.time_ms);
+        let has_wrong_clocks = self.tails.ignored.iter().any(is_near);
+        let is_new = |log: &LogId| !has_log(&before.metadata.state, *log);
+        let before_new_logs_ms =
+            if incomplete.iter().all(|log| rows.contains_key(log) || is_new(log)) {
+                before.metadata.tail.time_ms
+            } else {
+                before.before_new_logs_ms
+            };
         Ok(Some(Moment {
+            time_ms,
+            metadata_known_ms: (!replay.is_complete()).then_some(replay.known_ms),
+            metadata: replay.state,
             topics,
-            unborn_ms,
-            states: after.into_iter().chain([before.state]).collect(),
+            earlier_rows,
             rows,
             incomplete,
+            has_wrong_clocks,
+            before_new_logs_ms,
         }))
     }
 
-    /// Returns the entries after the archive of a row, in pieces that can overlap.
-    pub(super) fn entries_of(
+    /// Applies the changes between a checkpoint and a later time.
+    async fn replay_metadata(
         &self,
-        last: TailName,
-        row: Row,
-    ) -> impl Stream<Item = Result<Vec<Entry>, BucketError>> {
-        let has_entries = row.archive.is_some_and(|archive| row.last_index > archive.last_index());
-        let is_needed = move |tail: &TailName| {
-            has_entries
-                && tail.node == last.node
-                && (row.since_ms..=last.time_ms).contains(&tail.time_ms)
+        base: &Metadata,
+        time_ms: i64,
+    ) -> Result<MetadataReplay, BucketError> {
+        let mut replay = MetadataReplay::new(base.state.clone(), base.tail.time_ms, time_ms);
+        let later = self.tails.valid.iter().copied().filter(|tail| *tail > base.tail);
+        let mut indexes = std::pin::pin!(self.indexes(later.collect()));
+        let mut checkpoints = 0;
+        while !replay.is_complete()
+            && checkpoints < REPETITIONS_MAX
+            && let Some((tail, index)) = indexes.try_next().await?
+            && index.cluster == base.cluster
+        {
+            if let Some(changes) = self.changes(tail, &index).await? {
+                replay.apply(&changes);
+            }
+            let Some(next) = self.metadata(tail, &index).await? else { continue };
+            checkpoints += 1;
+            replay.confirm(next.state.applied_index(), tail.time_ms);
+            // The first format of tails has no changes. Mostly, there was none.
+            let has_no_changes = base.tail.generation == 0;
+            if has_no_changes
+                && checkpoints == 1
+                && has_same_definitions(&replay.state, &next.state)
+            {
+                replay.confirm(0, tail.time_ms);
+            }
+        }
+        Ok(replay)
+    }
+
+    /// Replaces the rows of `logs` by their first rows that are complete for a time. Returns the logs that have no such row.
+    ///
+    /// A row must be complete until [`CLOCK_TOLERANCE_MS`] after the time. By then, all entries have been committed
+    /// on which an earlier entry of any log can depend.
+    async fn complete_rows(
+        &self,
+        base: &Metadata,
+        time_ms: i64,
+        mut logs: BTreeSet<LogId>,
+        rows: &mut Rows,
+    ) -> Result<BTreeSet<LogId>, BucketError> {
+        let mut ended = BTreeSet::new();
+        let later = self.tails.valid.iter().copied().filter(|tail| tail.time_ms > time_ms);
+        let mut indexes = std::pin::pin!(self.indexes(later.collect()));
+        // If the cluster differs, a restored cluster has taken the bucket over.
+        while !logs.is_empty()
+            && let Some((tail, index)) = indexes.try_next().await?
+            && index.cluster == base.cluster
+        {
+            for row in &index.rows {
+                let log = row.log_id();
+                if row.is_backed_up() && logs.contains(&log) {
+                    rows.insert(log, TailRow { tail, row: *row });
+                    if row.complete_ms >= time_ms + CLOCK_TOLERANCE_MS {
+                        logs.remove(&log);
+                    }
+                }
+            }
+            if let Some(Metadata { state, .. }) = self.metadata(tail, &index).await? {
+                ended.extend(logs.extract_if(.., |log| !is_backed_up(&state, *log)));
+            }
+        }
+        // A deleted topic has no further rows. Its last row was written just before the deletion, unless that upload has failed.
+        for log in ended {
+            if rows
+                .get(&log)
+                .is_none_or(|last| last.row.complete_ms + LEADERSHIP_DELAY_MS < time_ms)
+            {
+                logs.insert(log);
+            }
+        }
+        Ok(logs)
+    }
+
+    /// Returns the entries that some logs have only in tails, up to their rows. The entries of two tails can overlap.
+    ///
+    /// Each tail costs two requests, however many logs it has.
+    pub(super) fn pieces<'a>(
+        &'a self,
+        ends: &'a Rows,
+    ) -> impl Stream<Item = Result<Pieces, BucketError>> + 'a {
+        let mut periods: HashMap<u64, (i64, i64)> = HashMap::new();
+        for end in ends.values().filter(|end| end.needs_tails()) {
+            let (first_ms, last_ms) = periods.entry(end.tail.node).or_insert((i64::MAX, i64::MIN));
+            *first_ms = end.row.since_ms.min(*first_ms);
+            *last_ms = end.tail.time_ms.max(*last_ms);
+        }
+        let mut needed = self.tails.valid.clone();
+        needed.retain(|tail| {
+            periods
+                .get(&tail.node)
+                .is_some_and(|(first, last)| (first..=last).contains(&&tail.time_ms))
+        });
+        stream::iter(needed)
+            .map(move |tail| self.pieces_in(tail, ends))
+            .buffered(TAILS_IN_MEMORY_MAX)
+    }
+
+    async fn pieces_in(&self, tail: TailName, ends: &Rows) -> Result<Pieces, BucketError> {
+        let Some(index) = self.index(tail).await? else { return Ok(Pieces::default()) };
+        let mut rows = index.rows.clone();
+        rows.retain(|row| {
+            ends.get(&row.log_id()).is_some_and(|end| end.needs(&TailRow { tail, row: *row }))
+        });
+        // The entries are in the order of their rows.
+        let (Some(first), Some(last)) = (rows.first(), rows.last()) else {
+            return Ok(Pieces::default());
         };
-        let piece = move |tail: TailName| async move {
-            let cell = self
-                .pieces
-                .lock()
-                .expect("no thread panics with the lock")
-                .entry(tail)
-                .or_default()
-                .clone();
-            let with_entries = async || {
-                let rows = self.index(tail).await?.rows.into_iter().filter(|row| row.bytes > 0);
-                Ok::<_, BucketError>(rows.map(|row| (row.log, row)).collect())
-            };
-            let found = cell
-                .get_or_try_init(with_entries)
-                .await?
-                .get(&row.log)
-                .filter(|found| found.writer == row.writer);
-            let Some(found) = found else { return Ok(Vec::new()) };
-            let bytes = self.part(tail, found.position, found.bytes).await?;
-            decode_entries(bytes).map_err(|reason| damaged(&tail.to_string(), reason))
+        let bytes = last.position + last.bytes - first.position;
+        let mut pieces = Pieces { by_log: Vec::new(), bytes };
+        let Some(buffer) = self.read(tail, first.position, bytes, Ok).await? else {
+            return Ok(pieces);
         };
-        let needed: Vec<_> = self.tails.iter().copied().filter(is_needed).collect();
-        stream::iter(needed).map(piece).buffered(2)
+        for row in &rows {
+            let start = (row.position - first.position) as usize;
+            match decode_entries(buffer.slice(start..start + row.bytes as usize)) {
+                Ok(entries) => pieces.by_log.push((row.log_id(), entries)),
+                Err(_) => drop(lock(&self.unreadable).insert(tail)),
+            }
+        }
+        Ok(pieces)
     }
 
     fn indexes(
         &self,
         tails: Vec<TailName>,
-    ) -> impl Stream<Item = Result<(TailName, Index), BucketError>> {
+    ) -> impl Stream<Item = Result<(TailName, Arc<Index>), BucketError>> {
         stream::iter(tails)
-            .map(move |tail| async move { Ok((tail, self.index(tail).await?)) })
+            .map(move |tail| async move { Ok(self.index(tail).await?.map(|index| (tail, index))) })
             .buffered(REQUESTS_MAX)
+            .try_filter_map(|found| std::future::ready(Ok(found)))
     }
 
-    async fn index(&self, tail: TailName) -> Result<Index, BucketError> {
+    async fn index(&self, tail: TailName) -> Result<Option<Arc<Index>>, BucketError> {
+        if let Some(index) = lock(&self.indexes).get(&tail) {
+            return Ok(Some(index.clone()));
+        }
         let path = tail.to_string();
-        unseal(&self.store.get_range(&path, 0..tail.index_bytes).await?)
-            .map_err(|reason| damaged(&path, reason))
+        let read = self.store.get_range(&path, 0..tail.index_bytes).await;
+        let index = read.and_then(|bytes| unseal(&bytes).map_err(|reason| damaged(&path, reason)));
+        let Some(index) = self.unless_lost(tail, index)?.map(Arc::new) else { return Ok(None) };
+        let mut indexes = lock(&self.indexes);
+        if indexes.len() >= CACHED_INDEXES_MAX {
+            indexes.clear();
+        }
+        indexes.insert(tail, Arc::clone(&index));
+        Ok(Some(index))
     }
 
     async fn metadata(
@@ -262,55 +401,86 @@ impl History {
         tail: TailName,
         index: &Index,
     ) -> Result<Option<Metadata>, BucketError> {
-        if index.metadata_bytes == 0 {
-            return Ok(None);
-        }
-        let checkpoint = unseal::<Checkpoint>(&self.part(tail, 0, index.metadata_bytes).await?);
         let state =
-            checkpoint.and_then(|checkpoint| State::from_checkpoint(&checkpoint.encode_to_vec()));
-        Ok(Some(Metadata {
-            tail,
-            cluster: index.cluster,
-            state: state.map_err(|reason| damaged(&tail.to_string(), reason))?,
-        }))
+            self.read(tail, 0, index.metadata_bytes, |bytes| decode_metadata(&bytes)).await?;
+        Ok(state.map(|state| Metadata { tail, cluster: index.cluster, state }))
     }
 
-    async fn part(&self, tail: TailName, position: u64, bytes: u64) -> Result<Bytes, BucketError> {
+    async fn changes(&self, tail: TailName, index: &Index) -> Result<Option<Changes>, BucketError> {
+        self.read(tail, index.metadata_bytes, index.changes_bytes, |bytes| unseal(&bytes)).await
+    }
+
+    /// Reads and decodes a part of a tail. Returns `None` if the part is empty, missing or damaged.
+    async fn read<T>(
+        &self,
+        tail: TailName,
+        position: u64,
+        bytes: u64,
+        decode: impl FnOnce(Bytes) -> Result<T, String>,
+    ) -> Result<Option<T>, BucketError> {
+        if bytes == 0 {
+            return Ok(None);
+        }
+        let path = tail.to_string();
         let start = tail.index_bytes.saturating_add(position);
-        self.store.get_range(&tail.to_string(), start..start.saturating_add(bytes)).await
+        let read = self.store.get_range(&path, start..start.saturating_add(bytes)).await;
+        self.unless_lost(
+            tail,
+            read.and_then(|bytes| decode(bytes).map_err(|reason| damaged(&path, reason))),
+        )
+    }
+
+    fn unless_lost<T>(
+        &self,
+        tail: TailName,
+        read: Result<T, BucketError>,
+    ) -> Result<Option<T>, BucketError> {
+        match read {
+            Err(error) if error.is_loss() => {
+                lock(&self.unreadable).insert(tail);
+                Ok(None)
+            }
+            read => read.map(Some),
+        }
     }
 }
 
-/// Adds the topics and partitions that were created between two copies of the metadata. They can have records before the time.
-fn add_changes<'a>(
-    topics: &mut Vec<Topic>,
-    before: &State,
-    after: impl Iterator<Item = &'a Topic>,
-) {
-    let positions: HashMap<_, _> =
-        topics.iter().enumerate().map(|(n, topic)| (topic.id, n)).collect();
-    for topic in after {
-        match positions.get(&topic.id) {
-            Some(n) if topic.partitions.len() > topics[*n].partitions.len() => {
-                topics[*n].partitions.clone_from(&topic.partitions);
-                topics[*n].additions.clone_from(&topic.additions);
-            }
-            None if before.topic(topic.id).is_none()
-                && before.topic_named(&topic.name).is_none() =>
-            {
-                topics.push(topic.clone());
-            }
-            Some(_) | None => {}
-        }
+impl Moment {
+    /// Returns an earlier time that may be complete, or `None` if this moment is complete.
+    fn earlier_complete_time(&self) -> Option<i64> {
+        let limits = self.incomplete.iter().map(|log| match self.rows.get(log) {
+            Some(last) => last.row.complete_ms - CLOCK_TOLERANCE_MS,
+            None => self.before_new_logs_ms,
+        });
+        limits.chain(self.metadata_known_ms).min()
     }
+
+    /// Returns the name that a partition had at this moment, such as `orders/3`.
+    pub(super) fn partition_name(&self, log: LogId) -> String {
+        let (id, partition) = topic_of(log).expect("only partitions have rows");
+        let topic = self.metadata.topic(id).expect("a moment has only the logs of its topics");
+        format!("{}/{partition}", topic.name)
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().expect("no thread panics with the lock")
 }
 
 fn logs_of<'a>(topics: impl IntoIterator<Item = &'a Topic>) -> BTreeSet<LogId> {
     topics.into_iter().flat_map(Topic::logs).map(|(log, _)| log).collect()
 }
 
+/// Returns the topic of a log, if the metadata has that partition.
+pub(super) fn topic_with(state: &State, log: LogId) -> Option<&Topic> {
+    let (id, partition) = topic_of(log)?;
+    state.topic(id).filter(|topic| (partition as usize) < topic.partitions.len())
+}
+
 pub(super) fn has_log(state: &State, log: LogId) -> bool {
-    topic_of(log).is_some_and(|(id, n)| {
-        state.topic(id).is_some_and(|topic| (n as usize) < topic.partitions.len())
-    })
+    topic_with(state, log).is_some()
+}
+
+fn is_backed_up(state: &State, log: LogId) -> bool {
+    topic_with(state, log).is_some_and(is_uploaded)
 }

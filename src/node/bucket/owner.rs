@@ -4,32 +4,38 @@
 //! restore, or when an operator starts a copy from disk snapshots as a drill. So a node compares the object `owner` with the
 //! [`Lease`] in the metadata at each interval, and writes or deletes only while the two match.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use bytes::Bytes;
 use quipu_engine::cluster::bucket::{Bucket, BucketMode, Lease};
+use quipu_engine::partition::archive::CLOCK_JUMP_MS;
 use quipu_engine::wait;
 use quipu_protocol::types::text::time;
-use quipu_protocol::types::{Level, now_ms};
+use quipu_protocol::types::{Id, Level, now_ms};
 use serde::{Deserialize, Serialize};
-use tokio::time::{Instant, sleep};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep_until};
 use uuid::Uuid;
 
+use super::history::History;
 use super::{change_bucket, is_active, random, wait_for_bucket};
 use crate::api::bucket::BucketError;
 use crate::api::bucket::store::{OWNER, Store, damaged};
 use crate::api::{Context, Error};
+use crate::tasks::{Failures, Task};
 
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The number of intervals after which the object of a running cluster has been written again.
 const SILENT_INTERVALS: u32 = 3;
 
 /// The content of the object `owner`. It is JSON, so that an operator can read it.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(super) struct Owner {
     pub(super) cluster: String,
+    /// Empty if the object is lost, and the tails have shown the owner.
     claim: String,
-    generation: u64,
+    pub(super) generation: u64,
     token: u64,
     /// The time of the last renewal, in milliseconds since 1970.
     written_ms: i64,
@@ -41,39 +47,163 @@ pub(super) struct Owner {
     level: u32,
 }
 
-/// The time until which this node may change the bucket.
-#[derive(Debug, Default)]
-pub(super) struct Permit(Mutex<Option<Instant>>);
+/// The right of this node to change the bucket. All uploads and deletions go through the permit.
+#[derive(Debug)]
+pub(super) struct Permit {
+    context: Context,
+    valid_until: watch::Sender<Option<Instant>>,
+    /// The next value of [`Bucket::metadata_index`]. The next renewal of the lease stores it, which saves a command.
+    pub(super) saved_metadata_index: AtomicU64,
+}
+
+/// The task that checks the owner at each interval, and renews the lease if this node leads the metadata.
+pub(super) struct OwnerCheck {
+    context: Context,
+    permit: Arc<Permit>,
+    phase: Phase,
+}
+
+enum Phase {
+    Starting,
+    /// The node waits until another node has renewed `lease`, but not beyond `until`.
+    Watching {
+        lease: Lease,
+        until: Instant,
+    },
+    /// The node has checked `claim`, and checks again at `next`.
+    Checking {
+        claim: Id,
+        next: Instant,
+    },
+}
 
 impl Permit {
-    /// Returns the bucket if this node may change it now.
-    pub(super) fn store(&self, context: &Context) -> Option<Store> {
-        let until = *self.0.lock().expect("no thread panics with the lock");
-        let is_valid = until.is_some_and(|until| Instant::now() < until);
-        context.node().state().bucket().filter(|bucket| is_valid && is_active(bucket))?;
-        context.store().ok()
+    pub(super) fn new(context: &Context) -> Self {
+        Self {
+            context: context.clone(),
+            valid_until: watch::Sender::new(None),
+            saved_metadata_index: AtomicU64::new(0),
+        }
     }
 
-    fn set(&self, until: Option<Instant>) {
-        *self.0.lock().expect("no thread panics with the lock") = until;
+    /// Returns the bucket if this node may change it now.
+    pub(super) fn store(&self) -> Option<Store> {
+        if self.valid_until.borrow().is_none_or(|until| until <= Instant::now()) {
+            // Another cluster may own the bucket by now, and would delete our objects.
+            return None;
+        }
+        if !self.context.node().state().bucket().is_some_and(is_active) {
+            return None;
+        }
+        // If the node cannot use the URL, the next check of the owner reports that.
+        self.context.store().ok()
+    }
+
+    /// Stores an object, and makes sure that the right bucket has it.
+    ///
+    /// DURABILITY: a directory that is not mounted accepts files like any other. So the node looks at the owner after the
+    /// upload, and then at the object. Both are there only if the object is in the real bucket.
+    pub(super) async fn upload(&self, path: &str, parts: Vec<Bytes>) -> Result<(), Error> {
+        let store = self.store_or_error()?;
+        let bytes: u64 = parts.iter().map(|part| part.len() as u64).sum();
+        if store.is_directory() {
+            // Files in an empty mount point would make it look like a bucket.
+            self.confirm(&store).await?;
+        }
+        store.put(path, parts).await?;
+        self.confirm(&store).await?;
+        if store.size(path).await? != bytes {
+            return Err(damaged(path, "the store has another length than it has got").into());
+        }
+        Ok(())
+    }
+
+    /// Deletes objects, if this cluster is still the owner.
+    pub(super) async fn delete(&self, paths: Vec<String>) -> Result<(), Error> {
+        let store = self.store_or_error()?;
+        self.confirm(&store).await?;
+        Ok(store.delete(paths).await?)
+    }
+
+    /// Writes the object `owner` again, if this cluster is still the owner.
+    pub(super) async fn write_owner(&self, store: &Store, bucket: &Bucket) -> Result<(), Error> {
+        self.confirm(store).await?;
+        Ok(Owner::write(&self.context, store, bucket).await?)
+    }
+
+    fn store_or_error(&self) -> Result<Store, Error> {
+        let reason =
+            "the uploads are off, or the node could not confirm that its cluster owns the bucket";
+        self.store().ok_or_else(|| Error::Precondition(reason.to_owned()))
+    }
+
+    /// Fails unless the bucket has the claim of this cluster, and then ends the permit.
+    async fn confirm(&self, store: &Store) -> Result<(), Error> {
+        let owner = Owner::read(store).await?;
+        let state = self.context.node().state();
+        if let (Some(owner), Some(bucket)) = (&owner, state.bucket())
+            && owner.lease().claim == bucket.lease.claim
+            && bucket.url == store.url()
+        {
+            return Ok(());
+        }
+        Err(self.revoke(store.url(), owner))
+    }
+
+    /// Ends the permit, because the bucket has another owner. Returns the explanation for the operator.
+    fn revoke(&self, url: &str, owner: Option<Owner>) -> Error {
+        self.valid_until.send_replace(None);
+        Error::Precondition(match owner {
+            None => format!(
+                "{url} lacks the object `owner`, so the nodes upload nothing; if the bucket is the right one and is mounted, \
+                 run `quipu cluster bucket {url}`"
+            ),
+            Some(owner) if owner.is_cluster_of(&self.context) => format!(
+                "another copy of this cluster has used {url} since the snapshots of these disks, so the nodes do not change the bucket; \
+                 if that copy is gone, run `quipu cluster bucket {url}`"
+            ),
+            Some(owner) => format!(
+                "the cluster {} has taken over {url}, so the nodes do not change the bucket, and their old records there can disappear; \
+                 if that cluster is gone, take the bucket back with `quipu cluster bucket {url} --force`",
+                owner.cluster
+            ),
+        })
     }
 }
 
 impl Owner {
-    /// Returns `None` if the bucket has no owner.
+    /// Returns `None` if the bucket lacks the object, or if the object is damaged.
     pub(super) async fn read(store: &Store) -> Result<Option<Self>, BucketError> {
-        let owner: Self = match store.get(OWNER).await {
+        let text = match store.get(OWNER).await {
             Err(BucketError::Missing(_)) => return Ok(None),
-            read => {
-                serde_json::from_slice(&read?).map_err(|error| damaged(OWNER, error.to_string()))?
-            }
+            read => read?,
         };
+        let Ok(owner) = serde_json::from_slice::<Self>(&text) else { return Ok(None) };
         if Level(owner.level) > Level::NEWEST {
-            return Err(BucketError::Unavailable(
-                "a newer version has written it; upgrade this cluster".to_owned(),
-            ));
+            let reason = "a newer version has written it; upgrade this cluster";
+            return Err(BucketError::Unavailable(reason.to_owned()));
         }
         Ok(Some(owner))
+    }
+
+    /// Returns the cluster that has written to a bucket last, even if the object `owner` is lost. Returns `None` for an
+    /// unused bucket.
+    pub(super) async fn find(
+        context: &Context,
+        history: &History,
+    ) -> Result<Option<Self>, BucketError> {
+        let generation = history.tails.last_generation();
+        if let Some(owner) = Self::read(&history.store).await? {
+            return Ok(Some(Self { generation: owner.generation.max(generation), ..owner }));
+        }
+        let Some((tail, cluster)) = history.last_writer().await? else { return Ok(None) };
+        Ok(Some(Self {
+            cluster: cluster.uuid().to_string(),
+            generation,
+            written_ms: tail.time_ms,
+            silence_ms: silence_ms(context),
+            ..Self::default()
+        }))
     }
 
     /// Makes this cluster the owner, with the lease of `bucket`.
@@ -89,33 +219,164 @@ impl Owner {
             generation,
             token,
             written_ms: now_ms(),
-            silence_ms: (context.limits().bucket.tail_interval * SILENT_INTERVALS).as_millis()
-                as i64,
+            silence_ms: silence_ms(context),
             oldest_ms: bucket.oldest_ms,
             level: context.node().state().level().0,
         };
         let text = serde_json::to_vec_pretty(&owner).expect("the fields are texts and numbers");
-        store.put(OWNER, vec![text.into()]).await
+        store.put(OWNER, vec![text.into()]).await?;
+        store.make_private().await
+    }
+
+    fn lease(&self) -> Lease {
+        let claim = Uuid::try_parse(&self.claim).unwrap_or_default().into();
+        Lease { claim, generation: self.generation, token: self.token }
     }
 
     /// Returns true if the cluster with this metadata is the owner.
     pub(super) fn is(&self, bucket: &Bucket) -> bool {
-        let claim = Uuid::try_parse(&self.claim).unwrap_or_default().into();
-        bucket.lease.continues(&Lease { claim, generation: self.generation, token: self.token })
+        self.has_object() && bucket.lease.continues(&self.lease())
     }
 
-    /// Fails while the owner is running.
-    pub(super) fn check_is_gone(&self, advice: &str) -> Result<(), Error> {
+    /// Returns true for this cluster, and for its copies from disk snapshots.
+    pub(super) fn is_cluster_of(&self, context: &Context) -> bool {
+        self.cluster == context.node().cluster().0.to_string()
+    }
+
+    /// Returns false if only the tails show this owner.
+    pub(super) fn has_object(&self) -> bool {
+        !self.claim.is_empty()
+    }
+
+    /// Fails while the owner may be running. If its clock was far ahead, only the operator can know that, and says so
+    /// with `is_forced`.
+    pub(super) fn check_is_gone(&self, is_forced: bool, advice: &str) -> Result<(), Error> {
         let silent_ms = self.written_ms.saturating_add(self.silence_ms);
-        if now_ms() >= silent_ms {
+        let is_from_future = self.written_ms > now_ms() + CLOCK_JUMP_MS;
+        if now_ms() >= silent_ms || (is_from_future && is_forced) {
             return Ok(());
         }
+        let remedy = if is_from_future {
+            "add --force".to_owned()
+        } else {
+            format!("try again after {}", time(silent_ms))
+        };
         Err(Error::Precondition(format!(
-            "the cluster {} has written to the bucket at {}, and may still run; if it is gone, try again after {}{advice}",
+            "the cluster {} has written to the bucket at {}, and may still run; if it is gone, {remedy}{advice}",
             self.cluster,
             time(self.written_ms),
-            time(silent_ms),
         )))
+    }
+}
+
+impl OwnerCheck {
+    pub(super) fn new(context: &Context, permit: &Arc<Permit>) -> Self {
+        Self { context: context.clone(), permit: permit.clone(), phase: Phase::Starting }
+    }
+
+    fn interval(&self) -> Duration {
+        self.context.limits().bucket.tail_interval
+    }
+
+    /// Returns the phase in which this process makes sure that it is no copy of a running node, if that is necessary.
+    ///
+    /// DURABILITY: a copy whose snapshots are a few seconds old still has the current lease. So after a start, a node waits until
+    /// other nodes of its cluster have renewed the lease, or until an original would have done that.
+    async fn watch_after_start(&self) -> Result<Option<Phase>, Error> {
+        let state = self.context.newest_state().await?;
+        let Some(bucket) = state.bucket().filter(|bucket| is_own(bucket)) else { return Ok(None) };
+        let owner = Owner::read(&self.context.store()?).await?;
+        // With another owner, the regular check fails anyway.
+        let Some(owner) = owner.filter(|owner| owner.is(bucket)) else { return Ok(None) };
+        let silent =
+            Duration::from_millis(now_ms().saturating_sub(owner.written_ms).max(0).unsigned_abs());
+        let until = Instant::now() + (2 * self.interval()).saturating_sub(silent);
+        Ok(Some(Phase::Watching { lease: bucket.lease, until }))
+    }
+
+    async fn check(&self) -> Result<(), Error> {
+        let store = self.context.store()?;
+        let checked_at = Instant::now();
+        let owner = Owner::read(&store).await?;
+        // The metadata is read after the bucket, because a renewal changes the metadata first.
+        let state = self.context.newest_state().await?;
+        let Some(bucket) = state.bucket().filter(|bucket| is_own(bucket)) else { return Ok(()) };
+        if !owner.as_ref().is_some_and(|owner| owner.is(bucket)) {
+            return Err(self.permit.revoke(&bucket.url, owner));
+        }
+        self.permit.valid_until.send_replace(Some(checked_at + self.interval() * SILENT_INTERVALS));
+        if self.context.node().leads_metadata() {
+            self.renew(&store, bucket.lease).await?;
+        }
+        Ok(())
+    }
+
+    async fn renew(&self, store: &Store, checked: Lease) -> Result<(), Error> {
+        let lease = Lease { generation: checked.generation + 1, token: random(), ..checked };
+        let saved_index = self.permit.saved_metadata_index.load(Ordering::Relaxed);
+        let renew = |bucket: &mut Bucket| {
+            if bucket.lease == checked {
+                bucket.lease = lease;
+                bucket.metadata_index = bucket.metadata_index.max(saved_index);
+            }
+        };
+        match change_bucket(&self.context, renew).await? {
+            Some(renewed) if renewed.lease == lease => {
+                self.permit.write_owner(store, &renewed).await
+            }
+            // Another node has renewed the lease, or an operator has made a new claim.
+            _ => Ok(()),
+        }
+    }
+}
+
+impl Task for OwnerCheck {
+    const NAME: &'static str = "bucket_owner";
+    const EFFECT: &'static str =
+        "new records have no backup, and stay on the disks until these are full";
+    const RETRY_PAUSE_MAX: Duration = Duration::from_secs(2);
+
+    async fn step(&mut self) -> Result<(), Failures> {
+        if matches!(self.phase, Phase::Starting)
+            && let Some(watching) = self.watch_after_start().await?
+        {
+            self.phase = watching;
+        }
+        let state = self.context.node().state();
+        let lease = state.bucket().map(|bucket| bucket.lease).unwrap_or_default();
+        if let Phase::Watching { lease: watched, until } = self.phase
+            && lease == watched
+            && Instant::now() < until
+        {
+            return Ok(());
+        }
+        self.phase = Phase::Checking { claim: lease.claim, next: Instant::now() + self.interval() };
+        if state.bucket().is_some_and(is_own) {
+            self.check().await?;
+        }
+        Ok(())
+    }
+
+    async fn wait(&mut self) {
+        let context = &self.context;
+        match self.phase {
+            // The runner repeats the failed step.
+            Phase::Starting => std::future::pending().await,
+            Phase::Watching { lease, until } => {
+                wait::until(until, wait_for_bucket(context, |bucket| bucket.lease != lease)).await;
+            }
+            Phase::Checking { claim, next } => {
+                // While the permit is valid, only its revocation changes it.
+                let mut changes = self.permit.valid_until.subscribe();
+                let had_permit = changes.borrow().is_some();
+                wait_for_bucket(context, is_own).await;
+                tokio::select! {
+                    () = sleep_until(next) => {}
+                    () = wait_for_bucket(context, |bucket| bucket.lease.claim != claim) => {}
+                    _ = changes.changed(), if had_permit => {}
+                }
+            }
+        }
     }
 }
 
@@ -124,88 +385,6 @@ fn is_own(bucket: &Bucket) -> bool {
     bucket.mode() != BucketMode::ReadOnly
 }
 
-/// Checks the owner at each interval, and renews the lease if this node leads the metadata. Runs forever.
-pub(super) async fn check_regularly(context: Context, permit: Arc<Permit>) {
-    let interval = context.limits().bucket.tail_interval;
-    wait_until_established(&context, interval).await;
-    let mut has_failed = false;
-    loop {
-        wait_for_bucket(&context, is_own).await;
-        let next = Instant::now() + interval;
-        let lease = || context.node().state().bucket().map(|bucket| bucket.lease.claim);
-        let claim = lease();
-        let error = check(&context, &permit, interval).await.err();
-        let pause = if error.is_some() { interval.min(4 * POLL_INTERVAL) } else { interval };
-        // Only a second failure counts, because a new claim is in the metadata a moment before it is in the bucket.
-        let had_failed = std::mem::replace(&mut has_failed, error.is_some());
-        context.bucket().report(OWNER, error.filter(|_| had_failed).map(|error| error.to_string()));
-        let next = next.min(Instant::now() + pause);
-        while Instant::now() < next && lease() == claim {
-            sleep(POLL_INTERVAL.min(interval)).await;
-        }
-    }
-}
-
-/// Waits until this process knows that it is no copy of a running node.
-///
-/// DURABILITY: a copy whose snapshots are a few seconds old still has the current lease. So after a start, a node waits until
-/// other nodes of its cluster have renewed the lease, or until an original would have done that.
-async fn wait_until_established(context: &Context, interval: Duration) {
-    let bucket = loop {
-        match context.newest_state().await {
-            Ok(state) => break state.bucket().cloned(),
-            Err(_) => sleep(POLL_INTERVAL).await,
-        }
-    };
-    let Some(bucket) = bucket.filter(is_own) else { return };
-    let owner = async { Owner::read(&context.store()?).await }.await;
-    let silent = match owner {
-        Ok(Some(owner)) if owner.is(&bucket) => now_ms().saturating_sub(owner.written_ms).max(0),
-        // The regular check fails anyway.
-        Ok(_) => return,
-        Err(_) => 0,
-    };
-    let wait = (2 * interval).saturating_sub(Duration::from_millis(silent.unsigned_abs()));
-    // After the timeout, the regular check decides.
-    wait::at_most(wait, wait_for_bucket(context, |current| current.lease != bucket.lease)).await;
-}
-
-async fn check(context: &Context, permit: &Permit, interval: Duration) -> Result<(), Error> {
-    let store = context.store()?;
-    let checked_at = Instant::now();
-    let owner = Owner::read(&store).await?;
-    // The metadata is read after the bucket, because a renewal changes the metadata first.
-    let state = context.newest_state().await?;
-    let Some(bucket) = state.bucket().filter(|bucket| is_own(bucket)) else { return Ok(()) };
-    if !owner.as_ref().is_some_and(|owner| owner.is(bucket)) {
-        permit.set(None);
-        let url = &bucket.url;
-        return Err(Error::Precondition(match owner {
-            None => format!(
-                "{url} lacks the object `owner`, so the nodes upload nothing; if the bucket is the right one, run `quipu cluster bucket {url}`"
-            ),
-            Some(owner) if owner.cluster == context.node().cluster().0.to_string() => format!(
-                "another copy of this cluster has used {url} since the snapshots of these disks, so the nodes do not change the bucket; \
-                 if that copy is gone, run `quipu cluster bucket {url}`"
-            ),
-            Some(owner) => format!(
-                "the cluster {} has taken over {url}, so the nodes do not change the bucket, and their old records there can disappear",
-                owner.cluster
-            ),
-        }));
-    }
-    permit.set(Some(checked_at + interval * SILENT_INTERVALS));
-    if context.node().leads_metadata() {
-        let lease =
-            Lease { generation: bucket.lease.generation + 1, token: random(), ..bucket.lease };
-        let renew = |current: &Bucket| Bucket {
-            lease: if current.lease == bucket.lease { lease } else { current.lease },
-            ..current.clone()
-        };
-        let renewed = change_bucket(context, |state| Ok(state.bucket().map(renew))).await?;
-        if let Some(renewed) = renewed.filter(|renewed| renewed.lease == lease) {
-            Owner::write(context, &store, &renewed).await?;
-        }
-    }
-    Ok(())
+fn silence_ms(context: &Context) -> i64 {
+    (context.limits().bucket.tail_interval * SILENT_INTERVALS).as_millis() as i64
 }

@@ -251,16 +251,20 @@ impl Compaction {
         let unreadable =
             |error| Cause::Disk.with(format!("cannot read the age of records: {error}"));
         let before = end(lag_ms).await.map_err(unreadable)?;
+        // The last record of a log stays, so that Kafka clients reach its end.
+        let mut last_record = handle.status().high_watermark.saturating_sub(1).min(copied_before);
+        if self.context.bucket().keeps_tombstones(handle.group()) {
+            last_record = 0;
+        }
         let facts = CompactFacts {
             before,
             is_quiet: before >= handle.status().high_watermark,
             overdue_before: end(rules.lag_max_ms.max(lag_ms)).await.map_err(unreadable)?,
             late_before: end(CompactFacts::DIRTY_MS.max(lag_ms)).await.map_err(unreadable)?,
             bytes: bytes(handle.reader()),
-            // The last record of a log stays, so that Kafka clients reach its end.
-            last_record: handle.status().high_watermark.saturating_sub(1).min(copied_before),
+            last_record,
             now_ms: time.now_ms,
-            deletable_ms: time.before(rules.delete_retention_ms),
+            deletable_ms: time.before_in(topic, rules.delete_retention_ms),
         };
         let asked = if state.may_ask() { self.lowest_boundary(handle).await } else { Ok(0) };
         let next = facts.next(&state, rules.dirty_ratio, asked.ok());

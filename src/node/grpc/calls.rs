@@ -187,9 +187,12 @@ fn dispatch(call: Call) -> Answering {
         Method::RecoverMetadata => unary!(call, cluster::recover::recover_metadata),
         Method::Rebalance => unary!(call, cluster::rebalance::rebalance),
         Method::SetBucket => unary!(call, bucket::calls::set),
-        Method::DescribeBucket => unary!(call, bucket::calls::describe),
-        Method::Restore => unary!(call, bucket::calls::restore),
-        Method::CancelRestore => unary!(call, bucket::calls::cancel),
+        Method::DescribeBucket => call.unary(async |call, request| {
+            bucket::calls::describe(&call.state, &call.view(), request, call.context).await
+        }),
+        Method::VerifyBucket => unary!(call, bucket::verify::verify),
+        Method::Restore => unary!(call, bucket::restore::calls::start),
+        Method::CancelRestore => unary!(call, bucket::restore::calls::cancel),
         Method::CheckBucket => unary!(call, bucket::calls::check),
         Method::UploadTail => unary!(call, crate::api::bucket::flush::serve),
         Method::FinalizeUpgrade => unary!(call, cluster::upgrade::finalize),

@@ -7,6 +7,7 @@ use quipu_protocol::proto::v1::{
 use quipu_protocol::types::text::{bytes, count, time};
 
 use super::cluster::name;
+use crate::tasks::LASTING;
 
 /// Remaining validity of a certificate from which it has to be replaced. `alerts.yaml` has the same.
 const CERTIFICATE_VALIDITY_MIN_MS: i64 = 14 * 24 * 60 * 60 * 1000;
@@ -45,7 +46,11 @@ pub(super) fn check(described: &DescribeNodeResponse) -> Vec<Finding> {
     let stopped = described.stopped_replicas.iter();
     findings.extend(stopped.map(|stopped| of_stopped(&about, stopped)));
     findings.extend(described.uncompacted_partitions.iter().map(of_uncompacted));
-    findings.extend(described.task_failures.iter().map(|failure| of_task(&about, failure)));
+    for failure in &described.task_failures {
+        if u128::from(failure.duration_ms) >= LASTING.as_millis() {
+            findings.push(of_task(&about, failure));
+        }
+    }
     findings.extend(of_quarantine(&about, &described.quarantined_logs));
     findings.extend(of_limits(&about, described));
     findings.extend(described.refused_calls.iter().map(of_refused));
@@ -199,7 +204,9 @@ mod tests {
     fn a_sound_node_gives_no_findings_and_each_fault_one() {
         assert_eq!(check(&described(1)), []);
         let faults: [fn(&mut DescribeNodeResponse); 12] = [
-            |node| node.task_failures = vec![Default::default()],
+            |node| {
+                node.task_failures = vec![TaskFailure { duration_ms: 60_000, ..Default::default() }]
+            },
             |node| node.disk_failed = true,
             |node| node.disk_hanging = true,
             |node| node.disk_free_bytes = 15,

@@ -15,7 +15,7 @@ use crate::control::{
     reassignment, reconciler, records, rejoin, retention, scan, scrub, subscriptions, transactions,
     upgrade,
 };
-use crate::{link, push};
+use crate::{bucket, link, push};
 
 /// Starts all tasks. They end when the returned set is dropped.
 pub(super) fn start(
@@ -67,9 +67,7 @@ pub(super) fn start(
     tasks.spawn(runner.run(scrub::Scrubber::new(context, config.scrub_interval)));
     tasks.spawn(runner.run(transactions::OpenTransactions::new(context)));
     tasks.spawn(runner.run(transactions::UnfinishedTransactions::new(context)));
-    for task in crate::bucket::tasks(context, config.storage.segment_bytes) {
-        tasks.spawn(runner.guard("bucket", task));
-    }
+    bucket::start_tasks(context, config.storage.segment_bytes, &mut tasks);
 
     // Groups and queues.
     tasks.spawn(runner.run(coordinator::Coordinator::new(context)));

@@ -73,6 +73,8 @@ async function bucket() {
     h('h2', {}, 'Bucket'),
     h('p', {}, h('code', {}, bucket.url), ' ', BUCKET_STATES[bucket.state]),
     restore ? h('p', {}, `Restoring: ${restore.complete_partitions} of ${restore.partitions} partitions.`) : [],
+    restore?.error ? h('p.bad', {}, `The restore makes no progress: ${restore.error}`) : [],
+    (restore ?? bucket.last_restore)?.losses?.map(loss => h('p.warn', {}, `Lost in the restore: ${loss}`)) ?? [],
     figures(
       { label: 'Age of the backup', value: bucket.state === 'BUCKET_STATE_ACTIVE' ? duration(1000 * Math.max(...ages)) : '–' },
       { label: 'Restores reach back', value: duration(Number(bucket.history_ms)) },

@@ -1,0 +1,170 @@
+//! The changes of the metadata between two tails.
+//!
+//! A checkpoint every 30 seconds is not enough. Suppose that an operator deletes a queue by mistake, and restores the
+//! moment before. The earlier checkpoint can lack the queue's last settings, and the later one repeats the mistake. So tails
+//! also have the entries of the metadata log, and a restore replays them up to its time.
+//!
+//! Links have the tokens of other clusters. These tokens stay out of the bucket.
+
+use bytes::Bytes;
+use prost::Message;
+use quipu_engine::cluster::State;
+use quipu_engine::cluster::command::{Checkpoint, Command, CommandKind};
+use quipu_engine::partition::archive::{CLOCK_JUMP_MS, seal};
+use quipu_engine::storage::{Entry, Kind};
+
+/// Consecutive entries of the metadata log.
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct Changes {
+    #[prost(message, repeated, tag = "1")]
+    entries: Vec<Change>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct Change {
+    #[prost(uint64, tag = "1")]
+    index: u64,
+    #[prost(int64, tag = "2")]
+    time_ms: i64,
+    /// Missing for the entries that Raft writes for itself.
+    #[prost(message, optional, tag = "3")]
+    command: Option<Command>,
+}
+
+/// Applies changes to a checkpoint, up to a time.
+#[derive(Debug)]
+pub(super) struct MetadataReplay {
+    pub(super) state: State,
+    /// The metadata was `state` at this time or later.
+    pub(super) known_ms: i64,
+    time_ms: i64,
+}
+
+impl Changes {
+    pub(super) fn of(entries: &[Entry]) -> Self {
+        let mut changes = Self::default();
+        for Entry { header, payload } in entries {
+            let mut command = None;
+            if header.kind == Kind::Control {
+                let applied = Command::from_payload(payload);
+                command = Some(applied.expect("this node has applied the command"));
+            }
+            if let Some(Command { kind: Some(CommandKind::SetLink(set)) }) = &mut command {
+                for link in std::iter::once(&mut set.link).chain(&mut set.previous) {
+                    link.access = None;
+                }
+            }
+            changes.entries.push(Change {
+                index: header.index,
+                time_ms: header.append_time_ms,
+                command,
+            });
+        }
+        changes
+    }
+}
+
+impl MetadataReplay {
+    /// Begins with the metadata of the time `known_ms`.
+    pub(super) fn new(state: State, known_ms: i64, time_ms: i64) -> Self {
+        Self { state, known_ms, time_ms }
+    }
+
+    /// Returns true if the state is the metadata at the wanted time.
+    pub(super) fn is_complete(&self) -> bool {
+        self.known_ms >= self.time_ms
+    }
+
+    /// Applies the changes that continue the state. The changes of several tails can overlap.
+    pub(super) fn apply(&mut self, changes: &Changes) {
+        for change in &changes.entries {
+            if change.index != self.state.applied_index() + 1 {
+                continue;
+            }
+            if change.time_ms > self.time_ms {
+                self.known_ms = self.time_ms;
+                return;
+            }
+            if change.time_ms < self.known_ms - CLOCK_JUMP_MS {
+                // The clocks have jumped back, so the change may be later than the wanted time.
+                return;
+            }
+            match &change.command {
+                None => self.state.skip(change.index),
+                // A command that the cluster has rejected is rejected here, too.
+                Some(command) => drop(self.state.apply(change.index, change.time_ms, command)),
+            }
+        }
+    }
+
+    /// Notes that the metadata had reached the entry `applied_index` at `time_ms`.
+    pub(super) fn confirm(&mut self, applied_index: u64, time_ms: i64) {
+        if applied_index <= self.state.applied_index() {
+            self.known_ms = self.known_ms.max(time_ms);
+        }
+    }
+}
+
+/// Encodes the metadata for a tail.
+pub(super) fn encode_checkpoint(state: &State) -> Bytes {
+    let mut checkpoint = Checkpoint::decode(state.checkpoint()).expect("the state has encoded it");
+    for link in &mut checkpoint.links {
+        link.access = None;
+    }
+    seal(&checkpoint)
+}
+
+/// Returns true if two states have the same topics and groups, apart from their replicas and members.
+pub(super) fn has_same_definitions(first: &State, second: &State) -> bool {
+    let topics = |state: &State| -> Vec<_> {
+        let topics = state.topics();
+        topics
+            .map(|topic| (topic.id, topic.config, topic.settings.clone(), topic.partitions.len()))
+            .collect()
+    };
+    let groups = |state: &State| -> Vec<_> {
+        let groups = state.groups().iter().map(|group| group.definition(true));
+        groups.map(|group| quipu_engine::group::Group { idle_since_ms: 0, ..group }).collect()
+    };
+    topics(first) == topics(second) && groups(first) == groups(second)
+}
+
+#[cfg(test)]
+mod tests {
+    use quipu_engine::cluster::command::{Link, LinkAccess, SetLink};
+
+    use super::*;
+
+    fn changes(entries: &[(u64, i64)]) -> Changes {
+        let change = |&(index, time_ms)| Change { index, time_ms, command: None };
+        Changes { entries: entries.iter().map(change).collect() }
+    }
+
+    #[test]
+    fn a_replay_ends_before_the_first_later_change() {
+        let mut replay = MetadataReplay::new(State::starting_after(4), 100, 120);
+        replay.apply(&changes(&[(4, 90), (5, 110), (6, 120)]));
+        assert!(!replay.is_complete(), "the next change can have the same time");
+        replay.apply(&changes(&[(6, 120), (7, 121), (8, 122)]));
+        assert!(replay.is_complete());
+        assert_eq!(replay.state.applied_index(), 6);
+    }
+
+    #[test]
+    fn a_replay_does_not_pass_a_missing_change() {
+        let mut replay = MetadataReplay::new(State::starting_after(4), 100, 120);
+        replay.apply(&changes(&[(6, 110), (7, 130)]));
+        replay.confirm(7, 140);
+        assert_eq!((replay.state.applied_index(), replay.known_ms), (4, 100));
+    }
+
+    #[test]
+    fn the_token_of_a_link_stays_out_of_the_bucket() {
+        let access = Some(LinkAccess { ca: String::new(), token: "secret".to_owned() });
+        let link = Link { access, ..Link::default() };
+        let set = SetLink { link: link.clone(), previous: Some(link), nodes: Vec::new() };
+        let payload = Command::from(CommandKind::SetLink(set)).to_payload();
+        let encoded = Changes::of(&[Entry::new(Kind::Control, 1, 1, payload, 0)]).encode_to_vec();
+        assert!(!String::from_utf8_lossy(&encoded).contains("secret"));
+    }
+}

@@ -1,0 +1,284 @@
+//! Decides what a restore makes of the topics, groups and users of its moment, and tells the operator. No I/O.
+//!
+//! There are two kinds of differences from the cluster of that time:
+//!
+//! * A *loss* is something that the bucket should have, or that this cluster has no place for. The restore stops until the
+//!   operator accepts losses.
+//! * A *note* follows from the request or from the settings. For example, a drill calls no webhook.
+
+use std::collections::BTreeMap;
+
+use quipu_engine::cluster::State;
+use quipu_engine::cluster::bucket::{GroupPlace, Restore};
+use quipu_engine::cluster::command::{Topic, TopicConfig};
+use quipu_engine::group::subscription::reads;
+use quipu_engine::group::{Group, Mode, TopicStartOffsets};
+use quipu_engine::partition::TRANSACTIONS_TOPIC;
+use quipu_protocol::types::text::{duration, time};
+use quipu_protocol::types::{Id, LogId};
+
+use super::source::Loss;
+use crate::api::convert::is_internal;
+use crate::bucket::history::Moment;
+use crate::bucket::is_uploaded;
+
+/// The maximum number of names in one note.
+const NAMES_MAX: usize = 10;
+
+/// A restore, with the cluster that it comes from and the cluster that it goes to.
+#[derive(Clone, Copy)]
+pub(super) struct Outcome<'a> {
+    pub(super) restore: &'a Restore,
+    pub(super) moment: &'a Moment,
+    /// The present metadata of this cluster.
+    pub(super) state: &'a State,
+}
+
+impl Outcome<'_> {
+    /// Returns the topics of the moment that the restore brings back, each with its new name.
+    fn topics(&self) -> impl Iterator<Item = (&Topic, &str)> {
+        self.restore
+            .topics
+            .iter()
+            .filter_map(|target| Some((self.moment.metadata.topic(target.source)?, &*target.name)))
+    }
+
+    fn is_renamed(&self) -> bool {
+        self.topics().any(|(topic, name)| topic.name != name)
+    }
+
+    /// Returns true if the former cluster may still be running, so that this cluster must not call its webhooks.
+    fn is_drill(&self) -> bool {
+        let is_owner =
+            self.state.bucket().is_some_and(|bucket| bucket.lease.claim != Id::default());
+        !is_owner && !self.restore.takes_over
+    }
+
+    /// Returns the groups of the moment that come back.
+    fn groups(&self) -> impl Iterator<Item = &Group> {
+        let is_renamed = self.is_renamed();
+        self.moment.metadata.groups().iter().map(|group| &**group).filter(move |group| {
+            if group.mode() == Mode::Link || is_renamed {
+                // Another cluster creates the group of its link again. A renamed topic has other readers.
+                return false;
+            }
+            self.restore.is_whole || self.topics().any(|(topic, _)| reads(group, topic))
+        })
+    }
+
+    /// Returns the groups for the command that ends the restore. The hidden topics must be complete.
+    ///
+    /// DURABILITY: a log can end before an offset in the metadata, after a loss or because the clocks of two nodes differ. A
+    /// group that began at such an offset would skip new records. So no offset is after the end of its log.
+    pub(super) fn final_groups(&self) -> Vec<Group> {
+        let mut hidden = BTreeMap::new();
+        for topic in self.state.topics() {
+            if let Some(restore) = &topic.restore {
+                hidden.insert(restore.target.source, (topic.id, restore));
+            }
+        }
+        let mut groups = Vec::new();
+        for former in self.groups() {
+            let mut group = former.definition(!self.is_drill());
+            group.starts.clear();
+            for start in &former.starts {
+                let Some((id, restore)) = hidden.get(&start.topic) else { continue };
+                let mut offsets = start.offsets.clone();
+                restore.limit(&mut offsets);
+                group.starts.push(TopicStartOffsets { topic: *id, offsets });
+            }
+            for subscription in &mut group.subscriptions {
+                let found =
+                    hidden.values().find(|(_, restore)| restore.target.name == subscription.topic);
+                let Some((_, restore)) = found else { continue };
+                let former_ends = subscription.former.iter_mut().map(|former| &mut former.ends);
+                for ends in subscription.ends.iter_mut().chain(former_ends) {
+                    restore.limit(&mut ends.offsets);
+                }
+            }
+            groups.push(group);
+        }
+        groups
+    }
+
+    /// Returns the losses that need no look at the objects.
+    pub(super) fn losses(&self) -> Vec<String> {
+        let moment = self.moment;
+        let mut losses = Vec::new();
+        if moment.has_wrong_clocks {
+            let loss =
+                "the clocks of the cluster were wrong around that time, so records can be missing";
+            losses.push(format!("all topics: {loss}"));
+        }
+        if let Some(known_ms) = moment.metadata_known_ms {
+            losses.push(format!(
+                "all topics and groups: the bucket lacks the changes of their settings after {}",
+                time(known_ms)
+            ));
+        }
+        for log in &moment.incomplete {
+            let since_ms = moment.rows.get(log).map(|last| last.row.complete_ms);
+            losses.push(describe(moment, *log, &Loss::NotUploaded(since_ms)));
+        }
+        for group in self.groups() {
+            if self.state.place_of(group) == GroupPlace::Taken {
+                losses.push(format!(
+                    "group {}: another group has this name now, and reads other topics; to restore the group with its offsets, \
+                     delete that other group",
+                    group.name
+                ));
+            }
+        }
+        losses
+    }
+
+    /// Returns the notes. `newest` is the newest metadata in the bucket, which has the users.
+    pub(super) fn notes(&self, newest: &State, has_tls: bool) -> Vec<String> {
+        let mut notes = Notes::default();
+        self.note_topics(&mut notes);
+        self.note_groups(&mut notes);
+        if self.restore.is_whole {
+            let then = &self.moment.metadata;
+            for link in then.links() {
+                notes.add("links are not restored; create them again", &link.name);
+            }
+            for user in then.users().filter(|user| newest.user(&user.name).is_none()) {
+                notes.add("users that were deleted after that time stay deleted", &user.name);
+            }
+            for user in newest.users() {
+                if self.state.user(&user.name).is_some() {
+                    notes.add("users that this cluster has already stay as they are", &user.name);
+                } else if !has_tls {
+                    notes.add("this cluster has no TLS, so everybody has full access, and these users have no effect yet", &user.name);
+                }
+            }
+        }
+        notes.into_lines()
+    }
+
+    fn note_topics(&self, notes: &mut Notes) {
+        let nodes = self.state.nodes().len();
+        for (topic, name) in self.topics() {
+            if !is_uploaded(topic) {
+                notes.add("topics with remote.storage.enable=false or durability=memory have no backup, and are empty", name);
+            }
+            if topic.partitions[0].desired_replicas().len() > nodes {
+                notes.add(
+                    "these topics get fewer replicas, because this cluster has fewer nodes",
+                    name,
+                );
+            }
+            if !topic.accepts_records() {
+                notes.add("these topics belonged to another cluster, and accept records here; their last transactions can be incomplete", name);
+            }
+            if topic.name != name {
+                notes.add(
+                    "renamed topics get no groups, and keep their records without a time limit",
+                    name,
+                );
+            } else if let Some(age_ms) = topic.retention().ms
+                && !self.restore.is_whole
+            {
+                let note = format!(
+                    "retention goes on where it was at that time, and deletes the records of these topics at an age of {}",
+                    duration(age_ms)
+                );
+                notes.add(&note, name);
+            }
+        }
+        if self.restore.is_whole {
+            for topic in self.moment.metadata.topics().filter(|topic| !is_internal(&topic.name)) {
+                if !self.restore.topics.iter().any(|target| target.source == topic.id) {
+                    notes.add("these topics are left out", &topic.name);
+                }
+            }
+        }
+    }
+
+    fn note_groups(&self, notes: &mut Notes) {
+        for former in self.groups() {
+            let mut ttl_ms = former.ttl_ms;
+            match self.state.place_of(former) {
+                GroupPlace::Free | GroupPlace::Taken => {}
+                GroupPlace::Survived => {
+                    notes.add(
+                        "these groups still exist, so they keep their present settings",
+                        &former.name,
+                    );
+                    ttl_ms = self.state.groups().get(former.id).map_or(0, |group| group.ttl_ms);
+                }
+                GroupPlace::Unused(_) => {
+                    notes.add("these groups replace newer groups of the same name, which have no topic to read", &former.name);
+                }
+            }
+            if former.push.is_some() && self.is_drill() {
+                notes.add("a copy calls no webhook, so these queues wait", &former.name);
+            }
+            // After the restore of a whole cluster, the time in between does not count.
+            if ttl_ms > 0 && !self.restore.is_whole {
+                notes.add(
+                    &format!("these queues drop records that are older than {}", duration(ttl_ms)),
+                    &former.name,
+                );
+            }
+        }
+    }
+}
+
+/// The names that each note concerns.
+#[derive(Default)]
+struct Notes(BTreeMap<String, Vec<String>>);
+
+impl Notes {
+    fn add(&mut self, note: &str, name: &str) {
+        self.0.entry(note.to_owned()).or_default().push(name.to_owned());
+    }
+
+    fn into_lines(self) -> Vec<String> {
+        let mut lines = Vec::new();
+        for (note, names) in self.0 {
+            let shown = names[..names.len().min(NAMES_MAX)].join(", ");
+            lines.push(match names.len().saturating_sub(NAMES_MAX) {
+                0 => format!("{note}: {shown}"),
+                more => format!("{note}: {shown} and {more} more"),
+            });
+        }
+        lines
+    }
+}
+
+/// Describes the loss of a log for the operator.
+pub(super) fn describe(moment: &Moment, log: LogId, loss: &Loss) -> String {
+    let name = moment.partition_name(log);
+    if name.starts_with(TRANSACTIONS_TOPIC) {
+        return format!(
+            "transactions: the last ones can be incomplete, because of their coordinator {name}: {loss}"
+        );
+    }
+    format!("{name}: {loss}")
+}
+
+/// Returns the configuration of a restored topic.
+pub(super) fn config_of(source: &Topic, name: &str) -> TopicConfig {
+    if name == source.name {
+        return source.config;
+    }
+    // DURABILITY: a renamed topic has no groups, and its records may be old. Retention would empty it at once.
+    TopicConfig {
+        retention_ms: None,
+        is_kept_until_consumed: false,
+        needs_subscribers: false,
+        ..source.config
+    }
+}
+
+/// Returns the time from which on the records of a restored topic have not aged.
+///
+/// DURABILITY: no consumer could read the records between the time of the restore and its end. If that period counted,
+/// retention could empty the topic at once. Earlier periods that did not count in the former cluster are added.
+pub(super) fn downtime_start_ms(moment: &Moment, source: &Topic) -> i64 {
+    let age_ms = source.retention().ms.unwrap_or(0);
+    source
+        .time_before(moment.metadata.timeline(), moment.time_ms, age_ms)
+        .saturating_add_unsigned(age_ms)
+}
