@@ -5,9 +5,11 @@ use std::time::Duration;
 use quipu_client::{Client, ClientConfig, OffsetSpec};
 use quipu_protocol::proto::v1::{
     BucketState, CancelRestoreRequest, DescribeBucketRequest, DescribeBucketResponse,
-    RestoreRequest, RestoreResponse, SetBucketRequest,
+    RestoreReport, RestoreRequest, RestoreResponse, SetBucketRequest, VerifyBucketRequest,
+    VerifyBucketResponse,
 };
 use quipu_protocol::types::now_ms;
+use quipu_protocol::types::text::bytes;
 use serde_json::json;
 use tokio::time::sleep;
 
@@ -21,8 +23,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const BACKUP_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The age at which a working cluster has uploaded a record.
 const BACKUP_TIME_MAX_MS: i64 = 100_000;
-/// The shortest time limit of a call that waits for the bucket. A store can need long to refuse a request.
-const TIMEOUT_MIN: Duration = Duration::from_secs(60);
+/// The shortest time limit of a call that waits for the bucket. A listing of all objects can take minutes.
+const TIMEOUT_MIN: Duration = Duration::from_secs(10 * 60);
+const WAYS_OUT: &str = "put lost objects back, choose another --time, leave topics out with --exclude, or accept the losses with \
+    --partial";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = BUCKET_HELP)]
@@ -35,6 +39,12 @@ pub(super) struct BucketArgs {
     /// End the uploads. The records in the bucket stay readable. Name the URL again to continue
     #[arg(long, conflicts_with = "url")]
     off: bool,
+    /// Move to another bucket, or take the bucket back from another cluster that is gone
+    #[arg(long, requires = "url")]
+    force: bool,
+    /// Read the whole backup, and check it. With a URL, check that bucket instead of setting it
+    #[arg(long, conflicts_with_all = ["history", "off", "force"])]
+    verify: bool,
     #[command(flatten)]
     confirmation: Confirmation,
 }
@@ -47,6 +57,9 @@ pub(super) struct RestoreArgs {
     /// Restore only these topics, as names or patterns like 'orders*' [default: all topics and users]
     #[arg(long, value_name = "TOPIC", value_delimiter = ',')]
     topics: Vec<String>,
+    /// Leave these topics out, as names or patterns
+    #[arg(long, value_name = "TOPIC", value_delimiter = ',', conflicts_with_all = ["wait", "cancel"])]
+    exclude: Vec<String>,
     /// A time in UTC like 2026-01-31T12:00:00Z, or an age like 2h [default: the latest time that all topics have]
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     time: Option<i64>,
@@ -56,9 +69,12 @@ pub(super) struct RestoreArgs {
     /// Only read the bucket of another cluster, for a drill. Webhooks get no URLs
     #[arg(long, requires = "url")]
     copy: bool,
-    /// Accept a time that not all partitions have reached. Transactions can then be incomplete
+    /// Accept losses: restore what the bucket has, and name the rest. Transactions can then be incomplete
     #[arg(long)]
     partial: bool,
+    /// Take the bucket over although its last write has a time in the future
+    #[arg(long, requires = "url", conflicts_with = "copy")]
+    force: bool,
     /// Only show what would be restored
     #[arg(long)]
     dry_run: bool,
@@ -81,14 +97,20 @@ directory of file://.
 Examples:
   quipu cluster bucket s3://acme/prod
   quipu cluster bucket --history 14days
-  quipu cluster bucket
+  quipu cluster bucket                              the results of the regular checks
+  quipu cluster bucket --verify                     read every object
 
-JSON: DescribeBucketResponse of proto/quipu/v1/bucket.proto";
+The exit status is 1 if the backup has a problem.
+
+JSON: DescribeBucketResponse of proto/quipu/v1/bucket.proto; VerifyBucketResponse for --verify";
 
 const RESTORE_HELP: &str = "\
 Restores topics with their groups and queues as they were at a time, with whole transactions.
 A restore overwrites nothing, and continues if you interrupt the command. Restart the clients
 of restored topics, because later offsets are used again.
+
+If the restore cannot bring something back, it names the loss and stops. Put the objects back,
+choose another --time, or accept the losses with --partial.
 
 Examples:
   quipu restore s3://acme/prod                      in a new cluster, after the old one is lost
@@ -96,7 +118,8 @@ Examples:
   quipu restore --topics orders --time 2h --rename 'old.*'
   quipu restore s3://acme/prod --copy               a drill, which changes nothing in the bucket
 
-JSON: RestoreResponse of proto/quipu/v1/bucket.proto; {was_running} for --wait and --cancel";
+JSON: RestoreResponse of proto/quipu/v1/bucket.proto; {was_running, losses, notes} for --wait;
+{was_running} for --cancel";
 
 fn parse_time(text: &str) -> Result<i64, String> {
     match parse_start(text) {
@@ -118,29 +141,70 @@ pub(super) async fn run_bucket(
     // This call fails early if the cluster does not answer.
     let known = client.call(DescribeBucketRequest::default()).await?.bucket.unwrap_or_default();
     let client = patient(client)?;
+    if args.verify {
+        return verify(args.url.clone().unwrap_or_default(), &client, output).await;
+    }
     let changes = args.url.is_some() || args.history.is_some() || args.off;
     if changes {
         let history_ms = args.history.map_or(0, |history| history.as_millis().max(1) as u64);
-        let loss =
-            "Restores to earlier times become impossible, and the cluster deletes their objects.";
-        let shrinks = (1..known.history_ms).contains(&history_ms);
-        args.confirmation.request(async || Ok(shrinks.then(|| loss.to_owned()))).await?;
-        let is_paused = args.off || (args.url.is_none() && known.state() == BucketState::Paused);
-        client
-            .call(SetBucketRequest {
-                url: args.url.clone().unwrap_or_default(),
-                history_ms,
-                is_paused,
-            })
+        let mut risks = Vec::new();
+        if (1..known.history_ms).contains(&history_ms) {
+            risks.push("Restores to earlier times become impossible, and the cluster deletes their objects.");
+        }
+        if args.force {
+            risks.push(
+                "The cluster will read its old records only from this bucket, and will delete the objects that only another \
+                 cluster needs.",
+            );
+        }
+        args.confirmation
+            .request(async || Ok((!risks.is_empty()).then(|| risks.join("\n"))))
             .await?;
+        let is_paused = args.off || (args.url.is_none() && known.state() == BucketState::Paused);
+        let url = args.url.clone().unwrap_or_default();
+        client.call(SetBucketRequest { url, history_ms, is_paused, force: args.force }).await?;
     }
+    // After a change, the checks of the nodes are outdated for a moment.
     let mut described = client.call(DescribeBucketRequest { with_details: !args.off }).await?;
     if changes {
-        // The nodes have just checked the bucket, and their tasks notice that in a moment.
-        described.error.clear();
+        described.problems.clear();
+        (described.oldest_ms, described.newest_ms) = (0, 0);
     }
     output.result(&ApiMessage::of(&described), &describe(&described, changes))?;
-    Ok(if described.error.is_empty() { ExitStatus::Good } else { ExitStatus::Bad })
+    Ok(if described.problems.is_empty() { ExitStatus::Good } else { ExitStatus::Bad })
+}
+
+async fn verify(url: String, client: &Client, output: &mut Output) -> anyhow::Result<ExitStatus> {
+    let bar = progress::steps(0);
+    let mut total = VerifyBucketResponse::default();
+    loop {
+        let request = VerifyBucketRequest { url: url.clone(), page_token: total.next_page_token };
+        let mut page = client.call(request).await?;
+        page.objects += total.objects;
+        page.bytes += total.bytes;
+        page.damaged.splice(0..0, total.damaged);
+        total = page;
+        bar.set_length(total.directories.into());
+        bar.set_position(total.verified_directories.into());
+        if total.next_page_token.is_empty() {
+            break;
+        }
+    }
+    bar.finish_and_clear();
+    let mut lines =
+        vec![format!("read {} with {}", count(total.objects, "object"), bytes(total.bytes))];
+    lines.extend(total.damaged.iter().cloned());
+    lines.extend(total.losses.iter().map(|loss| format!("problem: {loss}")));
+    lines.push(match (total.losses.is_empty(), total.damaged.is_empty()) {
+        (true, true) => "the backup is restorable",
+        (true, false) => "the backup is restorable, because other objects replace the damaged ones",
+        (false, _) => {
+            "the backup is damaged; the cluster of the bucket uploads again what its disks have, so verify again in a few \
+             minutes, and see `quipu doctor` for the rest"
+        }
+    }.to_owned());
+    output.result(&ApiMessage::of(&total), &lines.join("\n"))?;
+    Ok(if total.losses.is_empty() { ExitStatus::Good } else { ExitStatus::Bad })
 }
 
 fn describe(described: &DescribeBucketResponse, has_changed: bool) -> String {
@@ -149,7 +213,7 @@ fn describe(described: &DescribeBucketResponse, has_changed: bool) -> String {
             .to_owned();
     };
     let state = match bucket.state() {
-        BucketState::Active if !described.error.is_empty() => "the uploads have a problem",
+        BucketState::Active if !described.problems.is_empty() => "the backup has a problem",
         BucketState::Active | BucketState::Unspecified => "the nodes upload all records",
         BucketState::Paused => "the uploads are off",
         BucketState::ReadOnly => "it belongs to another cluster, so the nodes only read it",
@@ -157,12 +221,13 @@ fn describe(described: &DescribeBucketResponse, has_changed: bool) -> String {
     let history = humantime::format_duration(Duration::from_millis(bucket.history_ms));
     let mut lines = vec![format!("{}: {state}", bucket.url), format!("history: {history}")];
     if described.newest_ms > 0 {
+        let label = if described.problems.is_empty() { "restorable" } else { "uploaded" };
         lines.push(format!(
-            "restorable: from {} to {}",
+            "{label}: from {} to {}",
             time(described.oldest_ms),
             time(described.newest_ms)
         ));
-    } else if !has_changed && described.error.is_empty() {
+    } else if !has_changed && described.problems.is_empty() {
         lines.push("restorable: nothing yet; the first backup takes about a minute".to_owned());
     }
     if let Some(restore) = &bucket.restore {
@@ -179,7 +244,7 @@ fn describe(described: &DescribeBucketResponse, has_changed: bool) -> String {
             described.excluded_topics.join(", ")
         ));
     }
-    lines.extend((!described.error.is_empty()).then(|| format!("problem: {}", described.error)));
+    lines.extend(described.problems.iter().map(|problem| format!("problem: {problem}")));
     lines.join("\n")
 }
 
@@ -189,16 +254,27 @@ pub(super) async fn run_restore(
     output: &mut Output,
 ) -> anyhow::Result<()> {
     let known = client.call(DescribeBucketRequest::default()).await?.bucket.unwrap_or_default();
-    if args.wait || args.cancel {
-        let was_running = known.restore.is_some();
-        let text = match (was_running, args.cancel) {
-            (false, _) => "no restore is in progress",
-            (true, true) => {
-                client.call(CancelRestoreRequest {}).await.map(|_| "cancelled the restore")?
-            }
-            (true, false) => follow(client).await.map(|()| "the restore has ended")?,
-        };
+    let was_running = known.restore.is_some();
+    if args.cancel {
+        client.call(CancelRestoreRequest {}).await?;
+        let text = if was_running { "cancelled the restore" } else { "no restore is in progress" };
         return output.result(&json!({"was_running": was_running}), text);
+    }
+    if args.wait {
+        let report = follow(client).await?;
+        let mut text =
+            if was_running { "the restore has ended" } else { "no restore is in progress" }
+                .to_owned();
+        if let Some(report) = &report {
+            text += &format!(
+                "\nthe last restore was to {}{}",
+                time(report.time_ms),
+                differences(&report.losses, &report.notes)
+            );
+        }
+        let RestoreReport { losses, notes, .. } = report.unwrap_or_default();
+        return output
+            .result(&json!({"was_running": was_running, "losses": losses, "notes": notes}), &text);
     }
     let request = RestoreRequest {
         url: args.url.clone().unwrap_or_default(),
@@ -208,6 +284,8 @@ pub(super) async fn run_restore(
         is_copy: args.copy,
         is_partial: args.partial,
         validate_only: true,
+        excluded_topics: args.exclude.clone(),
+        force: args.force,
     };
     if let Some(time_ms) =
         args.time.filter(|_| known.state() == BucketState::Active && !args.partial)
@@ -226,6 +304,13 @@ pub(super) async fn run_restore(
         let names: Vec<_> = plan.topics.iter().map(|topic| topic.name.as_str()).collect();
         let text = format!("would restore {}\ntopics: {}{owner}", summary(&plan), names.join(", "));
         return output.result(&ApiMessage::of(&plan), &text);
+    }
+    if !plan.losses.is_empty() && !args.partial {
+        anyhow::bail!(
+            "the restore to {} would be incomplete, so nothing was changed:{}\nhint: {WAYS_OUT}",
+            time(plan.time_ms),
+            differences(&plan.losses, &[])
+        );
     }
     args.confirmation
         .request(async || Ok(Some(format!("This will restore {}{owner}", summary(&plan)))))
@@ -256,55 +341,59 @@ pub(super) async fn restore(
     request: RestoreRequest,
 ) -> anyhow::Result<RestoreResponse> {
     let started = patient(client)?.call(request).await?;
-    follow(client).await?;
-    if let Some(first) = started.topics.first() {
-        anyhow::ensure!(
-            client.list_topics(&first.name).await?.iter().any(|topic| topic.name == first.name),
-            "the restore was cancelled"
-        );
+    match follow(client).await? {
+        Some(RestoreReport { time_ms, losses, notes }) if time_ms == started.time_ms => {
+            Ok(RestoreResponse { losses, notes, ..started })
+        }
+        _ => anyhow::bail!("the restore was cancelled"),
     }
-    Ok(started)
 }
 
-/// Shows the progress of the running restore until it has ended.
-async fn follow(client: &Client) -> anyhow::Result<()> {
+/// Shows the progress of the running restore until it has ended. Returns the report of the last complete restore.
+///
+/// # Errors
+/// The restore waits for a decision of the operator.
+async fn follow(client: &Client) -> anyhow::Result<Option<RestoreReport>> {
     let bar = progress::steps(0);
     let mut error = String::new();
-    while let Some(restore) = client
-        .call(DescribeBucketRequest::default())
-        .await?
-        .bucket
-        .and_then(|bucket| bucket.restore)
-    {
+    loop {
+        let bucket =
+            client.call(DescribeBucketRequest::default()).await?.bucket.unwrap_or_default();
+        let Some(restore) = bucket.restore else {
+            bar.finish_and_clear();
+            return Ok(bucket.last_restore);
+        };
+        if !restore.losses.is_empty() && !restore.is_partial {
+            bar.finish_and_clear();
+            anyhow::bail!(
+                "the restore to {} has stopped, because it would be incomplete:{}\nhint: {WAYS_OUT}; the restore continues by \
+                 itself when the objects are back, a new `quipu restore` replaces it, and `quipu restore --cancel` gives it up",
+                time(restore.time_ms),
+                differences(&restore.losses, &[])
+            );
+        }
         bar.set_length(restore.partitions.into());
         bar.set_position(restore.complete_partitions.into());
         if restore.error != error && !restore.error.is_empty() {
-            bar.suspend(|| eprintln!("waiting: {}\nhint: the cluster keeps trying; `quipu restore --cancel` gives up", restore.error));
+            let hint = "the cluster keeps trying; `quipu restore --cancel` gives up";
+            bar.suspend(|| eprintln!("waiting: {}\nhint: {hint}", restore.error));
         }
         error = restore.error;
         sleep(POLL_INTERVAL).await;
     }
-    bar.finish_and_clear();
-    Ok(())
 }
 
-pub(super) fn summary(plan: &RestoreResponse) -> String {
-    let mut lines =
-        vec![format!("{} as of {}", count(plan.topics.len() as u64, "topic"), time(plan.time_ms))];
-    for topic in &plan.topics {
-        if topic.empty_partitions > 0 {
-            lines.push(format!(
-                "  {}: the bucket has no records of {}",
-                topic.name,
-                count(topic.empty_partitions.into(), "partition")
-            ));
-        } else if topic.incomplete_partitions > 0 {
-            lines.push(format!(
-                "  {}: the bucket lacks the last records of {}",
-                topic.name,
-                count(topic.incomplete_partitions.into(), "partition")
-            ));
-        }
-    }
-    lines.join("\n")
+pub(super) fn summary(restore: &RestoreResponse) -> String {
+    let topics = count(restore.topics.len() as u64, "topic");
+    format!(
+        "{topics} as of {}{}",
+        time(restore.time_ms),
+        differences(&restore.losses, &restore.notes)
+    )
+}
+
+/// Returns a line for each loss and each note. Each line begins with a line break.
+fn differences(losses: &[String], notes: &[String]) -> String {
+    let losses = losses.iter().map(|loss| format!("\n  lost: {loss}"));
+    losses.chain(notes.iter().map(|note| format!("\n  note: {note}"))).collect()
 }
