@@ -37,5 +37,6 @@ mod queues;
 mod quotas;
 mod random;
 mod subscriptions;
+mod tasks;
 mod transactions;
 mod web;

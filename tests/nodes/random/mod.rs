@@ -6,11 +6,13 @@
 //! | `bucket` | a bucket that fails, and restores after the run |
 //! | `clients` | clients that only the simulation has. `quipu_testing::workloads` has the others |
 //! | `moves` | clusters that take over a topic from each other |
+//! | `restores` | random changes of topics, groups and queues, and restores to random times |
 
 mod bucket;
 mod clients;
 mod faults;
 mod moves;
+mod restores;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -128,6 +130,11 @@ fn reassignments_keep_the_voters() {
 #[test]
 fn buckets_keep_each_record() {
     Seeds { count: 8, ..SEEDS }.run(async || bucket::run().await.unwrap());
+}
+
+#[test]
+fn restores_have_the_cluster_of_their_time() {
+    SEEDS.run(restores::run);
 }
 
 #[test]

@@ -1,0 +1,146 @@
+//! All that clients can see of a cluster, as texts that can be compared.
+
+use std::collections::BTreeMap;
+
+use quipu::client::{Client, Error};
+use quipu::proto::v1::{
+    FailedRecordFilter, FetchRequest, Group, GroupOffset, ListFailedRecordsRequest, StoredRecord,
+};
+
+use super::changes::is_of_jobs;
+
+const UNREADABLE: &str = "unreadable: ";
+
+/// Each fact, by its subject and its kind. The subject is a topic, a group, or a partition such as `a/0`.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Snapshot(BTreeMap<(String, String), String>);
+
+impl Snapshot {
+    pub async fn take(client: &Client) -> Self {
+        let mut snapshot = Self::default();
+        for topic in client.list_topics("").await.unwrap() {
+            if !is_of_jobs(&topic.name) {
+                snapshot.add_topic(client, &topic.name).await;
+            }
+        }
+        for group in client.list_groups("").await.unwrap() {
+            if !is_of_jobs(&group.name) {
+                snapshot.add_group(client, &group.name).await;
+            }
+        }
+        snapshot
+    }
+
+    fn add(&mut self, subject: &str, kind: &str, value: impl std::fmt::Debug) {
+        self.0.insert((subject.to_owned(), kind.to_owned()), format!("{value:?}"));
+    }
+
+    async fn add_topic(&mut self, client: &Client, name: &str) {
+        let topic = client.describe_topic(name).await.unwrap();
+        let is_compacted =
+            topic.config.get("cleanup.policy").is_some_and(|policy| policy == "compact");
+        self.add(name, "settings", BTreeMap::from_iter(topic.config));
+        self.add(name, "partitions", topic.partitions.len());
+        for partition in 0..topic.partitions.len() as u32 {
+            let subject = format!("{name}/{partition}");
+            let (offsets, mut records) = match read(client, name, partition).await {
+                Ok(read) => read,
+                Err(error) => {
+                    self.0.insert((subject, "records".to_owned()), format!("{UNREADABLE}{error}"));
+                    continue;
+                }
+            };
+            if is_compacted {
+                // Compaction removes the replaced records at any time.
+                let latest: BTreeMap<_, _> =
+                    records.into_iter().map(|record| (record.key.clone(), record)).collect();
+                records = latest.into_values().collect();
+            }
+            let brief = |record: &StoredRecord| {
+                let value = record.value.as_ref().map(|value| crc32fast::hash(value));
+                // Compaction merges batches, which then share one append time.
+                let append_time_ms = if is_compacted { 0 } else { record.append_time_ms };
+                (record.offset, record.key.clone(), value, append_time_ms)
+            };
+            self.add(&subject, "offsets", offsets);
+            self.add(&subject, "records", records.iter().map(brief).collect::<Vec<_>>());
+        }
+    }
+
+    async fn add_group(&mut self, client: &Client, name: &str) {
+        let group = client.describe_group(name).await.unwrap();
+        // A restored group has new generations, so that the members of the lost cluster cannot commit.
+        self.add(name, "group", Group { generation: 0, partitions: Vec::new(), ..group.clone() });
+        for found in client.fetch_offsets(name, Vec::new()).await.unwrap() {
+            let subject = format!("{}/{}", found.topic, found.partition);
+            // After partitions were added, a keyed queue delays some records for a moment of the wall clock.
+            let delayed = found.delayed.unwrap_or(0);
+            let offset = GroupOffset {
+                generation: 0,
+                lag_ms: 0,
+                lag: found.lag + delayed,
+                retrying: found.retrying.map(|retrying| retrying + delayed),
+                delayed: None,
+                ..found
+            };
+            self.add(&subject, &format!("offset of {name}"), offset);
+        }
+        if group.max_attempts.is_none() {
+            return;
+        }
+        for retrying in [false, true] {
+            let filter =
+                Some(FailedRecordFilter { group: name.to_owned(), retrying, ..Default::default() });
+            let request = ListFailedRecordsRequest { filter, ..Default::default() };
+            for record in client.call(request).await.unwrap().records {
+                let subject = format!("{}/{}", record.topic, record.partition);
+                self.add(&subject, &format!("failure of {name} at {}", record.offset), record);
+            }
+        }
+    }
+
+    /// Returns the partitions that a consumer cannot read, with the errors.
+    pub fn errors(&self) -> Vec<(String, String)> {
+        let unreadable = self.0.iter().filter(|(_, value)| value.starts_with(UNREADABLE));
+        unreadable.map(|((subject, _), error)| (subject.clone(), error.clone())).collect()
+    }
+
+    /// Describes the facts that differ, except those about the `ignored` partitions.
+    pub fn differences(&self, restored: &Self, ignored: &[String]) -> Vec<String> {
+        let mut differences = Vec::new();
+        let only_restored = restored.0.keys().filter(|key| !self.0.contains_key(*key));
+        for key in self.0.keys().chain(only_restored) {
+            let (expected, found) = (self.0.get(key), restored.0.get(key));
+            if expected != found && !ignored.contains(&key.0) {
+                differences.push(format!("{key:?}\n  expected {expected:?}\n  found    {found:?}"));
+            }
+        }
+        differences
+    }
+}
+
+/// Returns the log start offset and the high watermark of a partition, and its records.
+pub async fn read(
+    client: &Client,
+    topic: &str,
+    partition: u32,
+) -> Result<((u64, u64), Vec<StoredRecord>), Error> {
+    let ends =
+        client.list_offsets(topic, vec![partition], quipu::client::OffsetSpec::Latest).await?;
+    let offsets = (ends[0].log_start_offset, ends[0].high_watermark);
+    let mut records = Vec::new();
+    let mut offset = offsets.0;
+    while offset < offsets.1 {
+        let request = FetchRequest {
+            topic: topic.to_owned(),
+            partition,
+            offset,
+            max_wait_ms: 1_000,
+            ..Default::default()
+        };
+        let fetched = client.call(request).await?;
+        records.extend(fetched.records);
+        offset = fetched.next_offset;
+    }
+    Ok((offsets, records))
+}
