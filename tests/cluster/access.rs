@@ -75,6 +75,7 @@ fn rows(method: Method, ids: &Ids) -> Rows {
         Method::RecoverMetadata => one(&[Admin], &api::RecoverMetadataRequest { node_id: 99, validate_only: true }),
         Method::Rebalance => one(&[Admin], &api::RebalanceRequest { action: 99, ..Default::default() }),
         Method::FinalizeUpgrade => one(&[Admin], &api::FinalizeUpgradeRequest {}),
+        Method::VerifyBucket => one(&[Admin], &api::VerifyBucketRequest::default()),
         Method::SetBucket => one(&[Admin], &api::SetBucketRequest::default()),
         Method::DescribeBucket => [one(&[], &api::DescribeBucketRequest::default()), one(&[Admin], &api::DescribeBucketRequest { with_details: true })].concat(),
         Method::Restore => one(&[Admin], &api::RestoreRequest::default()),

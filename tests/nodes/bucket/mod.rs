@@ -1,7 +1,10 @@
-//! Clusters with a bucket. `random::buckets_keep_each_record` adds random faults.
+//! Clusters with a bucket. `random::buckets_keep_each_record` adds random faults, and
+//! `random::restores_have_the_cluster_of_their_time` adds random changes.
 
+mod faults;
 mod reads;
 mod restores;
+mod state;
 pub mod store;
 
 use std::collections::BTreeMap;
@@ -12,7 +15,9 @@ use quipu::client::{
     Client, ConsumerConfig, Event, NewTopic, OffsetSpec, ProducerConfig, ProducerRecord,
 };
 use quipu::config::ServerConfig;
-use quipu::proto::v1::{DescribeBucketRequest, RestoreRequest, RestoreResponse, SetBucketRequest};
+use quipu::proto::v1::{
+    DescribeBucketRequest, RestoreRequest, RestoreResponse, SetBucketRequest, VerifyBucketRequest,
+};
 use quipu::types::{CLOCK_TOLERANCE_MS, now_ms};
 use quipu_testing::load::TOPIC;
 use quipu_testing::wait_for;
@@ -53,7 +58,11 @@ impl Site {
         let cluster = start_cluster(nodes).await;
         let client = cluster.client();
         client
-            .call(SetBucketRequest { url: URL.to_owned(), history_ms: 60_000, is_paused: false })
+            .call(SetBucketRequest {
+                url: URL.to_owned(),
+                history_ms: 60_000,
+                ..Default::default()
+            })
             .await
             .unwrap();
         client.create_topic(NewTopic::new(TOPIC).partitions(1)).await.unwrap();
@@ -83,6 +92,31 @@ impl Site {
         .await;
     }
 
+    async fn earliest(&self) -> u64 {
+        self.client.list_offsets(TOPIC, Vec::new(), OffsetSpec::Earliest).await.unwrap()[0].offset
+    }
+
+    /// Keeps the cleaner from deleting anything.
+    async fn keep_history(&self) {
+        self.client
+            .call(SetBucketRequest { history_ms: 1 << 40, ..Default::default() })
+            .await
+            .unwrap();
+    }
+
+    /// Waits until the next tail has just been uploaded.
+    async fn wait_for_tail(&self) {
+        let last = self.store.paths("tails").pop();
+        wait_for("a tail", async || self.store.paths("tails").pop() != last).await;
+    }
+
+    /// Expects that a restore to the newest time has the records that the cluster has.
+    async fn expect_backup(&self) {
+        let stored = content(&self.client, TOPIC).await;
+        wait_for_backup(&self.client).await;
+        assert_eq!(content(&restore_copy(0).await.client(), TOPIC).await, stored);
+    }
+
     /// Returns the paths of the objects of [`TOPIC`].
     fn objects(&self) -> Vec<String> {
         let state = self.cluster.running().next().unwrap().engine().state();
@@ -91,7 +125,7 @@ impl Site {
 }
 
 /// Stores records of 1 KB, each in a batch of its own. A value begins with its number, and the key is that number modulo 7.
-async fn produce(client: &Client, topic: &str, numbers: std::ops::Range<u64>) {
+pub async fn produce(client: &Client, topic: &str, numbers: std::ops::Range<u64>) {
     let producer = client.producer(ProducerConfig::new(topic)).await.unwrap();
     let mut rng = crate::kernel::rng();
     for number in numbers {
@@ -140,6 +174,47 @@ pub async fn wait_for_backup(client: &Client) -> i64 {
     time_ms
 }
 
+pub fn whole() -> RestoreRequest {
+    RestoreRequest { url: URL.to_owned(), ..RestoreRequest::default() }
+}
+
+fn of_topic(time_ms: i64) -> RestoreRequest {
+    RestoreRequest { topics: vec![TOPIC.to_owned()], time_ms, ..RestoreRequest::default() }
+}
+
+#[track_caller]
+fn expect_refusal<T: std::fmt::Debug>(result: Result<T, quipu::client::Error>, text: &str) {
+    let error = result.unwrap_err().to_string();
+    assert!(error.contains(text), "{error}");
+}
+
+/// Takes the bucket from another cluster.
+async fn take_bucket(client: &Client) -> Result<(), quipu::client::Error> {
+    client
+        .call(SetBucketRequest { url: URL.to_owned(), force: true, ..Default::default() })
+        .await
+        .map(drop)
+}
+
+/// Reads the whole backup. Returns the texts about damaged objects, and the losses.
+pub async fn verify(client: &Client, url: &str) -> (Vec<String>, Vec<String>) {
+    let mut request = VerifyBucketRequest { url: url.to_owned(), page_token: String::new() };
+    let mut damaged = Vec::new();
+    loop {
+        let page = client.call(request.clone()).await.unwrap();
+        damaged.extend(page.damaged);
+        if page.next_page_token.is_empty() {
+            return (damaged, page.losses);
+        }
+        request.page_token = page.next_page_token;
+    }
+}
+
+/// Returns the problems of the backup as one text.
+async fn problems(client: &Client) -> String {
+    client.call(DescribeBucketRequest { with_details: true }).await.unwrap().problems.join("\n")
+}
+
 /// Runs a restore to its end.
 pub async fn restore(client: &Client, request: RestoreRequest) -> RestoreResponse {
     let started = client.call(request).await.unwrap();
@@ -147,7 +222,7 @@ pub async fn restore(client: &Client, request: RestoreRequest) -> RestoreRespons
     started
 }
 
-async fn wait_for_restore(client: &Client) {
+pub async fn wait_for_restore(client: &Client) {
     wait_for("the end of the restore", async || {
         tokio::time::sleep(Duration::from_millis(200)).await;
         let running =

@@ -24,10 +24,6 @@ fn fetch_at(offset: u64) -> FetchRequest {
 }
 
 impl Site {
-    async fn earliest(&self) -> u64 {
-        self.client.list_offsets(TOPIC, Vec::new(), OffsetSpec::Earliest).await.unwrap()[0].offset
-    }
-
     async fn create_queue(&self) {
         let queue = CreateGroupRequest {
             name: "jobs".to_owned(),

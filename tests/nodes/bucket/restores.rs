@@ -16,19 +16,11 @@ use tokio::time::sleep;
 
 use super::store::URL;
 use super::{
-    Content, Site, content, produce, restore, restore_copy, start_cluster, wait_for_backup,
-    wait_for_restore,
+    Content, Site, content, expect_refusal, of_topic, problems, produce, restore, restore_copy,
+    start_cluster, wait_for_backup, wait_for_restore, whole,
 };
 use crate::kafka::transactions::Producer;
 use crate::node::Node;
-
-fn whole() -> RestoreRequest {
-    RestoreRequest { url: URL.to_owned(), ..RestoreRequest::default() }
-}
-
-fn of_topic(time_ms: i64) -> RestoreRequest {
-    RestoreRequest { topics: vec![TOPIC.to_owned()], time_ms, ..RestoreRequest::default() }
-}
 
 fn of_table(time_ms: i64, name: &str) -> RestoreRequest {
     RestoreRequest {
@@ -36,12 +28,6 @@ fn of_table(time_ms: i64, name: &str) -> RestoreRequest {
         rename: name.to_owned(),
         ..of_topic(time_ms)
     }
-}
-
-#[track_caller]
-fn expect_refusal<T: std::fmt::Debug>(result: Result<T, quipu::client::Error>, text: &str) {
-    let error = result.unwrap_err().to_string();
-    assert!(error.contains(text), "{error}");
 }
 
 /// Waits for the end of a restore, or for its error.
@@ -125,7 +111,7 @@ async fn a_new_cluster_continues_a_lost_one_which_can_no_longer_use_the_bucket()
     expect_refusal(client.call(whole()).await, "this cluster has topics");
 
     site.cluster.start_all().await;
-    let error = async || site.client.call(DescribeBucketRequest::default()).await.unwrap().error;
+    let error = async || problems(&site.client).await;
     wait_for("the old cluster to notice", async || error().await.contains("has taken over")).await;
     site.client.delete_topic(TOPIC).await.unwrap();
     sleep(Duration::from_secs(10)).await;
@@ -238,9 +224,9 @@ async fn the_leader_epochs_of_restored_records_never_decrease() {
     assert!(epochs.len() == 201 && epochs.is_sorted(), "{epochs:?}");
 }
 
-/// The cleaner finds the objects of a deleted topic unreachable, and a restore adopts them before the cleaner deletes them.
+/// A restore must not adopt the objects of a deleted topic while the cleaner finds them unreachable.
 #[apply(simulated)]
-async fn the_cleaner_spares_a_topic_that_is_restored_during_its_run() {
+async fn a_restore_cannot_begin_with_objects_that_the_running_cleaner_deletes() {
     let site = Site::start(1).await;
     let keep = |history_ms| site.client.call(SetBucketRequest { history_ms, ..Default::default() });
     keep(1 << 40).await.unwrap();
@@ -249,16 +235,13 @@ async fn the_cleaner_spares_a_topic_that_is_restored_during_its_run() {
         produce(&site.client, TOPIC, first..first + 100).await;
         sleep(Duration::from_secs(20)).await;
     }
-    let stored = content(&site.client, TOPIC).await;
     let time_ms = wait_for_backup(&site.client).await;
     site.client.delete_topic(TOPIC).await.unwrap();
     sleep(Duration::from_secs(150)).await;
     site.store.state().delays_listing = true;
     keep(60_000).await.unwrap();
     wait_for("the cleaner", async || !site.store.state().delays_listing).await;
-    restore(&site.client, of_topic(time_ms)).await;
-    sleep(Duration::from_secs(60)).await;
-    assert_eq!(content(&site.client, TOPIC).await, stored);
+    expect_refusal(site.client.call(of_topic(time_ms)).await, "choose a time from");
 }
 
 /// The batch is several objects before the time, and its object says that it is committed.
@@ -471,13 +454,6 @@ impl Site {
             .config("min.cleanable.dirty.ratio", "0")
             .config("max.compaction.lag.ms", "1");
         self.client.create_topic(topic).await.unwrap();
-    }
-
-    /// Expects that a restore to the newest time has the records that the cluster has.
-    async fn expect_backup(&self) {
-        let stored = content(&self.client, TOPIC).await;
-        wait_for_backup(&self.client).await;
-        assert_eq!(content(&restore_copy(0).await.client(), TOPIC).await, stored);
     }
 }
 

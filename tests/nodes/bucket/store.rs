@@ -1,6 +1,6 @@
 //! An object store that speaks the part of S3's protocol that the nodes use. It can execute requests late, or never.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::fmt::Write as _;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -42,8 +42,14 @@ pub struct State {
     pub failures: u64,
     /// The directory in which all uploads are refused: `logs` or `tails`.
     pub refused: Option<&'static str>,
-    /// True to delay the response to the next listing of the tails. The cleaner then decides by an old listing.
+    /// True to delay the response to the next listing of the directories, with which the cleaner begins to delete.
     pub delays_listing: bool,
+    /// True to answer each deletion with an error.
+    pub refuses_deletions: bool,
+    /// True to flip a bit in the next upload of an object with records, as a faulty network card would.
+    pub damages_upload: bool,
+    /// The speed of each upload in bytes per second. 0 for no limit.
+    pub upload_rate: u64,
     pub requests: u64,
     /// The number of uploads and deletions.
     pub changes: u64,
@@ -73,22 +79,39 @@ impl Store {
         self.state().objects.keys().filter(|path| path.starts_with(prefix)).cloned().collect()
     }
 
+    /// Flips a bit of an object. `per_mille` is its place in the object.
+    pub fn damage(&self, path: &str, per_mille: u64) {
+        let mut state = self.state();
+        let (content, _) = state.objects.get_mut(path).unwrap();
+        *content = with_flipped_bit(content, content.len() * per_mille as usize / 1_000);
+    }
+
     async fn respond(
         self,
         request: Request<Incoming>,
     ) -> Result<Response<Full<Bytes>>, Infallible> {
         let (head, body) = request.into_parts();
-        let request = Request::from_parts(
-            head,
-            body.collect().await.map(http_body_util::Collected::to_bytes).ok(),
-        );
+        let mut body = body.collect().await.map(http_body_util::Collected::to_bytes).ok();
+        if let Some(bytes) = body.as_mut().filter(|bytes| bytes.len() > 10_000)
+            && head.uri.path().contains("/logs/")
+            && std::mem::take(&mut self.state().damages_upload)
+        {
+            *bytes = with_flipped_bit(bytes, bytes.len() / 2);
+        }
+        let bytes = body.as_ref().map_or(0, Bytes::len) as u64;
+        let upload_ms = (1_000 * bytes).checked_div(self.state().upload_rate);
+        if let Some(upload_ms) = upload_ms {
+            sleep(Duration::from_millis(upload_ms)).await;
+        }
+        let request = Request::from_parts(head, body);
         let mut rng = kernel::rng();
         self.state().requests += 1;
         let failures = self.state().failures;
         if !rng.chance(failures) {
             let response = self.state().execute(&request);
-            let lists_tails = request.uri().query().is_some_and(|query| query.contains("=tails"));
-            if lists_tails && std::mem::take(&mut self.state().delays_listing) {
+            let lists_directories =
+                request.uri().query().is_some_and(|query| query.contains("delimiter"));
+            if lists_directories && std::mem::take(&mut self.state().delays_listing) {
                 sleep(Duration::from_secs(15)).await;
             }
             return Ok(response);
@@ -112,11 +135,15 @@ impl State {
             Method::PUT if self.refused.is_some_and(|refused| path.starts_with(refused)) => {
                 response(403, "")
             }
+            Method::PUT if !has_signed_content(request, body) => {
+                response(400, "the checksum differs")
+            }
             Method::PUT => {
                 self.changes += 1;
                 self.objects.insert(path.to_owned(), (body.clone(), now_ms()));
                 response(200, "")
             }
+            Method::POST if self.refuses_deletions => response(403, ""),
             Method::POST => self.delete(std::str::from_utf8(body).unwrap()),
             _ if path.is_empty() => self.list(request.uri().query().unwrap()),
             _ => {
@@ -149,6 +176,18 @@ impl State {
             .unwrap_or_default()
             .replace("%2F", "/");
         let mut text = String::new();
+        if query.contains("delimiter") {
+            let below =
+                self.objects.keys().filter_map(|path| path.strip_prefix(&prefix)?.split_once('/'));
+            for directory in below.map(|(directory, _)| directory).collect::<BTreeSet<_>>() {
+                write!(
+                    text,
+                    "<CommonPrefixes><Prefix>{prefix}{directory}/</Prefix></CommonPrefixes>"
+                )
+                .unwrap();
+            }
+            return response(200, format!("<ListBucketResult>{text}</ListBucketResult>"));
+        }
         // Local directories list in no order.
         for (path, (content, time_ms)) in
             self.objects.iter().rev().filter(|(path, _)| path.starts_with(&prefix))
@@ -168,6 +207,20 @@ impl State {
         }
         response(200, format!("<DeleteResult>{text}</DeleteResult>"))
     }
+}
+
+fn with_flipped_bit(bytes: &[u8], position: usize) -> Bytes {
+    let mut bytes = bytes.to_vec();
+    bytes[position] ^= 1;
+    bytes.into()
+}
+
+/// Returns false if the signature of a request covers another content. As in S3, a client can leave the content unsigned.
+fn has_signed_content<T>(request: &Request<T>, body: &[u8]) -> bool {
+    let signed = request.headers()["x-amz-content-sha256"].to_str().unwrap();
+    let digest = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, body);
+    let digits: Vec<_> = digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
+    signed == "UNSIGNED-PAYLOAD" || signed == digits.concat()
 }
 
 fn response(status: u16, body: impl Into<Bytes>) -> Response<Full<Bytes>> {

@@ -1,0 +1,284 @@
+//! A restore has the groups, queues and users of its time.
+
+use std::time::Duration;
+
+use quipu::client::{Client, NewTopic, OffsetSpec};
+use quipu::cluster::command::{CommandKind, SetUser, User};
+use quipu::proto::v1::{
+    AckRequest, AlterGroupRequest, CreateGroupRequest, DescribeBucketRequest, GroupMode,
+    NackRequest, ReceiveRequest, RestoreRequest, UnsubscribeRequest, WriteRequest,
+};
+use quipu::types::now_ms;
+use quipu_testing::load::TOPIC;
+use quipu_testing::transactions::records;
+use tokio::time::sleep;
+
+use super::{
+    Site, content, expect_refusal, of_topic, produce, restore, restore_copy, start_cluster,
+    wait_for_backup, whole,
+};
+use crate::kernel;
+
+async fn create_group(
+    client: &Client,
+    name: &str,
+    mode: GroupMode,
+    topics: &[&str],
+    start: OffsetSpec,
+) {
+    let request = CreateGroupRequest {
+        name: name.to_owned(),
+        mode: mode.into(),
+        topics: topics.iter().map(ToString::to_string).collect(),
+        start: Some(start.into()),
+        ..Default::default()
+    };
+    client.create_group(request).await.unwrap();
+}
+
+/// Leases records of the queue `jobs` for a second, and returns their offsets and receipts.
+async fn lease(client: &Client, max_records: u32) -> (Vec<u64>, Vec<String>) {
+    let request = ReceiveRequest {
+        group: "jobs".to_owned(),
+        max_records,
+        lease_ms: 1_000,
+        wait_ms: Some(500),
+        ..Default::default()
+    };
+    let deliveries = client.call(request).await.unwrap().deliveries;
+    deliveries.into_iter().map(|delivery| (delivery.offset, delivery.receipt)).unzip()
+}
+
+/// Finishes one job together with its result. Returns false if no job waits.
+async fn work(client: &Client) -> bool {
+    let (offsets, receipts) = lease(client, 1).await;
+    let Some(offset) = offsets.first() else { return false };
+    let records = vec![records("results", Some(0), &[offset.to_string()])];
+    client
+        .call(WriteRequest { records, acks: vec![AckRequest { receipts }], ..Default::default() })
+        .await
+        .unwrap();
+    true
+}
+
+#[apply(simulated)]
+async fn a_job_that_a_transaction_holds_is_finished_with_its_result_or_comes_again() {
+    let site = Site::start(1).await;
+    let client = &site.client;
+    client.create_topic(NewTopic::new("results").partitions(1)).await.unwrap();
+    create_group(client, "jobs", GroupMode::Queue, &[TOPIC], OffsetSpec::Earliest).await;
+    produce(client, TOPIC, 0..2).await;
+    sleep(Duration::from_secs(5)).await;
+    work(client).await;
+    // Each step of the transaction takes long enough for a restore between two steps.
+    site.cluster.nodes[0].disk.slow_down(Duration::from_millis(40));
+    let began_ms = now_ms();
+    work(client).await;
+    sleep(Duration::from_millis(100)).await;
+    let ended_ms = now_ms();
+    site.cluster.nodes[0].disk.repair();
+    wait_for_backup(client).await;
+
+    let mut copies = Vec::new();
+    for step in 0..8 {
+        copies.push(restore_copy(began_ms + (ended_ms - began_ms) * step / 7).await);
+    }
+    // A lease that an aborted transaction has held lasts 30 seconds. Its end counts as a failure, which delays the job.
+    for pause_s in [0, 32, 3] {
+        sleep(Duration::from_secs(pause_s)).await;
+        for copy in &copies {
+            work(&copy.client()).await;
+        }
+    }
+    for copy in copies {
+        let results = content(&copy.client(), "results").await;
+        let offsets = copy.client().fetch_offsets("jobs", Vec::new()).await.unwrap();
+        assert_eq!((results[&0].len(), offsets[0].lag), (2, 0), "{offsets:?}");
+    }
+}
+
+#[apply(simulated)]
+async fn a_restore_to_the_moment_before_a_mistake_does_not_repeat_the_mistake() {
+    let site = Site::start(1).await;
+    let client = &site.client;
+    produce(client, TOPIC, 0..10).await;
+    sleep(Duration::from_secs(5)).await;
+    // The queue is created, changed and deleted between two tails.
+    site.wait_for_tail().await;
+    create_group(client, "jobs", GroupMode::Queue, &[TOPIC], OffsetSpec::Earliest).await;
+    let (_, mut receipts) = lease(client, 4).await;
+    let dead = receipts.split_off(3);
+    client.call(AckRequest { receipts }).await.unwrap();
+    client
+        .call(NackRequest { receipts: dead, dead_letter: true, ..Default::default() })
+        .await
+        .unwrap();
+    let alter = |max_attempts| AlterGroupRequest {
+        group: "jobs".to_owned(),
+        max_attempts: Some(max_attempts),
+        ..Default::default()
+    };
+    client.alter_group(alter(5)).await.unwrap();
+    let time_ms = now_ms() + 5;
+    sleep(Duration::from_millis(10)).await;
+    client.alter_group(alter(1)).await.unwrap();
+    client.delete_group("jobs", true).await.unwrap();
+    create_group(client, "jobs", GroupMode::Queue, &[TOPIC], OffsetSpec::Latest).await;
+    wait_for_backup(client).await;
+
+    let copy = restore_copy(time_ms).await;
+    let client = copy.client();
+    assert_eq!(client.describe_group("jobs").await.unwrap().max_attempts, Some(5));
+    assert_eq!(client.fetch_offsets("jobs", Vec::new()).await.unwrap()[0].dead_letters, Some(1));
+    assert_eq!(lease(&client, 10).await.0, [4, 5, 6, 7, 8, 9]);
+}
+
+#[apply(simulated)]
+async fn no_restored_queue_starts_after_the_end_of_its_log() {
+    let site = Site::start(1).await;
+    let client = &site.client;
+    produce(client, TOPIC, 0..10).await;
+    sleep(Duration::from_secs(10)).await;
+    site.wait_for_tail().await;
+    let before_queue = now_ms();
+    sleep(Duration::from_millis(10)).await;
+    produce(client, TOPIC, 10..20).await;
+    create_group(client, "jobs", GroupMode::Queue, &[TOPIC], OffsetSpec::Latest).await;
+    wait_for_backup(client).await;
+    assert_eq!(restore_copy(before_queue).await.client().list_groups("").await.unwrap(), []);
+
+    // After a loss, the log ends before the start of the queue.
+    let mut site = site;
+    let mut last = site.objects();
+    last.retain(|path| path.contains("/00000000000000000020_"));
+    site.cluster.node(1).kill();
+    for path in last {
+        site.store.state().objects.remove(&path);
+    }
+    let copy = start_cluster(1).await;
+    let client = copy.client();
+    restore(&client, RestoreRequest { is_copy: true, is_partial: true, ..whole() }).await;
+    produce(&client, TOPIC, 100..103).await;
+    assert_eq!(lease(&client, 10).await.0, [10, 11, 12]);
+}
+
+#[apply(simulated)]
+async fn a_group_that_a_client_has_created_too_early_does_not_take_the_place_of_the_saved_group() {
+    let site = Site::start(1).await;
+    site.wait_for_tail().await;
+    produce(&site.client, TOPIC, 0..10).await;
+    create_group(&site.client, "billing", GroupMode::Stream, &[TOPIC], OffsetSpec::Offset(4)).await;
+    create_group(&site.client, "waiting", GroupMode::Stream, &["later.*"], OffsetSpec::Earliest)
+        .await;
+    let time_ms = wait_for_backup(&site.client).await;
+
+    let new = start_cluster(1).await;
+    let client = new.client();
+    create_group(&client, "billing", GroupMode::Stream, &["order*"], OffsetSpec::Latest).await;
+    restore(&client, RestoreRequest { is_copy: true, ..whole() }).await;
+    assert_eq!(client.fetch_offsets("billing", Vec::new()).await.unwrap()[0].next_offset, 4);
+    client.describe_group("waiting").await.expect("a group without a topic comes back, too");
+
+    // A group that reads other topics has offsets to lose, so the operator decides.
+    let client = &site.client;
+    client.delete_topic(TOPIC).await.unwrap();
+    client.delete_group("billing", true).await.unwrap();
+    client.create_topic(NewTopic::new("other")).await.unwrap();
+    create_group(client, "billing", GroupMode::Stream, &["other"], OffsetSpec::Earliest).await;
+    expect_refusal(
+        client.call(of_topic(time_ms)).await,
+        "group billing: another group has this name",
+    );
+    restore(client, RestoreRequest { is_partial: true, ..of_topic(time_ms) }).await;
+    assert_eq!(client.describe_group("billing").await.unwrap().topics, ["other"]);
+}
+
+#[apply(simulated)]
+async fn a_restored_topic_gets_back_the_queue_that_has_unsubscribed_since() {
+    let site = Site::start(1).await;
+    let client = &site.client;
+    site.wait_for_tail().await;
+    client.create_topic(NewTopic::new("other")).await.unwrap();
+    create_group(client, "jobs", GroupMode::Queue, &[TOPIC, "other"], OffsetSpec::Earliest).await;
+    site.set(TOPIC, "retention", "subscribed").await;
+    produce(client, TOPIC, 0..3).await;
+    let time_ms = wait_for_backup(client).await;
+    let unsubscribe =
+        UnsubscribeRequest { group: "jobs".to_owned(), topic: TOPIC.to_owned(), force: true };
+    client.call(unsubscribe).await.unwrap();
+    client.delete_topic(TOPIC).await.unwrap();
+    restore(client, of_topic(time_ms)).await;
+    sleep(Duration::from_secs(10)).await;
+    assert_eq!(lease(client, 10).await.0, [0, 1, 2]);
+}
+
+#[apply(simulated)]
+async fn the_records_of_a_restored_topic_do_not_age_while_the_topic_is_gone() {
+    let site = Site::start(1).await;
+    let client = &site.client;
+    site.keep_history().await;
+    site.set(TOPIC, "retention_ms", "60000").await;
+    site.wait_for_tail().await;
+    produce(client, TOPIC, 0..50).await;
+    let time_ms = wait_for_backup(client).await;
+    client.delete_topic(TOPIC).await.unwrap();
+    sleep(Duration::from_secs(120)).await;
+    let notes = restore(client, of_topic(time_ms)).await.notes;
+    assert!(notes[0].starts_with("retention goes on"), "{notes:?}");
+    sleep(Duration::from_secs(40)).await;
+    assert_eq!(site.earliest().await, 0);
+    sleep(Duration::from_secs(80)).await;
+    assert_eq!(site.earliest().await, 50);
+}
+
+#[apply(simulated)]
+async fn a_restore_without_tls_keeps_the_users() {
+    let site = Site::start(1).await;
+    let user = User { name: "shop".to_owned(), ..User::default() };
+    let set = SetUser { name: user.name.clone(), before: None, after: Some(user) };
+    site.cluster.nodes[0].engine().propose(CommandKind::SetUser(set).into()).await;
+    wait_for_backup(&site.client).await;
+    let copy = restore_copy(0).await;
+    copy.settle().await;
+    assert!(copy.nodes[0].engine().state().user("shop").is_some());
+    let described = format!("{:?}", copy.client().call(DescribeBucketRequest::default()).await);
+    assert_eq!(described.contains("has no TLS"), !quipu_testing::tls::is_required(), "{described}");
+}
+
+#[apply(simulated)]
+async fn tails_from_a_clock_that_was_ahead_do_not_hide_later_records() {
+    restore_around_a_jump(86_400_000).await;
+}
+
+#[apply(simulated)]
+async fn tails_from_a_clock_that_was_behind_do_not_hide_earlier_records() {
+    restore_around_a_jump(-86_400_000).await;
+}
+
+async fn restore_around_a_jump(offset_ms: i64) {
+    let mut site = Site::start(1).await;
+    site.keep_history().await;
+    let host = site.cluster.nodes[0].host;
+    produce(&site.client, TOPIC, 0..5).await;
+    sleep(Duration::from_secs(30)).await;
+    let before_jump = wait_for_backup(&site.client).await;
+    kernel::set_clock_offset(host, offset_ms);
+    sleep(Duration::from_secs(3)).await;
+    produce(&site.client, TOPIC, 5..10).await;
+    sleep(Duration::from_secs(6)).await;
+    let during_jump = now_ms();
+    kernel::set_clock_offset(host, 0);
+    sleep(Duration::from_secs(3)).await;
+    produce(&site.client, TOPIC, 10..15).await;
+    sleep(Duration::from_secs(30)).await;
+    site.cluster.node(1).kill();
+
+    for (time_ms, count) in [(0, 15), (before_jump, 5)] {
+        assert_eq!(content(&restore_copy(time_ms).await.client(), TOPIC).await[&0].len(), count);
+    }
+    let request = RestoreRequest { is_copy: true, time_ms: during_jump, ..whole() };
+    expect_refusal(
+        start_cluster(1).await.client().call(request).await,
+        "clocks of the cluster were wrong",
+    );
+}
