@@ -227,7 +227,8 @@ fn describe(described: &DescribeBucketResponse, has_changed: bool) -> String {
             time(described.oldest_ms),
             time(described.newest_ms)
         ));
-    } else if !has_changed && described.problems.is_empty() {
+    } else if !has_changed && described.problems.is_empty() && bucket.state() == BucketState::Active
+    {
         lines.push("restorable: nothing yet; the first backup takes about a minute".to_owned());
     }
     if let Some(restore) = &bucket.restore {
@@ -303,7 +304,7 @@ pub(super) async fn run_restore(
     if args.dry_run {
         let names: Vec<_> = plan.topics.iter().map(|topic| topic.name.as_str()).collect();
         let text = format!("would restore {}\ntopics: {}{owner}", summary(&plan), names.join(", "));
-        return output.result(&ApiMessage::of(&plan), &text);
+        output.result(&ApiMessage::of(&plan), &text)?;
     }
     if !plan.losses.is_empty() && !args.partial {
         anyhow::bail!(
@@ -311,6 +312,9 @@ pub(super) async fn run_restore(
             time(plan.time_ms),
             differences(&plan.losses, &[])
         );
+    }
+    if args.dry_run {
+        return Ok(());
     }
     args.confirmation
         .request(async || Ok(Some(format!("This will restore {}{owner}", summary(&plan)))))
@@ -327,8 +331,12 @@ pub(super) async fn wait_for_backup(client: &Client, time_ms: i64) -> anyhow::Re
         progress::waiting("waiting until the nodes have uploaded all records of that time");
     let mut has_time = false;
     while !has_time && (time_ms..time_ms.saturating_add(BACKUP_TIME_MAX_MS)).contains(&now_ms()) {
-        has_time =
-            client.call(DescribeBucketRequest { with_details: true }).await?.newest_ms >= time_ms;
+        let described = client.call(DescribeBucketRequest { with_details: true }).await?;
+        has_time = described.newest_ms >= time_ms;
+        if !described.problems.is_empty() {
+            // The restore names what that means for its topics.
+            break;
+        }
         sleep(if has_time { Duration::ZERO } else { BACKUP_POLL_INTERVAL }).await;
     }
     waiting.finish_and_clear();

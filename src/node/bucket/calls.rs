@@ -14,8 +14,8 @@ use tokio::time::timeout;
 use uuid::Uuid;
 
 use super::history::History;
-use super::owner::Owner;
-use super::{TASK_PREFIX, is_uploaded, replace_bucket};
+use super::owner::{Owner, silence_ms};
+use super::{TASK_PREFIX, is_active, is_uploaded, replace_bucket};
 use crate::api::access::View;
 use crate::api::bucket::BucketError;
 use crate::api::bucket::store::Store;
@@ -85,7 +85,8 @@ pub(crate) async fn set(
     if let (Some(store), Some(_)) = (store, claim) {
         Owner::write(context, &store, &bucket).await?;
         // The audit log hides the URL of a request, because a refused URL can have a password.
-        tracing::info!(url, "this cluster owns the bucket now");
+        let former_url = state.bucket().map(|bucket| &*bucket.url);
+        tracing::info!(url, former_url, "this cluster owns the bucket now");
     }
     Ok(api::SetBucketResponse { bucket: Some(show(&state, &bucket)) })
 }
@@ -100,7 +101,11 @@ fn check_settings(state: &State, request: &api::SetBucketRequest) -> Result<Stri
         return Err(Error::Precondition("this cluster uploads nothing anyway".to_owned()));
     }
     if request.force && !request.is_paused && !request.url.is_empty() {
-        return Ok(request.url.trim_end_matches('/').to_owned());
+        let url = request.url.trim_end_matches('/');
+        // DURABILITY: a copy of a bucket that still gets uploads would lack the newest objects.
+        if !state.bucket().is_some_and(|bucket| is_active(bucket) && bucket.url != url) {
+            return Ok(url.to_owned());
+        }
     }
     url_of(state, &request.url)
 }
@@ -179,13 +184,17 @@ fn check_may_replace(
     owner.check_is_gone(is_forced, "")
 }
 
-/// Fails unless all nodes can use a bucket.
+/// Fails unless all nodes can use a bucket. A check that only reads leaves out the nodes that are down, because a restore
+/// must work during an outage.
 pub(super) async fn check_nodes(
     context: &Context,
     request: CheckBucketRequest,
     call: RequestContext,
 ) -> Result<(), Error> {
-    let nodes: Vec<_> = context.node().state().nodes().map(Node::node_id).collect();
+    let mut nodes: Vec<_> = context.node().state().nodes().map(Node::node_id).collect();
+    if !request.writes {
+        nodes.retain(|node| *node == context.node().id() || is_alive(context, *node));
+    }
     let checks = nodes.into_iter().map(|node| {
         let request = request.clone();
         async move {
@@ -257,8 +266,9 @@ pub(super) fn url_of(state: &State, requested: &str) -> Result<String, Error> {
         (None, url) => Ok(url.to_owned()),
         (Some(bucket), url) if url.is_empty() || url == bucket.url => Ok(bucket.url.clone()),
         (Some(bucket), _) => Err(Error::Precondition(format!(
-            "this cluster has its records in {}; to move to another bucket, copy the objects there, and run \
-             `quipu cluster bucket URL --force`",
+            "this cluster has its records in {}; to move to another bucket, run `quipu cluster bucket --off`, copy the objects, \
+             and run `quipu cluster bucket URL --force`; without the copy, the backup and all records that have left the disks \
+             are lost",
             bucket.url
         ))),
     }
@@ -331,28 +341,38 @@ pub(crate) async fn describe(
     let excluded = state.topics().filter(|topic| topic.restore.is_none() && !is_uploaded(topic));
     response.excluded_topics = excluded.take(LISTED_MAX).map(|topic| topic.name.clone()).collect();
     response.problems = problems(context, &state, call).await;
-    match times(context, bucket).await {
-        Ok(times) => (response.oldest_ms, response.newest_ms) = times.unwrap_or_default(),
-        Err(error) => response.problems.insert(0, error.to_string()),
+    if let Err(error) = add_times(context, bucket, &mut response).await {
+        response.problems.insert(0, error.to_string());
     }
+    response.problems.truncate(LISTED_MAX);
     Ok(response)
 }
 
-/// Returns the earliest and the latest time for a restore.
-async fn times(context: &Context, bucket: &Bucket) -> Result<Option<(i64, i64)>, BucketError> {
+/// Adds the earliest and the latest time for a restore, and the partitions that hold the latest time back.
+async fn add_times(
+    context: &Context,
+    bucket: &Bucket,
+    response: &mut api::DescribeBucketResponse,
+) -> Result<(), BucketError> {
     let history = History::list(context.store()?).await?;
-    let (Some(first_ms), Some(latest_ms)) =
-        (history.first_ms().await?, history.latest(i64::MAX).await?)
-    else {
-        return Ok(None);
-    };
-    let first_ms = first_ms.max(bucket.oldest_ms);
-    Ok((first_ms <= latest_ms).then_some((first_ms, latest_ms)))
+    if let Some(first_ms) = history.first_ms().await?
+        && let Some(latest_ms) = history.latest(|_| true).await?
+        && first_ms.max(bucket.oldest_ms) <= latest_ms
+    {
+        response.oldest_ms = first_ms.max(bucket.oldest_ms);
+        response.newest_ms = latest_ms;
+    }
+    if is_active(bucket) {
+        for stalled in history.stalled(silence_ms(context)).await? {
+            response.problems.push(format!("{}: {}", stalled.name, stalled.problem()));
+        }
+    }
+    Ok(())
 }
 
 /// Returns the failures of the uploads and of the checks on all running nodes.
 ///
-/// A node that is down leads no partition. If its partitions have no other leader, the latest time shows that.
+/// A node that is down leads no partition. If its partitions have no other leader, [`add_times`] reports that.
 async fn problems(context: &Context, state: &State, call: RequestContext) -> Vec<String> {
     let own = context.node().id();
     let nodes: Vec<NodeId> = state

@@ -12,6 +12,7 @@ use quipu_engine::cluster::State;
 use quipu_engine::cluster::command::{Topic, topic_of};
 use quipu_engine::partition::archive::{CLOCK_JUMP_MS, decode_entries, unseal};
 use quipu_engine::storage::Entry;
+use quipu_protocol::types::text::time;
 use quipu_protocol::types::{CLOCK_TOLERANCE_MS, Id, LogId};
 
 use super::changes::{Changes, MetadataReplay, has_same_definitions};
@@ -28,6 +29,8 @@ const CACHED_INDEXES_MAX: usize = 64;
 const TAILS_IN_MEMORY_MAX: usize = 3;
 /// Each change of the metadata is in the next tails of the metadata's leader, but at most in this many.
 const REPETITIONS_MAX: usize = 3;
+/// The time by which a row can be older than the interval of the tails explains, for example after an election.
+const STALL_MARGIN_MS: i64 = 30_000;
 
 /// The last row of each log.
 pub(super) type Rows = BTreeMap<LogId, TailRow>;
@@ -82,6 +85,15 @@ pub(super) struct Moment {
     pub(super) has_wrong_clocks: bool,
     /// A time at which the logs without a row did not exist yet.
     before_new_logs_ms: i64,
+}
+
+/// A partition whose uploads have stopped.
+#[derive(Debug)]
+pub(super) struct Stalled {
+    pub(super) topic: Id,
+    /// A name such as `orders/3`.
+    pub(super) name: String,
+    since_ms: i64,
 }
 
 /// Consecutive entries of some logs, from one tail.
@@ -175,20 +187,43 @@ impl History {
         Ok(newest.map(|metadata| Before { metadata, rows, without_rows, before_new_logs_ms }))
     }
 
-    /// Returns the latest time up to `time_ms` for which the nodes have uploaded everything.
-    pub(super) async fn latest(&self, time_ms: i64) -> Result<Option<i64>, BucketError> {
+    /// Returns the partitions whose uploads have stopped while the other uploads went on, for example because they have no leader.
+    pub(super) async fn stalled(&self, silence_ms: i64) -> Result<Vec<Stalled>, BucketError> {
+        let Some(Before { metadata, rows, .. }) = self.before(i64::MAX).await? else {
+            return Ok(Vec::new());
+        };
+        let mut stalled = Vec::new();
+        for (log, TailRow { row, .. }) in rows {
+            if let Some(topic) = topic_with(&metadata.state, log)
+                && is_uploaded(topic)
+                && row.complete_ms + silence_ms + STALL_MARGIN_MS < metadata.tail.time_ms
+            {
+                let name = partition_name(&metadata.state, log);
+                stalled.push(Stalled { topic: topic.id, name, since_ms: row.complete_ms });
+            }
+        }
+        Ok(stalled)
+    }
+
+    /// Returns the latest time for which the nodes have uploaded all of the selected topics.
+    pub(super) async fn latest(
+        &self,
+        is_selected: impl Fn(&Topic) -> bool,
+    ) -> Result<Option<i64>, BucketError> {
         let Some(Before { metadata, rows, .. }) = self.before(i64::MAX).await? else {
             return Ok(None);
         };
         let mut complete_ms = metadata.tail.time_ms;
         for (log, found) in &rows {
-            if is_backed_up(&metadata.state, *log) {
+            if topic_with(&metadata.state, *log)
+                .is_some_and(|topic| is_uploaded(topic) && is_selected(topic))
+            {
                 complete_ms = complete_ms.min(found.row.complete_ms);
             }
         }
-        let mut time_ms = time_ms.min(complete_ms - CLOCK_TOLERANCE_MS);
+        let mut time_ms = complete_ms - CLOCK_TOLERANCE_MS;
         // A new topic can lack its first rows, and the rows of a lost cluster end before those of its successor begin.
-        while let Some(moment) = self.at(time_ms, |_| true).await? {
+        while let Some(moment) = self.at(time_ms, &is_selected).await? {
             match moment.earlier_complete_time() {
                 Some(earlier_ms) => time_ms = earlier_ms.min(time_ms - 1),
                 None => return Ok(Some(time_ms)),
@@ -457,10 +492,23 @@ impl Moment {
 
     /// Returns the name that a partition had at this moment, such as `orders/3`.
     pub(super) fn partition_name(&self, log: LogId) -> String {
-        let (id, partition) = topic_of(log).expect("only partitions have rows");
-        let topic = self.metadata.topic(id).expect("a moment has only the logs of its topics");
-        format!("{}/{partition}", topic.name)
+        partition_name(&self.metadata, log)
     }
+}
+
+impl Stalled {
+    pub(super) fn problem(&self) -> String {
+        format!(
+            "no node has uploaded the partition since {}, so restores of its topic reach only that time; see `quipu doctor`",
+            time(self.since_ms)
+        )
+    }
+}
+
+fn partition_name(state: &State, log: LogId) -> String {
+    let (id, partition) = topic_of(log).expect("only partitions have rows");
+    let topic = state.topic(id).expect("the callers have found the log in this metadata");
+    format!("{}/{partition}", topic.name)
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

@@ -1,7 +1,7 @@
 //! Writes the bucket, checks it, and restores from it. [`crate::api::bucket`] reads old records for consumers.
 //!
 //! The promise: **a restore to a time has the cluster of that time. Whatever the restore cannot bring back, it names,
-//! and the operator decides.** `src/docs/internals/life-of-a-backup.md` follows a record through upload and restore.
+//! and the operator decides.** `src/docs/internals/walkthrough-backup.md` follows a record through upload and restore.
 //!
 //! Leaders upload the log of each partition as a chain of *objects*, at least once an hour. An object for each partition
 //! and minute would be too expensive, so each node also uploads one *tail* every 30 seconds, with the newest entries of all

@@ -40,7 +40,7 @@ pub(super) struct Owner {
     /// The time of the last renewal, in milliseconds since 1970.
     written_ms: i64,
     /// The time after which the next renewal is overdue.
-    silence_ms: i64,
+    pub(super) silence_ms: i64,
     /// See [`Bucket::oldest_ms`].
     pub(super) oldest_ms: i64,
     /// The level of the formats in the bucket.
@@ -155,8 +155,8 @@ impl Permit {
         self.valid_until.send_replace(None);
         Error::Precondition(match owner {
             None => format!(
-                "{url} lacks the object `owner`, so the nodes upload nothing; if the bucket is the right one and is mounted, \
-                 run `quipu cluster bucket {url}`"
+                "{url} lacks the object `owner`, or that object is damaged, so the nodes upload nothing; if the bucket is the \
+                 right one and is mounted, run `quipu cluster bucket {url}`"
             ),
             Some(owner) if owner.is_cluster_of(&self.context) => format!(
                 "another copy of this cluster has used {url} since the snapshots of these disks, so the nodes do not change the bucket; \
@@ -385,6 +385,6 @@ fn is_own(bucket: &Bucket) -> bool {
     bucket.mode() != BucketMode::ReadOnly
 }
 
-fn silence_ms(context: &Context) -> i64 {
+pub(super) fn silence_ms(context: &Context) -> i64 {
     (context.limits().bucket.tail_interval * SILENT_INTERVALS).as_millis() as i64
 }

@@ -19,6 +19,7 @@ use futures_util::TryStreamExt as _;
 use futures_util::future::try_join_all;
 use quipu_engine::cluster::bucket::{Bucket, CheckEpoch};
 use quipu_engine::partition::archive::Object;
+use quipu_engine::wait;
 use quipu_protocol::proto::v1 as api;
 use quipu_protocol::types::LogId;
 use quipu_protocol::types::text::time;
@@ -102,7 +103,12 @@ impl Task for HistoryCheck {
 
     async fn wait(&mut self) {
         wait_for_bucket(&self.context, is_active).await;
-        sleep(10 * self.context.limits().bucket.tail_interval).await;
+        let interval = self.context.limits().bucket.tail_interval;
+        let passed = self.passed.map(|(epoch, _)| epoch);
+        let is_requested = |bucket: &Bucket| Some(bucket.check_epoch()) != passed;
+        wait::at_most(8 * interval, wait_for_bucket(&self.context, is_requested)).await;
+        // The leaders first repair what they can.
+        sleep(2 * interval).await;
     }
 }
 
@@ -178,10 +184,17 @@ pub(crate) async fn verify(
         return Ok(response);
     }
     let history = History::list(store).await?;
-    let owner = Owner::find(context, &history).await?;
-    let mut losses =
-        earlier_losses(&history, owner.map_or(0, |owner| owner.oldest_ms), &suspects).await?;
+    if suspects.is_empty() && history.latest(|_| true).await?.is_none() {
+        return Err(Error::Precondition(format!(
+            "{url} has no backup; check the URL, or wait a minute for the first backup"
+        )));
+    }
+    let owner = Owner::find(context, &history).await?.unwrap_or_default();
+    let mut losses = earlier_losses(&history, owner.oldest_ms, &suspects).await?;
     losses.extend(newest_losses(&history, &suspects).await?);
+    for stalled in history.stalled(owner.silence_ms).await? {
+        losses.insert(stalled.name.clone(), stalled.problem());
+    }
     let is_own = state.bucket().is_some_and(|bucket| bucket.url == url);
     if is_own && !(losses.is_empty() && suspects.is_empty()) {
         request_checks(context, &suspects).await?;
@@ -277,7 +290,7 @@ async fn earlier_losses(
     let holes = history.tails.holes().into_iter().map(|hole| hole.start().midpoint(*hole.end()));
     let damaged =
         suspects.iter().filter_map(|path| TailName::parse(path)).map(|tail| tail.time_ms - 1);
-    let Some(latest_ms) = history.latest(i64::MAX).await? else { return Ok(losses) };
+    let Some(latest_ms) = history.latest(|_| true).await? else { return Ok(losses) };
     let times = holes.chain(damaged).filter(|time_ms| (first_ms..=latest_ms).contains(time_ms));
     for time_ms in times.take(HOLES_MAX).collect::<Vec<_>>() {
         // Later objects have the entries of the partitions, but nothing replaces the changes of the metadata.
@@ -300,7 +313,7 @@ async fn newest_losses(history: &History, suspects: &[String]) -> Result<Losses,
     let no_backup = || {
         Losses::from([(WHOLE_BACKUP.to_owned(), "the bucket has no complete backup".to_owned())])
     };
-    let Some(latest_ms) = history.latest(i64::MAX).await? else { return Ok(no_backup()) };
+    let Some(latest_ms) = history.latest(|_| true).await? else { return Ok(no_backup()) };
     let Some(moment) = history.at(latest_ms, |_| true).await? else { return Ok(no_backup()) };
     let Some(newest) = history.before(i64::MAX).await? else { return Ok(no_backup()) };
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::net::SocketAddr;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
@@ -280,6 +281,17 @@ async fn wrong_buckets_and_credentials_are_refused_with_advice() {
     expect_refusal(&cluster, &["cluster", "bucket", "acme"], "use s3://BUCKET/PREFIX");
     expect_refusal(&cluster, &["restore", "s3://acme/test", "--yes"], "check the URL");
     cluster.wait_for_output(&["cluster", "bucket"], "this cluster has no bucket").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn other_users_of_the_machine_cannot_read_the_records_in_a_directory() {
+    let cluster = Cluster::start(1).await;
+    let bucket = TempDir::new().unwrap();
+    cluster.run(&["cluster", "bucket", &format!("file://{}", bucket.path().display())]);
+    for name in ["logs", "tails"] {
+        let mode = fs::metadata(bucket.path().join(name)).unwrap().permissions().mode();
+        assert_eq!(mode & 0o007, 0, "{name}");
+    }
 }
 
 /// The snapshots are only seconds old, so they can have the current lease of the bucket.

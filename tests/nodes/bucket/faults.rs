@@ -15,7 +15,7 @@ use tokio::time::sleep;
 
 use super::store::{Store, URL};
 use super::{
-    Site, configure, content, expect_refusal, problems, produce, restore, restore_copy,
+    Site, configure, content, expect_refusal, of_topic, problems, produce, restore, restore_copy,
     start_cluster, take_bucket, verify, wait_for_backup, whole,
 };
 use crate::cluster::Cluster;
@@ -232,6 +232,45 @@ async fn a_topic_with_a_lost_object_does_not_block_the_restore_of_the_others() {
         end_offset(site.store.paths(&format!("logs/{}/", log.0)).last().unwrap())
     );
     wait_for_backup(&client).await;
+}
+
+#[apply(simulated)]
+async fn a_partition_without_a_leader_takes_no_other_topic_back_in_time() {
+    let mut site = Site::start(3).await;
+    site.keep_history().await;
+    let client = &site.client;
+    client.create_topic(NewTopic::new("scratch").partitions(3).replicas(1)).await.unwrap();
+    sleep(Duration::from_secs(3)).await;
+    wait_for_backup(client).await;
+    site.cluster.node(3).kill();
+    sleep(Duration::from_secs(10)).await;
+    produce(client, TOPIC, 0..10).await;
+    sleep(Duration::from_secs(45)).await;
+    assert!(problems(client).await.contains("no node has uploaded the partition"));
+
+    let new = start_cluster(1).await;
+    let copy = RestoreRequest { is_copy: true, ..whole() };
+    expect_refusal(new.client().call(copy.clone()).await, "has not been uploaded after");
+    restore(&new.client(), RestoreRequest { excluded_topics: vec!["scratch".to_owned()], ..copy })
+        .await;
+    assert_eq!(content(&new.client(), TOPIC).await[&0].len(), 10);
+
+    // The cluster itself can restore a topic during the outage, too.
+    restore(client, RestoreRequest { rename: "old".to_owned(), ..of_topic(0) }).await;
+    assert_eq!(content(client, "old").await[&0].len(), 10);
+}
+
+#[apply(simulated)]
+async fn a_cluster_moves_to_another_bucket_only_while_its_uploads_are_off() {
+    let site = Site::start(1).await;
+    produce(&site.client, TOPIC, 0..3).await;
+    let moving =
+        SetBucketRequest { url: format!("{URL}/other"), force: true, ..Default::default() };
+    expect_refusal(site.client.call(moving.clone()).await, "--off");
+    site.client.call(SetBucketRequest { is_paused: true, ..Default::default() }).await.unwrap();
+    site.client.call(moving).await.unwrap();
+    wait_for_backup(&site.client).await;
+    assert_eq!(verify(&site.client, "").await, (vec![], vec![]));
 }
 
 #[apply(simulated)]

@@ -63,8 +63,8 @@ pub(crate) struct BucketAccess {
     pub(crate) saved_until_ms: AtomicI64,
     pub(crate) flushes: flush::Flushes,
     store: Mutex<Option<Store>>,
-    /// The last missing or damaged object that a reader of each partition has run into, and when.
-    faults: Mutex<BTreeMap<LogId, (BucketError, Instant)>>,
+    /// The last fault of each partition.
+    faults: Mutex<BTreeMap<LogId, Fault>>,
     has_new_fault: Notify,
     /// The partitions whose compacted records are being uploaded, once for each upload.
     tombstone_holds: Mutex<Vec<LogId>>,
@@ -83,6 +83,15 @@ pub(crate) struct Catalog {
     replica: Option<ReplicaId>,
     archive: Archive,
     pub(crate) objects: Vec<ObjectName>,
+}
+
+/// A missing or damaged object that a reader has run into.
+#[derive(Debug)]
+struct Fault {
+    error: BucketError,
+    /// The offset of the read.
+    offset: u64,
+    at: Instant,
 }
 
 /// One object of a catalog, with its summary.
@@ -149,19 +158,28 @@ impl BucketAccess {
     }
 
     /// Notes that a reader has run into a missing or damaged object. Many clients hide such an error, and only stop.
-    fn note_fault(&self, log: LogId, error: &BucketError) {
-        let earlier = lock(&self.faults).insert(log, (error.clone(), Instant::now()));
+    fn note_fault(&self, log: LogId, offset: u64, error: &BucketError) {
+        let fault = Fault { error: error.clone(), offset, at: Instant::now() };
+        let earlier = lock(&self.faults).insert(log, fault);
         if earlier.is_none() {
             tracing::warn!(%log, %error, "a reader cannot continue");
             self.has_new_fault.notify_one();
         }
     }
 
+    /// Ends the fault of a partition if a reader has got past it.
+    fn note_read(&self, log: LogId, offsets: Range<u64>) {
+        let mut faults = lock(&self.faults);
+        if faults.get(&log).is_some_and(|fault| offsets.contains(&fault.offset)) {
+            faults.remove(&log);
+        }
+    }
+
     /// Returns the faults that readers have run into recently.
     pub(crate) fn recent_faults(&self) -> Vec<(LogId, BucketError)> {
         let mut faults = lock(&self.faults);
-        faults.retain(|_, (_, at)| at.elapsed() < FAULT_TIME);
-        faults.iter().map(|(log, (error, _))| (*log, error.clone())).collect()
+        faults.retain(|_, fault| fault.at.elapsed() < FAULT_TIME);
+        faults.iter().map(|(log, fault)| (*log, fault.error.clone())).collect()
     }
 
     /// Waits until a reader has run into a new fault.
@@ -406,26 +424,20 @@ impl Context {
         Ok(Opened { store, catalog, number, summary })
     }
 
-    /// Reads record batches from the bucket, like [`Handle::fetch`].
+    /// Reads record batches from the bucket, like [`Handle::fetch`]. Reports a missing or damaged object to the operator.
     pub(crate) async fn read_archived(
         &self,
         handle: &Handle,
         offsets: Range<u64>,
         bytes_max: usize,
     ) -> Result<Fetched, BucketError> {
-        let catalog = self.catalog(handle, offsets.start + 1).await?;
-        let read = self.read_in(handle, &catalog, offsets, bytes_max).await;
-        self.report_fault(handle, &catalog, read)
-    }
-
-    /// Passes on the result of a read, and reports a missing or damaged object to the operator.
-    fn report_fault<T>(
-        &self,
-        handle: &Handle,
-        catalog: &Catalog,
-        read: Result<T, BucketError>,
-    ) -> Result<T, BucketError> {
-        match read {
+        let offset = offsets.start;
+        let catalog = self.catalog(handle, offset + 1).await?;
+        match self.read_in(handle, &catalog, offsets, bytes_max).await {
+            Ok(fetched) => {
+                self.bucket().note_read(handle.group(), offset..fetched.next_offset);
+                Ok(fetched)
+            }
             Err(error) if error.is_loss() => {
                 let last_index = handle.status().archived.map(|archived| archived.last_index);
                 if last_index != Some(catalog.archive.last_index()) {
@@ -433,10 +445,10 @@ impl Context {
                     self.bucket().forget_catalog(handle.group());
                     return Err(BucketError::Loading);
                 }
-                self.bucket().note_fault(handle.group(), &error);
+                self.bucket().note_fault(handle.group(), offset, &error);
                 Err(error)
             }
-            read => read,
+            Err(error) => Err(error),
         }
     }
 

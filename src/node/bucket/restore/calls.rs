@@ -21,9 +21,6 @@ use crate::bucket::owner::Owner;
 use crate::bucket::replace_bucket;
 use crate::peer::RequestContext;
 
-/// The latest complete time is at most so much older than the last tail, unless some partitions have not been uploaded.
-const USUAL_DELAY_MS: i64 = 120_000;
-
 pub(crate) async fn start(
     context: &Context,
     request: api::RestoreRequest,
@@ -40,7 +37,7 @@ pub(crate) async fn start(
         )));
     };
     let takes_over = takes_over(&state, &request, &owner, &url)?;
-    let moment = find_moment(&history, &request, owner.oldest_ms).await?;
+    let moment = find_moment(&history, &request, &owner).await?;
     let last_tail = *history.tails.valid.last().expect("the moment has a tail");
     let seen = CheckBucketRequest { url: url.clone(), path: last_tail.to_string(), writes: false };
     check_nodes(context, seen, call).await?;
@@ -64,12 +61,6 @@ pub(crate) async fn start(
         losses: outcome.losses(),
         notes: notes(context, &history, outcome).await?,
     };
-    if request.time_ms == 0 && last_tail.time_ms > moment.time_ms + USUAL_DELAY_MS {
-        let later = time(last_tail.time_ms);
-        response.notes.push(format!(
-            "some partitions have later records; to get them, use --time {later} --partial"
-        ));
-    }
 
     if request.validate_only {
         // A real restore lists the objects for its plan, and then stops for the same losses.
@@ -137,13 +128,20 @@ fn takes_over(
 async fn find_moment(
     history: &History,
     request: &api::RestoreRequest,
-    oldest_ms: i64,
+    owner: &Owner,
 ) -> Result<Moment, Error> {
     let no_backup =
         || Error::Precondition("the bucket has no backup yet; try again in a minute".to_owned());
-    let first_ms = history.first_ms().await?.ok_or_else(no_backup)?.max(oldest_ms);
+    let first_ms = history.first_ms().await?.ok_or_else(no_backup)?.max(owner.oldest_ms);
     let last_ms = history.tails.valid.last().ok_or_else(no_backup)?.time_ms;
-    let complete_ms = history.latest(i64::MAX).await?.filter(|latest_ms| *latest_ms >= first_ms);
+    let is_selected =
+        |topic: &Topic| topic.name == TRANSACTIONS_TOPIC || is_named(request, &topic.name);
+    // DURABILITY: one partition without a leader must not take the other partitions back to its last upload in silence. So
+    // the default time ignores its topic, and the losses then name the partition.
+    let stalled = history.stalled(owner.silence_ms).await?;
+    let is_current =
+        |topic: &Topic| is_selected(topic) && !stalled.iter().any(|found| found.topic == topic.id);
+    let complete_ms = history.latest(is_current).await?.filter(|latest_ms| *latest_ms >= first_ms);
     let time_ms = match (request.time_ms, complete_ms) {
         (0, Some(complete_ms)) => complete_ms,
         // The losses then say what is missing.
@@ -158,8 +156,6 @@ async fn find_moment(
             time(complete_ms.unwrap_or(last_ms))
         )));
     }
-    let is_selected =
-        |topic: &Topic| topic.name == TRANSACTIONS_TOPIC || is_named(request, &topic.name);
     history.at(time_ms, is_selected).await?.ok_or_else(no_backup)
 }
 
@@ -176,8 +172,8 @@ fn select(request: &api::RestoreRequest, moment: &Moment) -> Result<Vec<Restored
         let matches = |topic: &Topic| is_linked(std::slice::from_ref(named), &[], &topic.name);
         if !moment.metadata.topics().any(matches) {
             return Err(Error::Precondition(format!(
-                "there was no topic {named:?} at {}; for a deleted topic, choose a --time before its deletion, and for a new \
-                 topic, try again in a minute",
+                "there was no topic {named:?} at {}; check the name; for a deleted topic, choose a --time before its deletion, \
+                 and for a new topic, try again in a minute",
                 time(moment.time_ms)
             )));
         }

@@ -169,7 +169,7 @@ impl Outcome<'_> {
                 );
             }
             if !topic.accepts_records() {
-                notes.add("these topics belonged to another cluster, and accept records here; their last transactions can be incomplete", name);
+                notes.add("these topics belonged to another cluster, and accept records here; their last transactions can be incomplete; for a link to copy them again, delete them first", name);
             }
             if topic.name != name {
                 notes.add(

@@ -42,6 +42,8 @@ pub(in crate::bucket) struct Source {
     pub(super) boundary: Boundary,
     /// A log start from before the cut. The cleaner has kept the objects from there on.
     pub(super) log_start: u64,
+    /// The last entry that the bucket had at the time of the restore.
+    known_index: u64,
     /// The chain of the archive.
     pub(super) objects: Vec<ObjectName>,
     /// The chain of the compacted records, and the number of objects that it replaces.
@@ -187,6 +189,9 @@ impl Sources {
             archive,
             boundary: Boundary { time_ms, uploaded, completed },
             log_start,
+            known_index: earlier.map_or(0, |row| {
+                row.last_index.max(row.archive.map_or(0, |archive| archive.last_index()))
+            }),
             objects,
             base: Vec::new(),
             replaced: 0,
@@ -223,11 +228,9 @@ impl Source {
     pub(super) fn first_object(&self, offset: u64) -> usize {
         let is_early = |name: &ObjectName| {
             // A clock that was behind gives an early time to a later object.
-            let is_known = self
-                .boundary
-                .uploaded
-                .is_none_or(|uploaded| name.last_index <= uploaded.last_index)
-                || name.end_offset <= self.archive.inherited_end;
+            let is_inherited =
+                self.archive.inherited_end > 0 && name.end_offset <= self.archive.inherited_end;
+            let is_known = name.last_index <= self.known_index || is_inherited;
             is_known
                 && name.end_ms <= self.boundary.time_ms - Replay::WINDOW_MS
                 && name.end_offset <= offset

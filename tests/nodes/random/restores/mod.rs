@@ -212,7 +212,7 @@ impl Run {
         }
 
         // A restore does not read the older objects, so only a verification names their damage.
-        let mut restored = Snapshot::take(&client).await;
+        let restored = Snapshot::take(&client).await;
         for (partition, error) in restored.errors() {
             let (damaged, _) = verify(&client, URL).await;
             let is_verified = |path: &String| {
@@ -223,11 +223,6 @@ impl Run {
                 "{partition}: {error}"
             );
             named.push(partition);
-        }
-        // A filtered queue needs a moment to scan the records again.
-        if !moment.snapshot.differences(&restored, &named).is_empty() {
-            sleep(Duration::from_secs(1)).await;
-            restored = Snapshot::take(&client).await;
         }
         let differences = moment.snapshot.differences(&restored, &named);
         assert!(

@@ -71,11 +71,13 @@ impl Snapshot {
         let group = client.describe_group(name).await.unwrap();
         // A restored group has new generations, so that the members of the lost cluster cannot commit.
         self.add(name, "group", Group { generation: 0, partitions: Vec::new(), ..group.clone() });
+        let has_filter =
+            group.subscriptions.iter().any(|subscription| !subscription.filter.is_empty());
         for found in client.fetch_offsets(name, Vec::new()).await.unwrap() {
             let subject = format!("{}/{}", found.topic, found.partition);
             // After partitions were added, a keyed queue delays some records for a moment of the wall clock.
             let delayed = found.delayed.unwrap_or(0);
-            let offset = GroupOffset {
+            let mut offset = GroupOffset {
                 generation: 0,
                 lag_ms: 0,
                 lag: found.lag + delayed,
@@ -83,6 +85,11 @@ impl Snapshot {
                 delayed: None,
                 ..found
             };
+            if has_filter {
+                // The queue looks for matching records in the background, at any time.
+                offset.next_offset = 0;
+                offset.lag = 0;
+            }
             self.add(&subject, &format!("offset of {name}"), offset);
         }
         if group.max_attempts.is_none() {
