@@ -326,5 +326,6 @@ async fn idle_partitions_cause_no_requests() {
     site.client.call(SetBucketRequest { history_ms: 1 << 40, ..Default::default() }).await.unwrap();
     let with_one = count().await;
     site.client.create_topic(NewTopic::new("many").partitions(100)).await.unwrap();
-    assert!(count().await <= with_one + 3);
+    // The node lists one chain for each of the ten tails.
+    assert!(count().await <= with_one + 10);
 }

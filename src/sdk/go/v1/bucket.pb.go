@@ -90,7 +90,9 @@ type Bucket struct {
 	// How far back restores reach.
 	HistoryMs uint64 `protobuf:"varint,3,opt,name=history_ms,json=historyMs,proto3" json:"history_ms,omitempty"`
 	// The restore in progress.
-	Restore       *RestoreProgress `protobuf:"bytes,4,opt,name=restore,proto3" json:"restore,omitempty"`
+	Restore *RestoreProgress `protobuf:"bytes,4,opt,name=restore,proto3" json:"restore,omitempty"`
+	// The result of the last restore. Missing during a restore, and for users who do not see all topics.
+	LastRestore   *RestoreReport `protobuf:"bytes,5,opt,name=last_restore,json=lastRestore,proto3" json:"last_restore,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -153,6 +155,77 @@ func (x *Bucket) GetRestore() *RestoreProgress {
 	return nil
 }
 
+func (x *Bucket) GetLastRestore() *RestoreReport {
+	if x != nil {
+		return x.LastRestore
+	}
+	return nil
+}
+
+// The differences between the result of a restore and the cluster of that time.
+type RestoreReport struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The time to which the topics were restored, in milliseconds since 1970.
+	TimeMs int64 `protobuf:"varint,1,opt,name=time_ms,json=timeMs,proto3" json:"time_ms,omitempty"`
+	// What the restore could not bring back, at most 100 texts. Empty unless the request had `is_partial`.
+	Losses []string `protobuf:"bytes,2,rep,name=losses,proto3" json:"losses,omitempty"`
+	// Differences that follow from the request or from settings, such as topics that have no backup.
+	Notes         []string `protobuf:"bytes,3,rep,name=notes,proto3" json:"notes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RestoreReport) Reset() {
+	*x = RestoreReport{}
+	mi := &file_quipu_v1_bucket_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RestoreReport) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RestoreReport) ProtoMessage() {}
+
+func (x *RestoreReport) ProtoReflect() protoreflect.Message {
+	mi := &file_quipu_v1_bucket_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RestoreReport.ProtoReflect.Descriptor instead.
+func (*RestoreReport) Descriptor() ([]byte, []int) {
+	return file_quipu_v1_bucket_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *RestoreReport) GetTimeMs() int64 {
+	if x != nil {
+		return x.TimeMs
+	}
+	return 0
+}
+
+func (x *RestoreReport) GetLosses() []string {
+	if x != nil {
+		return x.Losses
+	}
+	return nil
+}
+
+func (x *RestoreReport) GetNotes() []string {
+	if x != nil {
+		return x.Notes
+	}
+	return nil
+}
+
 // A restore in progress.
 type RestoreProgress struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -163,14 +236,19 @@ type RestoreProgress struct {
 	// The number of partitions that are complete.
 	CompletePartitions uint32 `protobuf:"varint,3,opt,name=complete_partitions,json=completePartitions,proto3" json:"complete_partitions,omitempty"`
 	// The reason why the restore makes no progress. The nodes keep trying.
-	Error         string `protobuf:"bytes,4,opt,name=error,proto3" json:"error,omitempty"`
+	Error string `protobuf:"bytes,4,opt,name=error,proto3" json:"error,omitempty"`
+	// What the restore cannot bring back, at most 100 texts. Without `is_partial`, the restore waits until somebody has put
+	// the objects back.
+	Losses []string `protobuf:"bytes,5,rep,name=losses,proto3" json:"losses,omitempty"`
+	// True if the request has accepted losses.
+	IsPartial     bool `protobuf:"varint,6,opt,name=is_partial,json=isPartial,proto3" json:"is_partial,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *RestoreProgress) Reset() {
 	*x = RestoreProgress{}
-	mi := &file_quipu_v1_bucket_proto_msgTypes[1]
+	mi := &file_quipu_v1_bucket_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -182,7 +260,7 @@ func (x *RestoreProgress) String() string {
 func (*RestoreProgress) ProtoMessage() {}
 
 func (x *RestoreProgress) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_bucket_proto_msgTypes[1]
+	mi := &file_quipu_v1_bucket_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -195,7 +273,7 @@ func (x *RestoreProgress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreProgress.ProtoReflect.Descriptor instead.
 func (*RestoreProgress) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_bucket_proto_rawDescGZIP(), []int{1}
+	return file_quipu_v1_bucket_proto_rawDescGZIP(), []int{2}
 }
 
 func (x *RestoreProgress) GetTimeMs() int64 {
@@ -226,6 +304,20 @@ func (x *RestoreProgress) GetError() string {
 	return ""
 }
 
+func (x *RestoreProgress) GetLosses() []string {
+	if x != nil {
+		return x.Losses
+	}
+	return nil
+}
+
+func (x *RestoreProgress) GetIsPartial() bool {
+	if x != nil {
+		return x.IsPartial
+	}
+	return false
+}
+
 // Request of SetBucket.
 type SetBucketRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -235,14 +327,17 @@ type SetBucketRequest struct {
 	// How far back restores reach: at least a minute. 0 keeps the current value, which is three days at first.
 	HistoryMs uint64 `protobuf:"varint,2,opt,name=history_ms,json=historyMs,proto3" json:"history_ms,omitempty"`
 	// True to end the uploads, and false to continue them.
-	IsPaused      bool `protobuf:"varint,3,opt,name=is_paused,json=isPaused,proto3" json:"is_paused,omitempty"`
+	IsPaused bool `protobuf:"varint,3,opt,name=is_paused,json=isPaused,proto3" json:"is_paused,omitempty"`
+	// Use the bucket although the cluster has another one, or although another cluster has taken it over and is silent now.
+	// The nodes upload again what the bucket lacks and their disks have, and report the rest.
+	Force         bool `protobuf:"varint,4,opt,name=force,proto3" json:"force,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *SetBucketRequest) Reset() {
 	*x = SetBucketRequest{}
-	mi := &file_quipu_v1_bucket_proto_msgTypes[2]
+	mi := &file_quipu_v1_bucket_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -254,7 +349,7 @@ func (x *SetBucketRequest) String() string {
 func (*SetBucketRequest) ProtoMessage() {}
 
 func (x *SetBucketRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_bucket_proto_msgTypes[2]
+	mi := &file_quipu_v1_bucket_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -267,7 +362,7 @@ func (x *SetBucketRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetBucketRequest.ProtoReflect.Descriptor instead.
 func (*SetBucketRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_bucket_proto_rawDescGZIP(), []int{2}
+	return file_quipu_v1_bucket_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *SetBucketRequest) GetUrl() string {
@@ -291,6 +386,13 @@ func (x *SetBucketRequest) GetIsPaused() bool {
 	return false
 }
 
+func (x *SetBucketRequest) GetForce() bool {
+	if x != nil {
+		return x.Force
+	}
+	return false
+}
+
 // Response of SetBucket.
 type SetBucketResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -302,7 +404,7 @@ type SetBucketResponse struct {
 
 func (x *SetBucketResponse) Reset() {
 	*x = SetBucketResponse{}
-	mi := &file_quipu_v1_bucket_proto_msgTypes[3]
+	mi := &file_quipu_v1_bucket_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -314,7 +416,7 @@ func (x *SetBucketResponse) String() string {
 func (*SetBucketResponse) ProtoMessage() {}
 
 func (x *SetBucketResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_bucket_proto_msgTypes[3]
+	mi := &file_quipu_v1_bucket_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -327,7 +429,7 @@ func (x *SetBucketResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetBucketResponse.ProtoReflect.Descriptor instead.
 func (*SetBucketResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_bucket_proto_rawDescGZIP(), []int{3}
+	return file_quipu_v1_bucket_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *SetBucketResponse) GetBucket() *Bucket {
@@ -340,8 +442,8 @@ func (x *SetBucketResponse) GetBucket() *Bucket {
 // Request of DescribeBucket.
 type DescribeBucketRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Also return the times to which topics can be restored, and the topics without a backup. The node has to read the
-	// bucket for that.
+	// Also return the times to which topics can be restored, the problems, and the topics without a backup. The node
+	// has to read the bucket for that.
 	WithDetails   bool `protobuf:"varint,1,opt,name=with_details,json=withDetails,proto3" json:"with_details,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -349,7 +451,7 @@ type DescribeBucketRequest struct {
 
 func (x *DescribeBucketRequest) Reset() {
 	*x = DescribeBucketRequest{}
-	mi := &file_quipu_v1_bucket_proto_msgTypes[4]
+	mi := &file_quipu_v1_bucket_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -361,7 +463,7 @@ func (x *DescribeBucketRequest) String() string {
 func (*DescribeBucketRequest) ProtoMessage() {}
 
 func (x *DescribeBucketRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_bucket_proto_msgTypes[4]
+	mi := &file_quipu_v1_bucket_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -374,7 +476,7 @@ func (x *DescribeBucketRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribeBucketRequest.ProtoReflect.Descriptor instead.
 func (*DescribeBucketRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_bucket_proto_rawDescGZIP(), []int{4}
+	return file_quipu_v1_bucket_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *DescribeBucketRequest) GetWithDetails() bool {
@@ -393,17 +495,17 @@ type DescribeBucketResponse struct {
 	OldestMs int64 `protobuf:"varint,2,opt,name=oldest_ms,json=oldestMs,proto3" json:"oldest_ms,omitempty"`
 	// The latest time to which all topics can be restored. 0 if there is none.
 	NewestMs int64 `protobuf:"varint,3,opt,name=newest_ms,json=newestMs,proto3" json:"newest_ms,omitempty"`
-	// The reason why the answering node cannot use the bucket.
-	Error string `protobuf:"bytes,4,opt,name=error,proto3" json:"error,omitempty"`
 	// The first 100 topics that have no backup, because they have `remote.storage.enable=false` or `durability=memory`.
 	ExcludedTopics []string `protobuf:"bytes,5,rep,name=excluded_topics,json=excludedTopics,proto3" json:"excluded_topics,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// The failures of uploads and checks on all nodes, at most 100. The times above are reliable only while this list is empty.
+	Problems      []string `protobuf:"bytes,6,rep,name=problems,proto3" json:"problems,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *DescribeBucketResponse) Reset() {
 	*x = DescribeBucketResponse{}
-	mi := &file_quipu_v1_bucket_proto_msgTypes[5]
+	mi := &file_quipu_v1_bucket_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -415,7 +517,7 @@ func (x *DescribeBucketResponse) String() string {
 func (*DescribeBucketResponse) ProtoMessage() {}
 
 func (x *DescribeBucketResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_bucket_proto_msgTypes[5]
+	mi := &file_quipu_v1_bucket_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -428,7 +530,7 @@ func (x *DescribeBucketResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribeBucketResponse.ProtoReflect.Descriptor instead.
 func (*DescribeBucketResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_bucket_proto_rawDescGZIP(), []int{5}
+	return file_quipu_v1_bucket_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *DescribeBucketResponse) GetBucket() *Bucket {
@@ -452,18 +554,173 @@ func (x *DescribeBucketResponse) GetNewestMs() int64 {
 	return 0
 }
 
-func (x *DescribeBucketResponse) GetError() string {
-	if x != nil {
-		return x.Error
-	}
-	return ""
-}
-
 func (x *DescribeBucketResponse) GetExcludedTopics() []string {
 	if x != nil {
 		return x.ExcludedTopics
 	}
 	return nil
+}
+
+func (x *DescribeBucketResponse) GetProblems() []string {
+	if x != nil {
+		return x.Problems
+	}
+	return nil
+}
+
+// Request of VerifyBucket.
+type VerifyBucketRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The bucket, which can belong to any cluster. Empty for the bucket that the cluster has.
+	Url string `protobuf:"bytes,1,opt,name=url,proto3" json:"url,omitempty"`
+	// `next_page_token` of the previous response. Empty for the first call.
+	PageToken     string `protobuf:"bytes,2,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *VerifyBucketRequest) Reset() {
+	*x = VerifyBucketRequest{}
+	mi := &file_quipu_v1_bucket_proto_msgTypes[7]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *VerifyBucketRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*VerifyBucketRequest) ProtoMessage() {}
+
+func (x *VerifyBucketRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_quipu_v1_bucket_proto_msgTypes[7]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use VerifyBucketRequest.ProtoReflect.Descriptor instead.
+func (*VerifyBucketRequest) Descriptor() ([]byte, []int) {
+	return file_quipu_v1_bucket_proto_rawDescGZIP(), []int{7}
+}
+
+func (x *VerifyBucketRequest) GetUrl() string {
+	if x != nil {
+		return x.Url
+	}
+	return ""
+}
+
+func (x *VerifyBucketRequest) GetPageToken() string {
+	if x != nil {
+		return x.PageToken
+	}
+	return ""
+}
+
+// Response of VerifyBucket.
+type VerifyBucketResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The number of objects that this call has read.
+	Objects uint64 `protobuf:"varint,1,opt,name=objects,proto3" json:"objects,omitempty"`
+	// The size of these objects.
+	Bytes uint64 `protobuf:"varint,2,opt,name=bytes,proto3" json:"bytes,omitempty"`
+	// A text for each of these objects that is damaged. Other objects can have replaced a damaged object.
+	Damaged []string `protobuf:"bytes,3,rep,name=damaged,proto3" json:"damaged,omitempty"`
+	// In the last response, what restores would lack. Empty if the backup is restorable.
+	Losses []string `protobuf:"bytes,4,rep,name=losses,proto3" json:"losses,omitempty"`
+	// The number of directories in the bucket. Each partition has one.
+	Directories uint32 `protobuf:"varint,5,opt,name=directories,proto3" json:"directories,omitempty"`
+	// The number of directories that are verified so far.
+	VerifiedDirectories uint32 `protobuf:"varint,6,opt,name=verified_directories,json=verifiedDirectories,proto3" json:"verified_directories,omitempty"`
+	// The token for the next call. Empty in the last response.
+	NextPageToken string `protobuf:"bytes,7,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *VerifyBucketResponse) Reset() {
+	*x = VerifyBucketResponse{}
+	mi := &file_quipu_v1_bucket_proto_msgTypes[8]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *VerifyBucketResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*VerifyBucketResponse) ProtoMessage() {}
+
+func (x *VerifyBucketResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_quipu_v1_bucket_proto_msgTypes[8]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use VerifyBucketResponse.ProtoReflect.Descriptor instead.
+func (*VerifyBucketResponse) Descriptor() ([]byte, []int) {
+	return file_quipu_v1_bucket_proto_rawDescGZIP(), []int{8}
+}
+
+func (x *VerifyBucketResponse) GetObjects() uint64 {
+	if x != nil {
+		return x.Objects
+	}
+	return 0
+}
+
+func (x *VerifyBucketResponse) GetBytes() uint64 {
+	if x != nil {
+		return x.Bytes
+	}
+	return 0
+}
+
+func (x *VerifyBucketResponse) GetDamaged() []string {
+	if x != nil {
+		return x.Damaged
+	}
+	return nil
+}
+
+func (x *VerifyBucketResponse) GetLosses() []string {
+	if x != nil {
+		return x.Losses
+	}
+	return nil
+}
+
+func (x *VerifyBucketResponse) GetDirectories() uint32 {
+	if x != nil {
+		return x.Directories
+	}
+	return 0
+}
+
+func (x *VerifyBucketResponse) GetVerifiedDirectories() uint32 {
+	if x != nil {
+		return x.VerifiedDirectories
+	}
+	return 0
+}
+
+func (x *VerifyBucketResponse) GetNextPageToken() string {
+	if x != nil {
+		return x.NextPageToken
+	}
+	return ""
 }
 
 // Request of Restore.
@@ -479,17 +736,22 @@ type RestoreRequest struct {
 	Rename string `protobuf:"bytes,4,opt,name=rename,proto3" json:"rename,omitempty"`
 	// Only read the bucket of another cluster, instead of taking it over. Webhooks are restored without their URLs.
 	IsCopy bool `protobuf:"varint,5,opt,name=is_copy,json=isCopy,proto3" json:"is_copy,omitempty"`
-	// Accept a time that not all partitions have reached in the bucket. Transactions can then be incomplete.
+	// Accept losses: restore what the bucket has, and name the rest. Transactions can then be incomplete.
 	IsPartial bool `protobuf:"varint,6,opt,name=is_partial,json=isPartial,proto3" json:"is_partial,omitempty"`
-	// Only return what the restore would do.
-	ValidateOnly  bool `protobuf:"varint,7,opt,name=validate_only,json=validateOnly,proto3" json:"validate_only,omitempty"`
+	// Only return what the restore would do. The node lists all objects for that, but reads none.
+	ValidateOnly bool `protobuf:"varint,7,opt,name=validate_only,json=validateOnly,proto3" json:"validate_only,omitempty"`
+	// Names and patterns of topics that are left out. If the cluster takes the bucket over, it deletes their objects after the
+	// length of the history.
+	ExcludedTopics []string `protobuf:"bytes,8,rep,name=excluded_topics,json=excludedTopics,proto3" json:"excluded_topics,omitempty"`
+	// Take the bucket over although the last write of its cluster has a time in the future.
+	Force         bool `protobuf:"varint,9,opt,name=force,proto3" json:"force,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *RestoreRequest) Reset() {
 	*x = RestoreRequest{}
-	mi := &file_quipu_v1_bucket_proto_msgTypes[6]
+	mi := &file_quipu_v1_bucket_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -501,7 +763,7 @@ func (x *RestoreRequest) String() string {
 func (*RestoreRequest) ProtoMessage() {}
 
 func (x *RestoreRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_bucket_proto_msgTypes[6]
+	mi := &file_quipu_v1_bucket_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -514,7 +776,7 @@ func (x *RestoreRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreRequest.ProtoReflect.Descriptor instead.
 func (*RestoreRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_bucket_proto_rawDescGZIP(), []int{6}
+	return file_quipu_v1_bucket_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *RestoreRequest) GetUrl() string {
@@ -566,6 +828,20 @@ func (x *RestoreRequest) GetValidateOnly() bool {
 	return false
 }
 
+func (x *RestoreRequest) GetExcludedTopics() []string {
+	if x != nil {
+		return x.ExcludedTopics
+	}
+	return nil
+}
+
+func (x *RestoreRequest) GetForce() bool {
+	if x != nil {
+		return x.Force
+	}
+	return false
+}
+
 // Response of Restore.
 type RestoreResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -574,14 +850,18 @@ type RestoreResponse struct {
 	// The topics.
 	Topics []*RestoredTopic `protobuf:"bytes,2,rep,name=topics,proto3" json:"topics,omitempty"`
 	// True if this cluster becomes the owner of the bucket.
-	TakesOver     bool `protobuf:"varint,3,opt,name=takes_over,json=takesOver,proto3" json:"takes_over,omitempty"`
+	TakesOver bool `protobuf:"varint,3,opt,name=takes_over,json=takesOver,proto3" json:"takes_over,omitempty"`
+	// What the restore cannot bring back, as far as that is known now, at most 100 texts. `Bucket.last_restore` has the result.
+	Losses []string `protobuf:"bytes,4,rep,name=losses,proto3" json:"losses,omitempty"`
+	// Differences that follow from the request or from settings.
+	Notes         []string `protobuf:"bytes,5,rep,name=notes,proto3" json:"notes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *RestoreResponse) Reset() {
 	*x = RestoreResponse{}
-	mi := &file_quipu_v1_bucket_proto_msgTypes[7]
+	mi := &file_quipu_v1_bucket_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -593,7 +873,7 @@ func (x *RestoreResponse) String() string {
 func (*RestoreResponse) ProtoMessage() {}
 
 func (x *RestoreResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_bucket_proto_msgTypes[7]
+	mi := &file_quipu_v1_bucket_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -606,7 +886,7 @@ func (x *RestoreResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreResponse.ProtoReflect.Descriptor instead.
 func (*RestoreResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_bucket_proto_rawDescGZIP(), []int{7}
+	return file_quipu_v1_bucket_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *RestoreResponse) GetTimeMs() int64 {
@@ -630,24 +910,34 @@ func (x *RestoreResponse) GetTakesOver() bool {
 	return false
 }
 
+func (x *RestoreResponse) GetLosses() []string {
+	if x != nil {
+		return x.Losses
+	}
+	return nil
+}
+
+func (x *RestoreResponse) GetNotes() []string {
+	if x != nil {
+		return x.Notes
+	}
+	return nil
+}
+
 // A topic in a restore.
 type RestoredTopic struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The name in this cluster.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// The number of partitions.
-	Partitions uint32 `protobuf:"varint,2,opt,name=partitions,proto3" json:"partitions,omitempty"`
-	// The number of partitions that end before the time of the restore.
-	IncompletePartitions uint32 `protobuf:"varint,3,opt,name=incomplete_partitions,json=incompletePartitions,proto3" json:"incomplete_partitions,omitempty"`
-	// The number of partitions that were not uploaded, and so stay empty.
-	EmptyPartitions uint32 `protobuf:"varint,4,opt,name=empty_partitions,json=emptyPartitions,proto3" json:"empty_partitions,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	Partitions    uint32 `protobuf:"varint,2,opt,name=partitions,proto3" json:"partitions,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *RestoredTopic) Reset() {
 	*x = RestoredTopic{}
-	mi := &file_quipu_v1_bucket_proto_msgTypes[8]
+	mi := &file_quipu_v1_bucket_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -659,7 +949,7 @@ func (x *RestoredTopic) String() string {
 func (*RestoredTopic) ProtoMessage() {}
 
 func (x *RestoredTopic) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_bucket_proto_msgTypes[8]
+	mi := &file_quipu_v1_bucket_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -672,7 +962,7 @@ func (x *RestoredTopic) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoredTopic.ProtoReflect.Descriptor instead.
 func (*RestoredTopic) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_bucket_proto_rawDescGZIP(), []int{8}
+	return file_quipu_v1_bucket_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *RestoredTopic) GetName() string {
@@ -689,20 +979,6 @@ func (x *RestoredTopic) GetPartitions() uint32 {
 	return 0
 }
 
-func (x *RestoredTopic) GetIncompletePartitions() uint32 {
-	if x != nil {
-		return x.IncompletePartitions
-	}
-	return 0
-}
-
-func (x *RestoredTopic) GetEmptyPartitions() uint32 {
-	if x != nil {
-		return x.EmptyPartitions
-	}
-	return 0
-}
-
 // Request of CancelRestore.
 type CancelRestoreRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -712,7 +988,7 @@ type CancelRestoreRequest struct {
 
 func (x *CancelRestoreRequest) Reset() {
 	*x = CancelRestoreRequest{}
-	mi := &file_quipu_v1_bucket_proto_msgTypes[9]
+	mi := &file_quipu_v1_bucket_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -724,7 +1000,7 @@ func (x *CancelRestoreRequest) String() string {
 func (*CancelRestoreRequest) ProtoMessage() {}
 
 func (x *CancelRestoreRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_bucket_proto_msgTypes[9]
+	mi := &file_quipu_v1_bucket_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -737,7 +1013,7 @@ func (x *CancelRestoreRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelRestoreRequest.ProtoReflect.Descriptor instead.
 func (*CancelRestoreRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_bucket_proto_rawDescGZIP(), []int{9}
+	return file_quipu_v1_bucket_proto_rawDescGZIP(), []int{12}
 }
 
 // Response of CancelRestore.
@@ -751,7 +1027,7 @@ type CancelRestoreResponse struct {
 
 func (x *CancelRestoreResponse) Reset() {
 	*x = CancelRestoreResponse{}
-	mi := &file_quipu_v1_bucket_proto_msgTypes[10]
+	mi := &file_quipu_v1_bucket_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -763,7 +1039,7 @@ func (x *CancelRestoreResponse) String() string {
 func (*CancelRestoreResponse) ProtoMessage() {}
 
 func (x *CancelRestoreResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_bucket_proto_msgTypes[10]
+	mi := &file_quipu_v1_bucket_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -776,7 +1052,7 @@ func (x *CancelRestoreResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelRestoreResponse.ProtoReflect.Descriptor instead.
 func (*CancelRestoreResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_bucket_proto_rawDescGZIP(), []int{10}
+	return file_quipu_v1_bucket_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *CancelRestoreResponse) GetWasRunning() bool {
@@ -790,56 +1066,79 @@ var File_quipu_v1_bucket_proto protoreflect.FileDescriptor
 
 const file_quipu_v1_bucket_proto_rawDesc = "" +
 	"\n" +
-	"\x15quipu/v1/bucket.proto\x12\bquipu.v1\x1a\x15quipu/v1/access.proto\"\x9b\x01\n" +
+	"\x15quipu/v1/bucket.proto\x12\bquipu.v1\x1a\x15quipu/v1/access.proto\"\xd7\x01\n" +
 	"\x06Bucket\x12\x10\n" +
 	"\x03url\x18\x01 \x01(\tR\x03url\x12+\n" +
 	"\x05state\x18\x02 \x01(\x0e2\x15.quipu.v1.BucketStateR\x05state\x12\x1d\n" +
 	"\n" +
 	"history_ms\x18\x03 \x01(\x04R\thistoryMs\x123\n" +
-	"\arestore\x18\x04 \x01(\v2\x19.quipu.v1.RestoreProgressR\arestore\"\x91\x01\n" +
+	"\arestore\x18\x04 \x01(\v2\x19.quipu.v1.RestoreProgressR\arestore\x12:\n" +
+	"\flast_restore\x18\x05 \x01(\v2\x17.quipu.v1.RestoreReportR\vlastRestore\"V\n" +
+	"\rRestoreReport\x12\x17\n" +
+	"\atime_ms\x18\x01 \x01(\x03R\x06timeMs\x12\x16\n" +
+	"\x06losses\x18\x02 \x03(\tR\x06losses\x12\x14\n" +
+	"\x05notes\x18\x03 \x03(\tR\x05notes\"\xc8\x01\n" +
 	"\x0fRestoreProgress\x12\x17\n" +
 	"\atime_ms\x18\x01 \x01(\x03R\x06timeMs\x12\x1e\n" +
 	"\n" +
 	"partitions\x18\x02 \x01(\rR\n" +
 	"partitions\x12/\n" +
 	"\x13complete_partitions\x18\x03 \x01(\rR\x12completePartitions\x12\x14\n" +
-	"\x05error\x18\x04 \x01(\tR\x05error\"`\n" +
-	"\x10SetBucketRequest\x12\x10\n" +
-	"\x03url\x18\x01 \x01(\tR\x03url\x12\x1d\n" +
+	"\x05error\x18\x04 \x01(\tR\x05error\x12\x16\n" +
+	"\x06losses\x18\x05 \x03(\tR\x06losses\x12\x1d\n" +
+	"\n" +
+	"is_partial\x18\x06 \x01(\bR\tisPartial\"|\n" +
+	"\x10SetBucketRequest\x12\x16\n" +
+	"\x03url\x18\x01 \x01(\tB\x04\xa0\xb7\x18\x01R\x03url\x12\x1d\n" +
 	"\n" +
 	"history_ms\x18\x02 \x01(\x04R\thistoryMs\x12\x1b\n" +
-	"\tis_paused\x18\x03 \x01(\bR\bisPaused\"=\n" +
+	"\tis_paused\x18\x03 \x01(\bR\bisPaused\x12\x14\n" +
+	"\x05force\x18\x04 \x01(\bR\x05force\"=\n" +
 	"\x11SetBucketResponse\x12(\n" +
 	"\x06bucket\x18\x01 \x01(\v2\x10.quipu.v1.BucketR\x06bucket\":\n" +
 	"\x15DescribeBucketRequest\x12!\n" +
-	"\fwith_details\x18\x01 \x01(\bR\vwithDetails\"\xbb\x01\n" +
+	"\fwith_details\x18\x01 \x01(\bR\vwithDetails\"\xc7\x01\n" +
 	"\x16DescribeBucketResponse\x12(\n" +
 	"\x06bucket\x18\x01 \x01(\v2\x10.quipu.v1.BucketR\x06bucket\x12\x1b\n" +
 	"\toldest_ms\x18\x02 \x01(\x03R\boldestMs\x12\x1b\n" +
-	"\tnewest_ms\x18\x03 \x01(\x03R\bnewestMs\x12\x14\n" +
-	"\x05error\x18\x04 \x01(\tR\x05error\x12'\n" +
-	"\x0fexcluded_topics\x18\x05 \x03(\tR\x0eexcludedTopics\"\xc8\x01\n" +
-	"\x0eRestoreRequest\x12\x10\n" +
-	"\x03url\x18\x01 \x01(\tR\x03url\x12\x16\n" +
+	"\tnewest_ms\x18\x03 \x01(\x03R\bnewestMs\x12'\n" +
+	"\x0fexcluded_topics\x18\x05 \x03(\tR\x0eexcludedTopics\x12\x1a\n" +
+	"\bproblems\x18\x06 \x03(\tR\bproblemsJ\x04\b\x04\x10\x05\"L\n" +
+	"\x13VerifyBucketRequest\x12\x16\n" +
+	"\x03url\x18\x01 \x01(\tB\x04\xa0\xb7\x18\x01R\x03url\x12\x1d\n" +
+	"\n" +
+	"page_token\x18\x02 \x01(\tR\tpageToken\"\xf5\x01\n" +
+	"\x14VerifyBucketResponse\x12\x18\n" +
+	"\aobjects\x18\x01 \x01(\x04R\aobjects\x12\x14\n" +
+	"\x05bytes\x18\x02 \x01(\x04R\x05bytes\x12\x18\n" +
+	"\adamaged\x18\x03 \x03(\tR\adamaged\x12\x16\n" +
+	"\x06losses\x18\x04 \x03(\tR\x06losses\x12 \n" +
+	"\vdirectories\x18\x05 \x01(\rR\vdirectories\x121\n" +
+	"\x14verified_directories\x18\x06 \x01(\rR\x13verifiedDirectories\x12&\n" +
+	"\x0fnext_page_token\x18\a \x01(\tR\rnextPageToken\"\x8d\x02\n" +
+	"\x0eRestoreRequest\x12\x16\n" +
+	"\x03url\x18\x01 \x01(\tB\x04\xa0\xb7\x18\x01R\x03url\x12\x16\n" +
 	"\x06topics\x18\x02 \x03(\tR\x06topics\x12\x17\n" +
 	"\atime_ms\x18\x03 \x01(\x03R\x06timeMs\x12\x16\n" +
 	"\x06rename\x18\x04 \x01(\tR\x06rename\x12\x17\n" +
 	"\ais_copy\x18\x05 \x01(\bR\x06isCopy\x12\x1d\n" +
 	"\n" +
 	"is_partial\x18\x06 \x01(\bR\tisPartial\x12#\n" +
-	"\rvalidate_only\x18\a \x01(\bR\fvalidateOnly\"z\n" +
+	"\rvalidate_only\x18\a \x01(\bR\fvalidateOnly\x12'\n" +
+	"\x0fexcluded_topics\x18\b \x03(\tR\x0eexcludedTopics\x12\x14\n" +
+	"\x05force\x18\t \x01(\bR\x05force\"\xa8\x01\n" +
 	"\x0fRestoreResponse\x12\x17\n" +
 	"\atime_ms\x18\x01 \x01(\x03R\x06timeMs\x12/\n" +
 	"\x06topics\x18\x02 \x03(\v2\x17.quipu.v1.RestoredTopicR\x06topics\x12\x1d\n" +
 	"\n" +
-	"takes_over\x18\x03 \x01(\bR\ttakesOver\"\xa3\x01\n" +
+	"takes_over\x18\x03 \x01(\bR\ttakesOver\x12\x16\n" +
+	"\x06losses\x18\x04 \x03(\tR\x06losses\x12\x14\n" +
+	"\x05notes\x18\x05 \x03(\tR\x05notes\"O\n" +
 	"\rRestoredTopic\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1e\n" +
 	"\n" +
 	"partitions\x18\x02 \x01(\rR\n" +
-	"partitions\x123\n" +
-	"\x15incomplete_partitions\x18\x03 \x01(\rR\x14incompletePartitions\x12)\n" +
-	"\x10empty_partitions\x18\x04 \x01(\rR\x0femptyPartitions\"\x16\n" +
+	"partitionsJ\x04\b\x03\x10\x04J\x04\b\x04\x10\x05\"\x16\n" +
 	"\x14CancelRestoreRequest\"8\n" +
 	"\x15CancelRestoreResponse\x12\x1f\n" +
 	"\vwas_running\x18\x01 \x01(\bR\n" +
@@ -848,10 +1147,11 @@ const file_quipu_v1_bucket_proto_rawDesc = "" +
 	"\x18BUCKET_STATE_UNSPECIFIED\x10\x00\x12\x17\n" +
 	"\x13BUCKET_STATE_ACTIVE\x10\x01\x12\x17\n" +
 	"\x13BUCKET_STATE_PAUSED\x10\x02\x12\x1a\n" +
-	"\x16BUCKET_STATE_READ_ONLY\x10\x032\xf3\x02\n" +
+	"\x16BUCKET_STATE_READ_ONLY\x10\x032\xcd\x03\n" +
 	"\rBucketService\x12O\n" +
 	"\tSetBucket\x12\x1a.quipu.v1.SetBucketRequest\x1a\x1b.quipu.v1.SetBucketResponse\"\t\x9a\xb7\x18\x02(\x01\x90\x02\x02\x12l\n" +
-	"\x0eDescribeBucket\x12\x1f.quipu.v1.DescribeBucketRequest\x1a .quipu.v1.DescribeBucketResponse\"\x17\x9a\xb7\x18\x100\x01:\fwith_details\x90\x02\x01\x12F\n" +
+	"\x0eDescribeBucket\x12\x1f.quipu.v1.DescribeBucketRequest\x1a .quipu.v1.DescribeBucketResponse\"\x17\x9a\xb7\x18\x100\x01:\fwith_details\x90\x02\x01\x12X\n" +
+	"\fVerifyBucket\x12\x1d.quipu.v1.VerifyBucketRequest\x1a\x1e.quipu.v1.VerifyBucketResponse\"\t\x9a\xb7\x18\x02(\x01\x90\x02\x01\x12F\n" +
 	"\aRestore\x12\x18.quipu.v1.RestoreRequest\x1a\x19.quipu.v1.RestoreResponse\"\x06\x9a\xb7\x18\x02(\x01\x12[\n" +
 	"\rCancelRestore\x12\x1e.quipu.v1.CancelRestoreRequest\x1a\x1f.quipu.v1.CancelRestoreResponse\"\t\x9a\xb7\x18\x02(\x01\x90\x02\x02B!\n" +
 	"\vio.quipu.v1P\x01Z\x10quipu/v1;quipuv1b\x06proto3"
@@ -869,40 +1169,46 @@ func file_quipu_v1_bucket_proto_rawDescGZIP() []byte {
 }
 
 var file_quipu_v1_bucket_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_quipu_v1_bucket_proto_msgTypes = make([]protoimpl.MessageInfo, 11)
+var file_quipu_v1_bucket_proto_msgTypes = make([]protoimpl.MessageInfo, 14)
 var file_quipu_v1_bucket_proto_goTypes = []any{
 	(BucketState)(0),               // 0: quipu.v1.BucketState
 	(*Bucket)(nil),                 // 1: quipu.v1.Bucket
-	(*RestoreProgress)(nil),        // 2: quipu.v1.RestoreProgress
-	(*SetBucketRequest)(nil),       // 3: quipu.v1.SetBucketRequest
-	(*SetBucketResponse)(nil),      // 4: quipu.v1.SetBucketResponse
-	(*DescribeBucketRequest)(nil),  // 5: quipu.v1.DescribeBucketRequest
-	(*DescribeBucketResponse)(nil), // 6: quipu.v1.DescribeBucketResponse
-	(*RestoreRequest)(nil),         // 7: quipu.v1.RestoreRequest
-	(*RestoreResponse)(nil),        // 8: quipu.v1.RestoreResponse
-	(*RestoredTopic)(nil),          // 9: quipu.v1.RestoredTopic
-	(*CancelRestoreRequest)(nil),   // 10: quipu.v1.CancelRestoreRequest
-	(*CancelRestoreResponse)(nil),  // 11: quipu.v1.CancelRestoreResponse
+	(*RestoreReport)(nil),          // 2: quipu.v1.RestoreReport
+	(*RestoreProgress)(nil),        // 3: quipu.v1.RestoreProgress
+	(*SetBucketRequest)(nil),       // 4: quipu.v1.SetBucketRequest
+	(*SetBucketResponse)(nil),      // 5: quipu.v1.SetBucketResponse
+	(*DescribeBucketRequest)(nil),  // 6: quipu.v1.DescribeBucketRequest
+	(*DescribeBucketResponse)(nil), // 7: quipu.v1.DescribeBucketResponse
+	(*VerifyBucketRequest)(nil),    // 8: quipu.v1.VerifyBucketRequest
+	(*VerifyBucketResponse)(nil),   // 9: quipu.v1.VerifyBucketResponse
+	(*RestoreRequest)(nil),         // 10: quipu.v1.RestoreRequest
+	(*RestoreResponse)(nil),        // 11: quipu.v1.RestoreResponse
+	(*RestoredTopic)(nil),          // 12: quipu.v1.RestoredTopic
+	(*CancelRestoreRequest)(nil),   // 13: quipu.v1.CancelRestoreRequest
+	(*CancelRestoreResponse)(nil),  // 14: quipu.v1.CancelRestoreResponse
 }
 var file_quipu_v1_bucket_proto_depIdxs = []int32{
 	0,  // 0: quipu.v1.Bucket.state:type_name -> quipu.v1.BucketState
-	2,  // 1: quipu.v1.Bucket.restore:type_name -> quipu.v1.RestoreProgress
-	1,  // 2: quipu.v1.SetBucketResponse.bucket:type_name -> quipu.v1.Bucket
-	1,  // 3: quipu.v1.DescribeBucketResponse.bucket:type_name -> quipu.v1.Bucket
-	9,  // 4: quipu.v1.RestoreResponse.topics:type_name -> quipu.v1.RestoredTopic
-	3,  // 5: quipu.v1.BucketService.SetBucket:input_type -> quipu.v1.SetBucketRequest
-	5,  // 6: quipu.v1.BucketService.DescribeBucket:input_type -> quipu.v1.DescribeBucketRequest
-	7,  // 7: quipu.v1.BucketService.Restore:input_type -> quipu.v1.RestoreRequest
-	10, // 8: quipu.v1.BucketService.CancelRestore:input_type -> quipu.v1.CancelRestoreRequest
-	4,  // 9: quipu.v1.BucketService.SetBucket:output_type -> quipu.v1.SetBucketResponse
-	6,  // 10: quipu.v1.BucketService.DescribeBucket:output_type -> quipu.v1.DescribeBucketResponse
-	8,  // 11: quipu.v1.BucketService.Restore:output_type -> quipu.v1.RestoreResponse
-	11, // 12: quipu.v1.BucketService.CancelRestore:output_type -> quipu.v1.CancelRestoreResponse
-	9,  // [9:13] is the sub-list for method output_type
-	5,  // [5:9] is the sub-list for method input_type
-	5,  // [5:5] is the sub-list for extension type_name
-	5,  // [5:5] is the sub-list for extension extendee
-	0,  // [0:5] is the sub-list for field type_name
+	3,  // 1: quipu.v1.Bucket.restore:type_name -> quipu.v1.RestoreProgress
+	2,  // 2: quipu.v1.Bucket.last_restore:type_name -> quipu.v1.RestoreReport
+	1,  // 3: quipu.v1.SetBucketResponse.bucket:type_name -> quipu.v1.Bucket
+	1,  // 4: quipu.v1.DescribeBucketResponse.bucket:type_name -> quipu.v1.Bucket
+	12, // 5: quipu.v1.RestoreResponse.topics:type_name -> quipu.v1.RestoredTopic
+	4,  // 6: quipu.v1.BucketService.SetBucket:input_type -> quipu.v1.SetBucketRequest
+	6,  // 7: quipu.v1.BucketService.DescribeBucket:input_type -> quipu.v1.DescribeBucketRequest
+	8,  // 8: quipu.v1.BucketService.VerifyBucket:input_type -> quipu.v1.VerifyBucketRequest
+	10, // 9: quipu.v1.BucketService.Restore:input_type -> quipu.v1.RestoreRequest
+	13, // 10: quipu.v1.BucketService.CancelRestore:input_type -> quipu.v1.CancelRestoreRequest
+	5,  // 11: quipu.v1.BucketService.SetBucket:output_type -> quipu.v1.SetBucketResponse
+	7,  // 12: quipu.v1.BucketService.DescribeBucket:output_type -> quipu.v1.DescribeBucketResponse
+	9,  // 13: quipu.v1.BucketService.VerifyBucket:output_type -> quipu.v1.VerifyBucketResponse
+	11, // 14: quipu.v1.BucketService.Restore:output_type -> quipu.v1.RestoreResponse
+	14, // 15: quipu.v1.BucketService.CancelRestore:output_type -> quipu.v1.CancelRestoreResponse
+	11, // [11:16] is the sub-list for method output_type
+	6,  // [6:11] is the sub-list for method input_type
+	6,  // [6:6] is the sub-list for extension type_name
+	6,  // [6:6] is the sub-list for extension extendee
+	0,  // [0:6] is the sub-list for field type_name
 }
 
 func init() { file_quipu_v1_bucket_proto_init() }
@@ -917,7 +1223,7 @@ func file_quipu_v1_bucket_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_quipu_v1_bucket_proto_rawDesc), len(file_quipu_v1_bucket_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   11,
+			NumMessages:   14,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -23,6 +23,7 @@ const _ = grpc.SupportPackageIsVersion9
 const (
 	BucketService_SetBucket_FullMethodName      = "/quipu.v1.BucketService/SetBucket"
 	BucketService_DescribeBucket_FullMethodName = "/quipu.v1.BucketService/DescribeBucket"
+	BucketService_VerifyBucket_FullMethodName   = "/quipu.v1.BucketService/VerifyBucket"
 	BucketService_Restore_FullMethodName        = "/quipu.v1.BucketService/Restore"
 	BucketService_CancelRestore_FullMethodName  = "/quipu.v1.BucketService/CancelRestore"
 )
@@ -37,8 +38,11 @@ type BucketServiceClient interface {
 	SetBucket(ctx context.Context, in *SetBucketRequest, opts ...grpc.CallOption) (*SetBucketResponse, error)
 	// Returns the settings of the bucket, and the progress of a restore.
 	DescribeBucket(ctx context.Context, in *DescribeBucketRequest, opts ...grpc.CallOption) (*DescribeBucketResponse, error)
+	// Reads a part of the backup, and verifies its checksums. Repeat the call with `next_page_token` until that is empty. The
+	// last response says what restores would lack. In their own bucket, the nodes then upload again what their disks have.
+	VerifyBucket(ctx context.Context, in *VerifyBucketRequest, opts ...grpc.CallOption) (*VerifyBucketResponse, error)
 	// Starts to restore topics as they were at some time. The cluster continues the restore by itself. A restore overwrites
-	// nothing.
+	// nothing. It replaces an earlier restore that is stuck with an error.
 	Restore(ctx context.Context, in *RestoreRequest, opts ...grpc.CallOption) (*RestoreResponse, error)
 	// Ends the restore in progress, and deletes its incomplete topics.
 	CancelRestore(ctx context.Context, in *CancelRestoreRequest, opts ...grpc.CallOption) (*CancelRestoreResponse, error)
@@ -66,6 +70,16 @@ func (c *bucketServiceClient) DescribeBucket(ctx context.Context, in *DescribeBu
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(DescribeBucketResponse)
 	err := c.cc.Invoke(ctx, BucketService_DescribeBucket_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *bucketServiceClient) VerifyBucket(ctx context.Context, in *VerifyBucketRequest, opts ...grpc.CallOption) (*VerifyBucketResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(VerifyBucketResponse)
+	err := c.cc.Invoke(ctx, BucketService_VerifyBucket_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -102,8 +116,11 @@ type BucketServiceServer interface {
 	SetBucket(context.Context, *SetBucketRequest) (*SetBucketResponse, error)
 	// Returns the settings of the bucket, and the progress of a restore.
 	DescribeBucket(context.Context, *DescribeBucketRequest) (*DescribeBucketResponse, error)
+	// Reads a part of the backup, and verifies its checksums. Repeat the call with `next_page_token` until that is empty. The
+	// last response says what restores would lack. In their own bucket, the nodes then upload again what their disks have.
+	VerifyBucket(context.Context, *VerifyBucketRequest) (*VerifyBucketResponse, error)
 	// Starts to restore topics as they were at some time. The cluster continues the restore by itself. A restore overwrites
-	// nothing.
+	// nothing. It replaces an earlier restore that is stuck with an error.
 	Restore(context.Context, *RestoreRequest) (*RestoreResponse, error)
 	// Ends the restore in progress, and deletes its incomplete topics.
 	CancelRestore(context.Context, *CancelRestoreRequest) (*CancelRestoreResponse, error)
@@ -122,6 +139,9 @@ func (UnimplementedBucketServiceServer) SetBucket(context.Context, *SetBucketReq
 }
 func (UnimplementedBucketServiceServer) DescribeBucket(context.Context, *DescribeBucketRequest) (*DescribeBucketResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method DescribeBucket not implemented")
+}
+func (UnimplementedBucketServiceServer) VerifyBucket(context.Context, *VerifyBucketRequest) (*VerifyBucketResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method VerifyBucket not implemented")
 }
 func (UnimplementedBucketServiceServer) Restore(context.Context, *RestoreRequest) (*RestoreResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Restore not implemented")
@@ -186,6 +206,24 @@ func _BucketService_DescribeBucket_Handler(srv interface{}, ctx context.Context,
 	return interceptor(ctx, in, info, handler)
 }
 
+func _BucketService_VerifyBucket_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(VerifyBucketRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(BucketServiceServer).VerifyBucket(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: BucketService_VerifyBucket_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(BucketServiceServer).VerifyBucket(ctx, req.(*VerifyBucketRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _BucketService_Restore_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(RestoreRequest)
 	if err := dec(in); err != nil {
@@ -236,6 +274,10 @@ var BucketService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "DescribeBucket",
 			Handler:    _BucketService_DescribeBucket_Handler,
+		},
+		{
+			MethodName: "VerifyBucket",
+			Handler:    _BucketService_VerifyBucket_Handler,
 		},
 		{
 			MethodName: "Restore",

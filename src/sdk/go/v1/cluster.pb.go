@@ -893,10 +893,8 @@ type DescribeNodeResponse struct {
 	CertificateExpiresMs int64 `protobuf:"varint,20,opt,name=certificate_expires_ms,json=certificateExpiresMs,proto3" json:"certificate_expires_ms,omitempty"`
 	// Partitions that keep all records although they should be compacted by key, at most 100.
 	UncompactedPartitions []*UncompactedPartition `protobuf:"bytes,21,rep,name=uncompacted_partitions,json=uncompactedPartitions,proto3" json:"uncompacted_partitions,omitempty"`
-	// The reason why the node cannot fetch the keys of the OpenID Connect issuer. Empty if it can.
-	OidcError string `protobuf:"bytes,22,opt,name=oidc_error,json=oidcError,proto3" json:"oidc_error,omitempty"`
-	// The reason why the node cannot upload to the bucket. Empty if it can, or if the cluster has no bucket.
-	BucketError   string `protobuf:"bytes,23,opt,name=bucket_error,json=bucketError,proto3" json:"bucket_error,omitempty"`
+	// Background tasks that have failed for at least a second, at most 1,000. FindProblems reports a failure after ten seconds.
+	TaskFailures  []*TaskFailure `protobuf:"bytes,24,rep,name=task_failures,json=taskFailures,proto3" json:"task_failures,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1078,18 +1076,93 @@ func (x *DescribeNodeResponse) GetUncompactedPartitions() []*UncompactedPartitio
 	return nil
 }
 
-func (x *DescribeNodeResponse) GetOidcError() string {
+func (x *DescribeNodeResponse) GetTaskFailures() []*TaskFailure {
 	if x != nil {
-		return x.OidcError
+		return x.TaskFailures
+	}
+	return nil
+}
+
+// A failure of a background task. The node keeps trying.
+type TaskFailure struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The name of the task, such as `retention`.
+	Task string `protobuf:"bytes,1,opt,name=task,proto3" json:"task,omitempty"`
+	// The partition, group or link for which the task fails, such as `orders/3`. Empty if the task fails as a whole.
+	Subject string `protobuf:"bytes,2,opt,name=subject,proto3" json:"subject,omitempty"`
+	// The last error.
+	Error string `protobuf:"bytes,3,opt,name=error,proto3" json:"error,omitempty"`
+	// The consequence of the failure.
+	Effect string `protobuf:"bytes,4,opt,name=effect,proto3" json:"effect,omitempty"`
+	// The time for which the task has failed.
+	DurationMs    uint64 `protobuf:"varint,5,opt,name=duration_ms,json=durationMs,proto3" json:"duration_ms,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *TaskFailure) Reset() {
+	*x = TaskFailure{}
+	mi := &file_quipu_v1_cluster_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TaskFailure) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TaskFailure) ProtoMessage() {}
+
+func (x *TaskFailure) ProtoReflect() protoreflect.Message {
+	mi := &file_quipu_v1_cluster_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TaskFailure.ProtoReflect.Descriptor instead.
+func (*TaskFailure) Descriptor() ([]byte, []int) {
+	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{9}
+}
+
+func (x *TaskFailure) GetTask() string {
+	if x != nil {
+		return x.Task
 	}
 	return ""
 }
 
-func (x *DescribeNodeResponse) GetBucketError() string {
+func (x *TaskFailure) GetSubject() string {
 	if x != nil {
-		return x.BucketError
+		return x.Subject
 	}
 	return ""
+}
+
+func (x *TaskFailure) GetError() string {
+	if x != nil {
+		return x.Error
+	}
+	return ""
+}
+
+func (x *TaskFailure) GetEffect() string {
+	if x != nil {
+		return x.Effect
+	}
+	return ""
+}
+
+func (x *TaskFailure) GetDurationMs() uint64 {
+	if x != nil {
+		return x.DurationMs
+	}
+	return 0
 }
 
 // A partition that cannot be compacted by key.
@@ -1107,7 +1180,7 @@ type UncompactedPartition struct {
 
 func (x *UncompactedPartition) Reset() {
 	*x = UncompactedPartition{}
-	mi := &file_quipu_v1_cluster_proto_msgTypes[9]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1119,7 +1192,7 @@ func (x *UncompactedPartition) String() string {
 func (*UncompactedPartition) ProtoMessage() {}
 
 func (x *UncompactedPartition) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_cluster_proto_msgTypes[9]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1132,7 +1205,7 @@ func (x *UncompactedPartition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UncompactedPartition.ProtoReflect.Descriptor instead.
 func (*UncompactedPartition) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{9}
+	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *UncompactedPartition) GetTopic() string {
@@ -1176,7 +1249,7 @@ type RefusedCall struct {
 
 func (x *RefusedCall) Reset() {
 	*x = RefusedCall{}
-	mi := &file_quipu_v1_cluster_proto_msgTypes[10]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1188,7 +1261,7 @@ func (x *RefusedCall) String() string {
 func (*RefusedCall) ProtoMessage() {}
 
 func (x *RefusedCall) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_cluster_proto_msgTypes[10]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1201,7 +1274,7 @@ func (x *RefusedCall) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RefusedCall.ProtoReflect.Descriptor instead.
 func (*RefusedCall) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{10}
+	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *RefusedCall) GetClient() string {
@@ -1248,7 +1321,7 @@ type FindProblemsRequest struct {
 
 func (x *FindProblemsRequest) Reset() {
 	*x = FindProblemsRequest{}
-	mi := &file_quipu_v1_cluster_proto_msgTypes[11]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1260,7 +1333,7 @@ func (x *FindProblemsRequest) String() string {
 func (*FindProblemsRequest) ProtoMessage() {}
 
 func (x *FindProblemsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_cluster_proto_msgTypes[11]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1273,7 +1346,7 @@ func (x *FindProblemsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FindProblemsRequest.ProtoReflect.Descriptor instead.
 func (*FindProblemsRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{11}
+	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{12}
 }
 
 // A fault, or a state that an operator should know.
@@ -1293,7 +1366,7 @@ type Finding struct {
 
 func (x *Finding) Reset() {
 	*x = Finding{}
-	mi := &file_quipu_v1_cluster_proto_msgTypes[12]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1305,7 +1378,7 @@ func (x *Finding) String() string {
 func (*Finding) ProtoMessage() {}
 
 func (x *Finding) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_cluster_proto_msgTypes[12]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1318,7 +1391,7 @@ func (x *Finding) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Finding.ProtoReflect.Descriptor instead.
 func (*Finding) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{12}
+	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *Finding) GetIsProblem() bool {
@@ -1364,7 +1437,7 @@ type FindProblemsResponse struct {
 
 func (x *FindProblemsResponse) Reset() {
 	*x = FindProblemsResponse{}
-	mi := &file_quipu_v1_cluster_proto_msgTypes[13]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1376,7 +1449,7 @@ func (x *FindProblemsResponse) String() string {
 func (*FindProblemsResponse) ProtoMessage() {}
 
 func (x *FindProblemsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_cluster_proto_msgTypes[13]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1389,7 +1462,7 @@ func (x *FindProblemsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FindProblemsResponse.ProtoReflect.Descriptor instead.
 func (*FindProblemsResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{13}
+	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *FindProblemsResponse) GetOk() bool {
@@ -1429,7 +1502,7 @@ type GetMetricsRequest struct {
 
 func (x *GetMetricsRequest) Reset() {
 	*x = GetMetricsRequest{}
-	mi := &file_quipu_v1_cluster_proto_msgTypes[14]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1441,7 +1514,7 @@ func (x *GetMetricsRequest) String() string {
 func (*GetMetricsRequest) ProtoMessage() {}
 
 func (x *GetMetricsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_cluster_proto_msgTypes[14]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1454,7 +1527,7 @@ func (x *GetMetricsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetMetricsRequest.ProtoReflect.Descriptor instead.
 func (*GetMetricsRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{14}
+	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *GetMetricsRequest) GetNodeId() uint64 {
@@ -1495,7 +1568,7 @@ type LoadSample struct {
 
 func (x *LoadSample) Reset() {
 	*x = LoadSample{}
-	mi := &file_quipu_v1_cluster_proto_msgTypes[15]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1507,7 +1580,7 @@ func (x *LoadSample) String() string {
 func (*LoadSample) ProtoMessage() {}
 
 func (x *LoadSample) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_cluster_proto_msgTypes[15]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1520,7 +1593,7 @@ func (x *LoadSample) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LoadSample.ProtoReflect.Descriptor instead.
 func (*LoadSample) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{15}
+	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *LoadSample) GetAgeMs() uint64 {
@@ -1564,7 +1637,7 @@ type GetMetricsResponse struct {
 
 func (x *GetMetricsResponse) Reset() {
 	*x = GetMetricsResponse{}
-	mi := &file_quipu_v1_cluster_proto_msgTypes[16]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1576,7 +1649,7 @@ func (x *GetMetricsResponse) String() string {
 func (*GetMetricsResponse) ProtoMessage() {}
 
 func (x *GetMetricsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_cluster_proto_msgTypes[16]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1589,7 +1662,7 @@ func (x *GetMetricsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetMetricsResponse.ProtoReflect.Descriptor instead.
 func (*GetMetricsResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{16}
+	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *GetMetricsResponse) GetText() string {
@@ -1619,7 +1692,7 @@ type GetTopologyRequest struct {
 
 func (x *GetTopologyRequest) Reset() {
 	*x = GetTopologyRequest{}
-	mi := &file_quipu_v1_cluster_proto_msgTypes[17]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1631,7 +1704,7 @@ func (x *GetTopologyRequest) String() string {
 func (*GetTopologyRequest) ProtoMessage() {}
 
 func (x *GetTopologyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_cluster_proto_msgTypes[17]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1644,7 +1717,7 @@ func (x *GetTopologyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetTopologyRequest.ProtoReflect.Descriptor instead.
 func (*GetTopologyRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{17}
+	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *GetTopologyRequest) GetTopics() []string {
@@ -1678,7 +1751,7 @@ type PartitionLeader struct {
 
 func (x *PartitionLeader) Reset() {
 	*x = PartitionLeader{}
-	mi := &file_quipu_v1_cluster_proto_msgTypes[18]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1690,7 +1763,7 @@ func (x *PartitionLeader) String() string {
 func (*PartitionLeader) ProtoMessage() {}
 
 func (x *PartitionLeader) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_cluster_proto_msgTypes[18]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1703,7 +1776,7 @@ func (x *PartitionLeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PartitionLeader.ProtoReflect.Descriptor instead.
 func (*PartitionLeader) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{18}
+	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *PartitionLeader) GetPartition() uint32 {
@@ -1751,7 +1824,7 @@ type TopicTopology struct {
 
 func (x *TopicTopology) Reset() {
 	*x = TopicTopology{}
-	mi := &file_quipu_v1_cluster_proto_msgTypes[19]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1763,7 +1836,7 @@ func (x *TopicTopology) String() string {
 func (*TopicTopology) ProtoMessage() {}
 
 func (x *TopicTopology) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_cluster_proto_msgTypes[19]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1776,7 +1849,7 @@ func (x *TopicTopology) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopicTopology.ProtoReflect.Descriptor instead.
 func (*TopicTopology) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{19}
+	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *TopicTopology) GetName() string {
@@ -1825,7 +1898,7 @@ type GetTopologyResponse struct {
 
 func (x *GetTopologyResponse) Reset() {
 	*x = GetTopologyResponse{}
-	mi := &file_quipu_v1_cluster_proto_msgTypes[20]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1837,7 +1910,7 @@ func (x *GetTopologyResponse) String() string {
 func (*GetTopologyResponse) ProtoMessage() {}
 
 func (x *GetTopologyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_cluster_proto_msgTypes[20]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1850,7 +1923,7 @@ func (x *GetTopologyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetTopologyResponse.ProtoReflect.Descriptor instead.
 func (*GetTopologyResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{20}
+	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *GetTopologyResponse) GetNodes() []*Node {
@@ -1892,7 +1965,7 @@ type DrainNodeRequest struct {
 
 func (x *DrainNodeRequest) Reset() {
 	*x = DrainNodeRequest{}
-	mi := &file_quipu_v1_cluster_proto_msgTypes[21]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1904,7 +1977,7 @@ func (x *DrainNodeRequest) String() string {
 func (*DrainNodeRequest) ProtoMessage() {}
 
 func (x *DrainNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_cluster_proto_msgTypes[21]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1917,7 +1990,7 @@ func (x *DrainNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainNodeRequest.ProtoReflect.Descriptor instead.
 func (*DrainNodeRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{21}
+	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *DrainNodeRequest) GetNodeId() uint64 {
@@ -1938,7 +2011,7 @@ type DrainNodeResponse struct {
 
 func (x *DrainNodeResponse) Reset() {
 	*x = DrainNodeResponse{}
-	mi := &file_quipu_v1_cluster_proto_msgTypes[22]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1950,7 +2023,7 @@ func (x *DrainNodeResponse) String() string {
 func (*DrainNodeResponse) ProtoMessage() {}
 
 func (x *DrainNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_cluster_proto_msgTypes[22]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1963,7 +2036,7 @@ func (x *DrainNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainNodeResponse.ProtoReflect.Descriptor instead.
 func (*DrainNodeResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{22}
+	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *DrainNodeResponse) GetNode() *Node {
@@ -1984,7 +2057,7 @@ type UndrainNodeRequest struct {
 
 func (x *UndrainNodeRequest) Reset() {
 	*x = UndrainNodeRequest{}
-	mi := &file_quipu_v1_cluster_proto_msgTypes[23]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1996,7 +2069,7 @@ func (x *UndrainNodeRequest) String() string {
 func (*UndrainNodeRequest) ProtoMessage() {}
 
 func (x *UndrainNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_cluster_proto_msgTypes[23]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2009,7 +2082,7 @@ func (x *UndrainNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UndrainNodeRequest.ProtoReflect.Descriptor instead.
 func (*UndrainNodeRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{23}
+	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *UndrainNodeRequest) GetNodeId() uint64 {
@@ -2030,7 +2103,7 @@ type UndrainNodeResponse struct {
 
 func (x *UndrainNodeResponse) Reset() {
 	*x = UndrainNodeResponse{}
-	mi := &file_quipu_v1_cluster_proto_msgTypes[24]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2042,7 +2115,7 @@ func (x *UndrainNodeResponse) String() string {
 func (*UndrainNodeResponse) ProtoMessage() {}
 
 func (x *UndrainNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_cluster_proto_msgTypes[24]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2055,7 +2128,7 @@ func (x *UndrainNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UndrainNodeResponse.ProtoReflect.Descriptor instead.
 func (*UndrainNodeResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{24}
+	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *UndrainNodeResponse) GetNode() *Node {
@@ -2080,7 +2153,7 @@ type MovePartitionRequest struct {
 
 func (x *MovePartitionRequest) Reset() {
 	*x = MovePartitionRequest{}
-	mi := &file_quipu_v1_cluster_proto_msgTypes[25]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2092,7 +2165,7 @@ func (x *MovePartitionRequest) String() string {
 func (*MovePartitionRequest) ProtoMessage() {}
 
 func (x *MovePartitionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_cluster_proto_msgTypes[25]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2105,7 +2178,7 @@ func (x *MovePartitionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MovePartitionRequest.ProtoReflect.Descriptor instead.
 func (*MovePartitionRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{25}
+	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *MovePartitionRequest) GetTopic() string {
@@ -2138,7 +2211,7 @@ type MovePartitionResponse struct {
 
 func (x *MovePartitionResponse) Reset() {
 	*x = MovePartitionResponse{}
-	mi := &file_quipu_v1_cluster_proto_msgTypes[26]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2150,7 +2223,7 @@ func (x *MovePartitionResponse) String() string {
 func (*MovePartitionResponse) ProtoMessage() {}
 
 func (x *MovePartitionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_cluster_proto_msgTypes[26]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2163,7 +2236,7 @@ func (x *MovePartitionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MovePartitionResponse.ProtoReflect.Descriptor instead.
 func (*MovePartitionResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{26}
+	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{27}
 }
 
 // Request of TransferLeadership.
@@ -2181,7 +2254,7 @@ type TransferLeadershipRequest struct {
 
 func (x *TransferLeadershipRequest) Reset() {
 	*x = TransferLeadershipRequest{}
-	mi := &file_quipu_v1_cluster_proto_msgTypes[27]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2193,7 +2266,7 @@ func (x *TransferLeadershipRequest) String() string {
 func (*TransferLeadershipRequest) ProtoMessage() {}
 
 func (x *TransferLeadershipRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_cluster_proto_msgTypes[27]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2206,7 +2279,7 @@ func (x *TransferLeadershipRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeadershipRequest.ProtoReflect.Descriptor instead.
 func (*TransferLeadershipRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{27}
+	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *TransferLeadershipRequest) GetTopic() string {
@@ -2241,7 +2314,7 @@ type TransferLeadershipResponse struct {
 
 func (x *TransferLeadershipResponse) Reset() {
 	*x = TransferLeadershipResponse{}
-	mi := &file_quipu_v1_cluster_proto_msgTypes[28]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2253,7 +2326,7 @@ func (x *TransferLeadershipResponse) String() string {
 func (*TransferLeadershipResponse) ProtoMessage() {}
 
 func (x *TransferLeadershipResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_cluster_proto_msgTypes[28]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2266,7 +2339,7 @@ func (x *TransferLeadershipResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeadershipResponse.ProtoReflect.Descriptor instead.
 func (*TransferLeadershipResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{28}
+	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *TransferLeadershipResponse) GetLeaderEpoch() uint64 {
@@ -2290,7 +2363,7 @@ type DecommissionNodeRequest struct {
 
 func (x *DecommissionNodeRequest) Reset() {
 	*x = DecommissionNodeRequest{}
-	mi := &file_quipu_v1_cluster_proto_msgTypes[29]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2302,7 +2375,7 @@ func (x *DecommissionNodeRequest) String() string {
 func (*DecommissionNodeRequest) ProtoMessage() {}
 
 func (x *DecommissionNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_cluster_proto_msgTypes[29]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2315,7 +2388,7 @@ func (x *DecommissionNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DecommissionNodeRequest.ProtoReflect.Descriptor instead.
 func (*DecommissionNodeRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{29}
+	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *DecommissionNodeRequest) GetNodeId() uint64 {
@@ -2343,7 +2416,7 @@ type DecommissionNodeResponse struct {
 
 func (x *DecommissionNodeResponse) Reset() {
 	*x = DecommissionNodeResponse{}
-	mi := &file_quipu_v1_cluster_proto_msgTypes[30]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2355,7 +2428,7 @@ func (x *DecommissionNodeResponse) String() string {
 func (*DecommissionNodeResponse) ProtoMessage() {}
 
 func (x *DecommissionNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_cluster_proto_msgTypes[30]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2368,7 +2441,7 @@ func (x *DecommissionNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DecommissionNodeResponse.ProtoReflect.Descriptor instead.
 func (*DecommissionNodeResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{30}
+	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *DecommissionNodeResponse) GetReplicasRemaining() uint32 {
@@ -2391,7 +2464,7 @@ type RecoverMetadataRequest struct {
 
 func (x *RecoverMetadataRequest) Reset() {
 	*x = RecoverMetadataRequest{}
-	mi := &file_quipu_v1_cluster_proto_msgTypes[31]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2403,7 +2476,7 @@ func (x *RecoverMetadataRequest) String() string {
 func (*RecoverMetadataRequest) ProtoMessage() {}
 
 func (x *RecoverMetadataRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_cluster_proto_msgTypes[31]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2416,7 +2489,7 @@ func (x *RecoverMetadataRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecoverMetadataRequest.ProtoReflect.Descriptor instead.
 func (*RecoverMetadataRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{31}
+	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *RecoverMetadataRequest) GetNodeId() uint64 {
@@ -2449,7 +2522,7 @@ type MetadataCopy struct {
 
 func (x *MetadataCopy) Reset() {
 	*x = MetadataCopy{}
-	mi := &file_quipu_v1_cluster_proto_msgTypes[32]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2461,7 +2534,7 @@ func (x *MetadataCopy) String() string {
 func (*MetadataCopy) ProtoMessage() {}
 
 func (x *MetadataCopy) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_cluster_proto_msgTypes[32]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2474,7 +2547,7 @@ func (x *MetadataCopy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetadataCopy.ProtoReflect.Descriptor instead.
 func (*MetadataCopy) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{32}
+	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *MetadataCopy) GetNodeId() uint64 {
@@ -2513,7 +2586,7 @@ type RecoverMetadataResponse struct {
 
 func (x *RecoverMetadataResponse) Reset() {
 	*x = RecoverMetadataResponse{}
-	mi := &file_quipu_v1_cluster_proto_msgTypes[33]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2525,7 +2598,7 @@ func (x *RecoverMetadataResponse) String() string {
 func (*RecoverMetadataResponse) ProtoMessage() {}
 
 func (x *RecoverMetadataResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_cluster_proto_msgTypes[33]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2538,7 +2611,7 @@ func (x *RecoverMetadataResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecoverMetadataResponse.ProtoReflect.Descriptor instead.
 func (*RecoverMetadataResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{33}
+	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *RecoverMetadataResponse) GetCopies() []*MetadataCopy {
@@ -2576,7 +2649,7 @@ type RebalanceRequest struct {
 
 func (x *RebalanceRequest) Reset() {
 	*x = RebalanceRequest{}
-	mi := &file_quipu_v1_cluster_proto_msgTypes[34]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2588,7 +2661,7 @@ func (x *RebalanceRequest) String() string {
 func (*RebalanceRequest) ProtoMessage() {}
 
 func (x *RebalanceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_cluster_proto_msgTypes[34]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2601,7 +2674,7 @@ func (x *RebalanceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RebalanceRequest.ProtoReflect.Descriptor instead.
 func (*RebalanceRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{34}
+	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *RebalanceRequest) GetAction() RebalanceAction {
@@ -2635,7 +2708,7 @@ type ReplicaMove struct {
 
 func (x *ReplicaMove) Reset() {
 	*x = ReplicaMove{}
-	mi := &file_quipu_v1_cluster_proto_msgTypes[35]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2647,7 +2720,7 @@ func (x *ReplicaMove) String() string {
 func (*ReplicaMove) ProtoMessage() {}
 
 func (x *ReplicaMove) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_cluster_proto_msgTypes[35]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2660,7 +2733,7 @@ func (x *ReplicaMove) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplicaMove.ProtoReflect.Descriptor instead.
 func (*ReplicaMove) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{35}
+	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *ReplicaMove) GetTopic() string {
@@ -2708,7 +2781,7 @@ type RebalanceResponse struct {
 
 func (x *RebalanceResponse) Reset() {
 	*x = RebalanceResponse{}
-	mi := &file_quipu_v1_cluster_proto_msgTypes[36]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2720,7 +2793,7 @@ func (x *RebalanceResponse) String() string {
 func (*RebalanceResponse) ProtoMessage() {}
 
 func (x *RebalanceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_cluster_proto_msgTypes[36]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2733,7 +2806,7 @@ func (x *RebalanceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RebalanceResponse.ProtoReflect.Descriptor instead.
 func (*RebalanceResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{36}
+	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *RebalanceResponse) GetMoves() []*ReplicaMove {
@@ -2773,7 +2846,7 @@ type FinalizeUpgradeRequest struct {
 
 func (x *FinalizeUpgradeRequest) Reset() {
 	*x = FinalizeUpgradeRequest{}
-	mi := &file_quipu_v1_cluster_proto_msgTypes[37]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2785,7 +2858,7 @@ func (x *FinalizeUpgradeRequest) String() string {
 func (*FinalizeUpgradeRequest) ProtoMessage() {}
 
 func (x *FinalizeUpgradeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_cluster_proto_msgTypes[37]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2798,7 +2871,7 @@ func (x *FinalizeUpgradeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FinalizeUpgradeRequest.ProtoReflect.Descriptor instead.
 func (*FinalizeUpgradeRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{37}
+	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{38}
 }
 
 // Response of FinalizeUpgrade.
@@ -2810,7 +2883,7 @@ type FinalizeUpgradeResponse struct {
 
 func (x *FinalizeUpgradeResponse) Reset() {
 	*x = FinalizeUpgradeResponse{}
-	mi := &file_quipu_v1_cluster_proto_msgTypes[38]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2822,7 +2895,7 @@ func (x *FinalizeUpgradeResponse) String() string {
 func (*FinalizeUpgradeResponse) ProtoMessage() {}
 
 func (x *FinalizeUpgradeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_cluster_proto_msgTypes[38]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2835,7 +2908,7 @@ func (x *FinalizeUpgradeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FinalizeUpgradeResponse.ProtoReflect.Descriptor instead.
 func (*FinalizeUpgradeResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{38}
+	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{39}
 }
 
 var File_quipu_v1_cluster_proto protoreflect.FileDescriptor
@@ -2892,7 +2965,7 @@ const file_quipu_v1_cluster_proto_rawDesc = "" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
 	"\x05topic\x18\x02 \x01(\tR\x05topic\x12\x1c\n" +
 	"\tpartition\x18\x03 \x01(\rR\tpartition\x12>\n" +
-	"\x0fmissing_records\x18\x04 \x01(\v2\x15.quipu.v1.OffsetRangeR\x0emissingRecords\"\xf6\b\n" +
+	"\x0fmissing_records\x18\x04 \x01(\v2\x15.quipu.v1.OffsetRangeR\x0emissingRecords\"\xfc\b\n" +
 	"\x14DescribeNodeResponse\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\tR\aversion\x12\x19\n" +
@@ -2918,13 +2991,18 @@ const file_quipu_v1_cluster_proto_rawDesc = "" +
 	"\rrefused_calls\x18\x12 \x03(\v2\x15.quipu.v1.RefusedCallR\frefusedCalls\x12\x1b\n" +
 	"\ttls_error\x18\x13 \x01(\tR\btlsError\x124\n" +
 	"\x16certificate_expires_ms\x18\x14 \x01(\x03R\x14certificateExpiresMs\x12U\n" +
-	"\x16uncompacted_partitions\x18\x15 \x03(\v2\x1e.quipu.v1.UncompactedPartitionR\x15uncompactedPartitions\x12\x1d\n" +
-	"\n" +
-	"oidc_error\x18\x16 \x01(\tR\toidcError\x12!\n" +
-	"\fbucket_error\x18\x17 \x01(\tR\vbucketError\x1aQ\n" +
+	"\x16uncompacted_partitions\x18\x15 \x03(\v2\x1e.quipu.v1.UncompactedPartitionR\x15uncompactedPartitions\x12:\n" +
+	"\rtask_failures\x18\x18 \x03(\v2\x15.quipu.v1.TaskFailureR\ftaskFailures\x1aQ\n" +
 	"\x10SilentNodesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\x04R\x03key\x12'\n" +
-	"\x05value\x18\x02 \x01(\v2\x11.quipu.v1.SilenceR\x05value:\x028\x01\"b\n" +
+	"\x05value\x18\x02 \x01(\v2\x11.quipu.v1.SilenceR\x05value:\x028\x01J\x04\b\x16\x10\x17J\x04\b\x17\x10\x18\"\x8a\x01\n" +
+	"\vTaskFailure\x12\x12\n" +
+	"\x04task\x18\x01 \x01(\tR\x04task\x12\x18\n" +
+	"\asubject\x18\x02 \x01(\tR\asubject\x12\x14\n" +
+	"\x05error\x18\x03 \x01(\tR\x05error\x12\x16\n" +
+	"\x06effect\x18\x04 \x01(\tR\x06effect\x12\x1f\n" +
+	"\vduration_ms\x18\x05 \x01(\x04R\n" +
+	"durationMs\"b\n" +
 	"\x14UncompactedPartition\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x1c\n" +
 	"\tpartition\x18\x02 \x01(\rR\tpartition\x12\x16\n" +
@@ -3084,7 +3162,7 @@ func file_quipu_v1_cluster_proto_rawDescGZIP() []byte {
 }
 
 var file_quipu_v1_cluster_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_quipu_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 40)
+var file_quipu_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 41)
 var file_quipu_v1_cluster_proto_goTypes = []any{
 	(NodeState)(0),                     // 0: quipu.v1.NodeState
 	(SilenceCause)(0),                  // 1: quipu.v1.SilenceCause
@@ -3098,39 +3176,40 @@ var file_quipu_v1_cluster_proto_goTypes = []any{
 	(*StoppedReplica)(nil),             // 9: quipu.v1.StoppedReplica
 	(*QuarantinedLog)(nil),             // 10: quipu.v1.QuarantinedLog
 	(*DescribeNodeResponse)(nil),       // 11: quipu.v1.DescribeNodeResponse
-	(*UncompactedPartition)(nil),       // 12: quipu.v1.UncompactedPartition
-	(*RefusedCall)(nil),                // 13: quipu.v1.RefusedCall
-	(*FindProblemsRequest)(nil),        // 14: quipu.v1.FindProblemsRequest
-	(*Finding)(nil),                    // 15: quipu.v1.Finding
-	(*FindProblemsResponse)(nil),       // 16: quipu.v1.FindProblemsResponse
-	(*GetMetricsRequest)(nil),          // 17: quipu.v1.GetMetricsRequest
-	(*LoadSample)(nil),                 // 18: quipu.v1.LoadSample
-	(*GetMetricsResponse)(nil),         // 19: quipu.v1.GetMetricsResponse
-	(*GetTopologyRequest)(nil),         // 20: quipu.v1.GetTopologyRequest
-	(*PartitionLeader)(nil),            // 21: quipu.v1.PartitionLeader
-	(*TopicTopology)(nil),              // 22: quipu.v1.TopicTopology
-	(*GetTopologyResponse)(nil),        // 23: quipu.v1.GetTopologyResponse
-	(*DrainNodeRequest)(nil),           // 24: quipu.v1.DrainNodeRequest
-	(*DrainNodeResponse)(nil),          // 25: quipu.v1.DrainNodeResponse
-	(*UndrainNodeRequest)(nil),         // 26: quipu.v1.UndrainNodeRequest
-	(*UndrainNodeResponse)(nil),        // 27: quipu.v1.UndrainNodeResponse
-	(*MovePartitionRequest)(nil),       // 28: quipu.v1.MovePartitionRequest
-	(*MovePartitionResponse)(nil),      // 29: quipu.v1.MovePartitionResponse
-	(*TransferLeadershipRequest)(nil),  // 30: quipu.v1.TransferLeadershipRequest
-	(*TransferLeadershipResponse)(nil), // 31: quipu.v1.TransferLeadershipResponse
-	(*DecommissionNodeRequest)(nil),    // 32: quipu.v1.DecommissionNodeRequest
-	(*DecommissionNodeResponse)(nil),   // 33: quipu.v1.DecommissionNodeResponse
-	(*RecoverMetadataRequest)(nil),     // 34: quipu.v1.RecoverMetadataRequest
-	(*MetadataCopy)(nil),               // 35: quipu.v1.MetadataCopy
-	(*RecoverMetadataResponse)(nil),    // 36: quipu.v1.RecoverMetadataResponse
-	(*RebalanceRequest)(nil),           // 37: quipu.v1.RebalanceRequest
-	(*ReplicaMove)(nil),                // 38: quipu.v1.ReplicaMove
-	(*RebalanceResponse)(nil),          // 39: quipu.v1.RebalanceResponse
-	(*FinalizeUpgradeRequest)(nil),     // 40: quipu.v1.FinalizeUpgradeRequest
-	(*FinalizeUpgradeResponse)(nil),    // 41: quipu.v1.FinalizeUpgradeResponse
-	nil,                                // 42: quipu.v1.DescribeNodeResponse.SilentNodesEntry
-	(*OffsetRange)(nil),                // 43: quipu.v1.OffsetRange
-	(*ErrorDetail)(nil),                // 44: quipu.v1.ErrorDetail
+	(*TaskFailure)(nil),                // 12: quipu.v1.TaskFailure
+	(*UncompactedPartition)(nil),       // 13: quipu.v1.UncompactedPartition
+	(*RefusedCall)(nil),                // 14: quipu.v1.RefusedCall
+	(*FindProblemsRequest)(nil),        // 15: quipu.v1.FindProblemsRequest
+	(*Finding)(nil),                    // 16: quipu.v1.Finding
+	(*FindProblemsResponse)(nil),       // 17: quipu.v1.FindProblemsResponse
+	(*GetMetricsRequest)(nil),          // 18: quipu.v1.GetMetricsRequest
+	(*LoadSample)(nil),                 // 19: quipu.v1.LoadSample
+	(*GetMetricsResponse)(nil),         // 20: quipu.v1.GetMetricsResponse
+	(*GetTopologyRequest)(nil),         // 21: quipu.v1.GetTopologyRequest
+	(*PartitionLeader)(nil),            // 22: quipu.v1.PartitionLeader
+	(*TopicTopology)(nil),              // 23: quipu.v1.TopicTopology
+	(*GetTopologyResponse)(nil),        // 24: quipu.v1.GetTopologyResponse
+	(*DrainNodeRequest)(nil),           // 25: quipu.v1.DrainNodeRequest
+	(*DrainNodeResponse)(nil),          // 26: quipu.v1.DrainNodeResponse
+	(*UndrainNodeRequest)(nil),         // 27: quipu.v1.UndrainNodeRequest
+	(*UndrainNodeResponse)(nil),        // 28: quipu.v1.UndrainNodeResponse
+	(*MovePartitionRequest)(nil),       // 29: quipu.v1.MovePartitionRequest
+	(*MovePartitionResponse)(nil),      // 30: quipu.v1.MovePartitionResponse
+	(*TransferLeadershipRequest)(nil),  // 31: quipu.v1.TransferLeadershipRequest
+	(*TransferLeadershipResponse)(nil), // 32: quipu.v1.TransferLeadershipResponse
+	(*DecommissionNodeRequest)(nil),    // 33: quipu.v1.DecommissionNodeRequest
+	(*DecommissionNodeResponse)(nil),   // 34: quipu.v1.DecommissionNodeResponse
+	(*RecoverMetadataRequest)(nil),     // 35: quipu.v1.RecoverMetadataRequest
+	(*MetadataCopy)(nil),               // 36: quipu.v1.MetadataCopy
+	(*RecoverMetadataResponse)(nil),    // 37: quipu.v1.RecoverMetadataResponse
+	(*RebalanceRequest)(nil),           // 38: quipu.v1.RebalanceRequest
+	(*ReplicaMove)(nil),                // 39: quipu.v1.ReplicaMove
+	(*RebalanceResponse)(nil),          // 40: quipu.v1.RebalanceResponse
+	(*FinalizeUpgradeRequest)(nil),     // 41: quipu.v1.FinalizeUpgradeRequest
+	(*FinalizeUpgradeResponse)(nil),    // 42: quipu.v1.FinalizeUpgradeResponse
+	nil,                                // 43: quipu.v1.DescribeNodeResponse.SilentNodesEntry
+	(*OffsetRange)(nil),                // 44: quipu.v1.OffsetRange
+	(*ErrorDetail)(nil),                // 45: quipu.v1.ErrorDetail
 }
 var file_quipu_v1_cluster_proto_depIdxs = []int32{
 	0,  // 0: quipu.v1.Node.state:type_name -> quipu.v1.NodeState
@@ -3138,55 +3217,56 @@ var file_quipu_v1_cluster_proto_depIdxs = []int32{
 	1,  // 2: quipu.v1.Silence.cause:type_name -> quipu.v1.SilenceCause
 	3,  // 3: quipu.v1.DescribeClusterResponse.nodes:type_name -> quipu.v1.Node
 	5,  // 4: quipu.v1.DescribeClusterResponse.upgrade:type_name -> quipu.v1.Upgrade
-	43, // 5: quipu.v1.QuarantinedLog.missing_records:type_name -> quipu.v1.OffsetRange
+	44, // 5: quipu.v1.QuarantinedLog.missing_records:type_name -> quipu.v1.OffsetRange
 	9,  // 6: quipu.v1.DescribeNodeResponse.stopped_replicas:type_name -> quipu.v1.StoppedReplica
 	10, // 7: quipu.v1.DescribeNodeResponse.quarantined_logs:type_name -> quipu.v1.QuarantinedLog
-	42, // 8: quipu.v1.DescribeNodeResponse.silent_nodes:type_name -> quipu.v1.DescribeNodeResponse.SilentNodesEntry
-	13, // 9: quipu.v1.DescribeNodeResponse.refused_calls:type_name -> quipu.v1.RefusedCall
-	12, // 10: quipu.v1.DescribeNodeResponse.uncompacted_partitions:type_name -> quipu.v1.UncompactedPartition
-	44, // 11: quipu.v1.RefusedCall.error:type_name -> quipu.v1.ErrorDetail
-	15, // 12: quipu.v1.FindProblemsResponse.findings:type_name -> quipu.v1.Finding
-	18, // 13: quipu.v1.GetMetricsResponse.history:type_name -> quipu.v1.LoadSample
-	21, // 14: quipu.v1.TopicTopology.partitions:type_name -> quipu.v1.PartitionLeader
-	3,  // 15: quipu.v1.GetTopologyResponse.nodes:type_name -> quipu.v1.Node
-	22, // 16: quipu.v1.GetTopologyResponse.topics:type_name -> quipu.v1.TopicTopology
-	3,  // 17: quipu.v1.DrainNodeResponse.node:type_name -> quipu.v1.Node
-	3,  // 18: quipu.v1.UndrainNodeResponse.node:type_name -> quipu.v1.Node
-	35, // 19: quipu.v1.RecoverMetadataResponse.copies:type_name -> quipu.v1.MetadataCopy
-	2,  // 20: quipu.v1.RebalanceRequest.action:type_name -> quipu.v1.RebalanceAction
-	38, // 21: quipu.v1.RebalanceResponse.moves:type_name -> quipu.v1.ReplicaMove
-	4,  // 22: quipu.v1.DescribeNodeResponse.SilentNodesEntry.value:type_name -> quipu.v1.Silence
-	6,  // 23: quipu.v1.ClusterService.DescribeCluster:input_type -> quipu.v1.DescribeClusterRequest
-	8,  // 24: quipu.v1.ClusterService.DescribeNode:input_type -> quipu.v1.DescribeNodeRequest
-	14, // 25: quipu.v1.ClusterService.FindProblems:input_type -> quipu.v1.FindProblemsRequest
-	17, // 26: quipu.v1.ClusterService.GetMetrics:input_type -> quipu.v1.GetMetricsRequest
-	20, // 27: quipu.v1.ClusterService.GetTopology:input_type -> quipu.v1.GetTopologyRequest
-	24, // 28: quipu.v1.ClusterService.DrainNode:input_type -> quipu.v1.DrainNodeRequest
-	26, // 29: quipu.v1.ClusterService.UndrainNode:input_type -> quipu.v1.UndrainNodeRequest
-	28, // 30: quipu.v1.ClusterService.MovePartition:input_type -> quipu.v1.MovePartitionRequest
-	30, // 31: quipu.v1.ClusterService.TransferLeadership:input_type -> quipu.v1.TransferLeadershipRequest
-	32, // 32: quipu.v1.ClusterService.DecommissionNode:input_type -> quipu.v1.DecommissionNodeRequest
-	34, // 33: quipu.v1.ClusterService.RecoverMetadata:input_type -> quipu.v1.RecoverMetadataRequest
-	37, // 34: quipu.v1.ClusterService.Rebalance:input_type -> quipu.v1.RebalanceRequest
-	40, // 35: quipu.v1.ClusterService.FinalizeUpgrade:input_type -> quipu.v1.FinalizeUpgradeRequest
-	7,  // 36: quipu.v1.ClusterService.DescribeCluster:output_type -> quipu.v1.DescribeClusterResponse
-	11, // 37: quipu.v1.ClusterService.DescribeNode:output_type -> quipu.v1.DescribeNodeResponse
-	16, // 38: quipu.v1.ClusterService.FindProblems:output_type -> quipu.v1.FindProblemsResponse
-	19, // 39: quipu.v1.ClusterService.GetMetrics:output_type -> quipu.v1.GetMetricsResponse
-	23, // 40: quipu.v1.ClusterService.GetTopology:output_type -> quipu.v1.GetTopologyResponse
-	25, // 41: quipu.v1.ClusterService.DrainNode:output_type -> quipu.v1.DrainNodeResponse
-	27, // 42: quipu.v1.ClusterService.UndrainNode:output_type -> quipu.v1.UndrainNodeResponse
-	29, // 43: quipu.v1.ClusterService.MovePartition:output_type -> quipu.v1.MovePartitionResponse
-	31, // 44: quipu.v1.ClusterService.TransferLeadership:output_type -> quipu.v1.TransferLeadershipResponse
-	33, // 45: quipu.v1.ClusterService.DecommissionNode:output_type -> quipu.v1.DecommissionNodeResponse
-	36, // 46: quipu.v1.ClusterService.RecoverMetadata:output_type -> quipu.v1.RecoverMetadataResponse
-	39, // 47: quipu.v1.ClusterService.Rebalance:output_type -> quipu.v1.RebalanceResponse
-	41, // 48: quipu.v1.ClusterService.FinalizeUpgrade:output_type -> quipu.v1.FinalizeUpgradeResponse
-	36, // [36:49] is the sub-list for method output_type
-	23, // [23:36] is the sub-list for method input_type
-	23, // [23:23] is the sub-list for extension type_name
-	23, // [23:23] is the sub-list for extension extendee
-	0,  // [0:23] is the sub-list for field type_name
+	43, // 8: quipu.v1.DescribeNodeResponse.silent_nodes:type_name -> quipu.v1.DescribeNodeResponse.SilentNodesEntry
+	14, // 9: quipu.v1.DescribeNodeResponse.refused_calls:type_name -> quipu.v1.RefusedCall
+	13, // 10: quipu.v1.DescribeNodeResponse.uncompacted_partitions:type_name -> quipu.v1.UncompactedPartition
+	12, // 11: quipu.v1.DescribeNodeResponse.task_failures:type_name -> quipu.v1.TaskFailure
+	45, // 12: quipu.v1.RefusedCall.error:type_name -> quipu.v1.ErrorDetail
+	16, // 13: quipu.v1.FindProblemsResponse.findings:type_name -> quipu.v1.Finding
+	19, // 14: quipu.v1.GetMetricsResponse.history:type_name -> quipu.v1.LoadSample
+	22, // 15: quipu.v1.TopicTopology.partitions:type_name -> quipu.v1.PartitionLeader
+	3,  // 16: quipu.v1.GetTopologyResponse.nodes:type_name -> quipu.v1.Node
+	23, // 17: quipu.v1.GetTopologyResponse.topics:type_name -> quipu.v1.TopicTopology
+	3,  // 18: quipu.v1.DrainNodeResponse.node:type_name -> quipu.v1.Node
+	3,  // 19: quipu.v1.UndrainNodeResponse.node:type_name -> quipu.v1.Node
+	36, // 20: quipu.v1.RecoverMetadataResponse.copies:type_name -> quipu.v1.MetadataCopy
+	2,  // 21: quipu.v1.RebalanceRequest.action:type_name -> quipu.v1.RebalanceAction
+	39, // 22: quipu.v1.RebalanceResponse.moves:type_name -> quipu.v1.ReplicaMove
+	4,  // 23: quipu.v1.DescribeNodeResponse.SilentNodesEntry.value:type_name -> quipu.v1.Silence
+	6,  // 24: quipu.v1.ClusterService.DescribeCluster:input_type -> quipu.v1.DescribeClusterRequest
+	8,  // 25: quipu.v1.ClusterService.DescribeNode:input_type -> quipu.v1.DescribeNodeRequest
+	15, // 26: quipu.v1.ClusterService.FindProblems:input_type -> quipu.v1.FindProblemsRequest
+	18, // 27: quipu.v1.ClusterService.GetMetrics:input_type -> quipu.v1.GetMetricsRequest
+	21, // 28: quipu.v1.ClusterService.GetTopology:input_type -> quipu.v1.GetTopologyRequest
+	25, // 29: quipu.v1.ClusterService.DrainNode:input_type -> quipu.v1.DrainNodeRequest
+	27, // 30: quipu.v1.ClusterService.UndrainNode:input_type -> quipu.v1.UndrainNodeRequest
+	29, // 31: quipu.v1.ClusterService.MovePartition:input_type -> quipu.v1.MovePartitionRequest
+	31, // 32: quipu.v1.ClusterService.TransferLeadership:input_type -> quipu.v1.TransferLeadershipRequest
+	33, // 33: quipu.v1.ClusterService.DecommissionNode:input_type -> quipu.v1.DecommissionNodeRequest
+	35, // 34: quipu.v1.ClusterService.RecoverMetadata:input_type -> quipu.v1.RecoverMetadataRequest
+	38, // 35: quipu.v1.ClusterService.Rebalance:input_type -> quipu.v1.RebalanceRequest
+	41, // 36: quipu.v1.ClusterService.FinalizeUpgrade:input_type -> quipu.v1.FinalizeUpgradeRequest
+	7,  // 37: quipu.v1.ClusterService.DescribeCluster:output_type -> quipu.v1.DescribeClusterResponse
+	11, // 38: quipu.v1.ClusterService.DescribeNode:output_type -> quipu.v1.DescribeNodeResponse
+	17, // 39: quipu.v1.ClusterService.FindProblems:output_type -> quipu.v1.FindProblemsResponse
+	20, // 40: quipu.v1.ClusterService.GetMetrics:output_type -> quipu.v1.GetMetricsResponse
+	24, // 41: quipu.v1.ClusterService.GetTopology:output_type -> quipu.v1.GetTopologyResponse
+	26, // 42: quipu.v1.ClusterService.DrainNode:output_type -> quipu.v1.DrainNodeResponse
+	28, // 43: quipu.v1.ClusterService.UndrainNode:output_type -> quipu.v1.UndrainNodeResponse
+	30, // 44: quipu.v1.ClusterService.MovePartition:output_type -> quipu.v1.MovePartitionResponse
+	32, // 45: quipu.v1.ClusterService.TransferLeadership:output_type -> quipu.v1.TransferLeadershipResponse
+	34, // 46: quipu.v1.ClusterService.DecommissionNode:output_type -> quipu.v1.DecommissionNodeResponse
+	37, // 47: quipu.v1.ClusterService.RecoverMetadata:output_type -> quipu.v1.RecoverMetadataResponse
+	40, // 48: quipu.v1.ClusterService.Rebalance:output_type -> quipu.v1.RebalanceResponse
+	42, // 49: quipu.v1.ClusterService.FinalizeUpgrade:output_type -> quipu.v1.FinalizeUpgradeResponse
+	37, // [37:50] is the sub-list for method output_type
+	24, // [24:37] is the sub-list for method input_type
+	24, // [24:24] is the sub-list for extension type_name
+	24, // [24:24] is the sub-list for extension extendee
+	0,  // [0:24] is the sub-list for field type_name
 }
 
 func init() { file_quipu_v1_cluster_proto_init() }
@@ -3197,14 +3277,14 @@ func file_quipu_v1_cluster_proto_init() {
 	file_quipu_v1_access_proto_init()
 	file_quipu_v1_error_proto_init()
 	file_quipu_v1_topic_proto_init()
-	file_quipu_v1_cluster_proto_msgTypes[14].OneofWrappers = []any{}
+	file_quipu_v1_cluster_proto_msgTypes[15].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_quipu_v1_cluster_proto_rawDesc), len(file_quipu_v1_cluster_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   40,
+			NumMessages:   41,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

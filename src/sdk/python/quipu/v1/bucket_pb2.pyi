@@ -19,38 +19,56 @@ BUCKET_STATE_PAUSED: BucketState
 BUCKET_STATE_READ_ONLY: BucketState
 
 class Bucket(_message.Message):
-    __slots__ = ("url", "state", "history_ms", "restore")
+    __slots__ = ("url", "state", "history_ms", "restore", "last_restore")
     URL_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
     HISTORY_MS_FIELD_NUMBER: _ClassVar[int]
     RESTORE_FIELD_NUMBER: _ClassVar[int]
+    LAST_RESTORE_FIELD_NUMBER: _ClassVar[int]
     url: str
     state: BucketState
     history_ms: int
     restore: RestoreProgress
-    def __init__(self, url: _Optional[str] = ..., state: _Optional[_Union[BucketState, str]] = ..., history_ms: _Optional[int] = ..., restore: _Optional[_Union[RestoreProgress, _Mapping]] = ...) -> None: ...
+    last_restore: RestoreReport
+    def __init__(self, url: _Optional[str] = ..., state: _Optional[_Union[BucketState, str]] = ..., history_ms: _Optional[int] = ..., restore: _Optional[_Union[RestoreProgress, _Mapping]] = ..., last_restore: _Optional[_Union[RestoreReport, _Mapping]] = ...) -> None: ...
+
+class RestoreReport(_message.Message):
+    __slots__ = ("time_ms", "losses", "notes")
+    TIME_MS_FIELD_NUMBER: _ClassVar[int]
+    LOSSES_FIELD_NUMBER: _ClassVar[int]
+    NOTES_FIELD_NUMBER: _ClassVar[int]
+    time_ms: int
+    losses: _containers.RepeatedScalarFieldContainer[str]
+    notes: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, time_ms: _Optional[int] = ..., losses: _Optional[_Iterable[str]] = ..., notes: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class RestoreProgress(_message.Message):
-    __slots__ = ("time_ms", "partitions", "complete_partitions", "error")
+    __slots__ = ("time_ms", "partitions", "complete_partitions", "error", "losses", "is_partial")
     TIME_MS_FIELD_NUMBER: _ClassVar[int]
     PARTITIONS_FIELD_NUMBER: _ClassVar[int]
     COMPLETE_PARTITIONS_FIELD_NUMBER: _ClassVar[int]
     ERROR_FIELD_NUMBER: _ClassVar[int]
+    LOSSES_FIELD_NUMBER: _ClassVar[int]
+    IS_PARTIAL_FIELD_NUMBER: _ClassVar[int]
     time_ms: int
     partitions: int
     complete_partitions: int
     error: str
-    def __init__(self, time_ms: _Optional[int] = ..., partitions: _Optional[int] = ..., complete_partitions: _Optional[int] = ..., error: _Optional[str] = ...) -> None: ...
+    losses: _containers.RepeatedScalarFieldContainer[str]
+    is_partial: bool
+    def __init__(self, time_ms: _Optional[int] = ..., partitions: _Optional[int] = ..., complete_partitions: _Optional[int] = ..., error: _Optional[str] = ..., losses: _Optional[_Iterable[str]] = ..., is_partial: bool = ...) -> None: ...
 
 class SetBucketRequest(_message.Message):
-    __slots__ = ("url", "history_ms", "is_paused")
+    __slots__ = ("url", "history_ms", "is_paused", "force")
     URL_FIELD_NUMBER: _ClassVar[int]
     HISTORY_MS_FIELD_NUMBER: _ClassVar[int]
     IS_PAUSED_FIELD_NUMBER: _ClassVar[int]
+    FORCE_FIELD_NUMBER: _ClassVar[int]
     url: str
     history_ms: int
     is_paused: bool
-    def __init__(self, url: _Optional[str] = ..., history_ms: _Optional[int] = ..., is_paused: bool = ...) -> None: ...
+    force: bool
+    def __init__(self, url: _Optional[str] = ..., history_ms: _Optional[int] = ..., is_paused: bool = ..., force: bool = ...) -> None: ...
 
 class SetBucketResponse(_message.Message):
     __slots__ = ("bucket",)
@@ -65,21 +83,47 @@ class DescribeBucketRequest(_message.Message):
     def __init__(self, with_details: bool = ...) -> None: ...
 
 class DescribeBucketResponse(_message.Message):
-    __slots__ = ("bucket", "oldest_ms", "newest_ms", "error", "excluded_topics")
+    __slots__ = ("bucket", "oldest_ms", "newest_ms", "excluded_topics", "problems")
     BUCKET_FIELD_NUMBER: _ClassVar[int]
     OLDEST_MS_FIELD_NUMBER: _ClassVar[int]
     NEWEST_MS_FIELD_NUMBER: _ClassVar[int]
-    ERROR_FIELD_NUMBER: _ClassVar[int]
     EXCLUDED_TOPICS_FIELD_NUMBER: _ClassVar[int]
+    PROBLEMS_FIELD_NUMBER: _ClassVar[int]
     bucket: Bucket
     oldest_ms: int
     newest_ms: int
-    error: str
     excluded_topics: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, bucket: _Optional[_Union[Bucket, _Mapping]] = ..., oldest_ms: _Optional[int] = ..., newest_ms: _Optional[int] = ..., error: _Optional[str] = ..., excluded_topics: _Optional[_Iterable[str]] = ...) -> None: ...
+    problems: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, bucket: _Optional[_Union[Bucket, _Mapping]] = ..., oldest_ms: _Optional[int] = ..., newest_ms: _Optional[int] = ..., excluded_topics: _Optional[_Iterable[str]] = ..., problems: _Optional[_Iterable[str]] = ...) -> None: ...
+
+class VerifyBucketRequest(_message.Message):
+    __slots__ = ("url", "page_token")
+    URL_FIELD_NUMBER: _ClassVar[int]
+    PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    url: str
+    page_token: str
+    def __init__(self, url: _Optional[str] = ..., page_token: _Optional[str] = ...) -> None: ...
+
+class VerifyBucketResponse(_message.Message):
+    __slots__ = ("objects", "bytes", "damaged", "losses", "directories", "verified_directories", "next_page_token")
+    OBJECTS_FIELD_NUMBER: _ClassVar[int]
+    BYTES_FIELD_NUMBER: _ClassVar[int]
+    DAMAGED_FIELD_NUMBER: _ClassVar[int]
+    LOSSES_FIELD_NUMBER: _ClassVar[int]
+    DIRECTORIES_FIELD_NUMBER: _ClassVar[int]
+    VERIFIED_DIRECTORIES_FIELD_NUMBER: _ClassVar[int]
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    objects: int
+    bytes: int
+    damaged: _containers.RepeatedScalarFieldContainer[str]
+    losses: _containers.RepeatedScalarFieldContainer[str]
+    directories: int
+    verified_directories: int
+    next_page_token: str
+    def __init__(self, objects: _Optional[int] = ..., bytes: _Optional[int] = ..., damaged: _Optional[_Iterable[str]] = ..., losses: _Optional[_Iterable[str]] = ..., directories: _Optional[int] = ..., verified_directories: _Optional[int] = ..., next_page_token: _Optional[str] = ...) -> None: ...
 
 class RestoreRequest(_message.Message):
-    __slots__ = ("url", "topics", "time_ms", "rename", "is_copy", "is_partial", "validate_only")
+    __slots__ = ("url", "topics", "time_ms", "rename", "is_copy", "is_partial", "validate_only", "excluded_topics", "force")
     URL_FIELD_NUMBER: _ClassVar[int]
     TOPICS_FIELD_NUMBER: _ClassVar[int]
     TIME_MS_FIELD_NUMBER: _ClassVar[int]
@@ -87,6 +131,8 @@ class RestoreRequest(_message.Message):
     IS_COPY_FIELD_NUMBER: _ClassVar[int]
     IS_PARTIAL_FIELD_NUMBER: _ClassVar[int]
     VALIDATE_ONLY_FIELD_NUMBER: _ClassVar[int]
+    EXCLUDED_TOPICS_FIELD_NUMBER: _ClassVar[int]
+    FORCE_FIELD_NUMBER: _ClassVar[int]
     url: str
     topics: _containers.RepeatedScalarFieldContainer[str]
     time_ms: int
@@ -94,29 +140,31 @@ class RestoreRequest(_message.Message):
     is_copy: bool
     is_partial: bool
     validate_only: bool
-    def __init__(self, url: _Optional[str] = ..., topics: _Optional[_Iterable[str]] = ..., time_ms: _Optional[int] = ..., rename: _Optional[str] = ..., is_copy: bool = ..., is_partial: bool = ..., validate_only: bool = ...) -> None: ...
+    excluded_topics: _containers.RepeatedScalarFieldContainer[str]
+    force: bool
+    def __init__(self, url: _Optional[str] = ..., topics: _Optional[_Iterable[str]] = ..., time_ms: _Optional[int] = ..., rename: _Optional[str] = ..., is_copy: bool = ..., is_partial: bool = ..., validate_only: bool = ..., excluded_topics: _Optional[_Iterable[str]] = ..., force: bool = ...) -> None: ...
 
 class RestoreResponse(_message.Message):
-    __slots__ = ("time_ms", "topics", "takes_over")
+    __slots__ = ("time_ms", "topics", "takes_over", "losses", "notes")
     TIME_MS_FIELD_NUMBER: _ClassVar[int]
     TOPICS_FIELD_NUMBER: _ClassVar[int]
     TAKES_OVER_FIELD_NUMBER: _ClassVar[int]
+    LOSSES_FIELD_NUMBER: _ClassVar[int]
+    NOTES_FIELD_NUMBER: _ClassVar[int]
     time_ms: int
     topics: _containers.RepeatedCompositeFieldContainer[RestoredTopic]
     takes_over: bool
-    def __init__(self, time_ms: _Optional[int] = ..., topics: _Optional[_Iterable[_Union[RestoredTopic, _Mapping]]] = ..., takes_over: bool = ...) -> None: ...
+    losses: _containers.RepeatedScalarFieldContainer[str]
+    notes: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, time_ms: _Optional[int] = ..., topics: _Optional[_Iterable[_Union[RestoredTopic, _Mapping]]] = ..., takes_over: bool = ..., losses: _Optional[_Iterable[str]] = ..., notes: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class RestoredTopic(_message.Message):
-    __slots__ = ("name", "partitions", "incomplete_partitions", "empty_partitions")
+    __slots__ = ("name", "partitions")
     NAME_FIELD_NUMBER: _ClassVar[int]
     PARTITIONS_FIELD_NUMBER: _ClassVar[int]
-    INCOMPLETE_PARTITIONS_FIELD_NUMBER: _ClassVar[int]
-    EMPTY_PARTITIONS_FIELD_NUMBER: _ClassVar[int]
     name: str
     partitions: int
-    incomplete_partitions: int
-    empty_partitions: int
-    def __init__(self, name: _Optional[str] = ..., partitions: _Optional[int] = ..., incomplete_partitions: _Optional[int] = ..., empty_partitions: _Optional[int] = ...) -> None: ...
+    def __init__(self, name: _Optional[str] = ..., partitions: _Optional[int] = ...) -> None: ...
 
 class CancelRestoreRequest(_message.Message):
     __slots__ = ()

@@ -45,6 +45,11 @@ class BucketServiceStub(object):
                 request_serializer=quipu_dot_v1_dot_bucket__pb2.DescribeBucketRequest.SerializeToString,
                 response_deserializer=quipu_dot_v1_dot_bucket__pb2.DescribeBucketResponse.FromString,
                 _registered_method=True)
+        self.VerifyBucket = channel.unary_unary(
+                '/quipu.v1.BucketService/VerifyBucket',
+                request_serializer=quipu_dot_v1_dot_bucket__pb2.VerifyBucketRequest.SerializeToString,
+                response_deserializer=quipu_dot_v1_dot_bucket__pb2.VerifyBucketResponse.FromString,
+                _registered_method=True)
         self.Restore = channel.unary_unary(
                 '/quipu.v1.BucketService/Restore',
                 request_serializer=quipu_dot_v1_dot_bucket__pb2.RestoreRequest.SerializeToString,
@@ -75,9 +80,17 @@ class BucketServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def VerifyBucket(self, request, context):
+        """Reads a part of the backup, and verifies its checksums. Repeat the call with `next_page_token` until that is empty. The
+        last response says what restores would lack. In their own bucket, the nodes then upload again what their disks have.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Restore(self, request, context):
         """Starts to restore topics as they were at some time. The cluster continues the restore by itself. A restore overwrites
-        nothing.
+        nothing. It replaces an earlier restore that is stuck with an error.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -102,6 +115,11 @@ def add_BucketServiceServicer_to_server(servicer, server):
                     servicer.DescribeBucket,
                     request_deserializer=quipu_dot_v1_dot_bucket__pb2.DescribeBucketRequest.FromString,
                     response_serializer=quipu_dot_v1_dot_bucket__pb2.DescribeBucketResponse.SerializeToString,
+            ),
+            'VerifyBucket': grpc.unary_unary_rpc_method_handler(
+                    servicer.VerifyBucket,
+                    request_deserializer=quipu_dot_v1_dot_bucket__pb2.VerifyBucketRequest.FromString,
+                    response_serializer=quipu_dot_v1_dot_bucket__pb2.VerifyBucketResponse.SerializeToString,
             ),
             'Restore': grpc.unary_unary_rpc_method_handler(
                     servicer.Restore,
@@ -169,6 +187,33 @@ class BucketService(object):
             '/quipu.v1.BucketService/DescribeBucket',
             quipu_dot_v1_dot_bucket__pb2.DescribeBucketRequest.SerializeToString,
             quipu_dot_v1_dot_bucket__pb2.DescribeBucketResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def VerifyBucket(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quipu.v1.BucketService/VerifyBucket',
+            quipu_dot_v1_dot_bucket__pb2.VerifyBucketRequest.SerializeToString,
+            quipu_dot_v1_dot_bucket__pb2.VerifyBucketResponse.FromString,
             options,
             channel_credentials,
             insecure,
