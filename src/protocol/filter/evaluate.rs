@@ -43,6 +43,16 @@ impl<'a, H: Iterator<Item = (&'a str, &'a [u8])> + Clone> Evaluation<'a, H> {
             Condition::And(parts) => self.join(parts, false),
             Condition::Or(parts) => self.join(parts, true),
             Condition::IsNull(field) => Some(self.any(field, &|_| true).is_none()),
+            Condition::IsJson { field, is_object } => {
+                let is_wanted = |value: Value<'_>| matches!(value, Value::Object) == *is_object;
+                let found = match field {
+                    Field::Value(None) => {
+                        self.value.and_then(|text| self.in_json(text, None, &is_wanted)?)
+                    }
+                    _ => self.any(field, &is_wanted),
+                };
+                Some(found == Some(true))
+            }
             Condition::Test { field, test, is_negated } => {
                 self.any(field, &|value| self.steps.passes(test, value) != *is_negated)
             }
@@ -62,20 +72,32 @@ impl<'a, H: Iterator<Item = (&'a str, &'a [u8])> + Clone> Evaluation<'a, H> {
         result
     }
 
+    /// Like [`json::any`]. Returns `None` if the text is not JSON.
+    #[expect(
+        clippy::option_option,
+        reason = "a text that is not JSON differs from a missing value"
+    )]
+    fn in_json(
+        &self,
+        text: &[u8],
+        path: Option<&str>,
+        passes: &dyn Fn(Value<'_>) -> bool,
+    ) -> Option<Option<bool>> {
+        self.steps.take(text.len())?;
+        json::any(text, path, passes).ok()
+    }
+
     /// Returns true if any value of a field passes a test, and `None` if the field has no value.
     fn any(&self, field: &Field, passes: &dyn Fn(Value<'_>) -> bool) -> Option<bool> {
-        let in_json = |text: &[u8], path| {
-            self.steps.take(text.len())?;
-            json::any(text, path, passes).ok()
-        };
         let in_header = |text: &[u8]| {
-            let in_array = if text.starts_with(b"[") { in_json(text, &[]) } else { None };
+            let in_array =
+                if text.starts_with(b"[") { self.in_json(text, None, passes) } else { None };
             in_array.unwrap_or_else(|| Some(passes(Value::Untyped(text))))
         };
         match field {
             Field::Key => self.key.map(Value::Untyped).map(passes),
-            Field::Value(path) if path.is_empty() => self.value.map(Value::Untyped).map(passes),
-            Field::Value(path) => in_json(self.value?, path)?,
+            Field::Value(None) => self.value.map(Value::Untyped).map(passes),
+            Field::Value(Some(path)) => self.in_json(self.value?, Some(path), passes)?,
             Field::Header(wanted) => {
                 let headers = self
                     .headers
@@ -106,7 +128,10 @@ impl Steps {
                 self.compare(value, literal).is_some_and(accepts)
             }
             (Test::In(list), _) => {
-                list.iter().map_while(|item| self.compare(value, item)).any(Ordering::is_eq)
+                // A value of another type is above all items.
+                let order =
+                    |item| self.compare(value, item).map_or(Ordering::Less, Ordering::reverse);
+                list.binary_search_by(order).is_ok()
             }
             (Test::Between(low, high), _) => {
                 self.compare(value, low).is_some_and(Ordering::is_ge)

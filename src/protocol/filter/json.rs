@@ -1,6 +1,7 @@
 //! Tests the values at a path of a JSON document. A tree of the document would need many times the
 //! memory of its text, so this module builds none.
 
+use std::cell::Cell;
 use std::fmt;
 
 use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
@@ -8,13 +9,13 @@ use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess,
 use super::{Number, Value};
 
 /// Returns true if any value at the path passes a test, and `None` if there is no such value. An
-/// array stands for each of its items, and `null` is no value.
+/// array stands for each of its items, and `null` is no value. The path `a.b` finds both `{"a": {"b": 1}}` and `{"a.b": 1}`.
 ///
 /// # Errors
 /// The text is not JSON.
 pub(super) fn any(
     text: &[u8],
-    path: &[String],
+    path: Option<&str>,
     passes: &dyn Fn(Value<'_>) -> bool,
 ) -> serde_json::Result<Option<bool>> {
     let mut document = serde_json::Deserializer::from_slice(text);
@@ -24,14 +25,14 @@ pub(super) fn any(
 
 #[derive(Clone, Copy)]
 struct Search<'a> {
-    /// The rest of the path.
-    path: &'a [String],
+    /// The rest of the path. `None` at its end.
+    path: Option<&'a str>,
     passes: &'a dyn Fn(Value<'_>) -> bool,
 }
 
 impl Search<'_> {
     fn test(self, value: Value<'_>) -> Option<bool> {
-        self.path.is_empty().then(|| (self.passes)(value))
+        self.path.is_none().then(|| (self.passes)(value))
     }
 }
 
@@ -83,17 +84,29 @@ impl<'de> Visitor<'de> for Search<'_> {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<Self::Value, A::Error> {
-        let Some((wanted, path)) = self.path.split_first() else {
+        let Some(path) = self.path else {
             IgnoredAny.visit_map(fields)?;
             return Ok(self.test(Value::Object));
         };
-        let is_wanted =
-            |name: Value<'_>| matches!(name, Value::Text(name) if name == wanted.as_bytes());
+        // The rest of the path after the last name that has matched.
+        let rest = Cell::new(None);
+        let is_wanted = |name: Value<'_>| {
+            let Value::Text(name) = name else { return false };
+            match path.as_bytes().strip_prefix(name) {
+                Some([]) => rest.set(None),
+                Some([b'.', ..]) => rest.set(Some(&path[name.len() + 1..])),
+                _ => return false,
+            }
+            true
+        };
         let mut found = None;
-        while let Some(name) = fields.next_key_seed(Search { path: &[], passes: &is_wanted })? {
+        let mut last = None;
+        while let Some(name) = fields.next_key_seed(Search { path: None, passes: &is_wanted })? {
             if name == Some(true) {
+                let in_field = fields.next_value_seed(Self { path: rest.get(), ..self })?;
                 // Of two fields with the same name, the last one counts, as in most JSON parsers.
-                found = fields.next_value_seed(Self { path, ..self })?;
+                let is_repeated = last.replace(rest.get()) == Some(rest.get());
+                found = if is_repeated { in_field } else { found.max(in_field) };
             } else {
                 fields.next_value::<IgnoredAny>()?;
             }

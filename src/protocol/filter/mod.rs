@@ -76,6 +76,11 @@ enum Condition {
     And(Vec<Self>),
     Or(Vec<Self>),
     IsNull(Field),
+    /// True if a value of the field is a JSON object, or a scalar.
+    IsJson {
+        field: Field,
+        is_object: bool,
+    },
     /// A field can have several values, so `a NOT IN (1)` differs from `NOT a IN (1)`.
     Test {
         field: Field,
@@ -87,8 +92,8 @@ enum Condition {
 #[derive(Debug, Clone)]
 enum Field {
     Key,
-    /// A path into the JSON of the value. The empty path is the whole value, as text.
-    Value(Vec<String>),
+    /// A path into the JSON of the value, with dots between the names. `None` is the whole value, as text.
+    Value(Option<String>),
     Header(String),
 }
 
@@ -96,6 +101,7 @@ enum Field {
 #[derive(Debug, Clone)]
 enum Test {
     Compare(fn(Ordering) -> bool, Literal),
+    /// A sorted list.
     In(Vec<Literal>),
     Between(Literal, Literal),
     /// A pattern of characters.
@@ -138,6 +144,18 @@ enum Value<'a> {
 enum Number {
     Integer(i128),
     Float(f64),
+}
+
+impl Literal {
+    /// Compares two literals of the same type.
+    fn compare(&self, other: &Self) -> Ordering {
+        match (self, other) {
+            (Self::Text(a), Self::Text(b)) => a.cmp(b),
+            (Self::Number(a), Self::Number(b)) => a.compare(*b).expect("no literal is NaN"),
+            (Self::Bool(a), Self::Bool(b)) => a.cmp(b),
+            _ => unreachable!("the literals of a test have one type"),
+        }
+    }
 }
 
 impl Number {

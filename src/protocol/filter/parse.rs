@@ -3,9 +3,10 @@
 //! ```text
 //! any    = all { OR all }
 //! all    = one { AND one }
-//! one    = NOT one | "(" any ")" | TRUE | FALSE | field test
-//! test   = ( = | <> | != | < | <= | > | >= ) literal
-//!        | IS [NOT] NULL
+//! one    = NOT one | "(" any ")" | literal sign field | TRUE | FALSE | field [test]
+//! sign   = "=" | <> | != | < | <= | > | >=
+//! test   = sign literal
+//!        | IS [NOT] ( NULL | JSON OBJECT | JSON SCALAR )
 //!        | [NOT] IN "(" literal { , literal } ")"
 //!        | [NOT] BETWEEN literal AND literal
 //!        | [NOT] ( LIKE | ILIKE | MATCHES ) text
@@ -20,7 +21,7 @@ use std::str::FromStr;
 use winnow::Parser;
 use winnow::ascii::{digit1, multispace0};
 use winnow::combinator::{
-    alt, cut_err, delimited, eof, fail, opt, preceded, repeat, separated, terminated,
+    alt, cut_err, delimited, eof, fail, opt, peek, preceded, repeat, separated, terminated,
 };
 use winnow::error::{ContextError, ErrMode};
 use winnow::token::{none_of, one_of, take_while};
@@ -76,6 +77,7 @@ fn one(input: &mut &str, depth: usize) -> Parsed<Condition> {
     alt((
         preceded(keyword("NOT"), |input: &mut &str| one(input, depth + 1)).map(not),
         delimited(sign("("), |input: &mut &str| any(input, depth + 1), close),
+        reversed_comparison,
         boolean.map(Condition::Constant),
         field_test,
     ))
@@ -89,10 +91,20 @@ fn not(condition: Condition) -> Condition {
 fn field_test(input: &mut &str) -> Parsed<Condition> {
     let field = expect("key, value or the name of a header", field).parse_next(input)?;
     let negation = || opt(keyword("NOT")).map(|not| not.is_some());
-    let is_null = delimited(keyword("IS"), negation(), expect("NULL", keyword("NULL")));
-    if let Some(is_negated) = opt(is_null).parse_next(input)? {
-        let is_null = Condition::IsNull(field);
-        return Ok(if is_negated { not(is_null) } else { is_null });
+    let json = alt((keyword("OBJECT").value(true), keyword("SCALAR").value(false)));
+    let kind = alt((keyword("NULL").value(None), preceded(keyword("JSON"), json).map(Some)));
+    let is = (negation(), expect("NULL, JSON OBJECT or JSON SCALAR", kind));
+    if let Some((is_negated, kind)) = opt(preceded(keyword("IS"), is)).parse_next(input)? {
+        let condition = match kind {
+            None => Condition::IsNull(field),
+            Some(is_object) => Condition::IsJson { field, is_object },
+        };
+        return Ok(if is_negated { not(condition) } else { condition });
+    }
+    let end = alt((keyword("AND"), keyword("OR"), sign(")"), eof.void()));
+    if opt(peek(end)).parse_next(input)?.is_some() {
+        let test = Test::Compare(Ordering::is_eq, Literal::Bool(true));
+        return Ok(Condition::Test { field, test, is_negated: false });
     }
     let expected = "=, <>, <, <=, >, >=, IN, BETWEEN, LIKE, ILIKE, MATCHES or IS NULL";
     let (is_negated, test) =
@@ -102,9 +114,33 @@ fn field_test(input: &mut &str) -> Parsed<Condition> {
 
 /// Returns true for a negated test, and the test.
 fn comparison(input: &mut &str) -> Parsed<(bool, Test)> {
-    let operator = token(alt(("<>", "!=", "<=", ">=", "=", "<", ">"))).parse_next(input)?;
+    let operator = operator.parse_next(input)?;
     let null_hint = "a value; to find a missing field, write IS NULL";
     expect(null_hint, winnow::combinator::not(keyword("NULL"))).parse_next(input)?;
+    Ok(compare(operator, literal(input)?))
+}
+
+/// Parses a comparison that begins with its literal, such as `1 < size`.
+fn reversed_comparison(input: &mut &str) -> Parsed<Condition> {
+    let (literal, operator) = (any_literal, operator).parse_next(input)?;
+    let field = preceded(winnow::combinator::not(any_literal), field);
+    let field = expect("key, value or the name of a header", field).parse_next(input)?;
+    let mirrored = match operator {
+        "<" => ">",
+        "<=" => ">=",
+        ">" => "<",
+        ">=" => "<=",
+        symmetric => symmetric,
+    };
+    let (is_negated, test) = compare(mirrored, literal);
+    Ok(Condition::Test { field, test, is_negated })
+}
+
+fn operator<'a>(input: &mut &'a str) -> Parsed<&'a str> {
+    token(alt(("<>", "!=", "<=", ">=", "=", "<", ">"))).parse_next(input)
+}
+
+fn compare(operator: &str, literal: Literal) -> (bool, Test) {
     let accepts = match operator {
         "<" => Ordering::is_lt,
         "<=" => Ordering::is_le,
@@ -112,7 +148,7 @@ fn comparison(input: &mut &str) -> Parsed<(bool, Test)> {
         ">=" => Ordering::is_ge,
         _ => Ordering::is_eq,
     };
-    Ok((matches!(operator, "<>" | "!="), Test::Compare(accepts, literal(input)?)))
+    (matches!(operator, "<>" | "!="), Test::Compare(accepts, literal))
 }
 
 fn named_test(input: &mut &str) -> Parsed<Test> {
@@ -132,7 +168,8 @@ fn list(input: &mut &str) -> Parsed<Test> {
     let first = preceded(expect("`(`", sign("(")), literal).parse_next(input)?;
     let others = repeat(0.., preceded(sign(","), literal_like(&first)));
     let mut all: Vec<_> = terminated(others, expect("`,` or `)`", sign(")"))).parse_next(input)?;
-    all.insert(0, first);
+    all.push(first);
+    all.sort_by(Literal::compare);
     Ok(Test::In(all))
 }
 
@@ -144,12 +181,16 @@ fn range(input: &mut &str) -> Parsed<Test> {
 
 fn like(text: &str, ignores_case: bool) -> Test {
     let mut pattern = Vec::new();
-    let mut characters = text.chars();
+    let mut characters = text.chars().peekable();
     while let Some(character) = characters.next() {
         pattern.push(match character {
             '%' => Part::AnyNumber,
             '_' => Part::AnyOne,
-            '\\' => Part::Exactly(characters.next().unwrap_or('\\').into()),
+            // Before any other character, a backslash stands for itself, as in `C:\temp`.
+            '\\' => {
+                let escaped = characters.next_if(|next| matches!(next, '%' | '_' | '\\'));
+                Part::Exactly(escaped.unwrap_or('\\').into())
+            }
             other => Part::Exactly(other.into()),
         });
     }
@@ -168,21 +209,26 @@ fn field(input: &mut &str) -> Parsed<Field> {
     let name = || alt((word.map(str::to_owned), quoted('"')));
     let path = || repeat(0.., preceded(sign("."), expect("a name", name())));
     let header = |(first, rest): (String, Vec<String>)| [vec![first], rest].concat().join(".");
+    let in_value = |names: Vec<String>| Field::Value((!names.is_empty()).then(|| names.join(".")));
     alt((
         keyword("KEY").value(Field::Key),
-        preceded(keyword("VALUE"), path()).map(Field::Value),
+        preceded(keyword("VALUE"), path()).map(in_value),
         (name(), path()).map(header).map(Field::Header),
     ))
     .parse_next(input)
 }
 
 fn literal(input: &mut &str) -> Parsed<Literal> {
-    let literal = alt((
+    expect("'text' in single quotes, a number, TRUE or FALSE", any_literal).parse_next(input)
+}
+
+fn any_literal(input: &mut &str) -> Parsed<Literal> {
+    alt((
         quoted('\'').map(Literal::Text),
         token(number).map(Literal::Number),
         boolean.map(Literal::Bool),
-    ));
-    expect("'text' in single quotes, a number, TRUE or FALSE", literal).parse_next(input)
+    ))
+    .parse_next(input)
 }
 
 fn literal_like<'a>(first: &Literal) -> impl Parser<&'a str, Literal, Failure> {
@@ -206,10 +252,8 @@ fn number(input: &mut &str) -> Parsed<Number> {
         let integer = signed.or_else(|_| text.parse::<u64>().map(i128::from));
         integer.map(Number::Integer).or_else(|_| text.parse().map(Number::Float)).ok()
     };
-    (opt('-'), digit1, opt(('.', digit1)), opt(exponent))
-        .take()
-        .verify_map(convert)
-        .parse_next(input)
+    let digits = alt(((digit1, opt(('.', digit1))).void(), ('.', digit1).void()));
+    (opt('-'), digits, opt(exponent)).take().verify_map(convert).parse_next(input)
 }
 
 /// Parses text between quotes. Two quotes in a row stand for one quote in the text.

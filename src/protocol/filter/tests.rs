@@ -58,6 +58,37 @@ fn false_and_unknown_conditions_select_no_record() {
 }
 
 #[test]
+fn the_usual_forms_of_jms_selectors_work() {
+    let headers = [("urgent", "true"), ("share", "0.5"), ("high", "2"), ("path", r"C:\temp\a")];
+    let headers = headers.iter().map(|(name, value)| (*name, value.as_bytes()));
+    let matches =
+        |filter: &str| filter.parse::<Filter>().unwrap().matches_parts(None, None, headers.clone());
+    for filter in
+        ["urgent", "(urgent) AND share = .5", "1 < high AND 2 >= high", r"path LIKE 'C:\temp%'"]
+    {
+        assert!(matches(filter), "{filter}");
+    }
+    for filter in ["NOT urgent", "high OR missing", "2 < high"] {
+        assert!(!matches(filter), "{filter}");
+    }
+    // This is much more often a text without quotes than a comparison of two fields.
+    assert!("region = eu".parse::<Filter>().is_err());
+}
+
+#[test]
+fn a_long_list_selects_only_its_items() {
+    let join = |numbers: &mut dyn Iterator<Item = u32>| {
+        numbers.map(|n| n.to_string()).collect::<Vec<_>>().join(",")
+    };
+    let filter = format!("value.stores IN ({})", join(&mut (100..500).rev()));
+    let others = join(&mut (0..700).map(|n| n % 100));
+    assert!(!matches(&filter, &format!(r#"{{"stores":[{others}]}}"#)));
+    for store in [100, 321, 499] {
+        assert!(matches(&filter, &format!(r#"{{"stores":[{others},"x",{store}]}}"#)));
+    }
+}
+
+#[test]
 fn a_value_that_is_not_json_has_no_fields() {
     for value in ["", r#"{"a": 1"#, r#"{"a": 1} x"#, &"[".repeat(100_000)] {
         assert!(matches("value.a IS NULL", value));

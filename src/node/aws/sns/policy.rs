@@ -13,6 +13,9 @@ use serde_json::Value;
 /// Maximum length of a policy. A parsed policy needs many times the memory of its text.
 const POLICY_BYTES_MAX: usize = 16 << 10;
 
+/// The test for `"exists": false`. For SNS, a field that is an object does not exist.
+const IS_MISSING: &str = "IS NOT JSON SCALAR";
+
 /// A condition, or the reason why a policy is invalid.
 type Translated = Result<String, String>;
 
@@ -25,7 +28,11 @@ pub(super) fn translate(text: &str, is_for_body: bool) -> Translated {
     if policy.as_object().is_some_and(serde_json::Map::is_empty) {
         return Ok(String::new());
     }
-    let filter = all_of(&policy, if is_for_body { "value." } else { "" })?;
+    let mut filter = all_of(&policy, if is_for_body { "value." } else { "" })?;
+    // All other tests fail anyway for a body that is not JSON.
+    if is_for_body && filter.contains(IS_MISSING) {
+        filter = format!("value IS JSON OBJECT AND {filter}");
+    }
     filter
         .parse::<Filter>()
         .map_err(|error| format!("in its translation into a filter, {error}"))?;
@@ -62,8 +69,8 @@ fn any_of(field: &str, rules: &[Value]) -> Translated {
 fn test(field: &str, rule: &Value) -> Translated {
     match operator(rule) {
         None => Ok(format!("{field} = {}", literal(rule)?)),
-        Some(("exists", Value::Bool(true))) => Ok(format!("{field} IS NOT NULL")),
-        Some(("exists", Value::Bool(false))) => Ok(format!("{field} IS NULL")),
+        Some(("exists", Value::Bool(true))) => Ok(format!("{field} IS JSON SCALAR")),
+        Some(("exists", Value::Bool(false))) => Ok(format!("{field} {IS_MISSING}")),
         Some(("numeric", Value::Array(items))) => {
             numeric(field, items).ok_or_else(|| unsupported(rule))
         }
@@ -80,17 +87,25 @@ fn test(field: &str, rule: &Value) -> Translated {
 
 /// Translates one comparison, or a lower and an upper limit.
 fn numeric(field: &str, items: &[Value]) -> Option<String> {
-    let compare = |sign: &Value, limit: &Value, allowed: &[&str]| {
-        let sign = sign.as_str().filter(|sign| allowed.contains(sign))?;
-        Some(format!("{field} {sign} {}", limit.as_number()?))
-    };
     match items {
-        [sign, limit] => compare(sign, limit, &["=", "<", "<=", ">", ">="]),
-        [above, low, below, high] if low.as_f64() < high.as_f64() => Some(format!(
-            "{} AND {}",
-            compare(above, low, &[">", ">="])?,
-            compare(below, high, &["<", "<="])?
-        )),
+        [sign, limit] => {
+            let sign = sign.as_str().filter(|sign| ["=", "<", "<=", ">", ">="].contains(sign))?;
+            Some(format!("{field} {sign} {}", limit.as_number()?))
+        }
+        // In an array, different items could pass two comparisons. So the range is one test, which includes its ends.
+        [above, low, below, high] if low.as_f64() < high.as_f64() => {
+            let low = match above.as_str()? {
+                ">=" => low.as_number()?.to_string(),
+                ">" => format!("{:?}", low.as_f64()?.next_up()),
+                _ => return None,
+            };
+            let high = match below.as_str()? {
+                "<=" => high.as_number()?.to_string(),
+                "<" => format!("{:?}", high.as_f64()?.next_down()),
+                _ => return None,
+            };
+            Some(format!("{field} BETWEEN {low} AND {high}"))
+        }
         _ => None,
     }
 }
@@ -153,13 +168,33 @@ mod tests {
                 r#"{"a": {"b": [1, {"prefix": "5%"}]}}"#,
                 r#"(value."a"."b" = 1 OR value."a"."b" LIKE '5\%%')"#,
             ),
-            (r#"{"a": [{"numeric": [">", 0, "<=", 5]}]}"#, r#"(value."a" > 0 AND value."a" <= 5)"#),
+            (r#"{"a": [{"numeric": [">", 0, "<=", 5]}]}"#, r#"(value."a" BETWEEN 5e-324 AND 5)"#),
             (
                 r#"{"$or": [{"a": [{"exists": false}]}, {"b": [{"anything-but": 1}]}]}"#,
-                r#"((value."a" IS NULL) OR (value."b" <> 1))"#,
+                r#"value IS JSON OBJECT AND ((value."a" IS NOT JSON SCALAR) OR (value."b" <> 1))"#,
             ),
         ] {
             assert_eq!(translate(policy, true).as_deref(), Ok(filter));
+        }
+    }
+
+    #[test]
+    fn a_policy_selects_the_bodies_that_sns_selects() {
+        let range = r#"{"price": [{"numeric": [">", 0, "<", 5]}]}"#;
+        for (policy, body, is_selected) in [
+            (r#"{"order.state": ["paid"]}"#, r#"{"order": {"state": "paid"}}"#, true),
+            (r#"{"order": {"state": ["paid"]}}"#, r#"{"order.state": "paid", "order": 1}"#, true),
+            (r#"{"order": {"state": ["paid"]}}"#, r#"{"orders.state": "paid"}"#, false),
+            (range, r#"{"price": [-1, 0, 5, 10]}"#, false),
+            (range, r#"{"price": [-1, 4.9]}"#, true),
+            (r#"{"price": [{"exists": false}]}"#, "plain text", false),
+            (r#"{"price": [{"exists": false}]}"#, "{}", true),
+            (r#"{"order": [{"exists": true}]}"#, r#"{"order": {"state": "paid"}}"#, false),
+            (r#"{"order": [{"exists": true}]}"#, r#"{"order": 0}"#, true),
+        ] {
+            let filter: Filter = translate(policy, true).unwrap().parse().unwrap();
+            let found = filter.matches_parts(None, Some(body.as_bytes()), std::iter::empty());
+            assert_eq!(found, is_selected, "{policy} with {body}");
         }
     }
 
