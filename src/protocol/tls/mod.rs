@@ -9,6 +9,8 @@
 
 #[cfg(feature = "server")]
 mod certificate;
+#[cfg(feature = "server")]
+mod clients;
 mod connect;
 #[cfg(feature = "server")]
 mod files;

@@ -1,23 +1,18 @@
 //! The certificates of a node, and its side of connections.
 
 use std::collections::HashMap;
-use std::fmt;
-use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, RwLock};
 use std::time::{Duration, UNIX_EPOCH};
+use std::{fmt, io};
 
 use rcgen::{
     CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, Issuer, KeyPair,
     PKCS_ECDSA_P256_SHA256, date_time_ymd,
 };
 use rustls::client::verify_server_name;
-use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{
-    CertificateDer, CertificateRevocationListDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName,
-    UnixTime,
-};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName, UnixTime};
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{ClientHello, ParsedCertificate, ResolvesServerCert, WebPkiClientVerifier};
 use rustls::sign::CertifiedKey;
@@ -29,9 +24,10 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsAcceptor;
 use tokio_util::either::Either;
 
-use super::certificate::{ClientCertificate, expiry_ms};
-use super::connect::{Tls, certified, roots};
-use super::files::{CLIENT_AUTHORITIES, Files, REVOCATION_LISTS, authority, exposed, invalid};
+use super::certificate::{Accepted, ClientCertificate, expiry_ms};
+use super::clients::{ClientVerifier, describe};
+use super::connect::{Tls, certified};
+use super::files::{CLIENT_AUTHORITIES, Files, authority, exposed, invalid};
 use super::{HTTP1, HTTP2, Stream, TlsError, Token, TokenHash, provider};
 use crate::proto::v1::NewToken;
 use crate::types::now_ms;
@@ -132,26 +128,42 @@ impl NodeTls {
         self.current().admin.clone()
     }
 
-    /// Checks that the node still accepts a client certificate. The TLS files can have changed since the handshake.
+    /// Returns the identities that a client certificate proves now, such as `certificate:shop.example.org`. The TLS files
+    /// can have changed since the handshake.
     ///
     /// # Errors
     /// [`TlsError`] if the certificate was revoked, or if the node no longer trusts its authority.
-    pub fn check_client(&self, certificate: &ClientCertificate) -> Result<(), TlsError> {
-        let verifier = self.current().client_verifier.clone();
+    pub fn identify_client(
+        &self,
+        certificate: &ClientCertificate,
+    ) -> Result<Arc<[String]>, TlsError> {
+        let Some(verifier) = self.current().client_verifier.clone() else {
+            return Err(TlsError(format!("{CLIENT_AUTHORITIES} was removed")));
+        };
         let current = Arc::downgrade(&verifier);
-        let mut accepted_by =
-            certificate.accepted_by.lock().expect("no thread panics with the lock");
-        if !accepted_by.as_ref().is_some_and(|former| former.ptr_eq(&current)) {
-            let (own, others) = certificate.chain.split_first().expect("a chain is not empty");
-            let verified = verifier
-                .offer_client_auth()
-                .then(|| verifier.verify_client_cert(own, others, UnixTime::now()));
-            verified
-                .ok_or_else(|| TlsError(format!("{CLIENT_AUTHORITIES} was removed")))?
-                .map_err(invalid("the client certificate"))?;
-            *accepted_by = Some(current);
+        let mut accepted = certificate.accepted.lock().expect("no thread panics with the lock");
+        if let Some(Accepted { by, identities }) = &*accepted
+            && by.ptr_eq(&current)
+        {
+            return Ok(identities.clone());
         }
-        Ok(())
+        let (own, others) = certificate.chain.split_first().expect("a chain is not empty");
+        match verifier.verify_client_cert(own, others, UnixTime::now()) {
+            Ok(_) => {}
+            Err(rustls::Error::InvalidCertificate(cause)) => {
+                return Err(TlsError(describe(&cause)));
+            }
+            Err(error) => return Err(invalid("the client certificate")(error)),
+        }
+        let names = verifier.names_of(own, others);
+        let identities: Arc<[_]> = names.iter().map(|name| format!("certificate:{name}")).collect();
+        *accepted = Some(Accepted { by: current, identities: identities.clone() });
+        Ok(identities)
+    }
+
+    /// Returns the first time at which a list in `clients.crl` is outdated, in milliseconds since 1970.
+    pub fn revocation_list_expires_ms(&self) -> Option<i64> {
+        self.current().client_verifier.as_ref()?.lists_expire_ms
     }
 
     /// Returns the side that connects to other nodes.
@@ -247,8 +259,7 @@ fn explain(error: io::Error) -> io::Error {
             SupportedVersionsExtensionRequired | Tls12NotOfferedOrEnabled | Tls12NotOffered,
         )) => "the client does not support TLS 1.3; to accept TLS 1.2, set tls.min_version to 1.2",
         Some(rustls::Error::InvalidCertificate(cause)) => {
-            let text = format!("the client certificate is not valid: {cause}");
-            return io::Error::new(io::ErrorKind::PermissionDenied, text);
+            return io::Error::new(io::ErrorKind::PermissionDenied, describe(cause));
         }
         _ => return error,
     };
@@ -260,7 +271,7 @@ struct Certificates {
     files: Files,
     /// The hashes of the token for administrators.
     admin: Option<NewToken>,
-    client_verifier: Arc<dyn ClientCertVerifier>,
+    client_verifier: Option<Arc<ClientVerifier>>,
     issuer: Issuer<'static, KeyPair>,
     /// The key of all certificates that the node issues to itself.
     key: KeyPair,
@@ -302,11 +313,14 @@ impl Certificates {
         let for_peers = for_peers.with_single_cert(vec![own.clone()], der(&key));
         let for_peers = with_protocols(for_peers.map_err(invalid("cluster.key"))?, &[HTTP2]);
         let no_certificate = Arc::new(rustls::server::ResolvesServerCertUsingSni::new());
-        let client_verifier = client_verifier(&files)?;
+        let client_verifier = ClientVerifier::new(&files)?.map(Arc::new);
+        let in_handshake = client_verifier
+            .clone()
+            .map_or_else(WebPkiClientVerifier::no_client_auth, |verifier| verifier);
         let only_tls13 = [&TLS13];
         let for_clients =
             server_config(if allows_tls12 { rustls::ALL_VERSIONS } else { &only_tls13 })
-                .with_client_cert_verifier(client_verifier.clone())
+                .with_client_cert_verifier(in_handshake)
                 .with_cert_resolver(no_certificate);
 
         let to_peers = ClientConfig::builder_with_provider(provider())
@@ -362,31 +376,6 @@ fn server_config(
     ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(versions)
         .expect("the provider supports TLS 1.2 and 1.3")
-}
-
-/// Returns the verifier of client certificates. It also accepts clients without a certificate, which then need a token.
-fn client_verifier(files: &Files) -> Result<Arc<dyn ClientCertVerifier>, TlsError> {
-    let Some(authorities) = &files.client_authorities else {
-        return Ok(WebPkiClientVerifier::no_client_auth());
-    };
-    let roots = roots(authorities).map_err(invalid(CLIENT_AUTHORITIES))?;
-    let lists = files
-        .revocation_lists
-        .iter()
-        .flat_map(|pem| CertificateRevocationListDer::pem_slice_iter(pem));
-    let lists = lists.collect::<Result<Vec<_>, _>>().map_err(invalid(REVOCATION_LISTS))?;
-    if lists.is_empty() && files.revocation_lists.is_some() {
-        return Err(TlsError(format!(
-            "{REVOCATION_LISTS} contains no revocation list in PEM form"
-        )));
-    }
-    WebPkiClientVerifier::builder_with_provider(roots.into(), provider())
-        .with_crls(lists)
-        // Not every authority has a list.
-        .allow_unknown_revocation_status()
-        .allow_unauthenticated()
-        .build()
-        .map_err(|error| TlsError(format!("{REVOCATION_LISTS} is not valid ({error}); a list must have version 2, with a CRL number")))
 }
 
 /// Sets the protocols that the node accepts, the preferred one first.

@@ -1,0 +1,203 @@
+//! Verifies client certificates with `clients.crt` and `clients.crl`.
+//!
+//! The TLS library does the checks. Used plainly, it would accept two usual kinds of files and then ignore revocations:
+//!
+//! * It uses only the first list with the name of an issuer. A newer list, or the list of an authority's new key, can follow.
+//!   So each list gets a verifier of its own.
+//! * It trusts each certificate in `clients.crt` without looking at a list. So an authority whose issuer is in that file, too,
+//!   is only offered as a part of chains.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use rustls::client::danger::HandshakeSignatureValid;
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, UnixTime};
+use rustls::server::WebPkiClientVerifier;
+use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
+use rustls::{
+    CertificateError, DigitallySignedStruct, DistinguishedName, Error, OtherError, RootCertStore,
+    SignatureScheme,
+};
+use x509_parser::certificate::X509Certificate;
+use x509_parser::{parse_x509_certificate, parse_x509_crl};
+
+use super::certificate::names_of;
+use super::connect::roots;
+use super::files::{CLIENT_AUTHORITIES, Files, REVOCATION_LISTS, invalid};
+use super::{TlsError, provider};
+
+/// Also accepts clients without a certificate, which then need a token.
+#[derive(Debug)]
+pub(super) struct ClientVerifier {
+    /// Checks all but the revocations.
+    chains: Arc<dyn ClientCertVerifier>,
+    /// One verifier for each revocation list.
+    lists: Vec<Arc<dyn ClientCertVerifier>>,
+    /// All certificates in `clients.crt`, their names, and those that are not trusted by themselves.
+    authorities: Vec<CertificateDer<'static>>,
+    subjects: Vec<DistinguishedName>,
+    intermediates: Vec<CertificateDer<'static>>,
+    /// The first time at which the newest list of an authority is outdated, in milliseconds since 1970.
+    pub(super) lists_expire_ms: Option<i64>,
+}
+
+/// The names of a revoked certificate, for the audit log.
+#[derive(Debug, thiserror::Error)]
+#[error("the certificate for {0:?}, or one of its authorities, is revoked")]
+struct Revoked(Vec<String>);
+
+impl ClientVerifier {
+    /// Returns `None` without `clients.crt`.
+    pub(super) fn new(files: &Files) -> Result<Option<Self>, TlsError> {
+        let Some(pem) = &files.client_authorities else { return Ok(None) };
+        let subjects = roots(pem).map_err(invalid(CLIENT_AUTHORITIES))?.subjects();
+        let authorities: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
+        let authorities = authorities.map_err(invalid(CLIENT_AUTHORITIES))?;
+        let mut anchors = RootCertStore::empty();
+        let mut intermediates = Vec::new();
+        for authority in &authorities {
+            if has_issuer_among(authority, &authorities) {
+                intermediates.push(authority.clone());
+            } else {
+                anchors.add(authority.clone()).map_err(invalid(CLIENT_AUTHORITIES))?;
+            }
+        }
+        let builder = WebPkiClientVerifier::builder_with_provider(Arc::new(anchors), provider());
+        let chains = builder.clone().build().map_err(invalid(CLIENT_AUTHORITIES))?;
+
+        let revocation_lists = read_lists(files)?;
+        let mut lists = Vec::new();
+        for list in &revocation_lists {
+            // A list says nothing about the certificates of other authorities.
+            let verifier =
+                builder.clone().with_crls([list.clone()]).allow_unknown_revocation_status();
+            lists.push(verifier.build().map_err(|error| {
+                TlsError(format!("{REVOCATION_LISTS} is not valid ({error}); a list must have version 2, with a CRL number"))
+            })?);
+        }
+        let lists_expire_ms = first_expiry_ms(&revocation_lists);
+        Ok(Some(Self { chains, lists, authorities, subjects, intermediates, lists_expire_ms }))
+    }
+
+    /// Returns the names that count in the first certificate of a chain.
+    pub(super) fn names_of(
+        &self,
+        own: &CertificateDer<'_>,
+        others: &[CertificateDer<'_>],
+    ) -> Vec<String> {
+        let Some(own) = parse(own) else { return Vec::new() };
+        let mut candidates: Vec<_> =
+            others.iter().chain(&self.authorities).filter_map(parse).collect();
+        // This search follows all chains that the library can have chosen.
+        let mut issuers = vec![own.issuer().as_raw().to_vec()];
+        let mut has_constraints = false;
+        while let Some(issuer) = issuers.pop() {
+            for authority in
+                candidates.extract_if(.., |candidate| candidate.subject().as_raw() == issuer)
+            {
+                has_constraints |= !matches!(authority.name_constraints(), Ok(None));
+                issuers.push(authority.issuer().as_raw().to_vec());
+            }
+        }
+        names_of(&own, has_constraints)
+    }
+}
+
+impl ClientCertVerifier for ClientVerifier {
+    fn client_auth_mandatory(&self) -> bool {
+        false
+    }
+
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        &self.subjects
+    }
+
+    fn verify_client_cert(
+        &self,
+        own: &CertificateDer<'_>,
+        others: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<ClientCertVerified, Error> {
+        let others: Vec<_> = others.iter().chain(&self.intermediates).cloned().collect();
+        let verified = self.chains.verify_client_cert(own, &others, now)?;
+        for list in &self.lists {
+            // The chain is valid, so another error means that the list is from another key with the issuer's name.
+            if let Err(Error::InvalidCertificate(CertificateError::Revoked)) =
+                list.verify_client_cert(own, &others, now)
+            {
+                let revoked = OtherError(Arc::new(Revoked(self.names_of(own, &others))));
+                return Err(CertificateError::Other(revoked).into());
+            }
+        }
+        Ok(verified)
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.chains.verify_tls12_signature(message, certificate, signature)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.chains.verify_tls13_signature(message, certificate, signature)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.chains.supported_verify_schemes()
+    }
+}
+
+/// Describes why a client certificate is refused.
+pub(super) fn describe(cause: &CertificateError) -> String {
+    match cause {
+        CertificateError::Other(OtherError(other)) => {
+            format!("the client certificate is not valid: {other}")
+        }
+        _ => format!("the client certificate is not valid: {cause}"),
+    }
+}
+
+fn parse<'a>(certificate: &'a CertificateDer<'_>) -> Option<X509Certificate<'a>> {
+    Some(parse_x509_certificate(certificate).ok()?.1)
+}
+
+fn has_issuer_among(authority: &CertificateDer<'_>, all: &[CertificateDer<'_>]) -> bool {
+    let Some(authority) = parse(authority) else { return false };
+    let issuer = authority.issuer().as_raw();
+    issuer != authority.subject().as_raw()
+        && all.iter().filter_map(parse).any(|other| other.subject().as_raw() == issuer)
+}
+
+fn read_lists(files: &Files) -> Result<Vec<CertificateRevocationListDer<'static>>, TlsError> {
+    let Some(pem) = &files.revocation_lists else { return Ok(Vec::new()) };
+    let lists: Result<Vec<_>, _> = CertificateRevocationListDer::pem_slice_iter(pem).collect();
+    let lists = lists.map_err(invalid(REVOCATION_LISTS))?;
+    if lists.is_empty() {
+        return Err(TlsError(format!(
+            "{REVOCATION_LISTS} contains no revocation list in PEM form"
+        )));
+    }
+    Ok(lists)
+}
+
+fn first_expiry_ms(lists: &[CertificateRevocationListDer<'_>]) -> Option<i64> {
+    let mut by_issuer = BTreeMap::new();
+    for list in lists {
+        if let Ok((_, list)) = parse_x509_crl(list)
+            && let Some(next) = list.next_update()
+        {
+            let latest = by_issuer.entry(list.issuer().as_raw().to_vec()).or_insert(i64::MIN);
+            *latest = next.timestamp().saturating_mul(1_000).max(*latest);
+        }
+    }
+    by_issuer.into_values().min()
+}
