@@ -155,8 +155,8 @@ fn needs_of(pool: &DescriptorPool, service: &str, name: &str) -> Result<String, 
     let mut code = String::new();
     for (permission, value) in access.fields() {
         let permission = permission.name();
-        if permission == "admin" {
-            code += "kinds::name(Permission::Admin, \"\", visit);";
+        if matches!(permission, "admin" | "monitor") {
+            write!(code, "kinds::name(Permission::{}, \"\", visit);", camel_case(permission))?;
         }
         for field in value.as_str().unwrap_or_default().split_whitespace() {
             let (kind, path) =

@@ -32,6 +32,10 @@ pub struct Need<'a> {
 pub enum Object {
     /// A name or a pattern.
     Name,
+    /// The name of a topic or a group that the request only describes. Any permission for the object is enough.
+    Described,
+    /// The name of a group, which stands for all its topics.
+    TopicsOfGroup,
     /// The id of a topic.
     TopicId,
     /// A receipt of a queue.
@@ -76,6 +80,20 @@ pub(super) mod kinds {
 
     pub(crate) fn names(permission: Permission, names: &[String], visit: Visit<'_>) {
         each(permission, Object::Name, names, visit);
+    }
+
+    pub(crate) fn described(permission: Permission, name: &str, visit: Visit<'_>) {
+        visit(Need::new(permission, Object::Described, name));
+    }
+
+    pub(crate) fn all_described(permission: Permission, names: &[String], visit: Visit<'_>) {
+        for name in names {
+            described(permission, name, visit);
+        }
+    }
+
+    pub(crate) fn topics_of(permission: Permission, group: &str, visit: Visit<'_>) {
+        visit(Need::new(permission, Object::TopicsOfGroup, group));
     }
 
     pub(crate) fn topic_id(permission: Permission, id: &str, visit: Visit<'_>) {
