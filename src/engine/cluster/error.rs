@@ -33,6 +33,9 @@ pub enum Rejection {
     /// A limit of the cluster was reached.
     #[error("the maximum of {0} was reached")]
     LimitReached(u64),
+    /// The command would exceed the quota of a user.
+    #[error("{text}")]
+    AboveQuota { text: String, max: u64 },
     /// The command is invalid.
     #[error("{0}")]
     Invalid(String),
@@ -107,6 +110,7 @@ impl Rejection {
             Self::UnknownLink(name) => (16, name.clone(), 0),
             Self::NotFinalized => (17, String::new(), 0),
             Self::GroupHasKafkaClients(name) => (18, name.clone(), 0),
+            Self::AboveQuota { text, max } => (19, text.clone(), *max),
         };
         Encoded { kind, text, number }.encode_to_vec()
     }
@@ -133,6 +137,7 @@ impl Rejection {
             16 => Self::UnknownLink(text),
             17 => Self::NotFinalized,
             18 => Self::GroupHasKafkaClients(text),
+            19 => Self::AboveQuota { text, max: number },
             _ => return None,
         })
     }

@@ -294,7 +294,7 @@ impl State {
             CommandKind::FinishPartitions(finish) => self.finish_partitions(finish),
             CommandKind::FinishRestore(finish) => self.finish_restore(finish, time_ms),
             CommandKind::SetUser(set) => self.set_user(set),
-            CommandKind::CreateGroup(create) => self.groups.create(create, time_ms),
+            CommandKind::CreateGroup(create) => self.create_group(create, time_ms),
             CommandKind::SetClassicMembers(set) => {
                 let done = self.groups.set_classic(set, time_ms);
                 self.groups.limit_topics(set.group, |name| self.topics.named(name).is_some());
@@ -555,6 +555,7 @@ impl State {
             let text = format!("a topic must have 1 to {TOPIC_PARTITIONS_MAX} partitions");
             return Err(Rejection::Invalid(text));
         }
+        self.check_partition_quotas(&create.name, count)?;
         let partitions = self.new_partitions(&create.partitions)?;
         let CreateTopic { id, name, config, settings, .. } = create.clone();
         let topic = Topic { id, name, config, partitions, settings, ..Topic::default() };
@@ -589,6 +590,7 @@ impl State {
         if count + add.partitions.len() > TOPIC_PARTITIONS_MAX {
             return Err(Rejection::LimitReached(TOPIC_PARTITIONS_MAX as u64));
         }
+        self.check_partition_quotas(&topic.name, add.partitions.len())?;
         let partitions = self.new_partitions(&add.partitions)?;
         let topic = self.topics.get_mut(&add.id).expect("the topic exists");
         topic.partitions.extend(partitions);

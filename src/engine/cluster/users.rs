@@ -9,6 +9,7 @@ use quipu_protocol::types::NAME_BYTES_MAX;
 
 use super::error::Rejection;
 use super::state::{CommandResult, State};
+use crate::group::CreateGroup;
 use crate::group::subscription::{is_pattern, matches};
 
 /// Maximum number of users.
@@ -31,7 +32,7 @@ pub struct User {
     pub quota: Option<Quota>,
 }
 
-/// The limits of a user on each node. 0 stands for no limit.
+/// The limits of a user. 0 stands for no limit. All limits except those for partitions and groups apply on each node.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct Quota {
     #[prost(uint64, tag = "1")]
@@ -42,6 +43,15 @@ pub struct Quota {
     pub connections: u32,
     #[prost(uint32, tag = "4")]
     pub calls: u32,
+    /// The number of partitions of the topics that the user may manage.
+    #[prost(uint32, tag = "5")]
+    pub partitions: u32,
+    /// The number of groups that the user may use.
+    #[prost(uint32, tag = "6")]
+    pub groups: u32,
+    /// The size of the topics that the user may manage.
+    #[prost(uint64, tag = "7")]
+    pub stored_bytes: u64,
 }
 
 /// A permission for some topics or groups.
@@ -90,6 +100,8 @@ pub(super) type Users = Arc<BTreeMap<String, User>>;
 
 /// Beginning of the names of groups that stand for other clusters.
 const LINK_PREFIX: &str = "link.";
+/// Beginning of the names of the cluster's own topics.
+const INTERNAL_PREFIX: &str = "__quipu";
 
 impl User {
     /// Returns true if the user has a permission for the topics or groups with a name, or for all that
@@ -108,6 +120,16 @@ impl User {
             grant.permission() == Permission::Admin
                 || (grant.permission() == permission && is_named)
         })
+    }
+
+    /// Returns true if a topic or group counts for the quota of the user.
+    ///
+    /// The name decides, and not the creator. So no protocol, and no second user of a team, gets around a quota.
+    pub fn owns(&self, permission: Permission, name: &str) -> bool {
+        self.grants
+            .iter()
+            .any(|grant| grant.permission() == permission && matches(&grant.name, name))
+            && !name.starts_with(INTERNAL_PREFIX)
     }
 
     /// Returns true if the user may see everything in lists. A link copies the definitions of all topics and groups, so the
@@ -150,10 +172,47 @@ impl State {
             || self.users().flat_map(|user| user.identities.iter().map(move |entry| (user, entry)));
         let pairs =
             identities.iter().flat_map(|identity| entries().map(move |entry| (identity, entry)));
-        let matching = pairs.filter(|(identity, (_, entry))| matches(entry, identity));
+        let matching = pairs.filter(|(identity, (_, entry))| covers(entry, identity));
         let rank = |entry: &str| if is_pattern(entry) { usize::MAX - entry.len() } else { 0 };
         let (identity, (user, _)) = matching.min_by_key(|(_, (_, entry))| rank(entry))?;
         Some((user, identity))
+    }
+
+    /// Fails if `added` further partitions of a topic would exceed the quota of a user.
+    ///
+    /// # Errors
+    /// [`Rejection::AboveQuota`].
+    pub fn check_partition_quotas(&self, topic: &str, added: usize) -> Result<(), Rejection> {
+        for user in self.users() {
+            let max = user.quota.unwrap_or_default().partitions;
+            if max > 0 && user.owns(Permission::Manage, topic) {
+                let owned =
+                    self.topics().filter(|topic| user.owns(Permission::Manage, &topic.name));
+                if owned.map(|topic| topic.partitions.len()).sum::<usize>() + added > max as usize {
+                    return Err(above_quota(user, max, "partitions"));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn create_group(
+        &mut self,
+        create: &CreateGroup,
+        time_ms: i64,
+    ) -> Result<CommandResult, Rejection> {
+        let name = &create.group.name;
+        for user in self.users() {
+            let max = user.quota.unwrap_or_default().groups;
+            if max > 0 && user.owns(Permission::Group, name) && self.groups.named(name).is_none() {
+                let owned =
+                    self.groups.iter().filter(|group| user.owns(Permission::Group, &group.name));
+                if owned.count() >= max as usize {
+                    return Err(above_quota(user, max, "groups"));
+                }
+            }
+        }
+        self.groups.create(create, time_ms)
     }
 
     /// Creates the users whose names are free.
@@ -183,6 +242,29 @@ impl State {
         };
         Ok(0)
     }
+}
+
+fn above_quota(user: &User, max: u32, things: &str) -> Rejection {
+    let name = &user.name;
+    let text = format!(
+        "the quota of {name} allows {max} {things}; delete some, or raise it with `quipu user quota {name} --{things}`"
+    );
+    Rejection::AboveQuota { text, max: max.into() }
+}
+
+/// Returns true if a name or pattern of a user covers an identity.
+///
+/// A pattern for DNS names covers no URI and no email address, although `https://evil.example/a.example.org` ends like a
+/// DNS name.
+fn covers(entry: &str, identity: &str) -> bool {
+    if let (Some(pattern), Some(name)) =
+        (entry.strip_prefix("certificate:"), identity.strip_prefix("certificate:"))
+        && pattern != "*"
+        && [':', '@'].into_iter().any(|sign| name.contains(sign) && !pattern.contains(sign))
+    {
+        return false;
+    }
+    matches(entry, identity)
 }
 
 #[cfg(test)]
@@ -236,6 +318,23 @@ mod tests {
         assert_eq!(found(&["oidc:bot-1@a.org"]), Some("bots"));
         assert_eq!(found(&["oidc:bot-1@a.org", "oidc:ann"]), Some("ann"));
         assert_eq!(found(&["certificate:ann", "oidc:*", "oidc:bob@a.org.evil"]), None);
+    }
+
+    #[test]
+    fn a_pattern_covers_only_names_of_its_own_kind() {
+        for (pattern, name, expected) in [
+            ("*.a.org", "web.a.org", true),
+            ("*.a.org", "https://evil.org/web.a.org", false),
+            ("*.a.org", "eve@web.a.org", false),
+            ("*@a.org", "https://evil.org/ann@a.org", false),
+            ("spiffe://a.org/*", "spiffe://a.org/web", true),
+        ] {
+            assert_eq!(
+                covers(&format!("certificate:{pattern}"), &format!("certificate:{name}")),
+                expected,
+                "{name}"
+            );
+        }
     }
 
     #[test]

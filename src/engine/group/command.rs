@@ -232,6 +232,9 @@ pub struct Group {
     pub breaker_failures: u32,
     #[prost(message, optional, tag = "27")]
     pub push: Option<Push>,
+    /// The time before which the webhook wants no request, in milliseconds since 1970.
+    #[prost(int64, tag = "28")]
+    pub push_resume_ms: i64,
 }
 
 /// The webhook to which the cluster sends the records of a queue. Its `Debug` hides the URL and the secrets.
@@ -277,6 +280,7 @@ impl Group {
         let hide = |push| Push { url: String::new(), secrets: Vec::new(), ..push };
         Self {
             push: self.push.clone().map(|push| if with_push { push } else { hide(push) }),
+            push_resume_ms: 0,
             members: Vec::new(),
             assignments: Vec::new(),
             generation: self.first_generation(),
@@ -395,6 +399,9 @@ pub struct AlterGroup {
     /// Replaces the webhook. An empty URL removes the webhook.
     #[prost(message, optional, tag = "6")]
     pub push: Option<Push>,
+    /// See [`Group::push_resume_ms`].
+    #[prost(int64, optional, tag = "7")]
+    pub push_resume_ms: Option<i64>,
 }
 
 impl AlterGroup {

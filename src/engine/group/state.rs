@@ -108,7 +108,9 @@ impl Groups {
         group.is_paused = alter.is_paused.unwrap_or(group.is_paused);
         group.ttl_ms = alter.ttl_ms.unwrap_or(group.ttl_ms);
         group.breaker_failures = alter.breaker_failures.unwrap_or(group.breaker_failures);
+        group.push_resume_ms = alter.push_resume_ms.unwrap_or(group.push_resume_ms);
         if let Some(push) = &alter.push {
+            group.push_resume_ms = 0;
             group.push = Some(push.clone()).filter(|push| !push.url.is_empty());
         }
         Ok(0)

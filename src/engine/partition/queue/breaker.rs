@@ -7,34 +7,52 @@
 
 use prost::Message;
 
+use super::command::LeaseRecords;
+
 /// Time between two probes.
 const PROBE_INTERVAL_MS: u64 = 5_000;
 
 /// A circuit breaker. All times are those of the queue.
-#[derive(Clone, Copy, PartialEq, Eq, Message)]
+#[derive(Clone, PartialEq, Eq, Message)]
 pub(super) struct Breaker {
     /// The number of failed records that opens the breaker. Not 0.
     #[prost(uint32, tag = "1")]
     limit: u32,
-    /// The number of records that have failed for the first time since the last success.
+    /// The number of records that have failed since the last success.
     #[prost(uint32, tag = "2")]
     failed: u32,
     #[prost(uint64, tag = "3")]
     probe_at_ms: u64,
+    /// See [`LeaseRecords::has_current_breaker`].
+    #[prost(bool, tag = "4")]
+    is_current: bool,
+    /// The offsets of the records that `failed` counts, sorted.
+    #[prost(uint64, repeated, tag = "5")]
+    failed_offsets: Vec<u64>,
 }
 
 impl Breaker {
-    /// Returns the breaker after a command with this limit. The limit 0 removes the breaker.
-    pub(super) fn with_limit(known: Option<Self>, limit: u32) -> Option<Self> {
-        (limit > 0).then(|| Self { limit, ..known.unwrap_or_default() })
+    /// Returns the breaker after a command. The limit 0 removes the breaker.
+    pub(super) fn after(known: Option<Self>, command: &LeaseRecords) -> Option<Self> {
+        let limit = command.breaker_failures;
+        (limit > 0).then(|| Self {
+            limit,
+            is_current: command.has_current_breaker,
+            ..known.unwrap_or_default()
+        })
     }
 
-    pub(super) fn is_open(self) -> bool {
+    pub(super) fn is_open(&self) -> bool {
         self.failed >= self.limit
     }
 
+    /// Returns true if new records are the next probes. The records that have opened the breaker may all be bad.
+    pub(super) fn prefers_new_records(&self) -> bool {
+        self.is_current && self.is_open()
+    }
+
     /// Returns the time until the queue may deliver a record.
-    pub(super) fn wait_ms(self, now_ms: u64) -> u64 {
+    pub(super) fn wait_ms(&self, now_ms: u64) -> u64 {
         if self.is_open() { self.probe_at_ms.saturating_sub(now_ms) } else { 0 }
     }
 
@@ -49,14 +67,23 @@ impl Breaker {
 
     pub(super) fn on_success(&mut self) {
         self.failed = 0;
+        self.failed_offsets.clear();
     }
 
     /// Notes the failure of a record. Returns true if the failure counts as an attempt.
     ///
-    /// Retries do not open the breaker. Otherwise, one bad record would never become a dead letter.
-    pub(super) fn on_failure(&mut self, earlier_failures: u32) -> bool {
-        let is_closed = !self.is_open();
-        self.failed += u32::from(is_closed && earlier_failures == 0);
-        is_closed
+    /// Each record counts once between two successes. Otherwise, one bad record would open the breaker, and would never
+    /// become a dead letter.
+    pub(super) fn on_failure(&mut self, offset: u64, earlier_failures: u32) -> bool {
+        if self.is_open() {
+            return false;
+        }
+        if !self.is_current {
+            self.failed += u32::from(earlier_failures == 0);
+        } else if let Err(place) = self.failed_offsets.binary_search(&offset) {
+            self.failed_offsets.insert(place, offset);
+            self.failed += 1;
+        }
+        true
     }
 }

@@ -58,6 +58,10 @@ pub struct LeaseRecords {
     /// Number of failed records in a row that opens the circuit breaker. 0 for no breaker.
     #[prost(uint32, tag = "13")]
     pub breaker_failures: u32,
+    /// False only in old logs, whose replay must give the results of their time. Their breaker counted only the first failure
+    /// in the life of a record, and did not prefer new records as probes.
+    #[prost(bool, tag = "14")]
+    pub has_current_breaker: bool,
 }
 
 /// Gives a filtered queue its next matching records, and moves its cursor past all other records.
@@ -231,4 +235,7 @@ pub struct Return {
     /// one: the worker may get the record from another node.
     #[prost(uint32, optional, tag = "5")]
     pub repetition: Option<u32>,
+    /// True to store the error of the command although the worker has not failed, so that an operator finds the record.
+    #[prost(bool, tag = "6")]
+    pub has_reason: bool,
 }

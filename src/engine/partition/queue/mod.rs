@@ -16,6 +16,12 @@
 //! That applies to records with a delivery time, to expired records, to queues with a filter, and to *keyed
 //! queues*, which deliver the records of a key one after the other.
 //!
+//! # Fairness
+//! > One record or key never keeps other records waiting without a limit.
+//!
+//! A plain queue alternates between new records and records that come again. A keyed or filtered queue delivers its open
+//! records in the order in which they have become due, and gets further records as soon as no untried record is ready.
+//!
 //! # Time
 //! Two workers must not have a record at the same time, whatever the clocks of the nodes show. So each
 //! command has the monotonic time of the leader that proposed it. The time of a queue advances by the
@@ -175,6 +181,8 @@ pub(super) struct Queue {
     /// The leased records by call.
     by_call: BTreeSet<(u64, u64)>,
     counts: QueueCounts,
+    /// The number of records that wait only for a worker, and that were never delivered.
+    untried: u64,
 }
 
 impl Queue {
@@ -212,6 +220,7 @@ impl Queue {
         let mut calls = Vec::new();
         for (offset, record) in open.range(0, |_| true) {
             queue.count(&record);
+            queue.untried += u64::from(record.is_untried());
             keys.extend(key_entry(offset, &record));
             calls.extend(record.is_leased().then_some((record.call, offset)));
         }
@@ -314,6 +323,7 @@ impl Queue {
                 self.set_behind(next, true);
             }
         }
+        self.untried += u64::from(record.is_untried());
         self.open.insert(offset, record);
         let count = self.open.len();
         assert!(count <= OPEN_RECORDS_MAX, "{count} open records exceed {OPEN_RECORDS_MAX}");
@@ -323,6 +333,7 @@ impl Queue {
         let record = self.open.remove(offset)?;
         *self.counts.of(&record) -= 1;
         self.counts.kept_bytes -= record.kept_bytes();
+        self.untried -= u64::from(record.is_untried());
         self.by_call.remove(&(record.call, offset));
         if let Some(entry) = key_entry(offset, &record) {
             self.by_key.remove(&entry);
@@ -340,8 +351,11 @@ impl Queue {
     }
 
     fn set_behind(&mut self, offset: u64, is_behind: bool) {
-        let record = self.open.remove(offset).expect("records with a key are open");
-        self.open.insert(offset, OpenRecord { is_behind, ..record });
+        let mut record = self.open.remove(offset).expect("records with a key are open");
+        self.untried -= u64::from(record.is_untried());
+        record.is_behind = is_behind;
+        self.untried += u64::from(record.is_untried());
+        self.open.insert(offset, record);
     }
 
     /// Removes the records before the log start, which retention has deleted, unless a worker has them or the queue
@@ -426,9 +440,8 @@ impl Queue {
             OpenRecordKind::Leasable => record.is_dead && !record.is_busy_letter(now_ms),
             OpenRecordKind::Dead => record.is_dead,
             OpenRecordKind::Failed => {
-                // An open breaker stores errors, but counts no failures.
-                let has_failed =
-                    record.failures > 0 || (self.is_breaker_open() && record.has_ever_failed());
+                // That includes postponed records with a reason, and the probes of an open breaker.
+                let has_failed = record.has_ever_failed();
                 record.is_dead || (has_failed && !record.is_leased())
             }
             OpenRecordKind::Kept => record.content.is_some(),
@@ -497,7 +510,7 @@ impl Queue {
             let is_shortened = record.is_shortened;
             record.end_lease();
             record.note_error(error, context.log_time_ms);
-            if self.is_attempt(&record) {
+            if self.is_attempt(offset, &record) {
                 record.fail(failures_max);
             }
             if record.failures > 1 && !is_shortened && !record.is_dead {
@@ -511,9 +524,9 @@ impl Queue {
     }
 
     /// Tells the circuit breaker that a worker has failed. Returns true if that counts as an attempt of the record.
-    fn is_attempt(&mut self, record: &OpenRecord) -> bool {
+    fn is_attempt(&mut self, offset: u64, record: &OpenRecord) -> bool {
         let breaker = self.state.breaker.as_mut().filter(|_| !record.is_dead);
-        breaker.is_none_or(|breaker| breaker.on_failure(record.failures))
+        breaker.is_none_or(|breaker| breaker.on_failure(offset, record.failures))
     }
 
     fn tell_breaker(&mut self, event: impl FnOnce(&mut Breaker)) {
@@ -521,13 +534,14 @@ impl Queue {
     }
 
     fn is_breaker_open(&self) -> bool {
-        self.state.breaker.is_some_and(Breaker::is_open)
+        self.state.breaker.as_ref().is_some_and(Breaker::is_open)
     }
 
     /// Returns the time until the circuit breaker allows a delivery. A new leader first needs a command, which starts
     /// the time again.
     pub(super) fn probe_wait_ms(&self, leader: LeaderTime) -> u64 {
-        let breaker = self.state.breaker.filter(|_| leader.epoch == self.state.leader_epoch);
+        let breaker =
+            self.state.breaker.as_ref().filter(|_| leader.epoch == self.state.leader_epoch);
         breaker.map_or(0, |breaker| breaker.wait_ms(self.time_at(leader)))
     }
 
@@ -592,6 +606,8 @@ impl Queue {
             return cursor;
         }
         let end = upcoming.end.min(new.end);
+        let is_urgent = self.state.breaker.as_ref().is_some_and(Breaker::prefers_new_records);
+        let due_ms = if is_urgent { 0 } else { self.state.now_ms };
         for record in &upcoming.records {
             let UpcomingRecord { offset, deliver_at_ms, key } = *record;
             if !(cursor..end).contains(&offset) {
@@ -602,7 +618,7 @@ impl Queue {
             }
             let deliver_at_ms = deliver_at_ms.max(0);
             let record = OpenRecord {
-                due_ms: self.state.now_ms,
+                due_ms,
                 deliver_at_ms,
                 is_on_time: deliver_at_ms == 0,
                 key,
@@ -626,7 +642,7 @@ impl Queue {
             new.start = self.add(upcoming, &new, context.limit);
         }
         self.end_delays(leader.wall_ms);
-        self.state.breaker = Breaker::with_limit(self.state.breaker, command.breaker_failures);
+        self.state.breaker = Breaker::after(self.state.breaker.take(), command);
         let mut leased = self.leased_by(command.call);
         let is_repeated = !leased.is_empty();
         let last =
@@ -635,7 +651,8 @@ impl Queue {
             return Leased { cursor: new.start, is_late: true, ..Leased::default() };
         };
         let now_ms = self.state.now_ms;
-        let may_deliver = self.state.breaker.is_none_or(|breaker| breaker.wait_ms(now_ms) == 0);
+        let may_deliver =
+            self.state.breaker.as_ref().is_none_or(|breaker| breaker.wait_ms(now_ms) == 0);
         if is_repeated {
             self.return_after(command.call, leased.end);
         } else if may_deliver {
@@ -664,6 +681,7 @@ impl Queue {
             repetition: first.map_or(0, |record| record.repetition),
             cursor: new.start,
             has_more: may_deliver && new.start < new.end,
+            has_untried: self.untried > 0,
             ..Leased::default()
         }
     }
@@ -789,12 +807,12 @@ impl Queue {
                 record.end_lease();
                 let was_dead = record.is_dead;
                 record.is_dead |= returned.is_rejected;
-                if returned.has_failed {
+                if returned.has_failed || returned.has_reason {
                     let has_space = settle.error.len() as u64 <= text_left;
                     let error = if has_space { settle.error.as_str() } else { "" };
                     record.note_error(error, log_time_ms);
                 }
-                if self.is_failed_attempt(&record, returned) {
+                if self.is_failed_attempt(settle.deliveries[n].offset, &record, returned) {
                     record.fail(settle.failures_max);
                 }
                 let by_failures = || retry_delay_ms(settle.deliveries[n].offset, record.failures);
@@ -839,19 +857,18 @@ impl Queue {
     }
 
     /// Tells the circuit breaker of a returned record. Returns true if the record has used an attempt.
-    fn is_failed_attempt(&mut self, record: &OpenRecord, returned: Return) -> bool {
+    fn is_failed_attempt(&mut self, offset: u64, record: &OpenRecord, returned: Return) -> bool {
         if returned.repetition.is_some() {
             self.tell_breaker(Breaker::on_undelivered);
             return returned.has_failed;
         }
-        returned.has_failed && self.is_attempt(record)
+        returned.has_failed && self.is_attempt(offset, record)
     }
 
     /// Returns true if a filtered queue needs no further records now. So a queue without workers does not fill the
     /// state of its partition.
     pub(super) fn has_enough(&self, limit: QueueSize) -> bool {
-        let has_due = self.open.first_due().is_some_and(|(due_ms, _)| due_ms <= self.state.now_ms);
-        self.is_full(limit) || (has_due && self.counts.blocked >= UPCOMING_MAX as u64)
+        self.is_full(limit) || (self.untried > 0 && self.counts.blocked >= UPCOMING_MAX as u64)
     }
 
     /// Returns true near the limit. Exactly at the limit, each finished record would wake all workers.

@@ -82,6 +82,11 @@ impl OpenRecord {
         !self.is_dead && self.deliver_at_ms == 0
     }
 
+    /// Returns true if the record was never delivered, and waits only for a worker.
+    pub(super) fn is_untried(&self) -> bool {
+        self.delivery == 0 && self.is_pending() && !self.is_behind
+    }
+
     pub(super) fn error(&self) -> &str {
         self.error.as_deref().unwrap_or_default()
     }

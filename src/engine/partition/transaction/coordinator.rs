@@ -34,6 +34,8 @@ const IDLE_MS: i64 = 7 * 24 * 60 * 60 * 1000;
 const IDS_KEPT: usize = 50_000;
 /// Maximum number of ids. Further ones are rejected.
 const IDS_MAX: usize = 100_000;
+/// Maximum number of ids of one user, while a coordinator has more than [`IDS_KEPT`] ids.
+const IDS_OF_USER_MAX: usize = IDS_MAX / 20;
 
 /// A client's producer.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
@@ -81,7 +83,7 @@ pub enum Step {
 pub struct Start {
     #[prost(string, tag = "1")]
     pub id: String,
-    /// The user. Only the first one can use the id.
+    /// The user. A new user takes the id over, as a new client does.
     #[prost(string, tag = "2")]
     pub user: String,
     /// The producer that the client has, if it continues. After another client has replaced it, the command is rejected.
@@ -93,6 +95,9 @@ pub struct Start {
     /// True for an administrator who aborts the transaction of any user. An unknown id stays unknown.
     #[prost(bool, tag = "5")]
     pub is_abort: bool,
+    /// False only in old logs, in which an id belonged to its first user. Their replay must give the results of their time.
+    #[prost(bool, tag = "6")]
+    pub is_permitted: bool,
 }
 
 /// Adds partitions to the open transaction. Begins one if none is open.
@@ -178,6 +183,9 @@ pub struct Write {
     pub log_ids: Vec<Id>,
     #[prost(uint64, tag = "5")]
     pub timeout_ms: u64,
+    /// See [`Start::is_permitted`].
+    #[prost(bool, tag = "6")]
+    pub is_permitted: bool,
 }
 
 /// The state of the last transaction of an id.
@@ -343,8 +351,8 @@ impl Coordinator {
         };
         let known = name.and_then(|name| self.by_name.get(&name));
         let is_new = known.is_none() && matches!(step, Some(Step::Start(_) | Step::Write(_)));
-        if is_new && self.by_name.len() >= IDS_MAX && self.idle(now_ms).is_none() {
-            return Err(Rejection::TooManyTransactions { max: IDS_MAX });
+        if is_new && self.idle(now_ms).is_none() {
+            self.check_room(step.as_ref())?;
         }
         // A rejected command changes nothing.
         let mut id = known.cloned();
@@ -364,6 +372,25 @@ impl Coordinator {
             self.remove(&name);
         }
         Ok(result)
+    }
+
+    /// Fails unless the coordinator has room for the new id of a step.
+    fn check_room(&self, step: Option<&Step>) -> Result<(), Rejection> {
+        if self.by_name.len() >= IDS_MAX {
+            return Err(Rejection::TooManyTransactions { max: IDS_MAX });
+        }
+        // One user must leave room for the others.
+        if let Some(
+            Step::Start(Start { user, is_permitted: true, .. })
+            | Step::Write(Write { user, is_permitted: true, .. }),
+        ) = step
+            && !user.is_empty()
+            && self.by_name.len() >= IDS_KEPT
+            && self.by_name.values().filter(|id| id.user == *user).count() >= IDS_OF_USER_MAX
+        {
+            return Err(Rejection::TooManyTransactions { max: IDS_OF_USER_MAX });
+        }
+        Ok(())
     }
 
     fn put(&mut self, id: TransactionalId) {
@@ -454,8 +481,12 @@ fn fenced(id: &TransactionalId) -> Rejection {
     Rejection::ProducerFenced { current: id.producer.producer_epoch as u16 }
 }
 
-fn check_user(id: &TransactionalId, user: &str) -> Result<(), Rejection> {
-    if id.user == user { Ok(()) } else { Err(Rejection::TransactionalIdTaken) }
+fn give_to(id: &mut TransactionalId, user: &str, is_permitted: bool) -> Result<(), Rejection> {
+    if id.user != user && !is_permitted {
+        return Err(Rejection::TransactionalIdTaken);
+    }
+    user.clone_into(&mut id.user);
+    Ok(())
 }
 
 fn create(name: &str, user: &str, new_producer_id: u64) -> Result<TransactionalId, Rejection> {
@@ -476,7 +507,7 @@ fn start_client(
     let mut id = match known.take() {
         Some(mut id) => {
             if !start.is_abort {
-                check_user(&id, &start.user)?;
+                give_to(&mut id, &start.user, start.is_permitted)?;
             }
             if start.known.is_some() && start.known == id.former {
                 let result = id.result();
@@ -512,7 +543,7 @@ fn begin_write(
         Some(id) => id,
         None => create(&write.id, &write.user, new_producer_id)?,
     };
-    check_user(&id, &write.user)?;
+    give_to(&mut id, &write.user, write.is_permitted)?;
     if id.write_number == Some(write.number) && id.status() == Status::Committed {
         let offsets = id.offsets.clone();
         let result = Coordinated { offsets, is_repeated: true, ..id.result() };
