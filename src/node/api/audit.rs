@@ -4,19 +4,22 @@
 //! equal refusals at once, and the number of the others at the end of the minute. The number of different lines in a
 //! minute has a limit, too. Changes that fail are limited in the same way.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use prost_reflect::{DynamicMessage, FieldDescriptor, Kind, Value};
+use quipu_protocol::proto::access::REDRIVE_POLICY_KEY;
 use quipu_protocol::proto::error::Effect;
 use quipu_protocol::proto::stream::BytesList;
 use quipu_protocol::proto::{DESCRIPTORS, UnaryRequest};
-use serde_json::{Value as Json, json};
+use serde_json::{Map, Value as Json, json};
 use tokio::time::sleep;
 
+use super::endpoint::Endpoint;
 use super::error_detail::{VALUE_BYTES_MAX, shorten};
+use super::topic::settings::Setting;
 use super::{Context, Counters, Error};
 
 /// The time for which equal events are counted.
@@ -25,10 +28,10 @@ const WINDOW: Duration = Duration::from_secs(60);
 const EVENTS_MAX: usize = 100;
 /// Maximum number of different events of one user or address in a window.
 const EVENTS_OF_CLIENT_MAX: usize = 20;
-/// Maximum length of a logged request, in bytes.
-const REQUEST_BYTES_MAX: usize = 4 << 10;
-/// The same for a change of a user. It has space for all permissions, so an administrator cannot hide one.
-const USER_REQUEST_BYTES_MAX: usize = 256 << 10;
+/// Maximum length of a text in a logged request, in bytes. The texts in lists and maps are shorter.
+const TEXT_BYTES_MAX: usize = 4 << 10;
+/// Maximum number of logged items of a list or a map, apart from the settings of topics. A user has at most so many permissions.
+const ITEMS_MAX: usize = 100;
 /// The fields of requests that name their object, the most important one first.
 const OBJECT_FIELDS: [&str; 6] = ["/name", "/group", "/filter/group", "/topic", "/id", "/node_id"];
 
@@ -39,6 +42,8 @@ pub(crate) struct Actor {
     pub(crate) user: String,
     /// The token or the external identity that the client has shown.
     pub(crate) login: String,
+    /// The person or service that the issuer of a token names. Empty for other logins.
+    pub(crate) subject: String,
     pub(crate) address: IpAddr,
 }
 
@@ -89,7 +94,7 @@ struct Window {
 impl Actor {
     /// Returns a client that has shown no credential.
     pub(crate) fn at(address: IpAddr) -> Self {
-        Self { user: String::new(), login: String::new(), address }
+        Self { user: String::new(), login: String::new(), subject: String::new(), address }
     }
 
     /// Returns the name of the user, or else the address.
@@ -130,9 +135,13 @@ impl AuditLog {
     }
 
     fn note(&self, mut event: Event) {
-        for text in
-            [&mut event.actor.login, &mut event.object, &mut event.request, &mut event.reason]
-        {
+        for text in [
+            &mut event.actor.login,
+            &mut event.actor.subject,
+            &mut event.object,
+            &mut event.request,
+            &mut event.reason,
+        ] {
             *text = shorten(std::mem::take(text), VALUE_BYTES_MAX);
         }
         let window = if event.actor.user.is_empty() { &self.of_strangers } else { &self.of_users };
@@ -182,6 +191,7 @@ impl Event {
             outcome,
             user = present(&self.actor.user),
             login = present(&self.actor.login),
+            subject = present(&self.actor.subject),
             address = %self.actor.address,
             method = self.method,
             object = present(&self.object),
@@ -210,13 +220,11 @@ impl Change {
         let object = OBJECT_FIELDS.iter().find_map(|field| request.pointer(field));
         let object =
             object.map(|name| name.as_str().map_or_else(|| name.to_string(), str::to_owned));
-        let bytes_max =
-            if Q::METHOD.is_about_users() { USER_REQUEST_BYTES_MAX } else { REQUEST_BYTES_MAX };
         let event = Event {
             actor,
             method,
             object: shorten(object.unwrap_or_default(), VALUE_BYTES_MAX),
-            request: shorten(request.to_string(), bytes_max),
+            request: request.to_string(),
             outcome: Outcome::Unknown,
             reason: "the client has cancelled the call, or the node has stopped".to_owned(),
         };
@@ -245,45 +253,95 @@ impl Drop for Change {
 }
 
 /// Returns the fields of a message that are set, without secrets.
+///
+/// Each value is shortened by itself. If the whole request were shortened, a client could hide a change behind padding.
 fn fields_of(message: &DynamicMessage) -> Json {
     let secret = DESCRIPTORS
         .get_extension_by_name("quipu.v1.secret")
         .expect("access.proto declares the option");
-    let field = |(field, value): (FieldDescriptor, &Value)| {
-        let is_secret = field.options().has_extension(&secret);
-        (field.name().to_owned(), if is_secret { json!("hidden") } else { json_of(&field, value) })
-    };
-    Json::Object(message.fields().map(field).collect())
+    let mut fields = Map::new();
+    for (field, value) in message.fields() {
+        if !field.options().has_extension(&secret) {
+            fields.insert(field.name().to_owned(), json_of(&field, value, TEXT_BYTES_MAX));
+            continue;
+        }
+        fields.insert(field.name().to_owned(), json!("hidden"));
+        if field.full_name() == "quipu.v1.Push.url"
+            && let Some(Ok(endpoint)) = value.as_str().map(Endpoint::parse)
+        {
+            fields.insert("host".to_owned(), json!(endpoint.authority));
+        }
+    }
+    Json::Object(fields)
 }
 
-fn json_of(field: &FieldDescriptor, value: &Value) -> Json {
+fn json_of(field: &FieldDescriptor, value: &Value, text_bytes_max: usize) -> Json {
     match (value, field.kind()) {
         (Value::Bool(value), _) => json!(value),
         (Value::I32(number), _) => json!(number),
         (Value::I64(number), _) => json!(number),
         (Value::U32(number), _) => json!(number),
         (Value::U64(number), _) => json!(number),
-        (Value::String(text), _) => json!(text),
+        (Value::String(text), _) => json!(shorten(text.clone(), text_bytes_max)),
         (Value::EnumNumber(number), Kind::Enum(kind)) => {
             kind.get_value(*number).map_or(json!(number), |value| json!(value.name()))
         }
         (Value::Message(message), _) => fields_of(message),
-        (Value::List(items), _) => items.iter().map(|item| json_of(field, item)).collect(),
+        (Value::List(items), _) => {
+            let mut limit = ItemLimit::default();
+            let kept = items.iter().filter(|item| limit.admits(item.as_str().unwrap_or_default()));
+            let mut kept: Vec<_> = kept.map(|item| json_of(field, item, VALUE_BYTES_MAX)).collect();
+            kept.extend(limit.omitted().map(|count| json!(format!("and {count} more"))));
+            Json::Array(kept)
+        }
         (Value::Map(entries), _) => {
-            let entries = entries
+            let sorted: BTreeMap<_, _> = entries
                 .iter()
-                .map(|(key, value)| (key.as_str().unwrap_or_default(), json_of(field, value)));
-            entries.collect()
+                .map(|(key, value)| (key.as_str().unwrap_or_default(), value))
+                .collect();
+            let mut limit = ItemLimit::default();
+            let mut kept = Map::new();
+            for (key, value) in sorted.into_iter().filter(|(key, _)| limit.admits(key)) {
+                kept.insert(
+                    shorten(key.to_owned(), VALUE_BYTES_MAX),
+                    json_of(field, value, VALUE_BYTES_MAX),
+                );
+            }
+            kept.extend(limit.omitted().map(|count| ("and more".to_owned(), json!(count))));
+            Json::Object(kept)
         }
         // The bytes in requests are hashes of tokens.
         _ => json!("hidden"),
     }
 }
 
+/// Chooses the items of a list or a map that are logged.
+#[derive(Default)]
+struct ItemLimit<'a> {
+    settings: BTreeSet<&'a str>,
+    others: usize,
+}
+
+impl<'a> ItemLimit<'a> {
+    /// Returns true for the first items, and for the name of each setting that has an effect.
+    fn admits(&mut self, name: &'a str) -> bool {
+        let is_setting = Setting::named(name).is_some() || name == REDRIVE_POLICY_KEY;
+        if is_setting && self.settings.insert(name) {
+            return true;
+        }
+        self.others += 1;
+        self.others <= ITEMS_MAX
+    }
+
+    fn omitted(&self) -> Option<usize> {
+        self.others.checked_sub(ITEMS_MAX).filter(|count| *count > 0)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use prost::Message as _;
-    use quipu_protocol::proto::v1::{AlterGroupRequest, Push};
+    use quipu_protocol::proto::v1::{AlterGroupRequest, AlterTopicRequest, Push};
 
     use super::*;
 
@@ -314,6 +372,19 @@ mod tests {
     }
 
     #[test]
+    fn padding_hides_no_setting() {
+        let tags = (0..1_000).map(|n| (format!("a.{n}{}", "x".repeat(500)), "x".repeat(500)));
+        let mut request = AlterTopicRequest { set: tags.collect(), ..Default::default() };
+        request.reset = request.set.keys().cloned().chain(["retention_bytes".to_owned()]).collect();
+        request.set.insert("retention_ms".to_owned(), "1".to_owned());
+        let kind = AlterTopicRequest::METHOD.descriptor().input();
+        let shown = fields_of(&DynamicMessage::decode(kind, &*request.encode_to_vec()).unwrap());
+        assert_eq!(shown["set"]["retention_ms"], "1");
+        assert_eq!(shown["reset"][ITEMS_MAX], "retention_bytes");
+        assert!(shown.to_string().len() < 100_000);
+    }
+
+    #[test]
     fn a_request_is_shown_without_its_secrets() {
         let url = Some("https://example.org/secret".to_owned());
         let push =
@@ -322,7 +393,8 @@ mod tests {
             AlterGroupRequest { group: "mails".to_owned(), push: Some(push), ..Default::default() };
         let kind = AlterGroupRequest::METHOD.descriptor().input();
         let shown = fields_of(&DynamicMessage::decode(kind, &*request.encode_to_vec()).unwrap());
-        let push = json!({"url": "hidden", "secrets": "hidden", "concurrency": 2});
+        let push =
+            json!({"url": "hidden", "host": "example.org", "secrets": "hidden", "concurrency": 2});
         assert_eq!(shown, json!({"group": "mails", "push": push}));
     }
 }

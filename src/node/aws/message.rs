@@ -132,6 +132,21 @@ pub(super) struct NewMessage {
     pub(super) subject: Option<String>,
 }
 
+/// Copies the trace context of a request into its record, unless the message has one.
+pub(super) fn add_trace(record: &mut LogRecord, request: &http::HeaderMap) {
+    let names = [
+        ("x-amzn-trace-id", format!("{SYSTEM_PREFIX}{TRACE}")),
+        ("traceparent", "traceparent".to_owned()),
+    ];
+    for (in_request, name) in names {
+        if let Some(value) = request.get(in_request)
+            && record.headers.iter().all(|header| header.name != name)
+        {
+            record.headers.push(Header { name, value: Some(value.as_bytes().to_vec().into()) });
+        }
+    }
+}
+
 impl NewMessage {
     /// Returns the record to store. It is not delivered before `deliver_at_ms`, unless that is 0.
     ///

@@ -10,7 +10,9 @@ use tonic_types::pb;
 use uuid::Uuid;
 
 use super::error::{Fault, FaultKind};
-use super::message::{NewMessage, md5_of, md5_of_attributes, message_id, sequence_number};
+use super::message::{
+    NewMessage, add_trace, md5_of, md5_of_attributes, message_id, sequence_number,
+};
 use super::{Caller, FIFO};
 
 /// Maximum size of the bodies of a batch, and of a response.
@@ -77,7 +79,8 @@ pub(super) async fn store(
             attributes_md5: md5_of_attributes(&message.message_attributes),
             sequence_number: None,
         };
-        outcomes.push(prepare(message, rules).map(|record| {
+        outcomes.push(prepare(message, rules).map(|mut record| {
+            add_trace(&mut record, &caller.head.headers);
             records.push((id, record));
             sent
         }));

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use quipu_protocol::proto::access::{Guarded, Need, Object, Permission};
 use quipu_protocol::proto::internal::ClientConnection;
+use quipu_protocol::proto::v1::CreateGroupRequest;
 use quipu_protocol::proto::{UnaryRequest, stream};
 
 use super::failed::FailedBatches;
@@ -61,6 +62,40 @@ impl Client {
     /// Those of [`Caller::check`].
     pub(super) async fn may(&self, permission: Permission, name: &str) -> Result<(), Error> {
         self.check(&&[Need::new(permission, Object::Name, name)][..]).await
+    }
+
+    /// Fails unless the client may describe a topic, or with [`Permission::Group`] a group.
+    ///
+    /// # Errors
+    /// Those of [`Caller::check`].
+    pub(super) async fn may_describe(
+        &self,
+        permission: Permission,
+        name: &str,
+    ) -> Result<(), Error> {
+        self.check(&&[Need::new(permission, Object::Described, name)][..]).await
+    }
+
+    /// Serves a request that creates its group if necessary, and writes a creation to the audit log.
+    pub(super) async fn auditing_creation<R>(
+        self,
+        group: String,
+        serve: impl Future<Output = R>,
+    ) -> R {
+        let node = self.server.context.node();
+        let exists = || node.state().groups().named(&group).is_some();
+        let is_missing = node.leads_metadata() && !exists();
+        let response = serve.await;
+        if is_missing && exists() && self.has(Permission::Group, &group) {
+            let actor = Caller::actor(self.caller.as_deref(), self.address);
+            let request = CreateGroupRequest { name: group.clone(), ..Default::default() };
+            if let Some(change) =
+                Change::begin(&self.server.context, actor, self.api.name(), &request)
+            {
+                change.end(None);
+            }
+        }
+        response
     }
 
     /// Returns true if the client has a permission for a topic or a group, as far as this node knows.

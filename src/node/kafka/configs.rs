@@ -4,17 +4,17 @@
 use std::collections::HashMap;
 
 use quipu_engine::cluster::command::{Topic, TopicConfig};
+use quipu_protocol::proto::access::Permission;
 use quipu_protocol::proto::v1::AlterTopicRequest;
 
 use super::client::Client;
-use super::error;
 use super::messages::admin::{
     AlterConfigsRequest, AlterConfigsResource, AlterConfigsResourceResponse, AlterConfigsResponse,
     AlterableConfig, DescribeConfigsRequest, DescribeConfigsResource,
     DescribeConfigsResourceResult, DescribeConfigsResponse, DescribeConfigsResult,
     IncrementalAlterConfigsRequest, ReplacedConfigs,
 };
-use super::{call, remove_repeated};
+use super::{call, error, remove_repeated};
 use crate::api::limits::{BATCH_BYTES, BATCH_BYTES_MAX};
 use crate::api::topic::settings::{SETTINGS, Setting, Settings, UNLIMITED, canonical_name};
 use crate::api::{Context, Error, topic};
@@ -81,8 +81,11 @@ pub(super) async fn describe(
         let configs = match resource_type {
             TOPIC => {
                 let defaults = &context.limits().topic_defaults;
-                let found = context.lookup(&resource_name, "").await;
-                found.map(|found| of_topic(found.topic(), defaults))
+                let found = async {
+                    client.may_describe(Permission::Read, &resource_name).await?;
+                    context.lookup(&resource_name, "").await
+                };
+                found.await.map(|found| of_topic(found.topic(), defaults))
             }
             BROKER if is_broker(context, &resource_name) => Ok(of_broker(&client)),
             BROKER => Err(Error::field("resource_name", "the id of a node, or empty")),
@@ -206,6 +209,7 @@ async fn alter_resource(
             let expected = "a topic: the configuration of a node is in its file";
             return Err(Error::field("resource_type", expected));
         }
+        client.may(Permission::Manage, &resource_name).await?;
         // The changes depend on the configuration that another node may have changed just now.
         let found = context.find_newest(|| context.find(&resource_name, "")).await?;
         let request = changes(found.topic())?;

@@ -29,6 +29,10 @@ use super::codec::{Bytes, Malformed, Reader, Value, Writer};
 use super::error::{NONE, UNSUPPORTED_VERSION};
 use super::login::Admission;
 use super::messages::apis::{self, Api, ApiVersionsRequest, SaslAuthenticateRequest};
+use super::messages::groups::{
+    ConsumerGroupHeartbeatRequest, JoinGroupRequest, OffsetCommitRequest,
+};
+use super::messages::transactions::TxnOffsetCommitRequest;
 use super::receive::receive;
 use super::{
     Server, acls, configs, forward, gather, group, logs, metadata, offsets, produce, replicas,
@@ -254,6 +258,13 @@ impl Connection {
             Ok(admitted) => admitted,
             Err(error) => return self.refuse(head, content, &error),
         };
+        if is_change(api) {
+            admitted
+                .throttle()
+                .change(request.len(), Duration::MAX)
+                .await
+                .map_err(io::Error::other)?;
+        }
         let deciding =
             matches!(api, Api::EndTxn | Api::TxnOffsetCommit).then(|| self.deciding.clone());
         if deciding.is_some() && Arc::strong_count(&self.deciding) > 2 {
@@ -343,6 +354,30 @@ impl Connection {
     }
 }
 
+/// Returns true for the requests that can add to a log, apart from Produce and from the heartbeats of members.
+fn is_change(api: Api) -> bool {
+    matches!(
+        api,
+        Api::OffsetCommit
+            | Api::OffsetDelete
+            | Api::JoinGroup
+            | Api::SyncGroup
+            | Api::LeaveGroup
+            | Api::DeleteGroups
+            | Api::CreateTopics
+            | Api::DeleteTopics
+            | Api::CreatePartitions
+            | Api::AlterConfigs
+            | Api::IncrementalAlterConfigs
+            | Api::DeleteRecords
+            | Api::InitProducerId
+            | Api::AddPartitionsToTxn
+            | Api::AddOffsetsToTxn
+            | Api::TxnOffsetCommit
+            | Api::EndTxn
+    )
+}
+
 /// Reads the numbers at the beginning of a request: its kind, its version, and the one that its response repeats.
 pub(super) fn numbers(request: &mut Bytes) -> io::Result<(i16, i16, i32)> {
     let key = request.try_get_i16()?;
@@ -370,12 +405,24 @@ pub(super) async fn dispatch(
             metadata::describe(client, request, head.version).await
         }),
         Api::DescribeCluster => answer(head, client, content, metadata::describe_cluster),
-        Api::OffsetCommit => answer(head, client, content, group::commit),
+        Api::OffsetCommit => {
+            answer(head, client, content, async move |client, request: OffsetCommitRequest| {
+                client
+                    .clone()
+                    .auditing_creation(request.group_id.clone(), group::commit(client, request))
+                    .await
+            })
+        }
         Api::OffsetFetch => answer(head, client, content, group::fetch),
         Api::FindCoordinator => answer(head, client, content, group::find),
-        Api::JoinGroup => answer(head, client, content, async move |client, request| {
-            group::join(client, request, head.version, client_id, address).await
-        }),
+        Api::JoinGroup => {
+            answer(head, client, content, async move |client, request: JoinGroupRequest| {
+                let group = request.group_id.clone();
+                let joining =
+                    group::join(client.clone(), request, head.version, client_id, address);
+                client.auditing_creation(group, joining).await
+            })
+        }
         Api::Heartbeat => answer(head, client, content, group::heartbeat),
         Api::LeaveGroup => answer(head, client, content, group::leave),
         Api::SyncGroup => answer(head, client, content, group::sync),
@@ -396,15 +443,31 @@ pub(super) async fn dispatch(
         Api::DescribeLogDirs => answer(head, client, content, async move |client, request| {
             logs::describe_dirs(client, request, head).await
         }),
-        Api::ConsumerGroupHeartbeat => {
-            answer(head, client, content, async move |client, request| {
-                group::heartbeat_of_consumer(client, request, client_id, address).await
-            })
-        }
+        Api::ConsumerGroupHeartbeat => answer(
+            head,
+            client,
+            content,
+            async move |client, request: ConsumerGroupHeartbeatRequest| {
+                let group = request.group_id.clone();
+                let serving =
+                    group::heartbeat_of_consumer(client.clone(), request, client_id, address);
+                client.auditing_creation(group, serving).await
+            },
+        ),
         Api::OffsetDelete => answer(head, client, content, group::delete_offsets),
         Api::AddPartitionsToTxn => answer(head, client, content, transactions::add_partitions),
         Api::AddOffsetsToTxn => answer(head, client, content, transactions::add_offsets),
-        Api::TxnOffsetCommit => answer(head, client, content, transactions::commit_offsets),
+        Api::TxnOffsetCommit => {
+            answer(head, client, content, async move |client, request: TxnOffsetCommitRequest| {
+                client
+                    .clone()
+                    .auditing_creation(
+                        request.group_id.clone(),
+                        transactions::commit_offsets(client, request),
+                    )
+                    .await
+            })
+        }
         Api::EndTxn => answer(head, client, content, transactions::end),
         Api::ListTransactions => answer(head, client, content, transactions::list),
         Api::DescribeTransactions => answer(head, client, content, transactions::describe),

@@ -6,16 +6,16 @@ use std::time::Duration;
 
 use quipu_engine::cluster::command::{Id, Node, Partition, Topic};
 use quipu_engine::cluster::{State, Unavailable};
+use quipu_protocol::proto::access::Permission;
 use quipu_protocol::proto::error::Effect;
 use quipu_protocol::proto::v1::CreateTopicRequest;
 use quipu_protocol::types::{LogId, NodeId, ReplicaId};
 
 use super::client::Client;
 use super::codec::Uuid;
-use super::error::UNKNOWN_TOPIC_OR_PARTITION;
 use super::error::{
     self, INVALID_TOPIC, LEADER_NOT_AVAILABLE, NONE, TOPIC_AUTHORIZATION_FAILED, UNKNOWN_TOPIC_ID,
-    UNSUPPORTED_ENDPOINT_TYPE,
+    UNKNOWN_TOPIC_OR_PARTITION, UNSUPPORTED_ENDPOINT_TYPE,
 };
 use super::messages::describe::{
     Cursor, DescribeTopicPartitionsRequest, DescribeTopicPartitionsResponse, PagedPartition,
@@ -58,6 +58,16 @@ pub(super) async fn describe(
         }
         remove_repeated(named, |topic| topic.name.clone().ok_or(topic.topic_id));
     }
+    // The answer for a foreign topic must not depend on whether the topic exists.
+    let mut foreign = HashSet::new();
+    for wanted in named.iter().flatten() {
+        let name = wanted.name.as_ref().or_else(|| find(&state, wanted).map(|topic| &topic.name));
+        if let Some(name) = name
+            && let Err(Error::Access(_)) = client.may_describe(Permission::Read, name).await
+        {
+            foreign.insert(name.clone());
+        }
+    }
     let mut refused = HashMap::new();
     let mut unknown = UNKNOWN_TOPIC_OR_PARTITION;
     if let Some(named) = &named
@@ -77,6 +87,7 @@ pub(super) async fn describe(
         context.wait_for_next_leaders(&topics).await;
         state = context.node().state();
     }
+    refused.extend(foreign.iter().map(|name| (name.clone(), TOPIC_AUTHORIZATION_FAILED)));
     let ids = BrokerIds::of(&state);
     let (brokers, live) = brokers(context, &state, &ids);
     let shown = |topic: &Topic| shown(context, topic, &ids, &live);
@@ -84,8 +95,8 @@ pub(super) async fn describe(
         None => listed(&client, state.topics()).map(shown).collect(),
         Some(named) => {
             let topic = |name: MetadataRequestTopic| match find(&state, &name) {
-                Some(topic) => shown(topic),
-                None => missing(name, &refused, unknown),
+                Some(topic) if !foreign.contains(&topic.name) => shown(topic),
+                _ => missing(name, &refused, unknown),
             };
             named.into_iter().map(topic).collect()
         }

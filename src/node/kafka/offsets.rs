@@ -1,6 +1,7 @@
 //! ListOffsets: the start and the end of partitions, and offsets by time.
 
 use quipu_protocol::batch::{Scratch, plain_bytes, verify_stored};
+use quipu_protocol::proto::access::Permission;
 use quipu_protocol::proto::v1::{FetchRequest, FetchResponse};
 
 use super::client::Client;
@@ -134,6 +135,7 @@ async fn find_offset(
     requested: i64,
 ) -> Result<Found, Error> {
     let context = &client.server.context;
+    client.may_describe(Permission::Read, topic).await?;
     let call = client.call(TIMEOUT_MS);
     let target = context.target(topic, "", partition).await?;
     if spec == OffsetSpec::Earliest

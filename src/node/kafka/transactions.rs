@@ -76,7 +76,7 @@ impl Client {
         if id.is_empty() || id.len() > ID_BYTES_MAX || id.starts_with("__quipu") {
             return Err(INVALID_REQUEST);
         }
-        let allowed = self.may(Permission::Write, "").await;
+        let allowed = self.may(Permission::Write, id).await;
         allowed.map_err(|error| self.transaction_code(&error))?;
         let term = self.server.context.node().metadata_term().ok_or(NOT_COORDINATOR)?;
         let sender = (self.user_name(), id.to_owned());
@@ -98,7 +98,7 @@ impl Client {
             Some(ErrorReason::ProducerFenced) => PRODUCER_FENCED,
             // The transaction took too long. The client aborts it, and continues.
             Some(ErrorReason::TransactionAborted) => UNKNOWN_PRODUCER_ID,
-            // The second one means that the id belongs to another user.
+            // The second one means that another user has taken the id over.
             Some(ErrorReason::PermissionDenied | ErrorReason::FailedPrecondition) => {
                 TRANSACTIONAL_ID_AUTHORIZATION_FAILED
             }
@@ -195,7 +195,8 @@ async fn start(
         return Err(REPEAT);
     }
     let user = client.user_name();
-    let start = Start { id: id.clone(), user, known, timeout_ms, is_abort: false };
+    let start =
+        Start { id: id.clone(), user, known, timeout_ms, is_abort: false, is_permitted: true };
     let started = coordinate(context, coordinator, Step::Start(start), own_call())
         .await
         .map_err(|error| client.transaction_code(&error))?;
@@ -462,7 +463,14 @@ pub(super) async fn describe(
     let context = &client.server.context;
     let found =
         unfinished(context, own_call()).await.map_err(|error| error::group_code(context, &error));
+    let sees_all = client.view().is_complete();
     let describe = |transactional_id: String| {
+        if !sees_all
+            && (transactional_id.is_empty() || !client.has(Permission::Write, &transactional_id))
+        {
+            let error_code = TRANSACTIONAL_ID_AUTHORIZATION_FAILED;
+            return DescribedTransaction { error_code, transactional_id, ..Default::default() };
+        }
         let id = match &found {
             Ok(found) => found.iter().find(|id| id.name == transactional_id),
             Err(error_code) => {

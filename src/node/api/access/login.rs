@@ -4,12 +4,12 @@
 //! in the metadata. A node repeats that step for each request, so a credential that was revoked or
 //! has expired stops working at once. No other module knows what a credential is.
 
-use std::sync::{Arc, Weak};
+use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use quipu_engine::cluster::State;
 use quipu_engine::cluster::command::User;
-use quipu_engine::group::subscription::matches;
 use quipu_protocol::proto::internal::ServeKafkaRequest;
 use quipu_protocol::tls::{
     ADMIN, ClientCertificate, NodeTls, Scram, TokenHash, is_jwt, token_id, user_of,
@@ -17,9 +17,10 @@ use quipu_protocol::tls::{
 use quipu_protocol::types::now_ms;
 use quipu_protocol::types::text::time;
 
-use super::oidc::Key;
+use super::oidc::Verified;
 use super::{Access, AccessError, invalid};
 use crate::api::Error;
+use crate::api::audit::Actor;
 use crate::api::call_limit::Holder;
 
 // A stranger must not learn which users exist, so an unknown user and an unknown token have the same error.
@@ -47,9 +48,11 @@ pub(crate) struct Principal {
 #[derive(Debug, Clone)]
 enum Proof {
     Token(TokenHash),
-    /// An external identity like `oidc:alice@example.org`. The user must have this identity.
+    /// An external identity like `oidc:alice@example.org`. No other user may fit the client better.
     Identity {
         identity: String,
+        /// The claim `sub` of a token, which names the person although the identity names a group. Otherwise empty.
+        subject: String,
         expires_ms: i64,
         witness: Witness,
     },
@@ -58,8 +61,7 @@ enum Proof {
 /// The reason why a node believes an external identity.
 #[derive(Debug, Clone)]
 enum Witness {
-    /// The key of the issuer that has signed the client's token.
-    Key(Weak<Key>),
+    Token(Arc<Verified>),
     Certificate(Arc<ClientCertificate>),
     /// Another node has the client's connection, and ends it when the credential is no longer valid.
     Node,
@@ -77,7 +79,12 @@ impl Principal {
             identity if identity.is_empty() => {
                 Proof::Token(TokenHash::from_bytes(&request.token_sha256)?)
             }
-            identity => Proof::Identity { identity, expires_ms: i64::MAX, witness: Witness::Node },
+            identity => Proof::Identity {
+                identity,
+                subject: request.subject.clone(),
+                expires_ms: i64::MAX,
+                witness: Witness::Node,
+            },
         };
         Some(Self { name: request.user.clone(), proof })
     }
@@ -87,7 +94,10 @@ impl Principal {
         request.user.clone_from(&self.name);
         match &self.proof {
             Proof::Token(hash) => request.token_sha256 = hash.bytes().to_vec().into(),
-            Proof::Identity { identity, .. } => request.identity.clone_from(identity),
+            Proof::Identity { identity, subject, .. } => {
+                request.identity.clone_from(identity);
+                request.subject.clone_from(subject);
+            }
         }
     }
 
@@ -101,18 +111,21 @@ impl Principal {
 
     /// Returns the time until a JSON Web Token expires. The client is expected to have a newer token by then.
     pub(crate) fn lifetime(&self) -> Option<Duration> {
-        let Proof::Identity { expires_ms, witness: Witness::Key(_), .. } = &self.proof else {
+        let Proof::Identity { expires_ms, witness: Witness::Token(_), .. } = &self.proof else {
             return None;
         };
         Some(Duration::from_millis(expires_ms.saturating_sub(now_ms()).max(1).unsigned_abs()))
     }
 
-    /// Names the credential for the audit log, without its secret.
-    pub(super) fn login(&self) -> String {
-        match &self.proof {
-            Proof::Token(hash) => format!("token:{}/{}", self.name, token_id(hash.bytes())),
-            Proof::Identity { identity, .. } => identity.clone(),
-        }
+    /// Describes the client for the audit log, without its secret.
+    pub(super) fn actor(&self, address: IpAddr) -> Actor {
+        let (login, subject) = match &self.proof {
+            Proof::Token(hash) => {
+                (format!("token:{}/{}", self.name, token_id(hash.bytes())), String::new())
+            }
+            Proof::Identity { identity, subject, .. } => (identity.clone(), subject.clone()),
+        };
+        Actor { user: self.name.clone(), login, subject, address }
     }
 
     /// Returns true for the token in `admin.token`, which is valid without the metadata.
@@ -134,19 +147,21 @@ impl Access {
                     || invalid("this node accepts no tokens of OpenID Connect: set oidc.issuer");
                 let verified = self.state.issuer().ok_or_else(no_issuer)?.verify(token).await?;
                 check_expiry("token", verified.expires_ms, 0)?;
-                let witness = Witness::Key(verified.key.clone());
-                self.find_identity(&verified.identities, verified.expires_ms, witness).await
+                self.find_identity(
+                    verified.expires_ms,
+                    verified.subject.clone(),
+                    Witness::Token(verified),
+                )
+                .await
             }
             Credential::Token(token) => {
                 Ok(Principal::with_token(user_of(token).unwrap_or_default(), token))
             }
             Credential::Certificate(certificate) => {
                 check_expiry("client certificate", certificate.expires_ms, 0)?;
-                let identities: Vec<_> =
-                    certificate.names.iter().map(|name| format!("certificate:{name}")).collect();
                 self.find_identity(
-                    &identities,
                     certificate.expires_ms,
+                    String::new(),
                     Witness::Certificate(certificate),
                 )
                 .await
@@ -154,12 +169,27 @@ impl Access {
         }
     }
 
+    /// Returns the identities that a witness proves now.
+    fn identities_of(&self, witness: &Witness) -> Result<Arc<[String]>, AccessError> {
+        match witness {
+            Witness::Token(verified) if verified.key.strong_count() == 0 => {
+                Err(invalid("the issuer has withdrawn the key of the token"))
+            }
+            Witness::Token(verified) => Ok(verified.identities.clone()),
+            Witness::Certificate(certificate) => {
+                self.tls.identify_client(certificate).map_err(invalid)
+            }
+            Witness::Node => Ok(Arc::default()),
+        }
+    }
+
     async fn find_identity(
         &self,
-        identities: &[String],
         expires_ms: i64,
+        subject: String,
         witness: Witness,
     ) -> Result<Principal, Error> {
+        let identities = &*self.identities_of(&witness)?;
         let find = |state: &State| {
             let (user, identity) = state.user_with_identity(identities)?;
             Some((user.name.clone(), identity.to_owned()))
@@ -171,7 +201,7 @@ impl Access {
             );
             return Err(invalid(text).into());
         };
-        Ok(Principal { name, proof: Proof::Identity { identity, expires_ms, witness } })
+        Ok(Principal { name, proof: Proof::Identity { identity, subject, expires_ms, witness } })
     }
 
     /// Checks the proof of a SCRAM login against all tokens of a user. Returns the principal, and the ServerSignature.
@@ -223,7 +253,9 @@ impl Access {
     ) -> Result<&'a User, AccessError> {
         let user = state.user(&principal.name);
         let (identity, expires_ms, witness) = match &principal.proof {
-            Proof::Identity { identity, expires_ms, witness } => (identity, *expires_ms, witness),
+            Proof::Identity { identity, expires_ms, witness, .. } => {
+                (identity, *expires_ms, witness)
+            }
             Proof::Token(hash) => {
                 let token =
                     user.and_then(|user| user.tokens.iter().find(|token| hash.is(&token.hash)));
@@ -235,17 +267,18 @@ impl Access {
             }
         };
         check_expiry("login", expires_ms, EXPIRY_GRACE_MS)?;
-        match witness {
-            Witness::Key(key) if key.strong_count() == 0 => {
-                return Err(invalid("the issuer has withdrawn the key of the token"));
-            }
-            Witness::Certificate(certificate) => {
-                self.tls.check_client(certificate).map_err(invalid)?;
-            }
-            Witness::Key(_) | Witness::Node => {}
+        // The same search as for a new login, because an administrator can have given the client to another user.
+        let proven = self.identities_of(witness)?;
+        let identities =
+            if matches!(witness, Witness::Node) { std::slice::from_ref(identity) } else { &proven };
+        match state.user_with_identity(identities) {
+            Some((user, _)) if user.name == principal.name => Ok(user),
+            Some((other, _)) => Err(invalid(format!(
+                "the identity {identity:?} now logs in as {}; log in again",
+                other.name
+            ))),
+            None => Err(invalid(format!("the identity {identity:?} was revoked"))),
         }
-        let user = user.filter(|user| user.identities.iter().any(|entry| matches(entry, identity)));
-        user.ok_or_else(|| invalid(format!("the identity {identity:?} was revoked")))
     }
 }
 

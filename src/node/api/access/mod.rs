@@ -14,13 +14,13 @@ mod permission;
 mod view;
 
 use std::net::IpAddr;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use quipu_engine::cluster::State;
 use quipu_engine::wait;
 use quipu_protocol::proto::Method;
-use quipu_protocol::proto::access::{Guarded, Need, Permission};
+use quipu_protocol::proto::access::{Guarded, Need, Object, Permission};
 use quipu_protocol::tls::NodeTls;
 
 pub(crate) use self::login::{Credential, Principal};
@@ -37,6 +37,8 @@ use super::{Context, Error};
 /// Interval at which open streams are checked if the metadata does not change: tokens expire, and
 /// `admin.token` can be deleted.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// The maximum number of permissions that one call watches.
+const NEEDS_MAX: usize = 10_000;
 /// The permissions for calls that every user may make.
 const NO_NEEDS: &[Need<'_>] = &[];
 
@@ -130,8 +132,9 @@ pub(crate) struct Caller {
     /// Missing for clients without a valid token, while the cluster changes to TLS.
     user: Option<Principal>,
     throttle: Throttle,
-    /// The permissions that the first request needed. The call ends when the user loses one.
-    needs: Arc<OnceLock<Vec<Need<'static>>>>,
+    /// The permissions to read that the requests have needed. The call ends when the user loses one. `None` for a request of
+    /// Kafka's protocol.
+    needs: Option<Arc<Mutex<Vec<Need<'static>>>>>,
 }
 
 impl Caller {
@@ -145,7 +148,9 @@ impl Caller {
         address: IpAddr,
         credential: Result<Option<Credential<'_>>, Error>,
     ) -> Result<Arc<Self>, Error> {
-        Self::new(access, method.name(), method.is_about_users(), address, credential).await
+        let caller =
+            Self::new(access, method.name(), method.is_about_users(), address, credential).await?;
+        Ok(Arc::new(Self { needs: Some(Arc::default()), ..caller }))
     }
 
     /// Checks the credential of a request in Kafka's protocol.
@@ -158,7 +163,7 @@ impl Caller {
         address: IpAddr,
         credential: Result<Option<Credential<'_>>, Error>,
     ) -> Result<Arc<Self>, Error> {
-        Self::new(access, request, false, address, credential).await
+        Self::new(access, request, false, address, credential).await.map(Arc::new)
     }
 
     async fn new(
@@ -167,7 +172,7 @@ impl Caller {
         is_about_users: bool,
         address: IpAddr,
         credential: Result<Option<Credential<'_>>, Error>,
-    ) -> Result<Arc<Self>, Error> {
+    ) -> Result<Self, Error> {
         let claimed = match credential {
             Ok(Some(credential)) => access.identify(credential).await,
             Ok(None) => Err(invalid("this call needs a token").into()),
@@ -180,7 +185,7 @@ impl Caller {
             address,
             user: None,
             throttle: Throttle::default(),
-            needs: Arc::default(),
+            needs: None,
         };
         match claimed {
             Ok(user) => match caller.access.authorize(&user, &NO_NEEDS).await {
@@ -189,12 +194,13 @@ impl Caller {
                     caller.user = Some(user);
                 }
                 Err(error) => {
-                    caller.refuse_as(Actor { login: user.login(), ..Actor::at(address) }, error)?;
+                    caller
+                        .refuse_as(Actor { user: String::new(), ..user.actor(address) }, error)?;
                 }
             },
             Err(error) => caller.refuse(error)?,
         }
-        Ok(Arc::new(caller))
+        Ok(caller)
     }
 
     /// Returns the throttle of a client's user.
@@ -213,9 +219,7 @@ impl Caller {
 
     /// Describes a client for the audit log.
     pub(crate) fn actor(caller: Option<&Self>, address: IpAddr) -> Actor {
-        let of_user =
-            |user: &Principal| Actor { user: user.name().to_owned(), login: user.login(), address };
-        caller.and_then(Self::user).map_or_else(|| Actor::at(address), of_user)
+        caller.and_then(Self::user).map_or_else(|| Actor::at(address), |user| user.actor(address))
     }
 
     /// Returns the user. `None` for clients without a valid token, while the cluster changes to TLS.
@@ -242,13 +246,21 @@ impl Caller {
         if let Err(error) = self.access.authorize(user, request).await {
             return self.refuse(error);
         }
-        if self.needs.get().is_none() {
-            let mut needs = Vec::new();
-            request.needs(&mut |need| needs.push(need.into_owned()));
-            if !needs.is_empty() {
-                #[expect(clippy::let_underscore_must_use, reason = "only the first request counts")]
-                let _ = self.needs.set(needs);
+        let Some(needs) = &self.needs else { return Ok(()) };
+        let mut needs = needs.lock().expect("no thread panics with the lock");
+        request.needs(&mut |need| {
+            // Requests with other needs end without a wait, and the next request is checked again.
+            let lasts = matches!(need.permission, Permission::Read | Permission::Group)
+                && matches!(need.object, Object::Name | Object::TopicsOfGroup);
+            if lasts && needs.len() <= NEEDS_MAX && needs.iter().all(|known| *known != need) {
+                needs.push(need.into_owned());
             }
+        });
+        if needs.len() > NEEDS_MAX {
+            return Err(Error::LimitReached {
+                limit: "topics and groups in one call",
+                max: NEEDS_MAX as u64,
+            });
         }
         Ok(())
     }
@@ -317,6 +329,8 @@ impl Caller {
 /// The permissions that the call has needed so far.
 impl Guarded for Caller {
     fn needs(&self, visit: &mut dyn FnMut(Need<'_>)) {
-        self.needs.get().map(Vec::as_slice).unwrap_or_default().needs(visit);
+        if let Some(needs) = &self.needs {
+            needs.lock().expect("no thread panics with the lock").as_slice().needs(visit);
+        }
     }
 }

@@ -11,7 +11,9 @@ use std::time::Duration;
 use jsonwebtoken::dangerous::insecure_decode_claims;
 use jsonwebtoken::errors::ErrorKind;
 use jsonwebtoken::jwk::{Jwk, PublicKeyUse};
-use jsonwebtoken::{AlgorithmFamily, DecodingKey, Header, Validation, decode, decode_header};
+use jsonwebtoken::{
+    AlgorithmFamily, DecodingKey, Header, Validation, crypto, decode, decode_header,
+};
 use quipu_protocol::tls::TokenHash;
 use serde_json::{Value, json};
 use tokio::sync::{Notify, Semaphore, watch};
@@ -73,7 +75,9 @@ pub(super) struct Key {
 #[derive(Debug)]
 pub(super) struct Verified {
     /// The values of the claim that names the client, each with the prefix `oidc:`.
-    pub(super) identities: Vec<String>,
+    pub(super) identities: Arc<[String]>,
+    /// The claim `sub`. Empty if the token has none.
+    pub(super) subject: String,
     pub(super) expires_ms: i64,
     /// Dangles once the issuer has withdrawn the key.
     pub(super) key: Weak<Key>,
@@ -142,17 +146,25 @@ impl Issuer {
             return Ok(verified.clone());
         }
         let header = self.header_of(token)?;
-        let mut candidates = self.keys_for(&header);
-        if candidates.is_empty() {
-            self.wait_for_fetch().await?;
-            candidates = self.keys_for(&header);
-        }
-        let mut result =
-            Err(invalid("the token is signed with a key that the issuer does not publish"));
-        for key in candidates {
-            result = result.or_else(|_| self.verify_with(token, &header, &key));
-        }
-        let verified = Arc::new(result?);
+        let key = match self.key_of(token, &header) {
+            Some(key) => key,
+            // An issuer can also replace a key and keep its id.
+            None => {
+                let fetched = self.wait_for_fetch().await;
+                match (self.key_of(token, &header), self.keys_for(&header).pop()) {
+                    // The verification with the wrong key says why it is the wrong one.
+                    (Some(key), _) | (None, Some(key)) => key,
+                    (None, None) => {
+                        fetched?;
+                        return Err(invalid(
+                            "the token is signed with a key that the issuer does not publish",
+                        )
+                        .into());
+                    }
+                }
+            }
+        };
+        let verified = Arc::new(self.verify_with(token, &header, &key)?);
         let mut keys = self.keys();
         if keys.verified.len() >= VERIFIED_MAX {
             keys.verified.clear();
@@ -176,6 +188,17 @@ impl Issuer {
         }
         let claims: Value =
             insecure_decode_claims(token).map_err(|_| invalid("the token is malformed"))?;
+        // The issuer signs other documents with the same keys, for example to tell an application of a logout.
+        let kind = header.typ.as_deref().unwrap_or("jwt").to_ascii_lowercase();
+        let kind = kind.trim_start_matches("application/");
+        if (kind.ends_with("+jwt") && kind != "at+jwt") || !claims["events"].is_null() {
+            return Err(invalid("the token is neither an access token nor an ID token"));
+        }
+        if !claims["cnf"].is_null() {
+            return Err(invalid(
+                "the token is bound to a key by the claim cnf, which Quipu cannot check",
+            ));
+        }
         if claims["iss"] != self.name() {
             return Err(invalid(format!(
                 "the token is from the issuer {}, but oidc.issuer is {:?}",
@@ -184,6 +207,17 @@ impl Issuer {
             )));
         }
         Ok(header)
+    }
+
+    /// Returns the known key that has signed a token.
+    fn key_of(&self, token: &str, header: &Header) -> Option<Arc<Key>> {
+        let (message, signature) = token.rsplit_once('.')?;
+        let has_signed = |key: &Arc<Key>| {
+            key.decoding.family() == header.alg.family()
+                && crypto::verify(signature, message.as_bytes(), &key.decoding, header.alg)
+                    .unwrap_or(false)
+        };
+        self.keys_for(header).into_iter().find(has_signed)
     }
 
     fn keys_for(&self, header: &Header) -> Vec<Arc<Key>> {
@@ -254,13 +288,14 @@ impl Issuer {
         }
         let values =
             claims[claim].as_array().map_or(std::slice::from_ref(&claims[claim]), Vec::as_slice);
-        let identities: Vec<_> =
+        let identities: Arc<[_]> =
             values.iter().filter_map(Value::as_str).map(|name| format!("oidc:{name}")).collect();
         if identities.is_empty() {
             return Err(invalid(format!("the token lacks the claim {claim}")));
         }
         let expires_ms = (claims["exp"].as_f64().unwrap_or(0.0) * 1000.0) as i64;
-        Ok(Verified { identities, expires_ms, key: Arc::downgrade(key) })
+        let subject = claims["sub"].as_str().unwrap_or_default().to_owned();
+        Ok(Verified { identities, subject, expires_ms, key: Arc::downgrade(key) })
     }
 
     fn keys(&self) -> MutexGuard<'_, Keys> {

@@ -4,8 +4,10 @@ use std::borrow::Cow;
 
 use quipu_engine::cluster::State;
 use quipu_engine::cluster::command::User;
-use quipu_engine::group::link_group_name;
+use quipu_engine::group::subscription::matches;
+use quipu_engine::group::{Group, link_group_name};
 use quipu_protocol::proto::access::{Guarded, Need, Object, Permission};
+use quipu_protocol::types::NAME_BYTES_MAX;
 use uuid::Uuid;
 
 use super::AccessError;
@@ -21,20 +23,75 @@ pub(super) fn check(
 ) -> Result<(), AccessError> {
     let mut result = Ok(());
     request.needs(&mut |need| {
-        if result.is_err() {
-            return;
-        }
-        // A request that names something deleted has no effect.
-        let name = name_of(state, &need).or(is_newest.then_some("".into()));
-        if !name.as_ref().is_some_and(|name| user.may(need.permission, name)) {
+        if result.is_ok()
+            && let Some(name) = find_denied(state, user, &need, is_newest)
+        {
             result = Err(AccessError::Denied {
                 user: user.name.clone(),
                 permission: need.permission,
-                name: name.unwrap_or_default().into_owned(),
+                name,
             });
         }
     });
     result
+}
+
+/// Returns the name of an object for which a user lacks the permission of `need`. The empty name stands for any object.
+fn find_denied(state: &State, user: &User, need: &Need<'_>, is_newest: bool) -> Option<String> {
+    match need.object {
+        Object::Described => {
+            let is_allowed = match need.permission {
+                Permission::Group => may_describe_group(state, user, &need.name),
+                _ => may_describe_topic(state, user, &need.name),
+            };
+            (!is_allowed).then(|| need.name.to_string())
+        }
+        Object::TopicsOfGroup => match state.groups().named(&need.name) {
+            Some(group) => {
+                group.topics.iter().find(|topic| !user.may(need.permission, topic)).cloned()
+            }
+            None if is_newest || user.may(Permission::Admin, "") => None,
+            // Another node can know the group, and its topics.
+            None => Some(String::new()),
+        },
+        _ => match name_of(state, need) {
+            Some(name) if user.may(need.permission, &name) => None,
+            Some(name) => Some(name.into_owned()),
+            // A request that names something deleted has no effect.
+            None if is_newest && user.may(need.permission, "") => None,
+            None => Some(String::new()),
+        },
+    }
+}
+
+/// Returns true if a user has any permission for a topic.
+pub(super) fn may_use_topic(user: &User, name: &str) -> bool {
+    let permissions = [Permission::Read, Permission::Write, Permission::Manage];
+    !name.is_empty() && permissions.into_iter().any(|permission| user.may(permission, name))
+}
+
+/// Returns true for the topics that a user sees in lists, whether they exist or not.
+fn may_describe_topic(state: &State, user: &User, name: &str) -> bool {
+    if user.sees_all() || may_use_topic(user, name) {
+        return true;
+    }
+    let mut groups = state.groups().iter().filter(|group| user.may(Permission::Group, &group.name));
+    name.len() <= NAME_BYTES_MAX
+        && groups.any(|group| group.topics.iter().any(|entry| matches(entry, name)))
+}
+
+/// Returns true if a user may see the filters of a group and the metadata of its commits, which can contain customer data.
+fn may_describe_group(state: &State, user: &User, name: &str) -> bool {
+    if user.sees_all() || (!name.is_empty() && user.may(Permission::Group, name)) {
+        return true;
+    }
+    // The senders of an SQS queue ask whether the queue exists, and how long it is.
+    may_use_topic(user, name) && state.groups().named(name).is_none_or(|group| is_sqs_queue(group))
+}
+
+/// Returns true for a queue with a topic of the same name, to which its senders write.
+pub(super) fn is_sqs_queue(group: &Group) -> bool {
+    group.mode().is_queue() && group.topics.contains(&group.name)
 }
 
 /// Describes a missing permission, with the command that grants it.
@@ -71,7 +128,7 @@ pub(super) fn explain_denial(user: &str, permission: Permission, name: &str) -> 
 fn name_of<'a>(state: &'a State, need: &'a Need<'_>) -> Option<Cow<'a, str>> {
     let id = || Uuid::try_parse(&need.name).ok();
     Some(match need.object {
-        Object::Name => (&*need.name).into(),
+        Object::Name | Object::Described | Object::TopicsOfGroup => (&*need.name).into(),
         Object::TopicId => (&*state.topic(id()?.into())?.name).into(),
         Object::Receipt => (&*state.groups().get(Receipt::parse(&need.name)?.group)?.name).into(),
         // Otherwise, any user could let this cluster delete records that a link still needs.

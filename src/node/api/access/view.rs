@@ -7,8 +7,10 @@ use quipu_engine::cluster::State;
 use quipu_engine::cluster::command::User;
 use quipu_engine::group::Group;
 use quipu_engine::group::subscription::{is_pattern, matches};
-use quipu_protocol::proto::access::Permission::{self, Manage, Read, Write};
+use quipu_protocol::proto::access::Permission::{self, Manage};
 use quipu_protocol::proto::v1::{DescribeNodeResponse, Finding};
+
+use super::permission::{is_sqs_queue, may_use_topic};
 
 /// The part of a cluster that a client sees. The default sees everything.
 #[derive(Debug, Default)]
@@ -44,7 +46,7 @@ impl View {
     /// Returns true if the user has a permission for a topic, or reads the topic through a group.
     pub(crate) fn has_topic(&self, name: &str) -> bool {
         self.0.as_ref().is_none_or(|view| {
-            view.may_use_topic(name)
+            may_use_topic(&view.user, name)
                 || view.topics.contains(name)
                 || view.patterns.iter().any(|pattern| matches(pattern, name))
         })
@@ -63,11 +65,9 @@ impl View {
                             && read().any(|topic| matches(&grant.name, &topic.name)))
                 })
             };
-            // A queue of SQS has a topic with the same name, to which its senders write.
-            let is_sqs_queue = group.mode().is_queue() && group.topics.contains(&group.name);
             view.user.may(Permission::Group, &group.name)
                 || group.topics.iter().any(is_managed)
-                || (is_sqs_queue && view.may_use_topic(&group.name))
+                || (is_sqs_queue(group) && may_use_topic(&view.user, &group.name))
         })
     }
 
@@ -102,6 +102,7 @@ impl View {
         node.stopped_replicas.retain(|replica| self.has_topic(&replica.topic));
         node.quarantined_logs.retain(|log| self.has_topic(&log.topic));
         node.uncompacted_partitions.retain(|partition| self.has_topic(&partition.topic));
+        node.full_users.retain(|user| self.has_user(user));
         node.refused_calls.retain(|call| self.has_user(&call.client));
         node.task_failures
             .retain(|failure| failure.subject.is_empty() || self.has_subject(&failure.subject));
@@ -126,12 +127,5 @@ impl View {
             "link" | "backup" => false,
             _ => true,
         }
-    }
-}
-
-impl Limited {
-    fn may_use_topic(&self, name: &str) -> bool {
-        !name.is_empty()
-            && [Read, Write, Manage].into_iter().any(|permission| self.user.may(permission, name))
     }
 }

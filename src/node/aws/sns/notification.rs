@@ -116,6 +116,7 @@ async fn publish_all(
         notifications.into_iter().map(Notification::into_message).collect::<Result<_, _>>()?;
     let mut state = caller.metadata();
     if topics::find(&state, arn).is_err() {
+        topics::may_describe(caller, arn).await?;
         state = newest(caller).await?;
     }
     let topic = topics::find(&state, arn)?;

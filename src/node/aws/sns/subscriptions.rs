@@ -106,6 +106,9 @@ pub(super) async fn unsubscribe(caller: &Caller, request: Named) -> Result<Nothi
 }
 
 pub(super) async fn list(caller: &Caller, request: ListRequest) -> Result<Value, Fault> {
+    if let Some(arn) = &request.topic_arn {
+        topics::may_describe(caller, arn).await?;
+    }
     let state = newest(caller).await?;
     let topic = request.topic_arn.map(|arn| topics::find(&state, &arn)).transpose()?;
     let first = request.next_token.split_once('/').unwrap_or_default();
@@ -128,6 +131,10 @@ pub(super) async fn list(caller: &Caller, request: ListRequest) -> Result<Value,
 pub(super) async fn attributes(caller: &Caller, request: Named) -> Result<Value, Fault> {
     let state = newest(caller).await?;
     let (queue, subscription) = find(&state, &request.arn)?;
+    // A filter policy can contain customer data.
+    caller
+        .check(&api::DescribeGroupRequest { group: queue.name.clone(), ..Default::default() })
+        .await?;
     Ok(json!({"Attributes": shown(queue, subscription)}))
 }
 

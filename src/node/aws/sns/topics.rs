@@ -64,9 +64,16 @@ pub(super) fn find<'a>(state: &'a State, arn: &str) -> Result<&'a Topic, Fault> 
     })
 }
 
+/// Fails unless the client may know that a topic exists, and see its attributes.
+pub(super) async fn may_describe(caller: &Caller, arn: &str) -> Result<(), Fault> {
+    Ok(caller
+        .check(&api::DescribeTopicRequest { name: topic_name(arn), id: String::new() })
+        .await?)
+}
+
 /// Creates a topic, or takes back a deleted topic whose queues still have messages.
 ///
-/// Spring calls this to look up an ARN. So for an existing topic, it changes nothing and needs no permission.
+/// Spring calls this to look up an ARN. So for an existing topic, it changes nothing, and any permission is enough.
 pub(super) async fn create(caller: &Caller, request: CreateTopic) -> Result<Value, Fault> {
     let CreateTopic { name, mut attributes, tags } = request;
     let is_fifo = check_name("Name", &name, NAME_BYTES_MAX)?;
@@ -74,6 +81,7 @@ pub(super) async fn create(caller: &Caller, request: CreateTopic) -> Result<Valu
     attributes.retain(|_, value| !value.is_empty() && value != "false");
     check_tag_count(tags.len())?;
     let arn = caller.arn(&name);
+    may_describe(caller, &arn).await?;
     let name = topic_name(&arn);
     let mut config: HashMap<_, _> =
         prefixed(PREFIX, attributes.clone()).chain(prefixed(TAG_PREFIX, tags)).collect();
@@ -170,6 +178,7 @@ pub(super) async fn list(caller: &Caller, request: ListRequest) -> Result<Value,
 }
 
 pub(super) async fn attributes(caller: &Caller, request: Named) -> Result<Value, Fault> {
+    may_describe(caller, &request.arn).await?;
     let state = newest(caller).await?;
     let topic = find(&state, &request.arn)?;
     let count = subscribers(&state, "")
@@ -205,6 +214,7 @@ pub(super) async fn set_attribute(
     request: SetAttribute,
 ) -> Result<Nothing, Fault> {
     let SetAttribute { arn, attribute_name, mut attribute_value } = request;
+    may_describe(caller, &arn).await?;
     find(&*newest(caller).await?, &arn)?;
     check(&attribute_name, &mut attribute_value, arn.ends_with(FIFO))?;
     let key = format!("{PREFIX}{attribute_name}");
@@ -258,6 +268,7 @@ pub(super) async fn change_tags(caller: &Caller, request: ChangeTags) -> Result<
 }
 
 async fn tags_of(caller: &Caller, arn: &str) -> Result<Attributes, Fault> {
+    may_describe(caller, arn).await?;
     let state = newest(caller).await?;
     let topic =
         find(&state, arn).map_err(|fault| Fault { kind: FaultKind::ResourceNotFound, ..fault })?;

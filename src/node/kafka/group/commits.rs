@@ -10,8 +10,7 @@ use quipu_engine::group::{Group, LeavePartitions, Mode, TopicPartitions};
 use quipu_engine::partition::{Command, METADATA_BYTES_MAX, NO_START, OffsetCommit};
 use quipu_protocol::proto::access::Permission;
 use quipu_protocol::proto::internal::GroupOffset;
-use quipu_protocol::proto::v1::DeleteGroupRequest;
-use quipu_protocol::proto::v1::ErrorReason;
+use quipu_protocol::proto::v1::{DeleteGroupRequest, ErrorReason};
 use quipu_protocol::types::LogId;
 
 use super::classic::{subscribed_topics, uuid_of};
@@ -280,6 +279,9 @@ pub(in crate::kafka) async fn delete_offsets(
     let refused = |error_code| OffsetDeleteResponse { error_code, ..Default::default() };
     let found = async {
         client.may(Permission::Group, &request.group_id).await?;
+        for topic in &request.topics {
+            client.may_describe(Permission::Read, &topic.name).await?;
+        }
         admin::find(context, &request.group_id).await
     };
     let (state, group) = match found.await {
@@ -433,7 +435,10 @@ pub(in crate::kafka) async fn fetch(
             );
         }
         let context = &client.server.context;
-        groups.push(fetch_group(context, group, request.require_stable).await);
+        groups.push(match client.may_describe(Permission::Group, &group.group_id).await {
+            Ok(()) => fetch_group(context, group, request.require_stable).await,
+            Err(error) => refuse(group, error::group_code(context, &error), request.require_stable),
+        });
     }
     if !is_single {
         return OffsetFetchResponse { groups, ..OffsetFetchResponse::default() };

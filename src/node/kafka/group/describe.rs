@@ -141,6 +141,11 @@ pub(in crate::kafka) async fn describe(
     remove_repeated(&mut requested, String::clone);
     let mut groups = Vec::with_capacity(requested.len());
     for group_id in requested {
+        if let Err(error) = client.may_describe(Permission::Group, &group_id).await {
+            let error_code = error::group_code(context, &error);
+            groups.push(DescribedGroup { group_id, error_code, ..DescribedGroup::default() });
+            continue;
+        }
         let described = match admin::find(context, &group_id).await {
             _ if !(context.node().leads_metadata() || client.is_anywhere()) => {
                 DescribedGroup { error_code: NOT_COORDINATOR, ..DescribedGroup::default() }
@@ -235,7 +240,11 @@ pub(in crate::kafka) async fn describe_consumers(
             error_message: Some(text),
             ..Default::default()
         };
-        let described = match admin::find(context, &group_id).await {
+        let found = async {
+            client.may_describe(Permission::Group, &group_id).await?;
+            admin::find(context, &group_id).await
+        };
+        let described = match found.await {
             Ok((state, group)) if is_assigned_by_server(&group) => {
                 consumer_group(&state, &group, client.has(Permission::Group, &group_id))
             }

@@ -21,8 +21,7 @@ async fn check(client: &Client, group: &str) -> Result<(), i16> {
     allowed.map_err(|error| error::code(&client.server.context, &error))
 }
 
-/// Fails unless the client may use a group, and read the topics that it adds to the group: other members read
-/// them without a permission of their own.
+/// Fails unless the client may use a group, and read the topics that it adds to the group.
 pub(super) async fn check_topics(
     client: &Client,
     group: &str,
