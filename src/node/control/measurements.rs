@@ -1,5 +1,6 @@
 //! Measures the sizes of replicas and the lags of groups in regular intervals, for metrics and for all nodes.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use quipu_engine::cluster::{Rounds, tick};
@@ -11,6 +12,7 @@ use tokio::task::spawn_blocking;
 
 use super::group_lag::{self, Progress};
 use crate::api::Context;
+use crate::api::quota::find_full_topics;
 use crate::tasks::{Failures, Task};
 
 const INTERVAL: Duration = Duration::from_secs(5);
@@ -51,14 +53,18 @@ impl Task for Measurer {
         self.changes.mark_unchanged();
         // The sizes of segments that were not used since the start are in files.
         let sizes = move || node.registry().handles().iter().map(size_of).collect();
-        let replicas = spawn_blocking(sizes).await.expect("measuring a log does not panic");
+        let replicas: Vec<_> = spawn_blocking(sizes).await.expect("measuring a log does not panic");
+        let full = find_full_topics(&context.node().state(), &replicas);
+        let has_full_topics = !full.is_empty();
+        context.full_topics().store(Arc::new(full));
         let (groups, stalls) = group_lag::measure(context, &mut self.progress).await;
         // Without any change, unread records become older, leases end, and delayed records become due.
         let is_done = |lag: &GroupLag| {
             let queue = lag.queue.unwrap_or_default();
             [lag.records, queue.leased, queue.retrying, queue.delayed] == [0; 4]
         };
-        self.pause_max = if groups.iter().all(is_done) { IDLE_INTERVAL } else { INTERVAL };
+        self.pause_max =
+            if !has_full_topics && groups.iter().all(is_done) { IDLE_INTERVAL } else { INTERVAL };
         context.set_measurements(GetMeasurementsResponse {
             replicas,
             groups,

@@ -1,8 +1,8 @@
 //! Webhooks: sends each record of a queue to an HTTP endpoint.
 //!
 //! A sender is an ordinary worker that runs inside a node. It has no durable state: retries, dead
-//! letters, the order of keys and the circuit breaker all come from the queue. One node sends for a
-//! queue. If two nodes do so for a moment, the leases keep them apart.
+//! letters, the order of keys and the circuit breaker all come from the queue, and a long pause is in the metadata.
+//! One node sends for a queue. If two nodes do so for a moment, the leases keep them apart.
 //!
 //! | file | purpose |
 //! |---|---|
@@ -12,6 +12,7 @@
 //! # Invariants
 //! * **Senders wait for no shared resource.** So an endpoint that hangs delays no other queue.
 //! * **A queue has at most one request in each slot**, also while a new sender replaces an old one.
+//! * **One record stops the other records at most twice.** Later answers 429 and 410 delay only that record.
 //! * **No error and no log line has a secret**, the path of a URL, or the body of a response.
 
 mod request;

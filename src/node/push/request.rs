@@ -100,7 +100,8 @@ fn add_headers(request: &mut HeaderMap, record: &LogRecord) {
 fn convert(header: &Header) -> Option<(HeaderName, HeaderValue)> {
     let name = Some(header.name.as_bytes()).filter(|name| name.len() <= HEADER_BYTES_MAX)?;
     let name = percent_encode(name, ENCODED_IN_NAMES).to_string().to_ascii_lowercase();
-    // `ce-` is the prefix of CloudEvents.
+    // The attributes of a CloudEvent have the prefix `ce_` in Kafka, and `ce-` in HTTP.
+    let name = name.strip_prefix("ce_").map(|attribute| format!("ce-{attribute}")).unwrap_or(name);
     let is_standard =
         matches!(&*name, "content-type" | "traceparent" | "tracestate") || name.starts_with("ce-");
     if is_standard && let Ok(value) = HeaderValue::from_bytes(header.value()) {
@@ -125,6 +126,7 @@ mod tests {
             ("Host", "other"),
             ("long", &long),
             ("ce-id", "1\r\nhost: other"),
+            ("ce_type", "order"),
             ("a:b", "ä"),
             ("Content-Type", "text/csv; a=b"),
         ];
@@ -142,6 +144,7 @@ mod tests {
         let expected = [
             "quipu-header-host: other",
             "quipu-header-ce-id: 1%0D%0Ahost:%20other",
+            "ce-type: order",
             "quipu-header-a%3ab: %C3%A4",
             "content-type: text/csv; a=b",
             "quipu-omitted-headers: 1",

@@ -14,7 +14,7 @@ use quipu_protocol::proto::stream::{Client, ClientMemory};
 use quipu_protocol::proto::v1::{AckRequest, Delivery, NackRequest, ReceiveRequest};
 use quipu_protocol::types::now_ms;
 use tokio::sync::{Mutex, watch};
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
@@ -25,6 +25,7 @@ use crate::api::http_client::{Connection, Connector};
 use crate::api::queue::key_order::KeyOrders;
 use crate::api::queue::session::Session;
 use crate::api::queue::{receive, settle};
+use crate::api::receipt::Receipt;
 use crate::api::{Context, Error};
 use crate::peer::{CallSource, RequestContext};
 use crate::tasks::{Failures, Status};
@@ -36,6 +37,9 @@ const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// Limits for the pause that an endpoint requests.
 const BACKOFF_MIN: Duration = Duration::from_secs(1);
 const BACKOFF_MAX: Duration = Duration::from_secs(600);
+/// The number of deliveries of a record whose answers can stop all requests. An endpoint that still refuses the record after
+/// that means only this record. One delivery would be too few, because a record can return without a request.
+const STOPPING_DELIVERIES_MAX: u32 = 2;
 
 /// Sends the records of a queue until `stop` is cancelled. Running requests are completed.
 pub(super) async fn run(
@@ -54,8 +58,9 @@ pub(super) async fn run(
     };
     let memory =
         context.counters().client_memory.get().cloned().unwrap_or_else(ClientMemory::unlimited);
+    let _pushing = context.begin_pushing().await;
     let sender = Sender {
-        context,
+        context: context.clone(),
         connector,
         status,
         assignment,
@@ -92,8 +97,8 @@ struct Sender {
 enum Outcome {
     Delivered,
     Failed(String),
-    /// The record returns to the queue, and has used no attempt.
-    Postponed(String),
+    /// The record returns to the queue for a while, and has used no attempt.
+    Postponed(String, Duration),
 }
 
 impl Sender {
@@ -107,9 +112,10 @@ impl Sender {
         let mut is_busy = false;
         while !is_over() {
             let waiting = if is_busy { None } else { Some(self.waiting.lock().await) };
-            let resume_at = *self.resume_at.borrow();
-            if resume_at > Instant::now() {
-                self.session.ending.run_until_cancelled(sleep_until(resume_at)).await;
+            let pause = self.pause_left();
+            if !pause.is_zero() {
+                // The metadata can end the pause, and the node can stop.
+                sleep(pause.min(BACKOFF_MIN)).await;
                 continue;
             }
             // The first slot always works, so that the queue advances while the node is short of memory.
@@ -130,7 +136,8 @@ impl Sender {
                 .await;
             memory.set(0);
             let outcome = outcome.unwrap_or_else(|| {
-                self.back_off(BACKOFF_MIN, "the node is short of memory".to_owned())
+                self.stop_for(BACKOFF_MIN);
+                Outcome::Postponed("the node is short of memory".to_owned(), Duration::ZERO)
             });
             self.settle(receipt, outcome).await;
         }
@@ -162,9 +169,11 @@ impl Sender {
 
     async fn deliver(&self, delivery: Delivery, connection: &mut Option<Connection>) -> Outcome {
         // Both can have happened while the slot waited for this record.
-        if !self.is_current() || *self.resume_at.borrow() > Instant::now() {
-            return Outcome::Postponed("not sent, because the webhook pauses or changes".into());
+        let unsent = Outcome::Postponed(String::new(), Duration::ZERO);
+        if !self.is_current() || !self.pause_left().is_zero() {
+            return unsent;
         }
+        let number = Receipt::parse(&delivery.receipt).map_or(1, |receipt| receipt.id.delivery);
         let deadline = Instant::now() + self.timeout();
         let queue = self.assignment.queue;
         let endpoint = self.endpoint.clone();
@@ -172,67 +181,76 @@ impl Sender {
         let request = self.context.compute(delivery.encoded_len(), move |_| {
             Ok(request::build(&endpoint, queue, &secrets, delivery, now_ms() / 1_000))
         });
-        let Ok(request) = request.await else { return Outcome::Postponed(String::new()) };
+        let Ok(request) = request.await else { return unsent };
         let outcome = match self.connector.send(&self.endpoint, connection, request, deadline).await
         {
-            Ok(response) => self.on_response(&response).await,
+            Ok(response) => self.on_response(&response, number).await,
             Err(error) => Outcome::Failed(error.to_string()),
         };
         let counters = self.context.counters();
         let counter = match outcome {
             Outcome::Delivered => &counters.push_delivered,
             Outcome::Failed(_) => &counters.push_failed,
-            Outcome::Postponed(_) => &counters.push_postponed,
+            Outcome::Postponed(..) => &counters.push_postponed,
         };
         add(counter, 1);
         outcome
     }
 
-    async fn on_response(&self, response: &Parts) -> Outcome {
+    /// Acts on the answer to delivery `number` of a record, counted from 1.
+    async fn on_response(&self, response: &Parts, number: u32) -> Outcome {
         let status = response.status.as_u16();
         let reason = format!("status {status}");
-        match (status, retry_after(response)) {
-            (200..=299, _) => Outcome::Delivered,
-            (429 | 503, Some(pause)) => self.back_off(pause, reason),
-            (429, None) => self.back_off(BACKOFF_MIN, reason),
-            (410, _) => {
-                let outcome = self.back_off(BACKOFF_MIN, reason);
-                self.pause_queue().await;
-                outcome
-            }
-            _ => Outcome::Failed(reason),
-        }
-    }
-
-    /// Stops all slots for a while.
-    fn back_off(&self, pause: Duration, reason: String) -> Outcome {
-        let pause = pause.clamp(BACKOFF_MIN, BACKOFF_MAX);
-        if pause > BACKOFF_MIN {
-            tracing::info!(
-                queue = self.assignment.name,
-                ?pause,
+        let pause = match (status, retry_after(response)) {
+            (200..=299, _) => return Outcome::Delivered,
+            (429 | 503, Some(pause)) => pause.clamp(BACKOFF_MIN, BACKOFF_MAX),
+            (429 | 410, _) => BACKOFF_MIN,
+            _ => return Outcome::Failed(reason),
+        };
+        if number > STOPPING_DELIVERIES_MAX {
+            let doublings = (number - STOPPING_DELIVERIES_MAX).min(10);
+            return Outcome::Postponed(
                 reason,
-                "a webhook requests a pause"
+                (BACKOFF_MIN * (1 << doublings)).clamp(pause, BACKOFF_MAX),
             );
         }
+        self.stop_for(pause);
+        let queue = &self.assignment.name;
+        if status == 410 {
+            if self.alter(AlterGroup { is_paused: Some(true), ..AlterGroup::default() }).await {
+                tracing::warn!(queue, "paused a queue, because its webhook has answered 410 Gone");
+            }
+        } else if pause > BACKOFF_MIN {
+            tracing::info!(queue, ?pause, reason, "a webhook requests a pause");
+            // The next sender must keep the pause, too.
+            let push_resume_ms = Some(now_ms() + pause.as_millis() as i64);
+            self.alter(AlterGroup { push_resume_ms, ..AlterGroup::default() }).await;
+        }
+        Outcome::Postponed(reason, pause)
+    }
+
+    /// Stops all slots of this sender for a while.
+    fn stop_for(&self, pause: Duration) {
         let until = Instant::now() + pause;
         self.resume_at.send_modify(|resume_at| *resume_at = until.max(*resume_at));
-        Outcome::Postponed(reason)
     }
 
-    /// Pauses the queue. If that fails, the next response of the endpoint causes another attempt.
-    async fn pause_queue(&self) {
-        let pause = AlterGroup {
-            id: self.assignment.queue,
-            is_paused: Some(true),
-            ..AlterGroup::default()
-        };
-        if self.is_current() && self.context.propose(CommandKind::AlterGroup(pause)).await.is_ok() {
-            tracing::warn!(
-                queue = self.assignment.name,
-                "paused a queue, because its webhook has answered 410 Gone"
-            );
-        }
+    /// Returns the time for which the endpoint still wants no request, from this sender or from an earlier sender.
+    fn pause_left(&self) -> Duration {
+        let own = self.resume_at.borrow().saturating_duration_since(Instant::now());
+        let state = self.context.node().state();
+        let resume_ms =
+            state.groups().get(self.assignment.queue).map_or(0, |queue| queue.push_resume_ms);
+        let stored =
+            Duration::from_millis(resume_ms.saturating_sub(now_ms()).max(0).unsigned_abs());
+        // A much longer pause is from a wrong clock.
+        if stored > 2 * BACKOFF_MAX { own } else { own.max(stored) }
+    }
+
+    /// Changes the queue, and returns true if that has worked. Otherwise, the next answer of the endpoint causes another attempt.
+    async fn alter(&self, change: AlterGroup) -> bool {
+        let change = AlterGroup { id: self.assignment.queue, ..change };
+        self.is_current() && self.context.propose(CommandKind::AlterGroup(change)).await.is_ok()
     }
 
     /// Reports an outcome to the queue. If that fails until the lease ends, the record is sent again.
@@ -244,14 +262,17 @@ impl Sender {
                 Outcome::Delivered => {
                     settle::ack(&self.context, AckRequest { receipts }, call()).await.map(drop)
                 }
-                Outcome::Failed(error) | Outcome::Postponed(error) => {
-                    let postpone = matches!(outcome, Outcome::Postponed(_));
-                    let retry_after_ms = postpone.then_some(0);
+                Outcome::Failed(error) => {
+                    let nack =
+                        NackRequest { receipts, error: error.clone(), ..NackRequest::default() };
+                    settle::nack(&self.context, nack, call()).await.map(drop)
+                }
+                Outcome::Postponed(reason, delay) => {
                     let nack = NackRequest {
                         receipts,
-                        error: error.clone(),
-                        retry_after_ms,
-                        postpone,
+                        error: reason.clone(),
+                        retry_after_ms: Some(delay.as_millis() as u64),
+                        postpone: true,
                         dead_letter: false,
                     };
                     settle::nack(&self.context, nack, call()).await.map(drop)

@@ -32,8 +32,7 @@ use quipu_engine::storage::fs::os::OsFs;
 use quipu_engine::storage::{self, DataDir};
 use quipu_engine::wait;
 use quipu_protocol::tls::{NodeTls, TlsError};
-use tokio::task::JoinSet;
-use tokio::task::spawn_blocking;
+use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, timeout};
 
 pub use self::bootstrap::{BootstrapError, Seed};
@@ -240,6 +239,8 @@ impl Server {
         self.context.drain();
         let deadline = deadline.max(Instant::now() + SHUTDOWN_GRACE);
         self.ports.release_clients(&self.context, SHUTDOWN_GRACE, deadline).await;
+        // Without its answer, a request to a webhook would count as a failed attempt.
+        wait::until(deadline, self.context.wait_for_webhooks()).await;
         // Other nodes have returned leaderships if the clients took long.
         self.hand_over(deadline).await;
         self.context.close();

@@ -11,9 +11,9 @@ use super::capacity::Capacity;
 use crate::api::{Context, audit};
 use crate::config::ServerConfig;
 use crate::control::{
-    Readiness, clock, compaction, coordinator, disk, heartbeat, issuer, measurements, membership,
-    reassignment, reconciler, records, rejoin, retention, scan, scrub, subscriptions, transactions,
-    upgrade,
+    Readiness, clock, compaction, coordinator, disk, expiry, heartbeat, issuer, measurements,
+    membership, reassignment, reconciler, records, rejoin, retention, scan, scrub, subscriptions,
+    transactions, upgrade,
 };
 use crate::{bucket, link, push};
 
@@ -74,6 +74,7 @@ pub(super) fn start(
     tasks.spawn(runner.run(coordinator::SessionExpiry::new(context)));
     tasks.spawn(runner.run(coordinator::OffsetCleanup::new(context)));
     tasks.spawn(runner.run(subscriptions::Removals::new(context)));
+    tasks.spawn(runner.run(expiry::QueueExpiry::new(context)));
 
     // Links to other clusters.
     tasks.spawn(runner.run(link::follow::OwnerCheck::new(context)));

@@ -6,10 +6,9 @@ use std::time::Duration;
 use quipu_engine::cluster::command::{CommandKind, Id};
 use quipu_engine::cluster::{Rejection, State};
 use quipu_engine::group::{
-    AlterGroup, Assignment, CreateGroup, DeleteGroup, Group, Mode, Start, StartOffset, TOPICS_MAX,
-    TopicStartOffsets,
+    AlterGroup, Assignment, CreateGroup, DeleteGroup, Group, Mode, Start, StartOffset,
+    Subscription, TOPICS_MAX, TopicStartOffsets, subscription,
 };
-use quipu_engine::group::{Subscription, subscription};
 use quipu_engine::partition::{Command, FAILURES_MAX, FenceGeneration, NO_START};
 use quipu_protocol::proto::error::Effect;
 use quipu_protocol::proto::v1 as api;
@@ -20,11 +19,10 @@ use super::{lag, offsets, partitions, push};
 use crate::api::access::View;
 use crate::api::commands::execute;
 use crate::api::context::Context;
-use crate::api::convert;
 use crate::api::error::Error;
 use crate::api::lookup::PartitionRef;
-use crate::api::measurements;
 use crate::api::page::{Page, page_size, parse_partition_token, partition_token};
+use crate::api::{convert, measurements};
 use crate::peer::RequestContext;
 
 const SESSION_TIMEOUT_MS: u32 = 30_000;
@@ -344,6 +342,7 @@ pub(crate) async fn alter(
         ttl_ms: request.ttl_ms,
         breaker_failures: request.breaker_failures.or(default_breaker),
         push,
+        push_resume_ms: None,
     };
     if alter.needs_second_level() {
         context.require_second_level().await?;

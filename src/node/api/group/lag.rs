@@ -120,7 +120,11 @@ async fn inspect_local(
 const BUCKET_WAIT: std::time::Duration = std::time::Duration::from_millis(200);
 
 /// Returns the time at which the record at `offset` was appended.
-async fn oldest_ms(context: &Context, handle: &Handle, offset: u64) -> Result<Option<i64>, Error> {
+pub(crate) async fn oldest_ms(
+    context: &Context,
+    handle: &Handle,
+    offset: u64,
+) -> Result<Option<i64>, Error> {
     match read(context, handle, offset..offset + 1, 1, BUCKET_WAIT).await {
         Err(error) if waits_for_bucket(&error) => Ok(context.archived_time_near(handle, offset)),
         Ok(found) => Ok(found.batches.first().map(|batch| batch.header.append_time_ms)),

@@ -1,22 +1,28 @@
 //! Decides which records of a queue are too old to deliver.
 //!
-//! There is no timer: a queue drops an expired record when the record is next in line.
+//! A queue drops an expired record when the record is next in line. Without workers, `control::expiry` does that.
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
 
+use prost::Message as _;
 use quipu_engine::cluster::Node;
 use quipu_engine::group::Group;
-use quipu_engine::partition::{DeliveryId, SETTLED_MAX, Settlement};
+use quipu_engine::partition::{
+    AddRecords, Command, DeliveryId, Handle, QueueRef, SETTLED_MAX, ScanStart, Settlement, Upcoming,
+};
 use quipu_protocol::proto::internal::{ListOpenRequest, OpenRecord, OpenRecordKind};
+use quipu_protocol::proto::v1::LogRecord;
 use quipu_protocol::types::Level;
 
-use super::upcoming::{self, Listing};
+use super::upcoming::{self, Listing, Times};
 use super::{open, settle};
-use crate::api::commands::execute;
-use crate::api::counters::add;
+use crate::api::commands::{execute, execute_one};
+use crate::api::group::lag::oldest_ms;
 use crate::api::group::partitions::GroupPartition;
-use crate::api::{Context, Error, clock};
-use crate::peer::RequestContext;
+use crate::api::lookup::PartitionRef;
+use crate::api::{Context, Error, clock, counters};
+use crate::peer::{CallSource, RequestContext};
 
 /// The expiry of a queue's records at one moment.
 pub(super) struct Expiry {
@@ -57,7 +63,89 @@ impl Expiry {
     }
 }
 
-/// Drops the expired records among the next open records of a queue, from an offset on.
+/// Drops some of the oldest records of a queue in a partition that this node leads, if they have expired. Returns false if
+/// there was none.
+pub(crate) async fn drop_oldest(
+    context: &Context,
+    queue: &Group,
+    partition: &GroupPartition,
+    handle: &Handle,
+) -> Result<bool, Error> {
+    let PartitionRef { topic_id, partition: number, log, .. } = partition.target;
+    let start = queue.start_offset(topic_id.into(), number).unwrap_or(0);
+    let queue_ref = QueueRef { group: queue.id, start };
+    let first = handle.queue_counts(queue_ref).await?.first_pending.max(handle.log_start());
+    let high_watermark = handle.status().high_watermark;
+    if first >= high_watermark {
+        return Ok(false);
+    }
+    let stored_ms = oldest_ms(context, handle, first).await?;
+    if !stored_ms.is_some_and(|stored_ms| Expiry::of(context, queue).has_expired(stored_ms, None)) {
+        return Ok(false);
+    }
+    let call = RequestContext::for_stream_item(CallSource::LOCAL_ONLY);
+    if drop_open(context, queue, partition, first, call).await? > 0 {
+        return Ok(true);
+    }
+    let ScanStart { cursor, reset_id, .. } = handle.scan_start(queue_ref).await?;
+    // The scan of a filtered queue passes its unread records.
+    if queue.is_selective(&partition.topic) || cursor >= high_watermark {
+        return Ok(false);
+    }
+    let unread = cursor..high_watermark;
+    let upcoming =
+        upcoming::read(context, queue, partition, Listing::UntilDue, unread, call).await?;
+    // Only a lease knows whether a keyed queue may take a delayed record yet.
+    let end = upcoming.records.first().map_or(upcoming.end, |delayed| delayed.offset);
+    if end <= cursor {
+        return Ok(false);
+    }
+    let upcoming = Upcoming { end, records: Vec::new(), ..upcoming };
+    let add = AddRecords {
+        group: queue.id,
+        start,
+        upcoming,
+        reset_id,
+        generation: queue.first_generation(),
+    };
+    let added =
+        execute_one(context, log, Command::AddRecords(add), call).await?.leased.unwrap_or_default();
+    context.counters().count_missed(queue.id, added.skipped);
+    counters::add(&context.counters().queue_expired, added.expired);
+    Ok(true)
+}
+
+/// Returns the offsets of the expired records among some open records, which are sorted.
+pub(super) async fn find_expired(
+    context: &Context,
+    queue: &Group,
+    partition: &GroupPartition,
+    records: &[OpenRecord],
+    call: RequestContext,
+) -> Result<BTreeSet<u64>, Error> {
+    let expiry = Expiry::of(context, queue);
+    let mut expired = BTreeSet::new();
+    let mut read_end = 0;
+    let end = records.last().map_or(0, |last| last.offset + 1);
+    for record in records {
+        if let Some(kept) = &record.record {
+            let kept = LogRecord::decode(kept.clone())
+                .map_err(|_| Error::Unexpected("a record is invalid"))?;
+            if expiry.has_expired(record.append_time_ms, Times::of_record(&kept).expires_at_ms) {
+                expired.insert(record.offset);
+            }
+        } else if record.offset >= read_end && !record.is_deleted {
+            let listing = Listing::Matches(None);
+            let read = upcoming::read(context, queue, partition, listing, record.offset..end, call)
+                .await?;
+            read_end = read.end;
+            expired.extend(read.expired);
+        }
+    }
+    Ok(expired)
+}
+
+/// Drops the expired records among the next open records of a queue, from an offset on. Returns their number.
 ///
 /// A keyed or filtered queue leases one record at a time. If each expired record of a backlog needed a lease, the
 /// records behind the backlog would expire meanwhile.
@@ -67,7 +155,7 @@ pub(super) async fn drop_open(
     partition: &GroupPartition,
     from_offset: u64,
     call: RequestContext,
-) -> Result<(), Error> {
+) -> Result<u64, Error> {
     let log = partition.target.log;
     let request = ListOpenRequest {
         from_offset,
@@ -77,7 +165,7 @@ pub(super) async fn drop_open(
     };
     let mut waiting = open::list(context, queue.id, log, request, call).await?;
     waiting.retain(|record| !record.is_leased && !record.is_deleted);
-    let Some((first, last)) = waiting.first().zip(waiting.last()) else { return Ok(()) };
+    let Some((first, last)) = waiting.first().zip(waiting.last()) else { return Ok(0) };
     let listing = Listing::matches_of(queue, &partition.topic)?;
     let read =
         upcoming::read(context, queue, partition, listing, first.offset..last.offset + 1, call)
@@ -92,9 +180,12 @@ pub(super) async fn drop_open(
     let command = |chunk: &[OpenRecord]| {
         (log, settle::command(queue, chunk.iter().map(id), Settlement::Discard(true), ""))
     };
+    let mut dropped = 0;
     for applied in execute(context, waiting.chunks(SETTLED_MAX).map(command).collect(), call).await
     {
-        add(&context.counters().queue_expired, applied?.settled.unwrap_or_default().expired);
+        let expired = applied?.settled.unwrap_or_default().expired;
+        counters::add(&context.counters().queue_expired, expired);
+        dropped += expired;
     }
-    Ok(())
+    Ok(dropped)
 }

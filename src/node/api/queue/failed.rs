@@ -9,6 +9,7 @@ use quipu_engine::partition::{Content, DeliveryId, LeaseDead, SETTLED_MAX, Settl
 use quipu_protocol::proto::internal::{ListOpenRequest, OpenRecord, OpenRecordKind};
 use quipu_protocol::proto::v1 as api;
 
+use super::expiry::find_expired;
 use super::lease::Demand;
 use super::open::{self, COUNT_MAX};
 use super::receive::queue_named;
@@ -36,6 +37,8 @@ struct Changed {
     records: u64,
     /// The number of records that should have been delivered again, but that retention has deleted.
     deleted: u64,
+    /// The number of records that were not delivered again, because their time to live has ended.
+    expired: u64,
     /// Time of the last failure of all of them.
     last_failed_ms: i64,
 }
@@ -120,7 +123,15 @@ impl Selection {
                 let is_lost = |record: &OpenRecord| {
                     record.is_deleted && matches!(settlement, Settlement::Redrive(_))
                 };
-                let (deleted, found): (Vec<_>, Vec<_>) = found.into_iter().partition(is_lost);
+                let (deleted, mut found): (Vec<_>, Vec<_>) = found.into_iter().partition(is_lost);
+                if matches!(settlement, Settlement::Redrive(_)) {
+                    // DURABILITY: the queue would drop an expired record instead of delivering it.
+                    let expired =
+                        find_expired(context, &self.queue, partition, &found, call).await?;
+                    changed.expired += found
+                        .extract_if(.., |record| expired.contains(&record.offset))
+                        .count() as u64;
+                }
                 changed.records += found.len() as u64;
                 changed.deleted += deleted.len() as u64;
                 if validate_only {
@@ -306,8 +317,8 @@ pub(crate) async fn redrive(
     let redrive = Settlement::Redrive(true);
     let changed =
         selection.settle(context, request.max_records, redrive, request.validate_only, call);
-    let Changed { records, deleted, .. } = changed.await?;
-    Ok(api::RedriveRecordsResponse { records, deleted })
+    let Changed { records, deleted, expired, .. } = changed.await?;
+    Ok(api::RedriveRecordsResponse { records, deleted, expired })
 }
 
 pub(crate) async fn drop(

@@ -98,7 +98,11 @@ async fn lease(
     let mut last_cursor = None;
     let until = Instant::now() + PASS_TIME;
     loop {
-        let lease = Lease::take(context, group, &partition, demand, upcoming.take(), call).await?;
+        let mut lease =
+            Lease::take(context, group, &partition, demand, upcoming.take(), call).await?;
+        if is_keyed {
+            lease.admit_new_keys(context, demand, end, call).await;
+        }
         let contents = lease.read(context, call).await;
         let expiry = Expiry::of(context, group);
         let withhold = |delivery: &api::Delivery| lease.withhold(delivery, &expiry, order);
@@ -165,6 +169,7 @@ impl Lease {
             upcoming,
             is_keyed: group.mode() == Mode::KeyedQueue || group.is_selective(&partition.topic),
             breaker_failures: group.breaker_failures,
+            has_current_breaker: true,
             failures_max: group.failures_max,
             call: call_id,
             repetition,
@@ -180,6 +185,35 @@ impl Lease {
         context.counters().count_missed(group.id, leased.skipped);
         add(&context.counters().queue_expired, leased.expired);
         Ok(Self { group: group.clone(), partition: partition.clone(), leased })
+    }
+
+    /// Gives a keyed queue its next records up to the offset `end`, if the queue only repeats records.
+    ///
+    /// A keyed queue otherwise gets new records only after an empty lease. So one record that always comes again would keep
+    /// all later keys waiting.
+    async fn admit_new_keys(
+        &mut self,
+        context: &Context,
+        demand: Demand,
+        end: u64,
+        call: RequestContext,
+    ) {
+        let Leased { delivery, has_more, has_untried, cursor, .. } = self.leased;
+        if delivery <= 1 || has_untried || !has_more || cursor >= end {
+            return;
+        }
+        let Self { group, partition, .. } = &*self;
+        let repeated = async {
+            let listing = Listing::Matches(None);
+            let next =
+                upcoming::read(context, group, partition, listing, cursor..end, call).await?;
+            // A repetition of the command has the same leased records.
+            Self::take(context, group, partition, demand, Some(next), call).await
+        };
+        // After an error, the worker still gets its record, and the next lease tries again.
+        if let Ok(repeated) = repeated.await {
+            *self = repeated;
+        }
     }
 
     /// Returns the verdict of a record that has expired or has to wait: for its delivery time, or for

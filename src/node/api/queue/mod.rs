@@ -17,7 +17,7 @@
 //! | `full` | tells a worker why a full queue delivers nothing |
 
 pub(crate) mod content;
-mod expiry;
+pub(crate) mod expiry;
 pub(crate) mod failed;
 mod full;
 pub(crate) mod key_order;

@@ -62,6 +62,7 @@ pub(crate) async fn nack(
         has_failed: !request.postpone,
         delay_ms: request.retry_after_ms,
         is_rejected: request.dead_letter,
+        has_reason: request.postpone && !request.error.is_empty(),
         ..Return::default()
     };
     let settlement = Settlement::Return(returned);

@@ -27,7 +27,7 @@ const TIME_SLICE: Duration = Duration::from_millis(50);
 const TIMED_BYTES: usize = 16 << 10;
 
 /// The times in the headers of a record, in milliseconds since 1970.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Times {
     /// The time before which a queue does not deliver the record, if that time is in the future.
     pub(super) deliver_at_ms: Option<i64>,
@@ -36,8 +36,11 @@ pub(super) struct Times {
 
 impl Times {
     pub(super) fn of(delivery: &api::Delivery) -> Self {
-        let headers = delivery.record.iter().flat_map(|record| &record.headers);
-        Self::parse(&headers.map(|header| (header.name.as_str(), header.value())))
+        delivery.record.as_ref().map(Self::of_record).unwrap_or_default()
+    }
+
+    pub(super) fn of_record(record: &api::LogRecord) -> Self {
+        Self::parse(&record.headers.iter().map(|header| (header.name.as_str(), header.value())))
     }
 
     fn parse<'a>(headers: &(impl Iterator<Item = (&'a str, &'a [u8])> + Clone)) -> Self {

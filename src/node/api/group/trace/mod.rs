@@ -13,7 +13,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use prost::Message as _;
 use quipu_engine::group::subscription::{moved_topic, reads_name};
 use quipu_engine::group::{Group, Mode};
-use quipu_engine::partition::{Handle, QueueRef};
+use quipu_engine::partition::{Content, Handle, QueueRef};
 use quipu_protocol::proto::internal::{ListOpenRequest, OpenRecord, OpenRecordKind};
 use quipu_protocol::proto::v1::{self as api, RecordState, TraceKind};
 
@@ -111,19 +111,46 @@ impl Trace<'_> {
     /// Returns the append time and the content of the record.
     async fn read(&self, call: RequestContext) -> Result<(i64, Arc<api::LogRecord>), Error> {
         let stored = self.handle.log_start()..self.handle.read_index().await?;
-        if !stored.contains(&self.offset) {
+        let content = if stored.contains(&self.offset) {
+            let missing = "the offset has no record: its transaction was aborted, or compaction has removed the record";
+            let content = content::read(self.context, self.partition, self.offset, call).await?;
+            content.ok_or_else(|| Error::Precondition(missing.to_owned()))?
+        } else if let Some(kept) = self.read_kept().await? {
+            kept
+        } else {
             let expected = format!(
                 "that of a stored record: at least {} and below {}",
                 stored.start, stored.end
             );
             return Err(Error::field("offset", expected));
-        }
-        let missing = "the offset has no record: its transaction was aborted, or compaction has removed the record";
-        let content = content::read(self.context, self.partition, self.offset, call).await?;
-        let content = content.ok_or_else(|| Error::Precondition(missing.to_owned()))?;
+        };
         let record = api::LogRecord::decode(content.record)
             .map_err(|_| Error::Unexpected("a record is invalid"))?;
         Ok((content.append_time_ms, Arc::new(record)))
+    }
+
+    /// Returns the content of a deleted record that a queue still has, for example as a dead letter.
+    async fn read_kept(&self) -> Result<Option<Content>, Error> {
+        let state = self.context.node().state();
+        for queue in state.groups().iter() {
+            if !queue.mode().is_queue() || !reads_name(queue, &self.partition.topic) {
+                continue;
+            }
+            let kind = OpenRecordKind::Kept.into();
+            let request = ListOpenRequest {
+                from_offset: self.offset,
+                count_max: 1,
+                kind,
+                ..Default::default()
+            };
+            if let Some(open) = self.handle.open_records(queue.id, request).await?.pop()
+                && open.offset == self.offset
+                && let Some(record) = open.record
+            {
+                return Ok(Some(Content { append_time_ms: open.append_time_ms, record }));
+            }
+        }
+        Ok(None)
     }
 
     /// Returns the present state of the record in a group, and its last error.
