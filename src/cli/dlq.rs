@@ -86,8 +86,8 @@ struct Filter {
 
 const AFTER_HELP: &str = "\
 A record that has failed 20 times, or that a worker rejected, is a dead letter. It
-waits for a decision. `-o json` shows its content, too. If you redrive a record after
-its time to live, the queue drops the record.
+waits for a decision. `-o json` shows its content, too. A record whose time to live has
+ended cannot be redriven, and stays a dead letter.
 
 Examples:
   quipu dlq list billing
@@ -96,7 +96,7 @@ Examples:
 
 JSON:
   list             [FailedRecord], messages of the API: see proto/quipu/v1/queue.proto
-  redrive          {group, dry_run, records, deleted}; retention has deleted the latter
+  redrive          {group, dry_run, records, deleted, expired}
   drop             {group, dry_run, records}";
 
 pub(super) async fn run(args: &Args, client: &Client, output: &mut Output) -> anyhow::Result<()> {
@@ -113,8 +113,7 @@ pub(super) async fn run(args: &Args, client: &Client, output: &mut Output) -> an
                 validate_only: *dry_run,
             });
             let redriven = with_group_hint(client, &filter.group, call).await?;
-            let RedriveRecordsResponse { records, deleted } = redriven;
-            print_change("redrove", filter, *dry_run, records, Some(deleted), output)
+            print_change("redrove", filter, *dry_run, redriven.records, Some(redriven), output)
         }
         Subcommand::Drop { filter, max, dry_run, confirmation } => {
             let mut request = DropRecordsRequest {
@@ -221,14 +220,14 @@ fn print_change(
     filter: &Filter,
     dry_run: bool,
     records: u64,
-    deleted: Option<u64>,
+    redriven: Option<RedriveRecordsResponse>,
     output: &mut Output,
 ) -> anyhow::Result<()> {
     let selected = count(records, "record");
-    let gone = deleted.unwrap_or(0);
+    let RedriveRecordsResponse { deleted: gone, expired, .. } = redriven.unwrap_or_default();
     let mut text = if dry_run {
         format!("dry run: {selected} selected")
-    } else if records == 0 && gone == 0 {
+    } else if records + gone + expired == 0 {
         format!("no record was selected: see `quipu dlq list {} --retrying`", filter.group)
     } else {
         format!("{verb} {selected}")
@@ -236,9 +235,17 @@ fn print_change(
     if gone > 0 {
         text += &format!("; {} gone, deleted by retention", count(gone, "record"));
     }
+    if expired > 0 {
+        text += &format!(
+            "; {} expired and not redriven: raise the time to live with `quipu group alter {} --ttl`, or use `quipu dlq drop`",
+            count(expired, "record"),
+            filter.group
+        );
+    }
     let mut changed = json!({"group": filter.group, "dry_run": dry_run, "records": records});
-    if let Some(deleted) = deleted {
-        changed["deleted"] = deleted.into();
+    if redriven.is_some() {
+        changed["deleted"] = gone.into();
+        changed["expired"] = expired.into();
     }
     output.result(&changed, &text)
 }

@@ -65,7 +65,7 @@ enum Subcommand {
         #[command(flatten)]
         token: TokenArgs,
     },
-    /// Limit what a user takes of each node. Clients above the quota are slowed down
+    /// Limit the rates, connections, partitions, groups and stored bytes of a user
     #[command(after_help = QUOTA_HELP)]
     Quota {
         /// The user
@@ -125,6 +125,15 @@ struct Limits {
     /// Number of calls and streams at a time
     #[arg(long, value_name = "COUNT")]
     calls: Option<u32>,
+    /// Number of partitions of the topics that the user may manage
+    #[arg(long, value_name = "COUNT")]
+    partitions: Option<u32>,
+    /// Number of groups that the user may use
+    #[arg(long, value_name = "COUNT")]
+    groups: Option<u32>,
+    /// Size at which the topics that the user may manage refuse records, like 100GiB
+    #[arg(long, value_name = "SIZE", value_parser = parse_rate)]
+    stored_bytes: Option<u64>,
 }
 
 #[derive(Debug, clap::Args)]
@@ -139,11 +148,12 @@ struct TokenArgs {
 }
 
 const QUOTA_HELP: &str = "\
-Each limit applies on each node, to all protocols together. The value 0 removes a limit, and a
-limit that you do not name stays as it is.
+Each limit counts all protocols together. Partitions and groups are counted in the cluster, and
+all else on each node. The value 0 removes a limit, and a limit that you do not name stays as it is.
 
 Examples:
   quipu user quota shop --write-rate 10MiB --connections 100
+  quipu user quota shop --partitions 500 --groups 100 --stored-bytes 100GiB
   quipu user quota shop --write-rate 0";
 
 const AFTER_HELP: &str = "\
@@ -152,7 +162,7 @@ groups that it may use. The cluster stores only hashes of a token.
 
 Examples:
   quipu user create shop --write 'orders*' > shop.token
-  quipu user create billing --group billing > billing.token
+  quipu user create billing --read orders --group billing > billing.token
   quipu user create alice --monitor --identity oidc:alice@example.org
   quipu user grant billing --read refunds
   quipu user quota shop --write-rate 10MiB
@@ -292,12 +302,23 @@ pub(super) async fn run(args: &Args, client: &Client, output: &mut Output) -> an
             .await
         }
         Subcommand::Quota { name, limits } => {
-            let Limits { write_rate, read_rate, connections, calls } = *limits;
+            let Limits {
+                write_rate,
+                read_rate,
+                connections,
+                calls,
+                partitions,
+                groups,
+                stored_bytes,
+            } = *limits;
             let quota = Some(Quota {
                 write_bytes_per_second: write_rate,
                 read_bytes_per_second: read_rate,
                 connections,
                 calls,
+                partitions,
+                groups,
+                stored_bytes,
             });
             alter(client, AlterUserRequest { quota, ..of(name) }, output).await
         }
@@ -401,6 +422,9 @@ fn limits(quota: &Quota) -> Vec<String> {
         ("read-rate", Unit::Bytes, quota.read_bytes_per_second()),
         ("connections", Unit::Things, quota.connections().into()),
         ("calls", Unit::Things, quota.calls().into()),
+        ("partitions", Unit::Things, quota.partitions().into()),
+        ("groups", Unit::Things, quota.groups().into()),
+        ("stored-bytes", Unit::Bytes, quota.stored_bytes()),
     ];
     let set = all.into_iter().filter(|(_, _, value)| *value > 0);
     set.map(|(name, unit, value)| format!("--{name} {}", unit.show(value))).collect()

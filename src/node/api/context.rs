@@ -16,7 +16,7 @@ use quipu_protocol::filter::Filter;
 use quipu_protocol::proto::UnaryRequest;
 use quipu_protocol::proto::internal::GetMeasurementsResponse;
 use quipu_protocol::types::{Level, LogId, NodeId, now_ms};
-use tokio::sync::{Mutex, MutexGuard, Semaphore};
+use tokio::sync::{Mutex, MutexGuard, RwLock, RwLockReadGuard, Semaphore};
 use tokio::time::{Instant, sleep};
 
 use super::access::{Issuer, OidcConfig};
@@ -28,6 +28,7 @@ use super::error::Error;
 use super::history::History;
 use super::limits::Limits;
 use super::measurements::Measurements;
+use super::quota::FullTopics;
 use super::read_buffer::ReadBuffer;
 use super::scanned::Scanned;
 use super::shared::Shared;
@@ -88,6 +89,10 @@ struct Inner {
     waiting_refusals: Semaphore,
     /// Locked while a call places new replicas.
     placing: Mutex<()>,
+    /// Each sender of a webhook holds a read lock until its last request has ended.
+    pushing: RwLock<()>,
+    /// The topics that refuse records, because of a quota.
+    full_topics: ArcSwap<FullTopics>,
     sessions: Arc<Sessions>,
     copies: Arc<Copies>,
     /// True once the node has applied the metadata up to an index that a quorum confirmed.
@@ -127,6 +132,8 @@ impl Context {
             metrics,
             runner,
             own_measurements: ArcSwap::default(),
+            pushing: RwLock::default(),
+            full_topics: ArcSwap::default(),
             all_measurements: Shared::default(),
             history: std::sync::Mutex::default(),
             shutdown: Shutdown::new(),
@@ -291,6 +298,20 @@ impl Context {
             }
             sleep(PERMIT_CHECK_INTERVAL).await;
         }
+    }
+
+    /// Makes [`Self::wait_for_webhooks`] wait until the result is dropped.
+    pub(crate) async fn begin_pushing(&self) -> RwLockReadGuard<'_, ()> {
+        self.0.pushing.read().await
+    }
+
+    /// Waits until a node that drains has the answers to all its requests to webhooks, and has stored them.
+    pub(crate) async fn wait_for_webhooks(&self) {
+        drop(self.0.pushing.write().await);
+    }
+
+    pub(crate) fn full_topics(&self) -> &ArcSwap<FullTopics> {
+        &self.0.full_topics
     }
 
     /// Waits until no other call places new replicas. Topics that are created at the same time would otherwise get the

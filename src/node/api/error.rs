@@ -220,6 +220,15 @@ pub enum Error {
         /// The value of the quota.
         max: u64,
     },
+    /// The topic counts for a user who has used up its stored bytes. Nothing was changed.
+    #[error(
+        "the topics of {user} have used up its quota for stored bytes on this node; delete records, or raise the quota with \
+         `quipu user quota {user} --stored-bytes`"
+    )]
+    TopicFull {
+        /// The name of the user.
+        user: String,
+    },
     /// The key of a token is unknown, and the issuer does not answer. Nothing was changed.
     #[error(
         "the node does not know the key of the token, and cannot reach the issuer; try again later"

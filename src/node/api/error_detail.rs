@@ -5,8 +5,7 @@ use std::collections::HashMap;
 
 use quipu_engine::cluster::{PlacementError, Rejection as MetadataRejection};
 use quipu_engine::partition::{FetchError, Rejection, RequestError};
-use quipu_engine::raft;
-use quipu_engine::storage;
+use quipu_engine::{raft, storage};
 use quipu_protocol::batch;
 use quipu_protocol::proto::error::Handling;
 use quipu_protocol::proto::v1::{ErrorDetail, ErrorReason as Reason};
@@ -171,6 +170,7 @@ fn reason_and_metadata(error: &Error) -> (Reason, Metadata) {
         Error::AboveQuota { limit, max, .. } => {
             (Reason::Overloaded, vec![("limit", text(limit)), ("max", text(max))])
         }
+        Error::TopicFull { .. } => (Reason::DiskFull, vec![]),
         Error::IssuerUnreachable => (Reason::NodeStarting, vec![]),
         Error::Bucket(BucketError::Loading | BucketError::Unavailable(_)) => {
             (Reason::BucketUnavailable, vec![])
@@ -386,7 +386,9 @@ fn of_metadata(rejection: &MetadataRejection) -> (Reason, Metadata) {
         }
         MetadataRejection::LinkExists(link) => (Reason::LinkExists, vec![("link", text(link))]),
         MetadataRejection::UnknownLink(link) => (Reason::UnknownLink, vec![("link", text(link))]),
-        MetadataRejection::LimitReached(max) => (Reason::LimitReached, vec![("max", text(max))]),
+        MetadataRejection::LimitReached(max) | MetadataRejection::AboveQuota { max, .. } => {
+            (Reason::LimitReached, vec![("max", text(max))])
+        }
         MetadataRejection::Invalid(expected) => {
             let metadata = vec![("field", text("request")), ("expected", text(expected))];
             (Reason::InvalidField, metadata)

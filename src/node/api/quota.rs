@@ -7,8 +7,12 @@
 //! * A write waits **before** it is stored and counted, so a request that is cancelled during the wait has changed nothing.
 //! * A read is counted **after** it, when its size is known, and the next read waits. So no lease of a queue runs out while
 //!   its record waits for the quota.
+//! * Commits, acknowledgements and other *changes* fill the logs, too. They have a second allowance with the rate for
+//!   writes, so that the producers of a user do not make its workers lose their leases.
+//!
+//! The quotas for partitions and groups are in `engine/cluster/users.rs`, because only the metadata can count these exactly.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -16,7 +20,11 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use futures_util::FutureExt as _;
-use quipu_engine::cluster::command::Quota;
+use quipu_engine::cluster::State;
+use quipu_engine::cluster::command::{Quota, topic_of};
+use quipu_protocol::proto::access::Permission;
+use quipu_protocol::proto::internal::ReplicaSize;
+use quipu_protocol::types::{Id, LogId};
 use tokio::sync::{MutexGuard, OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -37,11 +45,15 @@ pub(crate) const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Debug, Default)]
 pub(crate) struct Usages(ArcSwap<HashMap<String, Arc<Usage>>>);
 
+/// The topics that refuse records, each with the user whose quota for stored bytes is used up.
+pub(crate) type FullTopics = HashMap<Id, String>;
+
 /// What one user takes of this node.
 #[derive(Debug, Default)]
 pub(crate) struct Usage {
     name: String,
     pub(crate) written: Meter,
+    changed: Meter,
     pub(crate) read: Meter,
     pub(crate) connections: AtomicU64,
     pub(crate) calls: AtomicU64,
@@ -155,9 +167,26 @@ impl Throttle {
     /// # Errors
     /// [`Error::AboveQuota`] after `wait_max`.
     pub(crate) async fn write(&self, bytes: usize, wait_max: Duration) -> Result<(), Error> {
+        self.pass(|usage| &usage.written, bytes, wait_max).await
+    }
+
+    /// Like [`Self::write`], for a request that changes something but has no records.
+    ///
+    /// # Errors
+    /// [`Error::AboveQuota`] after `wait_max`.
+    pub(crate) async fn change(&self, bytes: usize, wait_max: Duration) -> Result<(), Error> {
+        self.pass(|usage| &usage.changed, bytes, wait_max).await
+    }
+
+    async fn pass(
+        &self,
+        meter: fn(&Usage) -> &Meter,
+        bytes: usize,
+        wait_max: Duration,
+    ) -> Result<(), Error> {
         let Some((usage, quota)) = self.current() else { return Ok(()) };
         let rate = quota.write_bytes_per_second;
-        let turn = usage.written.wait_for_turn(|| self.write_delay());
+        let turn = meter(usage).wait_for_turn(|| self.delay(meter));
         let _turn = match rate {
             0 => None,
             _ => Some(
@@ -166,14 +195,18 @@ impl Throttle {
                     .ok_or_else(|| usage.above("written bytes per second", rate))?,
             ),
         };
-        usage.written.add(bytes, rate);
+        meter(usage).add(bytes, rate);
         Ok(())
     }
 
     /// Returns the time for which the next write would wait.
     pub(crate) fn write_delay(&self) -> Duration {
+        self.delay(|usage| &usage.written)
+    }
+
+    fn delay(&self, meter: fn(&Usage) -> &Meter) -> Duration {
         let delay = |(usage, quota): (&Arc<Usage>, Quota)| {
-            usage.written.add(0, quota.write_bytes_per_second)
+            meter(usage).add(0, quota.write_bytes_per_second)
         };
         self.current().map(delay).unwrap_or_default()
     }
@@ -276,5 +309,36 @@ impl Usage {
 impl Drop for Slot {
     fn drop(&mut self) {
         (self.gauge)(&self.usage).fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// Returns the topics of the users whose replicas on this node have reached their quota for stored bytes.
+pub(crate) fn find_full_topics(state: &State, replicas: &[ReplicaSize]) -> FullTopics {
+    let mut full = FullTopics::new();
+    for user in state.users() {
+        let bytes_max = user.quota.unwrap_or_default().stored_bytes;
+        if bytes_max == 0 {
+            continue;
+        }
+        let owned = state.topics().filter(|topic| user.owns(Permission::Manage, &topic.name));
+        let owned: HashSet<Id> = owned.map(|topic| topic.id).collect();
+        let is_owned = |replica: &&ReplicaSize| {
+            topic_of(LogId::of(replica.log_id)).is_some_and(|(topic, _)| owned.contains(&topic))
+        };
+        if replicas.iter().filter(is_owned).map(|replica| replica.bytes).sum::<u64>() >= bytes_max {
+            full.extend(owned.into_iter().map(|topic| (topic, user.name.clone())));
+        }
+    }
+    full
+}
+
+/// Fails if a topic refuses records because of a quota.
+///
+/// # Errors
+/// [`Error::TopicFull`].
+pub(crate) fn check_space(context: &Context, topic: Id) -> Result<(), Error> {
+    match context.full_topics().load().get(&topic) {
+        Some(user) => Err(Error::TopicFull { user: user.clone() }),
+        None => Ok(()),
     }
 }

@@ -214,6 +214,9 @@ fn changed_quota(
             .unwrap_or(before.read_bytes_per_second),
         connections: changes.connections.unwrap_or(before.connections),
         calls: changes.calls.unwrap_or(before.calls),
+        partitions: changes.partitions.unwrap_or(before.partitions),
+        groups: changes.groups.unwrap_or(before.groups),
+        stored_bytes: changes.stored_bytes.unwrap_or(before.stored_bytes),
     };
     if [after.write_bytes_per_second, after.read_bytes_per_second]
         .iter()
@@ -307,6 +310,9 @@ fn shown(user: &User) -> api::User {
         read_bytes_per_second: Some(quota.read_bytes_per_second),
         connections: Some(quota.connections),
         calls: Some(quota.calls),
+        partitions: Some(quota.partitions),
+        groups: Some(quota.groups),
+        stored_bytes: Some(quota.stored_bytes),
     };
     api::User {
         name: user.name.clone(),

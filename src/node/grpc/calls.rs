@@ -43,10 +43,9 @@ use crate::api::{
     Context, Counters, Error, cluster, commands, consume, group, measurements, queue, topic,
     transaction, user,
 };
-use crate::bucket;
 use crate::connection::{Connection, Listener};
 use crate::peer::RequestContext;
-use crate::{kafka, link, problems};
+use crate::{bucket, kafka, link, problems};
 
 /// The response to a call.
 pub(crate) type Answering = BoxFuture<'static, Response<Body>>;
@@ -344,6 +343,7 @@ impl Call {
                     match method {
                         Method::Produce | Method::Write => throttle.write(bytes, wait_max).await?,
                         _ if reads_records(method) => throttle.wait_to_read(wait_max).await?,
+                        _ if !method.is_read_only() => throttle.change(bytes, wait_max).await?,
                         _ => {}
                     }
                     context = context.after_wait(arrived.elapsed());
@@ -597,13 +597,19 @@ where
 {
     let caller = caller(&request);
     let mut items = account(&request).share();
+    let throttle = Caller::throttle(caller.as_deref());
+    // These streams carry commits and acknowledgements.
+    let wait = move |message: BytesList| {
+        let throttle = throttle.clone();
+        async move { throttle.change(message.remaining(), Duration::MAX).await.map(|()| message) }
+    };
     let decode = move |message: Result<BytesList, Error>| {
         let message = message?;
         // The stream can keep what it has made of its largest request.
         items.set_roughly(item_bytes(method, &message)?.max(items.bytes()));
         Ok(decode(message)?)
     };
-    let requests = requests(request, MESSAGE_BYTES_MAX)?.map(decode).boxed();
+    let requests = requests(request, MESSAGE_BYTES_MAX)?.and_then(wait).map(decode).boxed();
     Ok(checked(requests, caller, |_, error| Err(error)))
 }
 

@@ -295,6 +295,10 @@ async fn of_offsets(
     }
     for group in &others {
         findings.extend(subscriptions::check(group, &lag(group)));
+        findings.extend(queues::of_dead_letters(
+            &group.name,
+            lag(group).queue.unwrap_or_default().dead_letters,
+        ));
     }
     let is_full =
         |group: &&Arc<Group>| lag(group).queue.is_some_and(|queue| queue.full_partitions > 0);

@@ -75,6 +75,18 @@ fn of_certificates(about: &str, described: &DescribeNodeResponse) -> Vec<Finding
         let remedy = "replace tls.crt and tls.key in `tls.dir`; the node needs no restart";
         findings.push(Finding::problem(about, what, remedy));
     }
+    let expired_ms = described.revocation_list_expires_ms;
+    if (1..described.clock_ms).contains(&expired_ms) {
+        let what = format!(
+            "a list in clients.crl is outdated since {}, so revoked certificates may log in",
+            time(expired_ms)
+        );
+        findings.push(Finding::problem(
+            about,
+            what,
+            "put the current list of each authority into clients.crl",
+        ));
+    }
     findings
 }
 
@@ -154,6 +166,22 @@ fn of_limits(about: &str, described: &DescribeNodeResponse) -> Vec<Finding> {
         let remedy = "raise vm.max_map_count, or lower `storage.open_segments_max`";
         findings.push(Finding::problem(about, what, remedy));
     }
+    if !described.replica_limit.is_empty() {
+        let remedy = "raise that limit, add nodes, or delete topics; `quipu user quota --partitions` limits a team";
+        findings.push(Finding::problem(
+            about,
+            format!("new topics fail: {}", described.replica_limit),
+            remedy,
+        ));
+    }
+    for user in &described.full_users {
+        let what =
+            "its topics refuse records, because they have used up the quota for stored bytes";
+        let remedy = format!(
+            "delete records, or raise the quota with `quipu user quota {user} --stored-bytes`"
+        );
+        findings.push(Finding::problem(&format!("user {user}"), what, remedy));
+    }
     findings
 }
 
@@ -163,7 +191,13 @@ fn of_refused(call: &RefusedCall) -> Finding {
     let (cause, remedy) = match error.reason() {
         ErrorReason::PermissionDenied => {
             let (cause, remedy) = error.message.split_once(": ").unwrap_or_default();
-            (cause, remedy.trim_start_matches("an administrator can allow it with "))
+            let remedy = remedy.trim_start_matches("an administrator can allow it with ");
+            // Anybody can cause this finding, so it must not advise to make that user an administrator.
+            if remedy.ends_with("--admin`") {
+                (cause, "find out why; the audit log has the calls")
+            } else {
+                (cause, remedy)
+            }
         }
         ErrorReason::TlsRequired => {
             ("it does not use TLS", "give it ca.crt and a token: see `quipu user create --help`")

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use quipu_protocol::proto::v1::{Finding, GroupOffset};
+use quipu_protocol::types::text::count;
 
 /// The offsets of a queue in its partitions.
 pub(super) struct Queue {
@@ -35,6 +36,15 @@ pub(super) fn check(queues: &[Queue]) -> Vec<Finding> {
         finding(queue, filler, state, records, &partitions)
     });
     full.collect()
+}
+
+/// Returns a note if a queue has dead letters, which wait for an operator.
+pub(super) fn of_dead_letters(queue: &str, letters: u64) -> Option<Finding> {
+    let what = format!("has {}", count(letters, "dead letter"));
+    let remedy = format!(
+        "see `quipu dlq list {queue}`; then `quipu dlq redrive {queue}`, or `quipu dlq drop {queue}`"
+    );
+    (letters > 0).then(|| Finding::note(&format!("group {queue}"), what, remedy))
 }
 
 /// Returns the queue with the most unfinished records in a partition, their most frequent state, and their number in this

@@ -1,11 +1,13 @@
 //! Describes this node: the facts that other nodes cannot know.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
 use quipu_engine::cluster::command::{self, topic_of};
+use quipu_engine::cluster::placement::{PlacementError, ReplicaSlots};
 use quipu_engine::cluster::{Node, StoppedReplica};
 use quipu_engine::telemetry::Process;
+use quipu_protocol::proto::internal::Resource;
 use quipu_protocol::proto::v1 as api;
 use quipu_protocol::tls::NodeTls;
 use quipu_protocol::types::{LogId, now_ms};
@@ -19,6 +21,8 @@ use crate::tasks::Failure;
 
 /// Maximum number of stopped replicas in a response, and of partitions that are not compacted.
 const REPLICAS_MAX: usize = 100;
+/// The first transaction of a cluster needs room for so many replicas.
+const FREE_REPLICAS_MIN: u64 = 16;
 const TASK_FAILURES_MAX: usize = 1_000;
 const TASK_FAILURE_AGE_MIN: Duration = Duration::from_secs(1);
 
@@ -58,7 +62,20 @@ pub(crate) async fn describe(
         certificate_expires_ms: tls.and_then(NodeTls::certificate_expires_ms).unwrap_or(0),
         uncompacted_partitions: uncompacted(context),
         task_failures: task_failures(context),
+        replica_limit: replica_limit(context).unwrap_or_default(),
+        revocation_list_expires_ms: tls.and_then(NodeTls::revocation_list_expires_ms).unwrap_or(0),
+        full_users: Vec::from_iter(BTreeSet::from_iter(
+            context.full_topics().load().values().cloned(),
+        )),
     })
+}
+
+/// Returns the error that the next topics would get, if this node has almost no room for replicas.
+fn replica_limit(context: &Context) -> Option<String> {
+    let ReplicaSlots { free, limited_by: resource } = context.node().replica_slots();
+    // A full disk has a field of its own.
+    let is_near = free < FREE_REPLICAS_MIN && resource != Resource::DiskSpace;
+    is_near.then(|| PlacementError::NodeFull { node: context.node().id().0, resource }.to_string())
 }
 
 /// Returns the failures of the background tasks of this node, except those that have only just begun.

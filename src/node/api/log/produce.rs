@@ -21,14 +21,14 @@ use tokio::time::timeout_at;
 
 use super::by_key::produce_by_key;
 use super::retry;
-use crate::api::Error;
 use crate::api::compute::Computation;
 use crate::api::context::{Context, Route};
-use crate::api::convert;
 use crate::api::counters::{Counters, add};
 use crate::api::leaders::{Kind, send_to_leader};
 use crate::api::limits::{BATCH_BYTES, BATCH_BYTES_MAX, record_bytes_max};
 use crate::api::lookup::PartitionRef;
+use crate::api::quota::check_space;
+use crate::api::{Error, convert};
 use crate::peer::RequestContext;
 
 /// Maximum length of the id of a message.
@@ -139,6 +139,9 @@ pub(in crate::api) fn check_for(
         let context = context.clone();
         let refuse = async move { Err(context.confirmed_read_only_error(&request.topic).await) };
         return Either::Right(Box::pin(refuse));
+    }
+    if let Err(full) = check_space(context, target.topic_id.into()) {
+        return Either::Right(Box::pin(std::future::ready(Err(full))));
     }
     let bytes = decompressed_bytes(&request.batch).unwrap_or(0);
     context.compute(bytes, move |scratch| validate(request, target, scratch))

@@ -18,6 +18,7 @@ use super::retry;
 use crate::api::Error;
 use crate::api::context::{Context, Route};
 use crate::api::lookup::PartitionRef;
+use crate::api::quota::check_space;
 use crate::peer::{RequestContext, ResponseReceiver};
 
 /// A batch of a Kafka client in this server's format, for its partition.
@@ -44,6 +45,7 @@ pub(crate) async fn convert(
     if !target.accepts_records {
         return Err(context.confirmed_read_only_error(topic).await);
     }
+    check_space(context, target.topic_id.into())?;
     let mut limits = batch_limits(&target.config);
     if records.len() <= limits.batch_bytes_max as usize {
         limits = converted_limits(limits);

@@ -228,12 +228,14 @@ async fn run(
     context: &Context,
     mut changes: Changes,
     user: String,
-    (id, number): (String, u64),
+    (writer, number): (String, u64),
     call: RequestContext,
 ) -> Result<WriteResponse, Error> {
+    // Each user has its own writers, so a name needs no permission.
+    let id = if user.is_empty() { writer } else { format!("{user}/{writer}") };
     let coordinator = coordinator_of(context, &id, call).await?;
     let log_ids = if changes.refusal.is_some() { Vec::new() } else { changes.logs() };
-    let write = Write { id, user, number, log_ids, timeout_ms: TIMEOUT_MS };
+    let write = Write { id, user, number, log_ids, timeout_ms: TIMEOUT_MS, is_permitted: true };
     let begun = loop {
         let step = Step::Write(write.clone());
         let begun: Coordinated = coordinate(context, coordinator, step, call).await?;

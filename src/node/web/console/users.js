@@ -14,6 +14,8 @@ const WITHOUT_NAMES = { monitor: 'May see everything, but no records', admin: 'M
 // The fields of a quota, each with its label and the unit in which people enter it.
 const LIMITS = [['write_bytes_per_second', 'Written MB per second', 1e6], ['read_bytes_per_second', 'Read MB per second', 1e6],
   ['connections', 'Connections', 1], ['calls', 'Calls at a time', 1]]
+// The fields of a quota that have no column in the table.
+const SIZE_LIMITS = [['stored_bytes', 'Stored GB', 1e9], ['partitions', 'Partitions in the cluster', 1], ['groups', 'Groups in the cluster', 1]]
 const DAY_MS = 864e5
 
 const nameOf = permission => permission.replace('PERMISSION_', '').toLowerCase()
@@ -67,10 +69,10 @@ const create = () => ask({
 const setQuota = ({ name, quota }) => ask({
   title: `Quota of ${name} on each node`,
   action: 'Save',
-  fields: LIMITS.map(([field, label, unit]) =>
+  fields: [...LIMITS, ...SIZE_LIMITS].map(([field, label, unit]) =>
     ({ name: field, label, type: 'number', min: 0, step: 'any', placeholder: 'no limit', value: quota?.[field] / unit || '' })),
   run: async values => {
-    const quota = Object.fromEntries(LIMITS.map(([field, , unit]) => [field, Math.round(values[field] * unit)]))
+    const quota = Object.fromEntries([...LIMITS, ...SIZE_LIMITS].map(([field, , unit]) => [field, Math.round(values[field] * unit)]))
     await call('UserService/AlterUser', { name, quota })
     page.draw()
   },
