@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use Permission::{Admin, Group, Manage, Monitor, Read, Write};
 use bytes::{Buf as _, BufMut as _};
-use http_body_util::Full;
+use http_body_util::{BodyExt as _, Full};
 use prost::Message;
 use quipu::client::{
     Client, ClientConfig, Consumer, ConsumerConfig, Error, NewTopic, OffsetSpec, ProducerConfig,
@@ -41,6 +41,9 @@ use crate::tls::{client, client_with};
 /// Requests of a method, each with the permissions that it needs for topics `t*` and groups `g*`.
 type Rows = Vec<(Vec<Permission>, Vec<u8>)>;
 
+/// Stands for any permission for the topic or group that a request describes.
+const DESCRIBE: Permission = Permission::Unspecified;
+
 /// The ids that some requests need.
 struct Ids {
     topic: String,
@@ -66,7 +69,7 @@ fn rows(method: Method, ids: &Ids) -> Rows {
         Method::DescribeNode => one(&[], &api::DescribeNodeRequest {}),
         Method::FindProblems => one(&[], &api::FindProblemsRequest {}),
         Method::GetMetrics => one(&[], &api::GetMetricsRequest { names: vec!["quipu_node_ready".to_owned()], ..Default::default() }),
-        Method::GetTopology => one(&[], &api::GetTopologyRequest { topics: vec![t()], ..Default::default() }),
+        Method::GetTopology => one(&[DESCRIBE], &api::GetTopologyRequest { topics: vec![t()], ..Default::default() }),
         Method::DrainNode => one(&[Admin], &api::DrainNodeRequest { node_id: 99 }),
         Method::UndrainNode => one(&[Admin], &api::UndrainNodeRequest { node_id: 99 }),
         Method::MovePartition => one(&[Admin], &api::MovePartitionRequest { topic: t(), ..Default::default() }),
@@ -81,14 +84,14 @@ fn rows(method: Method, ids: &Ids) -> Rows {
         Method::Restore => one(&[Admin], &api::RestoreRequest::default()),
         Method::CancelRestore => one(&[Admin], &api::CancelRestoreRequest {}),
         Method::CreateTopic => one(&[Manage], &api::CreateTopicRequest { name: t(), ..Default::default() }),
-        Method::DescribeTopic => one(&[], &api::DescribeTopicRequest { name: t(), ..Default::default() }),
+        Method::DescribeTopic => one(&[DESCRIBE], &api::DescribeTopicRequest { name: t(), ..Default::default() }),
         Method::ListTopics => one(&[], &api::ListTopicsRequest::default()),
         Method::AlterTopic => one(&[Manage], &api::AlterTopicRequest { name: t(), ..Default::default() }),
         Method::AddPartitions => one(&[Manage], &api::AddPartitionsRequest { name: t(), partition_count: 1 }),
         Method::DeleteTopic => one(&[Manage], &api::DeleteTopicRequest { name: t(), id: no_id() }),
         Method::DeleteAllRecords => one(&[Manage], &api::DeleteAllRecordsRequest { name: t() }),
         Method::DeleteRecords => one(&[Manage], &api::DeleteRecordsRequest { name: t(), ..Default::default() }),
-        Method::DescribeCopy => one(&[], &api::DescribeCopyRequest { topic: t(), partition: 0 }),
+        Method::DescribeCopy => one(&[DESCRIBE], &api::DescribeCopyRequest { topic: t(), partition: 0 }),
         Method::RecoverPartition => one(&[Admin], &api::RecoverPartitionRequest { topic: t(), validate_only: true, ..Default::default() }),
         Method::Produce => {
             let request = api::ProduceRequest { topic: t(), ..Default::default() };
@@ -104,15 +107,15 @@ fn rows(method: Method, ids: &Ids) -> Rows {
             let assign = api::ConsumeAssign { topic: t(), start: earliest(), ..Default::default() };
             let join = api::ConsumeJoin { group: g(), ..Default::default() };
             let request = |message| api::ConsumeRequest { message: Some(message) }.encode_to_vec();
-            vec![(vec![Read], request(Consume::Assign(assign))), (vec![Group], request(Consume::Join(join)))]
+            vec![(vec![Read], request(Consume::Assign(assign))), (vec![Group, Read], request(Consume::Join(join)))]
         }
-        Method::ListOffsets => one(&[], &api::ListOffsetsRequest { topic: t(), spec: earliest(), ..Default::default() }),
+        Method::ListOffsets => one(&[DESCRIBE], &api::ListOffsetsRequest { topic: t(), spec: earliest(), ..Default::default() }),
         Method::InitProducer => one(&[Write], &api::InitProducerRequest { topic: t(), ..Default::default() }),
         Method::CreateGroup => {
             let request = api::CreateGroupRequest { name: g(), topics: vec![t(), "t*".to_owned()], ..Default::default() };
             [one(&[Group, Read], &request), one(&[Admin], &api::CreateGroupRequest { push: Some(api::Push::default()), ..request })].concat()
         }
-        Method::DescribeGroup => one(&[], &api::DescribeGroupRequest { group: g(), ..Default::default() }),
+        Method::DescribeGroup => one(&[DESCRIBE], &api::DescribeGroupRequest { group: g(), ..Default::default() }),
         Method::ListGroups => one(&[], &api::ListGroupsRequest::default()),
         Method::AlterGroup => {
             let request = api::AlterGroupRequest { group: "g-unknown".to_owned(), ..Default::default() };
@@ -122,10 +125,10 @@ fn rows(method: Method, ids: &Ids) -> Rows {
         Method::Unsubscribe => one(&[Group], &api::UnsubscribeRequest { group: "g-unknown".to_owned(), topic: t(), force: false }),
         Method::TraceRecord => one(&[Read, Manage], &api::TraceRecordRequest { topic: t(), ..Default::default() }),
         Method::DeleteGroup => one(&[Group], &api::DeleteGroupRequest { group: "g-unknown".to_owned(), force: false }),
-        Method::CommitOffsets => one(&[Group], &api::CommitOffsetsRequest { group: g(), ..Default::default() }),
-        Method::FetchOffsets => one(&[], &api::FetchOffsetsRequest { group: g(), ..Default::default() }),
+        Method::CommitOffsets => one(&[Group, Read], &api::CommitOffsetsRequest { group: g(), ..Default::default() }),
+        Method::FetchOffsets => one(&[DESCRIBE], &api::FetchOffsetsRequest { group: g(), ..Default::default() }),
         Method::ResetOffsets => one(&[Group], &api::ResetOffsetsRequest { group: g(), target: earliest(), validate_only: true, ..Default::default() }),
-        Method::Receive => one(&[Group], &api::ReceiveRequest { group: g(), wait_ms: Some(1), ..Default::default() }),
+        Method::Receive => one(&[Group, Read], &api::ReceiveRequest { group: g(), wait_ms: Some(1), ..Default::default() }),
         Method::Ack => one(&[Group], &api::AckRequest { receipts: receipts() }),
         Method::Nack => one(&[Group], &api::NackRequest { receipts: receipts(), ..Default::default() }),
         Method::Extend => one(&[Group], &api::ExtendRequest { receipts: receipts(), ..Default::default() }),
@@ -134,13 +137,16 @@ fn rows(method: Method, ids: &Ids) -> Rows {
             Call::Ack(api::AckRequest { receipts: receipts() }),
             Call::Nack(api::NackRequest { receipts: receipts(), ..Default::default() }),
             Call::Extend(api::ExtendRequest { receipts: receipts(), ..Default::default() }),
-        ].map(|call| one(&[Group], &api::WorkRequest { request_id: 1, call: Some(call) })).concat(),
-        Method::ListFailedRecords => one(&[Group], &api::ListFailedRecordsRequest { filter: filter(), ..Default::default() }),
+        ].map(|call| {
+            let needs: &[_] = if matches!(call, Call::Receive(_)) { &[Group, Read] } else { &[Group] };
+            one(needs, &api::WorkRequest { request_id: 1, call: Some(call) })
+        }).concat(),
+        Method::ListFailedRecords => one(&[Group, Read], &api::ListFailedRecordsRequest { filter: filter(), ..Default::default() }),
         Method::RedriveRecords => one(&[Group], &api::RedriveRecordsRequest { filter: filter(), ..Default::default() }),
         Method::DropRecords => one(&[Group], &api::DropRecordsRequest { filter: filter(), ..Default::default() }),
         Method::CreateLink => one(&[Admin], &api::CreateLinkRequest::default()),
         Method::ListLinks => one(&[], &api::ListLinksRequest::default()),
-        Method::DescribeLink => one(&[], &api::DescribeLinkRequest { name: "l".to_owned(), ..Default::default() }),
+        Method::DescribeLink => one(&[Monitor], &api::DescribeLinkRequest { name: "l".to_owned(), ..Default::default() }),
         Method::AlterLink => one(&[Admin], &api::AlterLinkRequest { name: "l".to_owned(), ..Default::default() }),
         Method::PromoteLink => one(&[Admin], &api::PromoteLinkRequest { name: "l".to_owned(), ..Default::default() }),
         Method::DeleteLink => one(&[Admin], &api::DeleteLinkRequest { name: "l".to_owned(), forget: false }),
@@ -167,7 +173,7 @@ fn rows(method: Method, ids: &Ids) -> Rows {
             let ack = api::AckRequest { receipts: receipts() };
             [
                 one(&[Write], &api::WriteRequest { records: vec![produce], ..Default::default() }),
-                one(&[Group], &api::WriteRequest { offsets: vec![commit], ..Default::default() }),
+                one(&[Group, Read], &api::WriteRequest { offsets: vec![commit], ..Default::default() }),
                 one(&[Group], &api::WriteRequest { acks: vec![ack], ..Default::default() }),
             ]
             .concat()
@@ -303,6 +309,7 @@ impl Users {
             return token.clone();
         }
         let grant = |permission: &Permission| {
+            let permission = if *permission == DESCRIBE { &Monitor } else { permission };
             let name = match permission {
                 Admin | Monitor => "",
                 Group => "g*",
@@ -345,6 +352,29 @@ fn is_refused(reason: Option<ErrorReason>) -> bool {
     matches!(reason, Some(ErrorReason::InvalidToken | ErrorReason::PermissionDenied))
 }
 
+/// Returns a token for each way of losing access, with the error that its calls must get.
+async fn former_administrators(admin: &Client) -> Vec<(Token, ErrorReason)> {
+    let [revoked, without_token, deleted] = ["revoked", "without-token", "deleted"].map(token);
+    for token in [&revoked, &without_token, &deleted] {
+        add_user(admin, token, &[(Admin, "")]).await;
+        let config = ClientConfig { token: Some(token.clone()), ..admin.config().clone() };
+        Client::new(config).unwrap().describe_topic("t").await.unwrap();
+    }
+    let of = |token: &Token| api::AlterUserRequest {
+        name: token.user().to_owned(),
+        ..Default::default()
+    };
+    let revoke = vec![api::Grant { permission: Admin.into(), name: String::new() }];
+    let expired = token("revoked");
+    let add_tokens = vec![api::NewToken { expires_ms: 1_000, ..expired.hashes() }];
+    admin.call(api::AlterUserRequest { revoke, add_tokens, ..of(&revoked) }).await.unwrap();
+    let revoke_tokens = vec![quipu::tls::token_id(without_token.hash().bytes())];
+    admin.call(api::AlterUserRequest { revoke_tokens, ..of(&without_token) }).await.unwrap();
+    admin.call(api::DeleteUserRequest { name: deleted.user().to_owned() }).await.unwrap();
+    let invalid = [expired, without_token, deleted].map(|token| (token, ErrorReason::InvalidToken));
+    invalid.into_iter().chain([(revoked, ErrorReason::PermissionDenied)]).collect()
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn every_call_needs_exactly_its_permissions() {
     let root = temp_dir();
@@ -366,6 +396,10 @@ async fn every_call_needs_exactly_its_permissions() {
     let channels = [0, 1, 2].map(|node| channel(&cluster, node, &tls));
     let mut users = Users { admin, tokens: BTreeMap::new() };
     let all = [Read, Write, Manage, Group];
+    let other_team =
+        create_user(&users.admin, "other", &all.map(|permission| (permission, "x*"))).await;
+    let former = former_administrators(&users.admin).await;
+    cluster.settle().await;
     for method in Method::ALL {
         for (needs, request) in rows(*method, &ids) {
             let name = method.name();
@@ -376,7 +410,18 @@ async fn every_call_needs_exactly_its_permissions() {
                 let allowed = call(channel, *method, request.clone(), &[exact.reveal()]).await;
                 assert!(!is_refused(allowed), "{name} at node {node}, with {needs:?}: {allowed:?}");
             }
-            for missing in &needs {
+            for (token, reason) in
+                former.iter().chain([&(other_team.clone(), ErrorReason::PermissionDenied)])
+            {
+                let found = call(&channels[2], *method, request.clone(), &[token.reveal()]).await;
+                let is_open_to_all = needs.is_empty() && *reason == ErrorReason::PermissionDenied;
+                assert!(
+                    if is_open_to_all { !is_refused(found) } else { found == Some(*reason) },
+                    "{name} as {}: {found:?}",
+                    token.user()
+                );
+            }
+            for missing in needs.iter().filter(|need| **need != DESCRIBE) {
                 let others: Vec<_> = all.into_iter().filter(|other| other != missing).collect();
                 for token in [users.with(&[]).await, users.with(&others).await] {
                     let tokens = [token.reveal()];
@@ -597,12 +642,12 @@ async fn clients_of_sqs_and_http_can_do_what_their_users_may_do() {
     for (operation, body, needs) in [
         ("CreateQueue", json!({"QueueName": "q"}), owner.to_vec()),
         ("SendMessage", json!({"QueueUrl": "/q", "MessageBody": "x"}), vec![(Write, "q")]),
-        ("ReceiveMessage", queue.clone(), vec![(Group, "q")]),
+        ("ReceiveMessage", queue.clone(), vec![(Group, "q"), (Read, "q")]),
         ("TagQueue", json!({"QueueUrl": "/q", "Tags": {"a": "b"}}), vec![(Manage, "q")]),
         ("PurgeQueue", queue.clone(), vec![(Group, "q")]),
         ("CreateQueue", source, [&owner[..], &[(Write, "q")]].concat()),
         // The policy of another queue does not stop the workers of this one.
-        ("ReceiveMessage", queue.clone(), vec![(Group, "q")]),
+        ("ReceiveMessage", queue.clone(), vec![(Group, "q"), (Read, "q")]),
         ("DeleteQueue", queue, vec![(Group, "q"), (Manage, "q")]),
     ] {
         // Each permission is missing once, and then none.
@@ -640,6 +685,106 @@ async fn clients_of_sqs_and_http_can_do_what_their_users_may_do() {
     }
     let log = node.log();
     assert!(!secrets.iter().any(|secret| log.contains(secret.rsplit('_').next().unwrap())));
+}
+
+/// Makes a request of SNS, and returns its status and its body.
+async fn call_sns(channel: &Channel, token: &str, operation: &str, fields: &str) -> (u16, String) {
+    let signature =
+        format!("AWS4-HMAC-SHA256 Credential={token}/20261223/eu-1/sns/aws4_request, Signature=00");
+    let http = http::Request::post("/").header("authorization", signature);
+    let http = http.header("content-type", "application/x-www-form-urlencoded");
+    let mut channel = channel.clone();
+    poll_fn(|cx| channel.poll_ready(cx)).await.unwrap();
+    let response = channel
+        .call(http.body(Body::new(format!("Action={operation}&{fields}"))).unwrap())
+        .await
+        .unwrap();
+    let status = response.status().as_u16();
+    (
+        status,
+        String::from_utf8(response.into_body().collect().await.unwrap().to_bytes().into()).unwrap(),
+    )
+}
+
+/// Returns the operations in the function `execute` of a service. So a new operation is tested, too.
+fn operations_in(source: &str) -> Vec<&str> {
+    let table = source.split("async fn execute").nth(1).unwrap().split("_ =>").next().unwrap();
+    let names: Vec<_> = table.split('"').skip(1).step_by(2).collect();
+    assert!(names.len() > 10, "{names:?}");
+    names
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_operation_of_sqs_or_sns_works_for_another_team_or_after_the_loss_of_access() {
+    let root = temp_dir();
+    let tls = files(root.path(), "tls");
+    let cluster = Servers::start_with(1, |config| config.tls = tls.clone()).await;
+    let admin = client(&cluster, Some(&tls));
+    let channel = channel(&cluster, 0, &tls);
+    let owner = quipu_testing::tls::admin_token(&tls);
+    let owner = owner.reveal();
+    assert_eq!(
+        call_sqs(&channel, owner, true, "CreateQueue", &json!({"QueueName": "t"})).await,
+        200
+    );
+    let (queue, topic) = ("arn:aws:sqs:eu-1:0:t", "arn:aws:sns:eu-1:0:news");
+    call_sns(&channel, owner, "CreateTopic", "Name=news").await;
+    let (_, subscribed) = call_sns(
+        &channel,
+        owner,
+        "Subscribe",
+        &format!("TopicArn={topic}&Protocol=sqs&Endpoint={queue}"),
+    )
+    .await;
+    let subscription = subscribed.split("SubscriptionArn>").nth(1).unwrap().trim_end_matches("</");
+    let receipt = format!("{}.0.1.0.1.1000.t", admin.describe_group("t").await.unwrap().id);
+    let entry =
+        json!({"Id": "a", "MessageBody": "x", "ReceiptHandle": receipt, "VisibilityTimeout": 1});
+    let mut sqs_fields = json!({
+        "QueueName": "t", "QueueUrl": "/t", "SourceArn": queue, "Entries": [entry], "Attributes": {"DelaySeconds": "1"},
+        "Tags": {"a": "b"}, "TagKeys": ["a"],
+    });
+    sqs_fields.as_object_mut().unwrap().extend(entry.as_object().unwrap().clone());
+
+    let other_team =
+        create_user(&admin, "other", &[Read, Write, Manage, Group].map(|may| (may, "x*"))).await;
+    let mut strangers = former_administrators(&admin).await;
+    strangers.push((other_team, ErrorReason::PermissionDenied));
+    let mut allowed = Vec::new();
+    for (token, reason) in strangers {
+        // `lists_show_a_team_only_its_own_objects` tests the contents of lists.
+        let may_list = |operation| {
+            ["ListQueues", "ListTopics", "ListSubscriptions"].contains(&operation)
+                && reason == ErrorReason::PermissionDenied
+        };
+        for operation in operations_in(include_str!("../../src/node/aws/sqs/mod.rs")) {
+            let status = call_sqs(&channel, token.reveal(), true, operation, &sqs_fields).await;
+            allowed.extend(
+                (status != 403 && !may_list(operation))
+                    .then(|| format!("{}: {operation} {status}", token.user())),
+            );
+        }
+        for operation in operations_in(include_str!("../../src/node/aws/sns/mod.rs")) {
+            let named = match operation {
+                "ListTopics" | "ListSubscriptions" => String::new(),
+                "Unsubscribe" | "GetSubscriptionAttributes" | "SetSubscriptionAttributes" => {
+                    format!("SubscriptionArn={subscription}")
+                }
+                "TagResource" | "UntagResource" | "ListTagsForResource" => {
+                    format!("ResourceArn={topic}")
+                }
+                _ => format!("TopicArn={topic}"),
+            };
+            let fields = format!(
+                "{named}&Name=news&Protocol=sqs&Endpoint={queue}&Message=x&AttributeName=RawMessageDelivery&AttributeValue=true\
+                 &PublishBatchRequestEntries.member.1.Id=a&PublishBatchRequestEntries.member.1.Message=x"
+            );
+            let (status, body) = call_sns(&channel, token.reveal(), operation, &fields).await;
+            let is_right = status == 403 || (may_list(operation) && !body.contains("news"));
+            allowed.extend((!is_right).then(|| format!("{}: {operation} {status}", token.user())));
+        }
+    }
+    assert_eq!(allowed, [""; 0]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

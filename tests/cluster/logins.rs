@@ -9,7 +9,7 @@ use jsonwebtoken::{Algorithm, EncodingKey, Header};
 use quipu::client::{
     Client, ClientConfig, Consumer, ConsumerConfig, NewTopic, OffsetSpec, ProducerRecord, Token,
 };
-use quipu::proto::v1::{AlterUserRequest, ErrorReason, Permission};
+use quipu::proto::v1::{AlterUserRequest, CreateUserRequest, ErrorReason, Permission};
 use quipu::tls::TlsConfig;
 use quipu_testing::load::Load;
 use quipu_testing::tls::{admin_token, authorities, files};
@@ -149,6 +149,8 @@ async fn an_invalid_token_is_refused_and_the_log_says_why() {
         (with("nbf", claims["exp"].clone()), "the token is not valid yet"),
         (with("iss", json!("https://evil.example.org")), "the token is from the issuer"),
         (with("sub", json!("mallory")), "no user has the identity"),
+        (with("events", json!({"logout": {}})), "neither an access token nor an ID token"),
+        (with("cnf", json!({"jkt": "x"})), "bound to a key by the claim cnf"),
     ] {
         let error = company.client(&token).list_topics("").await.unwrap_err();
         assert!(error.to_string().contains(reason), "{reason}: {error}");
@@ -223,6 +225,59 @@ async fn streams_end_with_their_token_unless_the_client_has_a_new_one() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_new_key_of_the_issuer_works_although_it_has_the_old_id() {
+    let company = Company::start().await;
+    let issuer = &company.issuer;
+    company.client(&issuer.token(600)).list_topics("").await.unwrap();
+    issuer.keys.lock().unwrap()[0].pair = Key::new().pair;
+    company.client(&issuer.token(600)).list_topics("").await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_person_who_is_locked_out_of_a_pattern_loses_the_open_connections() {
+    let company = Company::start().await;
+    let add_identities = vec!["oidc:*@example.org".to_owned()];
+    company.admin.call(AlterUserRequest { add_identities, ..of_shop() }).await.unwrap();
+    let mut claims = company.issuer.claims(600);
+    claims["sub"] = json!("bob@example.org");
+    let token = company.issuer.sign(&claims);
+    let mut kafka =
+        kafka::Client::connect_with_tls(company.node.addresses.clients, &company.tls).await;
+    kafka.choose("PLAIN", 1).await;
+    assert_eq!(kafka.authenticate("shop", &token).await.error_code, 0);
+    let reading = tokio::spawn(end_of(company.open_stream(&company.client(&token)).await));
+
+    let identities = vec!["oidc:bob@example.org".to_owned()];
+    company
+        .admin
+        .call(CreateUserRequest { name: "locked".to_owned(), identities, ..Default::default() })
+        .await
+        .unwrap();
+    assert!(timeout(TIMEOUT, kafka.ends()).await.expect("the connection ends"));
+    timeout(TIMEOUT, reading).await.expect("the stream ends").unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_audit_log_names_the_person_behind_the_identity_of_a_team() {
+    let mut company = Company::start().await;
+    company.node.kill();
+    company.node.set("--oidc-claim=groups");
+    company.node.start();
+    company.node.wait_until_ready();
+    let mut claims = company.issuer.claims(600);
+    claims["groups"] = json!([claims["sub"].take()]);
+    claims["sub"] = json!("person-4711");
+    quipu_testing::queues::create_group_of(
+        &company.client(&company.issuer.sign(&claims)),
+        "orders",
+        &["orders"],
+    )
+    .await;
+    let is_logged = |line: &str| line.contains("CreateGroup") && line.contains("person-4711");
+    wait_for("the line", async || company.node.log().lines().any(is_logged)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_revoked_certificate_ends_its_streams() {
     let company = Company::start().await;
     let read = |name| std::fs::read(company.path(name)).unwrap();
@@ -239,7 +294,7 @@ async fn a_revoked_certificate_ends_its_streams() {
         )
         .await;
     timeout(TIMEOUT, reading).await.expect("the stream ends").unwrap();
-    wait_for("the reason in the log", async || company.node.log().contains("Revoked")).await;
+    wait_for("the reason in the log", async || company.node.log().contains("is revoked")).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

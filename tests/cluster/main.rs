@@ -7,6 +7,7 @@
 mod access;
 mod alerts;
 mod attacks;
+mod certificates;
 mod console;
 mod group_clients;
 mod issuer;
@@ -22,6 +23,7 @@ mod queues;
 mod sdk;
 mod sns;
 mod sqs;
+mod teams;
 mod tls;
 mod tls_changes;
 mod tls_tools;

@@ -40,3 +40,4 @@ mod subscriptions;
 mod tasks;
 mod transactions;
 mod web;
+mod webhooks;

@@ -10,8 +10,8 @@ use quipu::client::{
 use quipu::kafka::messages::apis::Api;
 use quipu::kafka::messages::records::ProduceResponse;
 use quipu::proto::v1::{
-    AlterUserRequest, CreateGroupRequest, CreateUserRequest, FetchRequest, FinalizeUpgradeRequest,
-    Grant, GroupMode, Permission, Quota, ReceiveRequest,
+    AlterUserRequest, CommitOffsetsRequest, CreateGroupRequest, CreateUserRequest, FetchRequest,
+    FinalizeUpgradeRequest, Grant, GroupMode, OffsetCommit, Permission, Quota, ReceiveRequest,
 };
 use quipu::tls::connect_lazy;
 use quipu::types::Level;
@@ -116,6 +116,28 @@ async fn send(client: &Client, count: usize) {
 fn expect_rate(what: &str, records: usize, started: Instant) {
     let ratio = (records * VALUE_BYTES) as f64 / started.elapsed().as_secs_f64() / RATE as f64;
     assert!((0.9..1.1).contains(&ratio), "{what}: {ratio} times the quota");
+}
+
+#[apply(simulated)]
+async fn the_metadata_of_commits_counts_for_the_write_rate() {
+    let shop = Shop::with(Quota { write_bytes_per_second: Some(RATE), ..Quota::default() }).await;
+    quipu_testing::queues::create_group_of(&shop.admin, TOPIC, &[TOPIC]).await;
+    let offset = OffsetCommit {
+        topic: TOPIC.to_owned(),
+        metadata: "x".repeat(VALUE_BYTES / 4),
+        ..Default::default()
+    };
+    let commit = CommitOffsetsRequest {
+        group: TOPIC.to_owned(),
+        offsets: vec![offset],
+        ..Default::default()
+    };
+    let client = shop.client();
+    let started = Instant::now();
+    for _ in 0..400 {
+        client.call(commit.clone()).await.unwrap();
+    }
+    expect_rate("commits", 100, started);
 }
 
 #[apply(simulated)]

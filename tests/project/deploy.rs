@@ -286,3 +286,9 @@ fn is_closed(value: &str) -> bool {
     let plain: String = value.split('"').step_by(2).collect();
     value.matches('"').count().is_multiple_of(2) && is_balanced(&plain)
 }
+
+#[test]
+fn the_chart_has_no_default_that_deletes_records() {
+    let values = include_str!("../../deploy/chart/values.yaml");
+    assert!(!values.lines().any(|line| line.trim_start().starts_with("topics.retention")));
+}

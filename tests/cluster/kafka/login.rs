@@ -39,8 +39,9 @@ use quipu::kafka::messages::groups::{
 use quipu::kafka::messages::records::{
     DescribeClusterRequest, DescribeClusterResponse, FetchPartition, FetchRequest, FetchResponse,
     FetchTopic, InitProducerIdRequest, InitProducerIdResponse, ListOffsetsRequest,
-    ListOffsetsResponse, MetadataRequest, MetadataResponse, OffsetForLeaderEpochRequest,
-    OffsetForLeaderEpochResponse, ProduceResponse,
+    ListOffsetsResponse, ListOffsetsTopic, MetadataRequest, MetadataResponse,
+    OffsetForLeaderEpochRequest, OffsetForLeaderEpochResponse, OffsetForLeaderTopic,
+    ProduceResponse,
 };
 use quipu::kafka::messages::transactions::{
     AddOffsetsToTxnRequest, AddOffsetsToTxnResponse, AddPartitionsToTxnRequest,
@@ -61,6 +62,8 @@ const TOPIC: &str = "t";
 const GROUP: &str = "g";
 /// The codes for missing permissions.
 const REFUSED: [i16; 4] = [29, 30, 31, 53];
+/// Any permission for the topic is enough to describe the topic.
+const DESCRIBE: &[Permission] = &[Permission::Unspecified];
 /// A wait that only an error ends in time.
 const LONG_WAIT_MS: i32 = 25_000;
 
@@ -108,18 +111,22 @@ async fn try_request(client: &mut Client, api: Api) -> (i16, &'static [Permissio
             (done.responses[0].partitions[0].error_code, &[Read])
         }
         Api::ListOffsets => {
-            let request = ListOffsetsRequest::default();
-            let _: ListOffsetsResponse = call(client, api, 5, &request).await;
-            (0, &[])
+            let topics =
+                vec![ListOffsetsTopic { name: topic(), partitions: vec![Default::default()] }];
+            let request = ListOffsetsRequest { topics, ..Default::default() };
+            let done: ListOffsetsResponse = call(client, api, 5, &request).await;
+            (done.topics[0].partitions[0].error_code, DESCRIBE)
         }
         Api::OffsetForLeaderEpoch => {
-            let request = OffsetForLeaderEpochRequest::default();
-            let _: OffsetForLeaderEpochResponse = call(client, api, 4, &request).await;
-            (0, &[])
+            let topics =
+                vec![OffsetForLeaderTopic { topic: topic(), partitions: vec![Default::default()] }];
+            let request = OffsetForLeaderEpochRequest { topics, ..Default::default() };
+            let done: OffsetForLeaderEpochResponse = call(client, api, 4, &request).await;
+            (done.topics[0].partitions[0].error_code, DESCRIBE)
         }
         Api::Metadata => {
             let done: MetadataResponse = call(client, api, 9, &metadata_of(TOPIC)).await;
-            (done.topics[0].error_code, &[])
+            (done.topics[0].error_code, DESCRIBE)
         }
         Api::OffsetCommit => {
             let partitions = vec![OffsetCommitRequestPartition::default()];
@@ -131,7 +138,7 @@ async fn try_request(client: &mut Client, api: Api) -> (i16, &'static [Permissio
         Api::OffsetFetch => {
             let request = OffsetFetchRequest { group_id, ..OffsetFetchRequest::default() };
             let done: OffsetFetchResponse = call(client, api, 7, &request).await;
-            (done.error_code, &[])
+            (done.error_code, &[Group])
         }
         Api::FindCoordinator => {
             let request = FindCoordinatorRequest { key: group_id, ..Default::default() };
@@ -168,7 +175,7 @@ async fn try_request(client: &mut Client, api: Api) -> (i16, &'static [Permissio
         Api::DescribeGroups => {
             let request = DescribeGroupsRequest { groups: vec![group_id], ..Default::default() };
             let done: DescribeGroupsResponse = call(client, api, 4, &request).await;
-            (done.groups[0].error_code, &[])
+            (done.groups[0].error_code, &[Group])
         }
         Api::ListGroups => {
             let done: ListGroupsResponse =
@@ -213,7 +220,7 @@ async fn try_request(client: &mut Client, api: Api) -> (i16, &'static [Permissio
             let request =
                 DescribeConfigsRequest { resources: vec![resource], ..Default::default() };
             let done: DescribeConfigsResponse = call(client, api, 1, &request).await;
-            (done.results[0].error_code, &[])
+            (done.results[0].error_code, DESCRIBE)
         }
         Api::AlterConfigs => {
             let resource = ReplacedConfigs {
@@ -298,7 +305,7 @@ async fn try_request(client: &mut Client, api: Api) -> (i16, &'static [Permissio
         }
         Api::AddPartitionsToTxn => {
             let topics = vec![AddPartitionsToTxnTopic { name: topic(), partitions: vec![0] }];
-            let transactional_id = format!("{api:?}");
+            let transactional_id = format!("t-{api:?}");
             let request =
                 AddPartitionsToTxnRequest { transactional_id, topics, ..Default::default() };
             let done: AddPartitionsToTxnResponse = call(client, api, 3, &request).await;
@@ -306,7 +313,7 @@ async fn try_request(client: &mut Client, api: Api) -> (i16, &'static [Permissio
             (result.partition_error_code, &[Write])
         }
         Api::AddOffsetsToTxn => {
-            let transactional_id = format!("{api:?}");
+            let transactional_id = format!("t-{api:?}");
             let request =
                 AddOffsetsToTxnRequest { transactional_id, group_id, ..Default::default() };
             let done: AddOffsetsToTxnResponse = call(client, api, 3, &request).await;
@@ -315,7 +322,7 @@ async fn try_request(client: &mut Client, api: Api) -> (i16, &'static [Permissio
         Api::TxnOffsetCommit => {
             let partitions = vec![TxnOffsetCommitRequestPartition::default()];
             let topics = vec![TxnOffsetCommitRequestTopic { name: topic(), partitions }];
-            let transactional_id = format!("{api:?}");
+            let transactional_id = format!("t-{api:?}");
             let request =
                 TxnOffsetCommitRequest { transactional_id, group_id, topics, ..Default::default() };
             let done: TxnOffsetCommitResponse = call(client, api, 3, &request).await;
@@ -323,7 +330,7 @@ async fn try_request(client: &mut Client, api: Api) -> (i16, &'static [Permissio
         }
         Api::EndTxn => {
             let request =
-                EndTxnRequest { transactional_id: format!("{api:?}"), ..Default::default() };
+                EndTxnRequest { transactional_id: format!("t-{api:?}"), ..Default::default() };
             let done: EndTxnResponse = call(client, api, 3, &request).await;
             (done.error_code, &[Write])
         }
@@ -335,7 +342,7 @@ async fn try_request(client: &mut Client, api: Api) -> (i16, &'static [Permissio
         Api::DescribeTransactions => {
             let request = DescribeTransactionsRequest { transactional_ids: vec![topic()] };
             let done: DescribeTransactionsResponse = call(client, api, 0, &request).await;
-            (done.transaction_states[0].error_code, &[])
+            (done.transaction_states[0].error_code, &[Write])
         }
         Api::InitProducerId => {
             let request = InitProducerIdRequest::default();
@@ -346,19 +353,23 @@ async fn try_request(client: &mut Client, api: Api) -> (i16, &'static [Permissio
             let request =
                 ConsumerGroupDescribeRequest { group_ids: vec![group_id], ..Default::default() };
             let done: ConsumerGroupDescribeResponse = call(client, api, 1, &request).await;
-            (done.groups[0].error_code, &[])
+            (done.groups[0].error_code, &[Group])
         }
         // One of Read and Write is enough.
         Api::DescribeProducers => {
             let topics = vec![NamedPartitions { name: topic(), partition_indexes: vec![0] }];
             let done: DescribeProducersResponse =
                 call(client, api, 0, &DescribeProducersRequest { topics }).await;
-            (done.topics[0].partitions[0].error_code, &[])
+            (done.topics[0].partitions[0].error_code, DESCRIBE)
         }
         Api::DescribeTopicPartitions => {
-            let request = DescribeTopicPartitionsRequest::default();
+            let mut request = DescribeTopicPartitionsRequest {
+                topics: vec![Default::default()],
+                ..Default::default()
+            };
+            request.topics[0].name = topic();
             let done: DescribeTopicPartitionsResponse = call(client, api, 0, &request).await;
-            (done.topics[0].error_code, &[])
+            (done.topics[0].error_code, DESCRIBE)
         }
         Api::DescribeQuorum => {
             let request = DescribeQuorumRequest::default();
@@ -399,9 +410,34 @@ async fn every_request_needs_the_permissions_of_the_grpc_call_that_does_the_same
         client.log_in(&token).await;
         clients.push((missing, client));
     }
+    // The second user loses its permissions while its connection is open.
+    let mut strangers = Vec::new();
+    for name in ["other-team", "former"] {
+        let token = create_user(&admin, name, &all.map(|(permission, _)| (permission, "x*"))).await;
+        let grants = all.map(|(permission, name)| api::Grant {
+            permission: permission.into(),
+            name: name.to_owned(),
+        });
+        let change = api::AlterUserRequest { name: name.to_owned(), ..Default::default() };
+        let mut client = Client::connect_with_tls(address, &tls).await;
+        client.log_in(&token).await;
+        if name == "former" {
+            admin
+                .call(api::AlterUserRequest { grant: grants.to_vec(), ..change.clone() })
+                .await
+                .unwrap();
+            assert_eq!(try_request(&mut client, Api::Fetch).await.0, 0);
+            admin.call(api::AlterUserRequest { revoke: grants.to_vec(), ..change }).await.unwrap();
+        }
+        strangers.push(client);
+    }
     let mut served = 0;
     for api in (0..100).filter_map(Api::of) {
         served += 1;
+        for client in &mut strangers {
+            let (code, needs) = try_request(client, api).await;
+            assert_eq!(REFUSED.contains(&code), !needs.is_empty(), "{api:?} of a stranger: {code}");
+        }
         for (missing, client) in &mut clients {
             let (code, needs) = try_request(client, api).await;
             let is_refused = REFUSED.contains(&code);
@@ -428,8 +464,10 @@ async fn only_users_of_a_group_see_the_addresses_of_its_members() {
         ..ConsumerGroupHeartbeatRequest::default()
     };
     let request = DescribeGroupsRequest { groups: vec![GROUP.to_owned()], ..Default::default() };
-    let users =
-        [("member", &[(Read, TOPIC), (Group, GROUP)][..], "/127.0.0.1"), ("other", &[], "")];
+    let users = [
+        ("member", &[(Read, TOPIC), (Group, GROUP)][..], "/127.0.0.1"),
+        ("other", &[(Permission::Monitor, "")], ""),
+    ];
     for (name, grants, expected) in users {
         let token = create_user(&admin, name, grants).await;
         let mut client = Client::connect_with_tls(address, &tls).await;

@@ -3,16 +3,16 @@
 use std::time::Duration;
 
 use quipu::client::{Client, GroupStart, OffsetSpec};
-use quipu::proto::v1::{Delivery, GroupMode, NackRequest, ReceiveRequest};
-
-use crate::cluster::Cluster;
 use quipu::proto::v1::log_service_client::LogServiceClient;
+use quipu::proto::v1::{Delivery, GroupMode, NackRequest, ReceiveRequest};
 use quipu_testing::queues::{
     QUEUE, TOPIC, ack, create_group, create_topic, next, receive_now, send_one, value,
 };
 use quipu_testing::tls::{Channel, channel};
 use quipu_testing::transactions::records;
 use tokio::time::sleep;
+
+use crate::cluster::Cluster;
 
 /// Each has a partition of its own after the addition, but for a few.
 const KEYS: [&str; 8] = ["a", "b", "c", "d", "e", "f", "g", "h"];
@@ -117,4 +117,30 @@ async fn a_node_that_was_frozen_during_an_addition_places_keys_by_the_new_partit
         };
         assert_eq!(tokio::join!(place(third.clone()), resume).0, expected);
     }
+}
+
+#[apply(simulated)]
+async fn a_record_that_always_returns_keeps_no_other_key_waiting() {
+    let cluster = Cluster::start(1).await;
+    let client = cluster.client();
+    create_topic(&client, 1, 1).await;
+    create_group(&client, QUEUE, GroupMode::KeyedQueue).await;
+    send_one(&client, TOPIC, "a", "bad", Duration::ZERO).await;
+    for round in 0..4 {
+        let job = next(&client, QUEUE).await;
+        if value(&job) == "good" {
+            return;
+        }
+        if round == 0 {
+            send_one(&client, TOPIC, "b", "good", Duration::ZERO).await;
+        }
+        let nack = NackRequest {
+            receipts: vec![job.receipt],
+            retry_after_ms: Some(0),
+            postpone: true,
+            ..Default::default()
+        };
+        client.call(nack).await.unwrap();
+    }
+    panic!("the other key is not delivered");
 }

@@ -1,6 +1,7 @@
 //! Queues: each record is processed by one worker at a time, and finished once.
 
 mod calls;
+mod expiry;
 mod keyed;
 mod streams;
 

@@ -123,6 +123,7 @@ impl Schedule {
     fn configure(&mut self, config: &mut ServerConfig) {
         config.rack = format!("rack-{}", config.node_id);
         crate::bucket::configure(config);
+        crate::webhooks::configure(config);
         // Small segments are rolled, compacted and deleted often.
         config.storage.segment_bytes = (16 << 10) << self.rng.below(5);
         config.storage.emergency_reserve_bytes = 64 << 10;

@@ -7,12 +7,14 @@
 //! | `clients` | clients that only the simulation has. `quipu_testing::workloads` has the others |
 //! | `moves` | clusters that take over a topic from each other |
 //! | `restores` | random changes of topics, groups and queues, and restores to random times |
+//! | `webhooks` | a queue whose endpoint refuses some keys, and is down at times |
 
 mod bucket;
 mod clients;
 mod faults;
 mod moves;
 mod restores;
+mod webhooks;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -72,6 +74,11 @@ fn queues_finish_each_record_once() {
         run.plan.workers_network = Some(Arc::new(|| kernel::move_to(WORKERS_HOST)));
         run.inject_faults().await.unwrap();
     });
+}
+
+#[test]
+fn webhooks_let_each_key_make_progress() {
+    SEEDS.run(webhooks::run);
 }
 
 #[test]

@@ -1,0 +1,98 @@
+//! Records with a time to live, and dead letters that outlast their log.
+
+use std::time::Duration;
+
+use quipu::client::{Client, NewTopic};
+use quipu::proto::v1::{
+    AlterGroupRequest, CreateGroupRequest, FailedRecordFilter, FindProblemsRequest, GroupMode,
+    RedriveRecordsRequest, TraceRecordRequest,
+};
+use quipu_testing::queues::{
+    QUEUE, TOPIC, ack, create_group, create_topic, next, receive, reject_one, send, send_one,
+};
+use quipu_testing::subscriptions::{group, total, wait_for_lag};
+use quipu_testing::wait_for;
+use tokio::time::sleep;
+
+use crate::cluster::Cluster;
+
+async fn set_ttl(client: &Client, ttl_ms: u64) {
+    let request =
+        AlterGroupRequest { group: QUEUE.to_owned(), ttl_ms: Some(ttl_ms), ..Default::default() };
+    client.alter_group(request).await.unwrap();
+}
+
+#[apply(simulated)]
+async fn a_redrive_leaves_expired_dead_letters_alone() {
+    let (_cluster, client) = super::start(1, 1).await;
+    set_ttl(&client, 8_000).await;
+    send(&client, 0..1).await;
+    reject_one(&client).await;
+    sleep(Duration::from_secs(30)).await;
+    let filter = Some(FailedRecordFilter { group: QUEUE.to_owned(), ..Default::default() });
+    let redrive = RedriveRecordsRequest { filter, ..Default::default() };
+    assert_eq!(client.call(redrive.clone()).await.unwrap().records, 0);
+    assert_eq!(total(&client, QUEUE, |offset| offset.dead_letters()).await, Some(1));
+    let findings = client.call(FindProblemsRequest {}).await.unwrap().findings;
+    assert!(findings.iter().any(|finding| finding.what == "has 1 dead letter"), "{findings:?}");
+
+    set_ttl(&client, 0).await;
+    assert_eq!(client.call(redrive).await.unwrap().records, 1);
+    assert_eq!(next(&client, QUEUE).await.offset, 0);
+}
+
+#[apply(simulated)]
+async fn records_expire_without_a_worker() {
+    let cluster = Cluster::start(3).await;
+    let client = cluster.client();
+    create_topic(&client, 2, 3).await;
+    let queues = [
+        (QUEUE, GroupMode::KeyedQueue, ""),
+        ("plain", GroupMode::Queue, ""),
+        ("filtered", GroupMode::Queue, "TRUE"),
+    ];
+    for (name, mode, filter) in queues {
+        client
+            .create_group(CreateGroupRequest { ttl_ms: 30_000, ..group(name, mode, filter) })
+            .await
+            .unwrap();
+    }
+    send(&client, 0..5_000).await;
+    // The keyed queue has open records, too.
+    ack(&client, &next(&client, QUEUE).await).await;
+    sleep(Duration::from_secs(25)).await;
+    send_one(&client, TOPIC, "key", "young", Duration::ZERO).await;
+    assert_eq!(total(&client, "plain", |offset| offset.lag).await, Some(5_001));
+    for (name, ..) in queues {
+        wait_for_lag(&client, name, 1).await;
+    }
+}
+
+#[apply(simulated)]
+async fn a_dead_letter_has_a_trace_after_retention_has_deleted_its_offset() {
+    let cluster = Cluster::start_with(1, |config| {
+        config.storage.segment_bytes = 16 << 10;
+        config.retention_interval = Duration::from_secs(1);
+    })
+    .await;
+    let client = cluster.client();
+    client
+        .create_topic(NewTopic::new(TOPIC).partitions(1).config("retention", "consumed"))
+        .await
+        .unwrap();
+    create_group(&client, QUEUE, GroupMode::Queue).await;
+    send(&client, 0..1).await;
+    reject_one(&client).await;
+    wait_for("the deletion", async || {
+        send_one(&client, TOPIC, "key", &"x".repeat(10_000), Duration::ZERO).await;
+        ack(&client, &receive(&client, 1, 10_000).await[0]).await;
+        sleep(Duration::from_secs(1)).await;
+        total(&client, QUEUE, |offset| offset.log_start_offset).await > Some(0)
+    })
+    .await;
+    let trace = client
+        .call(TraceRecordRequest { topic: TOPIC.to_owned(), ..Default::default() })
+        .await
+        .unwrap();
+    assert_eq!(trace.groups[0].error, "rejected");
+}
