@@ -8,9 +8,7 @@ imagePullSecrets: []
 
 # Server settings by their names in the configuration file. Quote sizes and other texts that begin with a digit.
 settings:
-  # The size of a partition in topics that are created without a limit. So the volume has space for 90 partitions.
-  # Without this value, topics grow until the volume is full.
-  topics.retention_size: 1GiB
+  # No default deletes records. Give each topic a retention, or it grows until the volume is full and refuses records.
   log.format: json
 
 # The volume of each node. The chart never deletes a volume.
