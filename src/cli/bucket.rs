@@ -262,20 +262,7 @@ pub(super) async fn run_restore(
         return output.result(&json!({"was_running": was_running}), text);
     }
     if args.wait {
-        let report = follow(client).await?;
-        let mut text =
-            if was_running { "the restore has ended" } else { "no restore is in progress" }
-                .to_owned();
-        if let Some(report) = &report {
-            text += &format!(
-                "\nthe last restore was to {}{}",
-                time(report.time_ms),
-                differences(&report.losses, &report.notes)
-            );
-        }
-        let RestoreReport { losses, notes, .. } = report.unwrap_or_default();
-        return output
-            .result(&json!({"was_running": was_running, "losses": losses, "notes": notes}), &text);
+        return wait_for_restore(client, was_running, output).await;
     }
     let request = RestoreRequest {
         url: args.url.clone().unwrap_or_default(),
@@ -323,6 +310,25 @@ pub(super) async fn run_restore(
         restore(client, RestoreRequest { time_ms: plan.time_ms, validate_only: false, ..request })
             .await?;
     output.result(&ApiMessage::of(&done), &format!("restored {}", summary(&done)))
+}
+
+async fn wait_for_restore(
+    client: &Client,
+    was_running: bool,
+    output: &mut Output,
+) -> anyhow::Result<()> {
+    let report = follow(client).await?;
+    let mut text =
+        if was_running { "the restore has ended" } else { "no restore is in progress" }.to_owned();
+    if let Some(report) = &report {
+        text += &format!(
+            "\nthe last restore was to {}{}",
+            time(report.time_ms),
+            differences(&report.losses, &report.notes)
+        );
+    }
+    let RestoreReport { losses, notes, .. } = report.unwrap_or_default();
+    output.result(&json!({"was_running": was_running, "losses": losses, "notes": notes}), &text)
 }
 
 /// Waits until the bucket has a recent time. Returns false if that takes too long, or if the time is not recent.

@@ -237,7 +237,7 @@ impl Job {
         if newest.topics().any(|topic| topic.restore.is_some()) {
             // The metadata deletes the hidden topics when the id changes.
             return change_restore(&self.context, self.restore.id, |restore| {
-                restore.id = Uuid::new_v4().into()
+                restore.id = Uuid::new_v4().into();
             })
             .await;
         }

@@ -92,7 +92,7 @@ pub(super) async fn read_all<S: Sink>(
         match reader.position {
             None => reader.sink.lose(Loss::Start).await?,
             Some(position) if reader.needs_entries() => {
-                reader.sink.lose(Loss::End(position.tip.end_offset)).await?
+                reader.sink.lose(Loss::End(position.tip.end_offset)).await?;
             }
             Some(_) => {}
         }
