@@ -24,7 +24,7 @@ pub use super::topic::{
     ADDITIONS_MAX, CLEANUP_POLICY, Partition, PartitionAddition, RETIRED, Recovery, Retention,
     Topic, TopicConfig, is_compacted, keeps_all, log_of, topic_id, topic_number, topic_of,
 };
-pub use super::users::{Grant, Quota, SetUser, User, UserToken};
+pub use super::users::{Grant, KafkaAcl, Quota, SetUser, User, UserToken};
 use crate::group::{
     AlterGroup, CreateGroup, DeleteGroup, Group, JoinGroup, LeaveGroups, LeavePartitions,
     RaiseGenerations, ReleaseAssignments, SetClassicMembers, SetLinkGroup, SetSubscription,

@@ -211,6 +211,18 @@ pub fn place(
     Ok(placements)
 }
 
+/// Checks that the nodes have room for new partitions that a client has placed.
+///
+/// # Errors
+/// [`PlacementError::NodeFull`].
+pub fn check_slots(mut slots: Slots, placements: &[Placement]) -> Result<(), PlacementError> {
+    for node in placements.iter().flat_map(|placement| &placement.nodes) {
+        let slots = slots.entry(*node).or_default();
+        slots.free = slots.free.checked_sub(1).ok_or(slots.error(*node))?;
+    }
+    Ok(())
+}
+
 /// Finds new nodes for the replicas on a node that leaves.
 #[derive(Debug)]
 pub struct Departure {

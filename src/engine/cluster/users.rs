@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use prost::Message;
 use quipu_protocol::proto::access::Permission;
+use quipu_protocol::tls::Scram;
 use quipu_protocol::types::NAME_BYTES_MAX;
 
 use super::error::Rejection;
@@ -62,6 +63,26 @@ pub struct Grant {
     /// A name or a pattern. Empty for the permissions to administer and to monitor.
     #[prost(string, tag = "2")]
     pub name: String,
+    /// The ACL with which a tool of Kafka has created the permission. That tool expects to find the same ACL again.
+    #[prost(message, optional, tag = "3")]
+    pub acl: Option<KafkaAcl>,
+}
+
+/// Kafka's numbers for the type of a resource and for an operation.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct KafkaAcl {
+    #[prost(int32, tag = "1")]
+    pub resource_type: i32,
+    #[prost(int32, tag = "2")]
+    pub operation: i32,
+}
+
+impl KafkaAcl {
+    /// Types of resources.
+    pub const TOPIC: i8 = 2;
+    pub const GROUP: i8 = 3;
+    pub const CLUSTER: i8 = 4;
+    pub const TRANSACTIONAL_ID: i8 = 5;
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]
@@ -80,6 +101,18 @@ pub struct UserToken {
     pub scram_sha256: Vec<u8>,
     #[prost(bytes = "vec", tag = "5")]
     pub scram_sha512: Vec<u8>,
+    /// Not empty for a password that a tool of Kafka has set. A password has the keys of one mechanism, and a random `hash`.
+    #[prost(bytes = "vec", tag = "6")]
+    pub password_salt: Vec<u8>,
+    #[prost(uint32, tag = "7")]
+    pub password_iterations: u32,
+}
+
+impl UserToken {
+    /// Returns the keys for a SCRAM mechanism. Empty if there are none.
+    pub fn scram_keys(&self, scram: Scram) -> &[u8] {
+        if scram == Scram::Sha256 { &self.scram_sha256 } else { &self.scram_sha512 }
+    }
 }
 
 /// Creates, changes or deletes a user, if it is still in the expected state.
@@ -117,18 +150,41 @@ impl User {
             let is_open = !is_cluster || grant.name.starts_with(LINK_PREFIX);
             let is_short = name.len() <= NAME_BYTES_MAX;
             let is_named = name.is_empty() || (is_open && is_short && matches(&grant.name, name));
-            grant.permission() == Permission::Admin
-                || (grant.permission() == permission && is_named)
+            let is_included = grant.permission() == permission
+                || (grant.permission(), permission)
+                    == (Permission::Write, Permission::TransactionalId);
+            grant.permission() == Permission::Admin || (is_included && is_named)
         })
+    }
+
+    /// Returns true if the user has the permission to describe an object of a type in [`KafkaAcl`], and nothing else counts.
+    pub fn has_describe(&self, resource_type: i8, name: &str) -> bool {
+        name.len() <= NAME_BYTES_MAX
+            && self.grants.iter().any(|grant| {
+                let is_for_type =
+                    grant.acl.is_none_or(|acl| acl.resource_type == i32::from(resource_type));
+                grant.permission() == Permission::Describe
+                    && is_for_type
+                    && matches(&grant.name, name)
+            })
+    }
+
+    /// Returns the password for a SCRAM mechanism, if a tool of Kafka has set one.
+    pub fn password(&self, scram: Scram) -> Option<&UserToken> {
+        self.tokens
+            .iter()
+            .find(|token| !token.password_salt.is_empty() && !token.scram_keys(scram).is_empty())
     }
 
     /// Returns true if a topic or group counts for the quota of the user.
     ///
     /// The name decides, and not the creator. So no protocol, and no second user of a team, gets around a quota.
     pub fn owns(&self, permission: Permission, name: &str) -> bool {
-        self.grants
-            .iter()
-            .any(|grant| grant.permission() == permission && matches(&grant.name, name))
+        let counts = |granted| {
+            granted == permission
+                || (granted, permission) == (Permission::Create, Permission::Manage)
+        };
+        self.grants.iter().any(|grant| counts(grant.permission()) && matches(&grant.name, name))
             && !name.starts_with(INTERNAL_PREFIX)
     }
 
@@ -196,12 +252,11 @@ impl State {
         Ok(())
     }
 
-    pub(super) fn create_group(
-        &mut self,
-        create: &CreateGroup,
-        time_ms: i64,
-    ) -> Result<CommandResult, Rejection> {
-        let name = &create.group.name;
+    /// Fails if a new group with this name would exceed the quota of a user.
+    ///
+    /// # Errors
+    /// [`Rejection::AboveQuota`].
+    pub fn check_group_quotas(&self, name: &str) -> Result<(), Rejection> {
         for user in self.users() {
             let max = user.quota.unwrap_or_default().groups;
             if max > 0 && user.owns(Permission::Group, name) && self.groups.named(name).is_none() {
@@ -212,6 +267,15 @@ impl State {
                 }
             }
         }
+        Ok(())
+    }
+
+    pub(super) fn create_group(
+        &mut self,
+        create: &CreateGroup,
+        time_ms: i64,
+    ) -> Result<CommandResult, Rejection> {
+        self.check_group_quotas(&create.group.name)?;
         self.groups.create(create, time_ms)
     }
 
@@ -273,6 +337,7 @@ mod tests {
 
     fn user(grants: &[(Permission, &str)]) -> User {
         let grant = |(permission, name): &(Permission, &str)| Grant {
+            acl: None,
             permission: (*permission).into(),
             name: (*name).to_owned(),
         };

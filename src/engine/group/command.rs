@@ -1,5 +1,6 @@
 //! Commands for consumer groups, and their encoding: see [`crate::cluster::command`].
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use prost::Message;
@@ -128,6 +129,9 @@ pub struct KafkaMember {
     /// Time in which the client must give a partition back.
     #[prost(uint32, tag = "5")]
     pub rebalance_timeout_ms: u32,
+    /// True if the client wants the partitions with the same number in all its topics, to join their records by key.
+    #[prost(bool, tag = "6")]
+    pub wants_range: bool,
 }
 
 /// Assignment of a partition to a member.
@@ -235,6 +239,12 @@ pub struct Group {
     /// The time before which the webhook wants no request, in milliseconds since 1970.
     #[prost(int64, tag = "28")]
     pub push_resume_ms: i64,
+    /// The settings that only share consumers of Kafka need, under Kafka's names.
+    #[prost(btree_map = "string, string", tag = "29")]
+    pub kafka_settings: BTreeMap<String, String>,
+    /// True for a queue that a Kafka client has created. Its members add the topics, so it can have no topic.
+    #[prost(bool, tag = "30")]
+    pub is_share_group: bool,
 }
 
 /// The webhook to which the cluster sends the records of a queue. Its `Debug` hides the URL and the secrets.
@@ -322,6 +332,15 @@ impl Group {
         self.generation = (last / GENERATIONS_MAX + 1) * GENERATIONS_MAX;
     }
 
+    /// Returns true if the partitions with the same number go to the same member: see [`KafkaMember::wants_range`].
+    ///
+    /// One such member is enough, because that assignment is correct for the other members, too.
+    pub fn assigns_ranges(&self) -> bool {
+        self.members
+            .iter()
+            .any(|member| member.kafka.as_ref().is_some_and(|kafka| kafka.wants_range))
+    }
+
     pub fn member(&self, id: Id) -> Option<&Member> {
         self.members.binary_search_by_key(&id, |member| member.id).ok().map(|at| &self.members[at])
     }
@@ -402,6 +421,9 @@ pub struct AlterGroup {
     /// See [`Group::push_resume_ms`].
     #[prost(int64, optional, tag = "7")]
     pub push_resume_ms: Option<i64>,
+    /// Changes some of [`Group::kafka_settings`]. An empty value removes a setting.
+    #[prost(btree_map = "string, string", tag = "8")]
+    pub kafka_settings: BTreeMap<String, String>,
 }
 
 impl AlterGroup {

@@ -69,7 +69,8 @@ impl Groups {
         if self.by_id.len() >= GROUPS_MAX {
             return Err(Rejection::LimitReached(GROUPS_MAX as u64));
         }
-        let needs_topics = !matches!(group.mode(), Mode::Link | Mode::Classic);
+        let needs_topics =
+            !matches!(group.mode(), Mode::Link | Mode::Classic) && !group.is_share_group;
         if needs_topics && !(1..=TOPICS_MAX).contains(&group.topics.len()) {
             return Err(Rejection::Invalid(format!("a group must have 1 to {TOPICS_MAX} topics")));
         }
@@ -109,6 +110,8 @@ impl Groups {
         group.ttl_ms = alter.ttl_ms.unwrap_or(group.ttl_ms);
         group.breaker_failures = alter.breaker_failures.unwrap_or(group.breaker_failures);
         group.push_resume_ms = alter.push_resume_ms.unwrap_or(group.push_resume_ms);
+        group.kafka_settings.extend(alter.kafka_settings.clone());
+        group.kafka_settings.retain(|_, value| !value.is_empty());
         if let Some(push) = &alter.push {
             group.push_resume_ms = 0;
             group.push = Some(push.clone()).filter(|push| !push.url.is_empty());
@@ -443,6 +446,7 @@ fn adopt_settings(known: &mut Group, arriving: &Group, topics: &[&str], is_in_us
     }
     known.ttl_ms = arriving.ttl_ms;
     known.breaker_failures = arriving.breaker_failures;
+    known.kafka_settings.clone_from(&arriving.kafka_settings);
     // Also if the URL is missing: the records wait, instead of going to a URL that may have been replaced.
     known.push.clone_from(&arriving.push);
 }

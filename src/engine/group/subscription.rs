@@ -242,7 +242,10 @@ impl Groups {
             let reason = "Kafka clients read the group, and their requests cannot be filtered";
             return refuse(format!("{reason}; use another group"));
         }
-        if (set.removes_topic || ends.is_some()) && !known.has_topic_beside(topic) {
+        if (set.removes_topic || ends.is_some())
+            && !known.has_topic_beside(topic)
+            && !known.is_share_group
+        {
             return refuse(format!(
                 "{topic:?} is the last topic from which the queue has not unsubscribed; delete the queue instead"
             ));

@@ -33,7 +33,11 @@ pub fn plan(state: &State, group: &Group) -> Option<SetTargetAssignment> {
         let member =
             |member: &Member| assignor::Member { id: member.id, rack: member.rack.clone() };
         let members: Vec<_> = members.map(member).collect();
-        target.extend(assignor::assign(&members, &shares, &owners));
+        if group.assigns_ranges() {
+            target.extend(assign_by_number(&members, &shares, &owners));
+        } else {
+            target.extend(assignor::assign(&members, &shares, &owners));
+        }
         included.extend(shares.into_iter().map(|share| share.partition));
     }
     let moved =
@@ -63,6 +67,31 @@ pub fn plan(state: &State, group: &Group) -> Option<SetTargetAssignment> {
         generation: group.generation,
         planned,
     })
+}
+
+/// Like [`assignor::assign`], but gives the partitions with the same number in all topics to the same member.
+fn assign_by_number(
+    members: &[assignor::Member<Id>],
+    shares: &[Quota<PartitionId>],
+    owners: &BTreeMap<PartitionId, Id>,
+) -> BTreeMap<PartitionId, Id> {
+    let mut numbers = BTreeMap::new();
+    let mut owners_of_numbers = BTreeMap::new();
+    for share in shares {
+        let (_, number) = share.partition;
+        numbers
+            .entry(number)
+            .or_insert_with(|| Quota { partition: number, racks: share.racks.clone() });
+        if let Some(owner) = owners.get(&share.partition) {
+            owners_of_numbers.entry(number).or_insert(*owner);
+        }
+    }
+    let numbers: Vec<_> = numbers.into_values().collect();
+    let assigned = assignor::assign(members, &numbers, &owners_of_numbers);
+    shares
+        .iter()
+        .filter_map(|share| Some((share.partition, *assigned.get(&share.partition.1)?)))
+        .collect()
 }
 
 /// Returns the current or next member of each partition.

@@ -34,6 +34,8 @@ pub enum Object {
     Name,
     /// The name of a topic or a group that the request only describes. Any permission for the object is enough.
     Described,
+    /// The name of a topic that the request creates. The permission to create it is enough.
+    NewTopic,
     /// The name of a group, which stands for all its topics.
     TopicsOfGroup,
     /// The id of a topic.
@@ -71,6 +73,7 @@ pub(super) mod kinds {
     use std::collections::HashMap;
 
     use super::{Need, Object, Permission, REDRIVE_POLICY_KEY};
+    use crate::proto::v1::offset_spec::Spec;
 
     type Visit<'a> = &'a mut dyn FnMut(Need<'_>);
 
@@ -89,6 +92,18 @@ pub(super) mod kinds {
     pub(crate) fn all_described(permission: Permission, names: &[String], visit: Visit<'_>) {
         for name in names {
             described(permission, name, visit);
+        }
+    }
+
+    pub(crate) fn new_topic(permission: Permission, name: &str, visit: Visit<'_>) {
+        visit(Need::new(permission, Object::NewTopic, name));
+    }
+
+    /// A position can be that of another group.
+    #[allow(clippy::ref_option, reason = "generated code passes a reference to the field")]
+    pub(crate) fn copied_group(permission: Permission, spec: &Option<Spec>, visit: Visit<'_>) {
+        if let Some(Spec::Group(group)) = spec {
+            described(permission, group, visit);
         }
     }
 

@@ -314,9 +314,10 @@ impl Certificates {
         let for_peers = with_protocols(for_peers.map_err(invalid("cluster.key"))?, &[HTTP2]);
         let no_certificate = Arc::new(rustls::server::ResolvesServerCertUsingSni::new());
         let client_verifier = ClientVerifier::new(&files)?.map(Arc::new);
-        let in_handshake = client_verifier
-            .clone()
-            .map_or_else(WebPkiClientVerifier::no_client_auth, |verifier| verifier);
+        let in_handshake = match client_verifier.clone() {
+            Some(verifier) => verifier,
+            None => WebPkiClientVerifier::no_client_auth(),
+        };
         let only_tls13 = [&TLS13];
         let for_clients =
             server_config(if allows_tls12 { rustls::ALL_VERSIONS } else { &only_tls13 })

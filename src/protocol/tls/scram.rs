@@ -59,7 +59,12 @@ impl Scram {
         };
         let mut salted = vec![0; self.key_bytes() / 2];
         pbkdf2::derive(algorithm, Self::ITERATIONS, salt, password.as_bytes(), &mut salted);
-        [self.hash(&self.sign(&salted, "Client Key")), self.sign(&salted, "Server Key")].concat()
+        self.keys_of_salted(&salted)
+    }
+
+    /// Like [`Self::keys`], for the SaltedPassword of a password.
+    pub fn keys_of_salted(self, salted: &[u8]) -> Vec<u8> {
+        [self.hash(&self.sign(salted, "Client Key")), self.sign(salted, "Server Key")].concat()
     }
 
     fn sign(self, key: &[u8], message: &str) -> Vec<u8> {

@@ -32,17 +32,23 @@ const (
 	Permission_PERMISSION_UNSPECIFIED Permission = 0
 	// Reads the records of topics.
 	Permission_PERMISSION_READ Permission = 1
-	// Sends records to topics.
+	// Sends records to topics, and uses the transactional ids of Kafka with these names.
 	Permission_PERMISSION_WRITE Permission = 2
 	// Creates, changes and deletes topics, and hands them over to other clusters.
 	Permission_PERMISSION_MANAGE Permission = 3
-	// Uses consumer groups and queues, and reads the records of their topics through them.
+	// Uses consumer groups and queues. To get their records, a user also needs PERMISSION_READ for their topics.
 	Permission_PERMISSION_GROUP Permission = 4
 	// Makes every call.
 	Permission_PERMISSION_ADMIN Permission = 5
 	// Sees all topics, groups, users and links in lists, metrics and problems. Reads no records. Other
 	// users see only what they may use.
 	Permission_PERMISSION_MONITOR Permission = 6
+	// Describes the topics and groups with these names. Each other permission for a topic or a group includes this one.
+	Permission_PERMISSION_DESCRIBE Permission = 7
+	// Creates topics. PERMISSION_MANAGE includes this permission.
+	Permission_PERMISSION_CREATE Permission = 8
+	// Uses transactional ids of Kafka. PERMISSION_WRITE for the same name includes this permission.
+	Permission_PERMISSION_TRANSACTIONAL_ID Permission = 9
 )
 
 // Enum value maps for Permission.
@@ -55,15 +61,21 @@ var (
 		4: "PERMISSION_GROUP",
 		5: "PERMISSION_ADMIN",
 		6: "PERMISSION_MONITOR",
+		7: "PERMISSION_DESCRIBE",
+		8: "PERMISSION_CREATE",
+		9: "PERMISSION_TRANSACTIONAL_ID",
 	}
 	Permission_value = map[string]int32{
-		"PERMISSION_UNSPECIFIED": 0,
-		"PERMISSION_READ":        1,
-		"PERMISSION_WRITE":       2,
-		"PERMISSION_MANAGE":      3,
-		"PERMISSION_GROUP":       4,
-		"PERMISSION_ADMIN":       5,
-		"PERMISSION_MONITOR":     6,
+		"PERMISSION_UNSPECIFIED":      0,
+		"PERMISSION_READ":             1,
+		"PERMISSION_WRITE":            2,
+		"PERMISSION_MANAGE":           3,
+		"PERMISSION_GROUP":            4,
+		"PERMISSION_ADMIN":            5,
+		"PERMISSION_MONITOR":          6,
+		"PERMISSION_DESCRIBE":         7,
+		"PERMISSION_CREATE":           8,
+		"PERMISSION_TRANSACTIONAL_ID": 9,
 	}
 )
 
@@ -97,9 +109,14 @@ func (Permission) EnumDescriptor() ([]byte, []int) {
 // The permissions that a call needs. The value of a permission lists the fields of the request
 // that name the topics or groups, for example "records.topic".
 //
-// A field that is not a single name is written as KIND(FIELD). The kinds are `names`, `topic_id`,
-// `receipts`, `cluster_id`, and `topic_settings`, which stands for the dead-letter queue that the
-// setting `sqs.RedrivePolicy` names.
+// A field that is not a single name is written as KIND(FIELD). The kinds are:
+//
+// * `names`, `topic_id`, `receipts` and `cluster_id`.
+// * `copied_group`, which describes the group that a position names, if it names one.
+// * `new_topic`, for which PERMISSION_CREATE is enough.
+// * `topics_of`, which stands for all topics of the named group.
+// * `topic_settings`, which stands for the dead-letter queue that the setting `sqs.RedrivePolicy` names.
+// * `described` and `all_described`, for which any permission for the object is enough, or PERMISSION_MONITOR.
 type Access struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// PERMISSION_READ for these topics.
@@ -115,7 +132,9 @@ type Access struct {
 	// Every user may make the call.
 	Any bool `protobuf:"varint,6,opt,name=any,proto3" json:"any,omitempty"`
 	// PERMISSION_ADMIN if one of these fields is set.
-	AdminFor      string `protobuf:"bytes,7,opt,name=admin_for,json=adminFor,proto3" json:"admin_for,omitempty"`
+	AdminFor string `protobuf:"bytes,7,opt,name=admin_for,json=adminFor,proto3" json:"admin_for,omitempty"`
+	// PERMISSION_MONITOR.
+	Monitor       bool `protobuf:"varint,8,opt,name=monitor,proto3" json:"monitor,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -199,6 +218,13 @@ func (x *Access) GetAdminFor() string {
 	return ""
 }
 
+func (x *Access) GetMonitor() bool {
+	if x != nil {
+		return x.Monitor
+	}
+	return false
+}
+
 var file_quipu_v1_access_proto_extTypes = []protoimpl.ExtensionInfo{
 	{
 		ExtendedType:  (*descriptorpb.MethodOptions)(nil),
@@ -238,7 +264,7 @@ var File_quipu_v1_access_proto protoreflect.FileDescriptor
 
 const file_quipu_v1_access_proto_rawDesc = "" +
 	"\n" +
-	"\x15quipu/v1/access.proto\x12\bquipu.v1\x1a google/protobuf/descriptor.proto\"\xa5\x01\n" +
+	"\x15quipu/v1/access.proto\x12\bquipu.v1\x1a google/protobuf/descriptor.proto\"\xbf\x01\n" +
 	"\x06Access\x12\x12\n" +
 	"\x04read\x18\x01 \x01(\tR\x04read\x12\x14\n" +
 	"\x05write\x18\x02 \x01(\tR\x05write\x12\x16\n" +
@@ -246,7 +272,8 @@ const file_quipu_v1_access_proto_rawDesc = "" +
 	"\x05group\x18\x04 \x01(\tR\x05group\x12\x14\n" +
 	"\x05admin\x18\x05 \x01(\bR\x05admin\x12\x10\n" +
 	"\x03any\x18\x06 \x01(\bR\x03any\x12\x1b\n" +
-	"\tadmin_for\x18\a \x01(\tR\badminFor*\xae\x01\n" +
+	"\tadmin_for\x18\a \x01(\tR\badminFor\x12\x18\n" +
+	"\amonitor\x18\b \x01(\bR\amonitor*\xff\x01\n" +
 	"\n" +
 	"Permission\x12\x1a\n" +
 	"\x16PERMISSION_UNSPECIFIED\x10\x00\x12\x13\n" +
@@ -255,7 +282,10 @@ const file_quipu_v1_access_proto_rawDesc = "" +
 	"\x11PERMISSION_MANAGE\x10\x03\x12\x14\n" +
 	"\x10PERMISSION_GROUP\x10\x04\x12\x14\n" +
 	"\x10PERMISSION_ADMIN\x10\x05\x12\x16\n" +
-	"\x12PERMISSION_MONITOR\x10\x06:J\n" +
+	"\x12PERMISSION_MONITOR\x10\x06\x12\x17\n" +
+	"\x13PERMISSION_DESCRIBE\x10\a\x12\x15\n" +
+	"\x11PERMISSION_CREATE\x10\b\x12\x1f\n" +
+	"\x1bPERMISSION_TRANSACTIONAL_ID\x10\t:J\n" +
 	"\x06access\x12\x1e.google.protobuf.MethodOptions\x18\xf3\x86\x03 \x01(\v2\x10.quipu.v1.AccessR\x06access:7\n" +
 	"\x06secret\x12\x1d.google.protobuf.FieldOptions\x18\xf4\x86\x03 \x01(\bR\x06secretB!\n" +
 	"\vio.quipu.v1P\x01Z\x10quipu/v1;quipuv1b\x06proto3"

@@ -894,7 +894,13 @@ type DescribeNodeResponse struct {
 	// Partitions that keep all records although they should be compacted by key, at most 100.
 	UncompactedPartitions []*UncompactedPartition `protobuf:"bytes,21,rep,name=uncompacted_partitions,json=uncompactedPartitions,proto3" json:"uncompacted_partitions,omitempty"`
 	// Background tasks that have failed for at least a second, at most 1,000. FindProblems reports a failure after ten seconds.
-	TaskFailures  []*TaskFailure `protobuf:"bytes,24,rep,name=task_failures,json=taskFailures,proto3" json:"task_failures,omitempty"`
+	TaskFailures []*TaskFailure `protobuf:"bytes,24,rep,name=task_failures,json=taskFailures,proto3" json:"task_failures,omitempty"`
+	// The reason why the node can take few or no further replicas. Empty if it has room.
+	ReplicaLimit string `protobuf:"bytes,25,opt,name=replica_limit,json=replicaLimit,proto3" json:"replica_limit,omitempty"`
+	// The time at which the first list in `clients.crl` is outdated, in milliseconds since 1970. 0 for none.
+	RevocationListExpiresMs int64 `protobuf:"varint,26,opt,name=revocation_list_expires_ms,json=revocationListExpiresMs,proto3" json:"revocation_list_expires_ms,omitempty"`
+	// The users whose topics refuse records on this node, because of the quota for stored bytes.
+	FullUsers     []string `protobuf:"bytes,27,rep,name=full_users,json=fullUsers,proto3" json:"full_users,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1079,6 +1085,27 @@ func (x *DescribeNodeResponse) GetUncompactedPartitions() []*UncompactedPartitio
 func (x *DescribeNodeResponse) GetTaskFailures() []*TaskFailure {
 	if x != nil {
 		return x.TaskFailures
+	}
+	return nil
+}
+
+func (x *DescribeNodeResponse) GetReplicaLimit() string {
+	if x != nil {
+		return x.ReplicaLimit
+	}
+	return ""
+}
+
+func (x *DescribeNodeResponse) GetRevocationListExpiresMs() int64 {
+	if x != nil {
+		return x.RevocationListExpiresMs
+	}
+	return 0
+}
+
+func (x *DescribeNodeResponse) GetFullUsers() []string {
+	if x != nil {
+		return x.FullUsers
 	}
 	return nil
 }
@@ -2965,7 +2992,7 @@ const file_quipu_v1_cluster_proto_rawDesc = "" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
 	"\x05topic\x18\x02 \x01(\tR\x05topic\x12\x1c\n" +
 	"\tpartition\x18\x03 \x01(\rR\tpartition\x12>\n" +
-	"\x0fmissing_records\x18\x04 \x01(\v2\x15.quipu.v1.OffsetRangeR\x0emissingRecords\"\xfc\b\n" +
+	"\x0fmissing_records\x18\x04 \x01(\v2\x15.quipu.v1.OffsetRangeR\x0emissingRecords\"\xfd\t\n" +
 	"\x14DescribeNodeResponse\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\tR\aversion\x12\x19\n" +
@@ -2992,7 +3019,11 @@ const file_quipu_v1_cluster_proto_rawDesc = "" +
 	"\ttls_error\x18\x13 \x01(\tR\btlsError\x124\n" +
 	"\x16certificate_expires_ms\x18\x14 \x01(\x03R\x14certificateExpiresMs\x12U\n" +
 	"\x16uncompacted_partitions\x18\x15 \x03(\v2\x1e.quipu.v1.UncompactedPartitionR\x15uncompactedPartitions\x12:\n" +
-	"\rtask_failures\x18\x18 \x03(\v2\x15.quipu.v1.TaskFailureR\ftaskFailures\x1aQ\n" +
+	"\rtask_failures\x18\x18 \x03(\v2\x15.quipu.v1.TaskFailureR\ftaskFailures\x12#\n" +
+	"\rreplica_limit\x18\x19 \x01(\tR\freplicaLimit\x12;\n" +
+	"\x1arevocation_list_expires_ms\x18\x1a \x01(\x03R\x17revocationListExpiresMs\x12\x1d\n" +
+	"\n" +
+	"full_users\x18\x1b \x03(\tR\tfullUsers\x1aQ\n" +
 	"\x10SilentNodesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\x04R\x03key\x12'\n" +
 	"\x05value\x18\x02 \x01(\v2\x11.quipu.v1.SilenceR\x05value:\x028\x01J\x04\b\x16\x10\x17J\x04\b\x17\x10\x18\"\x8a\x01\n" +
@@ -3131,14 +3162,15 @@ const file_quipu_v1_cluster_proto_rawDesc = "" +
 	"\x1cREBALANCE_ACTION_UNSPECIFIED\x10\x00\x12\x1d\n" +
 	"\x19REBALANCE_ACTION_DESCRIBE\x10\x01\x12\x1a\n" +
 	"\x16REBALANCE_ACTION_START\x10\x02\x12\x19\n" +
-	"\x15REBALANCE_ACTION_STOP\x10\x032\xbd\t\n" +
+	"\x15REBALANCE_ACTION_STOP\x10\x032\xd2\t\n" +
 	"\x0eClusterService\x12a\n" +
 	"\x0fDescribeCluster\x12 .quipu.v1.DescribeClusterRequest\x1a!.quipu.v1.DescribeClusterResponse\"\t\x9a\xb7\x18\x020\x01\x90\x02\x01\x12X\n" +
 	"\fDescribeNode\x12\x1d.quipu.v1.DescribeNodeRequest\x1a\x1e.quipu.v1.DescribeNodeResponse\"\t\x9a\xb7\x18\x020\x01\x90\x02\x01\x12X\n" +
 	"\fFindProblems\x12\x1d.quipu.v1.FindProblemsRequest\x1a\x1e.quipu.v1.FindProblemsResponse\"\t\x9a\xb7\x18\x020\x01\x90\x02\x01\x12R\n" +
 	"\n" +
-	"GetMetrics\x12\x1b.quipu.v1.GetMetricsRequest\x1a\x1c.quipu.v1.GetMetricsResponse\"\t\x9a\xb7\x18\x020\x01\x90\x02\x01\x12U\n" +
-	"\vGetTopology\x12\x1c.quipu.v1.GetTopologyRequest\x1a\x1d.quipu.v1.GetTopologyResponse\"\t\x9a\xb7\x18\x020\x01\x90\x02\x01\x12O\n" +
+	"GetMetrics\x12\x1b.quipu.v1.GetMetricsRequest\x1a\x1c.quipu.v1.GetMetricsResponse\"\t\x9a\xb7\x18\x020\x01\x90\x02\x01\x12j\n" +
+	"\vGetTopology\x12\x1c.quipu.v1.GetTopologyRequest\x1a\x1d.quipu.v1.GetTopologyResponse\"\x1e\x9a\xb7\x18\x17\n" +
+	"\x15all_described(topics)\x90\x02\x01\x12O\n" +
 	"\tDrainNode\x12\x1a.quipu.v1.DrainNodeRequest\x1a\x1b.quipu.v1.DrainNodeResponse\"\t\x9a\xb7\x18\x02(\x01\x90\x02\x02\x12U\n" +
 	"\vUndrainNode\x12\x1c.quipu.v1.UndrainNodeRequest\x1a\x1d.quipu.v1.UndrainNodeResponse\"\t\x9a\xb7\x18\x02(\x01\x90\x02\x02\x12[\n" +
 	"\rMovePartition\x12\x1e.quipu.v1.MovePartitionRequest\x1a\x1f.quipu.v1.MovePartitionResponse\"\t\x9a\xb7\x18\x02(\x01\x90\x02\x02\x12j\n" +

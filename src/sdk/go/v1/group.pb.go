@@ -3419,24 +3419,26 @@ const file_quipu_v1_group_proto_rawDesc = "" +
 	"\x18RECORD_STATE_DEAD_LETTER\x10\x05\x12\x15\n" +
 	"\x11RECORD_STATE_DONE\x10\x06\x12\x1d\n" +
 	"\x19RECORD_STATE_NOT_MATCHING\x10\a\x12\x1d\n" +
-	"\x19RECORD_STATE_UNSUBSCRIBED\x10\b2\x98\b\n" +
-	"\fGroupService\x12k\n" +
-	"\vCreateGroup\x12\x1c.quipu.v1.CreateGroupRequest\x1a\x1d.quipu.v1.CreateGroupResponse\"\x1f\x9a\xb7\x18\x1b\n" +
-	"\rnames(topics)\"\x04name:\x04push\x12[\n" +
-	"\rDescribeGroup\x12\x1e.quipu.v1.DescribeGroupRequest\x1a\x1f.quipu.v1.DescribeGroupResponse\"\t\x9a\xb7\x18\x020\x01\x90\x02\x01\x12R\n" +
+	"\x19RECORD_STATE_UNSUBSCRIBED\x10\b2\xaa\t\n" +
+	"\fGroupService\x12\x84\x01\n" +
+	"\vCreateGroup\x12\x1c.quipu.v1.CreateGroupRequest\x1a\x1d.quipu.v1.CreateGroupResponse\"8\x9a\xb7\x184\n" +
+	"\rnames(topics)\"\x1dname copied_group(start.spec):\x04push\x12k\n" +
+	"\rDescribeGroup\x12\x1e.quipu.v1.DescribeGroupRequest\x1a\x1f.quipu.v1.DescribeGroupResponse\"\x19\x9a\xb7\x18\x12\"\x10described(group)\x90\x02\x01\x12R\n" +
 	"\n" +
 	"ListGroups\x12\x1b.quipu.v1.ListGroupsRequest\x1a\x1c.quipu.v1.ListGroupsResponse\"\t\x9a\xb7\x18\x020\x01\x90\x02\x01\x12]\n" +
 	"\n" +
-	"AlterGroup\x12\x1b.quipu.v1.AlterGroupRequest\x1a\x1c.quipu.v1.AlterGroupResponse\"\x14\x9a\xb7\x18\r\"\x05group:\x04push\x90\x02\x02\x12[\n" +
-	"\tSubscribe\x12\x1a.quipu.v1.SubscribeRequest\x1a\x1b.quipu.v1.SubscribeResponse\"\x15\x9a\xb7\x18\x0e\n" +
-	"\x05topic\"\x05group\x90\x02\x02\x12Z\n" +
+	"AlterGroup\x12\x1b.quipu.v1.AlterGroupRequest\x1a\x1c.quipu.v1.AlterGroupResponse\"\x14\x9a\xb7\x18\r\"\x05group:\x04push\x90\x02\x02\x12t\n" +
+	"\tSubscribe\x12\x1a.quipu.v1.SubscribeRequest\x1a\x1b.quipu.v1.SubscribeResponse\".\x9a\xb7\x18'\n" +
+	"\x05topic\"\x1egroup copied_group(start.spec)\x90\x02\x02\x12Z\n" +
 	"\vUnsubscribe\x12\x1c.quipu.v1.UnsubscribeRequest\x1a\x1d.quipu.v1.UnsubscribeResponse\"\x0e\x9a\xb7\x18\a\"\x05group\x90\x02\x02\x12a\n" +
 	"\vTraceRecord\x12\x1c.quipu.v1.TraceRecordRequest\x1a\x1d.quipu.v1.TraceRecordResponse\"\x15\x9a\xb7\x18\x0e\n" +
 	"\x05topic\x1a\x05topic\x90\x02\x01\x12W\n" +
-	"\vDeleteGroup\x12\x1c.quipu.v1.DeleteGroupRequest\x1a\x1d.quipu.v1.DeleteGroupResponse\"\v\x9a\xb7\x18\a\"\x05group\x12`\n" +
-	"\rCommitOffsets\x12\x1e.quipu.v1.CommitOffsetsRequest\x1a\x1f.quipu.v1.CommitOffsetsResponse\"\x0e\x9a\xb7\x18\a\"\x05group\x90\x02\x02\x12X\n" +
-	"\fFetchOffsets\x12\x1d.quipu.v1.FetchOffsetsRequest\x1a\x1e.quipu.v1.FetchOffsetsResponse\"\t\x9a\xb7\x18\x020\x01\x90\x02\x01\x12Z\n" +
-	"\fResetOffsets\x12\x1d.quipu.v1.ResetOffsetsRequest\x1a\x1e.quipu.v1.ResetOffsetsResponse\"\v\x9a\xb7\x18\a\"\x05groupB!\n" +
+	"\vDeleteGroup\x12\x1c.quipu.v1.DeleteGroupRequest\x1a\x1d.quipu.v1.DeleteGroupResponse\"\v\x9a\xb7\x18\a\"\x05group\x12r\n" +
+	"\rCommitOffsets\x12\x1e.quipu.v1.CommitOffsetsRequest\x1a\x1f.quipu.v1.CommitOffsetsResponse\" \x9a\xb7\x18\x19\n" +
+	"\x10topics_of(group)\"\x05group\x90\x02\x02\x12h\n" +
+	"\fFetchOffsets\x12\x1d.quipu.v1.FetchOffsetsRequest\x1a\x1e.quipu.v1.FetchOffsetsResponse\"\x19\x9a\xb7\x18\x12\"\x10described(group)\x90\x02\x01\x12\x86\x01\n" +
+	"\fResetOffsets\x12\x1d.quipu.v1.ResetOffsetsRequest\x1a\x1e.quipu.v1.ResetOffsetsResponse\"7\x9a\xb7\x183\n" +
+	"\x10topics_of(group)\"\x1fgroup copied_group(target.spec)B!\n" +
 	"\vio.quipu.v1P\x01Z\x10quipu/v1;quipuv1b\x06proto3"
 
 var (

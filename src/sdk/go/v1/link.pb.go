@@ -3268,7 +3268,7 @@ const file_quipu_v1_link_proto_rawDesc = "" +
 	"\n" +
 	"CreateLink\x12\x1b.quipu.v1.CreateLinkRequest\x1a\x1c.quipu.v1.CreateLinkResponse\"\x06\x9a\xb7\x18\x02(\x01\x12O\n" +
 	"\tListLinks\x12\x1a.quipu.v1.ListLinksRequest\x1a\x1b.quipu.v1.ListLinksResponse\"\t\x9a\xb7\x18\x020\x01\x90\x02\x01\x12X\n" +
-	"\fDescribeLink\x12\x1d.quipu.v1.DescribeLinkRequest\x1a\x1e.quipu.v1.DescribeLinkResponse\"\t\x9a\xb7\x18\x020\x01\x90\x02\x01\x12O\n" +
+	"\fDescribeLink\x12\x1d.quipu.v1.DescribeLinkRequest\x1a\x1e.quipu.v1.DescribeLinkResponse\"\t\x9a\xb7\x18\x02@\x01\x90\x02\x01\x12O\n" +
 	"\tAlterLink\x12\x1a.quipu.v1.AlterLinkRequest\x1a\x1b.quipu.v1.AlterLinkResponse\"\t\x9a\xb7\x18\x02(\x01\x90\x02\x02\x12R\n" +
 	"\vPromoteLink\x12\x1c.quipu.v1.PromoteLinkRequest\x1a\x1d.quipu.v1.PromoteLinkResponse\"\x06\x9a\xb7\x18\x02(\x01\x12O\n" +
 	"\n" +

@@ -3765,17 +3765,18 @@ const file_quipu_v1_log_proto_rawDesc = "" +
 	"\x11LOST_REASON_RESET\x10\x01\x12\x17\n" +
 	"\x13LOST_REASON_TIMEOUT\x10\x02\x12\x1d\n" +
 	"\x19LOST_REASON_TOPIC_DELETED\x10\x03\x12\x1a\n" +
-	"\x16LOST_REASON_REASSIGNED\x10\x042\xdf\x04\n" +
+	"\x16LOST_REASON_REASSIGNED\x10\x042\x85\x05\n" +
 	"\n" +
 	"LogService\x12^\n" +
 	"\aProduce\x12\x18.quipu.v1.ProduceRequest\x1a\x19.quipu.v1.ProduceResponse\"\x1e\x9a\xb7\x18\x1a\x12\x05topic:\x11kafka transaction\x12\x8c\x01\n" +
 	"\rProduceStream\x12\x1e.quipu.v1.ProduceStreamRequest\x1a\x1f.quipu.v1.ProduceStreamResponse\"6\x9a\xb7\x182\x12\rproduce.topic:!produce.kafka produce.transaction(\x010\x01\x12H\n" +
 	"\x05Fetch\x12\x16.quipu.v1.FetchRequest\x1a\x17.quipu.v1.FetchResponse\"\x0e\x9a\xb7\x18\a\n" +
-	"\x05topic\x90\x02\x01\x12b\n" +
-	"\aConsume\x12\x18.quipu.v1.ConsumeRequest\x1a\x19.quipu.v1.ConsumeResponse\"\x1e\x9a\xb7\x18\x1a\n" +
-	"\fassign.topic\"\n" +
-	"join.group(\x010\x01\x12U\n" +
-	"\vListOffsets\x12\x1c.quipu.v1.ListOffsetsRequest\x1a\x1d.quipu.v1.ListOffsetsResponse\"\t\x9a\xb7\x18\x020\x01\x90\x02\x01\x12]\n" +
+	"\x05topic\x90\x02\x01\x12x\n" +
+	"\aConsume\x12\x18.quipu.v1.ConsumeRequest\x1a\x19.quipu.v1.ConsumeResponse\"4\x9a\xb7\x180\n" +
+	"\"assign.topic topics_of(join.group)\"\n" +
+	"join.group(\x010\x01\x12e\n" +
+	"\vListOffsets\x12\x1c.quipu.v1.ListOffsetsRequest\x1a\x1d.quipu.v1.ListOffsetsResponse\"\x19\x9a\xb7\x18\x12\n" +
+	"\x10described(topic)\x90\x02\x01\x12]\n" +
 	"\fInitProducer\x12\x1d.quipu.v1.InitProducerRequest\x1a\x1e.quipu.v1.InitProducerResponse\"\x0e\x9a\xb7\x18\a\x12\x05topic\x90\x02\x02B!\n" +
 	"\vio.quipu.v1P\x01Z\x10quipu/v1;quipuv1b\x06proto3"
 

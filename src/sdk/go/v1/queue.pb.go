@@ -155,7 +155,7 @@ type Delivery struct {
 	Receipt string `protobuf:"bytes,1,opt,name=receipt,proto3" json:"receipt,omitempty"`
 	// The record.
 	Record *LogRecord `protobuf:"bytes,2,opt,name=record,proto3" json:"record,omitempty"`
-	// The number of the delivery. 1 for the first one.
+	// 1 plus the number of failed deliveries. A postponed delivery does not count.
 	Attempt uint32 `protobuf:"varint,3,opt,name=attempt,proto3" json:"attempt,omitempty"`
 	// The name of the topic.
 	Topic string `protobuf:"bytes,4,opt,name=topic,proto3" json:"topic,omitempty"`
@@ -1353,7 +1353,9 @@ type RedriveRecordsResponse struct {
 	Records uint64 `protobuf:"varint,1,opt,name=records,proto3" json:"records,omitempty"`
 	// The number of selected records that retention has deleted. No worker can get them, so they are no dead letters any
 	// more.
-	Deleted       uint64 `protobuf:"varint,2,opt,name=deleted,proto3" json:"deleted,omitempty"`
+	Deleted uint64 `protobuf:"varint,2,opt,name=deleted,proto3" json:"deleted,omitempty"`
+	// The number of selected records whose time to live has ended. They stay as they are, because the queue would drop them.
+	Expired       uint64 `protobuf:"varint,3,opt,name=expired,proto3" json:"expired,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1398,6 +1400,13 @@ func (x *RedriveRecordsResponse) GetRecords() uint64 {
 func (x *RedriveRecordsResponse) GetDeleted() uint64 {
 	if x != nil {
 		return x.Deleted
+	}
+	return 0
+}
+
+func (x *RedriveRecordsResponse) GetExpired() uint64 {
+	if x != nil {
+		return x.Expired
 	}
 	return 0
 }
@@ -1634,10 +1643,11 @@ const file_quipu_v1_queue_proto_rawDesc = "" +
 	"\x06filter\x18\x01 \x01(\v2\x1c.quipu.v1.FailedRecordFilterR\x06filter\x12\x1f\n" +
 	"\vmax_records\x18\x02 \x01(\x04R\n" +
 	"maxRecords\x12#\n" +
-	"\rvalidate_only\x18\x03 \x01(\bR\fvalidateOnly\"L\n" +
+	"\rvalidate_only\x18\x03 \x01(\bR\fvalidateOnly\"f\n" +
 	"\x16RedriveRecordsResponse\x12\x18\n" +
 	"\arecords\x18\x01 \x01(\x04R\arecords\x12\x18\n" +
-	"\adeleted\x18\x02 \x01(\x04R\adeleted\"\x90\x01\n" +
+	"\adeleted\x18\x02 \x01(\x04R\adeleted\x12\x18\n" +
+	"\aexpired\x18\x03 \x01(\x04R\aexpired\"\x90\x01\n" +
 	"\x12DropRecordsRequest\x124\n" +
 	"\x06filter\x18\x01 \x01(\v2\x1c.quipu.v1.FailedRecordFilterR\x06filter\x12\x1f\n" +
 	"\vmax_records\x18\x02 \x01(\x04R\n" +
@@ -1645,14 +1655,17 @@ const file_quipu_v1_queue_proto_rawDesc = "" +
 	"\rvalidate_only\x18\x03 \x01(\bR\fvalidateOnly\"U\n" +
 	"\x13DropRecordsResponse\x12\x18\n" +
 	"\arecords\x18\x01 \x01(\x04R\arecords\x12$\n" +
-	"\x0elast_failed_ms\x18\x02 \x01(\x03R\flastFailedMs2\xb5\x06\n" +
-	"\fQueueService\x12N\n" +
-	"\aReceive\x12\x18.quipu.v1.ReceiveRequest\x1a\x19.quipu.v1.ReceiveResponse\"\x0e\x9a\xb7\x18\a\"\x05group\x90\x02\x02\x12O\n" +
+	"\x0elast_failed_ms\x18\x02 \x01(\x03R\flastFailedMs2\xfb\x06\n" +
+	"\fQueueService\x12`\n" +
+	"\aReceive\x12\x18.quipu.v1.ReceiveRequest\x1a\x19.quipu.v1.ReceiveResponse\" \x9a\xb7\x18\x19\n" +
+	"\x10topics_of(group)\"\x05group\x90\x02\x02\x12O\n" +
 	"\x03Ack\x12\x14.quipu.v1.AckRequest\x1a\x15.quipu.v1.AckResponse\"\x1b\x9a\xb7\x18\x14\"\x12receipts(receipts)\x90\x02\x02\x12R\n" +
 	"\x04Nack\x12\x15.quipu.v1.NackRequest\x1a\x16.quipu.v1.NackResponse\"\x1b\x9a\xb7\x18\x14\"\x12receipts(receipts)\x90\x02\x02\x12X\n" +
-	"\x06Extend\x12\x17.quipu.v1.ExtendRequest\x1a\x18.quipu.v1.ExtendResponse\"\x1b\x9a\xb7\x18\x14\"\x12receipts(receipts)\x90\x02\x02\x12\x97\x01\n" +
-	"\x04Work\x12\x15.quipu.v1.WorkRequest\x1a\x16.quipu.v1.WorkResponse\"\\\x9a\xb7\x18X\"Vreceive.group receipts(ack.receipts) receipts(nack.receipts) receipts(extend.receipts)(\x010\x01\x12s\n" +
-	"\x11ListFailedRecords\x12\".quipu.v1.ListFailedRecordsRequest\x1a#.quipu.v1.ListFailedRecordsResponse\"\x15\x9a\xb7\x18\x0e\"\ffilter.group\x90\x02\x01\x12g\n" +
+	"\x06Extend\x12\x17.quipu.v1.ExtendRequest\x1a\x18.quipu.v1.ExtendResponse\"\x1b\x9a\xb7\x18\x14\"\x12receipts(receipts)\x90\x02\x02\x12\xb1\x01\n" +
+	"\x04Work\x12\x15.quipu.v1.WorkRequest\x1a\x16.quipu.v1.WorkResponse\"v\x9a\xb7\x18r\n" +
+	"\x18topics_of(receive.group)\"Vreceive.group receipts(ack.receipts) receipts(nack.receipts) receipts(extend.receipts)(\x010\x01\x12\x8c\x01\n" +
+	"\x11ListFailedRecords\x12\".quipu.v1.ListFailedRecordsRequest\x1a#.quipu.v1.ListFailedRecordsResponse\".\x9a\xb7\x18'\n" +
+	"\x17topics_of(filter.group)\"\ffilter.group\x90\x02\x01\x12g\n" +
 	"\x0eRedriveRecords\x12\x1f.quipu.v1.RedriveRecordsRequest\x1a .quipu.v1.RedriveRecordsResponse\"\x12\x9a\xb7\x18\x0e\"\ffilter.group\x12^\n" +
 	"\vDropRecords\x12\x1c.quipu.v1.DropRecordsRequest\x1a\x1d.quipu.v1.DropRecordsResponse\"\x12\x9a\xb7\x18\x0e\"\ffilter.groupB!\n" +
 	"\vio.quipu.v1P\x01Z\x10quipu/v1;quipuv1b\x06proto3"

@@ -523,7 +523,7 @@ const file_quipu_v1_record_proto_rawDesc = "" +
 	"\x0eappend_time_ms\x18\x06 \x01(\x03R\fappendTimeMsB\x06\n" +
 	"\x04_keyB\b\n" +
 	"\x06_valueB\x10\n" +
-	"\x0e_event_time_ms\"\xfa\x01\n" +
+	"\x0e_event_time_ms\"\x80\x02\n" +
 	"\vRecordBatch\x12%\n" +
 	"\x05codec\x18\x01 \x01(\x0e2\x0f.quipu.v1.CodecR\x05codec\x12-\n" +
 	"\arecords\x18\x02 \x03(\v2\x13.quipu.v1.LogRecordR\arecords\x12!\n" +
@@ -532,7 +532,7 @@ const file_quipu_v1_record_proto_rawDesc = "" +
 	"\n" +
 	"compressed\x18\x05 \x01(\fR\n" +
 	"compressed\x12#\n" +
-	"\roffset_deltas\x18\x06 \x03(\rR\foffsetDeltas\"\x8e\x02\n" +
+	"\roffset_deltas\x18\x06 \x03(\rR\foffsetDeltasJ\x04\b\x0f\x10\x10\"\x8e\x02\n" +
 	"\vStoredBatch\x12\x1f\n" +
 	"\vbase_offset\x18\x01 \x01(\x04R\n" +
 	"baseOffset\x12!\n" +

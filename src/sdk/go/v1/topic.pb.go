@@ -2046,10 +2046,11 @@ const file_quipu_v1_topic_proto_rawDesc = "" +
 	"\x12COPY_STATE_RUNNING\x10\x01\x12\x16\n" +
 	"\x12COPY_STATE_STOPPED\x10\x02\x12\x1a\n" +
 	"\x16COPY_STATE_QUARANTINED\x10\x03\x12\x17\n" +
-	"\x13COPY_STATE_DIVERGED\x10\x042\xd7\a\n" +
-	"\fTopicService\x12n\n" +
-	"\vCreateTopic\x12\x1c.quipu.v1.CreateTopicRequest\x1a\x1d.quipu.v1.CreateTopicResponse\"\"\x9a\xb7\x18\x1e\x12\x16topic_settings(config)\x1a\x04name\x12[\n" +
-	"\rDescribeTopic\x12\x1e.quipu.v1.DescribeTopicRequest\x1a\x1f.quipu.v1.DescribeTopicResponse\"\t\x9a\xb7\x18\x020\x01\x90\x02\x01\x12R\n" +
+	"\x13COPY_STATE_DIVERGED\x10\x042\x81\b\n" +
+	"\fTopicService\x12y\n" +
+	"\vCreateTopic\x12\x1c.quipu.v1.CreateTopicRequest\x1a\x1d.quipu.v1.CreateTopicResponse\"-\x9a\xb7\x18)\x12\x16topic_settings(config)\x1a\x0fnew_topic(name)\x12j\n" +
+	"\rDescribeTopic\x12\x1e.quipu.v1.DescribeTopicRequest\x1a\x1f.quipu.v1.DescribeTopicResponse\"\x18\x9a\xb7\x18\x11\n" +
+	"\x0fdescribed(name)\x90\x02\x01\x12R\n" +
 	"\n" +
 	"ListTopics\x12\x1b.quipu.v1.ListTopicsRequest\x1a\x1c.quipu.v1.ListTopicsResponse\"\t\x9a\xb7\x18\x020\x01\x90\x02\x01\x12k\n" +
 	"\n" +
@@ -2060,8 +2061,9 @@ const file_quipu_v1_topic_proto_rawDesc = "" +
 	"\x9a\xb7\x18\x06\x1a\x04name\x12_\n" +
 	"\rDeleteRecords\x12\x1e.quipu.v1.DeleteRecordsRequest\x1a\x1f.quipu.v1.DeleteRecordsResponse\"\r\x9a\xb7\x18\x06\x1a\x04name\x90\x02\x02\x12e\n" +
 	"\x10DeleteAllRecords\x12!.quipu.v1.DeleteAllRecordsRequest\x1a\".quipu.v1.DeleteAllRecordsResponse\"\n" +
-	"\x9a\xb7\x18\x06\x1a\x04name\x12X\n" +
-	"\fDescribeCopy\x12\x1d.quipu.v1.DescribeCopyRequest\x1a\x1e.quipu.v1.DescribeCopyResponse\"\t\x9a\xb7\x18\x020\x01\x90\x02\x01\x12a\n" +
+	"\x9a\xb7\x18\x06\x1a\x04name\x12h\n" +
+	"\fDescribeCopy\x12\x1d.quipu.v1.DescribeCopyRequest\x1a\x1e.quipu.v1.DescribeCopyResponse\"\x19\x9a\xb7\x18\x12\n" +
+	"\x10described(topic)\x90\x02\x01\x12a\n" +
 	"\x10RecoverPartition\x12!.quipu.v1.RecoverPartitionRequest\x1a\".quipu.v1.RecoverPartitionResponse\"\x06\x9a\xb7\x18\x02(\x01B!\n" +
 	"\vio.quipu.v1P\x01Z\x10quipu/v1;quipuv1b\x06proto3"
 

@@ -33,7 +33,7 @@ type WriteRequest struct {
 	// The receipts of records of queues. They do not come again.
 	Acks []*AckRequest `protobuf:"bytes,3,rep,name=acks,proto3" json:"acks,omitempty"`
 	// The name of the client, at most 249 bytes. Optional. With it, a repeated call has no further effect and returns the same
-	// offsets. A new call aborts an earlier one with the same name that still runs.
+	// offsets. A new call aborts an earlier one with the same name that still runs. Each user has its own names.
 	Writer string `protobuf:"bytes,4,opt,name=writer,proto3" json:"writer,omitempty"`
 	// Increases with each call of the writer, for example the id of the last row of an outbox. A call with a lower number fails,
 	// even if the call with the higher number has failed and stored nothing.
@@ -558,9 +558,10 @@ const file_quipu_v1_transaction_proto_rawDesc = "" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\")\n" +
 	"\x17AbortTransactionRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\"\x1a\n" +
-	"\x18AbortTransactionResponse2\xfa\x02\n" +
-	"\x12TransactionService\x12\x97\x01\n" +
-	"\x05Write\x12\x16.quipu.v1.WriteRequest\x1a\x17.quipu.v1.WriteResponse\"]\x9a\xb7\x18Y\x12\rrecords.topic\"%offsets.group receipts(acks.receipts):!records.kafka records.transaction\x12d\n" +
+	"\x18AbortTransactionResponse2\x94\x03\n" +
+	"\x12TransactionService\x12\xb1\x01\n" +
+	"\x05Write\x12\x16.quipu.v1.WriteRequest\x1a\x17.quipu.v1.WriteResponse\"w\x9a\xb7\x18s\n" +
+	"\x18topics_of(offsets.group)\x12\rrecords.topic\"%offsets.group receipts(acks.receipts):!records.kafka records.transaction\x12d\n" +
 	"\x10ListTransactions\x12!.quipu.v1.ListTransactionsRequest\x1a\".quipu.v1.ListTransactionsResponse\"\t\x9a\xb7\x18\x020\x01\x90\x02\x01\x12d\n" +
 	"\x10AbortTransaction\x12!.quipu.v1.AbortTransactionRequest\x1a\".quipu.v1.AbortTransactionResponse\"\t\x9a\xb7\x18\x02(\x01\x90\x02\x02B!\n" +
 	"\vio.quipu.v1P\x01Z\x10quipu/v1;quipuv1b\x06proto3"

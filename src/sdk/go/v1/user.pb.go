@@ -152,8 +152,8 @@ func (x *Token) GetHasScramKeys() bool {
 	return false
 }
 
-// The limits of a user on each node. The value 0 stands for no limit. In a request, a missing field
-// keeps its value.
+// The limits of a user. The value 0 stands for no limit. In a request, a missing field keeps its value. All limits except
+// `partitions` and `groups` apply on each node.
 type Quota struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The bytes per second that the user may write, at least 65,536.
@@ -163,7 +163,13 @@ type Quota struct {
 	// The maximum number of connections.
 	Connections *uint32 `protobuf:"varint,3,opt,name=connections,proto3,oneof" json:"connections,omitempty"`
 	// The maximum number of calls and streams at a time.
-	Calls         *uint32 `protobuf:"varint,4,opt,name=calls,proto3,oneof" json:"calls,omitempty"`
+	Calls *uint32 `protobuf:"varint,4,opt,name=calls,proto3,oneof" json:"calls,omitempty"`
+	// The maximum number of partitions of the topics that the user may manage, whoever creates them.
+	Partitions *uint32 `protobuf:"varint,5,opt,name=partitions,proto3,oneof" json:"partitions,omitempty"`
+	// The maximum number of groups that the user may use, whoever creates them.
+	Groups *uint32 `protobuf:"varint,6,opt,name=groups,proto3,oneof" json:"groups,omitempty"`
+	// The size at which the topics that the user may manage refuse records. Nothing is deleted.
+	StoredBytes   *uint64 `protobuf:"varint,7,opt,name=stored_bytes,json=storedBytes,proto3,oneof" json:"stored_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -222,6 +228,27 @@ func (x *Quota) GetConnections() uint32 {
 func (x *Quota) GetCalls() uint32 {
 	if x != nil && x.Calls != nil {
 		return *x.Calls
+	}
+	return 0
+}
+
+func (x *Quota) GetPartitions() uint32 {
+	if x != nil && x.Partitions != nil {
+		return *x.Partitions
+	}
+	return 0
+}
+
+func (x *Quota) GetGroups() uint32 {
+	if x != nil && x.Groups != nil {
+		return *x.Groups
+	}
+	return 0
+}
+
+func (x *Quota) GetStoredBytes() uint64 {
+	if x != nil && x.StoredBytes != nil {
+		return *x.StoredBytes
 	}
 	return 0
 }
@@ -866,16 +893,24 @@ const file_quipu_v1_user_proto_rawDesc = "" +
 	"created_ms\x18\x02 \x01(\x03R\tcreatedMs\x12\x1d\n" +
 	"\n" +
 	"expires_ms\x18\x03 \x01(\x03R\texpiresMs\x12$\n" +
-	"\x0ehas_scram_keys\x18\x04 \x01(\bR\fhasScramKeys\"\x8a\x02\n" +
+	"\x0ehas_scram_keys\x18\x04 \x01(\bR\fhasScramKeys\"\x9f\x03\n" +
 	"\x05Quota\x128\n" +
 	"\x16write_bytes_per_second\x18\x01 \x01(\x04H\x00R\x13writeBytesPerSecond\x88\x01\x01\x126\n" +
 	"\x15read_bytes_per_second\x18\x02 \x01(\x04H\x01R\x12readBytesPerSecond\x88\x01\x01\x12%\n" +
 	"\vconnections\x18\x03 \x01(\rH\x02R\vconnections\x88\x01\x01\x12\x19\n" +
-	"\x05calls\x18\x04 \x01(\rH\x03R\x05calls\x88\x01\x01B\x19\n" +
+	"\x05calls\x18\x04 \x01(\rH\x03R\x05calls\x88\x01\x01\x12#\n" +
+	"\n" +
+	"partitions\x18\x05 \x01(\rH\x04R\n" +
+	"partitions\x88\x01\x01\x12\x1b\n" +
+	"\x06groups\x18\x06 \x01(\rH\x05R\x06groups\x88\x01\x01\x12&\n" +
+	"\fstored_bytes\x18\a \x01(\x04H\x06R\vstoredBytes\x88\x01\x01B\x19\n" +
 	"\x17_write_bytes_per_secondB\x18\n" +
 	"\x16_read_bytes_per_secondB\x0e\n" +
 	"\f_connectionsB\b\n" +
-	"\x06_calls\"\xb3\x01\n" +
+	"\x06_callsB\r\n" +
+	"\v_partitionsB\t\n" +
+	"\a_groupsB\x0f\n" +
+	"\r_stored_bytes\"\xb3\x01\n" +
 	"\x04User\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12'\n" +
 	"\x06grants\x18\x02 \x03(\v2\x0f.quipu.v1.GrantR\x06grants\x12'\n" +

@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from google.protobuf import descriptor_pb2 as google_dot_protobuf_dot_descriptor__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15quipu/v1/access.proto\x12\x08quipu.v1\x1a google/protobuf/descriptor.proto\"s\n\x06\x41\x63\x63\x65ss\x12\x0c\n\x04read\x18\x01 \x01(\t\x12\r\n\x05write\x18\x02 \x01(\t\x12\x0e\n\x06manage\x18\x03 \x01(\t\x12\r\n\x05group\x18\x04 \x01(\t\x12\r\n\x05\x61\x64min\x18\x05 \x01(\x08\x12\x0b\n\x03\x61ny\x18\x06 \x01(\x08\x12\x11\n\tadmin_for\x18\x07 \x01(\t*\xae\x01\n\nPermission\x12\x1a\n\x16PERMISSION_UNSPECIFIED\x10\x00\x12\x13\n\x0fPERMISSION_READ\x10\x01\x12\x14\n\x10PERMISSION_WRITE\x10\x02\x12\x15\n\x11PERMISSION_MANAGE\x10\x03\x12\x14\n\x10PERMISSION_GROUP\x10\x04\x12\x14\n\x10PERMISSION_ADMIN\x10\x05\x12\x16\n\x12PERMISSION_MONITOR\x10\x06:B\n\x06\x61\x63\x63\x65ss\x12\x1e.google.protobuf.MethodOptions\x18\xf3\x86\x03 \x01(\x0b\x32\x10.quipu.v1.Access:/\n\x06secret\x12\x1d.google.protobuf.FieldOptions\x18\xf4\x86\x03 \x01(\x08\x42!\n\x0bio.quipu.v1P\x01Z\x10quipu/v1;quipuv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15quipu/v1/access.proto\x12\x08quipu.v1\x1a google/protobuf/descriptor.proto\"\x84\x01\n\x06\x41\x63\x63\x65ss\x12\x0c\n\x04read\x18\x01 \x01(\t\x12\r\n\x05write\x18\x02 \x01(\t\x12\x0e\n\x06manage\x18\x03 \x01(\t\x12\r\n\x05group\x18\x04 \x01(\t\x12\r\n\x05\x61\x64min\x18\x05 \x01(\x08\x12\x0b\n\x03\x61ny\x18\x06 \x01(\x08\x12\x11\n\tadmin_for\x18\x07 \x01(\t\x12\x0f\n\x07monitor\x18\x08 \x01(\x08*\xff\x01\n\nPermission\x12\x1a\n\x16PERMISSION_UNSPECIFIED\x10\x00\x12\x13\n\x0fPERMISSION_READ\x10\x01\x12\x14\n\x10PERMISSION_WRITE\x10\x02\x12\x15\n\x11PERMISSION_MANAGE\x10\x03\x12\x14\n\x10PERMISSION_GROUP\x10\x04\x12\x14\n\x10PERMISSION_ADMIN\x10\x05\x12\x16\n\x12PERMISSION_MONITOR\x10\x06\x12\x17\n\x13PERMISSION_DESCRIBE\x10\x07\x12\x15\n\x11PERMISSION_CREATE\x10\x08\x12\x1f\n\x1bPERMISSION_TRANSACTIONAL_ID\x10\t:B\n\x06\x61\x63\x63\x65ss\x12\x1e.google.protobuf.MethodOptions\x18\xf3\x86\x03 \x01(\x0b\x32\x10.quipu.v1.Access:/\n\x06secret\x12\x1d.google.protobuf.FieldOptions\x18\xf4\x86\x03 \x01(\x08\x42!\n\x0bio.quipu.v1P\x01Z\x10quipu/v1;quipuv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -33,8 +33,8 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'quipu.v1.access_pb2', _glob
 if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
   _globals['DESCRIPTOR']._serialized_options = b'\n\013io.quipu.v1P\001Z\020quipu/v1;quipuv1'
-  _globals['_PERMISSION']._serialized_start=187
-  _globals['_PERMISSION']._serialized_end=361
-  _globals['_ACCESS']._serialized_start=69
-  _globals['_ACCESS']._serialized_end=184
+  _globals['_PERMISSION']._serialized_start=205
+  _globals['_PERMISSION']._serialized_end=460
+  _globals['_ACCESS']._serialized_start=70
+  _globals['_ACCESS']._serialized_end=202
 # @@protoc_insertion_point(module_scope)

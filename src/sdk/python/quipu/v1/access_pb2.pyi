@@ -15,6 +15,9 @@ class Permission(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     PERMISSION_GROUP: _ClassVar[Permission]
     PERMISSION_ADMIN: _ClassVar[Permission]
     PERMISSION_MONITOR: _ClassVar[Permission]
+    PERMISSION_DESCRIBE: _ClassVar[Permission]
+    PERMISSION_CREATE: _ClassVar[Permission]
+    PERMISSION_TRANSACTIONAL_ID: _ClassVar[Permission]
 PERMISSION_UNSPECIFIED: Permission
 PERMISSION_READ: Permission
 PERMISSION_WRITE: Permission
@@ -22,13 +25,16 @@ PERMISSION_MANAGE: Permission
 PERMISSION_GROUP: Permission
 PERMISSION_ADMIN: Permission
 PERMISSION_MONITOR: Permission
+PERMISSION_DESCRIBE: Permission
+PERMISSION_CREATE: Permission
+PERMISSION_TRANSACTIONAL_ID: Permission
 ACCESS_FIELD_NUMBER: _ClassVar[int]
 access: _descriptor.FieldDescriptor
 SECRET_FIELD_NUMBER: _ClassVar[int]
 secret: _descriptor.FieldDescriptor
 
 class Access(_message.Message):
-    __slots__ = ("read", "write", "manage", "group", "admin", "any", "admin_for")
+    __slots__ = ("read", "write", "manage", "group", "admin", "any", "admin_for", "monitor")
     READ_FIELD_NUMBER: _ClassVar[int]
     WRITE_FIELD_NUMBER: _ClassVar[int]
     MANAGE_FIELD_NUMBER: _ClassVar[int]
@@ -36,6 +42,7 @@ class Access(_message.Message):
     ADMIN_FIELD_NUMBER: _ClassVar[int]
     ANY_FIELD_NUMBER: _ClassVar[int]
     ADMIN_FOR_FIELD_NUMBER: _ClassVar[int]
+    MONITOR_FIELD_NUMBER: _ClassVar[int]
     read: str
     write: str
     manage: str
@@ -43,4 +50,5 @@ class Access(_message.Message):
     admin: bool
     any: bool
     admin_for: str
-    def __init__(self, read: _Optional[str] = ..., write: _Optional[str] = ..., manage: _Optional[str] = ..., group: _Optional[str] = ..., admin: bool = ..., any: bool = ..., admin_for: _Optional[str] = ...) -> None: ...
+    monitor: bool
+    def __init__(self, read: _Optional[str] = ..., write: _Optional[str] = ..., manage: _Optional[str] = ..., group: _Optional[str] = ..., admin: bool = ..., any: bool = ..., admin_for: _Optional[str] = ..., monitor: bool = ...) -> None: ...

@@ -209,12 +209,14 @@ class RedriveRecordsRequest(_message.Message):
     def __init__(self, filter: _Optional[_Union[FailedRecordFilter, _Mapping]] = ..., max_records: _Optional[int] = ..., validate_only: bool = ...) -> None: ...
 
 class RedriveRecordsResponse(_message.Message):
-    __slots__ = ("records", "deleted")
+    __slots__ = ("records", "deleted", "expired")
     RECORDS_FIELD_NUMBER: _ClassVar[int]
     DELETED_FIELD_NUMBER: _ClassVar[int]
+    EXPIRED_FIELD_NUMBER: _ClassVar[int]
     records: int
     deleted: int
-    def __init__(self, records: _Optional[int] = ..., deleted: _Optional[int] = ...) -> None: ...
+    expired: int
+    def __init__(self, records: _Optional[int] = ..., deleted: _Optional[int] = ..., expired: _Optional[int] = ...) -> None: ...
 
 class DropRecordsRequest(_message.Message):
     __slots__ = ("filter", "max_records", "validate_only")

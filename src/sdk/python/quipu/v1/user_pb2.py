@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from quipu.v1 import access_pb2 as quipu_dot_v1_dot_access__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x13quipu/v1/user.proto\x12\x08quipu.v1\x1a\x15quipu/v1/access.proto\"?\n\x05Grant\x12(\n\npermission\x18\x01 \x01(\x0e\x32\x14.quipu.v1.Permission\x12\x0c\n\x04name\x18\x02 \x01(\t\"S\n\x05Token\x12\n\n\x02id\x18\x01 \x01(\t\x12\x12\n\ncreated_ms\x18\x02 \x01(\x03\x12\x12\n\nexpires_ms\x18\x03 \x01(\x03\x12\x16\n\x0ehas_scram_keys\x18\x04 \x01(\x08\"\xcd\x01\n\x05Quota\x12#\n\x16write_bytes_per_second\x18\x01 \x01(\x04H\x00\x88\x01\x01\x12\"\n\x15read_bytes_per_second\x18\x02 \x01(\x04H\x01\x88\x01\x01\x12\x18\n\x0b\x63onnections\x18\x03 \x01(\rH\x02\x88\x01\x01\x12\x12\n\x05\x63\x61lls\x18\x04 \x01(\rH\x03\x88\x01\x01\x42\x19\n\x17_write_bytes_per_secondB\x18\n\x16_read_bytes_per_secondB\x0e\n\x0c_connectionsB\x08\n\x06_calls\"\x8a\x01\n\x04User\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x1f\n\x06grants\x18\x02 \x03(\x0b\x32\x0f.quipu.v1.Grant\x12\x1f\n\x06tokens\x18\x03 \x03(\x0b\x32\x0f.quipu.v1.Token\x12\x12\n\nidentities\x18\x04 \x03(\t\x12\x1e\n\x05quota\x18\x05 \x01(\x0b\x32\x0f.quipu.v1.Quota\"Z\n\x08NewToken\x12\x0e\n\x06sha256\x18\x01 \x01(\x0c\x12\x12\n\nexpires_ms\x18\x02 \x01(\x03\x12\x14\n\x0cscram_sha256\x18\x03 \x01(\x0c\x12\x14\n\x0cscram_sha512\x18\x04 \x01(\x0c\"\x9a\x01\n\x11\x43reateUserRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x1f\n\x06grants\x18\x02 \x03(\x0b\x32\x0f.quipu.v1.Grant\x12\"\n\x06tokens\x18\x03 \x03(\x0b\x32\x12.quipu.v1.NewToken\x12\x12\n\nidentities\x18\x04 \x03(\t\x12\x1e\n\x05quota\x18\x05 \x01(\x0b\x32\x0f.quipu.v1.Quota\"2\n\x12\x43reateUserResponse\x12\x1c\n\x04user\x18\x01 \x01(\x0b\x32\x0e.quipu.v1.User\"&\n\x10ListUsersRequest\x12\x12\n\npage_token\x18\x01 \x01(\t\"K\n\x11ListUsersResponse\x12\x1d\n\x05users\x18\x01 \x03(\x0b\x32\x0e.quipu.v1.User\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"\xf3\x01\n\x10\x41lterUserRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x1e\n\x05grant\x18\x02 \x03(\x0b\x32\x0f.quipu.v1.Grant\x12\x1f\n\x06revoke\x18\x03 \x03(\x0b\x32\x0f.quipu.v1.Grant\x12&\n\nadd_tokens\x18\x04 \x03(\x0b\x32\x12.quipu.v1.NewToken\x12\x15\n\rrevoke_tokens\x18\x05 \x03(\t\x12\x16\n\x0e\x61\x64\x64_identities\x18\x06 \x03(\t\x12\x19\n\x11revoke_identities\x18\x07 \x03(\t\x12\x1e\n\x05quota\x18\x08 \x01(\x0b\x32\x0f.quipu.v1.Quota\"1\n\x11\x41lterUserResponse\x12\x1c\n\x04user\x18\x01 \x01(\x0b\x32\x0e.quipu.v1.User\"!\n\x11\x44\x65leteUserRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\"\x14\n\x12\x44\x65leteUserResponse2\xd1\x02\n\x0bUserService\x12O\n\nCreateUser\x12\x1b.quipu.v1.CreateUserRequest\x1a\x1c.quipu.v1.CreateUserResponse\"\x06\x9a\xb7\x18\x02(\x01\x12O\n\tListUsers\x12\x1a.quipu.v1.ListUsersRequest\x1a\x1b.quipu.v1.ListUsersResponse\"\t\x90\x02\x01\x9a\xb7\x18\x02\x30\x01\x12O\n\tAlterUser\x12\x1a.quipu.v1.AlterUserRequest\x1a\x1b.quipu.v1.AlterUserResponse\"\t\x90\x02\x02\x9a\xb7\x18\x02(\x01\x12O\n\nDeleteUser\x12\x1b.quipu.v1.DeleteUserRequest\x1a\x1c.quipu.v1.DeleteUserResponse\"\x06\x9a\xb7\x18\x02(\x01\x42!\n\x0bio.quipu.v1P\x01Z\x10quipu/v1;quipuv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x13quipu/v1/user.proto\x12\x08quipu.v1\x1a\x15quipu/v1/access.proto\"?\n\x05Grant\x12(\n\npermission\x18\x01 \x01(\x0e\x32\x14.quipu.v1.Permission\x12\x0c\n\x04name\x18\x02 \x01(\t\"S\n\x05Token\x12\n\n\x02id\x18\x01 \x01(\t\x12\x12\n\ncreated_ms\x18\x02 \x01(\x03\x12\x12\n\nexpires_ms\x18\x03 \x01(\x03\x12\x16\n\x0ehas_scram_keys\x18\x04 \x01(\x08\"\xc1\x02\n\x05Quota\x12#\n\x16write_bytes_per_second\x18\x01 \x01(\x04H\x00\x88\x01\x01\x12\"\n\x15read_bytes_per_second\x18\x02 \x01(\x04H\x01\x88\x01\x01\x12\x18\n\x0b\x63onnections\x18\x03 \x01(\rH\x02\x88\x01\x01\x12\x12\n\x05\x63\x61lls\x18\x04 \x01(\rH\x03\x88\x01\x01\x12\x17\n\npartitions\x18\x05 \x01(\rH\x04\x88\x01\x01\x12\x13\n\x06groups\x18\x06 \x01(\rH\x05\x88\x01\x01\x12\x19\n\x0cstored_bytes\x18\x07 \x01(\x04H\x06\x88\x01\x01\x42\x19\n\x17_write_bytes_per_secondB\x18\n\x16_read_bytes_per_secondB\x0e\n\x0c_connectionsB\x08\n\x06_callsB\r\n\x0b_partitionsB\t\n\x07_groupsB\x0f\n\r_stored_bytes\"\x8a\x01\n\x04User\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x1f\n\x06grants\x18\x02 \x03(\x0b\x32\x0f.quipu.v1.Grant\x12\x1f\n\x06tokens\x18\x03 \x03(\x0b\x32\x0f.quipu.v1.Token\x12\x12\n\nidentities\x18\x04 \x03(\t\x12\x1e\n\x05quota\x18\x05 \x01(\x0b\x32\x0f.quipu.v1.Quota\"Z\n\x08NewToken\x12\x0e\n\x06sha256\x18\x01 \x01(\x0c\x12\x12\n\nexpires_ms\x18\x02 \x01(\x03\x12\x14\n\x0cscram_sha256\x18\x03 \x01(\x0c\x12\x14\n\x0cscram_sha512\x18\x04 \x01(\x0c\"\x9a\x01\n\x11\x43reateUserRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x1f\n\x06grants\x18\x02 \x03(\x0b\x32\x0f.quipu.v1.Grant\x12\"\n\x06tokens\x18\x03 \x03(\x0b\x32\x12.quipu.v1.NewToken\x12\x12\n\nidentities\x18\x04 \x03(\t\x12\x1e\n\x05quota\x18\x05 \x01(\x0b\x32\x0f.quipu.v1.Quota\"2\n\x12\x43reateUserResponse\x12\x1c\n\x04user\x18\x01 \x01(\x0b\x32\x0e.quipu.v1.User\"&\n\x10ListUsersRequest\x12\x12\n\npage_token\x18\x01 \x01(\t\"K\n\x11ListUsersResponse\x12\x1d\n\x05users\x18\x01 \x03(\x0b\x32\x0e.quipu.v1.User\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"\xf3\x01\n\x10\x41lterUserRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x1e\n\x05grant\x18\x02 \x03(\x0b\x32\x0f.quipu.v1.Grant\x12\x1f\n\x06revoke\x18\x03 \x03(\x0b\x32\x0f.quipu.v1.Grant\x12&\n\nadd_tokens\x18\x04 \x03(\x0b\x32\x12.quipu.v1.NewToken\x12\x15\n\rrevoke_tokens\x18\x05 \x03(\t\x12\x16\n\x0e\x61\x64\x64_identities\x18\x06 \x03(\t\x12\x19\n\x11revoke_identities\x18\x07 \x03(\t\x12\x1e\n\x05quota\x18\x08 \x01(\x0b\x32\x0f.quipu.v1.Quota\"1\n\x11\x41lterUserResponse\x12\x1c\n\x04user\x18\x01 \x01(\x0b\x32\x0e.quipu.v1.User\"!\n\x11\x44\x65leteUserRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\"\x14\n\x12\x44\x65leteUserResponse2\xd1\x02\n\x0bUserService\x12O\n\nCreateUser\x12\x1b.quipu.v1.CreateUserRequest\x1a\x1c.quipu.v1.CreateUserResponse\"\x06\x9a\xb7\x18\x02(\x01\x12O\n\tListUsers\x12\x1a.quipu.v1.ListUsersRequest\x1a\x1b.quipu.v1.ListUsersResponse\"\t\x90\x02\x01\x9a\xb7\x18\x02\x30\x01\x12O\n\tAlterUser\x12\x1a.quipu.v1.AlterUserRequest\x1a\x1b.quipu.v1.AlterUserResponse\"\t\x90\x02\x02\x9a\xb7\x18\x02(\x01\x12O\n\nDeleteUser\x12\x1b.quipu.v1.DeleteUserRequest\x1a\x1c.quipu.v1.DeleteUserResponse\"\x06\x9a\xb7\x18\x02(\x01\x42!\n\x0bio.quipu.v1P\x01Z\x10quipu/v1;quipuv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -46,27 +46,27 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_TOKEN']._serialized_start=121
   _globals['_TOKEN']._serialized_end=204
   _globals['_QUOTA']._serialized_start=207
-  _globals['_QUOTA']._serialized_end=412
-  _globals['_USER']._serialized_start=415
-  _globals['_USER']._serialized_end=553
-  _globals['_NEWTOKEN']._serialized_start=555
-  _globals['_NEWTOKEN']._serialized_end=645
-  _globals['_CREATEUSERREQUEST']._serialized_start=648
-  _globals['_CREATEUSERREQUEST']._serialized_end=802
-  _globals['_CREATEUSERRESPONSE']._serialized_start=804
-  _globals['_CREATEUSERRESPONSE']._serialized_end=854
-  _globals['_LISTUSERSREQUEST']._serialized_start=856
-  _globals['_LISTUSERSREQUEST']._serialized_end=894
-  _globals['_LISTUSERSRESPONSE']._serialized_start=896
-  _globals['_LISTUSERSRESPONSE']._serialized_end=971
-  _globals['_ALTERUSERREQUEST']._serialized_start=974
-  _globals['_ALTERUSERREQUEST']._serialized_end=1217
-  _globals['_ALTERUSERRESPONSE']._serialized_start=1219
-  _globals['_ALTERUSERRESPONSE']._serialized_end=1268
-  _globals['_DELETEUSERREQUEST']._serialized_start=1270
-  _globals['_DELETEUSERREQUEST']._serialized_end=1303
-  _globals['_DELETEUSERRESPONSE']._serialized_start=1305
-  _globals['_DELETEUSERRESPONSE']._serialized_end=1325
-  _globals['_USERSERVICE']._serialized_start=1328
-  _globals['_USERSERVICE']._serialized_end=1665
+  _globals['_QUOTA']._serialized_end=528
+  _globals['_USER']._serialized_start=531
+  _globals['_USER']._serialized_end=669
+  _globals['_NEWTOKEN']._serialized_start=671
+  _globals['_NEWTOKEN']._serialized_end=761
+  _globals['_CREATEUSERREQUEST']._serialized_start=764
+  _globals['_CREATEUSERREQUEST']._serialized_end=918
+  _globals['_CREATEUSERRESPONSE']._serialized_start=920
+  _globals['_CREATEUSERRESPONSE']._serialized_end=970
+  _globals['_LISTUSERSREQUEST']._serialized_start=972
+  _globals['_LISTUSERSREQUEST']._serialized_end=1010
+  _globals['_LISTUSERSRESPONSE']._serialized_start=1012
+  _globals['_LISTUSERSRESPONSE']._serialized_end=1087
+  _globals['_ALTERUSERREQUEST']._serialized_start=1090
+  _globals['_ALTERUSERREQUEST']._serialized_end=1333
+  _globals['_ALTERUSERRESPONSE']._serialized_start=1335
+  _globals['_ALTERUSERRESPONSE']._serialized_end=1384
+  _globals['_DELETEUSERREQUEST']._serialized_start=1386
+  _globals['_DELETEUSERREQUEST']._serialized_end=1419
+  _globals['_DELETEUSERRESPONSE']._serialized_start=1421
+  _globals['_DELETEUSERRESPONSE']._serialized_end=1441
+  _globals['_USERSERVICE']._serialized_start=1444
+  _globals['_USERSERVICE']._serialized_end=1781
 # @@protoc_insertion_point(module_scope)

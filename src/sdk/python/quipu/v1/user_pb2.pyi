@@ -27,16 +27,22 @@ class Token(_message.Message):
     def __init__(self, id: _Optional[str] = ..., created_ms: _Optional[int] = ..., expires_ms: _Optional[int] = ..., has_scram_keys: bool = ...) -> None: ...
 
 class Quota(_message.Message):
-    __slots__ = ("write_bytes_per_second", "read_bytes_per_second", "connections", "calls")
+    __slots__ = ("write_bytes_per_second", "read_bytes_per_second", "connections", "calls", "partitions", "groups", "stored_bytes")
     WRITE_BYTES_PER_SECOND_FIELD_NUMBER: _ClassVar[int]
     READ_BYTES_PER_SECOND_FIELD_NUMBER: _ClassVar[int]
     CONNECTIONS_FIELD_NUMBER: _ClassVar[int]
     CALLS_FIELD_NUMBER: _ClassVar[int]
+    PARTITIONS_FIELD_NUMBER: _ClassVar[int]
+    GROUPS_FIELD_NUMBER: _ClassVar[int]
+    STORED_BYTES_FIELD_NUMBER: _ClassVar[int]
     write_bytes_per_second: int
     read_bytes_per_second: int
     connections: int
     calls: int
-    def __init__(self, write_bytes_per_second: _Optional[int] = ..., read_bytes_per_second: _Optional[int] = ..., connections: _Optional[int] = ..., calls: _Optional[int] = ...) -> None: ...
+    partitions: int
+    groups: int
+    stored_bytes: int
+    def __init__(self, write_bytes_per_second: _Optional[int] = ..., read_bytes_per_second: _Optional[int] = ..., connections: _Optional[int] = ..., calls: _Optional[int] = ..., partitions: _Optional[int] = ..., groups: _Optional[int] = ..., stored_bytes: _Optional[int] = ...) -> None: ...
 
 class User(_message.Message):
     __slots__ = ("name", "grants", "tokens", "identities", "quota")
