@@ -237,7 +237,7 @@ fn print_change(
     }
     if expired > 0 {
         text += &format!(
-            "; {} expired and not redriven: raise the time to live with `quipu group alter {} --ttl`, or use `quipu dlq drop`",
+            "; {} expired and not redriven: use `quipu dlq drop`; or, unless the records have their own time to live, raise it with `quipu group alter {} --ttl`",
             count(expired, "record"),
             filter.group
         );

@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use quipu_client::Record;
-use quipu_protocol::batch::{HeaderLine, HexOrText, RecordLine};
+use quipu_protocol::batch::{HeaderLine, HexOrText, RecordLine, split_schema_id};
 use quipu_protocol::types::text::time;
 use serde::{Deserialize, Deserializer};
 
@@ -13,6 +13,7 @@ use serde::{Deserialize, Deserializer};
 pub(super) fn line(record: &Record) -> RecordLine<'_> {
     let headers =
         record.headers.iter().map(|h| HeaderLine { name: &h.name, value: HexOrText(&h.value) });
+    let value = record.value.as_deref().map(split_schema_id);
     RecordLine {
         topic: &record.topic,
         partition: record.partition,
@@ -20,7 +21,8 @@ pub(super) fn line(record: &Record) -> RecordLine<'_> {
         append_time: time(record.append_time_ms).into(),
         event_time_ms: record.event_time_ms,
         key: record.key.as_deref().map(HexOrText),
-        value: record.value.as_deref().map(HexOrText),
+        value: value.map(|(_, value)| HexOrText(value)),
+        schema_id: value.and_then(|(id, _)| id),
         headers: headers.collect(),
     }
 }

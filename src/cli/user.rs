@@ -95,9 +95,18 @@ struct Permissions {
     /// Create, change and delete these topics
     #[arg(long, value_name = "TOPIC", value_delimiter = ',')]
     manage: Vec<String>,
-    /// Use these consumer groups and queues, and read their topics through them
+    /// Use these consumer groups and queues; their topics need --read
     #[arg(long, value_name = "GROUP", value_delimiter = ',')]
     group: Vec<String>,
+    /// Only describe these topics and groups
+    #[arg(long, value_name = "NAME", value_delimiter = ',', hide_short_help = true)]
+    describe: Vec<String>,
+    /// Only create these topics
+    #[arg(long, value_name = "TOPIC", value_delimiter = ',', hide_short_help = true)]
+    create: Vec<String>,
+    /// Use these transactional ids of Kafka; --write includes the ids with the names of its topics
+    #[arg(long, value_name = "ID", value_delimiter = ',', hide_short_help = true)]
+    transactional_id: Vec<String>,
     /// See all topics, groups, users and links in lists and metrics, but no records
     #[arg(long)]
     monitor: bool,
@@ -191,6 +200,9 @@ impl Permissions {
             (Permission::Write, &self.write),
             (Permission::Manage, &self.manage),
             (Permission::Group, &self.group),
+            (Permission::Describe, &self.describe),
+            (Permission::Create, &self.create),
+            (Permission::TransactionalId, &self.transactional_id),
         ];
         let grant = |permission: Permission, name: &str| Grant {
             permission: permission.into(),
@@ -275,7 +287,7 @@ async fn check_grants(client: &Client, name: &str, grants: &[Grant]) -> anyhow::
 
 /// Returns the name of the option that grants a permission.
 fn permission_name(permission: Permission) -> String {
-    permission.as_str_name().trim_start_matches("PERMISSION_").to_lowercase()
+    permission.as_str_name().trim_start_matches("PERMISSION_").to_lowercase().replace('_', "-")
 }
 
 pub(super) async fn run(args: &Args, client: &Client, output: &mut Output) -> anyhow::Result<()> {

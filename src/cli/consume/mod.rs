@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use indicatif::ProgressBar;
 use quipu_client::{Client, Consumer, ConsumerConfig, Event, Gap, OffsetSpec, Record};
+use quipu_protocol::batch::split_schema_id;
 
 use self::template::Template;
 use super::connection::{self, add_hint, usage_error, with_topic_hint};
@@ -130,7 +131,8 @@ Examples:
 
 JSON: {topic, partition, offset, append_time, event_time_ms, key, value,
 headers: [{name, value}]}. Keys and values are null, text, or {hex} if they are
-not UTF-8.";
+not UTF-8. JSON behind the id of a schema is printed without that id, which
+is in the field schema_id.";
 
 /// Time between two checks for the end of the partitions.
 const END_CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -377,7 +379,7 @@ impl Printer {
     fn print(&self, record: &Record, output: &mut Output) -> anyhow::Result<()> {
         match self {
             Self::Raw => {
-                output.bytes(record.value.as_deref().unwrap_or_default())?;
+                output.bytes(split_schema_id(record.value.as_deref().unwrap_or_default()).1)?;
                 output.bytes(b"\n")
             }
             Self::Json => output.json_line(&line(record)),

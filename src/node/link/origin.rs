@@ -53,11 +53,12 @@ pub(crate) async fn describe(
     }
     let complete = context.refresh().await;
     let state = context.latest_state().await?;
-    if request.page_token.is_empty() && !request.cluster_id.is_empty() {
-        if let Err(error) = note_cluster(context, &state, &request).await {
-            // The next request repeats it. A lasting cause is a metadata without a leader, which `quipu doctor` reports.
-            tracing::debug!(cluster = request.cluster_id, %error, "cannot remember another cluster");
-        }
+    if request.page_token.is_empty()
+        && !request.cluster_id.is_empty()
+        && let Err(error) = note_cluster(context, &state, &request).await
+    {
+        // The next request repeats it. A lasting cause is a metadata without a leader, which `quipu doctor` reports.
+        tracing::debug!(cluster = request.cluster_id, %error, "cannot remember another cluster");
     }
     let cluster_id = context.node().cluster().0.to_string();
     let mut response = api::DescribeOriginResponse { cluster_id, complete, ..Default::default() };

@@ -33,10 +33,21 @@ pub(super) fn encode(kind: &MessageDescriptor, json: &[u8]) -> Result<Vec<u8>, s
     let mut out = Vec::new();
     if !json.trim_ascii().is_empty() {
         let mut source = serde_json::Deserializer::from_slice(json);
-        source.deserialize_map(Fields { kind, out: &mut out })?;
+        source.deserialize_map(Fields { kind, out: &mut out }).map_err(without_text)?;
         source.end()?;
     }
     Ok(out)
+}
+
+/// Removes a text of the request from an error about its type, because the text can be a secret.
+fn without_text(error: serde_json::Error) -> serde_json::Error {
+    let message = error.to_string();
+    match message.split_once("invalid type: string \"").zip(message.rsplit_once("\", expected ")) {
+        Some(((before, _), (_, expected))) => {
+            serde::de::Error::custom(format!("{before}invalid type: string, expected {expected}"))
+        }
+        None => error,
+    }
 }
 
 /// Decodes base64, also in the form for addresses.

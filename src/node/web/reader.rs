@@ -9,7 +9,9 @@ use bytes::Bytes;
 use http::request::Parts;
 use memchr::memmem::Finder;
 use prost::encoding::message;
-use quipu_protocol::batch::{HeaderLine, HexOrText, RecordLine, Scratch, verify_stored};
+use quipu_protocol::batch::{
+    HeaderLine, HexOrText, RecordLine, Scratch, split_schema_id, verify_stored,
+};
 use quipu_protocol::filter::Filter;
 use quipu_protocol::proto::Method;
 use quipu_protocol::proto::error::{message_of, reason_of};
@@ -323,6 +325,7 @@ impl Reader {
             name: &header.name,
             value: HexOrText(header.value.as_deref().unwrap_or_default()),
         });
+        let value = record.value.as_deref().map(split_schema_id);
         let line = RecordLine {
             topic: &self.topic,
             partition,
@@ -330,7 +333,8 @@ impl Reader {
             append_time: time(record.append_time_ms).into(),
             event_time_ms: record.event_time_ms,
             key: record.key.as_deref().map(HexOrText),
-            value: record.value.as_deref().map(HexOrText),
+            value: value.map(|(_, value)| HexOrText(value)),
+            schema_id: value.and_then(|(id, _)| id),
             headers: headers.collect(),
         };
         let text = self.selection.format.record(&line);

@@ -15,8 +15,11 @@
 //!
 //! Both formats have the same records, but a Kafka record always has a time. A record without one gets the time at
 //! which it was appended.
+//!
+//! Quipu stores batches with LZ4 or Zstandard, but a Kafka consumer often has only the codec that its producers use. So a
+//! compressed batch begins with a field for the producer's codec, and [`to_kafka`] compresses with that codec again.
 
-use std::io::Read;
+use std::io::{Read, Write as _};
 use std::ops::Range;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
@@ -37,6 +40,16 @@ const PRODUCER_AT: usize = 43;
 pub const HEADER_BYTES: usize = 61;
 
 const CODEC_MASK: u16 = 0x07;
+/// Kafka's numbers of the codecs.
+pub const GZIP: u16 = 1;
+pub const SNAPPY: u16 = 2;
+pub const LZ4: u16 = 3;
+pub const ZSTD: u16 = 4;
+/// A consumer waits for this compression, and the higher levels take twice the time for a few percent.
+const GZIP_LEVEL: u32 = 4;
+/// The key of field 15 of `RecordBatch`, whose value is one of these numbers.
+const PRODUCER_CODEC_KEY: u8 = 15 << 3;
+const LOG_APPEND_TIME: u16 = 0x08;
 const TRANSACTIONAL: u16 = 0x10;
 const CONTROL: u16 = 0x20;
 /// The time of a record without one.
@@ -88,6 +101,37 @@ pub struct Place {
     pub append_time_ms: i64,
 }
 
+/// The source of the times of records: Kafka's `message.timestamp.type`.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Times {
+    /// `CreateTime`.
+    #[default]
+    OfProducer,
+    /// `LogAppendTime`.
+    OfLog,
+}
+
+/// The form in which a consumer gets a batch.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Format {
+    /// Kafka's number of a codec, or 0 for no compression.
+    pub codec: u16,
+    pub times: Times,
+}
+
+/// Returns Kafka's number of the codec with which a Kafka producer has sent a stored batch, and 0 for all other batches.
+pub fn producer_codec(stored: &[u8]) -> u16 {
+    match stored {
+        [PRODUCER_CODEC_KEY, codec @ 1..=4, ..] => (*codec).into(),
+        _ => 0,
+    }
+}
+
+/// Returns true if a Kafka batch that is not checked yet claims to be compressed.
+pub fn is_compressed(bytes: &[u8]) -> bool {
+    bytes.get(CHECKED_FROM + 1).is_some_and(|attributes| attributes & CODEC_MASK as u8 != 0)
+}
+
 /// Returns the producer of a Kafka batch that is not checked yet, if it numbers its records.
 pub fn producer_of(bytes: &[u8]) -> Option<KafkaProducer> {
     let mut input = Input(bytes.get(PRODUCER_AT..)?);
@@ -100,9 +144,7 @@ pub fn producer_of(bytes: &[u8]) -> Option<KafkaProducer> {
 /// Returns the size of the records of a Kafka batch without compression, in bytes. It is an estimate, because not all
 /// clients write the size.
 pub fn plain_bytes(bytes: &[u8]) -> usize {
-    let attributes = bytes.get(CHECKED_FROM + 1);
-    let is_compressed = attributes.is_some_and(|attributes| attributes & CODEC_MASK as u8 != 0);
-    if is_compressed { bytes.len().saturating_mul(USUAL_GROWTH) } else { bytes.len() }
+    if is_compressed(bytes) { bytes.len().saturating_mul(USUAL_GROWTH) } else { bytes.len() }
 }
 
 /// Checks and converts the batch of a Kafka producer. `scratch` receives the decompressed result.
@@ -112,6 +154,7 @@ pub fn plain_bytes(bytes: &[u8]) -> usize {
 pub fn from_kafka(
     bytes: &[u8],
     limits: &Limits,
+    times: Times,
     scratch: &mut Scratch,
 ) -> Result<KafkaBatch, Error> {
     let header = Header::read(bytes)?;
@@ -129,7 +172,10 @@ pub fn from_kafka(
         let len = input.length()?.ok_or(invalid("a record has no length"))?;
         let mut record = Input(input.take(len)?);
         let place = (ordinal, header.base_time);
-        let read = read_record(&mut record, place, limits.headers_max, &mut headers)?;
+        let mut read = read_record(&mut record, place, limits.headers_max, &mut headers)?;
+        if times == Times::OfLog {
+            read.event_time_ms = None;
+        }
         has_all_keys &= read.key.is_some();
         builder.append_with(&read, headers.iter().copied())?;
         if !record.0.is_empty() {
@@ -139,7 +185,10 @@ pub fn from_kafka(
     if !input.0.is_empty() {
         return Err(invalid("bytes follow the last record"));
     }
-    let batch = builder.build(stored_codec(codec))?;
+    let mut batch = builder.build(stored_codec(codec))?;
+    if decompressed_bytes(&batch).is_some() {
+        batch = [&[PRODUCER_CODEC_KEY, codec as u8], &batch[..]].concat().into();
+    }
     let (summary, crc) = match decompressed_bytes(&batch) {
         // The builder has checked each record.
         None => (Summary::plain(header.record_count, batch.len() as u32), payload_crc(&batch)),
@@ -183,19 +232,20 @@ pub fn have_same_records(first: &[u8], second: &[u8]) -> bool {
 fn stored_codec(codec: u16) -> Codec {
     match codec {
         0 => Codec::None,
-        1 | 4 if cfg!(feature = "zstd") => Codec::Zstd,
+        GZIP | ZSTD if cfg!(feature = "zstd") => Codec::Zstd,
         _ => Codec::Lz4,
     }
 }
 
-/// Appends the records from the offset `start` on to `to`, as one Kafka batch of about `bytes_max` bytes,
-/// but with at least one record. Returns the offset after the last one.
+/// Appends the records from the offset `start` on to `to`, as one Kafka batch of about `bytes_max` bytes before
+/// compression, but with at least one record. Returns the offset after the last one.
 ///
 /// # Panics
 /// If the batch ends before `start`.
 pub fn to_kafka(
     batch: &Verified<'_>,
     place: Place,
+    format: Format,
     start: u64,
     bytes_max: usize,
     to: &mut BytesMut,
@@ -208,12 +258,19 @@ pub fn to_kafka(
     let mut base_time = 0;
     let mut highest_time = 0;
     let mut count = 0;
+    let mut attributes = 0;
     to.put_bytes(0, HEADER_BYTES);
     for record in batch.records().skip_to(start.saturating_sub(place.base_offset)) {
         let end = to.len();
+        let has_append_time = format.times == Times::OfLog && record.event_time_ms.is_none();
+        let time_attribute = if has_append_time { LOG_APPEND_TIME } else { 0 };
         if count == 0 {
             base_delta = record.offset_delta;
             base_time = time(&record);
+            attributes = time_attribute;
+        } else if attributes != time_attribute {
+            // All records of a batch have the same kind of time.
+            break;
         }
         let offset_delta = record.offset_delta - base_delta;
         put_record(to, &record, time(&record) - base_time, offset_delta.into());
@@ -226,6 +283,11 @@ pub fn to_kafka(
         count += 1;
     }
     assert!(count > 0, "a batch at offset {} ends before offset {start}", place.base_offset);
+    if let Some(compressed) = compress_records(format.codec, &to[begin + HEADER_BYTES..]) {
+        to.truncate(begin + HEADER_BYTES);
+        to.put_slice(&compressed);
+        attributes |= format.codec;
+    }
     let base_offset = place.base_offset + u64::from(base_delta);
     let mut header = Vec::with_capacity(HEADER_BYTES);
     header.put_u64(base_offset);
@@ -233,7 +295,7 @@ pub fn to_kafka(
     header.put_i32(i32::try_from(place.leader_epoch).unwrap_or(i32::MAX));
     header.put_u8(FORMAT);
     header.put_u32(0);
-    header.put_u16(0);
+    header.put_u16(attributes);
     header.put_u32(last_delta);
     header.put_i64(base_time);
     header.put_i64(highest_time);
@@ -247,7 +309,51 @@ pub fn to_kafka(
     base_offset + u64::from(last_delta) + 1
 }
 
-/// Appends a batch that covers offsets without records. Otherwise, clients would ask for them again and again. It is the end of
+/// Compresses the records of a batch. Returns `None` without a codec, or if the records do not become smaller.
+fn compress_records(codec: u16, plain: &[u8]) -> Option<Vec<u8>> {
+    // Compression into memory cannot fail. If it did, the consumer would get the plain records.
+    let compressed = match codec {
+        GZIP => {
+            let mut encoder =
+                flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::new(GZIP_LEVEL));
+            encoder.write_all(plain).ok()?;
+            encoder.finish().ok()?
+        }
+        SNAPPY => snap::raw::Encoder::new().compress_vec(plain).ok()?,
+        LZ4 => lz4::compress(plain).ok()?,
+        #[cfg(feature = "zstd")]
+        ZSTD => {
+            // A new context takes longer than the compression of a small batch.
+            thread_local!(static COMPRESSOR: std::cell::RefCell<zstd::bulk::Compressor<'static>> = Default::default());
+            COMPRESSOR.with_borrow_mut(|compressor| compressor.compress(plain)).ok()?
+        }
+        _ => return None,
+    };
+    (compressed.len() < plain.len()).then_some(compressed)
+}
+
+/// Appends a batch without records, as Kafka's compaction leaves it. Clients continue after its offsets.
+pub fn put_empty(offsets: Range<u64>, to: &mut BytesMut) {
+    let begin = to.len();
+    to.put_u64(offsets.start);
+    to.put_u32((HEADER_BYTES - LENGTH_END) as u32);
+    // No leader epoch.
+    to.put_i32(-1);
+    to.put_u8(FORMAT);
+    to.put_u32(0);
+    to.put_u16(0);
+    to.put_i32(i32::try_from(offsets.end - offsets.start - 1).unwrap_or(i32::MAX));
+    to.put_i64(NO_TIME);
+    to.put_i64(NO_TIME);
+    to.put_i64(NO_PRODUCER);
+    to.put_i16(-1);
+    to.put_i32(-1);
+    to.put_i32(0);
+    let crc = crc32c::crc32c(&to[begin + CHECKED_FROM..]);
+    to[begin + CHECKED_FROM - 4..begin + CHECKED_FROM].copy_from_slice(&crc.to_be_bytes());
+}
+
+/// Appends a batch that covers the offsets of an aborted transaction. Otherwise, clients would ask for them again and again. It is the end of
 /// a transaction, which clients do not show.
 pub fn put_gap(offsets: Range<u64>, to: &mut BytesMut) {
     let begin = to.len();
@@ -490,13 +596,13 @@ impl<'a> Input<'a> {
 /// Decompresses the records of a batch. The memory grows with the output, up to `bytes_max`.
 fn decompress(codec: u16, compressed: &[u8], bytes_max: usize) -> Result<Vec<u8>, Error> {
     match codec {
-        1 => read_up_to(bytes_max, compressed, flate2::read::GzDecoder::new(compressed)),
-        2 => decompress_snappy(compressed, bytes_max),
-        3 => decompress_into_buffer(compressed, bytes_max, |plain| {
+        GZIP => read_up_to(bytes_max, compressed, flate2::read::GzDecoder::new(compressed)),
+        SNAPPY => decompress_snappy(compressed, bytes_max),
+        LZ4 => decompress_into_buffer(compressed, bytes_max, |plain| {
             lz4::decompress(compressed, plain)
         }),
         #[cfg(feature = "zstd")]
-        4 => {
+        ZSTD => {
             let mut context = zstd::zstd_safe::DCtx::default();
             decompress_into_buffer(compressed, bytes_max, |plain| {
                 compress::fill(&mut context, compressed, plain)

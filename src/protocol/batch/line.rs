@@ -21,8 +21,11 @@ pub struct RecordLine<'a> {
     pub event_time_ms: Option<i64>,
     /// The key.
     pub key: Option<HexOrText<'a>>,
-    /// The value.
+    /// The value, without `schema_id`.
     pub value: Option<HexOrText<'a>>,
+    /// The id of a schema, if the value is JSON behind such an id.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub schema_id: Option<u32>,
     /// The headers, in the producer's order.
     pub headers: Vec<HeaderLine<'a>>,
 }

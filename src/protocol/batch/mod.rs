@@ -28,6 +28,8 @@ pub mod key;
 mod line;
 mod lz4;
 mod records;
+#[cfg(feature = "server")]
+mod schema;
 mod skim;
 mod split;
 #[cfg(test)]
@@ -40,6 +42,8 @@ pub use compress::Scratch;
 pub use error::{Error, Fault, Measure};
 pub use line::{HeaderLine, HexOrText, RecordLine};
 pub use records::{Headers, RecordView, Records};
+#[cfg(feature = "server")]
+pub use schema::split_schema_id;
 pub use skim::{
     Summary, Verified, decompressed_bytes, payload_crc, plain_bytes, skim, verify, verify_stored,
 };
@@ -82,7 +86,7 @@ impl Limits {
         batch_bytes_max: 16 << 20,
         record_bytes_max: 16 << 20,
         headers_max: 1_000,
-        header_name_bytes_max: 256,
+        header_name_bytes_max: 32 << 10,
         ..Self::STORED
     };
 }

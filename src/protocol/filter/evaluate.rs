@@ -9,6 +9,7 @@ use std::cmp::Ordering;
 
 use super::parse::number_in;
 use super::{Condition, Field, Literal, Part, Test, Value, json};
+use crate::batch::split_schema_id;
 
 const STEPS_PER_RECORD: usize = 10_000;
 const STEPS_PER_BYTE: usize = 100;
@@ -84,7 +85,7 @@ impl<'a, H: Iterator<Item = (&'a str, &'a [u8])> + Clone> Evaluation<'a, H> {
         passes: &dyn Fn(Value<'_>) -> bool,
     ) -> Option<Option<bool>> {
         self.steps.take(text.len())?;
-        json::any(text, path, passes).ok()
+        json::any(split_schema_id(text).1, path, passes).ok()
     }
 
     /// Returns true if any value of a field passes a test, and `None` if the field has no value.

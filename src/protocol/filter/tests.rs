@@ -128,3 +128,9 @@ fn an_error_has_the_position_and_the_expected_input() {
         );
     }
 }
+
+#[test]
+fn the_id_of_a_schema_does_not_hide_a_json_value() {
+    assert!(matches("value.total > 5", "\0\0\0\0\x07{\"total\": 6}"));
+    assert!(!matches("value.total > 5", "\0\0\0\0\x07{\"total\": 5}"));
+}

@@ -13,6 +13,8 @@ const SHOWN_MAX = 50
 const IDLE_MS = 10_000
 
 const decode = base64 => new TextDecoder().decode(Uint8Array.from(atob(base64 ?? ''), byte => byte.charCodeAt(0)))
+// Leaves out the id of a schema before JSON.
+const decodeValue = base64 => decode(/^\0[^]{4}[[{]/.test(atob(base64 ?? '')) ? btoa(atob(base64).slice(5)) : base64)
 
 export async function queue({ name, paused, push }, offsets, filters) {
   const isBreakerOpen = offsets.some(offset => offset.breaker_open)
@@ -50,7 +52,7 @@ async function deadLetters(group, total) {
   })
   const row = ({ topic, partition, offset, failures, failed_ms, record }) => ({ cells: [
     link(`${topic}/${partition}@${offset}`, 'trace', topic, partition, offset),
-    `${failures}`, time(failed_ms), decode(record?.key), decode(record?.value),
+    `${failures}`, time(failed_ms), decode(record?.key), decodeValue(record?.value),
   ] })
   const change = (...what) => () => settle(group, error, ...what)
   return [

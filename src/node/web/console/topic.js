@@ -123,7 +123,7 @@ function row(topic, record) {
     h('div.row', {},
       record.headers.map(({ name, value }) => h('span.tag', {}, h('i', {}, name), ` ${text(value)}`)),
       h('span.grow'), link('Trace', 'trace', topic, record.partition, record.offset),
-      isText(record) && button('Send again…', sendAgain), copyButton(text(record.value))),
+      isText(record) && record.schema_id === undefined && button('Send again…', sendAgain), copyButton(text(record.value))),
   ]
   return {
     ...opens(isOpen, () => { reading.open = isOpen ? null : id }),

@@ -49,7 +49,10 @@ fn to_batch(records: &[Record<'_>]) -> Vec<u8> {
     let verified = verify(&batch, None, &Limits::default(), &mut scratch).unwrap();
     let place = Place { base_offset: 0, leader_epoch: 3, append_time_ms: 77 };
     let mut to = BytesMut::new();
-    assert_eq!(to_kafka(&verified, place, 0, usize::MAX, &mut to), records.len() as u64);
+    assert_eq!(
+        to_kafka(&verified, place, Format::default(), 0, usize::MAX, &mut to),
+        records.len() as u64
+    );
     to.to_vec()
 }
 
@@ -60,7 +63,7 @@ fn sign(batch: &mut [u8]) {
 }
 
 fn convert(batch: &[u8]) -> Result<KafkaBatch, Error> {
-    from_kafka(batch, &Limits::default(), &mut Scratch::default())
+    from_kafka(batch, &Limits::default(), Times::OfProducer, &mut Scratch::default())
 }
 
 fn error_of(batch: &[u8]) -> Error {
@@ -125,7 +128,7 @@ fn the_value_of_a_header_can_be_null() {
     let verified = verify(&batch, None, &Limits::default(), &mut scratch).unwrap();
     let mut sent = BytesMut::new();
     let place = Place { base_offset: 0, leader_epoch: 3, append_time_ms: 77 };
-    to_kafka(&verified, place, 0, usize::MAX, &mut sent);
+    to_kafka(&verified, place, Format::default(), 0, usize::MAX, &mut sent);
     let stored = convert(&sent).unwrap().batch;
     let mut scratch = Scratch::default();
     let verified = verify(&stored, None, &Limits::default(), &mut scratch).unwrap();
@@ -286,7 +289,7 @@ proptest! {
             };
             while next < batch.base_offset + u64::from(offset_count) {
                 let mut sent = BytesMut::new();
-                let after = to_kafka(&verified, place, next, bytes_max, &mut sent);
+                let after = to_kafka(&verified, place, Format::default(), next, bytes_max, &mut sent);
                 let (records, next_offset) = received(&sent);
                 prop_assert_eq!(after, next_offset);
                 found.extend(records);
