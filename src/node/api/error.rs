@@ -340,6 +340,11 @@ impl Error {
 
     /// Returns true if the partition lacks a batch that its producer has sent earlier.
     pub fn lacks_earlier_batch(&self) -> bool {
+        self.missing_sequence().is_some()
+    }
+
+    /// Returns the sequence number that the partition expects, if the refused batch has a later one.
+    pub(crate) fn missing_sequence(&self) -> Option<u32> {
         let numbers = match self {
             Self::Partition(RequestError::Rejected(Rejection::OutOfOrderSequence {
                 expected,
@@ -351,7 +356,8 @@ impl Error {
             }
             _ => None,
         };
-        numbers.is_some_and(|(expected, found)| is_sequence_from(found, expected))
+        let (expected, found) = numbers?;
+        is_sequence_from(found, expected).then_some(expected)
     }
 
     /// Returns true if the partition accepts no further producer now.

@@ -94,7 +94,9 @@ pub(crate) async fn alter(
                 format!("ids of tokens of {name}, not {id}"),
             ));
         }
-        user.grants.retain(|grant| !revoked.contains(grant) && !granted.contains(grant));
+        user.grants.retain(|grant| {
+            !revoked.contains(&Grant { acl: None, ..grant.clone() }) && !granted.contains(grant)
+        });
         user.grants.extend(granted.iter().cloned());
         user.tokens.retain(|token| {
             let is_revoked = revoke_tokens.iter().any(|id| is_named(token, id));
@@ -132,6 +134,28 @@ pub(crate) async fn delete(
     };
     change(context, &name, call, delete).await?;
     Ok(api::DeleteUserResponse {})
+}
+
+/// Changes a user for a tool of Kafka, for which every user exists. So this creates a missing user, and deletes a user that
+/// has nothing left.
+pub(crate) async fn edit(
+    context: &Context,
+    name: &str,
+    call: RequestContext,
+    edit: impl Fn(&mut User) -> Result<(), Error>,
+) -> Result<(), Error> {
+    if check_name(name).is_err() || name == ADMIN {
+        let expected = "a name of A-Z a-z 0-9 . _ - other than admin; for a certificate, see `quipu user grant --identity`";
+        return Err(Error::field("user", expected));
+    }
+    let empty = User { name: name.to_owned(), ..User::default() };
+    let edited = |known: Option<User>| {
+        let mut user = known.unwrap_or_else(|| empty.clone());
+        edit(&mut user)?;
+        check_counts(&user)?;
+        Ok(Some(user).filter(|user| *user != empty))
+    };
+    change(context, name, call, edited).await.map(drop)
 }
 
 /// Changes a user, and returns it. Begins again if another request has changed it in the meantime.
@@ -199,7 +223,7 @@ fn check_identities(state: &State, user: &User) -> Result<(), Error> {
 }
 
 /// Applies the fields that a request has set. Returns `None` if no limit remains.
-fn changed_quota(
+pub(crate) fn changed_quota(
     quota: Option<Quota>,
     changes: Option<api::Quota>,
 ) -> Result<Option<Quota>, Error> {
@@ -227,16 +251,18 @@ fn changed_quota(
     Ok(Some(after).filter(|after| *after != Quota::default()))
 }
 
-fn grants(grants: Vec<api::Grant>) -> Result<Vec<Grant>, Error> {
+pub(crate) fn grants(grants: Vec<api::Grant>) -> Result<Vec<Grant>, Error> {
     let grant = |grant: api::Grant| {
         let is_valid = match grant.permission() {
             Permission::Unspecified => false,
             Permission::Admin | Permission::Monitor => grant.name.is_empty(),
-            Permission::Group => check_group_name(&grant.name).is_ok(),
+            Permission::Group | Permission::Describe | Permission::TransactionalId => {
+                check_group_name(&grant.name).is_ok()
+            }
             _ => check_name(&grant.name.replace('*', "x")).is_ok(),
         };
         if is_valid {
-            Ok(Grant { permission: grant.permission, name: grant.name })
+            Ok(Grant { permission: grant.permission, name: grant.name, acl: None })
         } else {
             Err(Error::field("grants", "permissions with a name or pattern like orders*"))
         }
@@ -263,6 +289,7 @@ fn tokens(tokens: Vec<api::NewToken>) -> Result<Vec<UserToken>, Error> {
             expires_ms: token.expires_ms,
             scram_sha256: token.scram_sha256.to_vec(),
             scram_sha512: token.scram_sha512.to_vec(),
+            ..UserToken::default()
         })
     };
     tokens.into_iter().map(token).collect()
@@ -303,7 +330,7 @@ fn shown(user: &User) -> api::User {
         id: token_id(&token.hash),
         created_ms: token.created_ms,
         expires_ms: token.expires_ms,
-        has_scram_keys: !token.scram_sha256.is_empty(),
+        has_scram_keys: !token.scram_sha256.is_empty() || !token.scram_sha512.is_empty(),
     };
     let quota = |quota: Quota| api::Quota {
         write_bytes_per_second: Some(quota.write_bytes_per_second),
@@ -314,9 +341,16 @@ fn shown(user: &User) -> api::User {
         groups: Some(quota.groups),
         stored_bytes: Some(quota.stored_bytes),
     };
+    let mut grants = Vec::new();
+    // Several ACLs of Kafka can stand for the same permission.
+    for grant in user.grants.iter().map(grant) {
+        if !grants.contains(&grant) {
+            grants.push(grant);
+        }
+    }
     api::User {
         name: user.name.clone(),
-        grants: user.grants.iter().map(grant).collect(),
+        grants,
         tokens: user.tokens.iter().map(token).collect(),
         identities: user.identities.clone(),
         quota: user.quota.map(quota),

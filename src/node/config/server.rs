@@ -5,16 +5,14 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use quipu_engine::partition::CompactionConfig;
-use quipu_engine::raft;
-use quipu_engine::storage;
 use quipu_engine::telemetry::tracing::Log;
+use quipu_engine::{raft, storage};
 use quipu_protocol::tls::TlsConfig;
 use quipu_protocol::types::NodeId;
 
 use super::load;
-use crate::api;
 use crate::api::access::OidcConfig;
-use crate::kafka;
+use crate::{api, kafka};
 
 /// The configuration of a server. `table.rs` describes the keys that set the fields.
 ///
@@ -115,7 +113,7 @@ impl ServerConfig {
             storage: storage::Config::default(),
             raft: raft::Config::default(),
             limits: api::Limits::default(),
-            kafka: kafka::Config { is_enabled: false, creates_topics: false },
+            kafka: kafka::Config { is_enabled: false, ..kafka::Config::default() },
             is_web_enabled: false,
         }
     }

@@ -228,6 +228,12 @@ pub static KEYS: &[Key] = &[
         "Create the topics that Kafka clients name, with the defaults",
     ),
     key(
+        "kafka.share_lease",
+        Text("30s"),
+        time(1_000, 12 * 60 * 60 * 1_000, |c, v| c.kafka.share_lease = v),
+        "Time for which a share consumer has its records, unless its group has another time",
+    ),
+    key(
         "web.enabled",
         Text("true"),
         Kind::Switch(|c, v| c.is_web_enabled = v),

@@ -40,7 +40,6 @@ pub(super) fn item_bytes(method: Method, message: &BytesList) -> Result<usize, E
     let Some(kind) = &WITH_LISTS[method as usize] else { return Ok(0) };
     let mut bytes = 0;
     // The walk ends early in an invalid message. The decoder fails at the same place, and says why.
-    #[expect(clippy::let_underscore_must_use, reason = "the decoder reports it")]
     let _ = add_items(kind, &mut message.clone(), 0, &mut bytes);
     if bytes > ITEM_BYTES_MAX {
         return Err(Error::field("the request", "a message with fewer items in its lists"));

@@ -204,6 +204,24 @@ impl Access {
         Ok(Principal { name, proof: Proof::Identity { identity, subject, expires_ms, witness } })
     }
 
+    /// Returns the salt and the iteration count for the SCRAM login of a user, whether the user exists or not.
+    ///
+    /// # Errors
+    /// [`Error::Starting`].
+    pub(crate) async fn scram_salt(
+        &self,
+        name: &str,
+        scram: Scram,
+    ) -> Result<(Vec<u8>, u32), Error> {
+        let of_password = |state: &State| {
+            let password = state.user(name)?.password(scram)?;
+            Some((password.password_salt.clone(), password.password_iterations))
+        };
+        // The built-in administrator can log in without the metadata.
+        let found = if name == ADMIN { None } else { self.find_newest(of_password).await? };
+        Ok(found.unwrap_or_else(|| (Scram::salt(name).into_bytes(), Scram::ITERATIONS.get())))
+    }
+
     /// Checks the proof of a SCRAM login against all tokens of a user. Returns the principal, and the ServerSignature.
     ///
     /// # Errors

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 use quipu_engine::cluster::State;
-use quipu_engine::cluster::command::User;
+use quipu_engine::cluster::command::{KafkaAcl, User};
 use quipu_engine::group::subscription::matches;
 use quipu_engine::group::{Group, link_group_name};
 use quipu_protocol::proto::access::{Guarded, Need, Object, Permission};
@@ -46,6 +46,7 @@ fn find_denied(state: &State, user: &User, need: &Need<'_>, is_newest: bool) -> 
             };
             (!is_allowed).then(|| need.name.to_string())
         }
+        Object::NewTopic if user.may(Permission::Create, &need.name) => None,
         Object::TopicsOfGroup => match state.groups().named(&need.name) {
             Some(group) => {
                 group.topics.iter().find(|topic| !user.may(need.permission, topic)).cloned()
@@ -66,8 +67,9 @@ fn find_denied(state: &State, user: &User, need: &Need<'_>, is_newest: bool) -> 
 
 /// Returns true if a user has any permission for a topic.
 pub(super) fn may_use_topic(user: &User, name: &str) -> bool {
-    let permissions = [Permission::Read, Permission::Write, Permission::Manage];
-    !name.is_empty() && permissions.into_iter().any(|permission| user.may(permission, name))
+    let permissions = [Permission::Read, Permission::Write, Permission::Manage, Permission::Create];
+    let has_any = permissions.into_iter().any(|permission| user.may(permission, name));
+    !name.is_empty() && (has_any || user.has_describe(KafkaAcl::TOPIC, name))
 }
 
 /// Returns true for the topics that a user sees in lists, whether they exist or not.
@@ -83,6 +85,9 @@ fn may_describe_topic(state: &State, user: &User, name: &str) -> bool {
 /// Returns true if a user may see the filters of a group and the metadata of its commits, which can contain customer data.
 fn may_describe_group(state: &State, user: &User, name: &str) -> bool {
     if user.sees_all() || (!name.is_empty() && user.may(Permission::Group, name)) {
+        return true;
+    }
+    if user.has_describe(KafkaAcl::GROUP, name) {
         return true;
     }
     // The senders of an SQS queue ask whether the queue exists, and how long it is.
@@ -101,6 +106,9 @@ pub(super) fn explain_denial(user: &str, permission: Permission, name: &str) -> 
         Permission::Write => ("write", "topic", "--write"),
         Permission::Manage => ("manage", "topic", "--manage"),
         Permission::Group => ("use", "group", "--group"),
+        Permission::Describe => ("describe", "topic", "--describe"),
+        Permission::Create => ("create", "topic", "--create"),
+        Permission::TransactionalId => ("use", "transactional id", "--transactional-id"),
         Permission::Monitor => ("monitor", "the cluster", "--monitor"),
         Permission::Admin | Permission::Unspecified => ("administer", "the cluster", "--admin"),
     };
@@ -128,7 +136,9 @@ pub(super) fn explain_denial(user: &str, permission: Permission, name: &str) -> 
 fn name_of<'a>(state: &'a State, need: &'a Need<'_>) -> Option<Cow<'a, str>> {
     let id = || Uuid::try_parse(&need.name).ok();
     Some(match need.object {
-        Object::Name | Object::Described | Object::TopicsOfGroup => (&*need.name).into(),
+        Object::Name | Object::NewTopic | Object::Described | Object::TopicsOfGroup => {
+            (&*need.name).into()
+        }
         Object::TopicId => (&*state.topic(id()?.into())?.name).into(),
         Object::Receipt => (&*state.groups().get(Receipt::parse(&need.name)?.group)?.name).into(),
         // Otherwise, any user could let this cluster delete records that a link still needs.

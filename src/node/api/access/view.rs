@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use quipu_engine::cluster::State;
-use quipu_engine::cluster::command::User;
+use quipu_engine::cluster::command::{KafkaAcl, User};
 use quipu_engine::group::Group;
 use quipu_engine::group::subscription::{is_pattern, matches};
 use quipu_protocol::proto::access::Permission::{self, Manage};
@@ -66,6 +66,7 @@ impl View {
                 })
             };
             view.user.may(Permission::Group, &group.name)
+                || view.user.has_describe(KafkaAcl::GROUP, &group.name)
                 || group.topics.iter().any(is_managed)
                 || (is_sqs_queue(group) && may_use_topic(&view.user, &group.name))
         })

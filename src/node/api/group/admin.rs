@@ -53,6 +53,7 @@ pub(crate) async fn create(
             return Err(Rejection::GroupExists(group.name.clone()).into());
         }
         check_topics(&state, &group)?;
+        state.check_group_quotas(&group.name)?;
         Ok(state)
     };
     let state = context.find_newest(find).await?;
@@ -303,7 +304,7 @@ pub(crate) async fn list(
         name: group.name.clone(),
         id: group.id.uuid().to_string(),
         mode: shown_mode(group).into(),
-        topics: group.topics.clone(),
+        topics: group.topics.iter().filter(|topic| view.has_topic(topic)).cloned().collect(),
         member_count: group.members.len() as u32,
         lag: measured.lag(group.id).map(|lag| lag.records),
         lag_ms: measured.lag(group.id).map(|lag| lag.seconds * 1000),
@@ -342,7 +343,7 @@ pub(crate) async fn alter(
         ttl_ms: request.ttl_ms,
         breaker_failures: request.breaker_failures.or(default_breaker),
         push,
-        push_resume_ms: None,
+        ..AlterGroup::default()
     };
     if alter.needs_second_level() {
         context.require_second_level().await?;

@@ -102,6 +102,7 @@ async fn inspect_local(
         log_start_offset,
         high_watermark,
         oldest_unread_ms: oldest_ms,
+        first_unfinished: oldest,
         leased: queue.leased,
         retrying: queue.retrying,
         dead_letters: queue.dead,

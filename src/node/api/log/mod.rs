@@ -19,5 +19,5 @@ pub(crate) mod offsets;
 mod oversized;
 pub(crate) mod produce;
 pub(crate) mod produce_stream;
-mod retry;
+pub(crate) mod retry;
 pub(crate) mod submit;

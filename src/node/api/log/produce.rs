@@ -155,7 +155,7 @@ fn validate(
     let mut limits = batch_limits(&target.config);
     if request.kafka != KafkaBatch::Unspecified as i32 {
         // The node of the client has compared the size that the batch had before it was converted.
-        limits = converted_limits(limits);
+        limits = converted_limits(&target.config, decompressed_bytes(&request.batch).is_some());
     }
     let verified = batch::verify(&request.batch, request.crc, &limits, scratch)?;
     if target.needs_keys {
@@ -221,12 +221,18 @@ pub(super) fn batch_limits(config: &TopicConfig) -> batch::Limits {
 }
 
 /// Returns the limits for the batch of a Kafka client in Quipu's format. It can be larger than the client has sent it.
-pub(super) fn converted_limits(limits: batch::Limits) -> batch::Limits {
-    let batch_bytes_max = match limits.batch_bytes_max {
+pub(super) fn converted_limits(config: &TopicConfig, is_compressed: bool) -> batch::Limits {
+    let mut limits = batch_limits(config);
+    limits.batch_bytes_max = match limits.batch_bytes_max {
         ..=BATCH_BYTES => BATCH_BYTES,
         large => 2 * large,
     };
-    batch::Limits { batch_bytes_max, ..limits }
+    limits.header_name_bytes_max = batch::Limits::LARGEST.header_name_bytes_max;
+    // Kafka limits the size after compression.
+    if is_compressed && config.record_bytes_max.is_none() {
+        limits.record_bytes_max = batch::Limits::LARGEST.record_bytes_max;
+    }
+    limits
 }
 
 /// A request whose fields and batch are valid.

@@ -11,7 +11,7 @@ use quipu_engine::partition::{FetchError, Handle, Rejection, RequestError};
 use quipu_engine::storage::{self, Access, Entry};
 use quipu_protocol::batch::{Scratch, kafka, plain_bytes};
 use quipu_protocol::proto::v1::{ErrorReason, FetchRequest, ProduceRequest, StoredBatch};
-use quipu_protocol::types::Level;
+use quipu_protocol::types::{Level, LogId};
 
 use super::fetch::fetch;
 use super::produce::ValidatedRequest;
@@ -36,6 +36,13 @@ pub(super) async fn check_local(
         read => read.map_err(|_| Error::OutcomeUnknown)?,
     };
     compare(context, checked, base_offset, stored.map(stored_batch)).await
+}
+
+/// Returns the time at which the leader has appended the batch with an offset, if this node has that batch.
+pub(crate) async fn append_time_ms(context: &Context, log: LogId, offset: u64) -> Option<i64> {
+    let handle = context.node().replica(log)?;
+    let stored = context.read_cold(move || read_batch(&handle, offset)).await.ok()?.ok()??;
+    Some(stored.header.append_time_ms)
 }
 
 /// Reads the batch with an offset, also if it is in or behind an open transaction.

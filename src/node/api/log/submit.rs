@@ -38,20 +38,21 @@ impl ConvertedBatch {
 pub(crate) async fn convert(
     context: &Context,
     topic: &str,
-    partition: u32,
+    target: PartitionRef,
     records: Bytes,
+    times: kafka::Times,
 ) -> Result<ConvertedBatch, Error> {
-    let target = context.target(topic, "", partition).await?;
     if !target.accepts_records {
         return Err(context.confirmed_read_only_error(topic).await);
     }
     check_space(context, target.topic_id.into())?;
     let mut limits = batch_limits(&target.config);
     if records.len() <= limits.batch_bytes_max as usize {
-        limits = converted_limits(limits);
+        limits = converted_limits(&target.config, kafka::is_compressed(&records));
     }
     let bytes = kafka::plain_bytes(&records);
-    let convert = move |scratch: &mut Scratch| Ok(kafka::from_kafka(&records, &limits, scratch)?);
+    let convert =
+        move |scratch: &mut Scratch| Ok(kafka::from_kafka(&records, &limits, times, scratch)?);
     let records = context.compute(bytes, convert).await?;
     Ok(ConvertedBatch { target, records })
 }
@@ -177,7 +178,12 @@ impl Submitted {
         let reason = stored.as_ref().err().and_then(Error::reason);
         if let Some(ErrorReason::UnknownProducerId | ErrorReason::OutOfOrderSequence) = reason {
             // The batch may have been submitted before the one that comes first was accepted.
-            if is_repeated {
+            // DURABILITY: a transaction must not commit without one of its batches. But a partition that has forgotten
+            // the producer expects the number 0, and cannot know.
+            let missing = stored.as_ref().err().and_then(Error::missing_sequence);
+            let breaks_transaction =
+                checked.batch.header.is_transactional() && missing.is_some_and(|number| number > 0);
+            if is_repeated && !breaks_transaction {
                 checked.continue_after_gap();
             }
             let appending = leaders.append(context, &checked, call).await?;

@@ -30,7 +30,7 @@ use crate::peer::RequestContext;
 pub(super) const LEASE_MS_MAX: u64 = 12 * 60 * 60 * 1000;
 const LEASE_MS_MIN: u64 = 1_000;
 const LEASE_MS: u64 = 30_000;
-const RECORDS_MAX: u32 = 1_000;
+pub(crate) const RECORDS_MAX: u32 = 1_000;
 const WAIT_MS: u32 = 20_000;
 const WAIT_MAX: Duration = Duration::from_secs(30);
 /// Time after which a waiting call looks whether its queue is still paused.
@@ -105,6 +105,7 @@ impl Attempt<'_> {
         let Self { context, group, call, .. } = *self;
         let state = context.local_state()?;
         let mut partitions = own_partitions(&state, group);
+        self.session.keep_own(&mut partitions);
         partitions.sort_by_key(|partition| self.priority(partition));
         let orders = key_order::of_topics(context, orders, &state, group, call).await;
         if let Some(n) = self.partition_in_turn(&partitions).filter(|_| orders.is_empty()) {

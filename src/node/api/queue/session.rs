@@ -5,12 +5,15 @@
 //! So a stream stays with a partition for a *turn*, and leases there without a search. The Ack and
 //! the lease then reach the same log at the same time.
 
+use std::collections::BTreeSet;
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use quipu_protocol::types::{Id, LogId};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
+
+use crate::api::group::partitions::GroupPartition;
 
 /// Length of a turn. The next search gives the other partitions their chance.
 const TURN: Duration = Duration::from_millis(250);
@@ -23,6 +26,8 @@ pub(crate) struct Session {
     /// Cancelled when the stream is about to end. Calls then stop waiting for records.
     pub(crate) ending: CancellationToken,
     turn: Mutex<Option<Turn>>,
+    /// The only partitions from which the worker accepts records. `None` for all partitions.
+    logs: Mutex<Option<BTreeSet<LogId>>>,
 }
 
 /// The partition that the last search has found.
@@ -37,7 +42,19 @@ pub(super) struct Turn {
 
 impl Session {
     pub(crate) fn until(ending: CancellationToken) -> Self {
-        Self { ending, turn: Mutex::default() }
+        Self { ending, ..Self::default() }
+    }
+
+    /// Lets the next calls lease records only in these partitions.
+    pub(crate) fn limit_to(&self, logs: BTreeSet<LogId>) {
+        *self.logs.lock().expect("no thread panics with the lock") = Some(logs);
+    }
+
+    /// Removes the partitions that [`Self::limit_to`] has excluded.
+    pub(super) fn keep_own(&self, partitions: &mut Vec<GroupPartition>) {
+        if let Some(logs) = &*self.logs.lock().expect("no thread panics with the lock") {
+            partitions.retain(|partition| logs.contains(&partition.target.log));
+        }
     }
 
     /// Returns the turn in a queue, unless it is over.

@@ -22,7 +22,7 @@ use crate::api::receipt::Receipt;
 use crate::peer::RequestContext;
 
 /// Maximum number of receipts in a request.
-const RECEIPTS_MAX: usize = 1_000;
+pub(crate) const RECEIPTS_MAX: usize = 1_000;
 
 /// Deliveries of a queue, with their receipts.
 type Deliveries = (Arc<Group>, Vec<(String, DeliveryId)>);

@@ -4,18 +4,21 @@ pub(crate) mod describe;
 pub(crate) mod recover;
 pub mod settings;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use quipu_engine::cluster::command::{
     ADDITIONS_MAX, AddPartitions, AlterTopic, CLEANUP_POLICY, CommandKind, CreateTopic,
-    DeleteTopic, Id, PartitionAddition, Topic, is_compacted, log_of,
+    DeleteTopic, Id, NodeState, Partition, PartitionAddition, Placement, Topic, is_compacted,
+    log_of,
 };
 use quipu_engine::cluster::{
     PARTITIONS_MAX, REPLICAS_MAX, Rejection, State, TOPIC_PARTITIONS_MAX, placement,
 };
 use quipu_engine::wait;
 use quipu_protocol::proto::v1 as api;
+use quipu_protocol::types::NodeId;
 use tokio::time::{Instant, sleep, timeout_at};
 use uuid::Uuid;
 
@@ -24,18 +27,18 @@ use self::settings::Settings;
 use super::bucket::flush::flush_all;
 use crate::api::access::View;
 use crate::api::context::{Context, METADATA_LEASE};
-use crate::api::convert;
 use crate::api::error::Error;
-use crate::api::group;
 use crate::api::log::offsets::look_up;
 use crate::api::lookup::owner_of;
 use crate::api::measurements::{self, Size};
 use crate::api::page::page_size;
+use crate::api::{convert, group};
 use crate::peer::RequestContext;
 
 /// Names of fields. The errors of these have their own codes for Kafka clients.
 pub(crate) const PARTITIONS: &str = "partitions";
 pub(crate) const REPLICAS: &str = "replicas";
+pub(crate) const ASSIGNMENTS: &str = "assignments";
 pub(crate) const BEFORE_OFFSET: &str = "before_offset";
 /// Number of replicas of a partition if the request does not specify it.
 pub(crate) const REPLICAS_DEFAULT: u32 = 3;
@@ -49,8 +52,18 @@ pub(crate) async fn create(
     request: api::CreateTopicRequest,
     call: RequestContext,
 ) -> Result<api::CreateTopicResponse, Error> {
+    create_on(context, request, Vec::new(), call).await
+}
+
+/// Like [`create`], with the nodes of each partition in `chosen`. If `chosen` is empty, the cluster chooses.
+pub(crate) async fn create_on(
+    context: &Context,
+    request: api::CreateTopicRequest,
+    chosen: Vec<Placement>,
+    call: RequestContext,
+) -> Result<api::CreateTopicResponse, Error> {
     convert::check_name(&request.name)?;
-    let Created { id, topic } = create_named(context, request, call).await?;
+    let Created { id, topic } = create_named(context, request, chosen, call).await?;
     let topic = match id {
         Some(id) => describe_topic(context, id).await?,
         None => topic,
@@ -67,7 +80,7 @@ pub(crate) async fn create_internal(
 ) -> Result<(), Error> {
     let name = name.to_owned();
     let request = api::CreateTopicRequest { name, partition_count, ..Default::default() };
-    match create_named(context, request, call).await {
+    match create_named(context, request, Vec::new(), call).await {
         Err(Error::Metadata(Rejection::TopicExists(_))) => Ok(()),
         created => created.map(drop),
     }
@@ -84,6 +97,7 @@ struct Created {
 async fn create_named(
     context: &Context,
     request: api::CreateTopicRequest,
+    chosen: Vec<Placement>,
     call: RequestContext,
 ) -> Result<Created, Error> {
     let settings = Settings::new(context.limits().topic_defaults).with(&request.config)?;
@@ -102,8 +116,8 @@ async fn create_named(
     if state.topic_named(&request.name).is_some() {
         return Err(quipu_engine::cluster::Rejection::TopicExists(request.name).into());
     }
-    let slots = context.node().all_replica_slots();
-    let placed = placement::place(&state, &slots, &[], partitions, replicas)?;
+    state.check_partition_quotas(&request.name, partitions)?;
+    let placed = place(context, &state, &[], partitions, replicas, chosen)?;
     if request.validate_only {
         let config = settings.show();
         let topic = api::Topic { name: request.name, config, ..api::Topic::default() };
@@ -122,6 +136,36 @@ async fn create_named(
     }
     wait_for_leaders(context, id, 0, call.deadline).await;
     Ok(Created { id: Some(id), topic: api::Topic::default() })
+}
+
+/// Returns the nodes for `count` new partitions: those in `chosen` if they are possible, or the best ones if it is empty.
+fn place(
+    context: &Context,
+    state: &State,
+    existing: &[Partition],
+    count: usize,
+    replicas: usize,
+    chosen: Vec<Placement>,
+) -> Result<Vec<Placement>, Error> {
+    let slots = context.node().all_replica_slots();
+    if chosen.is_empty() {
+        return Ok(placement::place(state, &slots, existing, count, replicas)?);
+    }
+    let accepts_replicas = |id: &&u64| {
+        state.node(NodeId(**id)).is_some_and(|node| node.state() != NodeState::Decommissioning)
+    };
+    let is_valid = |Placement { nodes }: &Placement| {
+        nodes.len() == replicas
+            && nodes.iter().filter(accepts_replicas).collect::<BTreeSet<_>>().len() == replicas
+    };
+    if chosen.len() != count || !chosen.iter().all(is_valid) {
+        return Err(Error::field(
+            ASSIGNMENTS,
+            format!("{count} lists, each with {replicas} different nodes of this cluster"),
+        ));
+    }
+    placement::check_slots(slots, &chosen)?;
+    Ok(chosen)
 }
 
 /// Waits until the metadata has all nodes with which a new cluster has begun, for a limited time.
@@ -273,7 +317,17 @@ pub(crate) async fn add_partitions(
     request: api::AddPartitionsRequest,
     call: RequestContext,
 ) -> Result<api::AddPartitionsResponse, Error> {
-    let mut add = place_partitions(context, &request).await?;
+    add_partitions_on(context, request, Vec::new(), call).await
+}
+
+/// Like [`add_partitions`], with the nodes of each new partition in `chosen`. If `chosen` is empty, the cluster chooses.
+pub(crate) async fn add_partitions_on(
+    context: &Context,
+    request: api::AddPartitionsRequest,
+    chosen: Vec<Placement>,
+    call: RequestContext,
+) -> Result<api::AddPartitionsResponse, Error> {
+    let mut add = place_partitions(context, &request, chosen).await?;
     let id = add.id;
     let from = add.from;
     add.additions = additions(context, &request.name, id, from, call).await?;
@@ -318,6 +372,7 @@ async fn additions(
 pub(crate) async fn place_partitions(
     context: &Context,
     request: &api::AddPartitionsRequest,
+    chosen: Vec<Placement>,
 ) -> Result<AddPartitions, Error> {
     context.newest_state().await?;
     let found = context.lookup(&request.name, "").await?;
@@ -336,9 +391,9 @@ pub(crate) async fn place_partitions(
     }
     let state = context.local_state()?;
     let replicas = topic.partitions.iter().map(|p| p.desired_replicas().len()).max().unwrap_or(1);
-    let slots = context.node().all_replica_slots();
     let count = (requested - from) as usize;
-    let partitions = placement::place(&state, &slots, &topic.partitions, count, replicas)?;
+    state.check_partition_quotas(&request.name, count)?;
+    let partitions = place(context, &state, &topic.partitions, count, replicas, chosen)?;
     Ok(AddPartitions { id, from, partitions, additions: Vec::new() })
 }
 

@@ -180,8 +180,35 @@ pub const SETTINGS: &[Setting] = &[
             default: || "-2".to_owned(),
         },
     },
+    Setting {
+        name: COMPRESSION_TYPE,
+        kafka_name: Some(COMPRESSION_TYPE),
+        help: "Codec in which Kafka consumers get the records",
+        allowed: "producer, uncompressed, gzip, snappy, lz4 or zstd",
+        storage: Storage::Text {
+            parse: |value| {
+                matches!(value, "producer" | "uncompressed" | "gzip" | "snappy" | "lz4" | "zstd")
+                    .then(|| value.to_owned())
+            },
+            default: || "producer".to_owned(),
+        },
+    },
+    Setting {
+        name: TIMESTAMP_TYPE,
+        kafka_name: Some(TIMESTAMP_TYPE),
+        help: "Keep the timestamps of Kafka producers, or replace them by the time of storing",
+        allowed: "CreateTime or LogAppendTime",
+        storage: Storage::Text {
+            parse: |value| {
+                matches!(value, "CreateTime" | "LogAppendTime").then(|| value.to_owned())
+            },
+            default: || "CreateTime".to_owned(),
+        },
+    },
 ];
 
+pub(crate) const COMPRESSION_TYPE: &str = "compression.type";
+pub(crate) const TIMESTAMP_TYPE: &str = "message.timestamp.type";
 pub(crate) const REMOTE_STORAGE: &str = "remote.storage.enable";
 pub(crate) const LOCAL_RETENTION_MS: &str = "local.retention.ms";
 pub(crate) const LOCAL_RETENTION_BYTES: &str = "local.retention.bytes";
@@ -197,10 +224,9 @@ fn local_limit(unit: Unit, value: &str) -> Option<String> {
 
 /// Kafka's settings that have no effect in Quipu. A topic stores them, because Kafka's tools would
 /// otherwise set them again and again.
-const WITHOUT_EFFECT: [&str; 22] = [
+const WITHOUT_EFFECT: [&str; 20] = [
     "compression.gzip.level",
     "compression.lz4.level",
-    "compression.type",
     "compression.zstd.level",
     "file.delete.delay.ms",
     "flush.messages",
@@ -210,7 +236,6 @@ const WITHOUT_EFFECT: [&str; 22] = [
     "message.format.version",
     "message.timestamp.after.max.ms",
     "message.timestamp.before.max.ms",
-    "message.timestamp.type",
     "min.insync.replicas",
     "preallocate",
     "remote.log.copy.disable",

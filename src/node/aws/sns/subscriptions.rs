@@ -62,6 +62,10 @@ pub(super) async fn subscribe(caller: &Caller, request: Subscribe) -> Result<Val
         return Err(Fault::value("Protocol", &protocol, expected));
     }
     attributes.iter_mut().try_for_each(|(name, value)| check(name, value))?;
+    // The answers below show whether a subscription exists, and what its attributes are.
+    let group = name_in_arn(&endpoint).to_owned();
+    caller.check(&api::DescribeGroupRequest { group, ..Default::default() }).await?;
+    topics::may_describe(caller, &topic_arn).await?;
     let state = newest(caller).await?;
     let topic = &topics::find(&state, &topic_arn)?.name;
     let queue = state

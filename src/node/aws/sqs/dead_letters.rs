@@ -8,10 +8,10 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 use quipu_engine::cluster::State;
 use quipu_protocol::proto::v1::{
-    AlterTopicRequest, Delivery, DropRecordsRequest, FailedRecord, FailedRecordFilter,
-    ListFailedRecordsRequest, RedriveRecordsRequest,
+    AlterTopicRequest, Delivery, DescribeGroupRequest, DropRecordsRequest, FailedRecord,
+    FailedRecordFilter, ListFailedRecordsRequest, RedriveRecordsRequest,
 };
-use quipu_protocol::types::now_ms;
+use quipu_protocol::types::{EXPIRES_AT, now_ms};
 use serde::{Deserialize, Serialize};
 
 use super::queues::{OfQueue, describe};
@@ -94,6 +94,10 @@ pub(super) async fn move_messages(
     let selected: Vec<&String> =
         sources.iter().filter(|source| target.is_none_or(|target| target == *source)).collect();
     if selected.is_empty() {
+        // The error names the sources.
+        caller
+            .check(&DescribeGroupRequest { group: name.to_owned(), ..Default::default() })
+            .await?;
         let message = match target {
             Some(target) => format!(
                 "the dead letters of {name:?} can only return to {sources:?}, not to {target:?}"
@@ -113,15 +117,20 @@ pub(super) async fn move_messages(
         requests.retain(|request| caller.may(request));
     }
     let mut moved = 0;
+    let mut expired = 0;
     for request in requests {
-        moved += caller.call(request).await?.records;
+        let redriven = caller.call(request).await?;
+        moved += redriven.records;
+        expired += redriven.expired;
     }
     let task = FinishedTask {
-        status: "COMPLETED".to_owned(),
+        status: if expired == 0 { "COMPLETED" } else { "FAILED" }.to_owned(),
+        failure_reason: (expired > 0)
+            .then(|| "expired messages stay in the dead-letter queue".to_owned()),
         source_arn: caller.arn(name),
         destination_arn: target.map(|target| caller.arn(target)),
         approximate_number_of_messages_moved: moved,
-        approximate_number_of_messages_to_move: moved,
+        approximate_number_of_messages_to_move: moved + expired,
         started_timestamp,
     };
     note_task(caller, name, &task).await;
@@ -133,6 +142,8 @@ pub(super) async fn move_messages(
 #[serde(rename_all = "PascalCase")]
 struct FinishedTask {
     status: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    failure_reason: Option<String>,
     source_arn: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     destination_arn: Option<String>,
@@ -212,7 +223,12 @@ pub(super) async fn hand_over(caller: &Caller, name: &str) -> Result<(), Fault> 
             };
             sns::notification::wrap(&state, name, letter).record
         });
-        let without_ids = records.map(|record| (String::new(), record)).collect();
+        let without_ids = records.map(|mut record| {
+            // DURABILITY: a dead letter does not expire, but its copy is an ordinary record.
+            record.headers.retain(|header| header.name != EXPIRES_AT);
+            (String::new(), record)
+        });
+        let without_ids = without_ids.collect();
         if let (_, Some(fault)) = produce(caller, &target, without_ids).await {
             return Err(fault);
         }

@@ -100,6 +100,10 @@ pub(super) async fn create(caller: &Caller, request: CreateQueue) -> Result<Queu
         ..api::CreateGroupRequest::default()
     };
     caller.check(&group).await?;
+    // A topic without its queue would accept messages that no worker gets.
+    if let Err(rejection) = caller.metadata().check_group_quotas(&name) {
+        return Err(Fault::new(FaultKind::InvalidParameterValue, rejection.to_string()));
+    }
     match caller.call(topic).await {
         Ok(_) => {}
         Err(status) if reason_of(&status) == Some(ErrorReason::TopicExists) => {
