@@ -1,6 +1,7 @@
-//! The messages for access control lists. The number behind the name of a request is its key.
+//! The messages that change users: access control lists, quotas and SCRAM credentials. The number behind the name of a request is its key.
 
-use crate::kafka::codec::{Malformed, Reader, Value, Writer, messages};
+use super::describe::QuotaEntity;
+use crate::kafka::codec::{Bytes, Malformed, Reader, Value, Writer, messages};
 
 /// The request of DescribeAcls has the fields of a filter.
 pub type DescribeAclsRequest = AclFilter;
@@ -81,5 +82,55 @@ messages! {
         host: String = ..,
         operation: i8 = ..,
         permission_type: i8 = ..,
+    }
+    // AlterClientQuotasRequest 49: versions 0 to 1, flexible from 1.
+    AlterClientQuotasRequest {
+        entries: Vec<QuotaChanges> = ..,
+        validate_only: bool = ..,
+    }
+    QuotaChanges {
+        entity: Vec<QuotaEntity> = ..,
+        ops: Vec<QuotaChange> = ..,
+    }
+    QuotaChange {
+        key: String = ..,
+        value: f64 = ..,
+        remove: bool = ..,
+    }
+    // AlterClientQuotasResponse 49: versions 0 to 1, flexible from 1.
+    AlterClientQuotasResponse {
+        throttle_time_ms: i32 = ..,
+        entries: Vec<QuotaResult> = ..,
+    }
+    QuotaResult {
+        error_code: i16 = ..,
+        error_message: Option<String> = ..,
+        entity: Vec<QuotaEntity> = ..,
+    }
+    // AlterUserScramCredentialsRequest 51: version 0, flexible.
+    AlterUserScramCredentialsRequest {
+        deletions: Vec<ScramDeletion> = ..,
+        upsertions: Vec<ScramUpsertion> = ..,
+    }
+    ScramDeletion {
+        name: String = ..,
+        mechanism: i8 = ..,
+    }
+    ScramUpsertion {
+        name: String = ..,
+        mechanism: i8 = ..,
+        iterations: i32 = ..,
+        salt: Bytes = ..,
+        salted_password: Bytes = ..,
+    }
+    // AlterUserScramCredentialsResponse 51: version 0, flexible.
+    AlterUserScramCredentialsResponse {
+        throttle_time_ms: i32 = ..,
+        results: Vec<ScramResult> = ..,
+    }
+    ScramResult {
+        user: String = ..,
+        error_code: i16 = ..,
+        error_message: Option<String> = ..,
     }
 }

@@ -1,5 +1,6 @@
 //! The messages for the administration of topics and nodes.
 
+use super::describe::NamedPartitions;
 use crate::kafka::codec::{Malformed, Reader, Uuid, Value, Writer, messages};
 
 messages! {
@@ -207,6 +208,47 @@ messages! {
         name: String = ..,
         error_code: i16 = ..,
         error_message: Option<String> = ..,
+    }
+    // ElectLeadersRequest 43: versions 0 to 2, flexible from 2.
+    ElectLeadersRequest {
+        election_type: i8 = 1..,
+        topics: Option<Vec<NamedPartitions>> = ..,
+        timeout_ms: i32 = ..,
+    }
+    // ElectLeadersResponse 43: versions 0 to 2, flexible from 2.
+    ElectLeadersResponse {
+        throttle_time_ms: i32 = ..,
+        error_code: i16 = 1..,
+        topics: Vec<TopicResults> = ..,
+    }
+    TopicResults {
+        name: String = ..,
+        partitions: Vec<PartitionResult> = ..,
+    }
+    PartitionResult {
+        partition_index: i32 = ..,
+        error_code: i16 = ..,
+        error_message: Option<String> = ..,
+    }
+    // AlterPartitionReassignmentsRequest 45: version 0, flexible.
+    AlterPartitionReassignmentsRequest {
+        timeout_ms: i32 = ..,
+        topics: Vec<ReassignableTopic> = ..,
+    }
+    ReassignableTopic {
+        name: String = ..,
+        partitions: Vec<ReassignablePartition> = ..,
+    }
+    ReassignablePartition {
+        partition_index: i32 = ..,
+        replicas: Option<Vec<i32>> = ..,
+    }
+    // AlterPartitionReassignmentsResponse 45: version 0, flexible.
+    AlterPartitionReassignmentsResponse {
+        throttle_time_ms: i32 = ..,
+        error_code: i16 = ..,
+        error_message: Option<String> = ..,
+        topics: Vec<TopicResults> = ..,
     }
     // IncrementalAlterConfigsRequest 44: versions 0 to 1, flexible from 1.
     IncrementalAlterConfigsRequest {

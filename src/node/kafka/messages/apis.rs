@@ -41,11 +41,15 @@ pub enum Api {
     SaslAuthenticate = 36,
     CreatePartitions = 37,
     DeleteGroups = 42,
+    ElectLeaders = 43,
     IncrementalAlterConfigs = 44,
+    AlterPartitionReassignments = 45,
     ListPartitionReassignments = 46,
     OffsetDelete = 47,
     DescribeClientQuotas = 48,
+    AlterClientQuotas = 49,
     DescribeUserScramCredentials = 50,
+    AlterUserScramCredentials = 51,
     DescribeQuorum = 55,
     DescribeCluster = 60,
     DescribeProducers = 61,
@@ -54,6 +58,13 @@ pub enum Api {
     ConsumerGroupHeartbeat = 68,
     ConsumerGroupDescribe = 69,
     DescribeTopicPartitions = 75,
+    ShareGroupHeartbeat = 76,
+    ShareGroupDescribe = 77,
+    ShareFetch = 78,
+    ShareAcknowledge = 79,
+    DescribeShareGroupOffsets = 90,
+    AlterShareGroupOffsets = 91,
+    DeleteShareGroupOffsets = 92,
 }
 
 /// The versions of a request.
@@ -69,7 +80,7 @@ struct Versions {
 
 /// Later versions of Produce belong to another protocol for transactions, which the server does not offer.
 #[rustfmt::skip]
-const SERVED: [Versions; 46] = [
+const SERVED: [Versions; 57] = [
     Versions { api: Api::Produce, name: "Kafka/Produce", low: 3, high: 11, flexible: 9 },
     Versions { api: Api::Fetch, name: "Kafka/Fetch", low: 4, high: 16, flexible: 12 },
     Versions { api: Api::ListOffsets, name: "Kafka/ListOffsets", low: 1, high: 8, flexible: 6 },
@@ -103,11 +114,15 @@ const SERVED: [Versions; 46] = [
     Versions { api: Api::SaslAuthenticate, name: "Kafka/SaslAuthenticate", low: 0, high: 2, flexible: 2 },
     Versions { api: Api::CreatePartitions, name: "Kafka/CreatePartitions", low: 0, high: 3, flexible: 2 },
     Versions { api: Api::DeleteGroups, name: "Kafka/DeleteGroups", low: 0, high: 2, flexible: 2 },
+    Versions { api: Api::ElectLeaders, name: "Kafka/ElectLeaders", low: 0, high: 2, flexible: 2 },
     Versions { api: Api::IncrementalAlterConfigs, name: "Kafka/IncrementalAlterConfigs", low: 0, high: 1, flexible: 1 },
+    Versions { api: Api::AlterPartitionReassignments, name: "Kafka/AlterPartitionReassignments", low: 0, high: 0, flexible: 0 },
     Versions { api: Api::ListPartitionReassignments, name: "Kafka/ListPartitionReassignments", low: 0, high: 0, flexible: 0 },
     Versions { api: Api::OffsetDelete, name: "Kafka/OffsetDelete", low: 0, high: 0, flexible: i16::MAX },
     Versions { api: Api::DescribeClientQuotas, name: "Kafka/DescribeClientQuotas", low: 0, high: 1, flexible: 1 },
+    Versions { api: Api::AlterClientQuotas, name: "Kafka/AlterClientQuotas", low: 0, high: 1, flexible: 1 },
     Versions { api: Api::DescribeUserScramCredentials, name: "Kafka/DescribeUserScramCredentials", low: 0, high: 0, flexible: 0 },
+    Versions { api: Api::AlterUserScramCredentials, name: "Kafka/AlterUserScramCredentials", low: 0, high: 0, flexible: 0 },
     Versions { api: Api::DescribeQuorum, name: "Kafka/DescribeQuorum", low: 0, high: 1, flexible: 0 },
     Versions { api: Api::DescribeCluster, name: "Kafka/DescribeCluster", low: 0, high: 1, flexible: 0 },
     Versions { api: Api::DescribeProducers, name: "Kafka/DescribeProducers", low: 0, high: 0, flexible: 0 },
@@ -116,6 +131,13 @@ const SERVED: [Versions; 46] = [
     Versions { api: Api::ConsumerGroupHeartbeat, name: "Kafka/ConsumerGroupHeartbeat", low: 0, high: 1, flexible: 0 },
     Versions { api: Api::ConsumerGroupDescribe, name: "Kafka/ConsumerGroupDescribe", low: 0, high: 1, flexible: 0 },
     Versions { api: Api::DescribeTopicPartitions, name: "Kafka/DescribeTopicPartitions", low: 0, high: 0, flexible: 0 },
+    Versions { api: Api::ShareGroupHeartbeat, name: "Kafka/ShareGroupHeartbeat", low: 1, high: 1, flexible: 0 },
+    Versions { api: Api::ShareGroupDescribe, name: "Kafka/ShareGroupDescribe", low: 1, high: 1, flexible: 0 },
+    Versions { api: Api::ShareFetch, name: "Kafka/ShareFetch", low: 1, high: 2, flexible: 0 },
+    Versions { api: Api::ShareAcknowledge, name: "Kafka/ShareAcknowledge", low: 1, high: 2, flexible: 0 },
+    Versions { api: Api::DescribeShareGroupOffsets, name: "Kafka/DescribeShareGroupOffsets", low: 0, high: 1, flexible: 0 },
+    Versions { api: Api::AlterShareGroupOffsets, name: "Kafka/AlterShareGroupOffsets", low: 0, high: 0, flexible: 0 },
+    Versions { api: Api::DeleteShareGroupOffsets, name: "Kafka/DeleteShareGroupOffsets", low: 0, high: 0, flexible: 0 },
 ];
 
 impl Api {
@@ -164,7 +186,16 @@ impl Api {
                 | Self::AddOffsetsToTxn
                 | Self::TxnOffsetCommit
                 | Self::EndTxn
+                | Self::ShareGroupHeartbeat
+                | Self::ShareGroupDescribe
+                | Self::AlterShareGroupOffsets
+                | Self::DeleteShareGroupOffsets
         )
+    }
+
+    /// Returns true for the requests of a share session. One node must get all of them, whichever connection they use.
+    pub fn is_for_session(self) -> bool {
+        matches!(self, Self::ShareFetch | Self::ShareAcknowledge)
     }
 
     /// Returns true if the version has tagged fields.

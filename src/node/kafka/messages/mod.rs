@@ -6,4 +6,5 @@ pub mod apis;
 pub mod describe;
 pub mod groups;
 pub mod records;
+pub mod share;
 pub mod transactions;
