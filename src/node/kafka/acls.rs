@@ -1,32 +1,28 @@
-//! DescribeAcls, CreateAcls and DeleteAcls: the permissions of users as Kafka's tools show them.
+//! DescribeAcls, CreateAcls and DeleteAcls: the permissions of users as Kafka's tools know them.
 //!
-//! | permission | resource | operations |
-//! |---|---|---|
-//! | read | topic | read |
-//! | write | topic | write |
-//! | manage | topic | create, delete, alter, alter the configuration |
-//! | group | group | read, delete |
-//! | monitor | cluster | describe |
-//! | admin | cluster | all |
-//!
-//! They cannot be changed this way: Kafka's lists can deny, and name addresses and single operations. So the responses name
-//! the command that changes the permissions.
+//! [`permissions_of`] translates an ACL. Several ACLs can become the same permission, so a permission remembers its ACL. A
+//! tool such as Terraform then finds exactly the ACLs that it has created. [`resource_of`] shows all other permissions.
 
-use quipu_engine::cluster::command::{Grant, User};
+use quipu_engine::cluster::command::{Grant, KafkaAcl, User};
 use quipu_protocol::proto::access::Permission;
+use quipu_protocol::proto::v1::{self as api, AlterUserRequest};
 
+use super::call;
 use super::client::Client;
-use super::error::{POLICY_VIOLATION, SECURITY_DISABLED};
+use super::error::{
+    CLUSTER_AUTHORIZATION_FAILED, INVALID_REQUEST, NONE, Refusal, SECURITY_DISABLED,
+};
 use super::messages::acls::{
     Acl, AclCreation, AclFilter, AclResource, CreateAclsRequest, CreateAclsResponse,
-    CreateAclsResult, DeleteAclsRequest, DeleteAclsResponse, DeleteAclsResult, DescribeAclsRequest,
-    DescribeAclsResponse,
+    CreateAclsResult, DeleteAclsRequest, DeleteAclsResponse, DeleteAclsResult, DeletedAcl,
+    DescribeAclsRequest, DescribeAclsResponse,
 };
+use crate::api::{Error, user};
 
-/// Types of resources.
-const TOPIC: i8 = 2;
-const GROUP: i8 = 3;
-const CLUSTER: i8 = 4;
+const TOPIC: i8 = KafkaAcl::TOPIC;
+const GROUP: i8 = KafkaAcl::GROUP;
+const CLUSTER: i8 = KafkaAcl::CLUSTER;
+const TRANSACTIONAL_ID: i8 = KafkaAcl::TRANSACTIONAL_ID;
 /// The name of the only cluster.
 const CLUSTER_NAME: &str = "kafka-cluster";
 
@@ -43,48 +39,111 @@ const CREATE: i8 = 5;
 const DELETE: i8 = 6;
 const ALTER: i8 = 7;
 const DESCRIBE: i8 = 8;
+const CLUSTER_ACTION: i8 = 9;
+const DESCRIBE_CONFIGS: i8 = 10;
 const ALTER_CONFIGS: i8 = 11;
+const IDEMPOTENT_WRITE: i8 = 12;
 
 const ALLOW: i8 = 3;
 /// The number in a filter that stands for all values.
 const ANY: i8 = 1;
 const ANY_HOST: &str = "*";
 const USER_PREFIX: &str = "User:";
+const TIMEOUT_MS: i32 = 10_000;
+
+/// Returns the permissions for an operation on a type of resource. Empty if Quipu has none.
+fn permissions_of(resource_type: i8, operation: i8) -> &'static [Permission] {
+    match (resource_type, operation) {
+        (TOPIC, ALL) => &[Permission::Read, Permission::Write, Permission::Manage],
+        (TOPIC, READ) => &[Permission::Read],
+        (TOPIC, WRITE) => &[Permission::Write],
+        (TOPIC | CLUSTER, CREATE) => &[Permission::Create],
+        (TOPIC, DELETE | ALTER | ALTER_CONFIGS) => &[Permission::Manage],
+        (GROUP, ALL | READ | DELETE | ALTER_CONFIGS) => &[Permission::Group],
+        (TRANSACTIONAL_ID, ALL | WRITE) => &[Permission::TransactionalId],
+        (CLUSTER, ALL | ALTER) => &[Permission::Admin],
+        (CLUSTER, DESCRIBE | DESCRIBE_CONFIGS) => &[Permission::Monitor],
+        // Every user may write idempotently. The permission to describe a cluster only keeps that ACL.
+        (TOPIC | GROUP, DESCRIBE | DESCRIBE_CONFIGS)
+        | (TRANSACTIONAL_ID, DESCRIBE)
+        | (CLUSTER, IDEMPOTENT_WRITE) => &[Permission::Describe],
+        _ => &[],
+    }
+}
+
+/// Fails on a node without users.
+fn check_users(client: &Client) -> Result<(), Refusal> {
+    if client.server.access.is_none() {
+        return Err(Refusal::new(SECURITY_DISABLED, "without tls.dir, the cluster has no users"));
+    }
+    Ok(())
+}
+
+/// Fails unless the client may change users.
+pub(super) async fn check_admin(client: &Client) -> Result<(), Refusal> {
+    check_users(client)?;
+    // While tokens are optional, a client without a token passes the other checks.
+    if client.user_name().is_empty() {
+        return Err(Refusal::new(
+            CLUSTER_AUTHORIZATION_FAILED,
+            "only an administrator who has logged in may change users",
+        ));
+    }
+    client.may(Permission::Admin, "").await.map_err(|error| client.refusal(&error))
+}
+
+/// Changes a user. The audit log shows `logged` as the request.
+pub(super) async fn edit_user(
+    client: &Client,
+    logged: AlterUserRequest,
+    edit: impl Fn(&mut User) -> Result<(), Error>,
+) -> Result<(), Refusal> {
+    check_admin(client).await?;
+    let name = logged.name.clone();
+    let edited = client
+        .change(logged, |_| user::edit(&client.server.context, &name, call(TIMEOUT_MS), edit));
+    edited.await.map_err(|error| client.refusal(&error))
+}
 
 /// Serves a DescribeAcls request. As with gRPC, most users see only themselves.
 pub(super) async fn describe(client: Client, filter: DescribeAclsRequest) -> DescribeAclsResponse {
-    if client.server.access.is_none() {
-        return DescribeAclsResponse {
-            error_code: SECURITY_DISABLED,
-            error_message: Some("without tls.dir, the cluster has no users".to_owned()),
-            ..DescribeAclsResponse::default()
-        };
-    }
+    let checked = check_users(&client);
+    let (error_code, error_message) = Refusal::fields(&checked);
+    let mut response =
+        DescribeAclsResponse { error_code, error_message, ..DescribeAclsResponse::default() };
     let context = &client.server.context;
     context.refresh().await;
     let state = context.node().state();
-    let mut resources = Vec::new();
     let view = client.view();
-    for user in state.users().filter(|user| view.has_user(&user.name)) {
-        resources.extend(user.grants.iter().map(|grant| resource_of(user, grant)));
+    for user in state.users().filter(|user| checked.is_ok() && view.has_user(&user.name)) {
+        let first = response.resources.len();
+        for grant in &user.grants {
+            let mut resource = resource_of(user, grant);
+            resource.acls.retain(|acl| is_wanted(&filter, acl));
+            if is_named(&filter, &resource)
+                && !resource.acls.is_empty()
+                && !response.resources[first..].contains(&resource)
+            {
+                response.resources.push(resource);
+            }
+        }
     }
-    for resource in &mut resources {
-        let is_named = is_named(&filter, resource);
-        resource.acls.retain(|acl| is_named && is_wanted(&filter, acl));
-    }
-    resources.retain(|resource| !resource.acls.is_empty());
-    DescribeAclsResponse { resources, ..DescribeAclsResponse::default() }
+    response
 }
 
 /// Shows a permission of a user.
 fn resource_of(user: &User, grant: &Grant) -> AclResource {
-    let (resource_type, operations): (i8, &[i8]) = match grant.permission() {
-        Permission::Read => (TOPIC, &[READ]),
-        Permission::Write => (TOPIC, &[WRITE]),
-        Permission::Manage => (TOPIC, &[CREATE, DELETE, ALTER, ALTER_CONFIGS]),
-        Permission::Group => (GROUP, &[READ, DELETE]),
-        Permission::Monitor => (CLUSTER, &[DESCRIBE]),
-        Permission::Admin | Permission::Unspecified => (CLUSTER, &[ALL]),
+    let (resource_type, operations) = match (grant.acl, grant.permission()) {
+        (Some(acl), _) => (acl.resource_type as i8, vec![acl.operation as i8]),
+        (None, Permission::Read) => (TOPIC, vec![READ]),
+        (None, Permission::Write) => (TOPIC, vec![WRITE]),
+        (None, Permission::Manage) => (TOPIC, vec![CREATE, DELETE, ALTER, ALTER_CONFIGS]),
+        (None, Permission::Describe) => (TOPIC, vec![DESCRIBE]),
+        (None, Permission::Create) => (TOPIC, vec![CREATE]),
+        (None, Permission::Group) => (GROUP, vec![READ, DELETE]),
+        (None, Permission::TransactionalId) => (TRANSACTIONAL_ID, vec![WRITE]),
+        (None, Permission::Monitor) => (CLUSTER, vec![DESCRIBE]),
+        (None, Permission::Admin | Permission::Unspecified) => (CLUSTER, vec![ALL]),
     };
     let name = if resource_type == CLUSTER { CLUSTER_NAME } else { &grant.name };
     // Kafka's patterns have a star at the end only. Another one is shown as it is.
@@ -92,17 +151,17 @@ fn resource_of(user: &User, grant: &Grant) -> AclResource {
         Some(prefix) if !prefix.is_empty() && !prefix.contains('*') => (prefix, PREFIXED),
         _ => (name, LITERAL),
     };
-    let acl = |operation: &i8| Acl {
+    let acl = |operation| Acl {
         principal: format!("{USER_PREFIX}{}", user.name),
         host: ANY_HOST.to_owned(),
-        operation: *operation,
+        operation,
         permission_type: ALLOW,
     };
     AclResource {
         resource_type,
         resource_name: resource_name.to_owned(),
         pattern_type,
-        acls: operations.iter().map(acl).collect(),
+        acls: operations.into_iter().map(acl).collect(),
     }
 }
 
@@ -131,60 +190,170 @@ fn is_wanted(filter: &AclFilter, acl: &Acl) -> bool {
 }
 
 /// Serves a CreateAcls request.
-pub(super) async fn create(_: Client, request: CreateAclsRequest) -> CreateAclsResponse {
-    let result = |creation: AclCreation| CreateAclsResult {
-        error_code: POLICY_VIOLATION,
-        error_message: Some(format!("use `{}`", command("grant", &creation))),
-    };
-    let results = request.creations.into_iter().map(result).collect();
+pub(super) async fn create(client: Client, request: CreateAclsRequest) -> CreateAclsResponse {
+    let mut results = Vec::new();
+    for creation in &request.creations {
+        let (error_code, error_message) = Refusal::fields(&create_one(&client, creation).await);
+        results.push(CreateAclsResult { error_code, error_message });
+    }
     CreateAclsResponse { results, ..CreateAclsResponse::default() }
 }
 
-/// Serves a DeleteAcls request.
-pub(super) async fn delete(_: Client, request: DeleteAclsRequest) -> DeleteAclsResponse {
-    let result = |filter: AclFilter| {
-        let wanted = AclCreation {
-            resource_type: filter.resource_type,
-            resource_name: filter.resource_name.unwrap_or_default(),
-            pattern_type: filter.pattern_type,
-            principal: filter.principal.unwrap_or_default(),
-            operation: filter.operation,
-            ..AclCreation::default()
-        };
-        DeleteAclsResult {
-            error_code: POLICY_VIOLATION,
-            error_message: Some(format!("use `{}`", command("revoke", &wanted))),
-            ..DeleteAclsResult::default()
+async fn create_one(client: &Client, creation: &AclCreation) -> Result<(), Refusal> {
+    check_admin(client).await?;
+    let (name, grant) = translate(creation).map_err(|text| Refusal::new(INVALID_REQUEST, text))?;
+    let acl = Some(KafkaAcl {
+        resource_type: creation.resource_type.into(),
+        operation: creation.operation.into(),
+    });
+    let grants = user::grants(grant.clone()).map_err(|error| client.refusal(&error))?;
+    let add = |user: &mut User| {
+        for grant in &grants {
+            let grant = Grant { acl, ..grant.clone() };
+            if !user.grants.contains(&grant) {
+                user.grants.push(grant);
+            }
         }
+        Ok(())
     };
-    let filter_results = request.filters.into_iter().map(result).collect();
+    edit_user(client, AlterUserRequest { name, grant, ..Default::default() }, add).await
+}
+
+/// Returns the user and the permissions of an ACL, or the reason why Quipu has no such ACL.
+fn translate(acl: &AclCreation) -> Result<(String, Vec<api::Grant>), &'static str> {
+    if acl.permission_type != ALLOW {
+        return Err("Quipu has no ACLs that deny: allow only what the user needs");
+    }
+    if acl.host != ANY_HOST {
+        return Err("Quipu has no ACLs for a host: use *");
+    }
+    let Some(user) = acl.principal.strip_prefix(USER_PREFIX).filter(|user| *user != "*") else {
+        return Err("the principal must be one user, like User:shop");
+    };
+    let permissions = permissions_of(acl.resource_type, acl.operation);
+    if permissions.is_empty() {
+        return Err("Quipu has no permission for this operation on this type of resource");
+    }
+    let name = &acl.resource_name;
+    let pattern = match acl.pattern_type {
+        LITERAL if acl.resource_type == CLUSTER && name == CLUSTER_NAME => "*".to_owned(),
+        _ if acl.resource_type == CLUSTER => {
+            return Err("the cluster has the literal name kafka-cluster");
+        }
+        LITERAL if name == "*" => name.clone(),
+        // For Kafka, any other star is an ordinary character.
+        _ if name.is_empty() || name.contains('*') => {
+            return Err("a name must not be empty, and can have a * only as the literal name *");
+        }
+        LITERAL => name.clone(),
+        PREFIXED => format!("{name}*"),
+        _ => return Err("the type of a name must be literal or prefixed"),
+    };
+    let grants = permissions.iter().map(|permission| {
+        let has_name = !matches!(permission, Permission::Admin | Permission::Monitor);
+        api::Grant {
+            permission: (*permission).into(),
+            name: if has_name { pattern.clone() } else { String::new() },
+        }
+    });
+    Ok((user.to_owned(), grants.collect()))
+}
+
+/// Serves a DeleteAcls request.
+pub(super) async fn delete(client: Client, request: DeleteAclsRequest) -> DeleteAclsResponse {
+    let mut filter_results = Vec::new();
+    for filter in &request.filters {
+        let mut matching_acls = Vec::new();
+        let (error_code, error_message) =
+            Refusal::fields(&delete_selected(&client, filter, &mut matching_acls).await);
+        filter_results.push(DeleteAclsResult { error_code, error_message, matching_acls });
+    }
     DeleteAclsResponse { filter_results, ..DeleteAclsResponse::default() }
 }
 
-/// Returns the command that changes a permission.
-fn command(verb: &str, wanted: &AclCreation) -> String {
-    let flag = match (wanted.resource_type, wanted.operation) {
-        (CLUSTER, DESCRIBE) => "--monitor",
-        (CLUSTER, _) => "--admin",
-        (GROUP, _) => "--group",
-        (_, READ) => "--read",
-        (_, WRITE) => "--write",
-        _ => "--manage",
-    };
-    // People copy this command into a shell, and clients choose the names.
-    let is_plain = |name: &str| {
-        let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"._-*".contains(&byte);
-        !name.is_empty() && name.bytes().all(is_plain)
-    };
-    let user = wanted.principal.strip_prefix(USER_PREFIX).filter(|user| is_plain(user));
-    let name = Some(wanted.resource_name.as_str()).filter(|name| is_plain(name));
-    let name = match (name, wanted.pattern_type) {
-        _ if wanted.resource_type == CLUSTER => String::new(),
-        (Some(name), PREFIXED) => format!(" '{name}*'"),
-        (Some(name), _) if name.contains('*') => format!(" '{name}'"),
-        (name, _) => format!(" {}", name.unwrap_or("NAME")),
-    };
-    format!("quipu user {verb} {} {flag}{name}", user.unwrap_or("USER"))
+/// Revokes each permission of which a filter selects an ACL, and adds all ACLs of that permission to `deleted`.
+async fn delete_selected(
+    client: &Client,
+    filter: &AclFilter,
+    deleted: &mut Vec<DeletedAcl>,
+) -> Result<(), Refusal> {
+    check_admin(client).await?;
+    let state =
+        client.server.context.newest_state().await.map_err(|error| client.refusal(&error))?;
+    for user in state.users() {
+        let mut selected = Vec::new();
+        let mut resources = Vec::new();
+        for grant in &user.grants {
+            let resource = resource_of(user, grant);
+            if is_named(filter, &resource) && resource.acls.iter().any(|acl| is_wanted(filter, acl))
+            {
+                selected.push(grant.clone());
+                if !resources.contains(&resource) {
+                    resources.push(resource);
+                }
+            }
+        }
+        if selected.is_empty() {
+            continue;
+        }
+        let revoke = selected
+            .iter()
+            .map(|grant| api::Grant { permission: grant.permission, name: grant.name.clone() })
+            .collect();
+        let remove = |user: &mut User| {
+            user.grants.retain(|grant| !selected.contains(grant));
+            Ok(())
+        };
+        edit_user(
+            client,
+            AlterUserRequest { name: user.name.clone(), revoke, ..Default::default() },
+            remove,
+        )
+        .await?;
+        for AclResource { resource_type, resource_name, pattern_type, acls } in resources {
+            deleted.extend(acls.into_iter().map(
+                |Acl { principal, host, operation, permission_type }| DeletedAcl {
+                    error_code: NONE,
+                    error_message: None,
+                    resource_type,
+                    resource_name: resource_name.clone(),
+                    pattern_type,
+                    principal,
+                    host,
+                    operation,
+                    permission_type,
+                },
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Returns the field `authorized_operations` for a topic that the client may describe.
+pub(super) fn topic_operations(client: &Client, name: &str) -> i32 {
+    let may_manage = client.has(Permission::Manage, name);
+    bits(true, &[DESCRIBE, DESCRIBE_CONFIGS])
+        | bits(client.has(Permission::Read, name), &[READ])
+        | bits(client.has(Permission::Write, name), &[WRITE])
+        | bits(may_manage || client.has(Permission::Create, name), &[CREATE])
+        | bits(may_manage, &[DELETE, ALTER, ALTER_CONFIGS])
+}
+
+/// The same for a group.
+pub(super) fn group_operations(client: &Client, name: &str) -> i32 {
+    bits(true, &[DESCRIBE, DESCRIBE_CONFIGS])
+        | bits(client.has(Permission::Group, name), &[READ, DELETE, ALTER_CONFIGS])
+}
+
+/// The same for the cluster.
+pub(super) fn cluster_operations(client: &Client) -> i32 {
+    bits(true, &[IDEMPOTENT_WRITE])
+        | bits(client.has(Permission::Monitor, ""), &[DESCRIBE, DESCRIBE_CONFIGS])
+        | bits(client.has(Permission::Admin, ""), &[CREATE, ALTER, CLUSTER_ACTION, ALTER_CONFIGS])
+}
+
+fn bits(is_allowed: bool, operations: &[i8]) -> i32 {
+    if is_allowed { operations.iter().map(|operation| 1 << operation).sum() } else { 0 }
 }
 
 #[cfg(test)]
@@ -194,7 +363,7 @@ mod tests {
     #[test]
     fn a_permission_is_shown_as_what_kafka_calls_it() {
         let shown = |permission: Permission, name: &str| {
-            let grant = Grant { permission: permission.into(), name: name.to_owned() };
+            let grant = Grant { permission: permission.into(), name: name.to_owned(), acl: None };
             let user = User { name: "shop".to_owned(), ..User::default() };
             let shown = resource_of(&user, &grant);
             assert!(shown.acls.iter().all(|acl| acl.principal == "User:shop"));
@@ -233,30 +402,30 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_change_names_its_command() {
-        let command = |resource_type, name: &str, pattern_type, operation, principal: &str| {
-            let resource_name = name.to_owned();
-            let principal = principal.to_owned();
-            let wanted = AclCreation {
-                resource_type,
-                resource_name,
-                pattern_type,
-                principal,
-                operation,
-                ..AclCreation::default()
-            };
-            super::command("grant", &wanted)
+    fn an_acl_that_would_mean_something_else_is_refused() {
+        let valid = AclCreation {
+            resource_type: TOPIC,
+            resource_name: "orders".to_owned(),
+            pattern_type: PREFIXED,
+            principal: "User:shop".to_owned(),
+            host: "*".to_owned(),
+            operation: READ,
+            permission_type: ALLOW,
         };
-        let cases = [
-            (command(2, "orders", 3, 3, "User:shop"), "shop --read orders"),
-            (command(2, "orders", 4, 4, "User:shop"), "shop --write 'orders*'"),
-            (command(2, "*", 3, 7, "User:shop"), "shop --manage '*'"),
-            (command(3, "billing", 3, 3, "User:shop"), "shop --group billing"),
-            (command(4, "kafka-cluster", 3, 9, "User:shop"), "shop --admin"),
-            (command(2, "a; reboot", 3, 3, "User:`x`"), "USER --read NAME"),
-        ];
-        for (command, expected) in cases {
-            assert_eq!(command, format!("quipu user grant {expected}"));
+        assert_eq!(translate(&valid).unwrap().1[0].name, "orders*");
+        for invalid in [
+            AclCreation { permission_type: 2, ..valid.clone() },
+            AclCreation { host: "10.0.0.1".to_owned(), ..valid.clone() },
+            AclCreation { principal: "User:*".to_owned(), ..valid.clone() },
+            AclCreation { principal: "Group:shop".to_owned(), ..valid.clone() },
+            AclCreation {
+                resource_name: "orders*".to_owned(),
+                pattern_type: LITERAL,
+                ..valid.clone()
+            },
+            AclCreation { resource_type: CLUSTER, operation: CLUSTER_ACTION, ..valid.clone() },
+        ] {
+            assert!(translate(&invalid).is_err(), "{invalid:?}");
         }
     }
 }

@@ -11,6 +11,7 @@ use quipu_protocol::proto::internal::ClientConnection;
 use quipu_protocol::proto::v1::CreateGroupRequest;
 use quipu_protocol::proto::{UnaryRequest, stream};
 
+use super::error::{self, Refusal};
 use super::failed::FailedBatches;
 use super::messages::apis::Api;
 use super::{Server, call};
@@ -27,6 +28,7 @@ pub(super) struct Client {
     pub(super) server: Server,
     /// The kind of the request.
     pub(super) api: Api,
+    pub(super) version: i16,
     /// The account for the memory of the connection. It also closes the connection.
     pub(super) account: stream::Client,
     pub(super) failed_batches: Arc<FailedBatches>,
@@ -124,6 +126,21 @@ impl Client {
             change.end(result.as_ref().err());
         }
         result
+    }
+
+    /// Returns the name of the client's user. Empty on a node without TLS.
+    pub(super) fn user_name(&self) -> String {
+        Caller::user_name(self.caller.as_deref())
+    }
+
+    /// Returns the code and the text of an error.
+    pub(super) fn refusal(&self, error: &Error) -> Refusal {
+        Refusal::new(error::code(&self.server.context, error), error.to_string())
+    }
+
+    /// Like [`Self::refusal`], for a request to a coordinator.
+    pub(super) fn group_refusal(&self, error: &Error) -> Refusal {
+        Refusal::new(error::group_code(&self.server.context, error), error.to_string())
     }
 
     /// Returns the part of the cluster that the client sees in lists.

@@ -35,8 +35,8 @@ use super::messages::groups::{
 use super::messages::transactions::TxnOffsetCommitRequest;
 use super::receive::receive;
 use super::{
-    Server, acls, configs, forward, gather, group, logs, metadata, offsets, produce, replicas,
-    topics, transactions, users,
+    Server, acls, configs, forward, gather, group, logs, metadata, offsets, produce, reassign,
+    replicas, share, topics, transactions, users,
 };
 use crate::api::Context;
 use crate::api::call_limit::Holder;
@@ -186,7 +186,9 @@ impl Connection {
             let request = receive(&mut input, len, &mut share, check).await?;
             // Only a fetch waits for the user's limit of calls. The members of a group wait for each other, so with that
             // limit, they could not all join.
-            let is_fetch = request.starts_with(&[0, Api::Fetch as u8]);
+            let is_fetch = [Api::Fetch, Api::ShareFetch]
+                .iter()
+                .any(|api| request.starts_with(&[0, *api as u8]));
             let response = self.start(request).await?;
             let (holder, throttle) = self.admission.limits();
             let throttle = if is_fetch { throttle } else { Throttle::default() };
@@ -253,7 +255,7 @@ impl Connection {
         content: Reader,
     ) -> io::Result<Answering> {
         let api = head.api;
-        let admitted = self.admission.admit(api, &self.server, &self.account);
+        let admitted = self.admission.admit(head, &self.server, &self.account);
         let mut admitted = match admitted.await {
             Ok(admitted) => admitted,
             Err(error) => return self.refuse(head, content, &error),
@@ -271,8 +273,9 @@ impl Connection {
             // The client has not waited for a response, so this request must not count as a repetition: see `late`.
             admitted.connection = self.server.bindings.next_connection();
         }
-        let elsewhere = (api.is_for_coordinator() && admitted.is_anywhere())
-            .then(|| (admitted.clone(), request));
+        let elsewhere = ((api.is_for_coordinator() || api.is_for_session())
+            && admitted.is_anywhere())
+        .then(|| (admitted.clone(), request));
         let here = dispatch(head, admitted, client_id, content).await.map_err(malformed)?;
         let answering = match elsewhere {
             Some((client, request)) => forward::to_coordinator(client, request, here),
@@ -375,6 +378,9 @@ fn is_change(api: Api) -> bool {
             | Api::AddOffsetsToTxn
             | Api::TxnOffsetCommit
             | Api::EndTxn
+            | Api::ShareAcknowledge
+            | Api::AlterShareGroupOffsets
+            | Api::DeleteShareGroupOffsets
     )
 }
 
@@ -482,6 +488,21 @@ pub(super) async fn dispatch(
         Api::ListPartitionReassignments => answer(head, client, content, replicas::list_moves),
         Api::DescribeClientQuotas => answer(head, client, content, users::describe_quotas),
         Api::DescribeUserScramCredentials => answer(head, client, content, users::describe_scram),
+        Api::AlterClientQuotas => answer(head, client, content, users::alter_quotas),
+        Api::AlterUserScramCredentials => answer(head, client, content, users::alter_scram),
+        Api::ElectLeaders => answer(head, client, content, reassign::elect_leaders),
+        Api::AlterPartitionReassignments => {
+            answer(head, client, content, reassign::move_partitions)
+        }
+        Api::ShareGroupHeartbeat => answer(head, client, content, async move |client, request| {
+            share::heartbeat(client, request, client_id).await
+        }),
+        Api::ShareGroupDescribe => answer(head, client, content, share::describe),
+        Api::ShareFetch => answer(head, client, content, share::fetch),
+        Api::ShareAcknowledge => answer(head, client, content, share::acknowledge),
+        Api::DescribeShareGroupOffsets => answer(head, client, content, share::describe_offsets),
+        Api::AlterShareGroupOffsets => answer(head, client, content, share::alter_offsets),
+        Api::DeleteShareGroupOffsets => answer(head, client, content, share::delete_offsets),
         Api::ApiVersions | Api::SaslHandshake | Api::SaslAuthenticate => {
             unreachable!("these requests need no login")
         }

@@ -8,8 +8,8 @@ use quipu_protocol::proto::v1::ErrorReason as Reason;
 use crate::api::access::AccessError;
 use crate::api::{Context, Error, topic};
 
-pub(super) const NONE: i16 = 0;
 pub(super) const UNKNOWN: i16 = -1;
+pub(super) const NONE: i16 = 0;
 pub(super) const OFFSET_OUT_OF_RANGE: i16 = 1;
 pub(super) const CORRUPT_MESSAGE: i16 = 2;
 pub(super) const UNKNOWN_TOPIC_OR_PARTITION: i16 = 3;
@@ -39,6 +39,7 @@ pub(super) const UNSUPPORTED_VERSION: i16 = 35;
 pub(super) const TOPIC_ALREADY_EXISTS: i16 = 36;
 pub(super) const INVALID_PARTITIONS: i16 = 37;
 pub(super) const INVALID_REPLICATION_FACTOR: i16 = 38;
+pub(super) const INVALID_REPLICA_ASSIGNMENT: i16 = 39;
 pub(super) const INVALID_CONFIG: i16 = 40;
 pub(super) const NOT_CONTROLLER: i16 = 41;
 pub(super) const INVALID_REQUEST: i16 = 42;
@@ -46,8 +47,8 @@ pub(super) const POLICY_VIOLATION: i16 = 44;
 pub(super) const OUT_OF_ORDER_SEQUENCE: i16 = 45;
 pub(super) const INVALID_PRODUCER_EPOCH: i16 = 47;
 pub(super) const INVALID_TXN_STATE: i16 = 48;
-pub(super) const CONCURRENT_TRANSACTIONS: i16 = 51;
 pub(super) const INVALID_TRANSACTION_TIMEOUT: i16 = 50;
+pub(super) const CONCURRENT_TRANSACTIONS: i16 = 51;
 pub(super) const TRANSACTIONAL_ID_AUTHORIZATION_FAILED: i16 = 53;
 /// The cluster has no users.
 pub(super) const SECURITY_DISABLED: i16 = 54;
@@ -58,22 +59,53 @@ pub(super) const UNKNOWN_PRODUCER_ID: i16 = 59;
 pub(super) const NON_EMPTY_GROUP: i16 = 68;
 pub(super) const GROUP_ID_NOT_FOUND: i16 = 69;
 pub(super) const UNSUPPORTED_COMPRESSION: i16 = 76;
+pub(super) const OFFSET_NOT_AVAILABLE: i16 = 78;
 pub(super) const MEMBER_ID_REQUIRED: i16 = 79;
+pub(super) const PREFERRED_LEADER_NOT_AVAILABLE: i16 = 80;
 pub(super) const GROUP_MAX_SIZE_REACHED: i16 = 81;
 pub(super) const FENCED_INSTANCE_ID: i16 = 82;
-pub(super) const INVALID_RECORD: i16 = 87;
-pub(super) const OFFSET_NOT_AVAILABLE: i16 = 78;
+pub(super) const ELIGIBLE_LEADERS_NOT_AVAILABLE: i16 = 83;
+pub(super) const ELECTION_NOT_NEEDED: i16 = 84;
+pub(super) const NO_REASSIGNMENT_IN_PROGRESS: i16 = 85;
 pub(super) const GROUP_SUBSCRIBED_TO_TOPIC: i16 = 86;
+pub(super) const INVALID_RECORD: i16 = 87;
 pub(super) const UNSTABLE_OFFSET_COMMIT: i16 = 88;
 pub(super) const PRODUCER_FENCED: i16 = 90;
 pub(super) const RESOURCE_NOT_FOUND: i16 = 91;
+pub(super) const UNACCEPTABLE_CREDENTIAL: i16 = 93;
 pub(super) const UNKNOWN_TOPIC_ID: i16 = 100;
 pub(super) const TRANSACTIONAL_ID_NOT_FOUND: i16 = 105;
 pub(super) const FENCED_MEMBER_EPOCH: i16 = 110;
 pub(super) const UNRELEASED_INSTANCE_ID: i16 = 111;
+pub(super) const UNSUPPORTED_ASSIGNOR: i16 = 112;
 pub(super) const STALE_MEMBER_EPOCH: i16 = 113;
 pub(super) const UNSUPPORTED_ENDPOINT_TYPE: i16 = 115;
+pub(super) const INVALID_RECORD_STATE: i16 = 121;
+pub(super) const SHARE_SESSION_NOT_FOUND: i16 = 122;
+pub(super) const INVALID_SHARE_SESSION_EPOCH: i16 = 123;
 pub(super) const INVALID_REGULAR_EXPRESSION: i16 = 128;
+pub(super) const SHARE_SESSION_LIMIT_REACHED: i16 = 133;
+
+/// An error for a response that has a place for a text.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Refusal {
+    pub(super) code: i16,
+    pub(super) text: String,
+}
+
+impl Refusal {
+    pub(super) fn new(code: i16, text: impl Into<String>) -> Self {
+        Self { code, text: text.into() }
+    }
+
+    /// Returns the fields `error_code` and `error_message` for a result.
+    pub(super) fn fields<T>(result: &Result<T, Self>) -> (i16, Option<String>) {
+        match result {
+            Ok(_) => (NONE, None),
+            Err(refusal) => (refusal.code, Some(refusal.text.clone())),
+        }
+    }
+}
 
 /// Returns the code of an error, and counts its reason.
 pub(super) fn code(context: &Context, error: &Error) -> i16 {
@@ -84,7 +116,12 @@ pub(super) fn code(context: &Context, error: &Error) -> i16 {
     }
     if let Error::Access(AccessError::Denied { permission, .. }) = error {
         return match permission {
-            Permission::Read | Permission::Write | Permission::Manage => TOPIC_AUTHORIZATION_FAILED,
+            Permission::Read
+            | Permission::Write
+            | Permission::Manage
+            | Permission::Describe
+            | Permission::Create => TOPIC_AUTHORIZATION_FAILED,
+            Permission::TransactionalId => TRANSACTIONAL_ID_AUTHORIZATION_FAILED,
             Permission::Group => GROUP_AUTHORIZATION_FAILED,
             Permission::Admin | Permission::Monitor | Permission::Unspecified => {
                 CLUSTER_AUTHORIZATION_FAILED
@@ -125,6 +162,7 @@ fn code_of_field(field: &str) -> i16 {
     match field {
         topic::PARTITIONS => INVALID_PARTITIONS,
         topic::REPLICAS => INVALID_REPLICATION_FACTOR,
+        topic::ASSIGNMENTS => INVALID_REPLICA_ASSIGNMENT,
         topic::BEFORE_OFFSET => OFFSET_OUT_OF_RANGE,
         _ => INVALID_REQUEST,
     }

@@ -11,7 +11,9 @@ use futures_util::TryFutureExt as _;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use quipu_engine::partition::{Fetched, Handle};
 use quipu_engine::storage::Entry;
-use quipu_protocol::batch::kafka::{HEADER_BYTES, Place, put_gap, to_kafka};
+use quipu_protocol::batch::kafka::{
+    HEADER_BYTES, Place, producer_codec, put_empty, put_gap, to_kafka,
+};
 use quipu_protocol::batch::{self, Scratch, plain_bytes, verify_stored};
 use quipu_protocol::proto::access::{Need, Object, Permission};
 use quipu_protocol::proto::v1::ErrorReason;
@@ -20,6 +22,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::client::Client;
 use super::codec::Bytes;
+use super::configs::RecordSettings;
 use super::error::{
     self, NONE, NOT_ENOUGH_REPLICAS, NOT_LEADER_OR_FOLLOWER, OFFSET_NOT_AVAILABLE,
     REQUEST_TIMED_OUT,
@@ -39,6 +42,8 @@ pub(super) const WAIT_MAX: Duration = Duration::from_secs(30);
 pub(super) const RESPONSE_BYTES_MAX: usize = 16 << 20;
 /// Most bytes of a batch in a response. Larger stored batches are split.
 const BATCH_BYTES_MAX: usize = 1 << 20;
+/// The first version of Fetch whose clients have Zstandard.
+const FIRST_WITH_ZSTD: i16 = 10;
 /// Pause while committed records are not readable yet.
 const PAUSE: Duration = Duration::from_millis(20);
 
@@ -109,8 +114,14 @@ pub(super) async fn fetch(
     let mut responses: Vec<_> = request.topics.iter().map(response).collect();
     let mut node_endpoints = Vec::new();
     let disconnect = client.account.disconnect();
-    let mut conversion =
-        Conversion { context, disconnect, waits_for_memory, bytes_left: bytes_max, is_empty: true };
+    let mut conversion = Conversion {
+        context,
+        disconnect,
+        has_zstd: client.version >= FIRST_WITH_ZSTD,
+        waits_for_memory,
+        bytes_left: bytes_max,
+        is_empty: true,
+    };
     for (wanted, found) in wanted.iter().zip(found) {
         let data = match found {
             Ok(fetched) => conversion.respond(wanted, fetched).await,
@@ -230,7 +241,7 @@ async fn read_all(
 }
 
 /// Returns the code of a failed read. Java stops at the codes of an overloaded or hanging node.
-fn fetch_code(context: &Context, error: &Error) -> i16 {
+pub(super) fn fetch_code(context: &Context, error: &Error) -> i16 {
     match error::code(context, error) {
         NOT_ENOUGH_REPLICAS | REQUEST_TIMED_OUT => OFFSET_NOT_AVAILABLE,
         code => code,
@@ -373,6 +384,7 @@ fn failed(
 struct Conversion<'a> {
     context: &'a Context,
     disconnect: &'a Disconnect,
+    has_zstd: bool,
     waits_for_memory: bool,
     bytes_left: usize,
     /// True until a partition has returned records.
@@ -433,8 +445,15 @@ impl Conversion<'_> {
             return Ok(Bytes::new());
         };
         let bytes = batches.iter().map(|batch| plain_bytes(&batch.payload)).sum();
-        let convert =
-            move |scratch: &mut Scratch| convert(&batches, offsets, bytes_max, needs_one, scratch);
+        let settings =
+            wanted.target.map(|target| RecordSettings::of(self.context, target.topic_id));
+        let shape = Shape {
+            bytes_max,
+            needs_one,
+            has_zstd: self.has_zstd,
+            settings: settings.unwrap_or_default(),
+        };
+        let convert = move |scratch: &mut Scratch| convert(&batches, offsets, shape, scratch);
         let converted = self.context.compute(bytes, convert).await?;
         let Converted { mut records, batch_count, record_count } = converted;
         self.bytes_left = self.bytes_left.saturating_sub(records.len());
@@ -468,13 +487,21 @@ struct Converted {
     record_count: u64,
 }
 
-/// Converts the records from `offset` on, up to `bytes_max` bytes. With `needs_one`, returns at least one
-/// record.
+/// What a client accepts for one partition.
+#[derive(Clone, Copy, Default)]
+struct Shape {
+    bytes_max: usize,
+    /// True if the client needs at least one record, whatever its size.
+    needs_one: bool,
+    has_zstd: bool,
+    settings: RecordSettings,
+}
+
+/// Converts the records with some offsets, as far as they fit.
 fn convert(
     batches: &[Entry],
     offsets: Range<u64>,
-    bytes_max: usize,
-    needs_one: bool,
+    Shape { bytes_max, needs_one, has_zstd, settings }: Shape,
     scratch: &mut Scratch,
 ) -> Result<Converted, Error> {
     let bytes: usize = batches.iter().map(|batch| batch.payload.len()).sum();
@@ -492,10 +519,17 @@ fn convert(
         };
         let verified = verify_stored(&batch.payload, None, header.record_count, scratch)
             .map_err(|_| Error::Unexpected("a stored batch is invalid"))?;
+        let format = settings.format(producer_codec(&batch.payload), has_zstd);
         while next < header.end_offset() {
             let end = records.len();
-            let left = bytes_max.saturating_sub(end).min(BATCH_BYTES_MAX);
-            let after = to_kafka(&verified, place, next, left, &mut records);
+            // The size after compression is not known in advance.
+            let is_whole = format.codec != 0 && header.format != 0;
+            let left = if is_whole {
+                BATCH_BYTES_MAX
+            } else {
+                bytes_max.saturating_sub(end).min(BATCH_BYTES_MAX)
+            };
+            let after = to_kafka(&verified, place, format, next, left, &mut records);
             if records.len() > bytes_max && (end > 0 || !needs_one) {
                 records.truncate(end);
                 is_complete = false;
@@ -507,7 +541,12 @@ fn convert(
         }
     }
     if is_complete && next < offsets.end {
-        put_gap(next..offsets.end, &mut records);
+        if !settings.is_compacted {
+            put_gap(next..offsets.end, &mut records);
+        } else if records.is_empty() {
+            // Some clients cannot read the end of a transaction, and this topic may never have had one.
+            put_empty(next..offsets.end, &mut records);
+        }
     }
     // The memory of the buffer counts as free but for the records.
     if records.len() < records.capacity() / 2 {
@@ -532,6 +571,10 @@ mod tests {
         Entry::new(Kind::Records, 1, 1, payload, 0).with_records(base_offset, count)
     }
 
+    fn shape(bytes_max: usize, needs_one: bool) -> Shape {
+        Shape { bytes_max, needs_one, ..Shape::default() }
+    }
+
     /// Returns the base offset and the record count of each batch.
     fn batches(mut records: &[u8]) -> Vec<(u64, u32)> {
         let mut found = Vec::new();
@@ -546,7 +589,8 @@ mod tests {
     #[test]
     fn records_before_the_offset_are_left_out() {
         let stored = [stored(0, 10, Codec::Lz4), stored(10, 5, Codec::None)];
-        let converted = convert(&stored, 7..15, 1 << 20, true, &mut Scratch::default()).unwrap();
+        let converted =
+            convert(&stored, 7..15, shape(1 << 20, true), &mut Scratch::default()).unwrap();
         assert_eq!(batches(&converted.records), [(7, 3), (10, 5)]);
         assert_eq!((converted.batch_count, converted.record_count), (2, 8));
     }
@@ -566,7 +610,7 @@ mod tests {
             stored.header.format = Codec::Lz4.number() as u8;
             let bytes_max = first_batch_bytes(std::slice::from_ref(&stored));
             let converted =
-                convert(&[stored], 0..0, bytes_max, true, &mut Scratch::default()).unwrap();
+                convert(&[stored], 0..0, shape(bytes_max, true), &mut Scratch::default()).unwrap();
             assert_eq!(converted.record_count, u64::from(count));
         }
         assert_eq!(first_batch_bytes(&[stored(0, 10, Codec::None)]), 0);
@@ -577,7 +621,7 @@ mod tests {
         let stored = [stored(0, 10, Codec::None)];
         let converted = |bytes_max, needs_one| {
             batches(
-                &convert(&stored, 0..0, bytes_max, needs_one, &mut Scratch::default())
+                &convert(&stored, 0..0, shape(bytes_max, needs_one), &mut Scratch::default())
                     .unwrap()
                     .records,
             )

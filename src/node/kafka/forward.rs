@@ -136,6 +136,7 @@ impl Server {
         let client = Client {
             server: self,
             api: head.api,
+            version,
             account,
             failed_batches: Default::default(),
             leaders: Default::default(),

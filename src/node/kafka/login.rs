@@ -19,6 +19,7 @@ use tokio_util::either::Either;
 use super::Server;
 use super::client::Client;
 use super::codec::Bytes;
+use super::connection::Head;
 use super::error::{
     ILLEGAL_SASL_STATE, NONE, SASL_AUTHENTICATION_FAILED, UNSUPPORTED_SASL_MECHANISM,
 };
@@ -132,7 +133,7 @@ impl Admission {
     /// Those of [`Caller::admit_kafka`].
     pub(super) async fn admit(
         &self,
-        api: Api,
+        Head { api, version, .. }: Head,
         server: &Server,
         account: &stream::Client,
     ) -> Result<Client, Error> {
@@ -147,6 +148,7 @@ impl Admission {
         Ok(Client {
             server: server.clone(),
             api,
+            version,
             account: account.clone(),
             failed_batches: self.failed_batches.clone(),
             leaders: self.leaders.clone(),

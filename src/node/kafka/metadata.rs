@@ -26,7 +26,7 @@ use super::messages::records::{
     MetadataRequestTopic, MetadataResponse, MetadataResponseBroker, MetadataResponsePartition,
     MetadataResponseTopic, NodeEndpoint,
 };
-use super::{call, remove_repeated};
+use super::{acls, call, remove_repeated};
 use crate::api::convert::{self, check_name};
 use crate::api::{Context, Error, topic};
 
@@ -58,16 +58,7 @@ pub(super) async fn describe(
         }
         remove_repeated(named, |topic| topic.name.clone().ok_or(topic.topic_id));
     }
-    // The answer for a foreign topic must not depend on whether the topic exists.
-    let mut foreign = HashSet::new();
-    for wanted in named.iter().flatten() {
-        let name = wanted.name.as_ref().or_else(|| find(&state, wanted).map(|topic| &topic.name));
-        if let Some(name) = name
-            && let Err(Error::Access(_)) = client.may_describe(Permission::Read, name).await
-        {
-            foreign.insert(name.clone());
-        }
-    }
+    let foreign = find_foreign(&client, &state, named.as_deref().unwrap_or_default()).await;
     let mut refused = HashMap::new();
     let mut unknown = UNKNOWN_TOPIC_OR_PARTITION;
     if let Some(named) = &named
@@ -90,7 +81,13 @@ pub(super) async fn describe(
     refused.extend(foreign.iter().map(|name| (name.clone(), TOPIC_AUTHORIZATION_FAILED)));
     let ids = BrokerIds::of(&state);
     let (brokers, live) = brokers(context, &state, &ids);
-    let shown = |topic: &Topic| shown(context, topic, &ids, &live);
+    let shown = |topic: &Topic| {
+        let mut shown = shown(context, topic, &ids, &live);
+        if request.include_topic_authorized_operations {
+            shown.topic_authorized_operations = acls::topic_operations(&client, &topic.name);
+        }
+        shown
+    };
     let topics = match named {
         None => listed(&client, state.topics()).map(shown).collect(),
         Some(named) => {
@@ -109,8 +106,34 @@ pub(super) async fn describe(
         cluster_id: Some(context.node().cluster().0.to_string()),
         controller_id: leader.unwrap_or_else(|| ids.get(context.node().id())),
         topics,
+        cluster_authorized_operations: cluster_operations(
+            &client,
+            request.include_cluster_authorized_operations,
+        ),
         ..MetadataResponse::default()
     }
+}
+
+/// Returns the topics that the client may not describe. The answer for them must not depend on whether they exist.
+async fn find_foreign(
+    client: &Client,
+    state: &State,
+    named: &[MetadataRequestTopic],
+) -> HashSet<String> {
+    let mut foreign = HashSet::new();
+    for wanted in named {
+        let name = wanted.name.as_ref().or_else(|| find(state, wanted).map(|topic| &topic.name));
+        if let Some(name) = name
+            && let Err(Error::Access(_)) = client.may_describe(Permission::Read, name).await
+        {
+            foreign.insert(name.clone());
+        }
+    }
+    foreign
+}
+
+fn cluster_operations(client: &Client, are_wanted: bool) -> i32 {
+    if are_wanted { acls::cluster_operations(client) } else { i32::MIN }
 }
 
 /// Returns those topics that a client sees if it asks for all of them.
@@ -160,6 +183,7 @@ pub(super) async fn describe_page(
     let request = MetadataRequest {
         topics: Some(named.collect()),
         allow_auto_topic_creation: false,
+        include_topic_authorized_operations: true,
         ..Default::default()
     };
     let found = describe(client, request, 1).await.topics;
@@ -182,12 +206,14 @@ fn paged_topic(topic: MetadataResponseTopic, range: &Range<i32>) -> PagedTopic {
         last_known_elr: Some(Vec::new()),
         offline_replicas: partition.offline_replicas,
     });
-    let MetadataResponseTopic { error_code, name, topic_id, .. } = topic;
+    let MetadataResponseTopic { error_code, name, topic_id, topic_authorized_operations, .. } =
+        topic;
     PagedTopic {
         error_code,
         name,
         topic_id,
         partitions: partitions.collect(),
+        topic_authorized_operations,
         ..PagedTopic::default()
     }
 }
@@ -232,6 +258,10 @@ pub(super) async fn describe_cluster(
         endpoint_type,
         cluster_id: context.node().cluster().0.to_string(),
         controller_id: context.node().metadata_leader().map_or(-1, |leader| ids.get(leader)),
+        cluster_authorized_operations: cluster_operations(
+            &client,
+            request.include_cluster_authorized_operations,
+        ),
         ..DescribeClusterResponse::default()
     };
     match endpoint_type {

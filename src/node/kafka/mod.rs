@@ -17,8 +17,11 @@
 //! | `transactions` | records and offsets that become visible together |
 //! | `late` | keeps delayed requests from acting on the next transaction |
 //! | `group` | consumer groups and their offsets |
+//! | `share` | share groups, whose members are the workers of a queue |
+//! | `time_search` | finds records by their timestamps |
+//! | `reassign` | moves replicas and leaders |
 //! | `topics`, `configs` | creates, changes and deletes topics |
-//! | `acls`, `users` | shows the permissions, quotas and SCRAM credentials of users |
+//! | `acls`, `users` | shows and changes the permissions, quotas and SCRAM credentials of users |
 //! | `replicas` | shows the producers and moves of partitions, and the replicas of the metadata |
 //! | `logs` | deletes records, and shows the size of partitions |
 //! | `error` | Kafka's codes for the errors of [`crate::api`] |
@@ -54,9 +57,12 @@ pub mod messages;
 mod metadata;
 mod offsets;
 mod produce;
+mod reassign;
 mod receive;
 mod replicas;
 mod sasl;
+mod share;
+mod time_search;
 mod topics;
 mod transactions;
 mod users;
@@ -74,6 +80,8 @@ use tokio::time::Instant;
 
 use self::group::{Consumers, Coordinator};
 use self::late::Bindings;
+use self::share::Shares;
+use self::time_search::TimeIndex;
 use crate::api::Context;
 use crate::api::access::Access;
 use crate::api::quota::WAIT_MAX;
@@ -89,11 +97,13 @@ pub struct Config {
     pub is_enabled: bool,
     /// Create topics that clients name.
     pub creates_topics: bool,
+    /// The lease of share consumers, unless their group has another one.
+    pub share_lease: Duration,
 }
 
 impl Default for Config {
     fn default() -> Self {
-        Self { is_enabled: true, creates_topics: false }
+        Self { is_enabled: true, creates_topics: false, share_lease: Duration::from_secs(30) }
     }
 }
 
@@ -107,6 +117,8 @@ pub struct Server {
     groups: Arc<Coordinator>,
     consumers: Arc<Consumers>,
     bindings: Arc<Bindings>,
+    shares: Arc<Shares>,
+    time_index: Arc<TimeIndex>,
     log: Arc<LogLimit>,
 }
 
@@ -116,12 +128,22 @@ impl Server {
         let groups = Arc::new(Coordinator::new(context.clone()));
         let consumers = Arc::new(Consumers::new(context.clone()));
         let bindings = Arc::default();
-        Self { context, config, access, groups, consumers, bindings, log: Arc::default() }
+        Self {
+            context,
+            config,
+            access,
+            groups,
+            consumers,
+            bindings,
+            shares: Arc::default(),
+            time_index: Arc::default(),
+            log: Arc::default(),
+        }
     }
 
     /// Coordinates the consumer groups of Kafka clients while this node leads the metadata. Runs forever.
     pub(crate) async fn coordinate(&self) {
-        tokio::join!(self.groups.run(), self.consumers.run());
+        tokio::join!(self.groups.run(), self.consumers.run(), self.shares.run());
     }
 
     /// Answers all clients that wait for other members of their groups. For a node that stops.
@@ -174,7 +196,11 @@ fn remove_repeated_partitions<T, K: Eq + Hash, P>(
 
 /// Returns the context of a request with this time limit, which is not forwarded. See [`client::Client::call`].
 fn call(timeout_ms: i32) -> RequestContext {
-    let timeout = Duration::from_millis(u64::try_from(timeout_ms).unwrap_or(0)).min(TIMEOUT_MAX);
+    let timeout = match u64::try_from(timeout_ms) {
+        Ok(ms @ 1..) => Duration::from_millis(ms).min(TIMEOUT_MAX),
+        // The client does not need to wait for the result, but it does expect the effect.
+        _ => TIMEOUT_MAX,
+    };
     let deadline = Instant::now() + timeout;
     let source = CallSource::LOCAL_ONLY;
     RequestContext { deadline, timeout: Some(timeout), ..RequestContext::for_stream_item(source) }

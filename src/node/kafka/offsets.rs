@@ -1,11 +1,10 @@
 //! ListOffsets: the start and the end of partitions, and offsets by time.
 
-use quipu_protocol::batch::{Scratch, plain_bytes, verify_stored};
 use quipu_protocol::proto::access::Permission;
-use quipu_protocol::proto::v1::{FetchRequest, FetchResponse};
 
 use super::client::Client;
 use super::error::{self, INVALID_REQUEST, NONE};
+use super::fetch::fetch_code;
 use super::messages::records::{
     EpochEndOffset, ListOffsetsPartition, ListOffsetsPartitionResponse, ListOffsetsRequest,
     ListOffsetsResponse, ListOffsetsTopic, ListOffsetsTopicResponse, OffsetForLeaderEpochRequest,
@@ -13,24 +12,23 @@ use super::messages::records::{
     OffsetForLeaderTopicResult,
 };
 use super::metadata::epoch;
+use super::time_search::Search;
 use super::{partition_of, remove_repeated_partitions};
 use crate::api::convert::OffsetSpec;
-use crate::api::log::fetch::serve;
 use crate::api::log::offsets::look_up;
 use crate::api::{Error, Route};
-use crate::peer::RequestContext;
 use crate::tasks::join_limited;
 
 /// Special times in requests.
 pub(super) const LATEST: i64 = -1;
 pub(super) const EARLIEST: i64 = -2;
-const LAST_RECORD: i64 = -3;
+const LATEST_TIMESTAMP: i64 = -3;
 const EARLIEST_LOCAL: i64 = -4;
 /// The isolation level `read_uncommitted`.
 const READ_UNCOMMITTED: i8 = 0;
+/// A search for a timestamp skips the records that were stored more than this time before it. Their producers had wrong clocks.
+const CLOCK_LEAD_MS: i64 = 1_000;
 const TIMEOUT_MS: i32 = 10_000;
-/// Size of the records among which one with a certain time is searched.
-const SEARCHED_BYTES: u32 = 1 << 20;
 /// Maximum number of topics, and of partitions of each, that are looked up concurrently.
 const AT_ONCE_MAX: usize = 16;
 
@@ -91,9 +89,9 @@ async fn find(
     let ListOffsetsPartition { partition_index, timestamp, .. } = partition;
     let response = ListOffsetsPartitionResponse { partition_index, ..Default::default() };
     let spec = match timestamp {
-        LATEST | LAST_RECORD => OffsetSpec::Latest,
+        LATEST | LATEST_TIMESTAMP => OffsetSpec::Latest,
         EARLIEST | EARLIEST_LOCAL => OffsetSpec::Earliest,
-        0.. => OffsetSpec::Time(timestamp),
+        0.. => OffsetSpec::Time(timestamp.saturating_sub(CLOCK_LEAD_MS).max(0)),
         _ => return ListOffsetsPartitionResponse { error_code: INVALID_REQUEST, ..response },
     };
     match find_offset(client, topic, partition_of(partition_index), spec, timestamp).await {
@@ -112,7 +110,7 @@ async fn find(
             }
         }
         Err(error) => {
-            let error_code = error::code(&client.server.context, &error);
+            let error_code = fetch_code(&client.server.context, &error);
             ListOffsetsPartitionResponse { error_code, ..response }
         }
     }
@@ -157,53 +155,23 @@ async fn find_offset(
     let leader_epoch = epoch(found.leader_epoch);
     let acknowledged_end = found.acknowledged_end.max(found.high_watermark) as i64;
     let result = |offset, time_ms| Found { offset, time_ms, leader_epoch, acknowledged_end };
-    let (from, time_ms) = match requested {
-        LAST_RECORD => (found.high_watermark.saturating_sub(1), i64::MIN),
-        0.. => (found.offset, requested),
+    let start = match requested {
+        LATEST_TIMESTAMP => found.log_start_offset,
+        0.. => found.offset.max(found.log_start_offset),
         _ => return Ok(result(found.offset as i64, -1)),
     };
-    let request = FetchRequest {
-        topic: topic.to_owned(),
-        topic_id: target.topic_id.to_string(),
-        partition,
-        offset: from.max(found.log_start_offset),
-        max_bytes: SEARCHED_BYTES,
-        stored_batches: true,
-        leader_only: true,
-        ..FetchRequest::default()
+    let search = Search {
+        client,
+        topic,
+        target,
+        leader_epoch: found.leader_epoch,
+        offsets: start..found.high_watermark,
+        call,
     };
-    let record = find_record(client, request, time_ms, call).await?;
+    let record = if requested == LATEST_TIMESTAMP {
+        search.latest().await?
+    } else {
+        search.first_from(requested).await?
+    };
     Ok(record.map_or(result(-1, -1), |(offset, time_ms)| result(offset as i64, time_ms)))
-}
-
-/// Returns the first record from the offset of `request` on whose time is at least `time_ms`, with its time.
-///
-/// Looks only at the next records. If all of them are older, returns the offset after them.
-async fn find_record(
-    client: &Client,
-    request: FetchRequest,
-    time_ms: i64,
-    call: RequestContext,
-) -> Result<Option<(u64, i64)>, Error> {
-    let context = &client.server.context;
-    let offset = request.offset;
-    let FetchResponse { batches, next_offset, high_watermark, .. } =
-        serve(context, request, call, client.account.disconnect()).await?;
-    let bytes = batches.iter().map(|stored| plain_bytes(stored.payload())).sum();
-    let find = move |scratch: &mut Scratch| {
-        for stored in &batches {
-            let verified = verify_stored(stored.payload(), None, stored.record_count, scratch)
-                .map_err(|_| Error::Unexpected("a stored batch is invalid"))?;
-            let records = verified.records().skip_to(offset.saturating_sub(stored.base_offset));
-            let mut times = records.map(|record| {
-                let time = record.event_time_ms.unwrap_or(stored.append_time_ms);
-                (stored.base_offset + u64::from(record.offset_delta), time)
-            });
-            if let Some(found) = times.find(|(_, time)| *time >= time_ms) {
-                return Ok(Some(found));
-            }
-        }
-        Ok((next_offset < high_watermark).then_some((next_offset, time_ms)))
-    };
-    context.compute(bytes, find).await
 }

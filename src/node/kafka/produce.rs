@@ -3,14 +3,18 @@
 use std::io;
 use std::time::Duration;
 
-use quipu_protocol::batch::kafka;
-use quipu_protocol::batch::{Limits, plain_bytes, verify};
+use quipu_protocol::batch::{self, Limits, Measure, kafka, plain_bytes, verify};
 use quipu_protocol::proto::access::Permission;
-use quipu_protocol::proto::v1::Acks;
+use quipu_protocol::proto::v1::{Acks, ErrorReason};
+use quipu_protocol::types::now_ms;
 
 use super::client::Client;
 use super::codec::Bytes;
-use super::error::{self, INVALID_RECORD, INVALID_REQUIRED_ACKS, NONE, NOT_LEADER_OR_FOLLOWER};
+use super::configs::RecordSettings;
+use super::error::{
+    self, INVALID_RECORD, INVALID_REQUIRED_ACKS, NONE, NOT_LEADER_OR_FOLLOWER,
+    OUT_OF_ORDER_SEQUENCE, UNKNOWN_PRODUCER_ID,
+};
 use super::failed::Numbered;
 use super::messages::records::{
     BatchIndexAndErrorMessage, InitProducerIdRequest, InitProducerIdResponse, NodeEndpoint,
@@ -18,6 +22,7 @@ use super::messages::records::{
 };
 use super::metadata::current_leader;
 use super::{partition_of, throttle_ms, transactions};
+use crate::api::log::retry;
 use crate::api::log::submit::{Submitted, convert, submit as submit_to_leader};
 use crate::api::quota::WAIT_MAX;
 use crate::api::{Context, Error};
@@ -27,6 +32,7 @@ use crate::peer::RequestContext;
 pub(super) struct Submissions {
     /// False if the client wants no response.
     is_answered: bool,
+    is_transactional: bool,
     topics: Vec<(String, Vec<Submission>)>,
 }
 
@@ -39,7 +45,7 @@ struct Submission {
 
 impl Submission {
     /// Waits for the offset of the first record. The earlier batches of the connection have their outcome.
-    async fn outcome(self, client: &Client) -> Result<i64, Failure> {
+    async fn outcome(self, client: &Client, is_transactional: bool) -> Result<i64, Failure> {
         let Self { batch, result, .. } = self;
         let context = &client.server.context;
         let failed = &client.failed_batches;
@@ -47,7 +53,19 @@ impl Submission {
             Ok(submitted) => {
                 let is_repeated = batch.is_some_and(|batch| failed.is_repeated(batch));
                 let stored = submitted.outcome(context, &client.leaders, is_repeated).await;
-                stored.map_err(|error| Failure::of(context, &error))
+                stored.map_err(|error| {
+                    let mut failure = Failure::of(context, &error);
+                    if is_transactional && is_repeated && error.lacks_earlier_batch() {
+                        // The missing batch will not come any more.
+                        failure.code = OUT_OF_ORDER_SEQUENCE;
+                    } else if is_transactional
+                        && error.reason() == Some(ErrorReason::SequenceReused)
+                    {
+                        // At this code, clients abort the transaction and continue with a new epoch.
+                        failure.code = UNKNOWN_PRODUCER_ID;
+                    }
+                    failure
+                })
             }
             Err(failure) => Err(failure),
         };
@@ -77,7 +95,16 @@ impl From<i16> for Failure {
 impl Failure {
     fn of(context: &Context, error: &Error) -> Self {
         let text = Some(error.to_string());
-        Self { code: error::code(context, error), text, ..Self::default() }
+        let code = error::code(context, error);
+        if let Error::Batch(batch::Error::RecordTooLarge {
+            ordinal,
+            measure: Measure::Headers,
+            ..
+        }) = error
+        {
+            return Self { code: INVALID_RECORD, text, records: vec![*ordinal as i32] };
+        }
+        Self { code, text, ..Self::default() }
     }
 
     /// Refuses the records of a batch that have no key.
@@ -137,7 +164,11 @@ pub(super) async fn submit(client: &Client, request: ProduceRequest, bytes: usiz
         }
         topics.push((topic.name, submissions));
     }
-    Submissions { is_answered: request.acks != 0, topics }
+    Submissions {
+        is_answered: request.acks != 0,
+        is_transactional: request.transactional_id.is_some(),
+        topics,
+    }
 }
 
 async fn submit_batch(
@@ -150,8 +181,9 @@ async fn submit_batch(
 ) -> Result<Box<Submitted>, Failure> {
     let context = &client.server.context;
     let failed = |error: Error| Failure::of(context, &error);
-    let converted =
-        convert(context, topic, partition_of(partition), records).await.map_err(failed)?;
+    let target = context.target(topic, "", partition_of(partition)).await.map_err(failed)?;
+    let times = RecordSettings::of(context, target.topic_id).times;
+    let converted = convert(context, topic, target, records, times).await.map_err(failed)?;
     if converted.lacks_keys() {
         return Err(Failure::without_keys(context, converted.records.batch).await);
     }
@@ -173,10 +205,13 @@ impl Submissions {
             let mut partition_responses = Vec::with_capacity(submissions.len());
             for submission in submissions {
                 let partition = submission.partition;
-                let stored = submission.outcome(client).await;
+                let stored = submission.outcome(client, self.is_transactional).await;
                 is_stored &= stored.is_ok();
                 let context = &client.server.context;
-                let response = respond(context, &name, partition, stored, &mut node_endpoints);
+                let mut response = respond(context, &name, partition, stored, &mut node_endpoints);
+                if response.error_code == NONE {
+                    describe_log(context, &name, &mut response).await;
+                }
                 partition_responses.push(response);
             }
             responses.push(TopicProduceResponse { name, partition_responses });
@@ -190,6 +225,20 @@ impl Submissions {
             (false, true) => Ok(None),
             (false, false) => Err(io::Error::other("a batch without acknowledgement was rejected")),
         }
+    }
+}
+
+/// Adds the log start to the response for a stored batch, and its time if the topic has `LogAppendTime`.
+async fn describe_log(context: &Context, topic: &str, response: &mut PartitionProduceResponse) {
+    let Ok(target) = context.find_target(topic, "", partition_of(response.index)) else { return };
+    if let Some(replica) = context.node().replica(target.log) {
+        response.log_start_offset = replica.log_start() as i64;
+    }
+    if RecordSettings::of(context, target.topic_id).times == kafka::Times::OfLog {
+        let stored =
+            retry::append_time_ms(context, target.log, response.base_offset.unsigned_abs()).await;
+        // Without the batch, the time of this node is an approximation.
+        response.log_append_time_ms = stored.unwrap_or_else(now_ms);
     }
 }
 

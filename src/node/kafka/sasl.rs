@@ -66,7 +66,14 @@ impl Exchange {
                 Step::Done(Credential::Token(bearer(message).ok_or_else(malformed)?), String::new())
             }
             Self::ScramName(scram) => {
-                let (challenge, reply) = Challenge::new(scram, message).ok_or_else(malformed)?;
+                let name = message
+                    .split(',')
+                    .nth(2)
+                    .and_then(|name| name.strip_prefix("n="))
+                    .ok_or_else(malformed)?;
+                let (salt, iterations) = access.scram_salt(name, scram).await?;
+                let (challenge, reply) =
+                    Challenge::new(scram, message, &salt, iterations).ok_or_else(malformed)?;
                 Step::Continue(Self::ScramProof(challenge), reply)
             }
             Self::ScramProof(challenge) => {
@@ -85,7 +92,7 @@ impl Exchange {
 
 impl Challenge {
     /// Reads a first message like `n,,n=shop,r=NONCE`. Also returns the reply.
-    fn new(scram: Scram, message: &str) -> Option<(Self, String)> {
+    fn new(scram: Scram, message: &str, salt: &[u8], iterations: u32) -> Option<(Self, String)> {
         // Kafka has no channel binding, which would begin with `p=`.
         let (acts_as, bare) =
             message.strip_prefix(['n', 'y'])?.strip_prefix(',')?.split_once(',')?;
@@ -96,11 +103,7 @@ impl Challenge {
         }
         let nonce =
             format!("{}{}", attributes.next()?.strip_prefix("r=")?, Uuid::new_v4().simple());
-        let reply = format!(
-            "r={nonce},s={},i={}",
-            BASE64_STANDARD.encode(Scram::salt(name)),
-            Scram::ITERATIONS
-        );
+        let reply = format!("r={nonce},s={},i={iterations}", BASE64_STANDARD.encode(salt));
         let header = BASE64_STANDARD.encode(message.strip_suffix(bare)?);
         Some((
             Self {
@@ -162,7 +165,8 @@ mod tests {
 
     #[test]
     fn a_proof_must_repeat_the_header_and_the_nonce_of_its_own_exchange() {
-        let challenge = || Challenge::new(Scram::Sha256, "n,,n=shop,r=abc").unwrap().0;
+        let challenge =
+            || Challenge::new(Scram::Sha256, "n,,n=shop,r=abc", b"quipu_shop", 4_096).unwrap().0;
         let own = challenge();
         let is_read = |header: &str, nonce: &str| {
             own.proof_in(&format!("c={header},r={nonce},p=AAAA")).is_some()
@@ -176,7 +180,10 @@ mod tests {
             "n,a=admin,n=shop,r=abc",
             "n,,m=x,n=shop,r=abc",
         ] {
-            assert!(Challenge::new(Scram::Sha256, other).is_none(), "{other}");
+            assert!(
+                Challenge::new(Scram::Sha256, other, b"quipu_shop", 4_096).is_none(),
+                "{other}"
+            );
         }
     }
 }

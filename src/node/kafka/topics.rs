@@ -2,29 +2,26 @@
 
 use std::collections::HashMap;
 
-use quipu_protocol::proto::v1::{
-    AddPartitionsRequest, CreateTopicRequest, DeleteTopicRequest, Topic,
-};
+use quipu_engine::cluster::command::Placement;
+use quipu_protocol::proto::v1::{AddPartitionsRequest, CreateTopicRequest, DeleteTopicRequest};
 
 use super::client::Client;
 use super::codec::Uuid;
-use super::configs::translate;
-use super::error;
+use super::configs::{of_topic, translate};
 use super::messages::admin::{
-    CreatableTopic, CreatableTopicResult, CreatePartitionsRequest, CreatePartitionsResponse,
-    CreatePartitionsTopic, CreatePartitionsTopicResult, CreateTopicsRequest, CreateTopicsResponse,
-    DeletableTopicResult, DeleteTopicState, DeleteTopicsRequest, DeleteTopicsResponse,
+    CreatableTopic, CreatableTopicConfigs, CreatableTopicResult, CreatePartitionsRequest,
+    CreatePartitionsResponse, CreatePartitionsTopic, CreatePartitionsTopicResult,
+    CreateTopicsRequest, CreateTopicsResponse, DeletableTopicResult, DeleteTopicState,
+    DeleteTopicsRequest, DeleteTopicsResponse,
 };
 use super::metadata::name_of;
-use super::{call, remove_repeated};
+use super::{call, error, remove_repeated};
 use crate::api::{Error, topic};
 use crate::peer::RequestContext;
 use crate::tasks::join_limited;
 
 /// Maximum number of topics that are created concurrently: most of the time, they wait for their leaders.
 const AT_ONCE_MAX: usize = 100;
-/// The error for clients that choose the nodes of replicas.
-const PLACED: &str = "empty: the cluster places the replicas itself";
 
 /// Serves a CreateTopics request.
 pub(super) async fn create(client: Client, request: CreateTopicsRequest) -> CreateTopicsResponse {
@@ -42,16 +39,7 @@ pub(super) async fn create(client: Client, request: CreateTopicsRequest) -> Crea
             _ => Err(Error::field("name", "only one topic with this name")),
         };
         match created {
-            Ok(created) => CreatableTopicResult {
-                name,
-                topic_id: Uuid::try_parse(&created.id).unwrap_or_default(),
-                num_partitions: created.partitions.len() as i32,
-                replication_factor: created.partitions.first().map_or(-1, |partition| {
-                    i16::try_from(partition.replicas.len()).unwrap_or(i16::MAX)
-                }),
-                configs: Some(Vec::new()),
-                ..CreatableTopicResult::default()
-            },
+            Ok(created) => CreatableTopicResult { name, ..created },
             Err(error) => CreatableTopicResult {
                 name,
                 error_code: error::code(context, &error),
@@ -70,26 +58,76 @@ async fn create_one(
     topic: CreatableTopic,
     validate_only: bool,
     call: RequestContext,
-) -> Result<Topic, Error> {
-    if !topic.assignments.is_empty() {
-        return Err(Error::field("assignments", PLACED));
-    }
+) -> Result<CreatableTopicResult, Error> {
+    let context = &client.server.context;
     // -1 stands for the default, which is 0 here.
     let count = |field, given: i32| match given {
         -1 => Ok(0),
         1.. => Ok(given.unsigned_abs()),
         _ => Err(Error::field(field, "at least 1, or -1 for the default")),
     };
-    let create = CreateTopicRequest {
+    let mut create = CreateTopicRequest {
         name: topic.name,
         partition_count: count(topic::PARTITIONS, topic.num_partitions)?,
         replication_factor: count(topic::REPLICAS, topic.replication_factor.into())?,
         config: translate(topic.configs.into_iter().map(|config| (config.name, config.value)))?,
         validate_only,
     };
+    let mut assignments = topic.assignments;
+    assignments.sort_by_key(|assignment| assignment.partition_index);
+    if let Some(first) = assignments.first() {
+        if (create.partition_count, create.replication_factor) != (0, 0) {
+            return Err(Error::field(
+                "num_partitions",
+                "-1 like replication_factor, because the request has assignments",
+            ));
+        }
+        if assignments
+            .iter()
+            .zip(0..)
+            .any(|(assignment, number)| assignment.partition_index != number)
+        {
+            return Err(Error::field(
+                topic::ASSIGNMENTS,
+                "for the partitions from 0 on, without a gap",
+            ));
+        }
+        create.partition_count = assignments.len() as u32;
+        create.replication_factor = first.broker_ids.len().max(1) as u32;
+    }
+    let chosen =
+        assignments.iter().map(|assignment| placement_of(&assignment.broker_ids)).collect();
+    let partitions = if create.partition_count == 0 {
+        context.limits().topic_partitions
+    } else {
+        create.partition_count
+    };
+    let replicas = create.replication_factor;
     let created =
-        client.change(create, |create| topic::create(&client.server.context, create, call)).await?;
-    Ok(created.topic.unwrap_or_default())
+        client.change(create, |create| topic::create_on(context, create, chosen, call)).await?;
+
+    let state = context.node().state();
+    let topic_id = Uuid::try_parse(&created.topic.unwrap_or_default().id).unwrap_or_default();
+    let configs =
+        state.topic(topic_id.into()).map(|topic| of_topic(topic, &context.limits().topic_defaults));
+    let configs = configs.into_iter().flatten().map(|config| CreatableTopicConfigs {
+        name: config.name,
+        value: config.value,
+        config_source: config.config_source,
+        ..CreatableTopicConfigs::default()
+    });
+    Ok(CreatableTopicResult {
+        topic_id,
+        num_partitions: partitions as i32,
+        replication_factor: topic::replicas_of(replicas, &state)? as i16,
+        configs: Some(configs.collect()),
+        ..CreatableTopicResult::default()
+    })
+}
+
+/// Converts the ids of brokers. A negative id becomes an id that no node has.
+pub(super) fn placement_of(broker_ids: &[i32]) -> Placement {
+    Placement { nodes: broker_ids.iter().map(|id| u64::try_from(*id).unwrap_or(0)).collect() }
 }
 
 /// Serves a CreatePartitions request.
@@ -124,18 +162,24 @@ async fn add_to_topic(
     validate_only: bool,
     call: RequestContext,
 ) -> Result<(), Error> {
-    if topic.assignments.is_some_and(|assignments| !assignments.is_empty()) {
-        return Err(Error::field("assignments", PLACED));
-    }
+    let chosen = topic
+        .assignments
+        .iter()
+        .flatten()
+        .map(|assignment| placement_of(&assignment.broker_ids))
+        .collect();
     let partition_count =
         u32::try_from(topic.count).map_err(|_| Error::field(topic::PARTITIONS, "at least 1"))?;
     let add = AddPartitionsRequest { name: topic.name, partition_count };
     let context = &client.server.context;
     if validate_only {
         client.check(&add).await?;
-        topic::place_partitions(context, &add).await.map(drop)
+        topic::place_partitions(context, &add, chosen).await.map(drop)
     } else {
-        client.change(add, |add| topic::add_partitions(context, add, call)).await.map(drop)
+        client
+            .change(add, |add| topic::add_partitions_on(context, add, chosen, call))
+            .await
+            .map(drop)
     }
 }
 

@@ -30,10 +30,10 @@ use quipu_protocol::types::{Id, Level, LogId, now_ms};
 use super::client::Client;
 use super::error::{
     self, CONCURRENT_TRANSACTIONS, COORDINATOR_LOAD_IN_PROGRESS, COORDINATOR_NOT_AVAILABLE,
-    ILLEGAL_GENERATION, INVALID_REQUEST, INVALID_TRANSACTION_TIMEOUT, INVALID_TXN_STATE, NONE,
-    NOT_COORDINATOR, OPERATION_NOT_ATTEMPTED, PRODUCER_FENCED, REBALANCE_IN_PROGRESS,
-    STALE_MEMBER_EPOCH, TRANSACTIONAL_ID_AUTHORIZATION_FAILED, TRANSACTIONAL_ID_NOT_FOUND,
-    UNKNOWN_PRODUCER_ID,
+    ILLEGAL_GENERATION, INVALID_PRODUCER_EPOCH, INVALID_REQUEST, INVALID_TRANSACTION_TIMEOUT,
+    INVALID_TXN_STATE, NONE, NOT_COORDINATOR, OPERATION_NOT_ATTEMPTED, PRODUCER_FENCED,
+    REBALANCE_IN_PROGRESS, STALE_MEMBER_EPOCH, TRANSACTIONAL_ID_AUTHORIZATION_FAILED,
+    TRANSACTIONAL_ID_NOT_FOUND, UNKNOWN_PRODUCER_ID,
 };
 use super::group::offsets_to_hold;
 use super::late::Request;
@@ -49,7 +49,6 @@ use super::messages::transactions::{
 };
 use super::partition_of;
 use crate::api::Error;
-use crate::api::access::Caller;
 use crate::api::commands::{execute, execute_in_generation};
 use crate::api::counters::add;
 use crate::api::transaction::coordinator::{
@@ -76,15 +75,11 @@ impl Client {
         if id.is_empty() || id.len() > ID_BYTES_MAX || id.starts_with("__quipu") {
             return Err(INVALID_REQUEST);
         }
-        let allowed = self.may(Permission::Write, id).await;
+        let allowed = self.may(Permission::TransactionalId, id).await;
         allowed.map_err(|error| self.transaction_code(&error))?;
         let term = self.server.context.node().metadata_term().ok_or(NOT_COORDINATOR)?;
         let sender = (self.user_name(), id.to_owned());
         Ok(Request { sender, api, connection: self.connection, term })
-    }
-
-    fn user_name(&self) -> String {
-        Caller::user_name(self.caller.as_deref())
     }
 
     fn sender(&self, id: &str) -> Option<Sender> {
@@ -95,7 +90,7 @@ impl Client {
     fn transaction_code(&self, error: &Error) -> i16 {
         let code = error::group_code(&self.server.context, error);
         match error.reason() {
-            Some(ErrorReason::ProducerFenced) => PRODUCER_FENCED,
+            Some(ErrorReason::ProducerFenced) => self.fenced_code(),
             // The transaction took too long. The client aborts it, and continues.
             Some(ErrorReason::TransactionAborted) => UNKNOWN_PRODUCER_ID,
             // The second one means that another user has taken the id over.
@@ -104,6 +99,16 @@ impl Client {
             }
             _ => code,
         }
+    }
+
+    /// Returns the code for a producer whose id another producer has taken. Clients with old versions know only the first code.
+    fn fenced_code(&self) -> i16 {
+        let first_version = match self.api {
+            Api::InitProducerId => 4,
+            Api::TxnOffsetCommit => 3,
+            _ => 2,
+        };
+        if self.version < first_version { INVALID_PRODUCER_EPOCH } else { PRODUCER_FENCED }
     }
 
     /// Adds partitions to the transaction of a client, and returns it. Begins one if none is open, unless the request has
@@ -466,7 +471,8 @@ pub(super) async fn describe(
     let sees_all = client.view().is_complete();
     let describe = |transactional_id: String| {
         if !sees_all
-            && (transactional_id.is_empty() || !client.has(Permission::Write, &transactional_id))
+            && (transactional_id.is_empty()
+                || !client.has(Permission::TransactionalId, &transactional_id))
         {
             let error_code = TRANSACTIONAL_ID_AUTHORIZATION_FAILED;
             return DescribedTransaction { error_code, transactional_id, ..Default::default() };

@@ -1,16 +1,30 @@
-//! DescribeClientQuotas and DescribeUserScramCredentials: the quotas and logins of users as Kafka's tools show them.
+//! The quotas and the SCRAM credentials of users, as Kafka's tools show and change them.
 
-use quipu_engine::cluster::command::User;
-use quipu_protocol::tls::Scram;
+use std::collections::BTreeMap;
 
+use quipu_engine::cluster::command::{User, UserToken};
+use quipu_protocol::proto::v1::{AlterUserRequest, NewToken, Quota};
+use quipu_protocol::tls::{Scram, TokenHash, token_id};
+use quipu_protocol::types::now_ms;
+use uuid::Uuid;
+
+use super::acls::{check_admin, edit_user};
 use super::client::Client;
-use super::error::RESOURCE_NOT_FOUND;
+use super::error::{
+    INVALID_REQUEST, RESOURCE_NOT_FOUND, Refusal, UNACCEPTABLE_CREDENTIAL,
+    UNSUPPORTED_SASL_MECHANISM,
+};
+use super::messages::acls::{
+    AlterClientQuotasRequest, AlterClientQuotasResponse, AlterUserScramCredentialsRequest,
+    AlterUserScramCredentialsResponse, QuotaChanges, QuotaResult, ScramResult, ScramUpsertion,
+};
 use super::messages::describe::{
     DescribeClientQuotasRequest, DescribeClientQuotasResponse, DescribeUserScramCredentialsRequest,
     DescribeUserScramCredentialsResponse, QuotaEntity, QuotaEntry, QuotaFilter, QuotaValue,
     ScramCredential, ScramCredentials,
 };
 use super::remove_repeated;
+use crate::api::user::changed_quota;
 
 /// The only kind of entity with quotas. Kafka also has quotas for client ids and IP addresses.
 const USER: &str = "user";
@@ -18,7 +32,12 @@ const USER: &str = "user";
 const EXACT: i8 = 0;
 const ANY_NAME: i8 = 2;
 /// The numbers of SCRAM-SHA-256 and SCRAM-SHA-512.
-const MECHANISMS: [i8; 2] = [1, 2];
+const MECHANISMS: [(i8, Scram); 2] = [(1, Scram::Sha256), (2, Scram::Sha512)];
+/// Kafka's limit for the iteration count of a password.
+const ITERATIONS_MAX: u32 = 16_384;
+const SALT_BYTES_MAX: usize = 256;
+const WRITE_RATE: &str = "producer_byte_rate";
+const READ_RATE: &str = "consumer_byte_rate";
 
 /// Serves a DescribeClientQuotas request. Kafka has no names for the limits of connections and calls of a user.
 pub(super) async fn describe_quotas(
@@ -34,10 +53,8 @@ pub(super) async fn describe_quotas(
     };
     let entry = |user: &User| {
         let quota = user.quota?;
-        let rates = [
-            ("producer_byte_rate", quota.write_bytes_per_second),
-            ("consumer_byte_rate", quota.read_bytes_per_second),
-        ];
+        let rates =
+            [(WRITE_RATE, quota.write_bytes_per_second), (READ_RATE, quota.read_bytes_per_second)];
         let values = rates.into_iter().filter(|(_, rate)| *rate > 0);
         let values: Vec<_> = values
             .map(|(key, rate)| QuotaValue { key: key.to_owned(), value: rate as f64 })
@@ -68,29 +85,196 @@ pub(super) async fn describe_scram(
     context.refresh().await;
     let state = context.node().state();
     let view = client.view();
-    let has_keys = |user: &User| {
-        view.has_user(&user.name) && user.tokens.iter().any(|token| !token.scram_sha256.is_empty())
-    };
+    let has_keys = |user: &User| view.has_user(&user.name) && !credentials_of(user).is_empty();
     let mut names: Vec<_> = request.users.into_iter().flatten().map(|user| user.name).collect();
     remove_repeated(&mut names, String::clone);
     if names.is_empty() {
         names = state.users().filter(|user| has_keys(user)).map(|user| user.name.clone()).collect();
     }
-    let credential =
-        |mechanism| ScramCredential { mechanism, iterations: Scram::ITERATIONS.get() as i32 };
-    let result = |user: String| {
-        if state.user(&user).is_some_and(has_keys) {
-            ScramCredentials {
-                user,
-                credential_infos: MECHANISMS.map(credential).into(),
-                ..Default::default()
-            }
-        } else {
-            ScramCredentials { user, error_code: RESOURCE_NOT_FOUND, ..Default::default() }
+    let result = |user: String| match state.user(&user).filter(|user| has_keys(user)) {
+        Some(known) => {
+            ScramCredentials { user, credential_infos: credentials_of(known), ..Default::default() }
         }
+        None => ScramCredentials { user, error_code: RESOURCE_NOT_FOUND, ..Default::default() },
     };
     DescribeUserScramCredentialsResponse {
         results: names.into_iter().map(result).collect(),
         ..Default::default()
     }
+}
+
+fn credentials_of(user: &User) -> Vec<ScramCredential> {
+    let mut credentials = Vec::new();
+    for (mechanism, scram) in MECHANISMS {
+        if user.tokens.iter().any(|token| !token.scram_keys(scram).is_empty()) {
+            let iterations = user
+                .password(scram)
+                .map_or(Scram::ITERATIONS.get(), |password| password.password_iterations);
+            credentials.push(ScramCredential { mechanism, iterations: iterations as i32 });
+        }
+    }
+    credentials
+}
+
+/// Serves an AlterClientQuotas request.
+pub(super) async fn alter_quotas(
+    client: Client,
+    request: AlterClientQuotasRequest,
+) -> AlterClientQuotasResponse {
+    let mut entries = Vec::new();
+    for changes in request.entries {
+        let (error_code, error_message) =
+            Refusal::fields(&alter_quota(&client, &changes, request.validate_only).await);
+        entries.push(QuotaResult { error_code, error_message, entity: changes.entity });
+    }
+    AlterClientQuotasResponse { throttle_time_ms: 0, entries }
+}
+
+async fn alter_quota(
+    client: &Client,
+    changes: &QuotaChanges,
+    validate_only: bool,
+) -> Result<(), Refusal> {
+    check_admin(client).await?;
+    let name = match &changes.entity[..] {
+        [QuotaEntity { entity_type, entity_name: Some(name) }] if entity_type == USER => {
+            name.clone()
+        }
+        _ => {
+            return Err(Refusal::new(
+                INVALID_REQUEST,
+                "a quota belongs to one user: Quipu has none for client ids or addresses, and no default",
+            ));
+        }
+    };
+    let mut quota = Quota::default();
+    for change in &changes.ops {
+        if !change.remove && (change.value.is_nan() || change.value < 1.0) {
+            return Err(Refusal::new(INVALID_REQUEST, "a rate must be positive"));
+        }
+        let rate = Some(if change.remove { 0 } else { change.value as u64 });
+        match change.key.as_str() {
+            WRITE_RATE => quota.write_bytes_per_second = rate,
+            READ_RATE => quota.read_bytes_per_second = rate,
+            // No user has another quota of Kafka, so there is nothing to remove.
+            _ if change.remove => {}
+            _ => {
+                return Err(Refusal::new(
+                    INVALID_REQUEST,
+                    format!(
+                        "a quota must be {WRITE_RATE} or {READ_RATE}; `quipu user quota` has more"
+                    ),
+                ));
+            }
+        }
+    }
+    let quota = Some(quota);
+    if validate_only {
+        return changed_quota(None, quota).map(drop).map_err(|error| client.refusal(&error));
+    }
+    let change = |user: &mut User| {
+        user.quota = changed_quota(user.quota, quota)?;
+        Ok(())
+    };
+    edit_user(client, AlterUserRequest { name, quota, ..Default::default() }, change).await
+}
+
+/// Serves an AlterUserScramCredentials request. All changes of one user succeed or fail together.
+pub(super) async fn alter_scram(
+    client: Client,
+    request: AlterUserScramCredentialsRequest,
+) -> AlterUserScramCredentialsResponse {
+    let mut by_user: BTreeMap<&str, (Vec<i8>, Vec<&ScramUpsertion>)> = BTreeMap::new();
+    for deletion in &request.deletions {
+        by_user.entry(&deletion.name).or_default().0.push(deletion.mechanism);
+    }
+    for upsertion in &request.upsertions {
+        by_user.entry(&upsertion.name).or_default().1.push(upsertion);
+    }
+    let mut results = Vec::new();
+    for (user, (deleted, set)) in by_user {
+        let (error_code, error_message) =
+            Refusal::fields(&alter_passwords(&client, user, &deleted, &set).await);
+        results.push(ScramResult { user: user.to_owned(), error_code, error_message });
+    }
+    AlterUserScramCredentialsResponse { throttle_time_ms: 0, results }
+}
+
+async fn alter_passwords(
+    client: &Client,
+    name: &str,
+    deleted: &[i8],
+    set: &[&ScramUpsertion],
+) -> Result<(), Refusal> {
+    check_admin(client).await?;
+    let state =
+        client.server.context.newest_state().await.map_err(|error| client.refusal(&error))?;
+    let mut logged = AlterUserRequest { name: name.to_owned(), ..Default::default() };
+    let mut changes = Vec::new();
+    for mechanism in deleted {
+        let scram = scram_of(*mechanism)?;
+        let Some(password) = state.user(name).and_then(|user| user.password(scram)) else {
+            return Err(Refusal::new(
+                RESOURCE_NOT_FOUND,
+                "the user has no such password; for a token, see `quipu user revoke --token-id`",
+            ));
+        };
+        logged.revoke_tokens.push(token_id(&password.hash));
+        changes.push((scram, None));
+    }
+    for upsertion in set {
+        let scram = scram_of(upsertion.mechanism)?;
+        logged.add_tokens.push(NewToken::default());
+        changes.push((scram, Some(password_of(scram, upsertion)?)));
+    }
+    let change = |user: &mut User| {
+        for (scram, password) in &changes {
+            let former = user.password(*scram).cloned();
+            user.tokens.retain(|token| Some(token) != former.as_ref());
+            user.tokens.extend(password.clone());
+        }
+        Ok(())
+    };
+    edit_user(client, logged, change).await
+}
+
+fn scram_of(mechanism: i8) -> Result<Scram, Refusal> {
+    let found = MECHANISMS.into_iter().find(|(number, _)| *number == mechanism);
+    found.map(|(_, scram)| scram).ok_or_else(|| {
+        Refusal::new(
+            UNSUPPORTED_SASL_MECHANISM,
+            "the mechanism must be SCRAM-SHA-256 or SCRAM-SHA-512",
+        )
+    })
+}
+
+fn password_of(scram: Scram, upsertion: &ScramUpsertion) -> Result<UserToken, Refusal> {
+    let iterations = u32::try_from(upsertion.iterations).unwrap_or(0);
+    if !(Scram::ITERATIONS.get()..=ITERATIONS_MAX).contains(&iterations) {
+        return Err(Refusal::new(
+            UNACCEPTABLE_CREDENTIAL,
+            format!("the iterations must be {} to {ITERATIONS_MAX}", Scram::ITERATIONS),
+        ));
+    }
+    if !(1..=SALT_BYTES_MAX).contains(&upsertion.salt.len())
+        || 2 * upsertion.salted_password.len() != scram.key_bytes()
+    {
+        return Err(Refusal::new(
+            UNACCEPTABLE_CREDENTIAL,
+            "the salt or the salted password has a wrong length",
+        ));
+    }
+    let keys = scram.keys_of_salted(&upsertion.salted_password);
+    let (scram_sha256, scram_sha512) =
+        if scram == Scram::Sha256 { (keys, Vec::new()) } else { (Vec::new(), keys) };
+    Ok(UserToken {
+        // No client has the text with this hash, so the password works only with SCRAM.
+        hash: TokenHash::of(&Uuid::new_v4().to_string()).bytes().to_vec(),
+        created_ms: now_ms(),
+        expires_ms: 0,
+        scram_sha256,
+        scram_sha512,
+        password_salt: upsertion.salt.to_vec(),
+        password_iterations: iterations,
+    })
 }

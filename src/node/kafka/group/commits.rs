@@ -27,7 +27,8 @@ use crate::kafka::client::Client;
 use crate::kafka::error::{
     self, COORDINATOR_LOAD_IN_PROGRESS, GROUP_SUBSCRIBED_TO_TOPIC, ILLEGAL_GENERATION,
     INVALID_REQUEST, NON_EMPTY_GROUP, NONE, NOT_COORDINATOR, OFFSET_METADATA_TOO_LARGE,
-    REBALANCE_IN_PROGRESS, UNKNOWN_MEMBER_ID, UNKNOWN_TOPIC_OR_PARTITION, UNSTABLE_OFFSET_COMMIT,
+    OFFSET_OUT_OF_RANGE, REBALANCE_IN_PROGRESS, UNKNOWN_MEMBER_ID, UNKNOWN_TOPIC_OR_PARTITION,
+    UNSTABLE_OFFSET_COMMIT,
 };
 use crate::kafka::messages::groups::{
     OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic,
@@ -191,19 +192,37 @@ async fn store(
     resolve(context, request).await;
     let commits = commits_of(context, request, access);
     let execute = |commits: Vec<(LogId, OffsetCommit)>| async {
-        let call = call_to_leaders();
+        let requested: Vec<_> = commits.iter().map(|(log, commit)| (*log, commit.offset)).collect();
         let commits =
             commits.into_iter().map(|(log, commit)| (log, Command::SetOffset(commit))).collect();
-        let stored = execute_in_generation(context, access.group, commits, call).await;
+        let stored = execute_in_generation(context, access.group, commits, call_to_leaders()).await;
         context.counters().count_commits(&stored);
         let is_joining = client.server.groups.is_joining(&request.group_id);
-        let failure = |error| {
-            let code = error::group_code(context, &error);
-            commit_code(code, access.assigned.is_some(), is_joining)
-        };
-        stored.into_iter().map(|stored| stored.map(drop).map_err(failure)).collect()
+        let mut results = Vec::new();
+        for ((log, offset), stored) in requested.into_iter().zip(stored) {
+            let result = match stored {
+                Ok(stored) if stored.offset < offset => {
+                    check_stored(context, access.group, log).await
+                }
+                Ok(_) => Ok(()),
+                Err(error) => Err(error::group_code(context, &error)),
+            };
+            results.push(
+                result.map_err(|code| commit_code(code, access.assigned.is_some(), is_joining)),
+            );
+        }
+        results
     };
     run_valid(commits, execute).await
+}
+
+/// Fails with an error code if a partition has ignored an offset beyond its end. It does so for the first commit of a group.
+async fn check_stored(context: &Context, group: Id, log: LogId) -> Result<(), i16> {
+    match inspect(context, group, vec![(log, NO_START)], call_to_leaders()).await.pop() {
+        Some(Ok(found)) if found.offset != NO_START => Ok(()),
+        Some(Err(error)) => Err(error::group_code(context, &error)),
+        _ => Err(OFFSET_OUT_OF_RANGE),
+    }
 }
 
 /// Returns the offset to commit in a partition.

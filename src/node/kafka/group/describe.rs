@@ -30,10 +30,12 @@ use crate::kafka::messages::groups::{
     ListGroupsResponse, ListedGroup,
 };
 use crate::kafka::metadata::{BrokerIds, host_and_port, is_live};
-use crate::kafka::{call, remove_repeated};
+use crate::kafka::{acls, call, remove_repeated};
 
 /// The type of a member that does not use the classic protocol.
 const CONSUMER_MEMBER: i8 = 1;
+/// The type of a queue.
+const SHARE: &str = "share";
 const TIMEOUT_MS: i32 = 10_000;
 const ELECTION_WAIT_MAX: Duration = Duration::from_secs(2);
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(10);
@@ -112,6 +114,14 @@ pub(in crate::kafka) async fn list(
         .named_from("")
         .filter(|group| group.mode() != Mode::Link && view.has_group(group));
     let listed = listed.map(|group| {
+        if group.mode().is_queue() {
+            return ListedGroup {
+                group_id: group.name.clone(),
+                protocol_type: SHARE.to_owned(),
+                group_state: client.server.shares.members.state_of(&group.name).to_owned(),
+                group_type: SHARE.to_owned(),
+            };
+        }
         let (protocol_type, group_state) = kind_of(group);
         ListedGroup {
             group_id: group.name.clone(),
@@ -146,7 +156,7 @@ pub(in crate::kafka) async fn describe(
             groups.push(DescribedGroup { group_id, error_code, ..DescribedGroup::default() });
             continue;
         }
-        let described = match admin::find(context, &group_id).await {
+        let mut described = match admin::find(context, &group_id).await {
             _ if !(context.node().leads_metadata() || client.is_anywhere()) => {
                 DescribedGroup { error_code: NOT_COORDINATOR, ..DescribedGroup::default() }
             }
@@ -161,6 +171,9 @@ pub(in crate::kafka) async fn describe(
                 DescribedGroup { group_state: "Dead".to_owned(), ..DescribedGroup::default() }
             }
         };
+        if request.include_authorized_operations {
+            described.authorized_operations = acls::group_operations(&client, &group_id);
+        }
         groups.push(DescribedGroup { group_id, ..described });
     }
     DescribeGroupsResponse { groups, ..DescribeGroupsResponse::default() }
@@ -244,13 +257,16 @@ pub(in crate::kafka) async fn describe_consumers(
             client.may_describe(Permission::Group, &group_id).await?;
             admin::find(context, &group_id).await
         };
-        let described = match found.await {
+        let mut described = match found.await {
             Ok((state, group)) if is_assigned_by_server(&group) => {
                 consumer_group(&state, &group, client.has(Permission::Group, &group_id))
             }
             Ok(_) => failed(GROUP_ID_NOT_FOUND, "this is a classic group or a queue".to_owned()),
             Err(error) => failed(error::group_code(context, &error), error.to_string()),
         };
+        if request.include_authorized_operations {
+            described.authorized_operations = acls::group_operations(&client, &group_id);
+        }
         groups.push(ConsumerGroup { group_id, ..described });
     }
     ConsumerGroupDescribeResponse { throttle_time_ms: 0, groups }
@@ -289,7 +305,7 @@ fn consumer_group(state: &State, group: &Group, shows_addresses: bool) -> Consum
         group_state: if is_reconciling { "Reconciling" } else { kind_of(group).1 }.to_owned(),
         group_epoch: shown(group.generation),
         assignment_epoch: shown(group.generation),
-        assignor_name: "uniform".to_owned(),
+        assignor_name: if group.assigns_ranges() { "range" } else { "uniform" }.to_owned(),
         members: group.members.iter().map(member).collect(),
         ..ConsumerGroup::default()
     }
@@ -321,6 +337,12 @@ pub(in crate::kafka) async fn delete(
     let context = &client.server.context;
     let mut results = Vec::with_capacity(request.groups_names.len());
     for group_id in request.groups_names {
+        if client.has(Permission::Group, &group_id)
+            && let Err(refusal) = client.server.shares.members.check_empty(&group_id)
+        {
+            results.push(DeletableGroupResult { group_id, error_code: refusal.code });
+            continue;
+        }
         let delete = DeleteGroupRequest { group: group_id.clone(), force: false };
         let deleted =
             client.change(delete, |delete| admin::delete(context, delete, call(TIMEOUT_MS))).await;

@@ -22,7 +22,7 @@ async fn check(client: &Client, group: &str) -> Result<(), i16> {
 }
 
 /// Fails unless the client may use a group, and read the topics that it adds to the group.
-pub(super) async fn check_topics(
+pub(in crate::kafka) async fn check_topics(
     client: &Client,
     group: &str,
     topics: &BTreeSet<String>,

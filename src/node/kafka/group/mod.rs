@@ -25,10 +25,10 @@ pub(super) use self::classic::Coordinator;
 pub(super) use self::commits::{commit, delete_offsets, fetch, offsets_to_hold};
 pub(super) use self::consumer::{Consumers, heartbeat_of_consumer};
 pub(super) use self::describe::{delete, describe, describe_consumers, find, list};
-pub(super) use self::member::{heartbeat, join, leave, sync};
+pub(super) use self::member::{check_topics, heartbeat, join, leave, sync};
 
 /// Maximum length of each text that a client sends about itself. Other clients get it, and the metadata keeps it.
-const TEXT_BYTES_MAX: usize = 1_000;
+pub(super) const TEXT_BYTES_MAX: usize = 1_000;
 /// The default session timeout of Kafka clients. Each member of a classic group has its own; this one is for other
 /// clients that join later.
 const SESSION_TIMEOUT_MS: u32 = 45_000;

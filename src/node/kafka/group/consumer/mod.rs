@@ -41,7 +41,7 @@ use crate::kafka::client::Client;
 use crate::kafka::error::{
     self, COORDINATOR_LOAD_IN_PROGRESS, FENCED_MEMBER_EPOCH, GROUP_ID_NOT_FOUND, INVALID_GROUP_ID,
     INVALID_REQUEST, NONE, NOT_COORDINATOR, STALE_MEMBER_EPOCH, UNKNOWN_MEMBER_ID,
-    UNRELEASED_INSTANCE_ID,
+    UNRELEASED_INSTANCE_ID, UNSUPPORTED_ASSIGNOR,
 };
 use crate::kafka::messages::groups::{
     ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse, HeartbeatAssignment,
@@ -127,12 +127,14 @@ pub(in crate::kafka) async fn heartbeat_of_consumer(
     };
     served.unwrap_or_else(|error_code| ConsumerGroupHeartbeatResponse {
         error_code,
-        error_message: (error_code == INVALID_REQUEST).then(|| {
-            format!(
-                "a consumer reads at most {KAFKA_TOPICS_MAX} topics, and its texts have at most \
-                 {TEXT_BYTES_MAX} bytes"
-            )
-        }),
+        error_message: match error_code {
+            INVALID_REQUEST => Some(format!(
+                "a consumer reads at most {KAFKA_TOPICS_MAX} topics, its texts have at most {TEXT_BYTES_MAX} bytes, and \
+                 its group is no queue"
+            )),
+            UNSUPPORTED_ASSIGNOR => Some("the assignor must be uniform or range".to_owned()),
+            _ => None,
+        },
         member_id: Some(request.member_id),
         ..ConsumerGroupHeartbeatResponse::default()
     })

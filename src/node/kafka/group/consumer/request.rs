@@ -8,7 +8,7 @@ use regex_lite::RegexBuilder;
 
 use super::held::PartitionId;
 use crate::api::convert::check_name;
-use crate::kafka::error::{INVALID_REGULAR_EXPRESSION, INVALID_REQUEST};
+use crate::kafka::error::{INVALID_REGULAR_EXPRESSION, INVALID_REQUEST, UNSUPPORTED_ASSIGNOR};
 use crate::kafka::group::TEXT_BYTES_MAX;
 use crate::kafka::messages::groups::{ConsumerGroupHeartbeatRequest, TopicPartitions};
 
@@ -80,7 +80,14 @@ pub(super) fn subscription<'a>(
         Ok(ms @ 1..) => ms.min(REBALANCE_TIMEOUT_MS_MAX),
         _ => former.map_or(REBALANCE_TIMEOUT_MS, |former| former.rebalance_timeout_ms),
     };
+    let wants_range = match request.server_assignor.as_deref() {
+        None => running.is_some_and(|former| former.wants_range),
+        Some("uniform") => false,
+        Some("range") => true,
+        Some(_) => return Err(UNSUPPORTED_ASSIGNOR),
+    };
     Ok(KafkaMember {
+        wants_range,
         member_id: request.member_id.clone(),
         topics,
         named_topics,
