@@ -127,7 +127,7 @@ fn rows(method: Method, ids: &Ids) -> Rows {
         Method::DeleteGroup => one(&[Group], &api::DeleteGroupRequest { group: "g-unknown".to_owned(), force: false }),
         Method::CommitOffsets => one(&[Group, Read], &api::CommitOffsetsRequest { group: g(), ..Default::default() }),
         Method::FetchOffsets => one(&[DESCRIBE], &api::FetchOffsetsRequest { group: g(), ..Default::default() }),
-        Method::ResetOffsets => one(&[Group], &api::ResetOffsetsRequest { group: g(), target: earliest(), validate_only: true, ..Default::default() }),
+        Method::ResetOffsets => one(&[Group, Read], &api::ResetOffsetsRequest { group: g(), target: earliest(), validate_only: true, ..Default::default() }),
         Method::Receive => one(&[Group, Read], &api::ReceiveRequest { group: g(), wait_ms: Some(1), ..Default::default() }),
         Method::Ack => one(&[Group], &api::AckRequest { receipts: receipts() }),
         Method::Nack => one(&[Group], &api::NackRequest { receipts: receipts(), ..Default::default() }),
@@ -709,7 +709,9 @@ async fn call_sns(channel: &Channel, token: &str, operation: &str, fields: &str)
 /// Returns the operations in the function `execute` of a service. So a new operation is tested, too.
 fn operations_in(source: &str) -> Vec<&str> {
     let table = source.split("async fn execute").nth(1).unwrap().split("_ =>").next().unwrap();
-    let names: Vec<_> = table.split('"').skip(1).step_by(2).collect();
+    let mut names: Vec<_> = table.split('"').skip(1).step_by(2).collect();
+    // The first is a field. The second makes one ChangeMessageVisibility for each entry, and has the errors in its body.
+    names.retain(|name| !["QueueUrl", "ChangeMessageVisibilityBatch"].contains(name));
     assert!(names.len() > 10, "{names:?}");
     names
 }

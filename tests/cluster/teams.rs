@@ -184,10 +184,8 @@ async fn a_team_that_does_its_worst_leaves_room_for_the_other_team() {
     wait_for("room", async || first.call(records("a.small", None, &[String::new()])).await).await;
 }
 
-/// Right and wrong requests have a marker in each secret. No response, error or log line may have the marker.
-#[tokio::test(flavor = "multi_thread")]
-async fn no_secret_of_a_request_is_shown() {
-    const MARKER: &str = "MarkerMarkerMarkerMarkerMarker00";
+#[test]
+fn each_secret_field_has_a_test() {
     let pool = Method::CreateGroup.descriptor().parent_pool().clone();
     let secret = pool.get_extension_by_name("quipu.v1.secret").unwrap();
     let fields = pool.all_messages().flat_map(|message| message.fields().collect::<Vec<_>>());
@@ -207,9 +205,15 @@ async fn no_secret_of_a_request_is_shown() {
     assert_eq!(
         fields,
         tested.map(|field| format!("quipu.v1.{field}")),
-        "a new secret needs requests here"
+        "a new secret needs requests in the next test"
     );
+}
 
+/// Right and wrong requests have a marker in each secret. No response, error or log line may have the marker.
+#[tokio::test(flavor = "multi_thread")]
+#[allow(clippy::too_many_lines, reason = "it is a list of requests")]
+async fn no_secret_of_a_request_is_shown() {
+    const MARKER: &str = "MarkerMarkerMarkerMarkerMarker00";
     let site = Site::start();
     let admin = &site.admin;
     admin.create_topic(NewTopic::new("t")).await.unwrap();
@@ -312,4 +316,33 @@ async fn no_secret_of_a_request_is_shown() {
     shown.extend(site.node.log().lines().map(str::to_owned));
     shown.retain(|text| text.contains(MARKER) || text.contains("0123456789abcdef0123"));
     assert_eq!(shown, [""; 0]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_group_cannot_begin_at_the_offsets_of_another_team_and_a_dry_run_knows_the_quota() {
+    let site = Site::start();
+    let ((_, first), (_, second)) = (site.add_team("a").await, site.add_team("b").await);
+    first.create_topic(NewTopic::new("a.orders").partitions(1)).await.unwrap();
+    first.create_group(queue("a.workers", "a.orders")).await.unwrap();
+    second.create_topic(NewTopic::new("b.orders").partitions(1)).await.unwrap();
+    let spec = Some(api::offset_spec::Spec::Group("a.workers".to_owned()));
+    let start = Some(api::OffsetSpec { spec, allow_future_time: false });
+    let refused = second
+        .create_group(api::CreateGroupRequest { start, ..queue("b.workers", "b.orders") })
+        .await;
+    assert_eq!(refused.unwrap_err().reason(), ErrorReason::PermissionDenied);
+
+    let quota = Some(api::Quota { partitions: Some(1), groups: Some(1), ..Default::default() });
+    site.admin
+        .call(api::AlterUserRequest { name: "a".to_owned(), quota, ..Default::default() })
+        .await
+        .unwrap();
+    let topic = api::CreateTopicRequest {
+        name: "a.more".to_owned(),
+        validate_only: true,
+        ..Default::default()
+    };
+    assert_eq!(first.call(topic).await.unwrap_err().reason(), ErrorReason::LimitReached);
+    let group = api::CreateGroupRequest { validate_only: true, ..queue("a.more", "a.orders") };
+    assert_eq!(first.call(group).await.unwrap_err().reason(), ErrorReason::LimitReached);
 }

@@ -183,7 +183,10 @@ async fn a_record_that_is_gone_pauses_its_queue_at_most_twice_and_can_be_dropped
     let (_cluster, client) = start(1, queue(GroupMode::Queue, 8)).await;
     send(&client, "410", 1).await;
     for _ in 0..2 {
-        wait_for("the pause", async || client.describe_group(QUEUE).await.unwrap().paused).await;
+        wait_for("the pause", async || {
+            client.describe_group(QUEUE).await.unwrap().paused == Some(true)
+        })
+        .await;
         assert!(resume(&client).await);
     }
     sleep(Duration::from_secs(10)).await;

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use quipu::batch::kafka::{Place, to_kafka};
+use quipu::batch::kafka::{Format, Place, to_kafka};
 use quipu::batch::{BatchBuilder, Codec, Limits, Record, Scratch, verify};
 use quipu::kafka::codec::{Reader, Value, Writer};
 use quipu::kafka::messages::apis::{
@@ -245,7 +245,7 @@ pub fn batch_of<'a>(
     let verified = verify(&plain, None, &Limits::STORED, &mut scratch).unwrap();
     let place = Place { base_offset: 0, leader_epoch: 0, append_time_ms: 1_700_000_000_000 };
     let mut batch = BytesMut::new();
-    to_kafka(&verified, place, 0, usize::MAX, &mut batch);
+    to_kafka(&verified, place, Format::default(), 0, usize::MAX, &mut batch);
     if let Some((id, sequence)) = producer {
         batch[43..51].copy_from_slice(&id.to_be_bytes());
         batch[51..53].fill(0);

@@ -38,6 +38,7 @@ pub mod replicas;
 pub mod rng;
 pub mod servers;
 pub mod shards;
+pub mod share;
 pub mod sim_fs;
 pub mod subscriptions;
 pub mod tls;

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use Permission::{Group, Manage, Read, Write};
 use quipu::client::{NewTopic, Token};
-use quipu::kafka::codec::Value;
+use quipu::kafka::codec::{Uuid, Value};
 use quipu::kafka::messages::acls::{
     AclCreation, CreateAclsRequest, CreateAclsResponse, DeleteAclsRequest, DeleteAclsResponse,
     DescribeAclsRequest, DescribeAclsResponse,
@@ -25,7 +25,7 @@ use quipu::kafka::messages::describe::{
     DescribeQuorumRequest, DescribeQuorumResponse, DescribeTopicPartitionsRequest,
     DescribeTopicPartitionsResponse, DescribeUserScramCredentialsRequest,
     DescribeUserScramCredentialsResponse, ListPartitionReassignmentsRequest,
-    ListPartitionReassignmentsResponse, NamedPartitions,
+    ListPartitionReassignmentsResponse, Named, NamedPartitions,
 };
 use quipu::kafka::messages::groups::{
     ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse, DeleteGroupsRequest,
@@ -50,6 +50,7 @@ use quipu::kafka::messages::transactions::{
     ListTransactionsResponse, TxnOffsetCommitRequest, TxnOffsetCommitRequestPartition,
     TxnOffsetCommitRequestTopic, TxnOffsetCommitResponse,
 };
+use quipu::kafka::messages::{acls, admin, share};
 use quipu::proto::v1::{self as api, Permission};
 use quipu::tls::{TlsConfig, TlsMode};
 use quipu_testing::kafka::{Client, batch, metadata_of, produce};
@@ -64,6 +65,10 @@ const GROUP: &str = "g";
 const REFUSED: [i16; 4] = [29, 30, 31, 53];
 /// Any permission for the topic is enough to describe the topic.
 const DESCRIBE: &[Permission] = &[Permission::Unspecified];
+const ADMIN: &[Permission] = &[Permission::Admin];
+/// Share groups with and without members.
+const QUEUE: &str = "g-queue";
+const IDLE_QUEUE: &str = "g-idle";
 /// A wait that only an error ends in time.
 const LONG_WAIT_MS: i32 = 25_000;
 
@@ -289,19 +294,122 @@ async fn try_request(client: &mut Client, api: Api) -> (i16, &'static [Permissio
             (done.error_code, &[])
         }
         Api::CreateAcls => {
-            let creation = AclCreation { operation: 3, ..AclCreation::default() };
-            let request = CreateAclsRequest { creations: vec![creation] };
+            let request = CreateAclsRequest { creations: vec![AclCreation::default()] };
             let done: CreateAclsResponse = call(client, api, 2, &request).await;
-            let text = done.results[0].error_message.as_ref().unwrap();
-            assert!(text.contains("quipu user grant"), "{text}");
-            (done.results[0].error_code, &[])
+            (done.results[0].error_code, ADMIN)
         }
         Api::DeleteAcls => {
             let request = DeleteAclsRequest { filters: vec![DescribeAclsRequest::default()] };
             let done: DeleteAclsResponse = call(client, api, 2, &request).await;
-            let text = done.filter_results[0].error_message.as_ref().unwrap();
-            assert!(text.contains("quipu user revoke"), "{text}");
-            (done.filter_results[0].error_code, &[])
+            (done.filter_results[0].error_code, ADMIN)
+        }
+        Api::AlterClientQuotas => {
+            let request = acls::AlterClientQuotasRequest {
+                entries: vec![Default::default()],
+                validate_only: false,
+            };
+            let done: acls::AlterClientQuotasResponse = call(client, api, 1, &request).await;
+            (done.entries[0].error_code, ADMIN)
+        }
+        Api::AlterUserScramCredentials => {
+            let request = acls::AlterUserScramCredentialsRequest {
+                deletions: vec![Default::default()],
+                upsertions: vec![],
+            };
+            let done: acls::AlterUserScramCredentialsResponse =
+                call(client, api, 0, &request).await;
+            (done.results[0].error_code, ADMIN)
+        }
+        Api::ElectLeaders => {
+            let done: admin::ElectLeadersResponse =
+                call(client, api, 2, &admin::ElectLeadersRequest::default()).await;
+            (done.error_code, ADMIN)
+        }
+        Api::AlterPartitionReassignments => {
+            let request = admin::AlterPartitionReassignmentsRequest::default();
+            let done: admin::AlterPartitionReassignmentsResponse =
+                call(client, api, 0, &request).await;
+            (done.error_code, ADMIN)
+        }
+        Api::ShareGroupHeartbeat => {
+            let request = share::ShareGroupHeartbeatRequest {
+                group_id: QUEUE.to_owned(),
+                member_id: Uuid::new_v4().to_string(),
+                subscribed_topic_names: Some(vec![topic()]),
+                ..Default::default()
+            };
+            let done: share::ShareGroupHeartbeatResponse = call(client, api, 1, &request).await;
+            (done.error_code, &[Permission::Group, Permission::Read])
+        }
+        Api::ShareGroupDescribe => {
+            let request = share::ShareGroupDescribeRequest {
+                group_ids: vec![QUEUE.to_owned()],
+                ..Default::default()
+            };
+            let done: share::ShareGroupDescribeResponse = call(client, api, 1, &request).await;
+            (done.groups[0].error_code, &[Permission::Group])
+        }
+        Api::ShareFetch => {
+            let found: MetadataResponse =
+                call(client, Api::Metadata, 12, &metadata_of(TOPIC)).await;
+            let topics = vec![share::ShareTopic {
+                topic_id: found.topics[0].topic_id,
+                partitions: vec![Default::default()],
+            }];
+            let (group_id, member_id) = (Some(QUEUE.to_owned()), Some("worker".to_owned()));
+            let request = share::ShareFetchRequest {
+                group_id,
+                member_id,
+                max_records: 1,
+                topics,
+                ..Default::default()
+            };
+            let done: share::ShareFetchResponse = call(client, api, 2, &request).await;
+            let code = done
+                .responses
+                .first()
+                .map_or(done.error_code, |topic| topic.partitions[0].error_code);
+            (code, &[Permission::Group, Permission::Read])
+        }
+        Api::ShareAcknowledge => {
+            let request = share::ShareAcknowledgeRequest {
+                group_id: Some(QUEUE.to_owned()),
+                ..Default::default()
+            };
+            let done: share::ShareAcknowledgeResponse = call(client, api, 2, &request).await;
+            (done.error_code, &[Permission::Group])
+        }
+        Api::DescribeShareGroupOffsets => {
+            let groups =
+                vec![share::WantedShareOffsets { group_id: QUEUE.to_owned(), topics: None }];
+            let done: share::DescribeShareGroupOffsetsResponse =
+                call(client, api, 1, &share::DescribeShareGroupOffsetsRequest { groups }).await;
+            (done.groups[0].error_code, &[Permission::Group])
+        }
+        Api::AlterShareGroupOffsets => {
+            let topics = vec![share::NewShareOffsets {
+                topic_name: topic(),
+                partitions: vec![Default::default()],
+            }];
+            let request =
+                share::AlterShareGroupOffsetsRequest { group_id: IDLE_QUEUE.to_owned(), topics };
+            let done: share::AlterShareGroupOffsetsResponse = call(client, api, 0, &request).await;
+            let code = done
+                .responses
+                .first()
+                .map_or(done.error_code, |topic| topic.partitions[0].error_code);
+            (code, &[Permission::Group, Permission::Read])
+        }
+        Api::DeleteShareGroupOffsets => {
+            let request = share::DeleteShareGroupOffsetsRequest {
+                group_id: IDLE_QUEUE.to_owned(),
+                topics: vec![Named { name: topic() }],
+            };
+            let done: share::DeleteShareGroupOffsetsResponse = call(client, api, 0, &request).await;
+            (
+                done.responses.first().map_or(done.error_code, |topic| topic.error_code),
+                &[Permission::Group, Permission::Read],
+            )
         }
         Api::AddPartitionsToTxn => {
             let topics = vec![AddPartitionsToTxnTopic { name: topic(), partitions: vec![0] }];
@@ -441,7 +549,8 @@ async fn every_request_needs_the_permissions_of_the_grpc_call_that_does_the_same
         for (missing, client) in &mut clients {
             let (code, needs) = try_request(client, api).await;
             let is_refused = REFUSED.contains(&code);
-            let expected = missing.is_some_and(|missing| needs.contains(&missing));
+            let expected =
+                needs == ADMIN || missing.is_some_and(|missing| needs.contains(&missing));
             assert_eq!(is_refused, expected, "{api:?} without {missing:?}: {code}");
         }
     }
@@ -472,7 +581,7 @@ async fn only_users_of_a_group_see_the_addresses_of_its_members() {
         let token = create_user(&admin, name, grants).await;
         let mut client = Client::connect_with_tls(address, &tls).await;
         client.log_in(&token).await;
-        if !grants.is_empty() {
+        if name == "member" {
             let joined: ConsumerGroupHeartbeatResponse =
                 call(&mut client, Api::ConsumerGroupHeartbeat, 1, &joining).await;
             assert_eq!(joined.error_code, 0, "{joined:?}");
@@ -590,4 +699,56 @@ async fn clients_without_a_login_are_served_and_listed_while_the_cluster_changes
         let found = calls.iter().find(|call| call.client == client && call.method == method);
         assert!(found.is_some_and(|call| call.accepted), "{client} {method}: {calls:?}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn tools_find_the_acls_that_they_have_created_and_each_acl_allows_only_its_operation() {
+    let root = temp_dir();
+    let (cluster, tls, address) = start(root.path(), TlsMode::Required).await;
+    let token = create_user(&client(&cluster, Some(&tls)), "shop", &[]).await;
+    let mut shop = Client::connect_with_tls(address, &tls).await;
+    shop.log_in(&token).await;
+    let mut tool = Client::connect_with_tls(address, &tls).await;
+    tool.log_in(&admin_token(&tls)).await;
+
+    // To describe and to create topics, and to use any transactional id.
+    let created = [(2, 8), (2, 5), (5, 4)];
+    let creations = created.map(|(resource_type, operation)| AclCreation {
+        resource_type,
+        resource_name: "*".to_owned(),
+        pattern_type: 3,
+        principal: "User:shop".to_owned(),
+        host: "*".to_owned(),
+        operation,
+        permission_type: 3,
+    });
+    let done: CreateAclsResponse =
+        call(&mut tool, Api::CreateAcls, 2, &CreateAclsRequest { creations: creations.into() })
+            .await;
+    assert!(done.results.iter().all(|result| result.error_code == 0), "{done:?}");
+    let filter = DescribeAclsRequest {
+        pattern_type: 1,
+        principal: Some("User:shop".to_owned()),
+        ..Default::default()
+    };
+    let shown: DescribeAclsResponse = call(&mut tool, Api::DescribeAcls, 2, &filter).await;
+    assert_eq!(
+        shown
+            .resources
+            .iter()
+            .map(|shown| (shown.resource_type, shown.acls[0].operation))
+            .collect::<Vec<_>>(),
+        created
+    );
+    for api in [Api::Metadata, Api::CreateTopics, Api::EndTxn] {
+        assert!(!REFUSED.contains(&try_request(&mut shop, api).await.0), "{api:?}");
+    }
+    for api in [Api::Produce, Api::Fetch, Api::DeleteTopics, Api::DescribeGroups] {
+        assert!(REFUSED.contains(&try_request(&mut shop, api).await.0), "{api:?}");
+    }
+
+    let done: DeleteAclsResponse =
+        call(&mut tool, Api::DeleteAcls, 2, &DeleteAclsRequest { filters: vec![filter] }).await;
+    assert_eq!(done.filter_results[0].matching_acls.len(), created.len());
+    assert_eq!(try_request(&mut shop, Api::Metadata).await.0, 29);
 }

@@ -11,6 +11,7 @@ use quipu::kafka::messages::apis::*;
 use quipu::kafka::messages::describe::*;
 use quipu::kafka::messages::groups::*;
 use quipu::kafka::messages::records::*;
+use quipu::kafka::messages::share::*;
 use quipu::kafka::messages::transactions::*;
 
 use super::java_clients::{install, shell};
@@ -131,6 +132,17 @@ types! {
     DescribeQuorum: DescribeQuorumRequest, DescribeQuorumResponse;
     DescribeProducers: DescribeProducersRequest, DescribeProducersResponse;
     ConsumerGroupDescribe: ConsumerGroupDescribeRequest, ConsumerGroupDescribeResponse;
+    ElectLeaders: ElectLeadersRequest, ElectLeadersResponse;
+    AlterPartitionReassignments: AlterPartitionReassignmentsRequest, AlterPartitionReassignmentsResponse;
+    AlterClientQuotas: AlterClientQuotasRequest, AlterClientQuotasResponse;
+    AlterUserScramCredentials: AlterUserScramCredentialsRequest, AlterUserScramCredentialsResponse;
+    ShareGroupHeartbeat: ShareGroupHeartbeatRequest, ShareGroupHeartbeatResponse;
+    ShareGroupDescribe: ShareGroupDescribeRequest, ShareGroupDescribeResponse;
+    ShareFetch: ShareFetchRequest, ShareFetchResponse;
+    ShareAcknowledge: ShareAcknowledgeRequest, ShareAcknowledgeResponse;
+    DescribeShareGroupOffsets: DescribeShareGroupOffsetsRequest, DescribeShareGroupOffsetsResponse;
+    AlterShareGroupOffsets: AlterShareGroupOffsetsRequest, AlterShareGroupOffsetsResponse;
+    DeleteShareGroupOffsets: DeleteShareGroupOffsetsRequest, DeleteShareGroupOffsetsResponse;
     DescribeTopicPartitions: DescribeTopicPartitionsRequest, DescribeTopicPartitionsResponse;
 }
 

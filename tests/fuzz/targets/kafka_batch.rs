@@ -1,7 +1,7 @@
 //! Converts the input as the batch of a Kafka producer. The result must be valid, have the same records after
 //! it is converted back, and be the same again for a retry.
 
-use quipu::batch::kafka::{Place, from_kafka, to_kafka};
+use quipu::batch::kafka::{Format, Place, Times, from_kafka, to_kafka};
 use quipu::batch::{Limits, Scratch, verify};
 
 /// Limits that small inputs can reach.
@@ -22,17 +22,22 @@ pub(crate) fn run(input: &[u8]) {
         signed[17..21].copy_from_slice(&crc.to_be_bytes());
     }
     let mut scratch = Scratch::default();
-    let Ok(converted) = from_kafka(&signed, &LIMITS, &mut scratch) else { return };
-    assert_eq!(from_kafka(&signed, &LIMITS, &mut scratch).as_ref(), Ok(&converted));
+    let Ok(converted) = from_kafka(&signed, &LIMITS, Times::OfProducer, &mut scratch) else {
+        return;
+    };
+    assert_eq!(
+        from_kafka(&signed, &LIMITS, Times::OfProducer, &mut scratch).as_ref(),
+        Ok(&converted)
+    );
     let verified = verify(&converted.batch, Some(converted.crc), &LIMITS, &mut scratch);
     let verified = verified.expect("a converted batch is valid");
     assert_eq!(verified.summary(), converted.summary);
     let place = Place { base_offset: 7, leader_epoch: 1, append_time_ms: 0 };
     let mut back = bytes::BytesMut::new();
-    let end = to_kafka(&verified, place, 0, usize::MAX, &mut back);
+    let end = to_kafka(&verified, place, Format::default(), 0, usize::MAX, &mut back);
     assert_eq!(end, 7 + u64::from(verified.summary().record_count));
     let mut other = Scratch::default();
-    let again = from_kafka(&back, &Limits::default(), &mut other);
+    let again = from_kafka(&back, &Limits::default(), Times::OfProducer, &mut other);
     let again = again.expect("a batch of the server is valid");
     let again = verify(&again.batch, None, &Limits::default(), &mut other).expect("it is valid");
     for (one, two) in verified.records().zip(again.records()) {

@@ -30,6 +30,7 @@ use quipu::kafka::messages::transactions::{
     AddOffsetsToTxnRequest, AddPartitionsToTxnRequest, DescribeTransactionsRequest, EndTxnRequest,
     ListTransactionsRequest, TxnOffsetCommitRequest,
 };
+use quipu::kafka::messages::{acls, admin, share};
 
 pub(crate) fn run(input: &[u8]) {
     let Some((&[key, version], content)) = input.split_first_chunk() else { return };
@@ -85,6 +86,18 @@ pub(crate) fn run(input: &[u8]) {
         Api::DescribeProducers => check::<DescribeProducersRequest>,
         Api::ConsumerGroupDescribe => check::<ConsumerGroupDescribeRequest>,
         Api::DescribeTopicPartitions => check::<DescribeTopicPartitionsRequest>,
+        Api::ElectLeaders => check::<admin::ElectLeadersRequest>,
+        Api::AlterPartitionReassignments => check::<admin::AlterPartitionReassignmentsRequest>,
+        Api::AlterUserScramCredentials => check::<acls::AlterUserScramCredentialsRequest>,
+        Api::ShareGroupHeartbeat => check::<share::ShareGroupHeartbeatRequest>,
+        Api::ShareGroupDescribe => check::<share::ShareGroupDescribeRequest>,
+        Api::ShareFetch => check::<share::ShareFetchRequest>,
+        Api::ShareAcknowledge => check::<share::ShareAcknowledgeRequest>,
+        Api::DescribeShareGroupOffsets => check::<share::DescribeShareGroupOffsetsRequest>,
+        Api::AlterShareGroupOffsets => check::<share::AlterShareGroupOffsetsRequest>,
+        Api::DeleteShareGroupOffsets => check::<share::DeleteShareGroupOffsetsRequest>,
+        // A rate can be NaN, which is not equal to itself.
+        Api::AlterClientQuotas => return,
     };
     check(Bytes::copy_from_slice(content), version, api.is_flexible(version));
 }

@@ -3,9 +3,11 @@
 mod admin;
 mod classic;
 mod consumer;
+mod fields;
 pub mod followers;
 pub mod members;
 mod one_address;
+mod share;
 mod storage;
 pub mod transactions;
 

@@ -588,3 +588,44 @@ async fn a_topic_moves_although_a_client_keeps_a_transaction_open() {
     let values = links::records(&client, TOPIC, 2).await.into_iter().map(|record| record.value);
     assert_eq!(values.map(Option::unwrap).collect::<Vec<_>>(), ["committed", "1"]);
 }
+
+#[apply(simulated)]
+async fn a_transaction_cannot_continue_after_a_missing_batch() {
+    let (_cluster, nodes) = super::start().await;
+    let mut producer = Producer::start(&nodes, 60_000).await;
+    producer.write("first").await;
+    producer.next_sequence += 1;
+    let request = producer.produce_request("third");
+    let mut leader = connect_to_leader(&nodes).await;
+    let code = settle(async || {
+        let stored: ProduceResponse = leader.call(Api::Produce, 9, &request).await.unwrap();
+        stored.responses[0].partition_responses[0].error_code
+    });
+    assert_eq!(code.await, 45);
+}
+
+#[apply(simulated)]
+async fn a_client_that_reuses_the_number_of_an_aborted_batch_gets_a_code_at_which_it_can_abort() {
+    let (_cluster, nodes) = super::start().await;
+    let mut producer = Producer::start(&nodes, 60_000).await;
+    producer.write("aborted").await;
+    assert_eq!(producer.end(false).await, 0);
+    producer.next_sequence = 0;
+    assert_eq!((producer.add_partition().await, producer.produce("next").await), (0, 59));
+}
+
+#[apply(simulated)]
+async fn a_fenced_producer_gets_a_code_that_its_version_has() {
+    let (_cluster, nodes) = super::start().await;
+    let mut fenced = Producer::start(&nodes, 60_000).await;
+    Producer::start(&nodes, 60_000).await;
+    let request = fenced.end_request(true);
+    for (version, expected) in [(1, 47), (2, 90)] {
+        assert_eq!(
+            fenced
+                .call(Api::EndTxn, version, &request, |ended: &EndTxnResponse| ended.error_code)
+                .await,
+            expected
+        );
+    }
+}

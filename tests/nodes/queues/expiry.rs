@@ -32,7 +32,7 @@ async fn a_redrive_leaves_expired_dead_letters_alone() {
     let filter = Some(FailedRecordFilter { group: QUEUE.to_owned(), ..Default::default() });
     let redrive = RedriveRecordsRequest { filter, ..Default::default() };
     assert_eq!(client.call(redrive.clone()).await.unwrap().records, 0);
-    assert_eq!(total(&client, QUEUE, |offset| offset.dead_letters()).await, Some(1));
+    assert_eq!(total(&client, QUEUE, quipu::proto::v1::GroupOffset::dead_letters).await, Some(1));
     let findings = client.call(FindProblemsRequest {}).await.unwrap().findings;
     assert!(findings.iter().any(|finding| finding.what == "has 1 dead letter"), "{findings:?}");
 

@@ -7,6 +7,7 @@
 //! | `clients` | clients that only the simulation has. `quipu_testing::workloads` has the others |
 //! | `moves` | clusters that take over a topic from each other |
 //! | `restores` | random changes of topics, groups and queues, and restores to random times |
+//! | `shares` | share consumers of Kafka |
 //! | `webhooks` | a queue whose endpoint refuses some keys, and is down at times |
 
 mod bucket;
@@ -14,6 +15,7 @@ mod clients;
 mod faults;
 mod moves;
 mod restores;
+mod shares;
 mod webhooks;
 
 use std::sync::Arc;
@@ -74,6 +76,11 @@ fn queues_finish_each_record_once() {
         run.plan.workers_network = Some(Arc::new(|| kernel::move_to(WORKERS_HOST)));
         run.inject_faults().await.unwrap();
     });
+}
+
+#[test]
+fn share_consumers_settle_each_record_once() {
+    SEEDS.run(shares::run);
 }
 
 #[test]

@@ -1,0 +1,185 @@
+//! Share groups: Kafka clients as the workers of a queue.
+
+use std::time::Duration;
+
+use quipu::kafka::codec::Uuid;
+use quipu::kafka::messages::admin::{
+    AlterConfigsResource, AlterConfigsResponse, AlterableConfig, IncrementalAlterConfigsRequest,
+};
+use quipu::kafka::messages::apis::Api;
+use quipu::kafka::messages::share::{
+    AcknowledgementBatch, ShareGroupHeartbeatRequest, ShareGroupHeartbeatResponse, SharePartition,
+};
+use quipu::proto::v1::GroupMode;
+use quipu_testing::kafka::Client;
+use quipu_testing::queues::{QUEUE, TOPIC, ack, create_group, next, send, send_one, value};
+use quipu_testing::share::{ACCEPT, Acquired, REJECT, RELEASE, RENEW, ShareConsumer};
+use quipu_testing::wait_for;
+use tokio::time::sleep;
+
+use crate::cluster::Cluster;
+use crate::load_balancer;
+
+const INVALID_REQUEST: i16 = 42;
+const INVALID_RECORD_STATE: i16 = 121;
+
+/// Starts a node with the topic, and connects a consumer.
+async fn start() -> (Cluster, ShareConsumer) {
+    let cluster = Cluster::start(1).await;
+    let topic_id = Uuid::try_parse(&cluster.create_topic(1, 1).await.id).unwrap();
+    let consumer =
+        ShareConsumer::connect(cluster.addresses()[0], QUEUE, topic_id, 1).await.unwrap();
+    (cluster, consumer)
+}
+
+async fn heartbeat(
+    client: &mut Client,
+    group: &str,
+    member_epoch: i32,
+) -> ShareGroupHeartbeatResponse {
+    let request = ShareGroupHeartbeatRequest {
+        group_id: group.to_owned(),
+        member_id: "worker".to_owned(),
+        member_epoch,
+        rack_id: None,
+        subscribed_topic_names: (member_epoch == 0)
+            .then(|| vec![TOPIC.to_owned(), "missing".to_owned()]),
+    };
+    client.call(Api::ShareGroupHeartbeat, 1, &request).await.unwrap()
+}
+
+async fn configure(client: &mut Client, name: &str, value: &str) -> i16 {
+    let configs = vec![AlterableConfig {
+        name: name.to_owned(),
+        config_operation: 0,
+        value: Some(value.to_owned()),
+    }];
+    let resources =
+        vec![AlterConfigsResource { resource_type: 32, resource_name: QUEUE.to_owned(), configs }];
+    let request = IncrementalAlterConfigsRequest { resources, validate_only: false };
+    let response: AlterConfigsResponse =
+        client.call(Api::IncrementalAlterConfigs, 1, &request).await.unwrap();
+    response.responses[0].error_code
+}
+
+async fn acquire(consumer: &mut ShareConsumer) -> Vec<Acquired> {
+    wait_for("records", async || {
+        Some(consumer.fetch(10, 500).await.unwrap()).filter(|records| !records.is_empty())
+    })
+    .await
+}
+
+#[apply(simulated)]
+async fn the_first_member_creates_a_queue_whose_records_it_accepts_releases_and_rejects() {
+    let (cluster, mut consumer) = start().await;
+    let admin = cluster.client();
+    send(&admin, 0..4).await;
+    assert_eq!(configure(&mut consumer.client, "share.auto.offset.reset", "earliest").await, 0);
+    assert_eq!(
+        configure(&mut consumer.client, "share.isolation.level", "read_uncommitted").await,
+        40
+    );
+    let joined = heartbeat(&mut consumer.client, QUEUE, 0).await;
+    assert_eq!(joined.assignment.unwrap().topic_partitions[0].partitions, [0]);
+    assert_eq!(heartbeat(&mut consumer.client, QUEUE, joined.member_epoch).await.assignment, None);
+
+    let records = acquire(&mut consumer).await;
+    assert_eq!(
+        records.iter().map(|record| &record.value).collect::<Vec<_>>(),
+        ["0", "1", "2", "3"]
+    );
+    for (record, kind) in records.iter().zip([ACCEPT, RELEASE, REJECT, RENEW]) {
+        assert_eq!(consumer.acknowledge(record, kind).await.unwrap(), 0);
+    }
+    assert_eq!(
+        acquire(&mut consumer).await,
+        [Acquired { delivery_count: 2, ..records[1].clone() }]
+    );
+    assert_eq!(consumer.acknowledge(&records[1], ACCEPT).await.unwrap(), 0);
+    assert_eq!(admin.fetch_offsets(QUEUE, vec![]).await.unwrap()[0].dead_letters, Some(1));
+
+    // Another worker gets what a closed session had, and that has counted as an attempt.
+    assert_eq!(consumer.close().await.unwrap(), 0);
+    let job = next(&admin, QUEUE).await;
+    assert_eq!((value(&job), job.attempt), ("3", 2));
+}
+
+#[apply(simulated)]
+async fn invalid_acknowledgements_settle_nothing() {
+    let (cluster, mut consumer) = start().await;
+    let admin = cluster.client();
+    create_group(&admin, QUEUE, GroupMode::Queue).await;
+    create_group(&admin, "stream", GroupMode::Stream).await;
+    assert_eq!(heartbeat(&mut consumer.client, "stream", 0).await.error_code, 69);
+    assert_eq!(heartbeat(&mut consumer.client, QUEUE, 7).await.error_code, 25);
+    send(&admin, 0..2).await;
+    let records = acquire(&mut consumer).await;
+    for (ranges, expected) in [
+        (vec![(0, i64::MAX, vec![ACCEPT])], INVALID_RECORD_STATE),
+        (vec![(0, 1, vec![ACCEPT, 0])], INVALID_RECORD_STATE),
+        (vec![(1, 0, vec![ACCEPT])], INVALID_REQUEST),
+        (vec![(0, 1, vec![ACCEPT]), (1, 1, vec![ACCEPT])], INVALID_REQUEST),
+        (vec![(0, 1, vec![ACCEPT, 9])], INVALID_REQUEST),
+        (vec![(0, 1, vec![])], INVALID_REQUEST),
+    ] {
+        let batches =
+            ranges.iter().cloned().map(|(first_offset, last_offset, acknowledge_types)| {
+                AcknowledgementBatch { first_offset, last_offset, acknowledge_types }
+            });
+        let partition =
+            SharePartition { partition_index: 0, acknowledgement_batches: batches.collect() };
+        assert_eq!(consumer.send(vec![partition]).await.unwrap(), expected, "{ranges:?}");
+    }
+    consumer.epoch += 1;
+    assert_eq!(consumer.acknowledge(&records[0], ACCEPT).await.unwrap(), 123);
+    consumer.epoch -= 2;
+    assert_eq!(admin.fetch_offsets(QUEUE, vec![]).await.unwrap()[0].leased, Some(2));
+
+    // A late Accept fails once another worker has the record.
+    sleep(Duration::from_secs(31)).await;
+    let job = next(&admin, QUEUE).await;
+    assert_eq!(
+        consumer.acknowledge(&records[job.offset as usize], ACCEPT).await.unwrap(),
+        INVALID_RECORD_STATE
+    );
+    ack(&admin, &job).await;
+}
+
+#[apply(simulated)]
+async fn a_broken_connection_does_not_free_the_key_of_a_record() {
+    let (cluster, mut consumer) = start().await;
+    let admin = cluster.client();
+    create_group(&admin, QUEUE, GroupMode::KeyedQueue).await;
+    for value in ["first", "second"] {
+        send_one(&admin, TOPIC, "key", value, Duration::ZERO).await;
+    }
+    let first = acquire(&mut consumer).await.remove(0);
+    consumer.client = Client::connect(cluster.addresses()[0]).await.unwrap();
+    consumer.epoch = 0;
+    assert_eq!(consumer.fetch(10, 2_000).await.unwrap(), []);
+    assert_eq!(consumer.acknowledge(&first, ACCEPT).await.unwrap(), 0);
+    assert_eq!(acquire(&mut consumer).await[0].value, "second");
+}
+
+#[apply(simulated)]
+async fn behind_one_address_each_request_of_a_session_can_reach_another_node() {
+    let (cluster, _) = load_balancer::start().await;
+    let admin = cluster.client();
+    let topic_id = Uuid::try_parse(&cluster.create_topic(3, 3).await.id).unwrap();
+    create_group(&admin, QUEUE, GroupMode::Queue).await;
+    send(&admin, 0..12).await;
+    let mut nodes = cluster.addresses().into_iter().cycle();
+    let mut consumer =
+        ShareConsumer::connect(nodes.next().unwrap(), QUEUE, topic_id, 3).await.unwrap();
+    let mut accepted = 0;
+    while accepted < 12 {
+        for record in acquire(&mut consumer).await {
+            consumer.client = Client::connect(nodes.next().unwrap()).await.unwrap();
+            assert_eq!(
+                (record.delivery_count, consumer.acknowledge(&record, ACCEPT).await.unwrap()),
+                (1, 0)
+            );
+            accepted += 1;
+        }
+    }
+}
