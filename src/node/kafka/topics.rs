@@ -20,7 +20,7 @@ use crate::api::{Error, topic};
 use crate::peer::RequestContext;
 use crate::tasks::join_limited;
 
-/// Maximum number of topics that are created concurrently: most of the time, they wait for their leaders.
+/// Maximum number of topics that a request changes concurrently: most of the time, they wait for their leaders.
 const AT_ONCE_MAX: usize = 100;
 
 /// Serves a CreateTopics request.
@@ -138,11 +138,11 @@ pub(super) async fn add_partitions(
     let context = &client.server.context;
     // The node needs the ends of the existing partitions, which other nodes lead.
     let call = RequestContext { may_forward: true, ..call(request.timeout_ms) };
-    let mut results = Vec::with_capacity(request.topics.len());
-    for topic in request.topics {
+    let validate_only = request.validate_only;
+    let add = async |topic: CreatePartitionsTopic| {
         let mut result =
             CreatePartitionsTopicResult { name: topic.name.clone(), ..Default::default() };
-        if let Err(error) = add_to_topic(&client, topic, request.validate_only, call).await {
+        if let Err(error) = add_to_topic(&client, topic, validate_only, call).await {
             result.error_code = match error {
                 // With the code of other requests, clients would repeat this one.
                 Error::TopicMoved { .. } => error::INVALID_REQUEST,
@@ -150,8 +150,9 @@ pub(super) async fn add_partitions(
             };
             result.error_message = Some(error.to_string());
         }
-        results.push(result);
-    }
+        result
+    };
+    let mut results = join_limited(AT_ONCE_MAX, request.topics.into_iter().map(add)).await;
     error::ask_again(results.iter_mut().map(|result| &mut result.error_code));
     CreatePartitionsResponse { results, ..CreatePartitionsResponse::default() }
 }

@@ -8,9 +8,10 @@ use quipu::batch::{BatchBuilder, Codec, Limits, Record, Scratch, verify};
 use quipu::client::NewTopic;
 use quipu::kafka::messages::admin::{
     AlterPartitionReassignmentsRequest, AlterPartitionReassignmentsResponse,
-    CreatableReplicaAssignment, CreatableTopic, CreateTopicsRequest, CreateTopicsResponse,
-    DeleteRecordsPartition, DeleteRecordsRequest, DeleteRecordsResponse, DeleteRecordsTopic,
-    ElectLeadersRequest, ElectLeadersResponse, ReassignablePartition, ReassignableTopic,
+    CreatableReplicaAssignment, CreatableTopic, CreatePartitionsRequest, CreatePartitionsResponse,
+    CreatePartitionsTopic, CreateTopicsRequest, CreateTopicsResponse, DeleteRecordsPartition,
+    DeleteRecordsRequest, DeleteRecordsResponse, DeleteRecordsTopic, ElectLeadersRequest,
+    ElectLeadersResponse, ReassignablePartition, ReassignableTopic,
 };
 use quipu::kafka::messages::apis::Api;
 use quipu::kafka::messages::describe::NamedPartitions;
@@ -261,4 +262,21 @@ async fn a_commit_that_is_not_stored_fails() {
         let code = |response: &OffsetCommitResponse| response.topics[0].partitions[0].error_code;
         assert_eq!(client.ask_coordinator(Api::OffsetCommit, 8, &request, code).await, expected);
     }
+}
+
+/// Each addition of partitions takes a second, and all of them must fit into the timeout of the request.
+#[apply(simulated)]
+async fn one_request_adds_partitions_to_many_topics() {
+    let (cluster, mut client) = start(3, &[]).await;
+    let mut topics = Vec::new();
+    for number in 0..20 {
+        let name = format!("topic-{number}");
+        cluster.client().create_topic(NewTopic::new(&name).partitions(1)).await.unwrap();
+        topics.push(CreatePartitionsTopic { name, count: 2, assignments: None });
+    }
+    let request = CreatePartitionsRequest { topics, timeout_ms: 6_000, ..Default::default() };
+    let added: CreatePartitionsResponse =
+        client.call(Api::CreatePartitions, 3, &request).await.unwrap();
+    let codes: Vec<_> = added.results.iter().map(|result| result.error_code).collect();
+    assert_eq!(codes, [0; 20]);
 }
