@@ -20,6 +20,8 @@ const KEYS: u64 = 50;
 /// So that a segment of 1 MiB has few records.
 const VALUE_BYTES: usize = 16_000;
 const IN_FLIGHT: usize = 32;
+/// The pause after [`IN_FLIGHT`] records. Without it, the writer is faster than compaction, and the simulated disks fill the memory.
+const PAUSE: Duration = Duration::from_millis(50);
 
 /// The latest value of each key, and the number of records.
 type Table = BTreeMap<String, String>;
@@ -54,6 +56,9 @@ impl Writer {
                 }
                 if is_over {
                     break;
+                }
+                if n % IN_FLIGHT as u64 == 0 {
+                    sleep(PAUSE).await;
                 }
                 // Some keys change seldom, and each seventh record deletes its key.
                 let key = if n % 3 == 0 { n / 3 % KEYS } else { n % 5 };
