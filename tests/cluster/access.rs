@@ -644,7 +644,7 @@ async fn clients_of_sqs_and_http_can_do_what_their_users_may_do() {
         ("SendMessage", json!({"QueueUrl": "/q", "MessageBody": "x"}), vec![(Write, "q")]),
         ("ReceiveMessage", queue.clone(), vec![(Group, "q"), (Read, "q")]),
         ("TagQueue", json!({"QueueUrl": "/q", "Tags": {"a": "b"}}), vec![(Manage, "q")]),
-        ("PurgeQueue", queue.clone(), vec![(Group, "q")]),
+        ("PurgeQueue", queue.clone(), vec![(Group, "q"), (Read, "q")]),
         ("CreateQueue", source, [&owner[..], &[(Write, "q")]].concat()),
         // The policy of another queue does not stop the workers of this one.
         ("ReceiveMessage", queue.clone(), vec![(Group, "q"), (Read, "q")]),

@@ -711,6 +711,12 @@ async fn tools_find_the_acls_that_they_have_created_and_each_acl_allows_only_its
     let mut tool = Client::connect_with_tls(address, &tls).await;
     tool.log_in(&admin_token(&tls)).await;
 
+    let topics = vec![TOPIC.to_owned()];
+    let mode = api::GroupMode::Queue.into();
+    let group =
+        api::CreateGroupRequest { name: GROUP.to_owned(), mode, topics, ..Default::default() };
+    client(&cluster, Some(&tls)).create_group(group).await.unwrap();
+
     // To describe and to create topics, and to use any transactional id.
     let created = [(2, 8), (2, 5), (5, 4)];
     let creations = created.map(|(resource_type, operation)| AclCreation {

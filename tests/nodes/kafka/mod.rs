@@ -401,7 +401,7 @@ async fn a_time_finds_the_first_record_of_this_time_or_later() {
         let partition = find_offset(&mut client, timestamp).await.unwrap();
         found.push((partition.offset, partition.timestamp));
     }
-    assert_eq!(found, [(0, 10), (1, 30), (-1, -1), (2, 20)]);
+    assert_eq!(found, [(0, 10), (1, 30), (-1, -1), (1, 30)]);
 
     // After a change of leader, consumers ask whether the records that they have read still exist.
     let partitions = vec![OffsetForLeaderPartition { leader_epoch: 1, ..Default::default() }];

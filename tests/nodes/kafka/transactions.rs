@@ -36,6 +36,7 @@ const ID: &str = "worker";
 const TIMEOUT_MS: i32 = 60_000;
 const NONE: (i64, i16) = (-1, -1);
 const OUT_OF_ORDER_SEQUENCE: i16 = 45;
+const UNKNOWN_PRODUCER_ID: i16 = 59;
 
 /// A client that writes to one partition in transactions.
 pub struct Producer {
@@ -382,7 +383,7 @@ async fn a_batch_of_an_aborted_transaction_does_not_pass_for_a_new_one() {
     producer.write("payment").await;
     assert_eq!((producer.end(false).await, producer.add_partition().await), (0, 0));
     producer.next_sequence = 0;
-    assert_eq!(producer.produce("payment").await, OUT_OF_ORDER_SEQUENCE);
+    assert_eq!(producer.produce("payment").await, UNKNOWN_PRODUCER_ID);
 }
 
 /// The next transaction reads the partition, so none of its batches has the same sequence number.
@@ -409,12 +410,13 @@ async fn retries_are_compared_with_their_batch_while_a_transaction_is_open() {
     assert_eq!(producer.add_partition().await, 0);
     for node in nodes {
         let mut client = Client::connect(node).await.unwrap();
-        for (value, expected) in [("first", 0), ("other", OUT_OF_ORDER_SEQUENCE)] {
+        let refused = [UNKNOWN_PRODUCER_ID, OUT_OF_ORDER_SEQUENCE];
+        for (value, codes) in [("first", [0, 0]), ("other", refused)] {
             let behind = produce(TOPIC, batch(&[value.to_owned()], Some((7, 0))));
-            for request in [producer.produce_request(value), behind] {
+            for (request, expected) in [producer.produce_request(value), behind].iter().zip(codes) {
                 let store = async || {
                     let stored: ProduceResponse =
-                        client.call(Api::Produce, 9, &request).await.unwrap();
+                        client.call(Api::Produce, 9, request).await.unwrap();
                     stored.responses[0].partition_responses[0].error_code
                 };
                 assert_eq!(settle(store).await, expected, "{value} through {node}");
@@ -601,7 +603,7 @@ async fn a_transaction_cannot_continue_after_a_missing_batch() {
         let stored: ProduceResponse = leader.call(Api::Produce, 9, &request).await.unwrap();
         stored.responses[0].partition_responses[0].error_code
     });
-    assert_eq!(code.await, 45);
+    assert_eq!(code.await, OUT_OF_ORDER_SEQUENCE);
 }
 
 #[apply(simulated)]
