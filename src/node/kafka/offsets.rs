@@ -3,7 +3,7 @@
 use quipu_protocol::proto::access::Permission;
 
 use super::client::Client;
-use super::error::{self, INVALID_REQUEST, NONE};
+use super::error::{self, INVALID_REQUEST, NONE, REQUEST_TIMED_OUT};
 use super::fetch::fetch_code;
 use super::messages::records::{
     EpochEndOffset, ListOffsetsPartition, ListOffsetsPartitionResponse, ListOffsetsRequest,
@@ -108,6 +108,10 @@ async fn find(
                 leader_epoch,
                 ..response
             }
+        }
+        // The search needs more time. librdkafka asks again at this code, but not at the usual one.
+        Err(Error::Overloaded) => {
+            ListOffsetsPartitionResponse { error_code: REQUEST_TIMED_OUT, ..response }
         }
         Err(error) => {
             let error_code = fetch_code(&client.server.context, &error);

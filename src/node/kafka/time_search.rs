@@ -169,6 +169,8 @@ impl Search<'_> {
             partition: self.target.partition,
             offset,
             max_bytes: READ_BYTES,
+            // The records exist, so the read waits only if they are in the bucket.
+            max_wait_ms: u32::MAX,
             stored_batches: true,
             leader_only: true,
             ..FetchRequest::default()
@@ -187,7 +189,6 @@ impl Search<'_> {
             };
         let FetchResponse { batches, next_offset, .. } = fetched;
         if next_offset <= offset {
-            // The node is still loading the records from the bucket.
             return Err(Error::Overloaded);
         }
         let bytes = batches.iter().map(|stored| plain_bytes(stored.payload())).sum();
