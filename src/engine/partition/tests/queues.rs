@@ -26,6 +26,7 @@ const FAILED: Settlement = Settlement::Return(Return {
     is_rejected: false,
     deliver_at_ms: 0,
     repetition: None,
+    has_reason: false,
 });
 /// The worker did not begin.
 const POSTPONED: Settlement = Settlement::Return(Return {
@@ -34,6 +35,7 @@ const POSTPONED: Settlement = Settlement::Return(Return {
     is_rejected: false,
     deliver_at_ms: 0,
     repetition: None,
+    has_reason: false,
 });
 const FINISHED: Settlement = Settlement::Finish(true);
 
@@ -128,6 +130,7 @@ impl Cluster {
             repetition: 0,
             generation: 0,
             breaker_failures: self.breaker_failures,
+            has_current_breaker: true,
         }
     }
 
