@@ -194,6 +194,7 @@ async fn only_calls_that_change_nothing_accept_get() {
         "Get",
         "List",
         "Trace",
+        "Verify",
     ];
     for (method, _) in unary_calls() {
         let response = get(address, &format!("{}{message}", method.path())).await;
