@@ -239,7 +239,7 @@ mod tests {
         assert_eq!(check(&described(1)), []);
         let faults: [fn(&mut DescribeNodeResponse); 12] = [
             |node| {
-                node.task_failures = vec![TaskFailure { duration_ms: 60_000, ..Default::default() }]
+                node.task_failures = vec![TaskFailure { duration_ms: 60_000, ..Default::default() }];
             },
             |node| node.disk_failed = true,
             |node| node.disk_hanging = true,
