@@ -713,8 +713,9 @@ async fn tools_find_the_acls_that_they_have_created_and_each_acl_allows_only_its
 
     let topics = vec![TOPIC.to_owned()];
     let mode = api::GroupMode::Queue.into();
-    let group =
-        api::CreateGroupRequest { name: GROUP.to_owned(), mode, topics, ..Default::default() };
+    let start = Some(quipu::client::OffsetSpec::Earliest.into());
+    let name = GROUP.to_owned();
+    let group = api::CreateGroupRequest { name, mode, topics, start, ..Default::default() };
     client(&cluster, Some(&tls)).create_group(group).await.unwrap();
 
     // To describe and to create topics, and to use any transactional id.
