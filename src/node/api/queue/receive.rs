@@ -39,6 +39,9 @@ const PAUSED_POLL: Duration = Duration::from_millis(500);
 const ELECTION_TIME: Duration = Duration::from_secs(5);
 /// Part of a call's time that is reserved for the lease and the response.
 const LEASE_TIME: Duration = Duration::from_millis(500);
+/// Number of attempts without a record after which a call pauses between its attempts.
+const EAGER_ATTEMPTS_MAX: u32 = 8;
+const ATTEMPT_PAUSE: Duration = Duration::from_millis(2);
 
 /// Serves a Receive call.
 pub(crate) async fn receive(
@@ -53,6 +56,7 @@ pub(crate) async fn receive(
     let wait = Duration::from_millis(wait_ms.into()).min(WAIT_MAX);
     let call = call.waiting(wait);
     let until = last_start_of_lease(call).min(Instant::now() + wait);
+    let mut attempts = 0;
     loop {
         let group = queue_named(context, &request.group).await?;
         let group_id = group.id.uuid().to_string();
@@ -83,6 +87,13 @@ pub(crate) async fn receive(
                 response.queue_full = full::explain(context, &request.group, wait, call).await;
             }
             return Ok(response);
+        }
+        // The search can find a record that no lease can take yet, for example while an earlier
+        // lease of a keyed queue waits for a majority. Without a pause, the call would use a whole
+        // processor until then.
+        attempts += 1;
+        if attempts > EAGER_ATTEMPTS_MAX {
+            sleep(ATTEMPT_PAUSE).await;
         }
     }
 }
