@@ -372,22 +372,12 @@ async fn create(
         quota: None,
     };
     let user = client.call(request).await?.user.unwrap_or_default();
-    check_version(user.identities.is_empty() && !permissions.identities.is_empty())?;
     match created {
         Some(created) => created.print(output),
         None => {
             output.result(&ApiMessage::of(&user), &format!("created {name}: {}", options(&user)))
         }
     }
-}
-
-/// Fails if a node of an earlier version has answered, which ignores identities and quotas.
-fn check_version(was_ignored: bool) -> anyhow::Result<()> {
-    anyhow::ensure!(
-        !was_ignored,
-        "the node has ignored the identity or the quota, because its version is too old: upgrade all nodes"
-    );
-    Ok(())
 }
 
 fn of(name: &str) -> AlterUserRequest {
@@ -402,12 +392,7 @@ async fn alter(
     if request == of(&request.name) {
         connection::usage_error("name at least one permission: see `quipu user --help`");
     }
-    let adds_identity = !request.add_identities.is_empty();
-    let sets_limit = request.quota.as_ref().is_some_and(|quota| !limits(quota).is_empty());
     let user = client.call(request).await?.user.unwrap_or_default();
-    check_version(
-        (adds_identity && user.identities.is_empty()) || (sets_limit && user.quota.is_none()),
-    )?;
     let text = format!("{}: {}", user.name, options(&user));
     output.result(&ApiMessage::of(&user), &text)
 }

@@ -67,7 +67,6 @@ impl Run {
             per_mille: 1000,
             members: Some(members::run),
             workers_network: Some(Arc::new(enter)),
-            has_filters: true,
             transfers: Some((4, 2)),
             has_table: true,
         };

@@ -13,4 +13,3 @@ mod groups;
 mod produce;
 mod services;
 mod subscribe;
-mod worker;

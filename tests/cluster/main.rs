@@ -27,5 +27,4 @@ mod teams;
 mod tls;
 mod tls_changes;
 mod tls_tools;
-mod transactions;
 mod webhooks;

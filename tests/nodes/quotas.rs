@@ -11,10 +11,9 @@ use quipu::kafka::messages::apis::Api;
 use quipu::kafka::messages::records::ProduceResponse;
 use quipu::proto::v1::{
     AlterUserRequest, CommitOffsetsRequest, CreateGroupRequest, CreateUserRequest, FetchRequest,
-    FinalizeUpgradeRequest, Grant, GroupMode, OffsetCommit, Permission, Quota, ReceiveRequest,
+    Grant, GroupMode, OffsetCommit, Permission, Quota, ReceiveRequest,
 };
 use quipu::tls::connect_lazy;
-use quipu::types::Level;
 use quipu_testing::kafka::{self, batch, produce};
 use quipu_testing::load::{TOPIC, read_all};
 use quipu_testing::tls::{admin_token, authorities, optional};
@@ -36,12 +35,8 @@ struct Shop {
 }
 
 impl Shop {
-    async fn start(level: Level) -> Self {
-        let cluster = Cluster::start_with(1, |config| {
-            config.tls = optional();
-            config.storage.level_max = level;
-        })
-        .await;
+    async fn with(quota: Quota) -> Self {
+        let cluster = Cluster::start_with(1, |config| config.tls = optional()).await;
         let admin = connect(&cluster, admin_token(&optional()));
         admin.create_topic(NewTopic::new(TOPIC).partitions(1)).await.unwrap();
         let token = Token::random("shop");
@@ -57,13 +52,8 @@ impl Shop {
             })
             .await
             .unwrap();
+        admin.call(change(quota)).await.unwrap();
         Self { cluster, admin, token }
-    }
-
-    async fn with(quota: Quota) -> Self {
-        let shop = Self::start(Level::NEWEST).await;
-        shop.admin.call(change(quota)).await.unwrap();
-        shop
     }
 
     fn client(&self) -> Client {
@@ -246,34 +236,6 @@ async fn a_connection_above_the_limit_is_served_when_another_one_has_ended() {
     assert_eq!(shop.metric("quipu_user_connections{user=\"shop\"}").await, 1.0);
     drop(kafka);
     starting.await.unwrap().unwrap();
-}
-
-/// Nodes of level 1 would ignore the new fields, so their metadata would differ.
-#[apply(simulated)]
-async fn quotas_and_new_logins_wait_for_the_end_of_the_upgrade() {
-    let mut shop = Shop::start(Level::FIRST).await;
-    assert!(!shop.admin.list_users().await.unwrap()[0].tokens[0].has_scram_keys);
-    let quota = change(Quota { calls: Some(1), ..Quota::default() });
-    let identity = AlterUserRequest {
-        add_identities: vec!["oidc:shop".to_owned()],
-        quota: None,
-        ..quota.clone()
-    };
-    let scram =
-        AlterUserRequest { add_tokens: vec![shop.token.hashes()], quota: None, ..quota.clone() };
-    for request in [&quota, &identity] {
-        let error = shop.admin.call(request.clone()).await.unwrap_err();
-        assert!(error.to_string().contains("finalize"), "{error}");
-    }
-    let node = shop.cluster.node(1);
-    node.stop().await;
-    node.config.storage.level_max = Level::NEWEST;
-    node.restart().await;
-    wait_for("the next level", async || shop.admin.call(FinalizeUpgradeRequest {}).await).await;
-    for request in [quota, identity, scram] {
-        wait_for("the change", async || shop.admin.call(request.clone()).await).await;
-    }
-    assert!(shop.admin.list_users().await.unwrap()[0].tokens[0].has_scram_keys);
 }
 
 /// Each stream waits longer for its turn than a client waits for a response.

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 
 use quipu::storage::fs::os::OsFs;
 use quipu::storage::fs::{Fs, OpenMode};
-use quipu::storage::{Access, Config, DataDir, Entry, Error, Log, TailState, Tip, back_up};
+use quipu::storage::{Access, Config, DataDir, Entry, Error, Log, TailState, Tip};
 use quipu_testing::logs::*;
 use quipu_testing::sim_fs::{Pending, SimFs};
 
@@ -72,8 +72,19 @@ fn files_of_backups_are_not_reused() {
     };
     write(&mut log);
     dir.journal().sync().unwrap();
-    let report = back_up(&OsFs::new(), &live, &backup).unwrap();
-    assert!(report.logs == 1 && report.shared_bytes > 0, "{report:?}");
+    // As `cp --link` does, but only for the sealed segments, which must never change.
+    quipu_testing::copy_directory(&live, &backup);
+    let logs = std::fs::read_dir(live.join("logs")).unwrap();
+    let files = logs.flat_map(|log| std::fs::read_dir(log.unwrap().path()).unwrap());
+    let mut segments: Vec<_> = files.map(|file| file.unwrap().path()).collect();
+    segments.retain(|path| path.extension().is_some_and(|extension| extension == "seg"));
+    segments.sort();
+    assert!(segments.len() > 2, "{segments:?}");
+    for segment in &segments[..segments.len() - 1] {
+        let copy = backup.join(segment.strip_prefix(&live).unwrap());
+        std::fs::remove_file(&copy).unwrap();
+        std::fs::hard_link(segment, copy).unwrap();
+    }
     log.advance_log_start(50, u64::MAX).unwrap();
     dir.journal().sync().unwrap();
     log.reclaim().unwrap();

@@ -40,12 +40,6 @@ impl Client {
         &self,
         request: api::CreateGroupRequest,
     ) -> Result<api::Group, Error> {
-        let has_queue_settings =
-            request.ttl_ms > 0 || request.breaker_failures() > 0 || request.push.is_some();
-        if has_queue_settings || !request.filter.is_empty() {
-            let trial = api::CreateGroupRequest { validate_only: true, ..request.clone() };
-            check_version(&self.call(trial).await?.group.unwrap_or_default())?;
-        }
         Ok(self.call(request).await?.group.unwrap_or_default())
     }
 
@@ -95,14 +89,7 @@ impl Client {
     /// [`Error::NotFound`], [`Error::FailedPrecondition`] if it is no queue, [`Error::InvalidRequest`],
     /// [`Error::Unavailable`].
     pub async fn alter_group(&self, request: api::AlterGroupRequest) -> Result<api::Group, Error> {
-        let needs_new_version = request.ttl_ms.is_some()
-            || request.breaker_failures.is_some()
-            || request.push.is_some();
-        let group = self.call(request).await?.group.unwrap_or_default();
-        if needs_new_version {
-            check_version(&group)?;
-        }
-        Ok(group)
+        Ok(self.call(request).await?.group.unwrap_or_default())
     }
 
     /// Replaces the filter for a topic of a group, or adds a topic to a queue. Returns the group.
@@ -244,22 +231,6 @@ impl Client {
     ) -> Result<Vec<Result<u64, Error>>, Error> {
         Ok(self.call(request).await?.outcomes.into_iter().map(outcome).collect())
     }
-}
-
-/// Fails if the description of a queue or a filtered group comes from a node of version 0.1.0. Such a node ignores
-/// the fields that it does not know, and would create the group without its filter.
-fn check_version(group: &api::Group) -> Result<(), Error> {
-    if group.ttl_ms.is_some() || !group.subscriptions.is_empty() {
-        return Ok(());
-    }
-    let message = "the node does not know these settings; upgrade all nodes, and run `quipu cluster finalize`";
-    let detail = api::ErrorDetail {
-        code: tonic::Code::FailedPrecondition.into(),
-        reason: api::ErrorReason::FailedPrecondition.into(),
-        message: message.to_owned(),
-        ..api::ErrorDetail::default()
-    };
-    Err(ErrorDetail::from(detail).into())
 }
 
 fn outcome(response: api::OffsetCommitOutcome) -> Result<u64, Error> {

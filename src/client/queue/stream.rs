@@ -59,8 +59,7 @@ impl WorkStream {
     /// Returns true if the next call to the cluster of `client` should use this stream.
     pub(super) fn serves(&self, client: &Client) -> bool {
         let state = lock(&self.state);
-        let is_unary = state.failure.as_ref().is_some_and(ErrorDetail::is_unimplemented);
-        let is_open = !state.is_closed && (state.requests.is_some() || is_unary);
+        let is_open = !state.is_closed && state.requests.is_some();
         is_open && self.client.id() == client.id() && self.opened.elapsed() < AGE_MAX
     }
 
@@ -74,9 +73,7 @@ impl WorkStream {
     /// Makes one attempt at a call. A failure closes the stream, so that another node gets the next.
     pub(super) async fn call(&self, call: Call, limit: Duration) -> Result<Outcome, ErrorDetail> {
         let answer = async {
-            match self.send(call.clone()).await {
-                // Nodes of an earlier version have only the unary calls.
-                Err(failure) if failure.is_unimplemented() => Ok(self.unary(call, limit).await?),
+            match self.send(call).await {
                 Ok(Outcome::Error(error)) => Err(error.into()),
                 answer => answer,
             }
@@ -102,15 +99,6 @@ impl WorkStream {
         outcome.await.map_err(|_| {
             let failure = lock(&self.state).failure.clone();
             failure.unwrap_or_else(|| ErrorDetail::cut("the stream ended without an answer"))
-        })
-    }
-
-    async fn unary(&self, call: Call, limit: Duration) -> Result<Outcome, Status> {
-        Ok(match call {
-            Call::Receive(request) => Outcome::Receive(self.route.call(request, limit).await?),
-            Call::Ack(request) => Outcome::Ack(self.route.call(request, limit).await?),
-            Call::Nack(request) => Outcome::Nack(self.route.call(request, limit).await?),
-            Call::Extend(request) => Outcome::Extend(self.route.call(request, limit).await?),
         })
     }
 }

@@ -495,7 +495,6 @@ macro_rules! commands {
             /// Returns the level to which the command belongs. A new field belongs to a new level if it is set.
             pub fn level(&self) -> Level {
                 match self.kind {
-                    Some(ref kind) if kind.has_field_of_second_level() => Level::SECOND,
                     $(Some($(CommandKind::$name(_))|+) => $level,)+
                     None => Level::FIRST,
                 }
@@ -552,37 +551,12 @@ commands! {
         44 LeavePartitions,
         45 ReplaceMetadata,
         46 SetLevel,
-    }
-    Level::SECOND => {
         47 SetSubscription,
         48 DeleteRetiredTopic,
         49 SetBucket,
         50 RestoreTopic,
         51 FinishPartitions,
         52 FinishRestore,
-    }
-}
-
-impl CommandKind {
-    /// Returns true if a command of the first level sets a field that only the second level has.
-    fn has_field_of_second_level(&self) -> bool {
-        let follows_new_config = |change: &RoleChange| match change.event {
-            Some(RoleEvent::Follow(follow)) => follow.origin.config.needs_subscribers,
-            _ => false,
-        };
-        match self {
-            Self::CreateGroup(create) => create.group.needs_second_level(),
-            Self::SetOriginGroups(set) => set.groups.iter().any(Group::needs_second_level),
-            Self::AlterGroup(alter) => alter.needs_second_level(),
-            Self::SetLink(set) => set.link.with_push,
-            Self::SetUser(set) => set.after.as_ref().is_some_and(User::needs_second_level),
-            Self::CreateTopic(CreateTopic { config, .. })
-            | Self::CreateMirror(CreateMirror { topic: CreateTopic { config, .. }, .. })
-            | Self::AlterTopic(AlterTopic { config, .. })
-            | Self::AlterMirror(AlterMirror { config, .. }) => config.needs_subscribers,
-            Self::ChangeRoles(roles) => roles.changes.iter().any(follows_new_config),
-            _ => false,
-        }
     }
 }
 

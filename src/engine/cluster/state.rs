@@ -750,7 +750,7 @@ impl State {
             clusters: checkpoint.clusters.into_iter().map(|other| (other.id, other)).collect(),
             next_incarnation: checkpoint.next_incarnation,
             next_producer_id: checkpoint.next_producer_id,
-            level: Level(checkpoint.level),
+            level: Level(checkpoint.level).max(Level::FIRST),
             upgrade: checkpoint.upgrade,
             timeline: checkpoint.timeline,
             rebalance: checkpoint.rebalance,

@@ -197,16 +197,6 @@ impl User {
             _ => false,
         })
     }
-
-    /// Returns true if the user has something that level 1 of the formats lacks.
-    pub fn needs_second_level(&self) -> bool {
-        let has_scram_keys =
-            |token: &UserToken| !token.scram_sha256.is_empty() || !token.scram_sha512.is_empty();
-        !self.identities.is_empty()
-            || self.quota.is_some()
-            || self.tokens.iter().any(has_scram_keys)
-            || self.grants.iter().any(|grant| grant.permission() == Permission::Monitor)
-    }
 }
 
 impl State {

@@ -301,14 +301,6 @@ impl Group {
         }
     }
 
-    /// Returns true if the group has a setting that level 1 of the formats lacks.
-    pub fn needs_second_level(&self) -> bool {
-        !self.subscriptions.is_empty()
-            || self.ttl_ms > 0
-            || self.breaker_failures > 0
-            || self.push.is_some()
-    }
-
     /// Returns true if the queue has a webhook in another cluster, whose URL this cluster does not know.
     pub fn lacks_push_url(&self) -> bool {
         self.push.as_ref().is_some_and(|push| push.url.is_empty())
@@ -424,13 +416,6 @@ pub struct AlterGroup {
     /// Changes some of [`Group::kafka_settings`]. An empty value removes a setting.
     #[prost(btree_map = "string, string", tag = "8")]
     pub kafka_settings: BTreeMap<String, String>,
-}
-
-impl AlterGroup {
-    /// Returns true if the command changes a setting that level 1 of the formats lacks.
-    pub fn needs_second_level(&self) -> bool {
-        self.ttl_ms.is_some() || self.breaker_failures.is_some() || self.push.is_some()
-    }
 }
 
 /// Notes that a group needs no more records of partitions, because its offsets there were deleted.

@@ -316,19 +316,6 @@ impl Command {
     /// Returns the level to which the command belongs. A new field belongs to a new level if it is set.
     pub fn level(&self) -> Level {
         match self {
-            Self::ResetOffsets(ResetOffsets { keeps_dead_letters: true, .. })
-            | Self::AddRecords(_)
-            | Self::SetArchive(_)
-            | Self::LeaseRecords(LeaseRecords { breaker_failures: 1.., .. })
-            | Self::SettleRecords(SettleRecords {
-                settlement: Some(Settlement::Discard(_)), ..
-            })
-            | Self::HoldOffset(HoldOffset { may_rewind: true, .. }) => Level::SECOND,
-            Self::LeaseRecords(LeaseRecords { upcoming: Some(upcoming), .. })
-                if !upcoming.expired.is_empty() =>
-            {
-                Level::SECOND
-            }
             Self::InitProducer(_)
             | Self::OffsetCommit(_)
             | Self::ResetOffsets(_)
@@ -343,6 +330,8 @@ impl Command {
             | Self::HoldRecords(_)
             | Self::EndTransaction(_)
             | Self::Coordinate(_)
+            | Self::AddRecords(_)
+            | Self::SetArchive(_)
             | Self::SetRole(_) => Level::FIRST,
         }
     }

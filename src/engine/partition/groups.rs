@@ -263,10 +263,6 @@ impl Groups {
         self.queues.get(queue).is_some_and(|queue| queue.probe_wait_ms(leader) > 0)
     }
 
-    pub(super) fn has_breaker(&self) -> bool {
-        self.queues.has_breaker()
-    }
-
     /// Counts the records of a queue.
     pub(super) fn queue_counts(
         &self,

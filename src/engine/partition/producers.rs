@@ -176,7 +176,8 @@ pub(super) struct Producer {
     /// The open transaction. Its batches have the same epoch.
     #[prost(message, optional, tag = "4")]
     transaction: Option<OpenTransaction>,
-    /// The number of the last transaction of this epoch with a command of level 2 for an offset. 0 for none.
+    /// The number of the last transaction of this epoch that has held an offset with `may_rewind`.
+    /// 0 for none.
     #[prost(uint64, tag = "5")]
     held_in: u64,
 }
@@ -482,7 +483,7 @@ impl Producers {
         producer.transaction.get_or_insert_with(|| OpenTransaction::new(*id))
     }
 
-    /// Returns true if a transaction has held an offset by the rules of level 2, and has ended since.
+    /// Returns true if a transaction has held an offset with `may_rewind`, and has ended since.
     pub(super) fn has_ended_with_offset(&self, id: &TransactionRef) -> bool {
         self.by_id.get(&id.producer_id).is_some_and(|producer| {
             let is_open = producer.transaction.as_ref().is_some_and(|open| open.id == *id);
@@ -492,14 +493,9 @@ impl Producers {
         })
     }
 
-    /// Notes that an open transaction holds an offset by the rules of level 2.
+    /// Notes that an open transaction holds an offset with `may_rewind`.
     pub(super) fn note_offset(&mut self, id: &TransactionRef) {
         self.by_id.get_mut(&id.producer_id).expect("the transaction is open").held_in = id.number;
-    }
-
-    /// Returns true if a producer has a field of level 2.
-    pub(super) fn has_noted_offsets(&self) -> bool {
-        self.by_id.values().any(|producer| producer.held_in != 0)
     }
 
     /// Ends a transaction, and begins the epoch of its end. Returns the transaction if it is open.

@@ -1,7 +1,5 @@
 //! Sizes and bounds of the log engine.
 
-use quipu_protocol::types::Level;
-
 /// Configuration of a data directory. The defaults suit a server. Tests use tiny sizes, so that
 /// segment rolls and file growth happen all the time.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -34,9 +32,6 @@ pub struct Config {
     pub syncfs_threshold: usize,
     /// The meta journal is rewritten when it reaches this length and most of it is outdated.
     pub journal_rewrite_bytes: u64,
-    /// The highest level of the formats that the node accepts, and offers to its cluster. With a level below
-    /// [`Level::NEWEST`], the node acts like an earlier version, so that tests can simulate upgrades. No key sets it.
-    pub level_max: Level,
 }
 
 impl Default for Config {
@@ -53,7 +48,6 @@ impl Default for Config {
             sync_threads: 2,
             syncfs_threshold: 8,
             journal_rewrite_bytes: 16 * 1024 * 1024,
-            level_max: Level::NEWEST,
         }
     }
 }
@@ -78,7 +72,6 @@ impl Config {
             sync_threads: 0,
             syncfs_threshold: 8,
             journal_rewrite_bytes: 16 * 1024,
-            level_max: Level::NEWEST,
         }
     }
 }

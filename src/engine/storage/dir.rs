@@ -58,7 +58,7 @@ impl DataDir {
     /// [`Error::NotADataDirectory`] if `root` has other contents, [`Error::FutureVersion`] or
     /// [`Error::InUse`]: nothing was changed. [`Error::JournalLost`] if the node's votes are lost.
     pub fn open(fs: Arc<dyn Fs>, root: &Path, config: Config) -> Result<Self> {
-        let level = read_marker(&*fs, root, config.level_max)?;
+        let level = read_marker(&*fs, root)?;
         let is_new = level.is_none();
         let level = level.unwrap_or(Level::FIRST);
         fs.create_dir_all(root).at("create", root)?;
@@ -125,11 +125,6 @@ impl DataDir {
         Level(self.context.level.load(Ordering::Acquire))
     }
 
-    /// Returns the highest level that the directory can get.
-    pub fn level_max(&self) -> Level {
-        self.context.config.level_max
-    }
-
     /// Allows the formats of `level`.
     ///
     /// DURABILITY: the level is on disk before anything in a new format. So an earlier version refuses the directory
@@ -141,7 +136,7 @@ impl DataDir {
         if level <= self.level() {
             return Ok(());
         }
-        assert!(level <= self.level_max(), "{level:?} is above {:?}", self.level_max());
+        assert!(level <= Level::NEWEST, "{level:?} is above {:?}", Level::NEWEST);
         self.context.failure.check()?;
         let written = write_marker(&*self.context.fs, &self.context.root, level);
         written.inspect_err(|error| self.context.failure.set_unless_full(error))?;
@@ -436,7 +431,7 @@ impl DataDir {
 }
 
 /// Returns the level of the data directory `root`. Returns `None` if `root` can become one.
-pub(super) fn read_marker(fs: &dyn Fs, root: &Path, level_max: Level) -> Result<Option<Level>> {
+pub(super) fn read_marker(fs: &dyn Fs, root: &Path) -> Result<Option<Level>> {
     let marker = root.join(MARKER);
     let file = match fs.open(&marker, OpenMode::Read) {
         Ok(file) => file,
@@ -451,9 +446,9 @@ pub(super) fn read_marker(fs: &dyn Fs, root: &Path, level_max: Level) -> Result<
     let text = std::str::from_utf8(&bytes[..len]).unwrap_or_default();
     let level = text.strip_prefix(MARKER_TEXT).and_then(|rest| rest.trim_end().parse().ok());
     match level.map(Level) {
-        Some(level) if level <= level_max => Ok(Some(level)),
+        Some(level) if level <= Level::NEWEST => Ok(Some(level)),
         Some(Level(found)) => {
-            Err(Error::FutureVersion { path: marker, found, supported: level_max.0 })
+            Err(Error::FutureVersion { path: marker, found, supported: Level::NEWEST.0 })
         }
         None => {
             let reason = format!("its marker file {MARKER} has unknown contents");

@@ -57,7 +57,6 @@
 //! * Never trust a sync after a failed one.
 //! * Never overwrite published entries.
 
-mod backup;
 mod buffered_read;
 mod cleaner;
 mod compacted;
@@ -91,7 +90,6 @@ mod sync;
 mod tail_scan;
 mod usage;
 
-pub use self::backup::{BackupReport, back_up};
 pub use self::compacted::{Compacted, CompactedFile, CompactedWriter};
 pub use self::config::Config;
 pub use self::context::PoisonFlag;

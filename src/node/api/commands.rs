@@ -124,12 +124,6 @@ async fn apply_local(
     {
         coordinate.new_producer_id = context.producer_id().await?;
         reply = handle.command(command).await;
-    } else if let Err(RequestError::NotFinalized) = reply
-        && let Command::HoldOffset(hold) = &mut command
-    {
-        // The upgrade was finalized a moment ago, and this node does not know it yet. A Kafka client would stop at the error.
-        hold.may_rewind = false;
-        reply = handle.command(command).await;
     }
     Ok(match reply? {
         Reply::OffsetCommitted { offset, generation }

@@ -15,7 +15,7 @@ use quipu_protocol::batch::Scratch;
 use quipu_protocol::filter::Filter;
 use quipu_protocol::proto::UnaryRequest;
 use quipu_protocol::proto::internal::GetMeasurementsResponse;
-use quipu_protocol::types::{Level, LogId, NodeId, now_ms};
+use quipu_protocol::types::{LogId, NodeId, now_ms};
 use tokio::sync::{Mutex, MutexGuard, RwLock, RwLockReadGuard, Semaphore};
 use tokio::time::{Instant, sleep};
 
@@ -390,17 +390,6 @@ impl Context {
             *confirmed_at = Some(began);
         }
         Ok(self.node().state())
-    }
-
-    /// Fails until the cluster uses level 2. The leader of the metadata checks that too, but a leader of an earlier
-    /// version cannot tell the user what to do.
-    pub(crate) async fn require_second_level(&self) -> Result<(), Error> {
-        if self.node().state().level() < Level::SECOND
-            && self.newest_state().await?.level() < Level::SECOND
-        {
-            return Err(Rejection::NotFinalized.into());
-        }
-        Ok(())
     }
 
     /// Applies the metadata up to the newest committed index. Returns false if that takes too long.

@@ -5,7 +5,7 @@ use quipu_engine::cluster::{Rejection, State};
 use quipu_protocol::proto::access::Permission;
 use quipu_protocol::proto::v1 as api;
 use quipu_protocol::tls::{ADMIN, Scram, token_id};
-use quipu_protocol::types::{Level, now_ms};
+use quipu_protocol::types::now_ms;
 use tokio::time::Instant;
 
 use super::access::{AccessError, View};
@@ -168,19 +168,9 @@ async fn change(
     loop {
         let state = context.newest_state().await?;
         let before = state.user(name).cloned();
-        let mut after = change(before.clone())?;
-        if let Some(user) = &mut after {
+        let after = change(before.clone())?;
+        if let Some(user) = &after {
             check_identities(&state, user)?;
-            if state.level() < Level::SECOND {
-                // Clients always send these keys. Until the upgrade is finalized, new tokens work without SCRAM.
-                for token in &mut user.tokens {
-                    token.scram_sha256.clear();
-                    token.scram_sha512.clear();
-                }
-            }
-            if user.needs_second_level() {
-                context.require_second_level().await?;
-            }
         }
         let set = SetUser { name: name.to_owned(), before, after: after.clone() };
         match context.propose(CommandKind::SetUser(set)).await {

@@ -51,7 +51,6 @@ pub(crate) async fn set(
     if (1..HISTORY_MIN.as_millis() as u64).contains(&request.history_ms) {
         return Err(Error::field("the history", "at least one minute"));
     }
-    context.require_second_level().await?;
     let state = context.newest_state().await?;
     let url = check_settings(&state, &request)?;
     // Pausing must work while the bucket does not.

@@ -16,7 +16,7 @@ use quipu_engine::cluster::command::{Partition, topic_of};
 use quipu_engine::cluster::{PartitionHealth, State};
 use quipu_engine::partition::Handle;
 use quipu_engine::wait;
-use quipu_protocol::types::{Level, LogId, ReplicaId};
+use quipu_protocol::types::{LogId, ReplicaId};
 use tokio::time::Instant;
 
 use super::client::Client;
@@ -40,9 +40,7 @@ pub(super) fn preferred(client: &Client, log: LogId, rack: &str) -> Option<i32> 
     let mut near =
         others.filter(|other| other.rack == rack && other.address != own.address).filter(|other| {
             let id = other.node_id();
-            // A node of an earlier version would send the client back here, again and again.
-            let serves = other.supported_level() >= Level::SECOND && partition.stays_on(id);
-            serves && health.unavailable(id).is_none() && may_lead(node, id)
+            partition.stays_on(id) && health.unavailable(id).is_none() && may_lead(node, id)
         });
     near.next().map(|follower| BrokerIds::of(&state).get(follower.node_id()))
 }

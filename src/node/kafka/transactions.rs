@@ -25,7 +25,7 @@ use quipu_engine::partition::{
 use quipu_protocol::proto::access::Permission;
 use quipu_protocol::proto::internal::{Coordinated, TransactionRef, TransactionalId};
 use quipu_protocol::proto::v1::{ErrorReason, TopicPartitions};
-use quipu_protocol::types::{Id, Level, LogId, now_ms};
+use quipu_protocol::types::{Id, LogId, now_ms};
 
 use super::client::Client;
 use super::error::{
@@ -347,10 +347,9 @@ async fn hold(client: &Client, request: &TxnOffsetCommitRequest) -> Result<Vec<i
     if !is_newest || context.node().metadata_term() != Some(admitted.term) {
         return Err(NOT_COORDINATOR);
     }
-    let may_rewind = context.node().state().level() >= Level::SECOND;
     let hold = |(log, commit): &(LogId, _)| {
         let commit = Clone::clone(commit);
-        let hold = HoldOffset { transaction, commit, creates_group: true, may_rewind };
+        let hold = HoldOffset { transaction, commit, creates_group: true, may_rewind: true };
         (*log, Command::HoldOffset(hold))
     };
     let held = execute_in_generation(context, group, valid.map(hold).collect(), own_call()).await;

@@ -94,7 +94,6 @@ pub(crate) async fn create(
     };
     link.set_servers(&origin.servers);
     if link.with_push {
-        context.require_second_level().await?;
         Origin::with_push(&link).await?;
     }
     let is_copied =

@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 
 use quipu_engine::cluster::{ClusterBootstrap, Identity, NextStart, Node};
 use quipu_engine::storage::{self, DataDir};
-use quipu_protocol::types::{Level, NodeId};
+use quipu_protocol::types::NodeId;
 use tokio::sync::watch;
 use uuid::Uuid;
 
@@ -47,11 +47,6 @@ impl Bootstrap {
     /// Returns the connections to other nodes.
     pub fn channels(&self) -> &Arc<Channels> {
         &self.channels
-    }
-
-    /// Returns the highest level of the formats that this node supports.
-    pub(super) fn level_max(&self) -> Level {
-        self.dir.level_max()
     }
 
     /// Counts a stream that another node has opened.

@@ -20,7 +20,7 @@ use quipu_protocol::proto::limits::{PEER_MESSAGE_BYTES_MAX, RAFT_MESSAGE_BYTES_M
 use quipu_protocol::proto::stream::{self, BytesList, EncodeMessage};
 use quipu_protocol::proto::v1::{ErrorDetail, ErrorReason};
 use quipu_protocol::proto::{PeerRequest, internal};
-use quipu_protocol::types::{LogId, NodeId, ReplicaId};
+use quipu_protocol::types::{Level, LogId, NodeId, ReplicaId};
 use tokio::task::spawn_blocking;
 use tokio::time::{Duration, Instant};
 use tokio_stream::{empty, once};
@@ -279,7 +279,7 @@ impl PeerServer {
                 .node()
                 .zip(directory_id)
                 .is_some_and(|(node, id)| node.state().is_removed(id)),
-            level: self.bootstrap.level_max().0,
+            level: Level::NEWEST.0,
         }
     }
 

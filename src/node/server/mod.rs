@@ -31,6 +31,7 @@ use quipu_engine::storage::fs::Fs;
 use quipu_engine::storage::fs::os::OsFs;
 use quipu_engine::storage::{self, DataDir};
 use quipu_engine::wait;
+use quipu_protocol::types::Level;
 use quipu_protocol::tls::{NodeTls, TlsError};
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, timeout};
@@ -344,7 +345,7 @@ fn registration(
         state: cluster::command::NodeState::Active as i32,
         http_address: addresses.http.map(|http| http.to_string()).unwrap_or_default(),
         has_tls: config.tls.dir.is_some(),
-        level: config.storage.level_max.0,
+        level: Level::NEWEST.0,
     }
 }
 

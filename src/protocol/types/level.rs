@@ -9,11 +9,8 @@
 pub struct Level(pub u32);
 
 impl Level {
-    /// The level of version 0.1.0.
-    pub const FIRST: Self = Self(1);
-    /// Adds filters, webhooks, circuit breakers and expiry. Lets a transaction move the offset of a
-    /// group back, and lets a reset of a queue keep the dead letters.
-    pub const SECOND: Self = Self(2);
+    /// The level of version 0.1.0. Data with a lower number has the same formats.
+    pub const FIRST: Self = Self(2);
     /// The highest level that this version supports.
-    pub const NEWEST: Self = Self::SECOND;
+    pub const NEWEST: Self = Self::FIRST;
 }

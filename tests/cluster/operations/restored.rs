@@ -193,29 +193,21 @@ async fn restored_metadata_issues_no_producer_id_again() {
 
 /// The commands are those of the manual.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_continues_from_backups_of_running_nodes() {
+async fn a_cluster_continues_from_snapshots_of_running_nodes() {
     let mut cluster = Cluster::start(3).await;
     cluster.create_topic(4, 3).await;
     let client = cluster.client();
     let mut load = Load::start(&client).await;
-    // More than a segment, so that the backups share files with the nodes.
     load.progress(2_000).await;
     let stored = load::read_all(&client).await;
     for id in cluster.ids() {
-        let data_dir = cluster.node(id).data_dir.clone();
-        let backup = data_dir.with_extension("backup");
-        let paths = [&data_dir, &backup].map(|path| path.to_str().unwrap().to_owned());
-        cluster.run(&["backup", &paths[0], &paths[1]]);
-        let repeated = cluster.try_run(&["backup", &paths[0], &paths[1]]);
-        assert_eq!(repeated.status.code(), Some(1), "{repeated:?}");
+        back_up(&mut cluster, id);
         load.progress(500).await;
     }
     load.stop().await;
     cluster.iter_mut().for_each(Node::kill);
     for id in cluster.ids() {
         restore(&mut cluster, id);
-        let data_dir = cluster.node(id).data_dir.to_str().unwrap().to_owned();
-        cluster.run(&["log", "verify", &data_dir]);
         cluster.node(id).start();
     }
     if cluster.seen_by(3).await.is_none_or(|seen| seen.metadata_leader_id == 0) {

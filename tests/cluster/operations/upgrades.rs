@@ -4,15 +4,12 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use quipu::client::OffsetSpec;
 use quipu::proto::v1::log_service_client::LogServiceClient;
-use quipu::proto::v1::{CreateGroupRequest, GroupMode, InitProducerRequest};
+use quipu::proto::v1::InitProducerRequest;
 use quipu::types::{Level, now_ms};
 use quipu_testing::load::TOPIC;
 use quipu_testing::{Addresses, Cluster, Load, Node, command, wait_for};
 use tonic::transport::Endpoint;
-
-use quipu_testing::queues::{ack, next, send_one, value};
 
 const THIS: &str = env!("CARGO_BIN_EXE_quipu");
 const NEXT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/target/next/quipu");
@@ -201,55 +198,4 @@ async fn the_cluster_finalizes_an_upgrade_after_a_day_without_a_failure() {
     assert!(now_ms() >= delayed_ms, "the day has not started again");
     load.progress(20).await;
     load.stop().await.expect_all(&client).await;
-}
-
-/// Builds the last commit that knows only level 1, and returns the path of its program.
-async fn build_first_level() -> PathBuf {
-    let script = r#"git -C "$1" archive 5056c7a9 | tar --extract && cargo build --locked"#;
-    let limit = std::time::Duration::from_secs(3_600);
-    let built = crate::programs::shell("first-level", script, limit, |shell| {
-        shell.arg(env!("CARGO_MANIFEST_DIR"));
-    });
-    crate::programs::expect_success("the build of level 1", &built.await);
-    quipu_testing::cache_dir("first-level").join("target/debug/quipu")
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "builds an earlier version"]
-async fn a_cluster_of_the_first_level_has_filters_after_its_upgrade_is_finalized() {
-    let first = build_first_level().await;
-    let mut cluster = Cluster::start_with(3, |node| node.program.clone_from(&first)).await;
-    cluster.create_topic(PARTITIONS, 3).await;
-    let client = cluster.client();
-    let mut load = Load::start(&client).await;
-    let plain = CreateGroupRequest {
-        name: "plain".to_owned(),
-        mode: GroupMode::Queue.into(),
-        topics: vec![TOPIC.to_owned()],
-        start: Some(OffsetSpec::Earliest.into()),
-        ..Default::default()
-    };
-    let filtered = CreateGroupRequest {
-        name: "filtered".to_owned(),
-        filter: "key = 'wanted'".to_owned(),
-        ..plain.clone()
-    };
-    client.create_group(plain).await.unwrap();
-    for id in 1..=3 {
-        replace(&mut cluster, &mut load, id, THIS).await;
-        for node in cluster.iter() {
-            let refused =
-                node.client().create_group(filtered.clone()).await.unwrap_err().to_string();
-            assert!(refused.contains("quipu cluster finalize"), "node {}: {refused}", node.id);
-            ack(&client, &next(&node.client(), "plain").await).await;
-        }
-    }
-    assert!(has_level(&cluster, 1));
-    wait_for_outdated(&cluster, &[]).await;
-    cluster.run(&["cluster", "finalize"]);
-    client.create_group(filtered).await.unwrap();
-    load.progress(100).await;
-    load.stop().await.expect_all(&client).await;
-    send_one(&client, TOPIC, "wanted", "match", std::time::Duration::ZERO).await;
-    assert_eq!(value(&next(&client, "filtered").await), "match");
 }

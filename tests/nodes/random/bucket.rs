@@ -21,9 +21,8 @@ use crate::node::Node;
 
 pub async fn run() -> Result<()> {
     let store = Store::start().await;
-    // A bucket needs level 2, and a restore to a time needs clocks that agree.
-    let faults =
-        COMMON.iter().copied().filter(|fault| ![Fault::Upgrade, Fault::ClockJump].contains(fault));
+    // A restore to a time needs clocks that agree.
+    let faults = COMMON.iter().copied().filter(|fault| *fault != Fault::ClockJump);
     let mut run = Run::start(&[&faults.collect::<Vec<_>>(), WITH_THREE_REPLICAS]).await;
     let client = run.shared.client();
     let request = SetBucketRequest { url: URL.to_owned(), ..SetBucketRequest::default() };

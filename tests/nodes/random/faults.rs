@@ -10,9 +10,8 @@ use std::time::Duration;
 
 use quipu::client::{Client, NewTopic};
 use quipu::config::ServerConfig;
-use quipu::types::Level;
 use quipu_testing::workloads::clients::Shared;
-use quipu_testing::{Rng, wait_for};
+use quipu_testing::Rng;
 use tokio::time::sleep;
 
 use crate::cluster::Cluster;
@@ -51,8 +50,6 @@ pub enum Fault {
     LeaderTransfer,
     /// The node is drained, or takes leaderships again.
     Drain,
-    /// The node restarts with the other one of two versions, or an operator tries to finalize the upgrade.
-    Upgrade,
     /// A topic is created and deleted again and again.
     TopicChurn,
     /// The node's cluster reaches no other cluster.
@@ -70,7 +67,7 @@ use Fault::*;
 #[rustfmt::skip]
 pub const COMMON: &[Fault] = &[
     Kill, Terminate, Suspend, BusyMachine, PowerCut, Isolate, PartialPartition, ClientPartition, SlowNetwork,
-    LateRequests, Resets, FullDisk, SlowDisk, HangingDisk, FailingDisk, ClockJump, LeaderTransfer, Drain, Upgrade,
+    LateRequests, Resets, FullDisk, SlowDisk, HangingDisk, FailingDisk, ClockJump, LeaderTransfer, Drain,
     TopicChurn,
 ];
 /// The faults that keep a change of the replicas pending.
@@ -86,8 +83,6 @@ pub struct Schedule {
     faults: Vec<Fault>,
     /// The only node that loses data. No cluster survives if a majority does.
     bad_disk: u64,
-    /// True after the first attempt to finalize the upgrade. From then on, no node may return to the earlier version.
-    may_be_finalized: bool,
 }
 
 impl Schedule {
@@ -98,7 +93,7 @@ impl Schedule {
         let faults = (0..rng.between(2, 10)).map(|_| *rng.pick(&possible).unwrap()).collect();
         println!("the faults that this seed can use: {faults:?}");
         let bad_disk = rng.between(1, 3);
-        Self { rng, shared: shared.clone(), faults, bad_disk, may_be_finalized: false }
+        Self { rng, shared: shared.clone(), faults, bad_disk }
     }
 
     pub fn has(&self, fault: Fault) -> bool {
@@ -127,7 +122,6 @@ impl Schedule {
         // Small segments are rolled, compacted and deleted often.
         config.storage.segment_bytes = (16 << 10) << self.rng.below(5);
         config.storage.emergency_reserve_bytes = 64 << 10;
-        config.storage.level_max = if self.has(Upgrade) { Level::FIRST } else { Level::NEWEST };
         config.shards = self.rng.between(1, 2) as usize;
         config.compaction.delay = Duration::from_secs(1);
         config.retention_interval = Duration::from_secs(2);
@@ -174,15 +168,13 @@ impl Schedule {
     /// Ends the lasting effects of faults, and waits until the cluster is healthy.
     pub async fn finish(&mut self, cluster: &mut Cluster) {
         for node in &mut cluster.nodes {
-            if node.is_stopping() || node.config.storage.level_max < Level::NEWEST {
+            if node.is_stopping() {
                 node.stop().await;
-                node.config.storage.level_max = Level::NEWEST;
                 node.start();
             }
         }
         cluster.wait_until_healthy().await;
         let client = cluster.client();
-        wait_for("the end of the upgrade", async || client.finalize_upgrade().await).await;
         for id in cluster.ids() {
             let _ = client.undrain_node(id).await;
         }
@@ -220,16 +212,6 @@ impl Schedule {
                 let max_ms = *self.rng.pick(&[500, 60_000, 3_600_000, 400 * 86_400_000]).unwrap();
                 let offset_ms = self.rng.between(0, 2 * max_ms) as i64 - max_ms as i64;
                 kernel::set_clock_offset(node.host, offset_ms);
-            }
-            Upgrade if self.rng.chance(300) => {
-                self.may_be_finalized = true;
-                tokio::spawn(async move { client.finalize_upgrade().await });
-            }
-            Upgrade => {
-                let goes_back = !self.may_be_finalized && self.rng.chance(300);
-                node.config.storage.level_max =
-                    if goes_back { Level::FIRST } else { Level::NEWEST };
-                self.crash(node, Kill);
             }
             LeaderTransfer | Drain | TopicChurn | Reassignments => {
                 tokio::spawn(operate(client, fault, id, Rng::new(self.rng.next())));

@@ -195,8 +195,7 @@ impl Run {
             shared.set_server(host, Some(address));
         }
         shared.create_topic(TOPIC, PARTITIONS).await.unwrap();
-        let has_filters = !schedule.has(Fault::Upgrade);
-        let plan = Plan { time: FAULT_TIME, has_filters, ..Plan::default() };
+        let plan = Plan { time: FAULT_TIME, ..Plan::default() };
         let end = Instant::now() + FAULT_TIME;
         Self { cluster, shared, schedule, plan, end, clients: Vec::new() }
     }

@@ -26,7 +26,7 @@ use tokio::task::spawn_local;
 use tokio::time::{sleep, timeout};
 
 use super::Run;
-use super::faults::{COMMON, Fault, WITH_THREE_REPLICAS};
+use super::faults::{COMMON, WITH_THREE_REPLICAS};
 use crate::kernel;
 
 const TOPIC: &str = "jobs";
@@ -51,10 +51,8 @@ struct Seen {
 
 pub async fn run() {
     let mut rng = kernel::rng();
-    // Earlier versions have no share groups.
-    let faults: Vec<_> = COMMON.iter().copied().filter(|fault| *fault != Fault::Upgrade).collect();
     let Run { mut cluster, shared, mut schedule, end, .. } =
-        Run::start(&[&faults, WITH_THREE_REPLICAS]).await;
+        Run::start(&[COMMON, WITH_THREE_REPLICAS]).await;
     let client = shared.client();
     let is_keyed = rng.chance(500);
     let request = CreateGroupRequest {

@@ -19,7 +19,7 @@ use tokio::task::spawn_local;
 use tokio::time::sleep;
 
 use super::Run;
-use super::faults::{COMMON, Fault, WITH_THREE_REPLICAS};
+use super::faults::{COMMON, WITH_THREE_REPLICAS};
 use crate::kernel;
 use crate::webhooks::{Answer, Endpoint, Seen, queue, resume};
 
@@ -32,10 +32,8 @@ const PROGRESS_TIME_MAX: Duration = Duration::from_secs(180);
 
 pub async fn run() {
     let mut rng = kernel::rng();
-    // A cluster gets webhooks only after its upgrade.
-    let faults: Vec<_> = COMMON.iter().copied().filter(|fault| *fault != Fault::Upgrade).collect();
     let Run { mut cluster, shared, mut schedule, end, .. } =
-        Run::start(&[&faults, WITH_THREE_REPLICAS]).await;
+        Run::start(&[COMMON, WITH_THREE_REPLICAS]).await;
     let client = shared.client();
     let is_down = Arc::new(AtomicBool::new(false));
     let endpoint = start_endpoint(is_down.clone()).await;

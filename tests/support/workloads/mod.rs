@@ -50,8 +50,6 @@ pub struct Plan {
     pub members: Option<RunMember>,
     /// The network of half of the workers, if there are queues.
     pub workers_network: Option<EnterNetwork>,
-    /// False if the cluster has not finished its upgrade to the level of filters.
-    pub has_filters: bool,
     /// The numbers of clients that make transfers: over gRPC, and over Kafka's protocol.
     pub transfers: Option<(u64, u64)>,
     pub has_table: bool,
@@ -82,7 +80,7 @@ impl Workloads {
         let mut all = Self { shared, main, group, queues: None, transfers: None, table: None };
         if let Some(network) = plan.workers_network {
             all.queues =
-                Some(QueueWorkload::start(&all.shared, network, plan.has_filters, rng).await?);
+                Some(QueueWorkload::start(&all.shared, network, rng).await?);
         }
         if let Some(clients) = plan.transfers {
             all.transfers = Some(TransferWorkload::start(&all.shared, clients, rng).await?);

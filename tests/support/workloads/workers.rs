@@ -176,14 +176,11 @@ impl QueueWorkload {
     pub async fn start(
         shared: &Arc<Shared>,
         separate: EnterNetwork,
-        has_filters: bool,
         rng: &mut Rng,
     ) -> Result<Self> {
         let client = shared.client();
         shared.create_topic(TOPIC, PARTITIONS).await?;
-        let without_filter = |queue| Queue { keys_end: KEYS, ..queue };
-        let queues = if has_filters { QUEUES } else { QUEUES.map(without_filter) };
-        for queue in queues {
+        for queue in QUEUES {
             let mode = if queue.is_keyed { GroupMode::KeyedQueue } else { GroupMode::Queue };
             let filter = queue.has_filter().then(|| format!("key < {}", queue.keys_end));
             let group = CreateGroupRequest {

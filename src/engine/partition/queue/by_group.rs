@@ -39,10 +39,6 @@ impl Queues {
         self.by_group.get(group)
     }
 
-    pub(crate) fn has_breaker(&self) -> bool {
-        self.by_group.values().any(Queue::has_breaker)
-    }
-
     /// Returns the size of all queues except one.
     fn others(&self, queue: &Queue) -> QueueSize {
         let QueueSize { records, text_bytes } = queue.size();

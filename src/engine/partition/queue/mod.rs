@@ -545,10 +545,6 @@ impl Queue {
         breaker.map_or(0, |breaker| breaker.wait_ms(self.time_at(leader)))
     }
 
-    pub(super) fn has_breaker(&self) -> bool {
-        self.state.breaker.is_some()
-    }
-
     /// Returns true if retention has deleted a record while a worker had it.
     fn is_deleted(&self, offset: u64, record: &OpenRecord) -> bool {
         offset < self.state.log_start && record.content.is_none()

@@ -2,7 +2,7 @@
 
 use prost::Message as _;
 use quipu_protocol::proto::internal::TransactionRef;
-use quipu_protocol::types::{Id, Level};
+use quipu_protocol::types::Id;
 
 use super::{Replica, batch, commit, group};
 use crate::partition::queue::command::{
@@ -158,7 +158,6 @@ fn a_transaction_of_a_kafka_client_moves_a_group_back_when_it_is_committed() {
         replica.command(&rewind(transaction, 3)).unwrap();
         let late = replica.command(&rewind(transaction, 2));
         assert_eq!(late, Err(Rejection::OffsetRegressed { committed: 3 }));
-        assert_eq!(replica.state.level(), Level::SECOND);
         assert_eq!(State::from_checkpoint(&replica.state.checkpoint()).unwrap(), replica.state);
         end(&mut replica, transaction, is_committed).unwrap();
         assert_eq!(offset(&replica.state), expected);

@@ -159,12 +159,7 @@ impl State {
 
     /// Returns the level to which the checkpoint of this state belongs. A new field belongs to a new level if it is set.
     pub(super) fn level(&self) -> Level {
-        // A transaction that moves a group back is noted with its producer, too.
-        let is_new = self.producers.has_noted_offsets()
-            || self.groups().has_breaker()
-            || self.archive.is_some();
-        let own = if is_new { Level::SECOND } else { Level::FIRST };
-        self.mirror().map_or(own, |mirror| own.max(mirror.state().level()))
+        self.mirror().map_or(Level::FIRST, |mirror| mirror.state().level())
     }
 
     /// Holds an offset. Within a transaction, it never becomes lower: a node that hung can send an earlier command after a
@@ -194,7 +189,6 @@ impl State {
             transaction.offsets.push(OffsetCommit { offset, ..hold.commit.clone() });
             transaction.rewound.extend(rewinds.then_some(group));
         }
-        // Only a command of level 2 may set the fields of that level.
         if hold.may_rewind {
             transaction.refuses_records |= is_new;
             self.producers.note_offset(&hold.transaction);

@@ -52,11 +52,8 @@ pub trait Fs: Send + Sync + fmt::Debug {
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn File>>;
     /// Renames a file or directory, replacing a file at `to`.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
-    /// Gives a file a second name, on the same file system.
-    fn link(&self, _from: &Path, _to: &Path) -> io::Result<()> {
-        Err(io::ErrorKind::Unsupported.into())
-    }
-    /// Returns true if a file has several names. One of them can belong to a backup, so its content must stay.
+    /// Returns true if a file has several names. An operator may have copied the directory with
+    /// hard links, so the content must stay.
     fn is_linked(&self, _path: &Path) -> io::Result<bool> {
         Ok(false)
     }

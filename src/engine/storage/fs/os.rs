@@ -108,10 +108,6 @@ impl Fs for OsFs {
         fs::rename(from, to)
     }
 
-    fn link(&self, from: &Path, to: &Path) -> io::Result<()> {
-        fs::hard_link(from, to)
-    }
-
     fn is_linked(&self, path: &Path) -> io::Result<bool> {
         Ok(fs::symlink_metadata(path)?.nlink() > 1)
     }

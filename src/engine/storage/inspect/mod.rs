@@ -15,7 +15,7 @@ use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use quipu_protocol::types::{Level, LogId};
+use quipu_protocol::types::LogId;
 
 use super::context::MARKER;
 use super::dir::{LOCK, QUARANTINE, read_marker};
@@ -126,7 +126,7 @@ impl Inspector {
 
     fn of_data_directory(fs: Arc<dyn Fs>, path: &Path, has_marker: bool) -> Result<Self> {
         if has_marker {
-            read_marker(&*fs, path, Level::NEWEST)?;
+            read_marker(&*fs, path)?;
         }
         let dir = path.join("logs");
         let names = match fs.list(&dir) {

@@ -45,7 +45,7 @@ pub(crate) async fn confirm_level(context: &Context, level: Level) -> Result<(),
     let state = context.node().state();
     for node in state.nodes() {
         let supported = if node.node_id() == context.node().id() {
-            Ok(context.node().dir().level_max())
+            Ok(Level::NEWEST)
         } else {
             supported_level(context.channels(), node).await
         };

@@ -43,10 +43,7 @@ pub(crate) async fn create(
     if let Some(push) = request.push {
         group.push = Some(push::checked(context, push, None).await?);
     }
-    if group.needs_second_level() {
-        group.check_subscriptions()?;
-        context.require_second_level().await?;
-    }
+    group.check_subscriptions()?;
     let find = || {
         let state = context.local_state()?;
         if state.groups().named(&group.name).is_some() {
@@ -345,9 +342,6 @@ pub(crate) async fn alter(
         push,
         ..AlterGroup::default()
     };
-    if alter.needs_second_level() {
-        context.require_second_level().await?;
-    }
     context.propose(CommandKind::AlterGroup(alter)).await?;
     Ok(api::AlterGroupResponse { group: Some(settings_of(context, &request.group).await?) })
 }

@@ -36,7 +36,6 @@ pub(crate) async fn subscribe(
     if !request.config.keys().all(|key| key.starts_with(SNS_PREFIX)) {
         return Err(Error::field("config", format!("keys that begin with {SNS_PREFIX:?}")));
     }
-    context.require_second_level().await?;
     while has_lost_race(try_subscribe(context, caller, &request, call).await, call)? {}
     Ok(api::SubscribeResponse { group: Some(settings_of(context, &request.group).await?) })
 }
@@ -46,7 +45,6 @@ pub(crate) async fn unsubscribe(
     request: api::UnsubscribeRequest,
     call: RequestContext,
 ) -> Result<api::UnsubscribeResponse, Error> {
-    context.require_second_level().await?;
     while has_lost_race(try_unsubscribe(context, &request, call).await, call)? {}
     Ok(api::UnsubscribeResponse { group: Some(settings_of(context, &request.group).await?) })
 }

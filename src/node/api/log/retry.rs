@@ -10,15 +10,12 @@
 use quipu_engine::partition::{FetchError, Handle, Rejection, RequestError};
 use quipu_engine::storage::{self, Access, Entry};
 use quipu_protocol::batch::{Scratch, kafka, plain_bytes};
-use quipu_protocol::proto::v1::{ErrorReason, FetchRequest, ProduceRequest, StoredBatch};
-use quipu_protocol::types::{Level, LogId};
+use quipu_protocol::proto::v1::StoredBatch;
+use quipu_protocol::types::LogId;
 
-use super::fetch::fetch;
 use super::produce::ValidatedRequest;
 use crate::api::convert::stored_batch;
-use crate::api::read_buffer::Disconnect;
 use crate::api::{Context, Error};
-use crate::peer::RequestContext;
 
 /// Fails unless the local batch at `base_offset` is an earlier attempt of this request.
 pub(super) async fn check_local(
@@ -58,35 +55,6 @@ fn read_batch(handle: &Handle, offset: u64) -> Result<Option<Entry>, FetchError>
     let mut entries = Vec::new();
     reader.read(index, index, 1, Access::Blocking, &mut entries)?;
     Ok(entries.pop())
-}
-
-/// Like [`check_local`], for a duplicate that another node has reported. Only a node of level 1
-/// leaves the comparison to the node that forwards the batch.
-pub(super) async fn check_remote(
-    context: &Context,
-    checked: &ValidatedRequest,
-    base_offset: u64,
-    call: RequestContext,
-) -> Result<(), Error> {
-    if context.node().state().level() >= Level::SECOND {
-        return Ok(());
-    }
-    let ProduceRequest { topic, topic_id, .. } = checked.to_forward();
-    let request = FetchRequest {
-        topic,
-        topic_id,
-        partition: checked.target.partition,
-        offset: base_offset,
-        end_offset: Some(base_offset + 1),
-        max_bytes: 1,
-        leader_only: true,
-        ..FetchRequest::default()
-    };
-    let stored = match fetch(context, request, call, &Disconnect::new()).await {
-        Err(error) if error.reason() == Some(ErrorReason::OffsetOutOfRange) => None,
-        found => found?.batches.into_iter().next(),
-    };
-    compare(context, checked, base_offset, stored).await
 }
 
 async fn compare(

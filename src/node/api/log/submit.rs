@@ -151,13 +151,7 @@ async fn outcome_of(
     let produced = async {
         match appending {
             Appending::Here(appending) => checked.outcome(context, appending).await,
-            Appending::There(outcome) => {
-                let produced = of_remote(outcome.await.ok())?;
-                if produced.is_duplicate {
-                    retry::check_remote(context, checked, produced.base_offset, call).await?;
-                }
-                Ok(produced)
-            }
+            Appending::There(outcome) => of_remote(outcome.await.ok()),
         }
     };
     timeout_at(call.deadline, produced).await.unwrap_or(Err(Error::OutcomeUnknown))

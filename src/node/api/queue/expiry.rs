@@ -13,7 +13,6 @@ use quipu_engine::partition::{
 };
 use quipu_protocol::proto::internal::{ListOpenRequest, OpenRecord, OpenRecordKind};
 use quipu_protocol::proto::v1::LogRecord;
-use quipu_protocol::types::Level;
 
 use super::upcoming::{self, Listing, Times};
 use super::{open, settle};
@@ -57,8 +56,7 @@ impl Expiry {
     /// DURABILITY: one wrong clock must not empty a queue. Unless a majority of the nodes agrees on the time, no
     /// record expires.
     fn read_clock(&self) -> Option<Limits> {
-        let time =
-            clock::read(&self.node).ok().filter(|_| self.node.state().level() >= Level::SECOND)?;
+        let time = clock::read(&self.node).ok()?;
         Some(Limits { append_time_ms: time.before(self.ttl_ms), expires_at_ms: time.now_ms })
     }
 }

@@ -101,9 +101,6 @@ async fn create_named(
     call: RequestContext,
 ) -> Result<Created, Error> {
     let settings = Settings::new(context.limits().topic_defaults).with(&request.config)?;
-    if settings.need_second_level() {
-        context.require_second_level().await?;
-    }
     let placing = context.lock_placement().await;
     context.refresh().await;
     wait_for_seeds(context, call.deadline).await;
@@ -276,9 +273,6 @@ async fn altered(context: &Context, request: &api::AlterTopicRequest) -> Result<
     let defaults = &context.limits().topic_defaults;
     let settings =
         Settings::of(found.topic()).without(&request.reset, defaults)?.with(&request.set)?;
-    if settings.need_second_level() {
-        context.require_second_level().await?;
-    }
     let Settings { config, texts: settings } = settings;
     // Compaction needs all records on the disks.
     let becomes_compacted =

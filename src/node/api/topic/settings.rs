@@ -342,14 +342,6 @@ impl Settings {
         Ok(())
     }
 
-    /// Returns true if a node or a link of level 1 would refuse these settings.
-    pub(crate) fn need_second_level(&self) -> bool {
-        let is_new = |(name, value): (&String, &String)| {
-            name.starts_with(SNS_PREFIX) || value.len() > TEXT_BYTES_MAX
-        };
-        self.config.needs_subscribers || self.texts.iter().any(is_new)
-    }
-
     /// Resets settings to their defaults.
     ///
     /// # Errors

@@ -26,7 +26,6 @@ pub(crate) async fn start(
     request: api::RestoreRequest,
     call: RequestContext,
 ) -> Result<api::RestoreResponse, Error> {
-    context.require_second_level().await?;
     let state = context.newest_state().await?;
     let url = url_of(&state, &request.url)?;
     let unusable = |error| unusable(context, &url, &error);

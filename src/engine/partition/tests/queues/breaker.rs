@@ -1,7 +1,6 @@
 //! The circuit breaker.
 
 use quipu_protocol::proto::internal::{ListOpenRequest, OpenRecordKind};
-use quipu_protocol::types::Level;
 
 use super::*;
 use crate::partition::QueueCounts;
@@ -39,7 +38,6 @@ fn work(
 fn a_long_outage_makes_no_dead_letters() {
     let mut cluster = with_breaker(12);
     assert_eq!(work(&mut cluster, 1_000, 21, |_| FAILED), 10 + 4, "one probe in five seconds");
-    assert_eq!(cluster.replica.state.level(), Level::SECOND);
     cluster.change_leader(7);
     work(&mut cluster, HOUR_MS, 400, |_| FAILED);
     assert_eq!((counts(&cluster).is_breaker_open, counts(&cluster).dead), (true, 0));
