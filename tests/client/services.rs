@@ -157,6 +157,7 @@ impl ClusterService for Node {
         describe_node(DescribeNodeRequest) -> DescribeNodeResponse;
         find_problems(FindProblemsRequest) -> FindProblemsResponse;
         get_metrics(GetMetricsRequest) -> GetMetricsResponse;
+        list_clients(ListClientsRequest) -> ListClientsResponse;
         drain_node(DrainNodeRequest) -> DrainNodeResponse;
         undrain_node(UndrainNodeRequest) -> UndrainNodeResponse;
         move_partition(MovePartitionRequest) -> MovePartitionResponse;

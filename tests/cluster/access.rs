@@ -69,6 +69,7 @@ fn rows(method: Method, ids: &Ids) -> Rows {
         Method::DescribeNode => one(&[], &api::DescribeNodeRequest {}),
         Method::FindProblems => one(&[], &api::FindProblemsRequest {}),
         Method::GetMetrics => one(&[], &api::GetMetricsRequest { names: vec!["quipu_node_ready".to_owned()], ..Default::default() }),
+        Method::ListClients => one(&[Admin], &api::ListClientsRequest::default()),
         Method::GetTopology => one(&[DESCRIBE], &api::GetTopologyRequest { topics: vec![t()], ..Default::default() }),
         Method::DrainNode => one(&[Admin], &api::DrainNodeRequest { node_id: 99 }),
         Method::UndrainNode => one(&[Admin], &api::UndrainNodeRequest { node_id: 99 }),

@@ -199,16 +199,44 @@ impl Client {
         to: GroupStart,
         dry_run: bool,
     ) -> Result<Vec<api::OffsetReset>, Error> {
-        let idempotency = if dry_run { Idempotency::Repeatable } else { Idempotency::Once };
-        let mut resets = Vec::new();
-        let mut request = api::ResetOffsetsRequest {
+        self.reset_all(api::ResetOffsetsRequest {
             group: group.to_owned(),
             topics,
             target: Some(to.into()),
             validate_only: dry_run,
-            page_token: String::new(),
-            keep_dead_letters: false,
-        };
+            ..api::ResetOffsetsRequest::default()
+        })
+        .await
+    }
+
+    /// Makes a queue skip all records that it has not finished. The queue keeps its dead letters,
+    /// and the topics keep their records. Returns the old and new offset of each partition.
+    ///
+    /// # Errors
+    /// As [`Self::reset_offsets`].
+    pub async fn purge_queue(
+        &self,
+        queue: &str,
+        dry_run: bool,
+    ) -> Result<Vec<api::OffsetReset>, Error> {
+        self.reset_all(api::ResetOffsetsRequest {
+            group: queue.to_owned(),
+            target: Some(OffsetSpec::Latest.into()),
+            validate_only: dry_run,
+            keep_dead_letters: true,
+            ..api::ResetOffsetsRequest::default()
+        })
+        .await
+    }
+
+    /// Resets the offsets of all pages of a request.
+    async fn reset_all(
+        &self,
+        mut request: api::ResetOffsetsRequest,
+    ) -> Result<Vec<api::OffsetReset>, Error> {
+        let idempotency =
+            if request.validate_only { Idempotency::Repeatable } else { Idempotency::Once };
+        let mut resets = Vec::new();
         loop {
             let page = self.call_at(Target::Any, idempotency, request.clone()).await?;
             resets.extend(page.resets);

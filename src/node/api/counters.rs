@@ -17,6 +17,7 @@ use uuid::Uuid;
 
 use super::audit::AuditLog;
 use super::call_limit::CallPermit;
+use super::cluster::clients::ConnectedClients;
 use super::error::Error;
 use super::missed::Missed;
 use super::quota::Usages;
@@ -193,6 +194,8 @@ pub struct Counters {
     pub connections_taken: AtomicU64,
     /// The memory for the connections of clients, once their port is open.
     pub client_memory: OnceLock<ClientMemory>,
+    /// The connections that are open.
+    pub(crate) clients: Arc<ConnectedClients>,
     /// Accepted connections that have ended.
     pub connections_ended: AtomicU64,
     /// Connections that were refused because of the limit of the node.

@@ -14,6 +14,7 @@ use quipu_protocol::tls::ClientCertificate;
 use tokio::sync::Semaphore;
 
 use self::unread::Unread;
+use crate::api::cluster::clients::ClientEntry;
 use crate::api::limits::Refusal;
 use crate::api::quota::ConnectionSlots;
 use crate::api::silence::Silence;
@@ -44,6 +45,8 @@ pub(crate) struct Connection {
     pub is_encrypted: bool,
     /// The certificate that the client has shown in the TLS handshake.
     pub certificate: Option<Arc<ClientCertificate>>,
+    /// Shows the connection in the list of clients.
+    pub entry: Arc<ClientEntry>,
     /// Counts the connection for the quotas of its users.
     pub slots: Arc<ConnectionSlots>,
     /// The permits for calls that need no token, until the client has shown one.

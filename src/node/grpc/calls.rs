@@ -177,6 +177,7 @@ fn dispatch(call: Call) -> Answering {
             call.view().limit_metrics(&mut metrics.text);
             Ok(metrics)
         }),
+        Method::ListClients => unary!(call, cluster::clients::list),
         Method::GetTopology => unary!(call, cluster::topology),
         Method::DrainNode => unary!(call, cluster::drain),
         Method::UndrainNode => unary!(call, cluster::undrain),
@@ -549,6 +550,9 @@ async fn authenticate(
     if let Some(connection) = connection {
         Caller::throttle(Some(&caller)).connect(&connection.slots)?;
         connection.client.set_known();
+        if let Some(user) = caller.user() {
+            connection.entry.note_user(user.name());
+        }
     }
     request.extensions_mut().insert(caller.clone());
     Ok(caller)

@@ -222,6 +222,7 @@ impl Connection {
             };
         }
         let (client_id, mut content) = head.split(header).map_err(malformed)?;
+        self.admission.entry.note_request("kafka", &client_id);
         match api {
             Api::ApiVersions => self.greet(head, content).map_err(malformed),
             Api::SaslHandshake => {

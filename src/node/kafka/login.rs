@@ -5,7 +5,7 @@
 //! before its token expires (KIP-368). The connection ends when its last login is no longer valid.
 
 use std::io;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -32,6 +32,7 @@ use crate::api::Error;
 use crate::api::access::{Access, Caller, Credential, Principal};
 use crate::api::call_limit::Holder;
 use crate::api::log::submit::Leaders;
+use crate::api::cluster::clients::ClientEntry;
 use crate::api::quota::{ConnectionSlots, Throttle};
 
 /// Longest lifetime of a login that a response names. Java converts it to nanoseconds, which can overflow.
@@ -51,6 +52,8 @@ pub(super) struct Admission {
     exchange: Option<Exchange>,
     /// True if the messages of the exchange have no header, as after version 0 of SaslHandshake.
     is_bare: bool,
+    /// Shows the connection in the list of clients.
+    pub(super) entry: ClientEntry,
     slots: ConnectionSlots,
     failed_batches: Arc<FailedBatches>,
     leaders: Arc<Leaders>,
@@ -58,16 +61,18 @@ pub(super) struct Admission {
 
 impl Admission {
     pub(super) fn new(server: &Server, stream: &Stream) -> Self {
-        let address = tls::tcp(stream).peer_addr().map(|address| address.ip().to_canonical());
+        // Only a connection that has ended has no address.
+        let address = tls::tcp(stream).peer_addr().unwrap_or(SocketAddr::from(([0; 4], 0)));
         Self {
             access: server.access.clone(),
-            address: address.unwrap_or(IpAddr::from([0; 4])),
+            address: address.ip().to_canonical(),
             connection: server.bindings.next_connection(),
             is_encrypted: matches!(stream, Either::Right(_)),
             certificate: ClientCertificate::of(stream).map(Arc::new),
             login: watch::Sender::new(None),
             exchange: None,
             is_bare: false,
+            entry: server.context.counters().clients.add(address),
             slots: ConnectionSlots::default(),
             failed_batches: Arc::default(),
             leaders: Arc::default(),
@@ -174,6 +179,9 @@ impl Admission {
     async fn accept(&mut self, credential: Result<Credential<'_>, Error>) -> Result<(), Error> {
         let caller = self.caller(Api::SaslAuthenticate, credential.map(Some)).await?;
         Caller::throttle(caller.as_deref()).connect(&self.slots)?;
+        if let Some(user) = caller.as_deref().and_then(Caller::user) {
+            self.entry.note_user(user.name());
+        }
         self.login.send_replace(caller);
         Ok(())
     }

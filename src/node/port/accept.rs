@@ -38,6 +38,7 @@ use tonic::transport::server::Connected;
 
 use super::authority::{AuthorityFilter, Found};
 use crate::api::audit::Actor;
+use crate::api::cluster::clients::ClientEntry;
 use crate::api::counters::{Counters, add};
 use crate::api::limits::{Limits, Refusal, Scope, TooManyConnections};
 use crate::api::quota::ConnectionSlots;
@@ -163,6 +164,7 @@ pub(super) struct TcpConnection {
     disconnected: Pin<Box<WaitForCancellationFutureOwned>>,
     address: IpAddr,
     certificate: Option<Arc<ClientCertificate>>,
+    entry: Arc<ClientEntry>,
     slots: Arc<ConnectionSlots>,
     open_calls: Arc<Semaphore>,
     open_responses: Arc<Semaphore>,
@@ -197,6 +199,7 @@ impl Connected for TcpConnection {
             address: self.address,
             is_encrypted: matches!(self.stream, Either::Right(_)),
             certificate: self.certificate.clone(),
+            entry: self.entry.clone(),
             slots: self.slots.clone(),
             open_calls: self.open_calls.clone(),
             open_responses: self.open_responses.clone(),
@@ -406,6 +409,7 @@ impl Acceptor {
                         .then(|| Arc::new(Unread::new(client.clone(), is_http2)));
                     let conn = TcpConnection {
                         certificate: ClientCertificate::of(&stream).map(Arc::new),
+                        entry: Arc::new(acceptor.counters.clients.add(from)),
                         slots: Arc::default(),
                         stream,
                         received,

@@ -36,7 +36,7 @@ use tokio::sync::{OwnedSemaphorePermit, SetOnce, mpsc, watch};
 use tokio::time::{sleep, timeout};
 use tonic::Status;
 use tonic::body::Body;
-use tonic::codegen::http::header::CONTENT_TYPE;
+use tonic::codegen::http::header::{CONTENT_TYPE, USER_AGENT};
 use tonic::codegen::http::{Request, Response, Version};
 use tonic_health::ServingStatus;
 use tonic_health::pb::health_server::HealthServer;
@@ -262,6 +262,13 @@ struct PortService {
 
 impl PortService {
     fn answer(&self, mut request: Request<Body>) -> Answering {
+        if let Some(connection) = request.extensions().get::<Connection>()
+            && !connection.entry.has_request()
+        {
+            let protocol = if is_grpc(&request) { "grpc" } else { "http" };
+            let agent = request.headers().get(USER_AGENT).and_then(|agent| agent.to_str().ok());
+            connection.entry.note_request(protocol, agent.unwrap_or_default());
+        }
         let Some(web) = self.web.as_ref().filter(|_| !is_grpc(&request)) else {
             return self.call_grpc(request);
         };

@@ -7,14 +7,24 @@ use std::time::Duration;
 pub enum Unit {
     /// A number without a unit.
     Things,
-    /// Bytes. KiB, MiB and GiB are allowed.
+    /// Bytes. KiB to TiB count in powers of 1,024, and kB to TB in powers of 1,000.
     Bytes,
     /// Milliseconds.
     Milliseconds,
 }
 
-const BYTE_UNITS: [(&str, u64); 4] =
-    [("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10), ("B", 1)];
+/// The binary units, the largest first.
+const BINARY_UNITS: [(&str, u64); 4] =
+    [("TiB", 1 << 40), ("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)];
+/// The decimal units. They are accepted, but never printed.
+const DECIMAL_UNITS: [(&str, u64); 6] = [
+    ("TB", 1_000_000_000_000),
+    ("GB", 1_000_000_000),
+    ("MB", 1_000_000),
+    ("kB", 1_000),
+    ("KB", 1_000),
+    ("B", 1),
+];
 
 impl Unit {
     /// Parses a number with an optional unit, for example `64MiB` or `10s`. Returns `None` if the
@@ -26,7 +36,7 @@ impl Unit {
             Self::Things => None,
             Self::Bytes => {
                 let with = |(name, bytes): &(&str, u64)| Some((text.strip_suffix(name)?, *bytes));
-                let (number, bytes) = BYTE_UNITS.iter().find_map(with)?;
+                let (number, bytes) = BINARY_UNITS.iter().chain(&DECIMAL_UNITS).find_map(with)?;
                 Self::Things.parse(number.trim_end())?.checked_mul(bytes)
             }
             Self::Milliseconds => {
@@ -42,7 +52,7 @@ impl Unit {
         let fits = |(_, bytes): &&(&str, u64)| number >= *bytes && number.is_multiple_of(*bytes);
         match self {
             Self::Bytes => {
-                let found = BYTE_UNITS.iter().take(3).find(fits);
+                let found = BINARY_UNITS.iter().find(fits);
                 found
                     .map_or(number.to_string(), |(name, bytes)| format!("{}{name}", number / bytes))
             }

@@ -1,5 +1,6 @@
 //! Describes nodes, drains them and moves replicas and leaders.
 
+pub(crate) mod clients;
 pub(crate) mod metrics;
 pub(crate) mod node;
 mod quarantine;
