@@ -6,8 +6,9 @@ use std::net::SocketAddr;
 
 use futures_util::future::{join_all, join3, try_join_all};
 use quipu::batch::Record;
-use quipu::client::{Client, NewTopic, ProducerConfig};
+use quipu::client::{Client, ConsumerConfig, Event, NewTopic, OffsetSpec, ProducerConfig};
 use quipu_testing::http1::{Following, get, post};
+use quipu_testing::transactions::records;
 use quipu_testing::{leader, wait_for};
 use serde_json::Value;
 
@@ -128,4 +129,33 @@ async fn cut_event_streams_miss_no_record_while_leaders_change() {
         );
     }
     assert!(changes > runs / 4, "the leaders have changed {changes} times");
+}
+
+#[apply(simulated)]
+async fn readers_without_a_group_get_partitions_that_are_added_later() {
+    let (mut nodes, client) = start(1).await;
+    let address = nodes.node(1).address();
+    let mut following = Following::start(address, "t?last=1", "").await;
+    let mut whole = client.consumer(ConsumerConfig::new("t", OffsetSpec::Latest));
+    assert_eq!(whole.start().await.unwrap().count(), 1);
+    let only_first = ConsumerConfig {
+        partitions: vec![(0, OffsetSpec::Latest)],
+        ..ConsumerConfig::new("t", OffsetSpec::Latest)
+    };
+    let mut only_first = client.consumer(only_first);
+    assert_eq!(only_first.start().await.unwrap().count(), 1);
+    let partition_of = |event| match event {
+        Event::Record(record) => record.partition,
+        Event::Gap(gap) => panic!("{gap:?}"),
+    };
+    for partition in [2, 4, 0] {
+        if partition > 0 {
+            client.add_partitions("t", partition + 1).await.unwrap();
+        }
+        let request = records("t", Some(partition), &["new".to_owned()]);
+        wait_for("the record", async || client.call(request.clone()).await).await;
+        assert_eq!(following.event().await.unwrap()["partition"], partition);
+        assert_eq!(partition_of(whole.next().await.unwrap()), partition);
+    }
+    assert_eq!(partition_of(only_first.next().await.unwrap()), 0);
 }

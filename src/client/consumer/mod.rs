@@ -55,7 +55,8 @@ pub enum OffsetSpec {
 pub struct ConsumerConfig {
     /// The topic.
     pub topic: String,
-    /// The partitions with their start offsets. Empty means all partitions of the topic.
+    /// The partitions with their start offsets. Empty means all partitions of the topic, also
+    /// those that it gets later.
     pub partitions: Vec<(u32, OffsetSpec)>,
     /// The start offset if `partitions` is empty.
     pub start: OffsetSpec,
@@ -264,7 +265,7 @@ impl Consumer {
             high_watermark: assignment.high_watermark,
             log_start_offset: assignment.log_start_offset,
         };
-        self.positions = assignments.iter().map(|a| (a.partition, position(a))).collect();
+        self.positions.extend(assignments.iter().map(|a| (a.partition, position(a))));
         if let Some(first) = assignments.into_iter().next() {
             self.topic_id = first.topic_id;
         }
@@ -316,6 +317,7 @@ impl Consumer {
             credit_bytes: self.config.credit_bytes,
             end: None,
             stored_batches: true,
+            add_new_partitions: self.config.partitions.is_empty(),
         }
     }
 

@@ -286,6 +286,11 @@ impl Reader {
                 self.advance(partition, to_offset);
                 self.check_ends();
             }
+            Some(Message::Assigned(added)) if self.selection.follows => {
+                for Assignment { partition, next_offset, .. } in added.assignments {
+                    self.advance(partition, next_offset);
+                }
+            }
             _ => {}
         }
     }
@@ -368,8 +373,11 @@ impl Reader {
 
     /// Returns the offset before which the response ends in a partition.
     fn end_of(&self, partition: u32) -> u64 {
-        let end = self.ends.get(&partition).filter(|_| !self.selection.follows);
-        end.copied().unwrap_or(u64::MAX)
+        if self.selection.follows {
+            return u64::MAX;
+        }
+        // A partition that was added after the response began had no records then.
+        self.ends.get(&partition).copied().unwrap_or(0)
     }
 
     /// Notes that a partition was read up to an offset.

@@ -208,7 +208,9 @@ async fn consume(
         start => start,
     };
     let from = if let Start::Next(next) = &start { next.clone() } else { Position::default() };
+    let add_new_partitions = follows && partitions.is_empty();
     let request = assign(port.clone(), head, topic, partitions, start).await?;
+    let request = ConsumeAssign { add_new_partitions, ..request };
     let selection = Selection {
         format,
         from,

@@ -29,7 +29,7 @@ const (
 	attemptTimeout = 15 * time.Second
 	// avoidFor is the time for which other nodes are preferred to a node that did not answer.
 	avoidFor = 15 * time.Second
-	// refreshAfter is the time after which a producer or reader asks whether its topic has more
+	// refreshAfter is the time after which a producer asks whether its topic has more
 	// partitions.
 	refreshAfter = 10 * time.Second
 )

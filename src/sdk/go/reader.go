@@ -85,11 +85,8 @@ type cursor struct {
 	assign *pb.ConsumeAssign
 	// positions has the rest of each partition. It is empty before the first response.
 	positions map[uint32]*pb.PartitionStart
-	// addsPartitions is true if the reader also reads partitions that are added to the topic.
-	addsPartitions bool
-	countedAt      time.Time
-	activeAt       time.Time
-	pauses         *retries
+	activeAt  time.Time
+	pauses    *retries
 }
 
 func (c *Client) newCursor(ctx context.Context, config ReaderConfig, hasEnd bool) (*cursor, error) {
@@ -98,13 +95,11 @@ func (c *Client) newCursor(ctx context.Context, config ReaderConfig, hasEnd bool
 		return nil, err
 	}
 	return &cursor{
-		client:         c,
-		assign:         assign,
-		positions:      map[uint32]*pb.PartitionStart{},
-		addsPartitions: !hasEnd && len(config.Partitions) == 0,
-		countedAt:      time.Now(),
-		activeAt:       time.Now(),
-		pauses:         c.newRetries("reading " + config.Topic),
+		client:    c,
+		assign:    assign,
+		positions: map[uint32]*pb.PartitionStart{},
+		activeAt:  time.Now(),
+		pauses:    c.newRetries("reading " + config.Topic),
 	}, nil
 }
 
@@ -114,9 +109,6 @@ func (r *cursor) read(ctx context.Context, yield func(Record, error) bool) error
 	c := r.client
 	for {
 		err := r.readStream(ctx, yield)
-		if err == errMorePartitions {
-			continue
-		}
 		if err == nil || !isTemporary(err) {
 			return err
 		}
@@ -131,7 +123,7 @@ func (r *cursor) read(ctx context.Context, yield func(Record, error) bool) error
 }
 
 func (c *Client) newAssign(ctx context.Context, config ReaderConfig, hasEnd bool) (assign *pb.ConsumeAssign, err error) {
-	assign = &pb.ConsumeAssign{Topic: config.Topic}
+	assign = &pb.ConsumeAssign{Topic: config.Topic, AddNewPartitions: !hasEnd && len(config.Partitions) == 0}
 	start := Earliest()
 	switch {
 	case hasEnd:
@@ -172,9 +164,6 @@ func (c *Client) newAssign(ctx context.Context, config ReaderConfig, hasEnd bool
 	return assign, nil
 }
 
-// errMorePartitions ends a stream, so that the next stream also reads the new partitions.
-var errMorePartitions = newError(ErrUnavailable, "the topic has more partitions")
-
 // readStream reads one stream. It returns nil at the end of the records, or if yield returns false.
 func (r *cursor) readStream(ctx context.Context, yield func(Record, error) bool) error {
 	if len(r.positions) > 0 {
@@ -214,9 +203,6 @@ func (r *cursor) readStream(ctx context.Context, yield func(Record, error) bool)
 		}
 		r.activeAt = time.Now()
 		r.pauses.reset()
-		if r.addsPartitions && time.Since(r.countedAt) >= refreshAfter && r.addNewPartitions(ctx) {
-			return errMorePartitions
-		}
 	}
 }
 
@@ -230,17 +216,4 @@ func (r *cursor) noteAssignments(assignments []*pb.Assignment) {
 		}
 		r.positions[assignment.Partition] = position
 	}
-}
-
-func (r *cursor) addNewPartitions(ctx context.Context) bool {
-	r.countedAt = time.Now()
-	ctx, cancel := context.WithTimeout(ctx, time.Second)
-	defer cancel()
-	// If the cause of an error lasts, the stream fails, too, and reports it.
-	count, _ := r.client.partitionCount(ctx, r.assign.Topic)
-	known := len(r.positions)
-	for partition := uint32(known); partition < uint32(count); partition++ {
-		r.positions[partition] = &pb.PartitionStart{Partition: partition, Start: Earliest().spec}
-	}
-	return count > known
 }

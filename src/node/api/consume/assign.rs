@@ -1,5 +1,6 @@
 //! Resolves the partitions that a client names, with their start and end offsets.
 
+use futures_util::stream::{self, BoxStream, StreamExt as _};
 use quipu_protocol::proto::v1::{self as api, Assignment, ConsumeAssign, PartitionStart};
 
 use super::multi_fetch::Position;
@@ -9,7 +10,10 @@ use crate::api::error::Error;
 use crate::api::limits::NAMED_PARTITIONS_MAX;
 use crate::api::log::offsets::{look_up, resolve_start_offsets};
 use crate::api::lookup::PartitionRef;
-use crate::peer::RequestContext;
+use crate::peer::{CallSource, RequestContext};
+
+/// Partitions, each with the offsets at which reading begins and ends.
+pub(super) type Assigned = Vec<(PartitionRef, Position)>;
 
 /// The records that a client wants from one partition.
 struct Wanted {
@@ -23,7 +27,10 @@ pub(super) async fn assign(
     context: &Context,
     request: &ConsumeAssign,
     call: RequestContext,
-) -> Result<Vec<(PartitionRef, Position)>, Error> {
+) -> Result<Assigned, Error> {
+    if request.add_new_partitions && request.end.is_some() {
+        return Err(Error::field("add_new_partitions", "false, because `end` is set"));
+    }
     let wanted = wanted(context, request).await?;
     let starts = wanted.iter().map(|wanted| (wanted.start, wanted.target)).collect();
     let starts = resolve_start_offsets(context, &request.topic, starts, call).await?;
@@ -39,6 +46,69 @@ pub(super) async fn assign(
         assigned.push((wanted.target, position));
     }
     Ok(assigned)
+}
+
+/// Yields the partitions that a topic gets after `assigned`, if the client reads the whole topic.
+/// The client would otherwise miss their records without an error.
+pub(super) fn additions(
+    context: &Context,
+    request: &ConsumeAssign,
+    assigned: &Assigned,
+    origin: CallSource,
+) -> BoxStream<'static, Result<Assigned, Error>> {
+    let reads_all = request.partitions.is_empty() || request.add_new_partitions;
+    if !reads_all || request.end.is_some() {
+        return stream::pending().boxed();
+    }
+    let targets = assigned.iter().map(|(target, _)| *target);
+    let last = targets.max_by_key(|target| target.partition).expect("a topic has a partition");
+    let context = context.clone();
+    let topic = request.topic.clone();
+    let additions = stream::try_unfold(last, move |last| {
+        let context = context.clone();
+        let topic = topic.clone();
+        async move {
+            let added = wait_for_addition(&context, topic, last, origin).await?;
+            let last = added.last().map_or(last, |(target, _)| *target);
+            Ok(Some((added, last)))
+        }
+    });
+    additions.boxed()
+}
+
+/// Waits until a topic has partitions after `last`, and looks up their first offsets.
+async fn wait_for_addition(
+    context: &Context,
+    topic: String,
+    last: PartitionRef,
+    origin: CallSource,
+) -> Result<Assigned, Error> {
+    let first = last.partition + 1;
+    let mut states = context.node().watch_state();
+    let count = loop {
+        let state = states.borrow_and_update().clone();
+        let found = state.topic(last.topic_id.into());
+        let count = found.map_or(0, |topic| topic.partitions.len() as u32);
+        if count > first {
+            break count;
+        }
+        drop(state);
+        if states.changed().await.is_err() {
+            // The node stops, which also ends the stream.
+            return std::future::pending().await;
+        }
+    };
+    let start = Some(OffsetSpec::Earliest.into());
+    let partitions = (first..count).take(NAMED_PARTITIONS_MAX);
+    let partitions =
+        partitions.map(|partition| PartitionStart { partition, start: start.clone(), end: None });
+    let request = ConsumeAssign {
+        topic,
+        topic_id: last.topic_id.to_string(),
+        partitions: partitions.collect(),
+        ..ConsumeAssign::default()
+    };
+    assign(context, &request, RequestContext::for_stream_item(origin)).await
 }
 
 /// Describes a partition as the response does.

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use futures_util::future::{BoxFuture, FutureExt as _, OptionFuture, pending};
-use futures_util::stream::TryStreamExt as _;
+use futures_util::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _};
 use quipu_engine::group::session_timeout;
 use quipu_protocol::proto::v1 as api;
 use quipu_protocol::proto::v1::consume_request::Message as Request;
@@ -12,6 +12,7 @@ use quipu_protocol::proto::v1::consume_response::Message as Response;
 use tokio::sync::mpsc::{self, OwnedPermit};
 use tokio::time::{Instant, sleep_until};
 
+use super::assign::Assigned;
 use super::join::join;
 use super::member::{Member, Output};
 use super::multi_fetch::{FetchEvent, MultiFetcher, Position};
@@ -61,6 +62,10 @@ struct Running {
     stream: Stream,
     feed: MultiFetcher,
     member: Option<Member>,
+    /// The topic of a stream without a group.
+    topic: String,
+    /// The partitions that are added to `topic` while the stream runs.
+    additions: BoxStream<'static, Result<Assigned, Error>>,
     /// Responses that wait for space in the queue of the connection.
     outbox: VecDeque<Response>,
     /// Batches that were read and wait for credit or for conversion.
@@ -146,17 +151,14 @@ impl Stream {
         request: api::ConsumeAssign,
         origin: CallSource,
     ) -> Result<(), Error> {
-        let mut feed = self.fetcher(origin, request.credit_bytes)?;
-        let found =
-            assign::assign(&self.context, &request, RequestContext::for_stream_item(origin))
-                .await?;
-        let mut assignments = Vec::with_capacity(found.len());
-        for (target, position) in found {
-            assignments.push(assign::describe(&request.topic, &target, position));
-            feed.add(target.partition.into(), request.topic.clone(), target, position);
-        }
+        let feed = self.fetcher(origin, request.credit_bytes)?;
+        let call = RequestContext::for_stream_item(origin);
+        let assigned = assign::assign(&self.context, &request, call).await?;
+        let additions = assign::additions(&self.context, &request, &assigned, origin);
         let mut running = Running::new(self, feed, form_of(request.stored_batches, origin));
-        running.outbox.push_back(Response::Assigned(api::ConsumeAssigned { assignments }));
+        running.topic = request.topic;
+        running.additions = additions;
+        running.on_assigned(assigned);
         running.run().await
     }
 }
@@ -168,6 +170,8 @@ impl Running {
             stream,
             feed,
             member: None,
+            topic: String::new(),
+            additions: stream::pending().boxed(),
             outbox: VecDeque::new(),
             unsent: None,
             read_at: Instant::now(),
@@ -246,6 +250,7 @@ impl Running {
                 None => self.stream.is_open = false,
             },
             done = step_member(&mut self.member) => done?,
+            Some(added) = self.additions.next() => self.on_assigned(added?),
             permit = self.stream.responses.clone().reserve_owned(), if !is_idle => {
                 let Ok(permit) = permit else { return Ok(false) };
                 self.send_first(permit);
@@ -275,6 +280,16 @@ impl Running {
             (number, event) = self.feed.next(), if may_fetch => self.on_fetched(number, event)?,
         }
         Ok(true)
+    }
+
+    /// Announces partitions of a stream without a group, and begins to read them.
+    fn on_assigned(&mut self, assigned: Assigned) {
+        let mut assignments = Vec::with_capacity(assigned.len());
+        for (target, position) in assigned {
+            assignments.push(assign::describe(&self.topic, &target, position));
+            self.feed.add(target.partition.into(), self.topic.clone(), target, position);
+        }
+        self.outbox.push_back(Response::Assigned(api::ConsumeAssigned { assignments }));
     }
 
     /// Returns the number of single records that the next message may have. With 0, no records are sent in any form.

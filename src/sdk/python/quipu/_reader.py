@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import time
 from collections.abc import Iterable, Iterator, Mapping
 
 from ._connection import Connection, Retries, Stream
@@ -18,9 +17,6 @@ from .v1.log_pb2 import (
     OffsetSpec,
     PartitionStart,
 )
-
-# The time after which a reader without an end asks whether the topic has more partitions.
-_REFRESH_AFTER = 10.0
 
 
 class Cursor:
@@ -39,8 +35,7 @@ class Cursor:
         self._assign = ConsumeAssign(topic=topic)
         if end is not None:
             self._assign.end.CopyFrom(offset_spec("end", end))
-        self._adds_partitions = end is None and partitions is None
-        self._counted_at = time.monotonic()
+        self._assign.add_new_partitions = end is None and partitions is None
         if partitions is None and not isinstance(start, Mapping):
             self._assign.start.CopyFrom(offset_spec("start", start))
         else:
@@ -138,19 +133,6 @@ class Cursor:
             raise NotFoundError(str(missed), "OFFSET_OUT_OF_RANGE")
         if response.HasField("data"):
             self._positions[response.data.partition].start.offset = response.data.next_offset
-        if self._adds_partitions and time.monotonic() >= self._counted_at + _REFRESH_AFTER:
-            self._add_new_partitions()
+        for assignment in response.assigned.assignments:
+            self._note_assignment(assignment)
         return records_of(response.data)
-
-    def _add_new_partitions(self) -> None:
-        self._counted_at = time.monotonic()
-        try:
-            count = partition_count(self._connection, self._assign.topic, timeout=1)
-        except QuipuError:
-            return  # If the cause lasts, the stream fails, too, and reports it.
-        for partition in range(len(self._positions), count):
-            start = offset_spec("start", "earliest")
-            self._positions[partition] = PartitionStart(partition=partition, start=start)
-            if self._stream:
-                self._stream.cancel()
-            self._responses = None

@@ -145,7 +145,7 @@ class ProducerTest(ClusterTest):
         self.assertEqual([hash_key(key) % 7 for key in keys], [at.partition for at in positions])
 
     def test_an_invalid_record_fails_alone_and_close_reports_it(self) -> None:
-        topic = self.new_topic(record_bytes_max="1024")
+        topic = self.new_topic(max_record_bytes="1024")
         producer = self.client.producer(topic)
         with self.assertLogs("quipu", "ERROR"):
             for number in range(100):
@@ -277,8 +277,7 @@ class ConsumerTest(ClusterTest):
         with self.client.follow(self.topic) as records:
             self.client.call(AddPartitionsRequest(name=self.topic, partition_count=2))
             self.client.send(self.topic, "new", partition=1)
-            with mock.patch("quipu._reader._REFRESH_AFTER", 0):
-                self.assertEqual([record.value for record in islice(records, 1)], [b"new"])
+            self.assertEqual([record.value for record in islice(records, 1)], [b"new"])
 
 
 class WorkerTest(ClusterTest):
