@@ -244,3 +244,17 @@ async fn a_repeated_write_is_stored_once_although_leaders_stop() {
         assert_eq!(setting.values(topic, 30).await, expected);
     }
 }
+
+#[apply(simulated)]
+async fn a_repeated_call_names_no_wrong_positions_after_partitions_were_added() {
+    let setting = Setting::start(1).await;
+    let values: Vec<_> = (0..50).map(|key| key.to_string()).collect();
+    let records = vec![records("orders", None, &values)];
+    let request =
+        WriteRequest { records, writer: "outbox".to_owned(), number: 1, ..WriteRequest::default() };
+    let first = setting.write(&request).await;
+    assert_eq!(setting.write(&request).await, WriteResponse { is_repeated: true, ..first });
+    setting.client.add_partitions("orders", 5).await.unwrap();
+    let repeated = setting.write(&request).await;
+    assert_eq!(repeated, WriteResponse { is_repeated: true, batches: Vec::new() });
+}

@@ -383,7 +383,7 @@ async fn finish(client: &Client, request: &EndTxnRequest) -> Result<(), i16> {
         .map_err(|error| client.transaction_code(&error))?;
     let finish = async |number| {
         let sender = client.sender(id);
-        let finish = Finish { producer, number, is_committed, offsets: Vec::new(), sender };
+        let finish = Finish { producer, number, is_committed, sender, ..Finish::default() };
         let finished = coordinate(context, coordinator, Step::Finish(finish), own_call()).await;
         finished.map_err(|error| match client.transaction_code(&error) {
             // The transaction is committed. At the other code, the client would try to abort it again and again.

@@ -42,7 +42,7 @@ fn finish(
     number: u64,
     is_committed: bool,
 ) -> Result<TransactionEnd, Rejection> {
-    let finish = Finish { producer, number, is_committed, offsets: vec![5], sender: None };
+    let finish = Finish { producer, number, is_committed, offsets: vec![5], ..Finish::default() };
     step(replica, Step::Finish(finish)).map(|result| result.ended.unwrap_or_default())
 }
 

@@ -138,6 +138,9 @@ pub struct Finish {
     pub offsets: Vec<u64>,
     #[prost(message, optional, tag = "5")]
     pub sender: Option<Sender>,
+    /// A checksum of the batches to which `offsets` belong, or 0.
+    #[prost(uint32, tag = "6")]
+    pub batches_crc: u32,
 }
 
 /// Returns the outcome of a transaction to a partition in which it is open.
@@ -237,6 +240,9 @@ pub(crate) struct TransactionalId {
     /// The former producer of the client that continues. It can repeat its last [`Start`].
     #[prost(message, optional, tag = "13")]
     former: Option<ProducerEpoch>,
+    /// [`Finish::batches_crc`] of the last call.
+    #[prost(uint32, tag = "14")]
+    batches_crc: u32,
 }
 
 impl TransactionalId {
@@ -546,7 +552,8 @@ fn begin_write(
     give_to(&mut id, &write.user, write.is_permitted)?;
     if id.write_number == Some(write.number) && id.status() == Status::Committed {
         let offsets = id.offsets.clone();
-        let result = Coordinated { offsets, is_repeated: true, ..id.result() };
+        let result =
+            Coordinated { offsets, batches_crc: id.batches_crc, is_repeated: true, ..id.result() };
         *known = Some(id);
         return Ok(result);
     }
@@ -609,6 +616,7 @@ fn finish_transaction(
         (Status::Open, true) => {
             id.set_status(Status::Committed);
             id.offsets.clone_from(&finish.offsets);
+            id.batches_crc = finish.batches_crc;
         }
         (Status::Open | Status::Expired, false) => id.set_status(Status::Aborted),
         // Repeated.

@@ -195,6 +195,17 @@ impl Changes {
         logs.into_iter().map(Id::from).collect()
     }
 
+    /// Returns a checksum of the topic, the partition and the number of records of each batch.
+    fn batches_crc(&self) -> u32 {
+        let mut hasher = crc32fast::Hasher::new();
+        for (topic, batch) in &self.batches {
+            hasher.update(topic.as_bytes());
+            hasher.update(&batch.target.partition.to_le_bytes());
+            hasher.update(&batch.batch.header.record_count.to_le_bytes());
+        }
+        hasher.finalize()
+    }
+
     /// Describes the stored batches for the client.
     fn respond(&self, offsets: &[u64], is_repeated: bool) -> WriteResponse {
         let written =
@@ -245,6 +256,10 @@ async fn run(
         let ended = begun.ended.unwrap_or_default();
         if begun.is_repeated {
             deliver_soon(context, coordinator, ended).await;
+            if ![0, changes.batches_crc()].contains(&begun.batches_crc) {
+                // The offsets of the earlier call would name other records.
+                return Ok(changes.respond(&[], true));
+            }
             return Ok(changes.respond(&begun.offsets, true));
         }
         // A partition has not learned the outcome of the last transaction yet.
@@ -264,7 +279,14 @@ async fn run(
     // DURABILITY: a commit is final, so all partitions have stored their part before it.
     let is_committed = stored.is_ok();
     let offsets = stored.as_ref().map(Clone::clone).unwrap_or_default();
-    let finish = Finish { producer, number, is_committed, offsets, sender: None };
+    let finish = Finish {
+        producer,
+        number,
+        is_committed,
+        offsets,
+        sender: None,
+        batches_crc: changes.batches_crc(),
+    };
     let finished = coordinate(context, coordinator, Step::Finish(finish), call).await;
     if !is_committed {
         add(&context.counters().transactions_aborted, 1);
