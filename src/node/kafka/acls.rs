@@ -4,6 +4,7 @@
 //! tool such as Terraform then finds exactly the ACLs that it has created. [`resource_of`] shows all other permissions.
 
 use quipu_engine::cluster::command::{Grant, KafkaAcl, User};
+use quipu_engine::group::subscription;
 use quipu_protocol::proto::access::Permission;
 use quipu_protocol::proto::v1::{self as api, AlterUserRequest};
 
@@ -133,7 +134,7 @@ pub(super) async fn describe(client: Client, filter: DescribeAclsRequest) -> Des
 
 /// Shows a permission of a user.
 fn resource_of(user: &User, grant: &Grant) -> AclResource {
-    let (resource_type, operations) = match (grant.acl, grant.permission()) {
+    let (resource_type, operations) = match (whole_acl(user, grant), grant.permission()) {
         (Some(acl), _) => (acl.resource_type as i8, vec![acl.operation as i8]),
         (None, Permission::Read) => (TOPIC, vec![READ]),
         (None, Permission::Write) => (TOPIC, vec![WRITE]),
@@ -165,6 +166,19 @@ fn resource_of(user: &User, grant: &Grant) -> AclResource {
     }
 }
 
+/// Returns the ACL that has created a permission, unless the user has lost a part of that ACL. For
+/// example, `quipu user revoke --write` leaves only two of the three permissions of `ALL`.
+fn whole_acl(user: &User, grant: &Grant) -> Option<KafkaAcl> {
+    let acl = grant.acl?;
+    for permission in permissions_of(acl.resource_type as i8, acl.operation as i8) {
+        let part = Grant { permission: (*permission).into(), ..grant.clone() };
+        if !user.grants.contains(&part) {
+            return None;
+        }
+    }
+    Some(acl)
+}
+
 /// Returns true if a filter selects a resource.
 fn is_named(filter: &AclFilter, resource: &AclResource) -> bool {
     let AclResource { resource_type, resource_name, pattern_type, .. } = resource;
@@ -173,7 +187,7 @@ fn is_named(filter: &AclFilter, resource: &AclResource) -> bool {
     let is_name = filter.resource_name.as_ref().is_none_or(|wanted| {
         let is_matched = match *pattern_type {
             PREFIXED => wanted.starts_with(resource_name.as_str()),
-            _ => resource_name == "*",
+            _ => subscription::matches(resource_name, wanted),
         };
         wanted == resource_name || (filter.pattern_type == MATCH && is_matched)
     });

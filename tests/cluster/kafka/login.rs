@@ -759,3 +759,47 @@ async fn tools_find_the_acls_that_they_have_created_and_each_acl_allows_only_its
     assert_eq!(done.filter_results[0].matching_acls.len(), created.len());
     assert_eq!(try_request(&mut shop, Api::Metadata).await.0, 29);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_audit_of_a_topic_sees_the_rest_of_a_revoked_acl_and_each_pattern() {
+    let root = temp_dir();
+    let (cluster, tls, address) = start(root.path(), TlsMode::Required).await;
+    create_user(&client(&cluster, Some(&tls)), "shop", &[]).await;
+    let mut tool = Client::connect_with_tls(address, &tls).await;
+    tool.log_in(&admin_token(&tls)).await;
+    let all = AclCreation {
+        resource_type: 2,
+        resource_name: "pay-eu".to_owned(),
+        pattern_type: 3,
+        principal: "User:shop".to_owned(),
+        host: "*".to_owned(),
+        operation: 2,
+        permission_type: 3,
+    };
+    let request = CreateAclsRequest { creations: vec![all] };
+    let _: CreateAclsResponse = call(&mut tool, Api::CreateAcls, 2, &request).await;
+    let grant = |may: api::Permission, name: &str| api::Grant {
+        permission: may.into(),
+        name: name.to_owned(),
+    };
+    let change = api::AlterUserRequest {
+        name: "shop".to_owned(),
+        grant: vec![grant(api::Permission::Describe, "*-eu")],
+        revoke: vec![
+            grant(api::Permission::Write, "pay-eu"),
+            grant(api::Permission::Manage, "pay-eu"),
+        ],
+        ..Default::default()
+    };
+    client(&cluster, Some(&tls)).call(change).await.unwrap();
+    let matching = DescribeAclsRequest {
+        pattern_type: 2,
+        resource_name: Some("pay-eu".to_owned()),
+        principal: Some("User:shop".to_owned()),
+        ..Default::default()
+    };
+    let shown: DescribeAclsResponse = call(&mut tool, Api::DescribeAcls, 2, &matching).await;
+    let shown =
+        shown.resources.iter().map(|shown| (&*shown.resource_name, shown.acls[0].operation));
+    assert_eq!(shown.collect::<Vec<_>>(), [("pay-eu", 3), ("*-eu", 8)]);
+}
