@@ -23,7 +23,12 @@ const FUNCTIONS: &str = r#"
     }
 "#;
 
-const CHECKS: [Check; 15] = [
+const CHECKS: [Check; 16] = [
+    Check {
+        // Java does not send a name without a dot.
+        command: "openssl s_client -noservername -CAfile tls/ca.crt -verify_hostname localhost -connect $CLIENTS",
+        expected: "Verification: OK",
+    },
     Check {
         command: "openssl s_client -tls1_2 -connect $CLIENTS -ign_eof",
         expected: "alert protocol version",

@@ -12,7 +12,9 @@ use rcgen::{
     PKCS_ECDSA_P256_SHA256, date_time_ymd,
 };
 use rustls::client::verify_server_name;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName, UnixTime};
+use rustls::pki_types::{
+    CertificateDer, DnsName, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName, UnixTime,
+};
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{ClientHello, ParsedCertificate, ResolvesServerCert, WebPkiClientVerifier};
 use rustls::sign::CertifiedKey;
@@ -67,6 +69,8 @@ pub struct NodeTls {
     allows_tls12: bool,
     /// The address in `advertise`, if it is no name.
     advertised: Option<IpAddr>,
+    /// The name in `advertise`, if it is no address.
+    advertised_name: Option<String>,
     current: RwLock<Arc<Certificates>>,
     to_peers: Tls,
     /// Changed files that are not used yet. Locked while the disk is read.
@@ -106,6 +110,7 @@ impl NodeTls {
             is_optional,
             allows_tls12: config.allows_tls12,
             advertised: host.trim_matches(['[', ']']).parse().ok(),
+            advertised_name: DnsName::try_from(host).is_ok().then(|| host.to_owned()),
             current: RwLock::new(Arc::new(current)),
             to_peers,
             found: Mutex::default(),
@@ -234,7 +239,8 @@ impl NodeTls {
         let address = stream.local_addr()?.ip().to_canonical();
         let loopback = [IpAddr::from(Ipv4Addr::LOCALHOST), Ipv6Addr::LOCALHOST.into()];
         let addresses = [address].into_iter().chain(self.advertised).chain(loopback).collect();
-        config.cert_resolver = Arc::new(Resolver { certificates, addresses });
+        let advertised_name = self.advertised_name.clone();
+        config.cert_resolver = Arc::new(Resolver { certificates, addresses, advertised_name });
         accept(config.into(), stream).await.map_err(explain)
     }
 
@@ -415,6 +421,7 @@ fn issue(
 struct Resolver {
     certificates: Arc<Certificates>,
     addresses: Vec<IpAddr>,
+    advertised_name: Option<String>,
 }
 
 impl fmt::Debug for Resolver {
@@ -425,15 +432,22 @@ impl fmt::Debug for Resolver {
 
 impl ResolvesServerCert for Resolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        let names: Vec<_> = match hello.server_name() {
+        let mut names: Vec<_> = match hello.server_name() {
             Some(name) => vec![name.to_owned()],
             None => self.addresses.iter().map(IpAddr::to_string).collect(),
         };
         // The first address is that of the connection. Clients on other machines may know another one.
         let is_local = self.addresses.first().is_some_and(IpAddr::is_loopback);
         let mut given = names.iter().take(if is_local { 1 } else { 2 });
-        let given = given.find_map(|name| self.certificates.given_for(name));
-        given.or_else(|| self.certificates.issued_for(&names))
+        if let Some(given) = given.find_map(|name| self.certificates.given_for(name)) {
+            return Some(given);
+        }
+        if hello.server_name().is_none() {
+            // Java sends no name that has no dot, such as `log-1`, but expects that name.
+            names.extend(self.advertised_name.clone());
+            names.push("localhost".to_owned());
+        }
+        self.certificates.issued_for(&names)
     }
 }
 
