@@ -45,6 +45,8 @@ pub(super) struct InputLine {
     pub(super) key: Option<Bytes>,
     #[serde(deserialize_with = "optional_bytes")]
     pub(super) value: Option<Bytes>,
+    /// [`Self::parse`] puts it back in front of the value.
+    schema_id: Option<u32>,
     #[serde(default)]
     pub(super) headers: Vec<InputHeader>,
 }
@@ -64,7 +66,14 @@ impl InputLine {
     /// # Errors
     /// The position and the reason, for the user.
     pub(super) fn parse(line: &[u8]) -> Result<Self, serde_json::Error> {
-        serde_json::from_slice(line)
+        let mut parsed: Self = serde_json::from_slice(line)?;
+        if let Some(id) = parsed.schema_id {
+            let Some(value) = &parsed.value else {
+                return Err(serde::de::Error::custom("a `schema_id` needs a value"));
+            };
+            parsed.value = Some([&[0][..], &id.to_be_bytes(), value].concat().into());
+        }
+        Ok(parsed)
     }
 }
 
@@ -141,6 +150,7 @@ mod tests {
             (None, Some(&b"text"[..])),
             (Some(&b"\xff\x00"[..]), None),
             (Some(&b""[..]), Some(&b"\x80"[..])),
+            (None, Some(&b"\0\0\0\x01\x02{\"behind\": \"a schema id\"}"[..])),
         ] {
             let bytes = |bytes: &[u8]| Bytes::copy_from_slice(bytes);
             let record = Record { key: key.map(bytes), value: value.map(bytes), ..record() };
