@@ -100,6 +100,8 @@ async function main() {
   try {
     const context = await browser.newContext({ ignoreHTTPSErrors: true })
     const console_ = await context.newPage()
+    const errors = []
+    console_.on('pageerror', error => errors.push(error.stack))
     await console_.goto(NODE)
     const call = (method, request) => console_.evaluate(async ([method, request]) =>
       (await import('/calls.js')).call(method, request), [method, request])
@@ -130,6 +132,7 @@ async function main() {
       console.log(`${address}: nothing was read or changed`)
       await page.close()
     }
+    assert.deepEqual(errors, [], 'the console has thrown these errors')
   } finally {
     await browser.close()
     website.close()

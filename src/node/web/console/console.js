@@ -1,11 +1,13 @@
 // The page: finds the screen for the address, and draws it every two seconds.
 
+import { address, placeOf } from './address.js'
 import { call } from './calls.js'
-import { cluster, isHealthy, withCommands } from './cluster.js'
-import { h, morph } from './elements.js'
-import { group, groups } from './groups.js'
+import { clients } from './clients.js'
+import { cluster, isHealthy } from './cluster.js'
+import { h, morph, withCommands } from './elements.js'
+import { group, groups, queues } from './groups.js'
 import { links } from './links.js'
-import { maxOf, measure } from './metrics.js'
+import { measure } from './metrics.js'
 import { page } from './page.js'
 import { count } from './text.js'
 import { topic } from './topic.js'
@@ -14,43 +16,71 @@ import { trace } from './trace.js'
 import { users } from './users.js'
 
 const REFRESH_MS = 2000
-const SCREENS = { cluster, topics, topic, trace, groups, group, links, users }
+const SCREENS =
+  { cluster, topics, topic, trace, groups, group, queues, queue: group, clients, links, users }
 // The screens of each link in the navigation.
 const SECTIONS = {
-  cluster: ['cluster'], topics: ['topics', 'topic', 'trace'], groups: ['groups', 'group'], links: ['links'], users: ['users'],
+  cluster: ['cluster'],
+  topics: ['topics', 'topic', 'trace'],
+  groups: ['groups', 'group'],
+  queues: ['queues', 'queue'],
+  clients: ['clients'],
+  links: ['links'],
+  users: ['users'],
 }
 
 // False while the last call to the node has failed.
 let isAnswering = true
+// The address of the current screen if the user may not see it. Repeated calls would fill the
+// audit log with refusals.
+let refused = null
+// The numbers of the last drawing that has started, and of the last one that was shown.
+let started = 0
+let shown = 0
 
-function address() {
-  const [screen, ...names] = location.hash.slice(1).split('/').map(decodeURIComponent)
+function currentScreen() {
+  const { screen, names } = address()
   return { screen: Object.hasOwn(SCREENS, screen) ? screen : 'cluster', names }
 }
 
 async function draw() {
-  if (!page.cluster) return
-  const { hash } = location, { screen, names } = address()
+  const { hash } = location
+  if (!page.cluster || hash === refused) return
+  // An address like `#orders/0@500` is short for that of the record.
+  const place = placeOf(decodeURIComponent(hash.slice(1)))
+  if (place) return location.replace(place)
+  const { screen, names } = currentScreen()
+  const number = ++started
   let content
+  let isRefused = false
   try {
     content = await SCREENS[screen](...names)
   } catch (error) {
+    isRefused = error.code === 'permission_denied'
     content = error.code === 'unauthenticated' ? signIn(error) : failure(error.message)
   }
-  // The user may have gone to another screen meanwhile.
-  if (hash === location.hash) show(content)
+  // Meanwhile, the user may have gone to another screen, or a later drawing may have finished.
+  if (hash !== location.hash || number < shown) return
+  shown = number
+  show(content)
+  if (isRefused) refused = hash
 }
 page.draw = draw
 
 const failure = message => h('div.note.bad', { role: 'alert' }, withCommands(message))
 
 function show(content) {
-  const { screen, names } = address()
+  refused = null
+  const { screen, names } = currentScreen()
   document.title = [names[0] ?? screen[0].toUpperCase() + screen.slice(1), 'Quipu'].join(' · ')
   morph(document.body, h('body', {},
-    h('header', {}, logo(), h('b', {}, 'Quipu'), h('code.x', {}, location.host), h('input', {
-      type: 'search', placeholder: 'Find a topic, group or record', 'aria-label': 'Name of a topic or group', oninput: find,
-    })),
+    h('header', {}, logo(), h('b', {}, 'Quipu'), h('code.x', {}, location.host),
+      h('form', { onsubmit: jump }, h('input', {
+        type: 'search',
+        placeholder: 'Find a name, or orders/0@500',
+        'aria-label': 'Find a name, or go to a record',
+        oninput: find,
+      }))),
     h('nav', {}, Object.entries(SECTIONS).map(([name, screens]) => h('a', {
       href: `#${name}`, 'aria-current': screens.includes(screen) && 'page',
     }, name[0].toUpperCase() + name.slice(1), badge(name)))),
@@ -68,14 +98,24 @@ function badge(section) {
     const isGood = isAnswering && isHealthy(page.cluster)
     return h(isGood ? 'small.ok' : 'small.bad', { title: isGood ? 'healthy' : 'needs attention' }, '●')
   }
-  const number = { topics: page.cluster.topic_count, groups: maxOf('quipu_groups') }[section]
-  return h('small', {}, number ? count(number) : '')
+  const { topic_count } = page.cluster
+  return h('small.x', {}, section === 'topics' && topic_count > 0 && count(topic_count))
 }
 
 function find({ target }) {
   page.search = target.value
-  if (!['topics', 'groups'].includes(address().screen)) location.hash = 'topics'
+  if (!['topics', 'groups', 'queues'].includes(address().screen)) location.hash = 'topics'
   draw()
+}
+
+// Goes to the record that the search field names.
+function jump(event) {
+  event.preventDefault()
+  const place = placeOf(page.search)
+  if (!place) return
+  page.search = ''
+  event.target.reset()
+  location.hash = place
 }
 
 function signIn({ message } = {}) {
@@ -130,6 +170,8 @@ function pressKey(event) {
 
 addEventListener('hashchange', () => {
   page.picked = null
+  refused = null
+  scrollTo(0, 0)
   draw()
 })
 addEventListener('visibilitychange', refresh)

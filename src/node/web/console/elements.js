@@ -37,17 +37,27 @@ export function morph(from, to) {
 
 export const link = (text, ...path) => h('a', { href: '#' + path.map(encodeURIComponent).join('/') }, text)
 export const button = (text, onclick, kind = undefined) => h('button', { onclick, class: kind, type: 'button' }, text)
+export const toggle = (text, isOn, onclick) =>
+  h('button', { onclick, type: 'button', 'aria-pressed': `${isOn}` }, text)
 export const copyButton = text => button('Copy', event => {
   event.stopPropagation()
   navigator.clipboard.writeText(text)
   event.target.textContent = 'Copied'
 })
 
+// Returns text in which commands look like commands. Remedies and errors end with a command, or
+// have it between backticks.
+export const withCommands = text => text.split(/(`[^`]+`|quipu [^;`]+)/).map(part => {
+  if (part.startsWith('`')) return h('code', {}, part.slice(1, -1))
+  return part.startsWith('quipu ') ? h('code', {}, part) : part
+})
+
 // Returns a time in the zone of the browser. Its title has the time in UTC.
 export const time = (at, digits = undefined) => h('time', { title: new Date(at).toISOString() }, timeText(at, digits))
 
-// Returns a table. A column is its name and its classes: n for numbers, m for stored text, w for the widest one, c for
-// a widest one in a single line, x for those that small screens leave out. A row has `cells` and attributes.
+// Returns a table. A column is its name and its classes: n for numbers, m for stored text, w for
+// the widest one, c for a widest one in a single line, k for keys, b for those whose lines small
+// screens may break, x for those that small screens leave out. A row has `cells` and attributes.
 export const table = (columns, rows, empty = 'None') => rows.length === 0 ? h('p.dim', {}, empty) : h('table', {},
   h('thead', {}, h('tr', {}, columns.map(([name, kind]) => h('th', { class: kind }, name)))),
   h('tbody', {}, rows.map(({ cells, ...attributes }) =>
@@ -83,48 +93,97 @@ function graph(label, values) {
 // Returns the last line of a screen: the command that shows the same.
 export const terminal = command => h('footer', {}, 'Same in a terminal', h('code', {}, command), copyButton(command))
 
-// Asks before a change. `preview` returns the text that describes the effect, and can also return a text for the button.
-// It runs again after each change of a field. `run` makes the change.
-export function ask({ title, fields = [], preview, action, kind = 'go', run }) {
-  const effect = h('p'), submit = h('button', { class: kind }, action)
+// Returns a list of choices. An option is its value and its text.
+export const select = (attributes, options, chosen) => h('select', attributes,
+  options.map(([value, text]) => h('option', { value, selected: `${value}` === chosen }, text)))
+
+// Shows the error of a change that has no dialog of its own.
+export const report = error => ask({
+  title: 'The change has failed',
+  text: h('span.bad', { role: 'alert' }, withCommands(error.message)),
+})
+
+// Asks before a change, which `run` makes. Without `run`, the dialog only shows its text.
+//
+// * `text` describes the change.
+// * `preview` returns the effect for the values of the fields, and can also return a text for the
+//   button. The button works only while the dialog shows the effect of the current values.
+// * `confirmation` is a name that the user has to type.
+// * A field with `when` exists only while this function of the values returns true.
+export function ask({ title, text, fields = [], preview, confirmation, action, kind = 'go', run }) {
+  const effect = h('div.effect')
+  const failure = h('p.bad', { role: 'alert' })
+  const submit = h('button', { class: kind }, action)
+  const labels = fields.map(field)
   const values = () => Object.fromEntries(new FormData(form))
-  const attempt = async work => {
+  let isPreviewed = !preview
+  let isRunning = false
+  const enable = () => {
+    const isConfirmed = !confirmation || values().confirmation.trim() === confirmation
+    submit.disabled = isRunning || !isPreviewed || !isConfirmed
+  }
+  // Counts the changes of the fields, so that a late preview of earlier values is ignored.
+  let version = 0
+  const describe = async () => {
+    const started = ++version
+    if (!form.checkValidity()) return effect.replaceChildren()
     try {
-      await work()
+      const [content, label = action] = await preview(values())
+      if (started !== version) return
+      effect.replaceChildren(h('div', {}, content))
+      submit.textContent = label
+      isPreviewed = true
+      enable()
     } catch (error) {
-      effect.replaceChildren(h('span.bad', { role: 'alert' }, error.message))
+      if (started !== version) return
+      effect.replaceChildren()
+      failure.replaceChildren(...withCommands(error.message))
     }
   }
-  // Previews and the action run one after the other. A late preview would describe what is done already.
-  let previews = Promise.resolve()
-  const describe = () => {
-    previews = previews.then(() => preview && attempt(async () => {
-      const [text, label = action] = await preview(values())
-      effect.replaceChildren(...[text].flat())
-      submit.textContent = label
-    }))
+  const update = event => {
+    if (event?.target.name === 'confirmation') return enable()
+    fields.forEach(({ when }, n) => {
+      if (when) labels[n].hidden = labels[n].control.disabled = !when(values())
+    })
+    failure.textContent = ''
+    if (preview) {
+      isPreviewed = false
+      submit.textContent = action
+      describe()
+    }
+    enable()
   }
-  const onsubmit = event => {
+  const onsubmit = async event => {
     event.preventDefault()
-    submit.disabled = true
-    attempt(async () => {
-      await previews
+    isRunning = true
+    enable()
+    try {
       await run(values())
       dialog.close()
-    }).finally(() => { submit.disabled = false })
+    } catch (error) {
+      failure.replaceChildren(...withCommands(error.message))
+    }
+    isRunning = false
+    enable()
   }
-  const form = h('form', { onchange: describe, onsubmit }, h('h1', {}, title), fields.map(field), effect,
-    h('div.row', {}, submit, button('Cancel', () => dialog.close())))
+  const cancel = button(run ? 'Cancel' : 'Close', () => dialog.close())
+  // A second press of Enter must not confirm a loss that the user has not read about.
+  cancel.autofocus = kind === 'no' && fields.length === 0 && !confirmation
+  const form = h('form', { oninput: update, onsubmit },
+    h('h1', {}, title), text && h('p', {}, text), labels, effect,
+    confirmation && field({ name: 'confirmation', label: `Type “${confirmation}” to confirm` }),
+    failure, h('div.row', {}, run && submit, cancel))
   const dialog = h('dialog', { onclose: () => dialog.remove() }, form)
   document.documentElement.append(dialog)
+  update()
   dialog.showModal()
-  describe()
 }
 
-function field({ name, label, type = 'text', options, value = '', ...attributes }) {
-  const choose = () => h('select', { name }, options.map(([value, text]) => h('option', { value }, text)))
-  const write = () => type === 'area'
-    ? h('textarea', { name, rows: 6, ...attributes }, value)
-    : h('input', { name, type, value, autocomplete: 'off', ...attributes })
-  return h('label', {}, label, options ? choose() : write())
+function field({ name, label, hint, when, type = 'text', options, value = '', ...attributes }) {
+  if (type === 'checkbox') return h('label.check', {}, h('input', { name, type }), label)
+  let control
+  if (options) control = select({ name }, options, value)
+  else if (type === 'area') control = h('textarea', { name, rows: 6, ...attributes }, value)
+  else control = h('input', { name, type, value, autocomplete: 'off', ...attributes })
+  return h('label', {}, label, control, hint && h('small', {}, hint))
 }

@@ -1,82 +1,195 @@
-// The screens of all groups, and of one group.
+// The screens of consumer groups and of queues. In the API, a queue is a group with another mode.
 
+import { address, recordsAt } from './address.js'
 import { call, callPages } from './calls.js'
-import { ask, button, figures, h, link, table, terminal, time } from './elements.js'
+import { ask, button, figures, h, link, report, table, terminal, time } from './elements.js'
 import { lastHour } from './history.js'
 import { sumOf, trend } from './metrics.js'
 import { page } from './page.js'
 import { queue } from './queue.js'
+import { reset } from './reset.js'
+import { UNLIMITED } from './settings.js'
 import { subscriptions } from './subscriptions.js'
 import { count, duration, rate, some, sum } from './text.js'
 import { longTransactions } from './transactions.js'
 
-const MODES = { QUEUE: 'queue', KEYED_QUEUE: 'queue by key', CLASSIC: 'Kafka', LINK: 'link', STREAM: 'stream' }
+const KINDS = {
+  GROUP_MODE_ORDERED: 'consumer group',
+  GROUP_MODE_CLASSIC: 'Kafka consumer group',
+  GROUP_MODE_LINK: 'link',
+  GROUP_MODE_QUEUE: 'queue',
+  GROUP_MODE_KEYED_QUEUE: 'queue, ordered by key',
+}
+const STARTS = [
+  ['LOG_BOUNDARY_EARLIEST', 'earliest: the first record'],
+  ['LOG_BOUNDARY_LATEST', 'latest: only new records'],
+]
 // An older record that a group has not read is worth a look.
 const LATE_MS = 60_000
 const SHOWN_MAX = 500
 
-const modeOf = group => MODES[group.mode.replace('GROUP_MODE_', '')]
-const isQueue = group => modeOf(group).startsWith('queue')
+const isQueue = ({ mode }) => ['GROUP_MODE_QUEUE', 'GROUP_MODE_KEYED_QUEUE'].includes(mode)
+const nounOf = group => isQueue(group) ? 'queue' : 'group'
 
 // Returns the name of a group. Those of links have the long id of a cluster in their names.
-export const shortName = name => name.replace(/^(link\.\w{8})[\w-]+/, '$1…')
+const shortName = name => name.replace(/^(link\.\w{8})[\w-]+/, '$1…')
 
-const unreadBy = group => Number(group.lag ?? 0)
+export const groupLink = group => link(shortName(group.name), nounOf(group), group.name)
+
+const lagOf = group => Number(group.lag ?? 0)
 const oldestOf = group => Number(group.lag_ms ?? 0)
 const deadLettersOf = ({ name }) => sumOf('quipu_queue_dead_letters', { group: name })
 
-export const needsAttention = group => oldestOf(group) > 2000 || deadLettersOf(group) > 0
+const needsAttention = group => oldestOf(group) > 2000 || deadLettersOf(group) > 0
 
 const age = ms => h('span', { class: ms > LATE_MS && 'warn' }, duration(ms))
 
-// Returns how the number of unread records changes.
-function progress(name, unread) {
+// Returns how the lag changes.
+function progress(name, lag) {
   const change = trend('quipu_group_lag_records', { group: name })
-  if (unread < 20 || change === undefined) return ''
+  if (lag < 20 || change === undefined) return ''
   if (change > 0.2) return h('span.warn', {}, `grows by ${rate(change)}/s`)
-  return change < -0.2 ? `done in ${duration(unread / -change * 1000)}` : 'stays'
+  return change < -0.2 ? `done in ${duration(lag / -change * 1000)}` : 'stays'
 }
 
-export function groupTable(groups, empty) {
-  const columns = [['Group'], ['Mode', 'x'], ['Unread', 'n'], ['Oldest', 'n'], ['Trend', 'x'], ['Dead letters', 'n'],
-    ['Members', 'n x'], ['Topics', 'w x']]
+// The columns of the lists, each with its classes and its cell.
+const COLUMNS = {
+  'Name': ['', groupLink],
+  'Kind': ['x', ({ mode }) => KINDS[mode]],
+  'Lag': ['n', group => count(lagOf(group))],
+  'Oldest': ['n', group => oldestOf(group) > 0 && age(oldestOf(group))],
+  'Trend': ['x', group => progress(group.name, lagOf(group))],
+  'Dead letters':
+    ['n', group => deadLettersOf(group) > 0 && h('span.bad', {}, count(deadLettersOf(group)))],
+  'Members': ['n', group => count(group.member_count)],
+  'Topics': ['w x', ({ topics }) => topics.join(', ')],
+}
+
+// Returns a table with all columns except the one named `without`.
+function groupTable(groups, without, empty) {
+  const columns = Object.entries(COLUMNS).filter(([name]) => name !== without)
   const sorted = groups.sort((a, b) => oldestOf(b) - oldestOf(a)).slice(0, SHOWN_MAX)
-  return table(columns, sorted.map(group => {
-    const { name, member_count, topics } = group, oldest = oldestOf(group), dead = deadLettersOf(group)
-    return { cells: [
-      link(shortName(name), 'group', name),
-      modeOf(group),
-      count(unreadBy(group)),
-      oldest > 0 && age(oldest),
-      progress(name, unreadBy(group)),
-      dead > 0 && h('span.bad', {}, count(dead)),
-      isQueue(group) ? '' : count(member_count),
-      topics.join(', '),
-    ] }
-  }), empty)
+  return table(columns.map(([name, [classes]]) => [name, classes]),
+    sorted.map(group => ({ cells: columns.map(([, [, cell]]) => cell(group)) })), empty)
 }
 
-export async function groups() {
+export const attentionTable = groups =>
+  groupTable(groups.filter(needsAttention), 'Members', 'None.')
+
+async function list(noun, title, without, create) {
   const { groups } = await callPages('GroupService/ListGroups')
+  const all = groups.filter(group => nounOf(group) === noun)
+  const found = all.filter(({ name }) => name.includes(page.search))
   return [
-    h('h1', {}, 'Groups', h('small', {}, count(groups.length))),
-    groupTable(groups.filter(({ name }) => name.includes(page.search)), page.search ? 'No group has such a name.' : 'None yet.'),
-    terminal('quipu group list'),
+    h('h1', {}, title, h('small', {}, count(all.length)), h('span.grow'),
+      button(`New ${noun}`, create, 'go')),
+    groupTable(found, without, page.search ? `No ${noun} has such a name.` : 'None yet.'),
+    terminal(`quipu ${noun} list`),
   ]
+}
+
+export const groups = () => list('group', 'Consumer groups', 'Dead letters', createGroup)
+export const queues = () => list('queue', 'Queues', 'Members', createQueue)
+
+const namesIn = text => text.split(/[\s,]+/).filter(Boolean)
+
+const createGroup = () => ask({
+  title: 'New consumer group',
+  text: 'One member at a time reads each partition, in the order of its records.',
+  action: 'Create',
+  fields: [
+    { name: 'name', label: 'Name', required: true },
+    { name: 'topics', label: 'Topics', required: true, placeholder: 'orders, payments' },
+    { name: 'boundary', label: 'Start at', options: STARTS },
+  ],
+  run: async ({ name, topics, boundary }) => {
+    await call('GroupService/CreateGroup', { name, topics: namesIn(topics), start: { boundary } })
+    location.hash = `group/${name}`
+  },
+})
+
+export const createQueue = () => ask({
+  title: 'New queue',
+  text: 'Each record goes to one worker, and is delivered again until a worker acknowledges it.',
+  action: 'Create',
+  fields: [
+    { name: 'name', label: 'Name', required: true },
+    { name: 'source', label: 'Records come from',
+      options: [['own', 'a new topic of the same name'], ['existing', 'existing topics']],
+      hint: 'A new topic keeps its records until they are consumed.' },
+    { name: 'topics', label: 'Topics', required: true, placeholder: 'orders, payments',
+      when: ({ source }) => source === 'existing' },
+    { name: 'boundary', label: 'Start at', options: STARTS,
+      when: ({ source }) => source === 'existing' },
+    { name: 'ordered', label: 'Ordered by key', type: 'checkbox' },
+  ],
+  run: async ({ name, source, topics = name, boundary = 'LOG_BOUNDARY_EARLIEST', ordered }) => {
+    const mode = ordered ? 'GROUP_MODE_KEYED_QUEUE' : 'GROUP_MODE_QUEUE'
+    const request = { name, mode, topics: namesIn(topics), start: { boundary } }
+    if (source === 'own') await createTopicFor(request)
+    await call('GroupService/CreateGroup', request)
+    location.hash = `queue/${name}`
+  },
+})
+
+// Creates the topic of a new queue. Checks the queue first, so that a refusal leaves no topic.
+async function createTopicFor(request) {
+  const { name } = request
+  try {
+    await call('GroupService/CreateGroup', { ...request, validate_only: true })
+  } catch (error) {
+    // The topic is missing, as expected.
+    if (error.code !== 'not_found') throw error
+  }
+  await call('TopicService/CreateTopic', { name, config: { ...UNLIMITED, retention: 'consumed' } })
 }
 
 export async function group(name) {
   const [{ group }, { offsets }] = await Promise.all([
-    callPages('GroupService/DescribeGroup', { group: name }), callPages('GroupService/FetchOffsets', { group: name }),
+    callPages('GroupService/DescribeGroup', { group: name }),
+    callPages('GroupService/FetchOffsets', { group: name }),
   ])
-  const topics = group.topics.flatMap((topic, n) => [n > 0 && ', ', topic.includes('*') ? topic : link(topic, 'topic', topic)])
-  const pause = () => call('GroupService/AlterGroup', { group: name, paused: !group.paused }).then(page.draw)
-  const title = h('h1', {}, shortName(name), h('small', {}, `${modeOf(group)} · reads `, topics), h('span.grow'),
-    isQueue(group) && button(group.paused ? 'Resume' : 'Pause', pause),
-    button('Read again or skip…', () => reset(name)))
+  // A link that knows only the name can lead to the wrong section.
+  const { screen, names } = address()
+  if (screen === (isQueue(group) ? 'group' : 'queue') && names[0] === name) {
+    location.replace(`#${nounOf(group)}/${name}`)
+  }
+  const topics = group.topics.flatMap((topic, n) =>
+    [n > 0 && ', ', topic.includes('*') ? topic : link(topic, 'topic', topic)])
+  const pause = () =>
+    call('GroupService/AlterGroup', { group: name, paused: !group.paused }).then(page.draw, report)
+  const title = h('h1', {}, shortName(name),
+    h('small', {}, `${KINDS[group.mode]} · reads `, topics), h('span.grow'),
+    h('span.row', {},
+      isQueue(group) && button(group.paused ? 'Resume' : 'Pause', pause),
+      button('Reset…', () => reset(name, shortName(name), offsets)),
+      button('Delete…', () => remove(group, offsets), 'no')))
   const transactions = await longTransactions(offsets.map(({ topic }) => topic))
-  const filters = ['link', 'Kafka'].includes(modeOf(group)) ? [] : subscriptions(group, isQueue(group))
-  return [title, transactions, await (isQueue(group) ? queue : stream)(group, offsets, filters)]
+  const hasFilters = !['GROUP_MODE_LINK', 'GROUP_MODE_CLASSIC'].includes(group.mode)
+  const filters = hasFilters ? subscriptions(group, isQueue(group)) : []
+  const content = await (isQueue(group) ? queue : consumerGroup)(group, offsets, filters)
+  return [title, transactions, content]
+}
+
+function remove(group, offsets) {
+  const total = field => sum(offsets, offset => Number(offset[field] ?? 0))
+  const state = isQueue(group)
+    ? `It has ${some(total('lag') + total('delayed'), 'unfinished record')} and `
+      + `${some(total('dead_letters'), 'dead letter')}.`
+    : `It has ${some(group.members.length, 'member')} and a lag of `
+      + `${some(total('lag'), 'record')}.`
+  ask({
+    title: `Delete the ${nounOf(group)} ${shortName(group.name)}?`,
+    text: `${state} Its offsets are deleted permanently. Its topics stay, but no longer keep `
+      + 'records for it.',
+    confirmation: group.name,
+    action: 'Delete',
+    kind: 'no',
+    run: async () => {
+      await call('GroupService/DeleteGroup', { group: group.name, force: true })
+      location.hash = `${nounOf(group)}s`
+    },
+  })
 }
 
 const nameOf = ({ member_id, instance_id, client_id }) => instance_id || client_id || member_id.slice(0, 8)
@@ -86,16 +199,18 @@ const stalled = member => h('div.note', {}, h('b', {}, nameOf(member)), ` at ${m
   time(member.stalled_since_ms), `, although there are ${some(Number(member.lag), 'record')} for it.`,
   h('div.dim', {}, 'See the log of this client. If you end it, other members get its partitions.'))
 
-function stream({ name, members }, offsets, filters) {
+function consumerGroup({ name, members }, offsets, filters) {
   const names = new Map(members.map(member =>
     [member.member_id, h('span', { title: member.address }, nameOf(member))]))
-  const unread = sum(offsets, offset => Number(offset.lag))
+  const lag = sum(offsets, offset => Number(offset.lag))
   const most = Math.max(1, ...offsets.map(offset => Number(offset.lag)))
   const oldest = Math.max(0, ...offsets.map(offset => Number(offset.lag_ms)))
+  const nextRecord = ({ topic, partition, next_offset }) =>
+    recordsAt(topic, { partition, from: next_offset })
   const row = offset => ({ cells: [
     offset.topic,
     `${offset.partition}`,
-    count(offset.next_offset),
+    h('a', { href: nextRecord(offset) }, count(offset.next_offset)),
     count(offset.high_watermark),
     count(offset.lag),
     h('meter', { max: most, value: offset.lag }),
@@ -105,43 +220,15 @@ function stream({ name, members }, offsets, filters) {
   return [
     members.filter(({ stalled_since_ms }) => Number(stalled_since_ms) > 0).map(stalled),
     figures(
-      { label: 'Unread', value: count(unread), unit: 'records', line: lastHour(name).unread },
-      { label: 'Oldest unread', value: unread > 0 ? duration(oldest) : '–', kind: oldest > LATE_MS && 'warn' },
-      { label: 'Trend', value: progress(name, unread) || (unread > 0 ? '–' : 'up to date') },
+      { label: 'Lag', value: count(lag), unit: 'records', line: lastHour(name).lag },
+      { label: 'Age of the oldest record', value: lag > 0 ? duration(oldest) : '–',
+        kind: oldest > LATE_MS && 'warn' },
+      { label: 'Trend', value: progress(name, lag) || (lag > 0 ? '–' : 'up to date') },
       { label: 'Members', value: count(members.length), kind: members.length === 0 && 'bad' }),
-    table([['Topic'], ['Partition', 'n'], ['Next offset', 'n x'], ['End', 'n x'], ['Unread', 'n'], ['', 'x'], ['Oldest', 'n'],
-      ['Member', 'w m']], offsets.map(row), 'The topics have no partitions yet.'),
+    table([['Topic', 'b'], ['Partition', 'n'], ['Offset', 'n x'], ['End', 'n x'], ['Lag', 'n'],
+      ['', 'x'], ['Oldest', 'n'], ['Member', 'w m']],
+    offsets.map(row), 'The topics have no partitions yet.'),
     filters,
-    terminal(`quipu group lag ${name}`),
+    terminal(`quipu group describe ${name}`),
   ]
-}
-
-// Asks where a group continues, and changes its offsets.
-function reset(name) {
-  const target = ({ to, at }) => to === 'time' ? { time_ms: new Date(at).getTime() } : { boundary: to }
-  const change = (values, validate_only) =>
-    callPages('GroupService/ResetOffsets', { group: name, target: target(values), validate_only })
-  const anHourAgo = new Date(Date.now() - 36e5 - new Date().getTimezoneOffset() * 6e4).toISOString().slice(0, 16)
-  ask({
-    title: `Where does ${shortName(name)} continue?`,
-    action: 'Change',
-    fields: [
-      { name: 'to', label: 'Continue', options: [
-        ['time', 'at a time'], ['LOG_BOUNDARY_EARLIEST', 'at the first record'], ['LOG_BOUNDARY_LATEST', 'at the end']] },
-      { name: 'at', label: 'Time', type: 'datetime-local', value: anHourAgo },
-    ],
-    preview: async values => {
-      const { resets } = await change(values, true)
-      const moves = resets.map(({ old_offset, new_offset }) => new_offset - old_offset)
-      const again = sum(moves, move => Math.max(0, -move)), skipped = sum(moves, move => Math.max(0, move))
-      return [[
-        `${some(again, 'record')} ${again === 1 ? 'is' : 'are'} read again. `,
-        h(skipped > 0 ? 'b.bad' : 'span', {}, `${some(skipped, 'record')} ${skipped === 1 ? 'is' : 'are'} skipped.`),
-      ], `Change ${some(resets.length, 'partition')}`]
-    },
-    run: async values => {
-      await change(values, false)
-      page.draw()
-    },
-  })
 }

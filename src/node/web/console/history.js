@@ -9,9 +9,10 @@ const STEP_MS = 10_000
 // The graphs of the current screen, and the time at which they were requested.
 let known = { group: null }
 
-// Returns the graphs `produced` and `fetched` in records per second, and `unread` for one group or for all groups. Each
-// graph has a value for every ten seconds, the oldest first, and null where no node has a sample. A screen does not wait for
-// the nodes: it is drawn again when they have answered.
+// Returns the graphs `produced` and `fetched` in records per second, and `lag` for one group or for
+// all groups. Each graph has a value for every ten seconds, the oldest first, and null where no
+// node has a sample. A screen does not wait for the nodes: it is drawn again when they have
+// answered.
 export function lastHour(group = '') {
   if (known.group !== group) known = { group, asked: -Infinity, graphs: addUp([]) }
   if (performance.now() - known.asked > STEP_MS) load(known)
@@ -32,14 +33,14 @@ async function load(current) {
 function addUp(histories) {
   const steps = HOUR_MS / STEP_MS, empty = () => Array(steps + 1).fill(null)
   const stepOf = ({ age_ms }) => Math.max(0, steps - Math.round(age_ms / STEP_MS))
-  const graphs = { produced: empty(), fetched: empty(), unread: empty() }
+  const graphs = { produced: empty(), fetched: empty(), lag: empty() }
   for (const samples of histories) samples.slice(1).forEach((sample, n) => {
     const before = samples[n], seconds = (before.age_ms - sample.age_ms) / 1000
     const end = sample === samples.at(-1) ? steps + 1 : stepOf(sample)
     for (let step = stepOf(before); step < end; step++) {
       graphs.produced[step] += (sample.produced_records - before.produced_records) / seconds
       graphs.fetched[step] += (sample.fetched_records - before.fetched_records) / seconds
-      graphs.unread[step] += Number(sample.unread_records)
+      graphs.lag[step] += Number(sample.lag_records)
     }
   })
   return graphs

@@ -1,7 +1,7 @@
 // The screen of links: topics of other clusters that this one copies.
 
 import { call, callPages } from './calls.js'
-import { ask, button, h, link as linkTo, table, terminal } from './elements.js'
+import { ask, button, h, link as linkTo, report, table, terminal } from './elements.js'
 import { rateOf } from './metrics.js'
 import { opens, page } from './page.js'
 import { count, duration, size, some, sum } from './text.js'
@@ -41,16 +41,18 @@ export async function links() {
     ],
   })
   return [title,
-    table([['Link'], ['State'], ['Behind', 'n'], ['Receives', 'n x'], ['Limit', 'n x'], ['From', 'w m x']], all.map(row)),
+    table([['Link'], ['State'], ['Lag', 'n'], ['Receives', 'n x'], ['Limit', 'n x'],
+      ['From', 'w m x']], all.map(row)),
     describe(picked)]
 }
 
 const lag = parts => behind(parts) > 0
   ? `${some(behind(parts), 'record')}, ${duration(Math.max(0, ...parts.map(({ lag_ms }) => lag_ms)))}`
-  : 'nothing'
+  : 'none'
 
 function describe({ link: { name, paused }, partitions, groups, other_topics, origin_error }) {
-  const pause = () => call('LinkService/AlterLink', { name, paused: !paused }).then(page.draw)
+  const pause = () =>
+    call('LinkService/AlterLink', { name, paused: !paused }).then(page.draw, report)
   const row = ([topic, parts]) => ({ cells: [
     linkTo(topic, 'topic', topic),
     stateOf(parts),
@@ -63,11 +65,14 @@ function describe({ link: { name, paused }, partitions, groups, other_topics, or
     origin_error && h('div.note.bad', {}, origin_error.message),
     h('div.row', {}, partitions.length > 0 && button(`Move the topics of ${name} here…`, () => move(name), 'go'),
       button(paused ? 'Resume' : 'Pause', pause)),
-    table([['Topic'], ['State'], ['Partitions', 'n x'], ['Records', 'n'], ['Behind', 'n'], ['Last answer', 'n']],
+    table([['Topic'], ['State'], ['Partitions', 'n x'], ['Records', 'n'], ['Lag', 'n'],
+      ['Last answer', 'n']],
       [...Map.groupBy(partitions, ({ topic }) => topic)].map(row), 'The link copies no topic at the moment.'),
-    groups.length > 0 && table([['Group in the other cluster'], ['Unread there', 'n'], ['After a move', 'w']], groups.map(group => ({
-      cells: [group.name, count(group.lag_records), h('span.dim', {}, 'continues here at its offsets')],
-    }))),
+    groups.length > 0 && table(
+      [['Group in the other cluster'], ['Lag there', 'n'], ['After a move', 'w']],
+      groups.map(({ name, lag_records }) => ({
+        cells: [name, count(lag_records), h('span.dim', {}, 'continues here at its offsets')],
+      }))),
     other_topics.length > 0 && h('p.dim', {}, `Not copied: ${other_topics.join(', ')}`),
     terminal(`quipu link status ${name}`),
   ]

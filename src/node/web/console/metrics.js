@@ -49,9 +49,8 @@ function values(sample, name, labels, node) {
 
 const total = numbers => numbers.reduce((sum, number) => sum + number, 0)
 
-// Return the sum or the maximum of the current values of a metric. `labels` selects series, and `node` a node.
+// Returns the sum of the current values of a metric. `labels` selects series, and `node` a node.
 export const sumOf = (name, labels = {}, node = undefined) => total(values(samples.at(-1), name, labels, node))
-export const maxOf = (name, labels = {}) => Math.max(0, ...values(samples.at(-1), name, labels))
 
 // Returns the sum of a metric in each sample.
 const history = (name, labels = {}) => samples.map(sample => total(values(sample, name, labels)))

@@ -1,10 +1,12 @@
-// The part of a group's screen that queues have: the states of their records, and dead letters by error.
+// The main part of a queue's screen: the states of its records, and dead letters by error.
 
 import { call } from './calls.js'
 import { ask, button, figures, h, link, table, terminal, time } from './elements.js'
 import { lastHour } from './history.js'
 import { opens, page } from './page.js'
 import { count, quote, some, sum } from './text.js'
+import { send } from './topic.js'
+import { describeValue, fromBase64, textOf } from './values.js'
 
 // The errors come from this many records, and the screen says if there are more.
 const READ_MAX = 500
@@ -12,11 +14,7 @@ const SHOWN_MAX = 50
 // After this time without a worker, the screen says so.
 const IDLE_MS = 10_000
 
-const decode = base64 => new TextDecoder().decode(Uint8Array.from(atob(base64 ?? ''), byte => byte.charCodeAt(0)))
-// Leaves out the id of a schema before JSON.
-const decodeValue = base64 => decode(/^\0[^]{4}[[{]/.test(atob(base64 ?? '')) ? btoa(atob(base64).slice(5)) : base64)
-
-export async function queue({ name, paused, push }, offsets, filters) {
+export async function queue({ name, paused, topics, webhook }, offsets, filters) {
   const isBreakerOpen = offsets.some(offset => offset.breaker_open)
   const total = field => sum(offsets, offset => Number(offset[field] ?? 0))
   const dead = total('dead_letters')
@@ -26,22 +24,27 @@ export async function queue({ name, paused, push }, offsets, filters) {
   return [
     isBreakerOpen && h('div.note.bad', {},
       'The circuit breaker is open, because many records in a row have failed. The records wait until a probe succeeds.'),
-    idle > 0 && total('leased') === 0 && oldest > IDLE_MS && !paused && !push && !isBreakerOpen && h('div.note', {},
+    idle > 0 && total('leased') === 0 && oldest > IDLE_MS && !paused && !webhook && !isBreakerOpen && h('div.note', {},
       `${some(idle, 'record')} ${idle === 1 ? 'waits' : 'wait'}, but no worker has any. See whether the workers run.`),
     figures(
-      { label: 'Waiting', value: count(waiting), line: lastHour(name).unread },
-      { label: 'With workers', value: count(total('leased')) },
-      { label: 'Wait for a retry', value: count(total('retrying')) },
+      { label: 'Waiting', value: count(waiting), line: lastHour(name).lag },
+      { label: 'Leased', value: count(total('leased')) },
+      { label: 'Retrying or redriven', value: count(total('retrying')) },
       { label: 'Delayed', value: count(total('delayed')) },
       { label: 'Dead letters', value: count(dead), kind: dead > 0 && 'bad' }),
     filters,
+    topics.length === 1 && !topics[0].includes('*')
+      && h('div.row', {}, button('New record', () => send(topics[0]))),
     h('h2', {}, 'Dead letters by error'),
     await deadLetters(name, dead),
   ]
 }
 
 async function deadLetters(group, total) {
-  if (total === 0) return [h('p.dim', {}, 'None. Records come here after too many failures.'), terminal(`quipu dlq list ${group}`)]
+  const list = `quipu queue dead-letters ${group}`
+  if (total === 0) {
+    return [h('p.dim', {}, 'None. Records come here after too many failures.'), terminal(list)]
+  }
   const { records } = await call('QueueService/ListFailedRecords', { filter: { group }, with_records: true, page_size: READ_MAX })
   const errors = [...Map.groupBy(records, record => record.error)].sort(([, a], [, b]) => b.length - a.length)
   const [error, failed] = errors.find(([error]) => error === page.picked) ?? errors[0] ?? ['', []]
@@ -52,26 +55,28 @@ async function deadLetters(group, total) {
   })
   const row = ({ topic, partition, offset, failures, failed_ms, record }) => ({ cells: [
     link(`${topic}/${partition}@${offset}`, 'trace', topic, partition, offset),
-    `${failures}`, time(failed_ms), decode(record?.key), decodeValue(record?.value),
+    `${failures}`, time(failed_ms), textOf(fromBase64(record?.key)),
+    describeValue(fromBase64(record?.value)).line,
   ] })
   const change = (...what) => () => settle(group, error, ...what)
   return [
     table([['Records', 'n'], ['Error', 'w m'], ['First', 'x'], ['Last', 'x']], errors.map(byError)),
     records.length < total && h('p.dim', {}, `The table shows the first ${count(records.length)} of ${count(total)} dead letters.`),
-    h('div.row', {}, button('Deliver again…', change('RedriveRecords'), 'go'), button('Try one…', change('RedriveRecords', 1)),
+    h('div.row', {}, button('Redrive…', change('RedriveRecords'), 'go'),
+      button('Redrive one…', change('RedriveRecords', 1)),
       h('span.grow'), button('Drop…', change('DropRecords'), 'no')),
     table([['Record', 'm'], ['Failures', 'n x'], ['Last', 'x'], ['Key', 'm x'], ['Value', 'c m']], failed.slice(0, SHOWN_MAX).map(row)),
-    terminal(error ? `quipu dlq redrive ${group} --exact --error ${quote(error)}` : `quipu dlq list ${group}`),
+    terminal(error ? `quipu queue redrive ${group} --exact --error ${quote(error)}` : list),
   ]
 }
 
-// Delivers the dead letters with an error again, or drops them. The first call only counts them.
+// Redrives or drops the dead letters with an error. The first call only counts them.
 function settle(group, error, method, max_records = 0) {
-  const isDrop = method === 'DropRecords', action = isDrop ? 'Drop' : 'Deliver'
+  const isDrop = method === 'DropRecords', action = isDrop ? 'Drop' : 'Redrive'
   const filter = { group, error, exact_error: true }
   const change = validate_only => call(`QueueService/${method}`, { filter, max_records, validate_only })
   ask({
-    title: isDrop ? 'Drop these records?' : 'Deliver these records again?',
+    title: `${action} these dead letters?`,
     action,
     kind: isDrop ? 'no' : 'go',
     preview: async () => {

@@ -9,24 +9,25 @@ export function subscriptions(group, isQueue) {
   const row = topic => {
     const { filter = '', ending, config = {} } = group.subscriptions.find(found => found.topic === topic) ?? {}
     const actions = [button('Filter…', () => changeFilter(group.name, topic, filter)),
-      isQueue && group.topics.length > 1 && [' ', button('Remove…', () => remove(group.name, topic))]]
+      isQueue && group.topics.length > 1
+        && [' ', button('Unsubscribe…', () => remove(group.name, topic))]]
     return { cells: [[topic, config['sns.TopicArn'] && h('span.dim', {}, ' (SNS)')], filter || h('i.dim', {}, 'all records'),
       ending ? h('span.dim', {}, 'ends after its earlier records') : actions] }
   }
   return [
     h('h2', {}, 'Subscriptions'),
-    table([['Topic'], ['Filter', 'w m'], ['']], group.topics.map(row)),
+    table([['Topic', 'b'], ['Filter', 'w m'], ['', 'b']], group.topics.map(row)),
     isQueue && h('div.row', {}, h('span.grow.dim', {}, settingsOf(group)),
-      button('Add a topic…', () => add(group.name)), button('Settings…', () => changeSettings(group)),
+      button('Subscribe…', () => add(group.name)), button('Settings…', () => changeSettings(group)),
       button('Webhook…', () => changeWebhook(group))),
   ]
 }
 
-const settingsOf = ({ max_attempts, ttl_ms, breaker_failures, push }) => [
+const settingsOf = ({ max_attempts, ttl_ms, breaker_failures, webhook }) => [
   some(max_attempts, 'attempt'),
   ttl_ms > 0 && `records expire after ${duration(Number(ttl_ms))}`,
   breaker_failures > 0 && `circuit breaker after ${some(breaker_failures, 'failed record')}`,
-  push && `pushes to ${push.host || 'a URL that this cluster lacks'}`,
+  webhook && `webhook at ${webhook.host || 'a URL that this cluster lacks'}`,
 ].filter(Boolean).join(' · ')
 
 const change = (method, request) => call(`GroupService/${method}`, request).then(page.draw)
@@ -40,16 +41,16 @@ const changeFilter = (group, topic, filter) => ask({
 })
 
 const add = group => ask({
-  title: `Add a topic to ${group}`,
-  action: 'Add',
+  title: `Subscribe ${group} to a topic`,
+  action: 'Subscribe',
   fields: [{ name: 'topic', label: 'Topic', required: true }, filterField(''), { name: 'boundary', label: 'Begin', options: [
     ['LOG_BOUNDARY_LATEST', 'with new records'], ['LOG_BOUNDARY_EARLIEST', 'at the first record']] }],
   run: ({ topic, filter, boundary }) => change('Subscribe', { group, topic, filter, start: { boundary } }),
 })
 
 const remove = (group, topic) => ask({
-  title: `Remove ${topic} from ${group}?`,
-  action: 'Remove',
+  title: `Unsubscribe ${group} from ${topic}?`,
+  action: 'Unsubscribe',
   kind: 'no',
   preview: async () => ['The queue still delivers the records that are stored now, but no later records.'],
   run: () => change('Unsubscribe', { group, topic }),
@@ -68,20 +69,20 @@ const changeSettings = ({ name, max_attempts, ttl_ms, breaker_failures }) => ask
 })
 
 // The cluster never returns the URL or the secret, so empty fields keep them.
-function changeWebhook({ name, push }) {
+function changeWebhook({ name, webhook }) {
   const newSecret = `whsec_${btoa(String.fromCharCode(...crypto.getRandomValues(new Uint8Array(33))))}`
-  const hasUrl = Boolean(push?.host), placeholder = hasUrl ? 'unchanged' : ''
+  const hasUrl = Boolean(webhook?.host), placeholder = hasUrl ? 'unchanged' : ''
   ask({
     title: `Webhook of ${name}`,
     action: 'Save',
     fields: [
-      ...push ? [{ name: 'removes', label: 'Action', options: [['', 'change the webhook'], ['yes', 'remove the webhook']] }] : [],
+      ...webhook ? [{ name: 'removes', label: 'Action', options: [['', 'change the webhook'], ['yes', 'remove the webhook']] }] : [],
       { name: 'url', label: 'URL', type: 'url', placeholder },
       { name: 'secret', label: hasUrl ? 'New secret' : 'Secret (copy it now: it is not shown again)', value: hasUrl ? '' : newSecret, placeholder },
-      { name: 'concurrency', label: 'Requests at a time', type: 'number', min: 1, value: push?.concurrency ?? 8 },
-      { name: 'timeout', label: 'Timeout in seconds', type: 'number', step: 'any', value: (push?.timeout_ms ?? 15_000) / 1000 },
+      { name: 'concurrency', label: 'Requests at a time', type: 'number', min: 1, value: webhook?.concurrency ?? 8 },
+      { name: 'timeout', label: 'Timeout in seconds', type: 'number', step: 'any', value: (webhook?.timeout_ms ?? 15_000) / 1000 },
     ],
-    run: ({ removes, url, secret, concurrency, timeout }) => change('AlterGroup', { group: name, push: removes ? { url: '' } : {
+    run: ({ removes, url, secret, concurrency, timeout }) => change('AlterGroup', { group: name, webhook: removes ? { url: '' } : {
       url: url || undefined, secrets: secret ? [secret] : [], concurrency: Number(concurrency), timeout_ms: Math.round(timeout * 1000),
     } }),
   })

@@ -34,6 +34,12 @@ export function time(at, digits = undefined) {
   return new Date(at).toDateString() === new Date().toDateString() ? text : `${date(at)}, ${text}`
 }
 
+// Returns a time as the value of a field of the type `datetime-local`.
+export function localTime(at) {
+  const date = new Date(at)
+  return new Date(date - date.getTimezoneOffset() * 6e4).toISOString().slice(0, -1)
+}
+
 // Indents JSON, and returns other text as it is. Numbers keep their digits, which JavaScript would round.
 export function indent(text) {
   try { JSON.parse(text) } catch { return text }

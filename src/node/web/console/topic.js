@@ -1,73 +1,30 @@
-// The screen of a topic: its records, live.
+// The screen of a topic: its records, its partitions and its settings.
 
-import { call, produce, readLines } from './calls.js'
-import { ask, axisEnd, button, copyButton, h, link, table, terminal, time, withAxes } from './elements.js'
+import { address, placeOf, recordsAt } from './address.js'
+import { call, callPages, produce } from './calls.js'
+import {
+  ask, axisEnd, button, copyButton, h, link, select, table, terminal, time, toggle, withAxes,
+  withCommands,
+} from './elements.js'
 import { rateOf } from './metrics.js'
 import { opens, page } from './page.js'
-import { count, duration, indent, minute, quote, rate, some, sum } from './text.js'
+import { forget, isOffset, isPosition, read } from './reading.js'
+import { limitsOf, settings } from './settings.js'
+import { count, indent, localTime, minute, quote, rate, some, sum } from './text.js'
+import { readersOf } from './topics.js'
 import { longTransactions } from './transactions.js'
+import { describeValue, isText, textOf } from './values.js'
 
-const SHOWN_MAX = 100
 const MINUTES = 60
-// After these errors, a later attempt can succeed.
-const TEMPORARY = ['unavailable', 'deadline_exceeded', 'resource_exhausted']
 // With more partitions, the graph would cost the cluster too much.
 const GRAPH_PARTITIONS_MAX = 100
-const STARTS = [['', 'any time'], ['15m', 'last 15 minutes'], ['1h', 'last hour'], ['1d', 'last day']]
+const STARTS = [
+  ['', 'newest records'], ['15m', 'last 15 minutes'], ['1h', 'last hour'], ['1d', 'last day'],
+  ['earliest', 'from earliest'], ['offset', 'from an offset'], ['time', 'from a time'],
+]
 
-// What the screen reads at the moment: the topic, the options of the user, the newest records, and the position behind
-// them. `stop` ends the response.
-let reading = { topic: null }
-
-// Returns a key or a value as text. Bytes that are not UTF-8 are in hex.
-const text = bytes => bytes === null ? '' : bytes.hex ?? bytes
-const shown = bytes => bytes === null ? h('i.dim', {}, 'none') : text(bytes)
-
-// Reads the newest records of a topic, or those that `options` select, and then the new ones.
-function read(topic, options = {}) {
-  reading.stop?.abort()
-  const parameters = Object.fromEntries(Object.entries(options).filter(([, value]) => value))
-  const minutes = reading.topic === topic ? reading.minutes : { counted: 0, offsets: {}, bars: [] }
-  reading = { topic, options, parameters, records: [], isLive: true, open: null, minutes }
-  follow(reading)
-}
-
-// Reads until the server refuses it, or until `stop`. After a lost connection, continues at the last position.
-async function follow(current) {
-  const { signal } = current.stop = new AbortController()
-  while (!signal.aborted) {
-    try {
-      const { last, ...parameters } = current.parameters
-      const start = current.next ? { ...parameters, from: current.next } : current.parameters
-      for await (const lines of readLines(current.topic, { ...start, follow: true }, signal)) take(current, lines)
-    } catch (error) {
-      if (error.code && !TEMPORARY.includes(error.code)) {
-        current.error = error.message
-        return page.draw()
-      }
-    }
-    await new Promise(resolve => setTimeout(resolve, 1000))
-  }
-}
-
-function take(current, lines) {
-  const records = lines.filter(line => line.topic)
-  current.next = lines.findLast(line => line.next)?.next ?? current.next
-  current.error = lines.findLast(line => line.failed)?.failed.message ?? current.error
-  if (records.length === 0 || (!current.isLive && current.records.length > 0)) return
-  current.records = [...records.reverse(), ...current.records].slice(0, SHOWN_MAX)
-  current.drawing ??= setTimeout(() => {
-    current.drawing = undefined
-    page.draw()
-  }, 250)
-}
-
-// Without TLS, a browser opens only six connections to a server. So hidden tabs need none.
-addEventListener('visibilitychange', () => document.hidden ? reading.stop?.abort() : reading.topic && follow(reading))
-addEventListener('hashchange', () => {
-  reading.stop?.abort()
-  reading = { topic: null }
-})
+// The bars of the graph, for the topic with the id `id`.
+let minutes = { id: null }
 
 // Counts the records of each minute in the last hour, if the numbers are older than a minute. One look-up follows the other,
 // because a browser has few connections without TLS, and the records need one. `offsets` keeps the results.
@@ -88,7 +45,7 @@ function graph(topic, bars) {
   const most = axisEnd(bars.map(({ records }) => records))
   const bar = ({ at, records }, n) => h('rect.bar', {
     x: n * 10, width: 8.4, y: 54 - records / most * 52, height: records / most * 52 + 2,
-    onclick: () => read(topic, { from: new Date(at).toISOString() }),
+    onclick: () => { location.hash = recordsAt(topic, { from: new Date(at).toISOString() }) },
   }, h('title', {}, `${minute(at)}: ${some(records, 'record')}`))
   const attributes = { viewBox: `0 0 ${MINUTES * 10 - 1.6} 56`, preserveAspectRatio: 'none', role: 'img',
     'aria-label': 'Records per minute in the last hour' }
@@ -96,104 +53,230 @@ function graph(topic, bars) {
 }
 
 // Asks for a record, and stores it. `like` is one to begin with.
-const send = (topic, like = { key: '', value: '', headers: [] }) => ask({
+export const send = (topic, like = { key: '', value: '', headers: [] }) => ask({
   title: `New record in ${topic}`,
   action: 'Send',
   fields: [
-    { name: 'key', label: 'Key', value: text(like.key) },
-    { name: 'value', label: 'Value', type: 'area', value: indent(text(like.value)) },
+    { name: 'key', label: 'Key', value: textOf(like.key) },
+    { name: 'value', label: 'Value', type: 'area', value: indent(textOf(like.value)) },
   ],
   run: ({ key, value }) => produce(topic, [
-    ...key ? [['key', key]] : [], ...like.headers.map(({ name, value }) => ['header', `${name}=${text(value)}`]),
+    ...key ? [['key', key]] : [],
+    ...like.headers.map(({ name, value }) => ['header', `${name}=${value}`]),
   ], value),
 })
 
 // Returns true if the dialog can store a record unchanged.
-const isText = ({ key, value, headers }) =>
-  !key?.hex && [value, ...headers.map(header => header.value)].every(bytes => typeof bytes === 'string')
+const canSendAgain = ({ key, value, headers, schema_id }) => schema_id === undefined
+  && [key ?? '', value, ...headers.map(header => header.value)].every(isText)
 
-function row(topic, record) {
-  const id = `${record.partition}:${record.offset}`, isOpen = reading.open === id
-  const sendAgain = event => {
-    event.stopPropagation()
-    send(topic, record)
-  }
-  const content = () => [
-    h('pre', { onclick: event => event.stopPropagation() }, indent(text(record.value))),
+const none = () => h('i', {}, 'none')
+const tag = (name, value) => h('span.tag', {}, h('i', {}, name), ` ${value}`)
+
+function row(reading, record) {
+  const { topic, partition, offset, key, value, headers } = record
+  const id = `${partition}@${offset}`
+  const isOpen = reading.open === id
+  // The screen is drawn often, and a value can be large.
+  const { line, full, format, schemaId = record.schema_id } = record.shown ??= describeValue(value)
+  const content = () => h('div', { onclick: event => event.stopPropagation() },
+    h('pre', {}, full()),
     h('div.row', {},
-      record.headers.map(({ name, value }) => h('span.tag', {}, h('i', {}, name), ` ${text(value)}`)),
-      h('span.grow'), link('Trace', 'trace', topic, record.partition, record.offset),
-      isText(record) && record.schema_id === undefined && button('Send again…', sendAgain), copyButton(text(record.value))),
-  ]
+      h('a', { href: recordsAt(topic, { partition, from: offset }) }, `${topic}/${id}`),
+      format && tag('format', format),
+      schemaId !== undefined && tag('schema id', schemaId),
+      headers.map(({ name, value }) => tag(name, textOf(value))),
+      h('span.grow'), link('Trace', 'trace', topic, partition, offset),
+      canSendAgain(record) && button('Send again…', () => send(topic, record)),
+      copyButton(full())))
+  const summary = () => value === null ? none() : line
   return {
     ...opens(isOpen, () => { reading.open = isOpen ? null : id }),
-    cells: [time(record.append_time, 3), `${record.partition}`, `${record.offset}`, shown(record.key),
-      isOpen ? content() : shown(record.value)],
+    cells: [time(record.append_time, 3), `${partition}`, `${offset}`,
+      key === null ? none() : textOf(key), isOpen ? content() : summary()],
   }
 }
 
-// The form that selects records. `text` is in its field at first.
-function search(name, text, partitions) {
-  const { isLive } = reading
+// Returns the choice of the form for the start in an address.
+function startOf(from) {
+  if (isOffset(from)) return 'offset'
+  return /^\d{4}-/.test(from) && Date.parse(from) ? 'time' : from
+}
+
+// Goes to the records that the form selects.
+function go(name, { text: contains, filter, start, offset, time, partition }) {
+  const from = { offset: offset || '0', time: time && new Date(time).toISOString() }[start] ?? start
+  // Users may search for a text like `anna@2026`, so a place needs its partition here.
+  const place = contains.includes('/') && placeOf(contains)
+  const hash = place || recordsAt(name, { contains, filter, partition, from })
+  if (hash === location.hash) readAgain()
+  else location.hash = hash
+}
+
+function readAgain() {
+  forget()
+  page.draw()
+}
+
+// The form that selects records.
+function search(reading, partitions) {
+  const { contains, filter, from = '', partition } = reading.parameters
+  const start = startOf(from)
+  const isListed = STARTS.some(([value]) => value === start)
+  const starts = isListed ? STARTS : [...STARTS, [from, isPosition(from) ? 'from this page' : from]]
   const onsubmit = event => {
     event.preventDefault()
-    read(name, Object.fromEntries(new FormData(event.target)))
+    go(reading.topic, Object.fromEntries(new FormData(event.target)))
+  }
+  const toggleLive = () => {
+    reading.isLive = !reading.isLive
     page.draw()
   }
-  const toggle = () => {
-    reading.isLive = !isLive
-    page.draw()
-  }
-  const choice = (name, label, options) => h('select', { name, 'aria-label': label },
-    options.map(([value, text]) => h('option', { value }, text)))
-  return h('form.row', { onsubmit },
-    h('input.grow', { name: 'contains', type: 'search', value: text, placeholder: 'Search in keys, values and headers', 'aria-label': 'Text' }),
-    h('input.grow', { name: 'filter', placeholder: "Filter, like key = 'alice'", 'aria-label': 'Filter' }),
-    choice('from', 'From', STARTS),
-    choice('partition', 'Partition', [['', 'all partitions'], ...partitions.map(({ index }) => [index, `partition ${index}`])]),
+  const choices = partitions.map(({ index }) => [index, `partition ${index}`])
+  return h('form.row.search', { onsubmit, novalidate: true },
+    h('input.grow', { name: 'text', type: 'search', value: contains, 'aria-label': 'Text',
+      placeholder: 'Search in keys, values and headers' }),
+    h('input.grow', { name: 'filter', value: filter, 'aria-label': 'Filter',
+      placeholder: "Filter, like key = 'alice'" }),
+    select({ name: 'partition', 'aria-label': 'Partition' },
+      [['', 'all partitions'], ...choices], partition),
+    select({ name: 'start', 'aria-label': 'Start' }, starts, start),
+    h('input', { name: 'offset', type: 'number', min: 0, 'aria-label': 'Offset', placeholder: '0',
+      value: start === 'offset' && from }),
+    h('input', { name: 'time', type: 'datetime-local', step: 0.001, 'aria-label': 'Time',
+      value: localTime(start === 'time' ? from : reading.startedMs) }),
     h('button', {}, 'Search'),
-    h('button', { type: 'button', 'aria-pressed': `${isLive}`, onclick: toggle }, isLive ? '● Live' : '○ Live'))
+    !reading.isPage && toggle(reading.isLive ? '● Live' : '○ Live', reading.isLive, toggleLive))
+}
+
+// Returns the command that reads the same records.
+function command({ topic, parameters, records }) {
+  const { contains, filter, partition } = parameters
+  let { from } = parameters
+  // The command takes no position. The time of the first record comes closest.
+  if (isPosition(from)) from = partition ? from.split(':')[1] : records[0]?.append_time ?? 'latest'
+  // The command refuses an offset that one of the partitions does not have.
+  else if (from && isOffset(from) && !partition) from = records[0]?.append_time ?? 'latest'
+  if (contains || filter) from ??= 'earliest'
+  return ['quipu consume', topic, partition && `--partition ${partition}`,
+    from ? `--from ${/^[\w:.-]+$/.test(from) ? from : quote(from)}` : '--last 50',
+    contains && `--contains ${quote(contains)}`, filter && `--filter ${quote(filter)}`, '-o json',
+  ].filter(Boolean).join(' ')
+}
+
+function records(topic, reading) {
+  const { name, id, partitions } = topic
+  const { parameters, next, error, isPage } = reading
+  const hasGraph = partitions.length <= GRAPH_PARTITIONS_MAX
+  if (minutes.id !== id) minutes = { id, counted: 0, offsets: {}, bars: [] }
+  // The screen is complete without the graph, and does not wait for it.
+  if (hasGraph) countMinutes(name, minutes).catch(() => {})
+  const columns =
+    [['Time', 'm b'], ['Partition', 'n m x'], ['Offset', 'n m'], ['Key', 'm k'], ['Value', 'c m']]
+  const nothing = isPage ? 'No records were found.' : 'Nothing found yet.'
+  const empty = next ? nothing : 'Reading…'
+  const nextPage = recordsAt(name, { ...parameters, from: next })
+  return [
+    hasGraph && graph(name, minutes.bars),
+    search(reading, partitions),
+    error && h('div.note.bad', { role: 'alert' }, withCommands(error)),
+    reading.notes.map(note => h('div.note', {}, note)),
+    table(columns, reading.records.map(record => row(reading, record)), error ? '' : empty),
+    isPage && next && h('div.row', {},
+      reading.hasMore && h('a', { href: nextPage }, 'Next page'),
+      h('span.grow.dim', {}, 'The oldest record comes first.'),
+      link('Newest records', 'topic', name)),
+    terminal(command(reading)),
+  ]
 }
 
 // The replicas of each partition.
 function replicas(partitions) {
   const bad = ({ unavailable_replicas }) => unavailable_replicas.map(replica =>
     `node ${replica.node_id} ${replica.reason.replace('UNAVAILABLE_REASON_', '').replace('_', ' ').toLowerCase()}`).join(', ')
-  return table([['Partition', 'n'], ['Leader', 'n'], ['Replicas', 'm'], ['First offset', 'n x'], ['End', 'n'], ['Problems', 'w']],
+  return table([['Partition', 'n'], ['Leader', 'n'], ['Replicas', 'm b'],
+    ['First offset', 'n x'], ['End', 'n'], ['Problems', 'w']],
     partitions.map(partition => ({ cells: [`${partition.index}`, partition.leader_id ? `node ${partition.leader_id}` : h('span.bad', {}, 'none'),
       partition.replicas.join(' '), count(partition.log_start_offset), count(partition.high_watermark), h('span.bad', {}, bad(partition))] })))
 }
 
-// `text` is one to search for at first.
-export async function topic(name, text = '') {
-  const [{ topic }, transactions] = await Promise.all([call('TopicService/DescribeTopic', { name }), longTransactions([name])])
+// Returns the number of records. Compaction and partitions without a leader make it inexact.
+function contentOf({ partitions }) {
+  const stored = ({ high_watermark = 0, log_start_offset = 0 }) => high_watermark - log_start_offset
+  return `about ${some(sum(partitions, stored), 'record')}`
+}
+
+const deleteRecords = topic => ask({
+  title: `Delete all records of ${topic.name}?`,
+  text: `The topic has ${contentOf(topic)}. They are deleted permanently, consumed or not. `
+    + 'The topic, its settings, its groups and its queues stay.',
+  confirmation: topic.name,
+  action: 'Delete all records',
+  kind: 'no',
+  run: async () => {
+    await call('TopicService/DeleteAllRecords', { name: topic.name })
+    minutes = { id: null }
+    location.hash = `topic/${topic.name}`
+  },
+})
+
+const deleteTopic = ({ name, id, partitions }) => ask({
+  title: `Delete the topic ${name}?`,
+  text: `The topic is deleted permanently, with ${contentOf({ partitions })}.`,
+  preview: async () => {
+    const { groups } = await callPages('GroupService/ListGroups')
+    const names = readersOf(groups)(name).map(group => group.name)
+    return [names.length > 0 && `These groups and queues read it: ${names.join(', ')}.`]
+  },
+  confirmation: name,
+  action: 'Delete topic',
+  kind: 'no',
+  run: async () => {
+    // With the id, a topic that was created again under this name is not deleted.
+    await call('TopicService/DeleteTopic', { name, id })
+    location.hash = 'topics'
+  },
+})
+
+// `tab` is empty for the records, or else `partitions` or `settings`.
+export async function topic(name, tab = '') {
+  const { hash } = location
+  const [{ topic }, transactions] =
+    await Promise.all([call('TopicService/DescribeTopic', { name }), longTransactions([name])])
+  // The user has left the screen, so it must not begin to read.
+  if (hash !== location.hash) return []
   const { partitions, config } = topic
-  if (reading.topic !== name) read(name, { contains: text })
-  const current = reading, hasGraph = partitions.length <= GRAPH_PARTITIONS_MAX
-  const selection = ['contains', 'filter'].filter(option => current.options[option])
-    .map(option => `--${option} ${quote(current.options[option])}`).join(' ')
-  // The screen is complete without the graph, and does not wait for it.
-  if (hasGraph) countMinutes(name, current.minutes).catch(() => {})
-  const showsReplicas = page.picked === 'replicas'
-  const toggleReplicas = () => {
-    page.picked = showsReplicas ? null : 'replicas'
-    page.draw()
-  }
-  const kept = config.retention_ms === 'unlimited' ? 'kept for ever' : `kept for ${duration(Number(config.retention_ms))}`
+  const facts = [
+    some(partitions.length, 'partition'),
+    some(partitions[0].replicas.length, 'replica'),
+    ...limitsOf(config),
+    `${rate(rateOf('quipu_topic_produced_records_total', { topic: name }))} records/s`,
+  ]
+  const tabLink = ([text, path]) => h('a', {
+    href: `#topic/${name}${path && `/${path}`}`, 'aria-current': path === tab && 'page',
+  }, text)
+  const tabs = [['Records', ''], ['Partitions', 'partitions'], ['Settings', 'settings']]
   return [
-    h('h1', {}, name,
-      h('small', {}, [some(partitions.length, 'partition'), some(partitions[0].replicas.length, 'replica'), kept,
-        `${rate(rateOf('quipu_topic_produced_records_total', { topic: name }))} records/s`].join(' · ')),
-      h('span.grow'),
-      h('button', { type: 'button', 'aria-pressed': `${showsReplicas}`, onclick: toggleReplicas }, 'Partitions'),
+    h('h1', {}, name, h('small', {}, facts.join(' · '))),
+    h('div.tabs', {}, tabs.map(tabLink), h('span.grow'),
       button('New record', () => send(name), 'go')),
-    transactions,
-    showsReplicas && replicas(partitions),
-    hasGraph && graph(name, current.minutes.bars),
-    search(name, text, partitions),
-    current.error && h('div.note.bad', { role: 'alert' }, current.error),
-    table([['Time', 'm'], ['Partition', 'n m x'], ['Offset', 'n m x'], ['Key', 'm'], ['Value', 'c m']],
-      current.records.map(record => row(name, record)), current.next || current.error ? 'Nothing found yet.' : 'Reading…'),
-    terminal(`quipu consume ${name} ${selection ? `--from earliest ${selection}` : '--last 50'} -o json`),
+    // A note that appears must not move the form to another child, which would clear its fields.
+    h('div.notes', {}, transactions),
+    content(topic, tab),
+  ]
+}
+
+function content(topic, tab) {
+  const describe = terminal(`quipu topic describe ${topic.name}`)
+  if (tab === 'partitions') return [replicas(topic.partitions), describe]
+  if (tab !== 'settings') {
+    return records(topic, read(topic.name, topic.partitions, address().options))
+  }
+  return [
+    settings(topic),
+    h('div.row', {},
+      button('Delete all records…', () => deleteRecords(topic), 'no'),
+      button('Delete topic…', () => deleteTopic(topic), 'no')),
+    describe,
   ]
 }

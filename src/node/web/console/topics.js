@@ -1,51 +1,66 @@
 // The screen of all topics.
 
+import { placeOf, recordsAt } from './address.js'
 import { call, callPages } from './calls.js'
 import { ask, button, h, link, table, terminal } from './elements.js'
-import { shortName } from './groups.js'
+import { groupLink } from './groups.js'
 import { rateOf } from './metrics.js'
 import { page } from './page.js'
+import { UNLIMITED } from './settings.js'
 import { count, rate, size, sum } from './text.js'
 
-const KEEP = [['7days', '7 days'], ['30days', '30 days'], ['365days', 'a year'], ['unlimited', 'ever']]
+// The choices for the retention of a new topic. The first one is the default.
+const KEEP = {
+  'forever': {},
+  'until consumed': { 'retention': 'consumed' },
+  'for 1 day': { 'retention.ms': '1d' },
+  'for 7 days': { 'retention.ms': '7d' },
+  'for 30 days': { 'retention.ms': '30d' },
+  'for 365 days': { 'retention.ms': '365d' },
+  'up to 1 GiB per partition': { 'retention.bytes': '1GiB' },
+  'up to 10 GiB per partition': { 'retention.bytes': '10GiB' },
+}
 // Longer lists would make the page slow. The field for names finds the others.
 const SHOWN_MAX = 500
 const SUGGESTED_MAX = 20
 
-export function createTopic() {
-  const create = ({ name, partitions, keep }, validate_only) => call('TopicService/CreateTopic', {
-    name, partition_count: Number(partitions), config: { retention_ms: keep }, validate_only,
-  })
-  ask({
-    title: 'New topic',
-    action: 'Create',
-    fields: [
-      { name: 'name', label: 'Name', required: true },
-      { name: 'partitions', label: 'Partitions', type: 'number', value: 6, min: 1 },
-      { name: 'keep', label: 'Keep records for', options: KEEP },
-    ],
-    preview: async values => {
-      if (values.name) await create(values, true)
-      return ['']
-    },
-    run: async values => {
-      await create(values, false)
-      location.hash = `topic/${values.name}`
-    },
-  })
+export const createTopic = () => ask({
+  title: 'New topic',
+  action: 'Create',
+  fields: [
+    { name: 'name', label: 'Name', required: true },
+    { name: 'partitions', label: 'Partitions', type: 'number', value: 6, min: 1 },
+    { name: 'keep', label: 'Keep records', options: Object.keys(KEEP).map(text => [text, text]) },
+  ],
+  run: async ({ name, partitions, keep }) => {
+    const config = { ...UNLIMITED, ...KEEP[keep] }
+    await call('TopicService/CreateTopic', { name, partition_count: Number(partitions), config })
+    location.hash = `topic/${name}`
+  },
+})
+
+const withCommas = items => items.map((item, n) => [n > 0 && ', ', item])
+
+// Says that no topic has the name in the search field. It can be a place, or a text in a record.
+function nothingFound(topics) {
+  if (placeOf(page.search)) return `Press Enter to go to ${page.search}.`
+  const search = ({ name }) => h('a', { href: recordsAt(name, { contains: page.search }) }, name)
+  return [`No topic has such a name. Search for “${page.search}” in the records of `,
+    withCommas(topics.slice(0, SUGGESTED_MAX).map(search))]
 }
 
-// Says that no topic has the name in the search field. It can be a text in a record.
-const nothingFound = topics => [`No topic has such a name. Search for “${page.search}” in the records of `,
-  topics.slice(0, SUGGESTED_MAX).map(({ name }, n) => [n > 0 && ', ', link(name, 'topic', name, page.search)])]
-
 // Returns a function that finds the groups of a topic. Groups can name topics by patterns.
-function readersOf(groups) {
-  const all = groups.flatMap(({ name, topics }) => topics.map(topic => ({ topic, name })))
+export function readersOf(groups) {
+  const all = groups.flatMap(group => group.topics.map(topic => ({ topic, group })))
   const byTopic = Map.groupBy(all, ({ topic }) => topic)
-  const patterns = all.filter(({ topic }) => topic.includes('*')).map(({ topic, name }) =>
-    ({ name, pattern: new RegExp(`^${topic.replace(/[.+]/g, '\\$&').replaceAll('*', '.*')}$`) }))
-  return topic => [...byTopic.get(topic) ?? [], ...patterns.filter(({ pattern }) => pattern.test(topic))].map(({ name }) => name)
+  const patternOf = topic =>
+    new RegExp(`^${topic.replace(/[.+]/g, '\\$&').replaceAll('*', '.*')}$`)
+  const patterns = all.filter(({ topic }) => topic.includes('*'))
+    .map(({ topic, group }) => ({ group, pattern: patternOf(topic) }))
+  return topic => {
+    const matching = patterns.filter(({ pattern }) => pattern.test(topic))
+    return [...byTopic.get(topic) ?? [], ...matching].map(({ group }) => group)
+  }
 }
 
 export async function topics() {
@@ -54,6 +69,8 @@ export async function topics() {
   ])
   const found = topics.filter(({ name }) => name.includes(page.search)).slice(0, SHOWN_MAX)
   const rates = new Map(found.map(({ name }) => [name, rateOf('quipu_topic_produced_records_total', { topic: name })]))
+  const named = groups.filter(({ name }) => page.search && name.includes(page.search))
+    .slice(0, SUGGESTED_MAX)
   const readers = readersOf(groups)
   const most = Math.max(...rates.values(), 1)
   const row = ({ name, partition_count, size_bytes }) => ({ cells: [
@@ -63,13 +80,16 @@ export async function topics() {
     `${rate(rates.get(name))}/s`,
     h('meter', { max: most, value: rates.get(name) }),
     `${rate(rateOf('quipu_topic_fetched_records_total', { topic: name }))}/s`,
-    readers(name).map(group => [link(shortName(group), 'group', group), ' ']),
+    withCommas(readers(name).map(groupLink)),
   ] })
   return [
     h('h1', {}, 'Topics', h('small', {}, `${count(topics.length)} with ${size(sum(topics, topic => Number(topic.size_bytes ?? 0)))}`),
       h('span.grow'), button('New topic', createTopic, 'go')),
-    table([['Topic'], ['Partitions', 'n x'], ['Size', 'n'], ['Stored', 'n'], ['', 'x'], ['Read', 'n x'], ['Groups', 'w']],
+    table([['Topic'], ['Partitions', 'n x'], ['Size', 'n'], ['Produced', 'n'], ['', 'x'],
+      ['Consumed', 'n x'], ['Groups and queues', 'w x']],
       found.map(row), page.search && topics.length > 0 ? nothingFound(topics) : 'None yet.'),
+    named.length > 0
+      && h('p', {}, 'Groups and queues with such a name: ', withCommas(named.map(groupLink))),
     terminal('quipu topic list'),
   ]
 }

@@ -1,5 +1,6 @@
 // The screen of one record: its history, and its present state in each group.
 
+import { recordsAt } from './address.js'
 import { callPages } from './calls.js'
 import { button, h, link, table, terminal, time } from './elements.js'
 import { page } from './page.js'
@@ -18,13 +19,17 @@ export async function trace(topic, partition, offset) {
     traced = null
     page.draw()
   }
+  const href = recordsAt(topic, { partition, from: offset })
   return [
-    h('h1', {}, 'Trace', h('small', {}, link(topic, 'topic', topic), ` · partition ${partition} · offset ${offset}`),
+    h('h1', {}, 'Trace', h('small', {}, h('a', { href }, `${topic}/${partition}@${offset}`)),
       h('span.grow'), button('Refresh', refresh)),
-    table([['Group'], ['State'], ['Last error', 'w m']],
-      groups.map(({ group, state, error }) => ({ cells: [groupLink(group), STATES[state] ?? words(state), error] })), 'No group reads the topic.'),
+    table([['Group or queue'], ['State', 'b'], ['Last error', 'w m']],
+      groups.map(({ group, state, error }) =>
+        ({ cells: [groupLink(group), STATES[state] ?? words(state), error] })),
+      'No group or queue reads the topic.'),
     h('h2', {}, 'History'),
-    table([['Time', 'm'], ['Group'], ['Delivery', 'n x'], ['Event'], ['Error', 'w m x']], events.map(event => ({ cells: [
+    table([['Time', 'm'], ['Group or queue'], ['Delivery', 'n x'], ['Event'],
+      ['Error', 'w m x']], events.map(event => ({ cells: [
       time(event.time_ms, 3), groupLink(event.group), event.delivery > 0 && `${event.delivery}`, words(event.kind), event.error] }))),
     terminal(`quipu trace ${topic} ${partition} ${offset}`),
   ]

@@ -1,8 +1,8 @@
 // The screen of users, with their permissions, quotas and usage.
 
 import { call, callPages } from './calls.js'
-import { problems, withCommands } from './cluster.js'
-import { ask, button, copyButton, h, table, terminal } from './elements.js'
+import { problems } from './cluster.js'
+import { ask, button, copyButton, h, table, terminal, withCommands } from './elements.js'
 import { rateOf, sumOf } from './metrics.js'
 import { opens, page } from './page.js'
 import { count, date, size } from './text.js'

@@ -1,0 +1,241 @@
+// The settings of a topic: their table, their changes, and the records that a change deletes.
+
+import { call } from './calls.js'
+import { ask, h, table } from './elements.js'
+import { page } from './page.js'
+import { some, sum } from './text.js'
+
+// The units of an amount, in the order in which they are preferred.
+const TIME = {
+  example: '12h or 7d',
+  units: { d: 864e5, h: 36e5, min: 6e4, s: 1e3, ms: 1, days: 864e5, day: 864e5, m: 6e4, w: 6048e5 },
+}
+const SIZE = {
+  example: '512MiB or 10GB',
+  units: {
+    TiB: 2 ** 40, TB: 1e12, GiB: 2 ** 30, GB: 1e9, MiB: 2 ** 20, MB: 1e6, KiB: 1024, KB: 1e3, B: 1,
+  },
+}
+
+// A response has the settings with `unset` only if they were set. `unset` describes their default.
+const SETTINGS = {
+  'retention': {
+    help: 'Delete records by their age (time), or after all groups and queues have consumed them. '
+      + 'A topic without any keeps its records (consumed) or deletes them (subscribed)',
+    options: ['time', 'consumed', 'subscribed'],
+  },
+  'retention.ms': {
+    help: 'Time for which records are kept. With retention=consumed, the minimum time',
+    amount: TIME,
+    isLimit: true,
+  },
+  'retention.bytes': {
+    help: 'Size above which a partition deletes its oldest records, consumed or not',
+    amount: SIZE,
+    isLimit: true,
+  },
+  'cleanup.policy': {
+    help: 'Apply the retention limits (delete), keep the latest record of each key (compact)',
+    options: ['delete', 'compact', 'compact,delete'],
+    unset: 'delete',
+  },
+  'max.record.bytes': { help: 'Maximum size of a record', amount: SIZE },
+  'max.message.bytes': { help: 'Maximum size of a record batch', amount: SIZE },
+  'durability': {
+    help: 'Acknowledge records after a sync to disk, or from memory. Cannot be changed',
+    isFixed: true,
+  },
+  'min.cleanable.dirty.ratio': {
+    help: 'Compaction begins when this share of a partition is not compacted',
+    unset: '0.5',
+  },
+  'min.compaction.lag.ms': {
+    help: 'Minimum age of a record before compaction removes it',
+    amount: TIME,
+    unset: '0',
+  },
+  'max.compaction.lag.ms': {
+    help: 'Compaction begins when a record has this age',
+    amount: TIME,
+    unset: 'unlimited',
+  },
+  'delete.retention.ms': { help: 'Time for which a tombstone is kept', amount: TIME, unset: '1d' },
+  'remote.storage.enable': {
+    help: 'Upload the records, if the cluster has a bucket',
+    options: ['true', 'false'],
+    unset: 'true',
+  },
+  'local.retention.ms': {
+    help: 'Time after which uploaded records leave the disks',
+    amount: TIME,
+    unset: 'unlimited',
+  },
+  'local.retention.bytes': {
+    help: 'Size of a replica above which uploaded records leave its disk',
+    amount: SIZE,
+    unset: 'unlimited',
+  },
+  'compression.type': {
+    help: 'Codec in which Kafka consumers get the records',
+    options: ['producer', 'uncompressed', 'gzip', 'snappy', 'lz4', 'zstd'],
+    unset: 'producer',
+  },
+  'message.timestamp.type': {
+    help: 'Keep the timestamps of Kafka producers, or replace them by the time of storing',
+    options: ['CreateTime', 'LogAppendTime'],
+    unset: 'CreateTime',
+  },
+}
+
+// The limits of a new topic that deletes nothing, whatever the defaults of the nodes are.
+export const UNLIMITED = { 'retention.ms': 'unlimited', 'retention.bytes': 'unlimited' }
+
+// Returns a number exactly, with a unit that divides it. Returns other values as they are.
+function show(value, amount) {
+  const number = Number(value)
+  if (!amount || !Number.isSafeInteger(number) || number <= 0) return value
+  const [unit, length] = Object.entries(amount.units).find(([, length]) => number % length === 0)
+  return `${number / length}${unit}`
+}
+
+// Returns the number for a text like `7d`, and NaN for an invalid text.
+function parse(text, { units }) {
+  const [, number, unit] = text.match(/^(\d+(?:\.\d+)?) *([a-z]*)$/i) ?? []
+  return Math.round(number * (unit ? units[unit] : 1))
+}
+
+// Returns the rules by which a topic deletes records. Infinity stands for no limit.
+function rulesOf(config) {
+  const limit = name => {
+    const number = parse(config[name] ?? SETTINGS[name].unset, SETTINGS[name].amount)
+    return Number.isNaN(number) ? Infinity : number
+  }
+  const policy = config['cleanup.policy'] ?? 'delete'
+  // As in Kafka, a topic with compaction alone ignores its retention settings.
+  const hasRetention = policy.includes('delete')
+  const mode = hasRetention ? config['retention'] : 'time'
+  const ms = hasRetention ? limit('retention.ms') : Infinity
+  // Without a minimum time, consumed records are deleted at once.
+  const consumedMs = mode !== 'time' && ms === Infinity ? 0 : ms
+  return {
+    mode,
+    isCompacted: policy.includes('compact'),
+    bytes: hasRetention ? limit('retention.bytes') : Infinity,
+    // The ages at which records are deleted: all, consumed ones, and those without a reader.
+    anyMs: mode === 'time' ? ms : Infinity,
+    consumedMs,
+    withoutReaderMs: mode === 'consumed' ? Infinity : consumedMs,
+    replacedMs: limit('min.compaction.lag.ms'),
+    tombstoneMs: limit('delete.retention.ms'),
+  }
+}
+
+// Returns a text for each limit of a topic, for its heading.
+export function limitsOf(config) {
+  const { mode, isCompacted, bytes, anyMs, consumedMs } = rulesOf(config)
+  const minimum = consumedMs > 0 ? `, at least ${show(consumedMs, TIME)}` : ''
+  const limits = [
+    anyMs < Infinity && `kept for ${show(anyMs, TIME)}`,
+    mode !== 'time' && `kept until consumed${minimum}`,
+    mode === 'subscribed' && 'deleted without a group or queue',
+    bytes < Infinity && `at most ${show(bytes, SIZE)} per partition`,
+    isCompacted && 'compacted by key',
+  ].filter(Boolean)
+  return limits.length > 0 ? limits : ['kept forever']
+}
+
+// Returns a sentence for each kind of record that the settings `config` delete earlier than the
+// present settings.
+async function lossesOf(topic, config) {
+  const old = rulesOf(topic.config)
+  const next = rulesOf(config)
+  const shrinks = rule => next[rule] < old[rule]
+  const older = ms => ms > 0 ? ` and that are older than ${show(ms, TIME)}` : ''
+  const losses = []
+  if (next.isCompacted && !old.isCompacted) {
+    losses.push('All records but the latest of each key will be deleted.')
+  } else if (next.isCompacted && (shrinks('replacedMs') || shrinks('tombstoneMs'))) {
+    losses.push('Compaction will delete replaced records or tombstones earlier.')
+  }
+  if (shrinks('anyMs')) {
+    const records = some(await countOlder(topic.name, next.anyMs), 'record')
+    losses.push(`Records older than ${show(next.anyMs, TIME)} will be deleted, consumed or not. `
+      + `At the moment, that applies to ${records}.`)
+  } else if (shrinks('consumedMs')) {
+    losses.push(`Records that all groups and queues have consumed${older(next.consumedMs)} `
+      + 'will be deleted.')
+  }
+  if (next.mode === 'subscribed' && shrinks('withoutReaderMs')) {
+    losses.push(`Records that no group or queue reads${older(next.consumedMs)} will be deleted.`)
+  }
+  if (shrinks('bytes')) {
+    losses.push(`Partitions above ${show(next.bytes, SIZE)} will lose their oldest records.`)
+  }
+  return losses
+}
+
+async function countOlder(topic, ms) {
+  const spec = { time_ms: Math.max(0, Date.now() - ms) }
+  const { offsets } = await call('LogService/ListOffsets', { topic, spec })
+  return sum(offsets, ({ offset, log_start_offset }) => offset - log_start_offset)
+}
+
+export function settings(topic) {
+  const row = name => {
+    const { help = '', amount, unset, isFixed } = SETTINGS[name] ?? {}
+    const value = topic.config[name]
+    const attributes =
+      { type: 'button', 'aria-label': `Change ${name}`, onclick: () => change(topic, name) }
+    return { cells: [
+      name,
+      value === undefined ? h('i', { title: 'default' }, unset) : show(value, amount),
+      help,
+      !isFixed && h('button', attributes, 'Change…'),
+    ] }
+  }
+  const names = new Set([...Object.keys(SETTINGS), ...Object.keys(topic.config).sort()])
+  const columns = [['Setting', 'm b'], ['Value', 'm b'], ['Effect', 'w x dim'], ['', 'n']]
+  return table(columns, [...names].map(row))
+}
+
+function change({ name: topic, config }, name) {
+  const { help = '', options, amount, unset, isLimit } = SETTINGS[name] ?? {}
+  const value = show(config[name], amount) ?? (options ? unset : '')
+  const hint = [
+    amount && `For example ${amount.example}${isLimit ? ', or unlimited' : ''}.`,
+    unset && !options && `Leave the field empty for the default, ${unset}.`,
+  ].filter(Boolean).join(' ')
+  const valueOf = text => {
+    if (!amount || text === '' || (isLimit && text === 'unlimited')) return text
+    const number = parse(text, amount)
+    if (!Number.isSafeInteger(number)) throw new Error(`Invalid value “${text}”. ${hint}`)
+    return `${number}`
+  }
+  ask({
+    title: `Change ${name} of ${topic}`,
+    text: help && `${help}.`,
+    action: 'Save',
+    fields: [{
+      name: 'value', label: 'Value', value, hint, required: name in SETTINGS && !unset,
+      options: options?.map(option => [option, option]),
+    }],
+    run: ({ value }) => save(topic, name, valueOf(value.trim())),
+  })
+}
+
+// Sets a value, or resets it if it is empty. Asks first if the change deletes records.
+async function save(name, setting, value) {
+  const request = value === '' ? { name, reset: [setting] } : { name, set: { [setting]: value } }
+  const run = () => call('TopicService/AlterTopic', request).then(page.draw)
+  // Another user may have changed the settings since the dialog was opened.
+  const { topic } = await call('TopicService/DescribeTopic', { name })
+  const losses = await lossesOf(topic, { ...topic.config, [setting]: value || undefined })
+  if (losses.length === 0) return run()
+  ask({
+    title: `This change deletes records of ${name}`,
+    text: losses.join(' '),
+    action: 'Save and delete records',
+    kind: 'no',
+    run,
+  })
+}
