@@ -58,7 +58,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     }
     let mut config = prost_build::Config::new();
     // These messages contain secrets.
-    config.skip_debug([".quipu.v1.OriginAccess", ".quipu.v1.Push"]);
+    config.skip_debug([".quipu.v1.OriginAccess", ".quipu.v1.Webhook"]);
     config.bytes(["."]);
     config.extern_path(".quipu.internal.v1.Id", "crate::types::Id");
     // The command line finds the fields of a message by its name.

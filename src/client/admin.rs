@@ -190,7 +190,7 @@ impl Client {
         self.call(api::DescribeNodeRequest {}).await
     }
 
-    /// Moves all leaderships to other nodes. The node leads no partitions until it is undrained.
+    /// Moves all leaderships to other nodes. The node leads no partitions until it is resumed.
     ///
     /// # Errors
     /// [`Error::NotFound`], [`Error::FailedPrecondition`], [`Error::Unavailable`].
@@ -203,8 +203,8 @@ impl Client {
     ///
     /// # Errors
     /// [`Error::NotFound`], [`Error::FailedPrecondition`], [`Error::Unavailable`].
-    pub async fn undrain_node(&self, node: u64) -> Result<api::Node, Error> {
-        let request = api::UndrainNodeRequest { node_id: node };
+    pub async fn resume_node(&self, node: u64) -> Result<api::Node, Error> {
+        let request = api::ResumeNodeRequest { node_id: node };
         Ok(self.call(request).await?.node.unwrap_or_default())
     }
 
@@ -248,8 +248,8 @@ impl Client {
     ///
     /// # Errors
     /// [`Error::NotFound`], [`Error::FailedPrecondition`], [`Error::Unavailable`].
-    pub async fn decommission_node(&self, node: u64, is_dead: bool) -> Result<u32, Error> {
-        let request = api::DecommissionNodeRequest { node_id: node, permanently_lost: is_dead };
+    pub async fn remove_node(&self, node: u64, is_dead: bool) -> Result<u32, Error> {
+        let request = api::RemoveNodeRequest { node_id: node, permanently_lost: is_dead };
         Ok(self.call(request).await?.replicas_remaining)
     }
 

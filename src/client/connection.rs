@@ -14,10 +14,10 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
+use quipu_protocol::proto::Method;
 use quipu_protocol::proto::limits::ACCEPTED_BYTES_HEADER;
 use quipu_protocol::proto::stream::{self, BytesList, DecodeMessage, EncodeMessage};
 use quipu_protocol::proto::v1::{ErrorReason, GetTopologyResponse};
-use quipu_protocol::proto::{Method, UnaryRequest};
 use quipu_protocol::tls::{self, Tls, Token};
 use quipu_protocol::types::{TRACEPARENT, TraceContext};
 use tokio::sync::watch;
@@ -122,16 +122,6 @@ impl Route {
             request.metadata_mut().insert(TRACEPARENT, value.expect("a traceparent is ASCII"));
         }
         request
-    }
-
-    /// Makes a call with one request and one response.
-    pub(super) async fn call<Q: UnaryRequest>(
-        &self,
-        request: Q,
-        timeout: Duration,
-    ) -> Result<Q::Response, Status> {
-        let request = BytesList::encode(request, None);
-        self.call_encoded(Q::METHOD, request, timeout).await?.decode()
     }
 
     /// Makes a call with an encoded request and an encoded response.

@@ -32,7 +32,7 @@ impl NewTopic {
         self
     }
 
-    /// Sets a configuration key, for example `retention_ms`.
+    /// Sets a configuration key, for example `retention.ms`.
     #[must_use]
     pub fn config(mut self, key: impl Into<String>, value: impl Into<String>) -> Self {
         self.0.config.insert(key.into(), value.into());

@@ -21,9 +21,9 @@ pub mod peer;
 pub mod port;
 #[doc(hidden)]
 pub mod problems;
-mod push;
 pub mod server;
 #[doc(hidden)]
 pub mod tasks;
 #[doc(hidden)]
 pub mod web;
+mod webhook;

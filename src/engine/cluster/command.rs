@@ -40,7 +40,7 @@ pub enum NodeState {
     /// The node keeps its replicas but must not lead.
     Draining = 1,
     /// The node gives up its replicas and leaves the cluster.
-    Decommissioning = 2,
+    Removing = 2,
 }
 
 /// A node in the metadata.

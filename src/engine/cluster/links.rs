@@ -64,7 +64,7 @@ pub struct Link {
     pub access: Option<LinkAccess>,
     /// True if `groups` has the URLs and secrets of webhooks.
     #[prost(bool, tag = "14")]
-    pub with_push: bool,
+    pub with_webhooks: bool,
 }
 
 /// The access to an origin with TLS. Its `Debug` hides the token.

@@ -45,7 +45,9 @@ pub type Slots = BTreeMap<u64, ReplicaSlots>;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum PlacementError {
     /// There are fewer nodes than replicas of a partition.
-    #[error("{replicas} replicas need {replicas} nodes, but only {nodes} accept replicas")]
+    #[error(
+        "too few nodes accept replicas: a partition needs {replicas}, and the cluster has {nodes}"
+    )]
     TooFewNodes {
         /// Number of replicas of a partition.
         replicas: usize,
@@ -131,7 +133,7 @@ struct Loads {
 
 impl Loads {
     fn of(state: &State, slots: &Slots) -> Self {
-        let takes = |state: NodeState| state != NodeState::Decommissioning;
+        let takes = |state: NodeState| state != NodeState::Removing;
         let nodes = state.nodes().filter(|node| takes(node.state()));
         let receiver = |node: &Node| {
             let slots = slots.get(&node.id).copied().unwrap_or_default();

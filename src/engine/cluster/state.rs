@@ -483,10 +483,9 @@ impl State {
 
     fn set_node_state(&mut self, set: SetNodeState) -> Result<CommandResult, Rejection> {
         let node = self.nodes.get_mut(&set.node).ok_or(Rejection::UnknownNode(set.node))?;
-        if node.state() == NodeState::Decommissioning && set.state() == NodeState::Draining {
+        if node.state() == NodeState::Removing && set.state() == NodeState::Draining {
             let node = set.node;
-            let text =
-                format!("node {node} is being removed; `quipu cluster undrain {node}` keeps it");
+            let text = format!("node {node} is being removed; `quipu node resume {node}` keeps it");
             return Err(Rejection::Invalid(text));
         }
         node.state = set.state().into();
@@ -495,7 +494,7 @@ impl State {
 
     fn remove_node(&mut self, node: u64) -> Result<CommandResult, Rejection> {
         let known = self.nodes.get(&node).ok_or(Rejection::UnknownNode(node))?;
-        if known.state() != NodeState::Decommissioning {
+        if known.state() != NodeState::Removing {
             return Err(Rejection::Stale);
         }
         let mut all = self.topics.iter().flat_map(|topic| &topic.partitions);

@@ -336,9 +336,9 @@ fn only_a_node_without_replicas_is_removed_and_its_directory_is_not_reused() {
     let mut log = Log::of_nodes(&["", "", ""]);
     log.create(topic_id(1), "t", &[&[1]]).unwrap();
     let remove = |node| CommandKind::RemoveNode(RemoveNode { node });
-    assert_eq!(log.follow(remove(1)), Err(Rejection::Stale), "it is not being decommissioned");
+    assert_eq!(log.follow(remove(1)), Err(Rejection::Stale), "it is not being removed");
     for node in [1, 2] {
-        let state = NodeState::Decommissioning.into();
+        let state = NodeState::Removing.into();
         log.follow(CommandKind::SetNodeState(SetNodeState { node, state })).unwrap();
     }
     assert_eq!(log.follow(remove(1)), Err(Rejection::NodeHasReplicas(1)));
@@ -391,7 +391,7 @@ fn replicas_and_preferred_leaders_are_spread_over_racks_and_nodes() {
 fn the_replica_of_a_leaving_node_moves_to_a_node_without_one() {
     let mut log = Log::of_nodes(&["", "", "", ""]);
     log.create(topic_id(1), "t", &[&[1, 2, 3]]).unwrap();
-    let state = NodeState::Decommissioning.into();
+    let state = NodeState::Removing.into();
     log.follow(CommandKind::SetNodeState(SetNodeState { node: 2, state })).unwrap();
     let partition = &log.topic(topic_id(1)).partitions[0];
     let nodes =

@@ -301,7 +301,7 @@ impl State {
 fn above_quota(user: &User, max: u32, things: &str) -> Rejection {
     let name = &user.name;
     let text = format!(
-        "the quota of {name} allows {max} {things}; delete some, or raise it with `quipu user quota {name} --{things}`"
+        "the quota of {name} allows {max} {things}; delete some, or raise --{things} with `quipu user quota {name}`"
     );
     Rejection::AboveQuota { text, max: max.into() }
 }

@@ -76,7 +76,7 @@ impl Group {
             // A fetch request of Kafka names no group, so the node cannot apply a filter.
             _ if self.has_filter() => false,
             Mode::Classic => true,
-            Mode::Stream => self.members.is_empty(),
+            Mode::Ordered => self.members.is_empty(),
             Mode::Queue | Mode::KeyedQueue | Mode::Link => false,
         }
     }

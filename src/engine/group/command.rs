@@ -14,7 +14,7 @@ use crate::cluster::command::Id;
 #[repr(i32)]
 pub enum Mode {
     /// Each partition is read in order by one member at a time.
-    Stream = 0,
+    Ordered = 0,
     /// Each record is processed by one worker. The group has no members: see `quipu_node::api::queue`.
     Queue = 1,
     /// A queue that delivers the records of a key one after the other.
@@ -235,10 +235,10 @@ pub struct Group {
     #[prost(uint32, tag = "26")]
     pub breaker_failures: u32,
     #[prost(message, optional, tag = "27")]
-    pub push: Option<Push>,
+    pub webhook: Option<Webhook>,
     /// The time before which the webhook wants no request, in milliseconds since 1970.
     #[prost(int64, tag = "28")]
-    pub push_resume_ms: i64,
+    pub webhook_resume_ms: i64,
     /// The settings that only share consumers of Kafka need, under Kafka's names.
     #[prost(btree_map = "string, string", tag = "29")]
     pub kafka_settings: BTreeMap<String, String>,
@@ -250,7 +250,7 @@ pub struct Group {
 /// The webhook to which the cluster sends the records of a queue. Its `Debug` hides the URL and the secrets.
 #[derive(Clone, PartialEq, Eq, Hash, Message)]
 #[prost(skip_debug)]
-pub struct Push {
+pub struct Webhook {
     /// Empty if the queue has come from another cluster without its URL.
     #[prost(string, tag = "1")]
     pub url: String,
@@ -264,9 +264,9 @@ pub struct Push {
     pub timeout_ms: u32,
 }
 
-impl fmt::Debug for Push {
+impl fmt::Debug for Webhook {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Push").finish_non_exhaustive()
+        f.debug_struct("Webhook").finish_non_exhaustive()
     }
 }
 
@@ -285,12 +285,15 @@ const GENERATIONS_MAX: u64 = 1 << 32;
 
 impl Group {
     /// Returns the definition of the group, without its members, for other clusters. The URL and the secrets
-    /// of a webhook are only included `with_push`.
-    pub fn definition(&self, with_push: bool) -> Self {
-        let hide = |push| Push { url: String::new(), secrets: Vec::new(), ..push };
+    /// of a webhook are only included `with_webhooks`.
+    pub fn definition(&self, with_webhooks: bool) -> Self {
+        let hide = |webhook| Webhook { url: String::new(), secrets: Vec::new(), ..webhook };
         Self {
-            push: self.push.clone().map(|push| if with_push { push } else { hide(push) }),
-            push_resume_ms: 0,
+            webhook: self
+                .webhook
+                .clone()
+                .map(|webhook| if with_webhooks { webhook } else { hide(webhook) }),
+            webhook_resume_ms: 0,
             members: Vec::new(),
             assignments: Vec::new(),
             generation: self.first_generation(),
@@ -302,8 +305,8 @@ impl Group {
     }
 
     /// Returns true if the queue has a webhook in another cluster, whose URL this cluster does not know.
-    pub fn lacks_push_url(&self) -> bool {
-        self.push.as_ref().is_some_and(|push| push.url.is_empty())
+    pub fn lacks_webhook_url(&self) -> bool {
+        self.webhook.as_ref().is_some_and(|webhook| webhook.url.is_empty())
     }
 
     /// Returns the first generation of the group in this cluster.
@@ -409,10 +412,10 @@ pub struct AlterGroup {
     pub breaker_failures: Option<u32>,
     /// Replaces the webhook. An empty URL removes the webhook.
     #[prost(message, optional, tag = "6")]
-    pub push: Option<Push>,
-    /// See [`Group::push_resume_ms`].
+    pub webhook: Option<Webhook>,
+    /// See [`Group::webhook_resume_ms`].
     #[prost(int64, optional, tag = "7")]
-    pub push_resume_ms: Option<i64>,
+    pub webhook_resume_ms: Option<i64>,
     /// Changes some of [`Group::kafka_settings`]. An empty value removes a setting.
     #[prost(btree_map = "string, string", tag = "8")]
     pub kafka_settings: BTreeMap<String, String>,

@@ -35,9 +35,9 @@ use uuid::Uuid;
 pub use self::classic::{ClassicMember, ClassicProtocol, KAFKA_TOPICS_MAX, SetClassicMembers};
 pub use self::command::{
     AlterGroup, Assignment, CreateGroup, DeleteGroup, Group, JoinGroup, KafkaMember, LeaveGroups,
-    LeavePartitions, LeavingMember, Member, Mode, Push, RaiseGenerations, RaisedGeneration,
+    LeavePartitions, LeavingMember, Member, Mode, RaiseGenerations, RaisedGeneration,
     ReleaseAssignments, ReleasedPartition, SetLinkGroup, SetTargetAssignment, Start, StartOffset,
-    TargetAssignment, TopicPartitions, TopicStartOffsets,
+    TargetAssignment, TopicPartitions, TopicStartOffsets, Webhook,
 };
 pub use self::sessions::{AWAY_MAX, Session, Sessions, disconnect_grace, session_timeout};
 pub use self::state::{GROUPS_MAX, Groups, MEMBERS_MAX, TOPICS_MAX};

@@ -109,12 +109,12 @@ impl Groups {
         group.is_paused = alter.is_paused.unwrap_or(group.is_paused);
         group.ttl_ms = alter.ttl_ms.unwrap_or(group.ttl_ms);
         group.breaker_failures = alter.breaker_failures.unwrap_or(group.breaker_failures);
-        group.push_resume_ms = alter.push_resume_ms.unwrap_or(group.push_resume_ms);
+        group.webhook_resume_ms = alter.webhook_resume_ms.unwrap_or(group.webhook_resume_ms);
         group.kafka_settings.extend(alter.kafka_settings.clone());
         group.kafka_settings.retain(|_, value| !value.is_empty());
-        if let Some(push) = &alter.push {
-            group.push_resume_ms = 0;
-            group.push = Some(push.clone()).filter(|push| !push.url.is_empty());
+        if let Some(webhook) = &alter.webhook {
+            group.webhook_resume_ms = 0;
+            group.webhook = Some(webhook.clone()).filter(|webhook| !webhook.url.is_empty());
         }
         Ok(0)
     }
@@ -293,7 +293,7 @@ impl Groups {
         let group = self.group_mut(join.group)?;
         let replaced = member_with_instance(group, &join.member).map(|previous| previous.id);
         if group.mode() == Mode::Classic {
-            group.mode = Mode::Stream.into();
+            group.mode = Mode::Ordered.into();
             group.classic = None;
         }
         group.generation += 1;
@@ -448,7 +448,7 @@ fn adopt_settings(known: &mut Group, arriving: &Group, topics: &[&str], is_in_us
     known.breaker_failures = arriving.breaker_failures;
     known.kafka_settings.clone_from(&arriving.kafka_settings);
     // Also if the URL is missing: the records wait, instead of going to a URL that may have been replaced.
-    known.push.clone_from(&arriving.push);
+    known.webhook.clone_from(&arriving.webhook);
 }
 
 /// Returns the names of the topics that a Kafka client reads.
@@ -483,10 +483,10 @@ fn member_with_instance<'a>(group: &'a Group, new: &Member) -> Option<&'a Member
 
 fn check_join(group: &Group, join: &JoinGroup) -> Result<(), Rejection> {
     let reason = match group.mode() {
-        Mode::Stream | Mode::Classic if join.member.kafka.is_some() && group.has_filter() => {
+        Mode::Ordered | Mode::Classic if join.member.kafka.is_some() && group.has_filter() => {
             Some("the group has a filter, which Kafka clients cannot use; use another group")
         }
-        Mode::Stream => None,
+        Mode::Ordered => None,
         Mode::Classic if !group.members.is_empty() => {
             return Err(Rejection::GroupHasKafkaClients(group.name.clone()));
         }

@@ -331,7 +331,7 @@ pub fn is_linked(topics: &[String], excluded_topics: &[String], topic: &str) -> 
 /// Returns true if the group reads topics with this name.
 pub fn reads_name(group: &Group, topic: &str) -> bool {
     match group.mode() {
-        Mode::Stream | Mode::Queue | Mode::KeyedQueue | Mode::Classic => {
+        Mode::Ordered | Mode::Queue | Mode::KeyedQueue | Mode::Classic => {
             group.topics.iter().any(|pattern| matches(pattern, topic))
         }
         Mode::Link => is_linked(&group.topics, &group.excluded_topics, topic),
@@ -342,7 +342,7 @@ pub fn reads_name(group: &Group, topic: &str) -> bool {
 /// it, and does not begin to copy copies.
 pub fn reads(group: &Group, topic: &Topic) -> bool {
     match group.mode() {
-        Mode::Stream | Mode::Queue | Mode::KeyedQueue | Mode::Classic => {
+        Mode::Ordered | Mode::Queue | Mode::KeyedQueue | Mode::Classic => {
             reads_name(group, &topic.name)
         }
         Mode::Link => topic.origin().is_none() && may_need(group, topic),

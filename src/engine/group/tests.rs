@@ -430,7 +430,7 @@ fn kafka_clients_and_others_take_turns_in_a_group() {
     let last = set(&log, 11, &[]);
     log.follow(last).unwrap();
     log.join(1, "", false).unwrap();
-    assert_eq!((log.group().mode(), log.group().classic.is_none()), (Mode::Stream, true));
+    assert_eq!((log.group().mode(), log.group().classic.is_none()), (Mode::Ordered, true));
 }
 
 /// With `retention=consumed`, the records that the group has not read would be deleted.

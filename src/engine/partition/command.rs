@@ -13,7 +13,7 @@ use super::archive::SetArchive;
 use super::error::CommandError;
 use super::queue::command::{
     AddRecords, ERROR_BYTES_MAX, LeaseRecords, Leased, SETTLED_MAX, SettleRecords, Settled,
-    Settlement, UPCOMING_MAX,
+    UPCOMING_MAX,
 };
 use super::transaction::coordinator::Coordinate;
 use super::transaction::{EndTransaction, HoldOffset, HoldRecords};

@@ -24,8 +24,8 @@ pub struct Fetched {
 pub enum FetchError {
     /// The offset is not in the log, or not committed.
     #[error(
-        "offset {requested} cannot be read: the log starts at {log_start} and is committed up \
-         to {high_watermark}"
+        "offset {requested} cannot be read: the partition starts at {log_start} and ends before \
+         {high_watermark}"
     )]
     OutOfRange {
         /// The requested offset.

@@ -266,7 +266,7 @@ fn fields_of(message: &DynamicMessage) -> Json {
             continue;
         }
         fields.insert(field.name().to_owned(), json!("hidden"));
-        if field.full_name() == "quipu.v1.Push.url"
+        if field.full_name() == "quipu.v1.Webhook.url"
             && let Some(Ok(endpoint)) = value.as_str().map(Endpoint::parse)
         {
             fields.insert("host".to_owned(), json!(endpoint.authority));
@@ -341,7 +341,7 @@ impl<'a> ItemLimit<'a> {
 #[cfg(test)]
 mod tests {
     use prost::Message as _;
-    use quipu_protocol::proto::v1::{AlterGroupRequest, AlterTopicRequest, Push};
+    use quipu_protocol::proto::v1::{AlterGroupRequest, AlterTopicRequest, Webhook};
 
     use super::*;
 
@@ -375,26 +375,33 @@ mod tests {
     fn padding_hides_no_setting() {
         let tags = (0..1_000).map(|n| (format!("a.{n}{}", "x".repeat(500)), "x".repeat(500)));
         let mut request = AlterTopicRequest { set: tags.collect(), ..Default::default() };
-        request.reset = request.set.keys().cloned().chain(["retention_bytes".to_owned()]).collect();
-        request.set.insert("retention_ms".to_owned(), "1".to_owned());
+        request.reset = request.set.keys().cloned().chain(["retention.bytes".to_owned()]).collect();
+        request.set.insert("retention.ms".to_owned(), "1".to_owned());
         let kind = AlterTopicRequest::METHOD.descriptor().input();
         let shown = fields_of(&DynamicMessage::decode(kind, &*request.encode_to_vec()).unwrap());
-        assert_eq!(shown["set"]["retention_ms"], "1");
-        assert_eq!(shown["reset"][ITEMS_MAX], "retention_bytes");
+        assert_eq!(shown["set"]["retention.ms"], "1");
+        assert_eq!(shown["reset"][ITEMS_MAX], "retention.bytes");
         assert!(shown.to_string().len() < 100_000);
     }
 
     #[test]
     fn a_request_is_shown_without_its_secrets() {
         let url = Some("https://example.org/secret".to_owned());
-        let push =
-            Push { url, secrets: vec!["whsec_secret".to_owned()], concurrency: 2, timeout_ms: 0 };
-        let request =
-            AlterGroupRequest { group: "mails".to_owned(), push: Some(push), ..Default::default() };
+        let webhook = Webhook {
+            url,
+            secrets: vec!["whsec_secret".to_owned()],
+            concurrency: 2,
+            timeout_ms: 0,
+        };
+        let request = AlterGroupRequest {
+            group: "mails".to_owned(),
+            webhook: Some(webhook),
+            ..Default::default()
+        };
         let kind = AlterGroupRequest::METHOD.descriptor().input();
         let shown = fields_of(&DynamicMessage::decode(kind, &*request.encode_to_vec()).unwrap());
-        let push =
+        let webhook =
             json!({"url": "hidden", "host": "example.org", "secrets": "hidden", "concurrency": 2});
-        assert_eq!(shown, json!({"group": "mails", "push": push}));
+        assert_eq!(shown, json!({"group": "mails", "webhook": webhook}));
     }
 }

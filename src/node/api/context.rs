@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use quipu_engine::cluster::command::{AllocateProducerIds, CommandKind, Id, Topic, topic_of};
-use quipu_engine::cluster::{CommandResult, Copies, Node, Rejection, State};
+use quipu_engine::cluster::{CommandResult, Copies, Node, State};
 use quipu_engine::group::Sessions;
 use quipu_engine::partition::Handle;
 use quipu_engine::shutdown::{Shutdown, Stage};

@@ -177,9 +177,9 @@ pub struct Counters {
     pub filter_matched: AtomicU64,
     pub filter_skipped: AtomicU64,
     /// Requests to webhooks, by their outcome.
-    pub push_delivered: AtomicU64,
-    pub push_failed: AtomicU64,
-    pub push_postponed: AtomicU64,
+    pub webhook_delivered: AtomicU64,
+    pub webhook_failed: AtomicU64,
+    pub webhook_postponed: AtomicU64,
     /// Records that were deleted before a group read them.
     pub records_missed: AtomicU64,
     /// The groups that have missed these records recently.

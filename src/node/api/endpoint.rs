@@ -31,7 +31,7 @@ static SENSITIVE: LazyLock<Vec<IpNet>> = LazyLock::new(|| {
     networks(list).collect()
 });
 
-/// The value of the setting `push.allow`. By default it allows no address.
+/// The value of the setting `webhook.allow`. By default it allows no address.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AllowList {
     has_public: bool,
@@ -102,7 +102,7 @@ pub(crate) struct Endpoint {
 pub(crate) enum AddressError {
     #[error("cannot resolve the host name")]
     Unknown,
-    #[error("the server setting push.allow does not include the address {0}")]
+    #[error("the server setting webhook.allow does not include the address {0}")]
     NotAllowed(IpAddr),
 }
 
@@ -110,7 +110,7 @@ impl Endpoint {
     pub(crate) fn parse(url: &str) -> Result<Self, Error> {
         let expected =
             format!("an http or https URL of at most {URL_BYTES_MAX} bytes, without credentials");
-        Self::try_parse(url).ok_or_else(|| Error::field("push.url", expected))
+        Self::try_parse(url).ok_or_else(|| Error::field("webhook.url", expected))
     }
 
     pub(crate) fn try_parse(url: &str) -> Option<Self> {

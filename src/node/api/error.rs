@@ -223,7 +223,7 @@ pub enum Error {
     /// The topic counts for a user who has used up its stored bytes. Nothing was changed.
     #[error(
         "the topics of {user} have used up its quota for stored bytes on this node; delete records, or raise the quota with \
-         `quipu user quota {user} --stored-bytes`"
+         `quipu user quota {user} --stored-bytes SIZE`"
     )]
     TopicFull {
         /// The name of the user.

@@ -39,7 +39,7 @@ impl History {
             age_ms: 0,
             produced_records: counters.records_in.load(Relaxed),
             fetched_records: counters.records_out.load(Relaxed),
-            unread_records: lags.iter().map(|lag| lag.records).sum(),
+            lag_records: lags.iter().map(|lag| lag.records).sum(),
         };
         let behind = lags.iter().filter(|lag| lag.records > 0).take(GROUPS_MAX);
         let unread = behind.filter_map(|lag| Some((lag.group_id?, lag.records))).collect();
@@ -50,8 +50,8 @@ impl History {
     pub(super) fn samples(&self, now: Instant, group: Option<Id>) -> Vec<LoadSample> {
         let show = |Sample { at, load, unread }: &Sample| {
             let of_group = |id| unread.iter().find(|lag| lag.0 == id).map_or(0, |lag| lag.1);
-            let unread_records = group.map_or(load.unread_records, of_group);
-            LoadSample { age_ms: (now - *at).as_millis() as u64, unread_records, ..*load }
+            let lag_records = group.map_or(load.lag_records, of_group);
+            LoadSample { age_ms: (now - *at).as_millis() as u64, lag_records, ..*load }
         };
         self.0.iter().map(show).collect()
     }
@@ -80,7 +80,7 @@ mod tests {
         for (group, unread) in [(None, 3_605), (lag(2, 0).group_id, 5), (lag(3, 0).group_id, 0)] {
             let samples = history.samples(start + 2 * LENGTH, group);
             assert_eq!((samples.len(), samples[0].age_ms), (361, 3_600_000));
-            assert_eq!(samples[0].unread_records, unread);
+            assert_eq!(samples[0].lag_records, unread);
         }
     }
 }

@@ -69,9 +69,9 @@ pub struct Limits {
     /// The configuration of new topics, for keys that the request does not specify.
     pub topic_defaults: TopicConfig,
     /// The addresses to which this node may send the records of queues.
-    pub push_allow: AllowList,
+    pub webhook_allow: AllowList,
     /// Number of concurrent requests that the webhooks of this node share.
-    pub push_requests_max: usize,
+    pub webhook_requests_max: usize,
     /// Uploads to the bucket of the cluster.
     pub bucket: BucketConfig,
 }
@@ -96,8 +96,8 @@ impl Default for Limits {
             topic_partitions: 1,
             topic_defaults: TopicConfig::default(),
             bucket: BucketConfig::default(),
-            push_allow: AllowList::default(),
-            push_requests_max: 1_024,
+            webhook_allow: AllowList::default(),
+            webhook_requests_max: 1_024,
         }
     }
 }

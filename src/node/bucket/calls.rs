@@ -171,7 +171,7 @@ fn check_may_replace(
     if !is_known {
         // DURABILITY: the cleaner would delete the backup of that cluster.
         return Err(Error::Precondition(format!(
-            "{url} belongs to the cluster {cluster}; choose another prefix, or take over its topics with `quipu restore {url}`"
+            "{url} belongs to the cluster {cluster}; choose another prefix, or take over its topics with `quipu backup restore {url}`"
         )));
     }
     if !is_forced {
@@ -265,8 +265,8 @@ pub(super) fn url_of(state: &State, requested: &str) -> Result<String, Error> {
         (None, url) => Ok(url.to_owned()),
         (Some(bucket), url) if url.is_empty() || url == bucket.url => Ok(bucket.url.clone()),
         (Some(bucket), _) => Err(Error::Precondition(format!(
-            "this cluster has its records in {}; to move to another bucket, run `quipu cluster bucket --off`, copy the objects, \
-             and run `quipu cluster bucket URL --force`; without the copy, the backup and all records that have left the disks \
+            "this cluster has its records in {}; to move to another bucket, run `quipu backup set --off`, copy the objects, \
+             and run `quipu backup set URL --force`; without the copy, the backup and all records that have left the disks \
              are lost",
             bucket.url
         ))),
@@ -274,7 +274,7 @@ pub(super) fn url_of(state: &State, requested: &str) -> Result<String, Error> {
 }
 
 pub(super) fn restore_runs() -> Error {
-    let text = "a restore is in progress; wait for it with `quipu restore --wait`, or end it with `quipu restore --cancel`";
+    let text = "a restore is in progress; wait for it with `quipu backup restore --wait`, or end it with `quipu backup restore --cancel`";
     Error::Precondition(text.to_owned())
 }
 

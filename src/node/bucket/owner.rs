@@ -156,15 +156,15 @@ impl Permit {
         Error::Precondition(match owner {
             None => format!(
                 "{url} lacks the object `owner`, or that object is damaged, so the nodes upload nothing; if the bucket is the \
-                 right one and is mounted, run `quipu cluster bucket {url}`"
+                 right one and is mounted, run `quipu backup set {url}`"
             ),
             Some(owner) if owner.is_cluster_of(&self.context) => format!(
                 "another copy of this cluster has used {url} since the snapshots of these disks, so the nodes do not change the bucket; \
-                 if that copy is gone, run `quipu cluster bucket {url}`"
+                 if that copy is gone, run `quipu backup set {url}`"
             ),
             Some(owner) => format!(
                 "the cluster {} has taken over {url}, so the nodes do not change the bucket, and their old records there can disappear; \
-                 if that cluster is gone, take the bucket back with `quipu cluster bucket {url} --force`",
+                 if that cluster is gone, take the bucket back with `quipu backup set {url} --force`",
                 owner.cluster
             ),
         })

@@ -123,7 +123,7 @@ impl Tails {
 
 impl Task for Tails {
     const NAME: &'static str = "bucket_tails";
-    const EFFECT: &'static str = "the newest records have no backup; see `quipu cluster bucket`";
+    const EFFECT: &'static str = "the newest records have no backup; see `quipu backup status`";
 
     async fn step(&mut self) -> Result<(), Failures> {
         let context = self.context.clone();

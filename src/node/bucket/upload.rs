@@ -165,7 +165,7 @@ impl Uploads {
 
 impl Task for Uploads {
     const NAME: &'static str = "bucket_uploads";
-    const EFFECT: &'static str = "the backup is incomplete; see `quipu cluster bucket`";
+    const EFFECT: &'static str = "the backup is incomplete; see `quipu backup status`";
 
     async fn step(&mut self) -> Result<(), Failures> {
         self.collect_finished();

@@ -75,7 +75,7 @@ impl HistoryCheck {
 impl Task for HistoryCheck {
     const NAME: &'static str = "bucket_history";
     const EFFECT: &'static str = "restores to some earlier times are incomplete; put the objects back, or give up these times \
-        with `quipu cluster bucket --history`";
+        with `quipu backup set --history`";
     const RETRY_PAUSE_MAX: Duration = Duration::from_secs(10 * 60);
     const STEP_TIME_MAX: Duration = Duration::from_secs(60 * 60);
 

@@ -38,7 +38,7 @@ pub struct ServerConfig {
     pub seeds: Vec<(NodeId, String)>,
     /// Join an existing cluster instead of creating one.
     pub join: bool,
-    /// Join the cluster as a new node if this node was decommissioned.
+    /// Join the cluster as a new node if this node was removed.
     pub rejoin: bool,
     /// The rack or availability zone; empty for none.
     pub rack: String,
@@ -66,7 +66,7 @@ pub struct ServerConfig {
     /// Logins with OpenID Connect.
     pub oidc: OidcConfig,
     /// A file with further certificate authorities for webhooks.
-    pub push_ca: Option<PathBuf>,
+    pub webhook_ca: Option<PathBuf>,
     /// Logging.
     pub log: Log,
     /// Storage.
@@ -108,7 +108,7 @@ impl ServerConfig {
             http_connections_max: 0,
             tls: TlsConfig::default(),
             oidc: OidcConfig::default(),
-            push_ca: None,
+            webhook_ca: None,
             log: Log::default(),
             storage: storage::Config::default(),
             raft: raft::Config::default(),

@@ -51,7 +51,7 @@ pub static KEYS: &[Key] = &[
         "rejoin",
         Text("false"),
         Kind::Switch(|c, v| c.rejoin = v),
-        "If this node starts after it was decommissioned, join the cluster again as a new node. For \
+        "If this node starts after it was removed, join the cluster again as a new node. For \
          Kubernetes, where a pod gets its old volume when a cluster grows again",
     ),
     key(
@@ -269,7 +269,7 @@ pub static KEYS: &[Key] = &[
         Text("64MiB"),
         size(MIB, GIB, |c, v| c.storage.segment_bytes = v),
         "Size of a segment file. Retention deletes whole segments. Partitions of a topic with \
-         retention_bytes use smaller segments: a quarter of that limit, but at least 1MiB",
+         retention.bytes use smaller segments: a quarter of that limit, but at least 1MiB",
     ),
     key(
         "storage.open_segments_max",
@@ -380,16 +380,16 @@ pub static KEYS: &[Key] = &[
     ),
     // Webhooks.
     key(
-        "push.allow",
+        "webhook.allow",
         Derived("no webhooks", "public,10.1.0.0/16"),
-        Kind::Networks(|c, v| c.limits.push_allow = v),
+        Kind::Networks(|c, v| c.limits.webhook_allow = v),
         "Addresses that webhooks may have; the same list on each node. Link-local addresses, where \
          clouds serve credentials, need an entry of their own",
     ),
     key(
-        "push.ca",
+        "webhook.ca",
         Derived("only those of the operating system", "/etc/quipu/webhooks.crt"),
-        Kind::File(|c, v| c.push_ca = Some(v)),
+        Kind::File(|c, v| c.webhook_ca = Some(v)),
         "Further certificate authorities that webhooks may use, in PEM form",
     ),
 ];

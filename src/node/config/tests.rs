@@ -180,7 +180,7 @@ fn an_invalid_value_is_reported_with_its_source_and_the_allowed_values() {
     let number = "--node-id: invalid node_id `0`: expected a whole number from 1 to 1048575";
     assert_errors(&[("node_id", "0")], &[number]);
     let environment = [("QUIPU_STORAGE_SEGMENT_SIZE", "64Mi")];
-    let bytes = "QUIPU_STORAGE_SEGMENT_SIZE: invalid storage.segment_size `64MB`: expected a number \
+    let bytes = "QUIPU_STORAGE_SEGMENT_SIZE: invalid storage.segment_size `64Mi`: expected a number \
                  of bytes, or of KiB, MiB or GiB like 64MiB, from 1MiB to 1GiB";
     assert_eq!(errors_of(&args(&[]), &environment), [bytes]);
     let (_dir, path) = written("\njoin = 1.5\nshards = 0x10\n");

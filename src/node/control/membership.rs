@@ -1,7 +1,7 @@
 //! The controller: manages the nodes of the cluster, on the leader of the metadata.
 //!
 //! * Every registered node gets a replica of the metadata. Up to five of them vote.
-//! * The replicas of a decommissioned node move to other nodes. A node without replicas is removed.
+//! * The replicas of a node that is being removed move to other nodes. Then the node leaves the cluster.
 //! * The coordinators of transactions get three replicas once the cluster has three active nodes.
 //! * During a rebalance, replicas and leaderships move to nodes with fewer of them.
 //! * A node that drains, has a wrong clock, or whose disk hangs, transfers the leadership of the
@@ -27,7 +27,7 @@ use crate::api::{Context, Error};
 use crate::tasks::{Failures, Task};
 
 const STEP_EVERY: Duration = Duration::from_millis(200);
-/// Maximum number of partitions that move at a time because their node is decommissioned.
+/// Maximum number of partitions that move at a time because their node is being removed.
 const MOVES_AT_ONCE_MAX: usize = 16;
 /// Maximum number of partitions that move at a time during a rebalance.
 const BALANCED_AT_ONCE_MAX: usize = 4;
@@ -126,7 +126,7 @@ fn next_operations(
         return None;
     }
     let stays = |node: &&quipu_engine::cluster::command::Node| {
-        node.state() != NodeState::Decommissioning || has_replicas(state, node.id)
+        node.state() != NodeState::Removing || has_replicas(state, node.id)
     };
     let target: BTreeSet<_> = state
         .nodes()
@@ -165,10 +165,10 @@ fn has_replicas(state: &State, node: u64) -> bool {
     partitions.any(|partition| partition.all_replicas().any(|id| id.node().0 == node))
 }
 
-/// Returns the next command for a node that is decommissioned.
+/// Returns the next command for a node that is being removed.
 fn next_command(state: &State, slots: &Slots, group: &ReplicaStats) -> Option<CommandKind> {
     let is_leaving =
-        |node: &&quipu_engine::cluster::command::Node| node.state() == NodeState::Decommissioning;
+        |node: &&quipu_engine::cluster::command::Node| node.state() == NodeState::Removing;
     for node in state.nodes().filter(is_leaving) {
         if let Some(kind) = next_move(state, slots, node.id) {
             return Some(kind);

@@ -145,7 +145,7 @@ pub(super) fn translate(
                 });
             }
             // DescribeConfigs would not show the setting.
-            _ if Setting::named(&name).is_some_and(|row| row.kafka_name.is_none()) => {
+            _ if Setting::named(&name).is_some_and(|row| !row.is_in_kafka) => {
                 let expected = "a topic configuration of Kafka, like retention.ms".to_owned();
                 return Err(Error::InvalidConfig { key: name, expected });
             }
@@ -238,10 +238,10 @@ pub(super) fn of_topic(
     let mut configs = vec![entry("min.insync.replicas", majority.to_string(), DEFAULT)];
     let settings = Settings::of(topic);
     let defaults = Settings::new(*defaults);
-    configs.extend(SETTINGS.iter().filter_map(|row| {
+    configs.extend(SETTINGS.iter().filter(|row| row.is_in_kafka).map(|row| {
         let value = row.value(&settings);
         let source = if value == row.value(&defaults) { DEFAULT } else { SET_FOR_TOPIC };
-        Some(entry(row.kafka_name?, value.replace(UNLIMITED, "-1"), source))
+        entry(row.name, value.replace(UNLIMITED, "-1"), source)
     }));
     configs.retain(|config| !topic.settings.contains_key(&config.name));
     let set = topic.settings.iter();
@@ -297,7 +297,7 @@ pub(super) async fn replace(client: Client, request: AlterConfigsRequest) -> Alt
     let mut responses = Vec::with_capacity(request.resources.len());
     for ReplacedConfigs { resource_type, resource_name, configs } in request.resources {
         let changes = |topic: &Topic| {
-            let own = SETTINGS.iter().filter_map(|row| row.kafka_name).map(str::to_owned);
+            let own = SETTINGS.iter().filter(|row| row.is_in_kafka).map(|row| row.name.to_owned());
             let reset = own.chain(topic.settings.keys().cloned()).collect();
             let set = configs.into_iter().map(|config| (config.name, config.value));
             Ok(AlterTopicRequest { name: topic.name.clone(), set: translate(set)?, reset })
@@ -412,7 +412,7 @@ fn changes(topic: &Topic, configs: Vec<AlterableConfig>) -> Result<AlterTopicReq
         match config_operation {
             SET => set.push((name, value)),
             // MirrorMaker deletes all keys that have their defaults in its source.
-            DELETE if Setting::named(&name).is_some_and(|row| row.kafka_name.is_some()) => {
+            DELETE if Setting::named(&name).is_some_and(|row| row.is_in_kafka) => {
                 reset.push(name);
             }
             DELETE if topic.settings.contains_key(&name) => reset.push(name),

@@ -31,8 +31,8 @@ use super::sasl::{Exchange, MECHANISMS, Step};
 use crate::api::Error;
 use crate::api::access::{Access, Caller, Credential, Principal};
 use crate::api::call_limit::Holder;
-use crate::api::log::submit::Leaders;
 use crate::api::cluster::clients::ClientEntry;
+use crate::api::log::submit::Leaders;
 use crate::api::quota::{ConnectionSlots, Throttle};
 
 /// Longest lifetime of a login that a response names. Java converts it to nanoseconds, which can overflow.

@@ -386,11 +386,11 @@ pub(super) async fn follow_groups(
         let groups =
             origin.groups.iter().filter_map(|group| moving_group(group, is_moving).transpose());
         // Unless the operator has asked for webhooks, the origin must not choose a URL that this cluster calls.
-        groups.map(|group| Ok(group?.definition(link.with_push))).collect()
+        groups.map(|group| Ok(group?.definition(link.with_webhooks))).collect()
     };
     let mut groups = moving(origin)?;
-    if link.with_push && groups.iter().any(Group::lacks_push_url) {
-        groups = moving(&Origin::with_push(link).await?)?;
+    if link.with_webhooks && groups.iter().any(Group::lacks_webhook_url) {
+        groups = moving(&Origin::with_webhooks(link).await?)?;
     }
     if groups == link.groups && state.groups().newly_moved(&groups).next().is_none() {
         return Ok(());

@@ -90,11 +90,11 @@ pub(crate) async fn create(
         rename: request.rename,
         rate_bytes: request.rate_bytes,
         access,
-        with_push: request.with_push,
+        with_webhooks: request.with_webhooks,
     };
     link.set_servers(&origin.servers);
-    if link.with_push {
-        Origin::with_push(&link).await?;
+    if link.with_webhooks {
+        Origin::with_webhooks(&link).await?;
     }
     let is_copied =
         |topic: &&OriginTopic| !matches!(counterpart(&state, &link, topic), Counterpart::Other);

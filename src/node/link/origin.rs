@@ -46,10 +46,10 @@ pub(crate) async fn describe(
     if let Some(caller) = caller.filter(|_| !Caller::view(caller).is_complete()) {
         caller.check(&&[Need::new(Permission::Group, Object::Name, "link.*")][..]).await?;
     }
-    if request.with_push && caller.is_none() {
+    if request.with_webhooks && caller.is_none() {
         let expected =
             "false, because a cluster without TLS gives the secrets of its webhooks to no client";
-        return Err(Error::field("with_push", expected));
+        return Err(Error::field("with_webhooks", expected));
     }
     let complete = context.refresh().await;
     let state = context.latest_state().await?;
@@ -82,7 +82,7 @@ pub(crate) async fn describe(
         .groups()
         .named_from(group_name.unwrap_or_default())
         .filter(|group| is_own_group(&state, group))
-        .map(|group| describe_group(group, request.with_push));
+        .map(|group| describe_group(group, request.with_webhooks));
     let (groups, next) = page.take(groups, usize::MAX);
     response.groups = groups;
     response.next_page_token = next.map(|group| format!(":{}", group.name)).unwrap_or_default();
@@ -113,11 +113,11 @@ fn show_cluster(cluster: &RemoteCluster) -> api::RemoteCluster {
     }
 }
 
-fn describe_group(group: &Group, with_push: bool) -> api::GroupName {
+fn describe_group(group: &Group, with_webhooks: bool) -> api::GroupName {
     api::GroupName {
         id: group.id.uuid().to_string(),
         name: group.name.clone(),
-        definition: group.definition(with_push).encode_to_vec().into(),
+        definition: group.definition(with_webhooks).encode_to_vec().into(),
     }
 }
 

@@ -147,8 +147,8 @@ impl Origin {
     ///
     /// # Errors
     /// [`Error::Precondition`] if the origin does not answer, or refuses the request.
-    pub(super) async fn with_push(link: &Link) -> Result<Self, Error> {
-        let request = api::DescribeOriginRequest { with_push: true, ..Default::default() };
+    pub(super) async fn with_webhooks(link: &Link) -> Result<Self, Error> {
+        let request = api::DescribeOriginRequest { with_webhooks: true, ..Default::default() };
         let origin = Self::with(&connect(link)?, request).await;
         let origin = origin.map_err(|error| unreachable(&link.servers, &error))?;
         origin.check(link).map(|()| origin)

@@ -247,7 +247,7 @@ fn response(
         missing_records: is_known.then(|| copies.iter().map(lag_records).sum()),
         missing_ms: copies.iter().map(age_ms).max().unwrap_or(0),
         existing_groups: existing_groups(state, link).map(|group| group.name.clone()).collect(),
-        queues_without_push: queues_without_push(state, link, topics),
+        queues_without_webhook: queues_without_webhook(state, link, topics),
         origin_answers,
         unconfirmed: false,
     }
@@ -351,11 +351,11 @@ fn existing_groups<'a>(state: &'a State, link: &'a Link) -> impl Iterator<Item =
 }
 
 /// Returns the queues of these topics whose webhooks this cluster does not know.
-fn queues_without_push(state: &State, link: &Link, topics: &[&Topic]) -> Vec<String> {
+fn queues_without_webhook(state: &State, link: &Link, topics: &[&Topic]) -> Vec<String> {
     let needs_url = |group: &&Group| {
         // A queue that is in use here keeps its own webhook.
         let local = state.groups().get(group.id).filter(|_| is_in_use(state, group.id, &[]));
-        local.map_or(group.lacks_push_url(), |local| local.lacks_push_url())
+        local.map_or(group.lacks_webhook_url(), |local| local.lacks_webhook_url())
             && topics.iter().any(|topic| reads(group, topic))
     };
     link.groups.iter().filter(needs_url).map(|group| group.name.clone()).collect()

@@ -46,7 +46,7 @@ fn of_leader(cluster: &DescribeClusterResponse, silences: &Silences) -> Option<F
     let remedy = match &silences.running(&silent)[..] {
         [] => format!(
             "start a majority of the nodes, and check the network between them; if their disks are lost for \
-             good: quipu cluster recover --node {}",
+             good: quipu recover --metadata --node {}",
             cluster.responding_node_id
         ),
         running => format!("let {} take part again: see below", node_names(running)),
@@ -85,19 +85,19 @@ fn of_membership(node: &Node) -> Vec<Finding> {
     }
     match node.state() {
         NodeState::Draining => {
-            let remedy = format!("after the maintenance: quipu cluster undrain {}", node.id);
+            let remedy = format!("after the maintenance: quipu node resume {}", node.id);
             let what = match node.leader_count {
                 0 => "drained: it leads no partitions".to_owned(),
                 left => format!("draining: it still leads {}", count(left.into(), "partition")),
             };
             findings.push(Finding::note(&about, what, remedy));
         }
-        NodeState::Decommissioning => {
+        NodeState::Removing => {
             let what = format!("being removed, {} replicas left", node.replica_count);
             findings.push(Finding::note(
                 &about,
                 what,
-                "stop it when it is no longer in `quipu cluster nodes`",
+                "stop it when it is no longer in `quipu node list`",
             ));
         }
         NodeState::Active | NodeState::Unspecified => {}
@@ -211,7 +211,7 @@ mod tests {
         let nodes = vec![node(1), Node { alive: false, ..node(2) }];
         let leaderless = DescribeClusterResponse { nodes, ..Default::default() };
         let found = of_leader(&leaderless, &silences).unwrap();
-        assert!(found.is_problem && found.remedy.contains("cluster recover"));
+        assert!(found.is_problem && found.remedy.contains("recover --metadata"));
         let mut silences = silences;
         silences.add(2, 1, &Silence { cause: SilenceCause::Tls.into(), ..Silence::default() });
         let remedy = of_leader(&leaderless, &silences).unwrap().remedy;

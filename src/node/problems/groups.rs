@@ -28,7 +28,7 @@ fn of_number(groups: usize) -> Option<Finding> {
 
 /// Returns a finding if Kafka consumers of a group can read no further topics.
 fn of_group(group: &Group) -> Option<Finding> {
-    let is_full = group.mode() == Mode::Stream && group.topics.len() >= KAFKA_TOPICS_MAX;
+    let is_full = group.mode() == Mode::Ordered && group.topics.len() >= KAFKA_TOPICS_MAX;
     let what = format!("reads {KAFKA_TOPICS_MAX} topics, and none of those that are created later");
     let remedy = "let several groups read the topics, each with its own pattern";
     is_full.then(|| Finding::problem(&format!("group {}", group.name), what, remedy))
@@ -69,7 +69,7 @@ fn stalled(group: &Group, member: &Member, partition: &str, since_ms: i64) -> Fi
     );
     let remedy = format!(
         "see its log: it may hang, or fail at one record; after a restart, other members continue. To skip the \
-         record, see `quipu group reset --help`; `quipu group lag {}` shows the offset",
+         record, see `quipu group reset --help`; `quipu group describe {}` shows the offset",
         group.name
     );
     Finding::problem(partition, what, remedy)
@@ -84,7 +84,7 @@ mod tests {
         assert_eq!(of_number(GROUPS_MAX / 2), None);
         assert!(of_number(GROUPS_MAX - 1).unwrap().what.starts_with("9999 consumer groups"));
         let group = |topics| Group {
-            mode: Mode::Stream.into(),
+            mode: Mode::Ordered.into(),
             topics: vec![String::new(); topics],
             ..Group::default()
         };

@@ -32,7 +32,7 @@ pub(super) fn of_topic_elsewhere(
         return None;
     }
     let about = format!("topic {topic}");
-    let reopen = "if that cluster is lost, run `quipu topic reopen TOPIC`";
+    let reopen = "if that cluster is lost, run `quipu recover TOPIC --reopen`";
     Some(match &owner.addresses[..] {
         [] => Finding::problem(&about, "belongs to a lost cluster: it accepts no records", reopen),
         addresses => {
@@ -58,7 +58,11 @@ fn of_link(status: &DescribeLinkResponse) -> Vec<Finding> {
         findings.push(Finding::problem(&about, what, remedy));
     } else if link.paused {
         let what = format!("paused; {}", missing(status));
-        findings.push(Finding::note(&about, what, format!("`quipu link resume {name}` continues")));
+        findings.push(Finding::note(
+            &about,
+            what,
+            format!("`quipu link alter {name} --resume` continues"),
+        ));
     } else if lag_ms(status) > LAG_MS_MAX {
         let remedy = format!("see `quipu link status {name} --partitions`");
         findings.push(Finding::problem(&about, missing(status), remedy));
@@ -118,7 +122,7 @@ fn missed(about: &str, status: &DescribeLinkResponse) -> Option<Finding> {
         count(names.len() as u64, "partition")
     );
     let remedy = "extend the retention in the other cluster, for example with `quipu topic alter \
-                  TOPIC --config retention_ms=14days`";
+                  TOPIC --keep 14d`";
     Some(Finding::problem(about, what, remedy))
 }
 

@@ -112,7 +112,7 @@ fn of_quarantine(about: &str, logs: &[QuarantinedLog]) -> Vec<Finding> {
         let names: Vec<&str> = others.iter().map(|log| log.name.as_str()).collect();
         let what = format!("logs in quarantine: {}", names.join(", "));
         let remedy = "delete them from the directory `quarantine` if their partitions have leaders \
-                      and all records; if one has no leader: quipu topic recover";
+                      and all records; if one has no leader: quipu recover";
         findings.push(Finding::note(about, what, remedy));
     }
     findings
@@ -123,7 +123,7 @@ fn of_stopped(node: &str, stopped: &StoppedReplica) -> Finding {
     let what = format!("the replica on {node} does not run: {}", stopped.reason);
     let remedy = if stopped.lost {
         "start the nodes with the other replicas, which replace it; if a majority of them is \
-             lost: quipu topic recover"
+             lost: quipu recover"
     } else {
         "remove the cause, then restart the node"
     };
@@ -178,7 +178,7 @@ fn of_limits(about: &str, described: &DescribeNodeResponse) -> Vec<Finding> {
         let what =
             "its topics refuse records, because they have used up the quota for stored bytes";
         let remedy = format!(
-            "delete records, or raise the quota with `quipu user quota {user} --stored-bytes`"
+            "delete records, or raise the quota with `quipu user quota {user} --stored-bytes SIZE`"
         );
         findings.push(Finding::problem(&format!("user {user}"), what, remedy));
     }
@@ -239,7 +239,8 @@ mod tests {
         assert_eq!(check(&described(1)), []);
         let faults: [fn(&mut DescribeNodeResponse); 12] = [
             |node| {
-                node.task_failures = vec![TaskFailure { duration_ms: 60_000, ..Default::default() }];
+                node.task_failures =
+                    vec![TaskFailure { duration_ms: 60_000, ..Default::default() }];
             },
             |node| node.disk_failed = true,
             |node| node.disk_hanging = true,

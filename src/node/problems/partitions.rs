@@ -43,7 +43,7 @@ fn of_offline(about: &str, partition: &Partition, silences: &Silences) -> Findin
             format!("let {} take part again: see its own findings", node_names(&running))
         }
         // The command shows its plan, and asks before it changes anything.
-        true => format!("start {names}; if they are lost for good: quipu topic recover --all"),
+        true => format!("start {names}; if they are lost for good: quipu recover --all"),
         false => format!("start {names}"),
     };
     Finding::problem(about, what, remedy)
@@ -88,7 +88,7 @@ mod tests {
         assert_eq!(behind[0].what, "the replica on node 2 has to catch up");
         let offline = &check(&partition(0, &[(1, NodeDown), (3, Stopped)]))[0];
         assert!(offline.is_problem);
-        assert!(offline.remedy.ends_with("quipu topic recover --all"));
+        assert!(offline.remedy.ends_with("quipu recover --all"));
         assert!(check(&partition(0, &[]))[0].remedy.contains("network"));
         let mut silences = Silences::default();
         silences.add(1, 2, &Silence { cause: SilenceCause::Tls.into(), ..Silence::default() });

@@ -42,7 +42,7 @@ pub(super) fn check(queues: &[Queue]) -> Vec<Finding> {
 pub(super) fn of_dead_letters(queue: &str, letters: u64) -> Option<Finding> {
     let what = format!("has {}", count(letters, "dead letter"));
     let remedy = format!(
-        "see `quipu dlq list {queue}`; then `quipu dlq redrive {queue}`, or `quipu dlq drop {queue}`"
+        "see `quipu queue dead-letters {queue}`; then `quipu queue redrive {queue}`, or `quipu queue drop {queue}`"
     );
     (letters > 0).then(|| Finding::note(&format!("group {queue}"), what, remedy))
 }
@@ -87,21 +87,21 @@ fn finding(
         Unfinished::Dead => (
             "dead letters",
             format!(
-                "see `quipu dlq list {filler}`; repair the workers, then `quipu dlq redrive {filler}`, or \
-                 `quipu dlq drop {filler}` for records that nobody needs"
+                "see `quipu queue dead-letters {filler}`; repair the workers, then `quipu queue redrive {filler}`, or \
+                 `quipu queue drop {filler}` for records that nobody needs"
             ),
         ),
         Unfinished::Retrying => (
             "failed records that wait for another delivery",
             format!(
-                "repair the workers, or the service that they need: `quipu dlq list {filler} --retrying` \
+                "repair the workers, or the service that they need: `quipu queue dead-letters {filler} --retrying` \
                  shows the errors"
             ),
         ),
         Unfinished::Blocked => (
             "records behind others of their key",
             format!(
-                "see `quipu dlq list {filler} --retrying`: the records come when the first ones of their keys \
+                "see `quipu queue dead-letters {filler} --retrying`: the records come when the first ones of their keys \
                  are finished"
             ),
         ),
@@ -112,7 +112,7 @@ fn finding(
         Unfinished::Delayed => (
             "delayed records",
             "wait until they are due, or add partitions, which have limits of their own: see `quipu \
-             topic add-partitions --help`"
+             topic alter --help`"
                 .to_owned(),
         ),
     };
@@ -158,7 +158,7 @@ mod tests {
         assert!(
             found[0].what.contains("queue mails") && found[0].what.ends_with("90 dead letters")
         );
-        assert!(found[0].remedy.contains("quipu dlq redrive mails"));
+        assert!(found[0].remedy.contains("quipu queue redrive mails"));
     }
 
     #[test]
@@ -166,7 +166,7 @@ mod tests {
         let small = queue("small", &[offset(0, true, 3, 0)]);
         let found = check(&[small, queue("large", &[offset(0, false, 0, 70)])]);
         assert!(found[0].what.ends_with("70 delayed records of queue large"), "{found:?}");
-        assert!(found[0].remedy.contains("quipu topic add-partitions"));
+        assert!(found[0].remedy.contains("quipu topic alter"));
     }
 
     #[test]

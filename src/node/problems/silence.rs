@@ -80,7 +80,7 @@ impl Silences {
                 format!("no server runs at {address}"),
                 format!(
                     "start it; if its disk is lost, start it with a new one; if it never returns: quipu \
-                     cluster decommission {id} --dead"
+                     node remove {id} --dead"
                 ),
             ),
             SilenceCause::Refused => (
@@ -90,7 +90,7 @@ impl Silences {
             SilenceCause::Timeout => (
                 format!("{address} does not answer {others}: {error}"),
                 "check that its machine runs and does not hang, and the network between the nodes; if the \
-                 machine is lost, see `quipu cluster decommission --help`"
+                 machine is lost, see `quipu node remove --help`"
                     .to_owned(),
             ),
             SilenceCause::Tls => (

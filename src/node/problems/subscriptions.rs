@@ -13,31 +13,31 @@ pub(super) fn check(queue: &Group, lag: &GroupLag) -> Vec<Finding> {
     if totals.open_breakers > 0 {
         let what = format!("the circuit breaker of queue {name} is open, so its records wait");
         let remedy = format!(
-            "repair the service, and delivery continues by itself; `quipu dlq list {name} --retrying` shows the \
-             errors; if the records themselves are bad, use `quipu group alter {name} --breaker 0`"
+            "repair the service, and delivery continues by itself; `quipu queue dead-letters {name} --retrying` shows the \
+             errors; if the records themselves are bad, use `quipu queue alter {name} --breaker 0`"
         );
         findings.push(Finding::problem(&about, what, remedy));
     }
-    if queue.lacks_push_url() && !queue.has_moved_topics {
+    if queue.lacks_webhook_url() && !queue.has_moved_topics {
         let what =
             format!("queue {name} has come from another cluster without the URL of its webhook");
-        let remedy = format!("run `quipu group alter {name} --push URL --secret FILE`");
+        let remedy = format!("run `quipu queue alter {name} --webhook URL --secret FILE`");
         findings.push(Finding::problem(&about, what, remedy));
-    } else if queue.push.is_some() && queue.is_paused {
+    } else if queue.webhook.is_some() && queue.is_paused {
         let what = format!(
             "the webhook of queue {name} is paused, by an operator or by the answer 410 Gone"
         );
         findings.push(Finding::problem(
             &about,
             what,
-            format!("run `quipu group alter {name} --resume`"),
+            format!("run `quipu queue alter {name} --resume`"),
         ));
     }
     if queue.ttl_ms > 0 && lag.seconds * 1_000 > queue.ttl_ms {
         let what =
             format!("queue {name} is further behind than its time to live, so records expire");
         let remedy = format!(
-            "start more workers, or end the expiry with `quipu group alter {name} --ttl 0`"
+            "start more workers, or end the expiry with `quipu queue alter {name} --ttl 0`"
         );
         findings.push(Finding::note(&about, what, remedy));
     }
@@ -46,7 +46,7 @@ pub(super) fn check(queue: &Group, lag: &GroupLag) -> Vec<Finding> {
         let what =
             format!("queue {name} has unsubscribed from {topic}, and has unfinished records there");
         let remedy = format!(
-            "let workers finish the records and the dead letters, or drop them with `quipu group unsubscribe \
+            "let workers finish the records and the dead letters, or drop them with `quipu queue unsubscribe \
              {name} --topic {topic} --force`"
         );
         findings.push(Finding::note(&about, what, remedy));

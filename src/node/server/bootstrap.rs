@@ -57,7 +57,7 @@ pub enum BootstrapError {
          a further node, with another --node-id and another, empty data directory"
     )]
     RunsAlready(NodeId),
-    /// The data directory belongs to a node that was decommissioned.
+    /// The data directory belongs to a node that was removed.
     #[error("this data directory belongs to a removed node; use another, empty one, or set rejoin")]
     Removed,
     /// The cluster rejected the registration of the node.

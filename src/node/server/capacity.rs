@@ -69,7 +69,7 @@ impl Capacity {
         let configured = limits.connections_max;
         limits.connections_max = configured.min(share(3));
         limits.peer_connections_max = limits.peer_connections_max.min(share(1) / 2).max(1);
-        limits.push_requests_max = limits.push_requests_max.min(share(1) / 4);
+        limits.webhook_requests_max = limits.webhook_requests_max.min(share(1) / 4);
         if limits.connections_max < configured {
             tracing::warn!(
                 open_files_max = self.open_files_max,

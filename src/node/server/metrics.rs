@@ -264,12 +264,12 @@ impl Snapshot {
         ]
     }
 
-    fn push_requests(&self) -> Vec<Series> {
+    fn webhook_requests(&self) -> Vec<Series> {
         let counters = self.counters();
         vec![
-            series("delivered", load(&counters.push_delivered)),
-            series("failed", load(&counters.push_failed)),
-            series("postponed", load(&counters.push_postponed)),
+            series("delivered", load(&counters.webhook_delivered)),
+            series("failed", load(&counters.webhook_failed)),
+            series("postponed", load(&counters.webhook_postponed)),
         ]
     }
 
@@ -543,9 +543,9 @@ static METRICS: &[CollectedMetric<Snapshot>] = &[
         Read::Counters(&["outcome"], Snapshot::filtered_records),
     ),
     CollectedMetric::new(
-        "quipu_push_requests",
+        "quipu_webhook_requests",
         "Requests that this node has sent to webhooks",
-        Read::Counters(&["outcome"], Snapshot::push_requests),
+        Read::Counters(&["outcome"], Snapshot::webhook_requests),
     ),
     CollectedMetric::new(
         "quipu_transactions",

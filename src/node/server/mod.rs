@@ -31,8 +31,8 @@ use quipu_engine::storage::fs::Fs;
 use quipu_engine::storage::fs::os::OsFs;
 use quipu_engine::storage::{self, DataDir};
 use quipu_engine::wait;
-use quipu_protocol::types::Level;
 use quipu_protocol::tls::{NodeTls, TlsError};
+use quipu_protocol::types::Level;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, timeout};
 
@@ -289,9 +289,9 @@ impl Connectors {
     fn new(config: &ServerConfig) -> Result<Self, TlsError> {
         Ok(Self {
             webhooks: Connector::new(
-                config.limits.push_allow.clone(),
-                "push.ca",
-                config.push_ca.as_deref(),
+                config.limits.webhook_allow.clone(),
+                "webhook.ca",
+                config.webhook_ca.as_deref(),
             )?,
             issuer: Connector::new(AllowList::trusted(), "oidc.ca", config.oidc.ca.as_deref())?,
         })
@@ -371,7 +371,7 @@ async fn join_or_bootstrap(
         if !config.rejoin {
             return Err(BootstrapError::Removed);
         }
-        tracing::warn!("this node was decommissioned; it joins the cluster again as a new node");
+        tracing::warn!("this node was removed; it joins the cluster again as a new node");
         bootstrap.start_over()?;
         registration.directory = bootstrap.identity().directory;
     }

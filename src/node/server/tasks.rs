@@ -15,7 +15,7 @@ use crate::control::{
     membership, reassignment, reconciler, records, rejoin, retention, scan, scrub, subscriptions,
     transactions, upgrade,
 };
-use crate::{bucket, link, push};
+use crate::{bucket, link, webhook};
 
 /// Starts all tasks. They end when the returned set is dropped.
 pub(super) fn start(
@@ -42,7 +42,9 @@ pub(super) fn start(
     tasks.spawn(runner.guard("groups", coordinator::publish_groups(context.clone())));
     tasks.spawn(runner.guard("audit_log", audit::flush_regularly(context.clone())));
     tasks.spawn(runner.guard("queue_scans", scan::scan_queues(context.clone())));
-    tasks.spawn(runner.guard("webhooks", push::push_queues(context.clone(), connectors.webhooks)));
+    tasks.spawn(
+        runner.guard("webhooks", webhook::send_queues(context.clone(), connectors.webhooks)),
+    );
     tasks.spawn(runner.guard("link_partners", link::follow::follow_clusters(context.clone())));
 
     // The nodes and replicas of the cluster.

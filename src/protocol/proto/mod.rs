@@ -67,9 +67,9 @@ impl internal::QueueTotals {
     }
 }
 
-impl std::fmt::Debug for v1::Push {
+impl std::fmt::Debug for v1::Webhook {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Push").finish_non_exhaustive()
+        f.debug_struct("Webhook").finish_non_exhaustive()
     }
 }
 

@@ -205,7 +205,7 @@ func TestKeysArePlacedAsTheNodePlacesThem(t *testing.T) {
 
 func TestAnInvalidRecordFailsAloneAndNoFlushMissesIt(t *testing.T) {
 	f := setUp(t)
-	topic := f.newTopic(1, map[string]string{"record_bytes_max": "1024"})
+	topic := f.newTopic(1, map[string]string{"max.record.bytes": "1024"})
 	producer, err := f.client.NewProducer(f.ctx, quipu.ProducerConfig{Topic: topic})
 	f.must(err)
 	large := text(strings.Repeat("x", 2000))

@@ -243,13 +243,13 @@ pub(crate) async fn drain(
 }
 
 /// Lets a drained node lead partitions again.
-pub(crate) async fn undrain(
+pub(crate) async fn resume(
     context: &Context,
-    request: api::UndrainNodeRequest,
+    request: api::ResumeNodeRequest,
     _: RequestContext,
-) -> Result<api::UndrainNodeResponse, Error> {
+) -> Result<api::ResumeNodeResponse, Error> {
     let node = set_state(context, request.node_id, NodeState::Active).await?;
-    Ok(api::UndrainNodeResponse { node: Some(node) })
+    Ok(api::ResumeNodeResponse { node: Some(node) })
 }
 
 async fn set_state(context: &Context, node: u64, state: NodeState) -> Result<api::Node, Error> {
@@ -339,12 +339,12 @@ async fn request_transfer(context: &Context, log: LogId, to: ReplicaId) {
     }
 }
 
-pub(crate) async fn decommission(
+pub(crate) async fn remove(
     context: &Context,
-    request: api::DecommissionNodeRequest,
+    request: api::RemoveNodeRequest,
     call: RequestContext,
-) -> Result<api::DecommissionNodeResponse, Error> {
-    let api::DecommissionNodeRequest { node_id: node, permanently_lost } = request;
+) -> Result<api::RemoveNodeResponse, Error> {
+    let api::RemoveNodeRequest { node_id: node, permanently_lost } = request;
     let state = context.newest_state().await?;
     state.node(NodeId(node)).ok_or(Error::UnknownNode(node))?;
     // An operator who removes a node as dead will erase its disk next.
@@ -366,14 +366,14 @@ pub(crate) async fn decommission(
         )));
     }
     let replicas_remaining = partitions().count() as u32;
-    set_state(context, node, NodeState::Decommissioning).await?;
-    Ok(api::DecommissionNodeResponse { replicas_remaining })
+    set_state(context, node, NodeState::Removing).await?;
+    Ok(api::RemoveNodeResponse { replicas_remaining })
 }
 
 fn state_number(state: NodeState) -> api::NodeState {
     match state {
         NodeState::Active => api::NodeState::Active,
         NodeState::Draining => api::NodeState::Draining,
-        NodeState::Decommissioning => api::NodeState::Decommissioning,
+        NodeState::Removing => api::NodeState::Removing,
     }
 }

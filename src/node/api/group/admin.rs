@@ -15,7 +15,7 @@ use quipu_protocol::proto::v1 as api;
 use tokio::time::Instant;
 use uuid::Uuid;
 
-use super::{lag, offsets, partitions, push};
+use super::{lag, offsets, partitions, webhook};
 use crate::api::access::View;
 use crate::api::commands::execute;
 use crate::api::context::Context;
@@ -40,8 +40,8 @@ pub(crate) async fn create(
 ) -> Result<api::CreateGroupResponse, Error> {
     let start = partitions::parse_start_offset(request.start.clone(), "start")?;
     let mut group = group_of(&request, start.clone())?;
-    if let Some(push) = request.push {
-        group.push = Some(push::checked(context, push, None).await?);
+    if let Some(webhook) = request.webhook {
+        group.webhook = Some(webhook::checked(context, webhook, None).await?);
     }
     group.check_subscriptions()?;
     let find = || {
@@ -105,11 +105,11 @@ pub(crate) async fn hold_records(
 fn group_of(request: &api::CreateGroupRequest, start: StartOffset) -> Result<Group, Error> {
     convert::check_name(&request.name)?;
     let mode = match api::GroupMode::try_from(request.mode) {
-        Ok(api::GroupMode::Unspecified | api::GroupMode::Stream) => Mode::Stream,
+        Ok(api::GroupMode::Unspecified | api::GroupMode::Ordered) => Mode::Ordered,
         Ok(api::GroupMode::Queue) => Mode::Queue,
         Ok(api::GroupMode::KeyedQueue) => Mode::KeyedQueue,
         Ok(api::GroupMode::Classic | api::GroupMode::Link) | Err(_) => {
-            let expected = "GROUP_MODE_STREAM, GROUP_MODE_QUEUE or GROUP_MODE_KEYED_QUEUE";
+            let expected = "GROUP_MODE_ORDERED, GROUP_MODE_QUEUE or GROUP_MODE_KEYED_QUEUE";
             return Err(Error::field("mode", expected));
         }
     };
@@ -118,12 +118,13 @@ fn group_of(request: &api::CreateGroupRequest, start: StartOffset) -> Result<Gro
     }
     let breaker_failures = request
         .breaker_failures
-        .or(request.push.as_ref().map(|_| push::BREAKER_FAILURES))
+        .or(request.webhook.as_ref().map(|_| webhook::BREAKER_FAILURES))
         .unwrap_or(0);
-    if !mode.is_queue() && (request.ttl_ms > 0 || breaker_failures > 0 || request.push.is_some()) {
+    if !mode.is_queue() && (request.ttl_ms > 0 || breaker_failures > 0 || request.webhook.is_some())
+    {
         return Err(Error::field(
             "mode",
-            "a queue (--mode queue), because a stream has no time to live, breaker or webhook",
+            "a queue, because a consumer group has no time to live, breaker or webhook",
         ));
     }
     let failures_max = request.max_attempts;
@@ -168,7 +169,7 @@ fn group_of(request: &api::CreateGroupRequest, start: StartOffset) -> Result<Gro
 
 fn check_attempts(mode: Mode, failures_max: u32) -> Result<(), Error> {
     if failures_max > if mode.is_queue() { ATTEMPTS_MAX } else { 0 } {
-        let expected = format!("at most {ATTEMPTS_MAX} for a queue, and 0 for a stream");
+        let expected = format!("at most {ATTEMPTS_MAX} for a queue, and 0 for a consumer group");
         return Err(Error::field("max_attempts", expected));
     }
     Ok(())
@@ -324,22 +325,22 @@ pub(crate) async fn alter(
         return Err(Error::WrongGroupMode(text));
     }
     check_attempts(group.mode(), request.max_attempts.unwrap_or(0))?;
-    let push = match request.push {
-        Some(push) if push.url.as_deref() == Some("") => Some(Default::default()),
-        Some(push) => Some(push::checked(context, push, group.push.as_ref()).await?),
+    let webhook = match request.webhook {
+        Some(webhook) if webhook.url.as_deref() == Some("") => Some(Default::default()),
+        Some(webhook) => Some(webhook::checked(context, webhook, group.webhook.as_ref()).await?),
         None => None,
     };
     let begins_to_push =
-        group.push.is_none() && push.as_ref().is_some_and(|push| !push.url.is_empty());
+        group.webhook.is_none() && webhook.as_ref().is_some_and(|webhook| !webhook.url.is_empty());
     let default_breaker =
-        (begins_to_push && group.breaker_failures == 0).then_some(push::BREAKER_FAILURES);
+        (begins_to_push && group.breaker_failures == 0).then_some(webhook::BREAKER_FAILURES);
     let alter = AlterGroup {
         id: group.id,
         failures_max: request.max_attempts,
         is_paused: request.paused,
         ttl_ms: request.ttl_ms,
         breaker_failures: request.breaker_failures.or(default_breaker),
-        push,
+        webhook,
         ..AlterGroup::default()
     };
     context.propose(CommandKind::AlterGroup(alter)).await?;
@@ -419,7 +420,7 @@ fn shown(state: &State, group: &Group, page_token: &str) -> Result<(api::Group, 
         subscriptions: group.subscriptions.iter().map(shown_subscription).collect(),
         ttl_ms: group.mode().is_queue().then_some(group.ttl_ms),
         breaker_failures: group.mode().is_queue().then_some(group.breaker_failures),
-        push: group.push.as_ref().map(push::summary),
+        webhook: group.webhook.as_ref().map(webhook::summary),
     };
     let (partitions, next) = Page::beside(&described).take(partitions, usize::MAX);
     described.partitions = partitions;
@@ -439,7 +440,7 @@ fn shown_subscription(subscription: &Subscription) -> api::Subscription {
 
 fn shown_mode(group: &Group) -> api::GroupMode {
     match group.mode() {
-        Mode::Stream => api::GroupMode::Stream,
+        Mode::Ordered => api::GroupMode::Ordered,
         Mode::Queue => api::GroupMode::Queue,
         Mode::KeyedQueue => api::GroupMode::KeyedQueue,
         Mode::Classic => api::GroupMode::Classic,

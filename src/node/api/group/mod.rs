@@ -7,7 +7,7 @@
 //! | Subscribe, Unsubscribe | `subscribe` |
 //! | TraceRecord | `trace` |
 //!
-//! `cleanup` deletes the offsets of deleted groups, and `push` checks the settings of webhooks.
+//! `cleanup` deletes the offsets of deleted groups, and `webhook` checks the settings of webhooks.
 //!
 //! `lag` asks the leaders of partitions for offsets, and `partitions` resolves the
 //! partitions of a request.
@@ -17,9 +17,9 @@ mod cleanup;
 pub(crate) mod lag;
 pub(crate) mod offsets;
 pub(crate) mod partitions;
-mod push;
 pub(crate) mod subscribe;
 pub(crate) mod trace;
+mod webhook;
 
 use crate::tasks::join_limited;
 

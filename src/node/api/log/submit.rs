@@ -14,7 +14,6 @@ use tokio::time::timeout_at;
 use super::leader_streams::LeaderStreams;
 use super::produce::{ValidatedRequest, batch_limits, converted_limits, submit_to};
 use super::produce_stream::{Produced, of_remote};
-use super::retry;
 use crate::api::Error;
 use crate::api::context::{Context, Route};
 use crate::api::lookup::PartitionRef;

@@ -149,7 +149,7 @@ fn place(
         return Ok(placement::place(state, &slots, existing, count, replicas)?);
     }
     let accepts_replicas = |id: &&u64| {
-        state.node(NodeId(**id)).is_some_and(|node| node.state() != NodeState::Decommissioning)
+        state.node(NodeId(**id)).is_some_and(|node| node.state() != NodeState::Removing)
     };
     let is_valid = |Placement { nodes }: &Placement| {
         nodes.len() == replicas

@@ -1,7 +1,7 @@
 //! The settings of a topic. A new setting is one more row in [`SETTINGS`].
 //!
-//! All protocols, the help of `quipu topic` and the manual use this table. A request can spell a
-//! row with dots or underscores, or use Kafka's name. Responses always have [`Setting::name`].
+//! All protocols, the help of `quipu topic` and the manual use this table. A request can have
+//! underscores in place of the dots. Responses always have [`Setting::name`].
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -17,8 +17,8 @@ use crate::api::limits::{BATCH_BYTES, BATCH_BYTES_MAX, RECORD_BYTES_MAX, record_
 pub struct Setting {
     /// The name in responses.
     pub name: &'static str,
-    /// The name that Kafka clients see. `None` if Kafka has no such setting.
-    pub kafka_name: Option<&'static str>,
+    /// True if Kafka has a setting of this name. Kafka clients see only those.
+    pub is_in_kafka: bool,
     /// The effect of the setting.
     pub help: &'static str,
     /// The allowed values.
@@ -43,7 +43,7 @@ enum Storage {
 pub const SETTINGS: &[Setting] = &[
     Setting {
         name: "durability",
-        kafka_name: None,
+        is_in_kafka: false,
         help: "Acknowledge records after a sync to disk, or from memory. Cannot be changed later",
         allowed: "fsync or memory",
         storage: Storage::Field {
@@ -56,8 +56,8 @@ pub const SETTINGS: &[Setting] = &[
     },
     Setting {
         name: "retention",
-        kafka_name: None,
-        help: "Delete records by their age, or only after all groups have consumed them. A topic \
+        is_in_kafka: false,
+        help: "Delete records by their age (time), or only after all groups have consumed them. A topic \
                without groups keeps its records (consumed) or deletes them (subscribed)",
         allowed: "time, consumed or subscribed",
         storage: Storage::Field {
@@ -74,8 +74,8 @@ pub const SETTINGS: &[Setting] = &[
         },
     },
     Setting {
-        name: "retention_ms",
-        kafka_name: Some("retention.ms"),
+        name: "retention.ms",
+        is_in_kafka: true,
         help: "Time for which records are kept. With retention=consumed, the minimum time",
         allowed: "milliseconds, at least 1, or a time like 12h or 7days, or unlimited",
         storage: Storage::Field {
@@ -84,8 +84,8 @@ pub const SETTINGS: &[Setting] = &[
         },
     },
     Setting {
-        name: "retention_bytes",
-        kafka_name: Some("retention.bytes"),
+        name: "retention.bytes",
+        is_in_kafka: true,
         help: "Size above which a partition deletes its oldest records, also unread ones",
         allowed: "bytes, at least 1, or KiB, MiB or GiB like 512MiB, or unlimited",
         storage: Storage::Field {
@@ -94,9 +94,9 @@ pub const SETTINGS: &[Setting] = &[
         },
     },
     Setting {
-        name: "record_bytes_max",
-        kafka_name: None,
-        help: "Maximum size of a record. If unset, it grows with a batch_bytes_max above 1MiB",
+        name: "max.record.bytes",
+        is_in_kafka: false,
+        help: "Maximum size of a record. If unset, it grows with a max.message.bytes above 1MiB",
         allowed: "bytes, 1 to 16777216, or KiB or MiB like 64KiB",
         storage: Storage::Field {
             set: |config, value| set_size(&mut config.record_bytes_max, value, RECORD_BYTES_MAX),
@@ -104,8 +104,8 @@ pub const SETTINGS: &[Setting] = &[
         },
     },
     Setting {
-        name: "batch_bytes_max",
-        kafka_name: Some("max.message.bytes"),
+        name: "max.message.bytes",
+        is_in_kafka: true,
         help: "Maximum size of a record batch",
         allowed: "bytes, 1 to 16777216, or KiB or MiB like 2MiB",
         storage: Storage::Field {
@@ -115,7 +115,7 @@ pub const SETTINGS: &[Setting] = &[
     },
     Setting {
         name: CLEANUP_POLICY,
-        kafka_name: Some(CLEANUP_POLICY),
+        is_in_kafka: true,
         help: "Apply the retention limits (delete), keep the latest record of each key (compact)",
         allowed: "delete, compact or compact,delete",
         storage: Storage::Text {
@@ -128,7 +128,7 @@ pub const SETTINGS: &[Setting] = &[
     },
     Setting {
         name: CompactionRules::DIRTY_RATIO,
-        kafka_name: Some(CompactionRules::DIRTY_RATIO),
+        is_in_kafka: true,
         help: "Compaction begins when this share of a partition is not compacted",
         allowed: "a share from 0 to 1, like 0.5",
         storage: Storage::Text {
@@ -152,7 +152,7 @@ pub const SETTINGS: &[Setting] = &[
     }),
     Setting {
         name: REMOTE_STORAGE,
-        kafka_name: Some(REMOTE_STORAGE),
+        is_in_kafka: true,
         help: "Upload the records, if the cluster has a bucket",
         allowed: "true or false",
         storage: Storage::Text {
@@ -162,7 +162,7 @@ pub const SETTINGS: &[Setting] = &[
     },
     Setting {
         name: LOCAL_RETENTION_MS,
-        kafka_name: Some(LOCAL_RETENTION_MS),
+        is_in_kafka: true,
         help: "Time after which uploaded records leave the disks",
         allowed: "milliseconds, a time like 12h, or -2 while the disks have space",
         storage: Storage::Text {
@@ -172,7 +172,7 @@ pub const SETTINGS: &[Setting] = &[
     },
     Setting {
         name: LOCAL_RETENTION_BYTES,
-        kafka_name: Some(LOCAL_RETENTION_BYTES),
+        is_in_kafka: true,
         help: "Size of a replica above which uploaded records leave its disk",
         allowed: "bytes, a size like 10GiB, or -2 while the disks have space",
         storage: Storage::Text {
@@ -182,7 +182,7 @@ pub const SETTINGS: &[Setting] = &[
     },
     Setting {
         name: COMPRESSION_TYPE,
-        kafka_name: Some(COMPRESSION_TYPE),
+        is_in_kafka: true,
         help: "Codec in which Kafka consumers get the records",
         allowed: "producer, uncompressed, gzip, snappy, lz4 or zstd",
         storage: Storage::Text {
@@ -195,7 +195,7 @@ pub const SETTINGS: &[Setting] = &[
     },
     Setting {
         name: TIMESTAMP_TYPE,
-        kafka_name: Some(TIMESTAMP_TYPE),
+        is_in_kafka: true,
         help: "Keep the timestamps of Kafka producers, or replace them by the time of storing",
         allowed: "CreateTime or LogAppendTime",
         storage: Storage::Text {
@@ -270,19 +270,13 @@ impl Setting {
     const fn time(name: &'static str, help: &'static str, default: fn() -> String) -> Self {
         let parse = |value: &str| Unit::Milliseconds.parse(value).map(|ms| ms.to_string());
         let allowed = "milliseconds, or a time like 12h or 7days";
-        Self {
-            name,
-            kafka_name: Some(name),
-            help,
-            allowed,
-            storage: Storage::Text { parse, default },
-        }
+        Self { name, is_in_kafka: true, help, allowed, storage: Storage::Text { parse, default } }
     }
 
     /// Finds a setting by any of its spellings.
     pub fn named(name: &str) -> Option<&'static Self> {
         let is_same = |known: &str| known.split(['.', '_']).eq(name.split(['.', '_']));
-        SETTINGS.iter().find(|row| is_same(row.name) || row.kafka_name.is_some_and(is_same))
+        SETTINGS.iter().find(|row| is_same(row.name))
     }
 
     /// Returns the value in the settings of a topic.
@@ -419,11 +413,11 @@ mod tests {
     fn each_spelling_sets_and_resets_the_same_setting() {
         for (name, value, shown_name, shown_value) in [
             ("durability", "memory", "durability", "memory"),
-            ("retention_ms", "1h 30m", "retention_ms", "5400000"),
-            ("retention.ms", "60000", "retention_ms", "60000"),
-            ("retention.bytes", "-1", "retention_bytes", "unlimited"),
-            ("retention_bytes", "16MiB", "retention_bytes", "16777216"),
-            ("max.message.bytes", "64KiB", "batch_bytes_max", "65536"),
+            ("retention_ms", "1h 30m", "retention.ms", "5400000"),
+            ("retention.ms", "60000", "retention.ms", "60000"),
+            ("retention.bytes", "-1", "retention.bytes", "unlimited"),
+            ("retention.bytes", "16MiB", "retention.bytes", "16777216"),
+            ("max.message.bytes", "64KiB", "max.message.bytes", "65536"),
             ("cleanup_policy", "compact,delete", "cleanup.policy", "compact,delete"),
             ("min.cleanable.dirty.ratio", "0.10", "min.cleanable.dirty.ratio", "0.1"),
             ("delete_retention_ms", "12h", "delete.retention.ms", "43200000"),
@@ -454,16 +448,16 @@ mod tests {
         let bad = [
             ("retention", "1"),
             ("retentions", "1"),
-            ("retention_ms", "0"),
+            ("retention.ms", "0"),
             ("retention.ms", "-2"),
-            ("retention_bytes", "much"),
-            ("retention_bytes", "0MiB"),
-            ("retention_bytes", "99999999999999999999GiB"),
-            ("record_bytes_max", "17MiB"),
-            ("retention_ms", "16MiB"),
+            ("retention.bytes", "much"),
+            ("retention.bytes", "0MiB"),
+            ("retention.bytes", "99999999999999999999GiB"),
+            ("max.record.bytes", "17MiB"),
+            ("retention.ms", "16MiB"),
             ("durability", "paper"),
-            ("record_bytes_max", "16777217"),
-            ("batch_bytes_max", "0"),
+            ("max.record.bytes", "16777217"),
+            ("max.message.bytes", "0"),
             ("segment.size", "1"),
             ("segment.ms", &"1".repeat(1_025)),
             ("cleanup.policy", "keep"),

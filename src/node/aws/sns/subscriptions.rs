@@ -58,7 +58,8 @@ fn is_active(subscription: &Subscription) -> bool {
 pub(super) async fn subscribe(caller: &Caller, request: Subscribe) -> Result<Value, Fault> {
     let Subscribe { topic_arn, protocol, endpoint, mut attributes } = request;
     if protocol != "sqs" {
-        let expected = "sqs; for an HTTP endpoint, create a queue with `quipu group create --push`";
+        let expected =
+            "sqs; for an HTTP endpoint, create a queue with `quipu queue create --webhook`";
         return Err(Fault::value("Protocol", &protocol, expected));
     }
     attributes.iter_mut().try_for_each(|(name, value)| check(name, value))?;

@@ -1,6 +1,6 @@
 //! Dead-letter queues: each shows the dead letters of the queues whose policy names it.
 //!
-//! The dead letters stay in their own queues, where `quipu dlq` shows them as well.
+//! The dead letters stay in their own queues, where `quipu queue dead-letters` shows them as well.
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -363,7 +363,7 @@ async fn alter(
             describe(caller, name).await?;
             let message = format!(
                 "the queue {name:?} has no topic of its name, which would have its attributes: \
-                 see `quipu group describe {name}`"
+                 see `quipu queue describe {name}`"
             );
             Err(Fault::new(FaultKind::UnsupportedOperation, message))
         }

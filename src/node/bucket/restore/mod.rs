@@ -108,7 +108,7 @@ impl Restorer {
 impl Task for Restorer {
     const NAME: &'static str = "bucket_restore";
     const EFFECT: &'static str =
-        "the restore makes no progress; `quipu restore --cancel` gives it up";
+        "the restore makes no progress; `quipu backup restore --cancel` gives it up";
     const RETRY_PAUSE_MAX: Duration = Duration::from_secs(30);
     const STEP_TIME_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 

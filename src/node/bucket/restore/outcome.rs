@@ -211,7 +211,7 @@ impl Outcome<'_> {
                     notes.add("these groups replace newer groups of the same name, which have no topic to read", &former.name);
                 }
             }
-            if former.push.is_some() && self.is_drill() {
+            if former.webhook.is_some() && self.is_drill() {
                 notes.add("a copy calls no webhook, so these queues wait", &former.name);
             }
             // After the restore of a whole cluster, the time in between does not count.

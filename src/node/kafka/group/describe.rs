@@ -235,7 +235,7 @@ fn described_member(state: &State, group: &Group, member: &Member) -> DescribedG
 
 /// Returns true for a group that Kafka would call a consumer group: the server assigns its partitions.
 fn is_assigned_by_server(group: &Group) -> bool {
-    group.mode() == Mode::Stream
+    group.mode() == Mode::Ordered
 }
 
 /// Serves a ConsumerGroupDescribe request. Clients ask DescribeGroups for the groups that it does not find.

@@ -140,7 +140,7 @@ async fn readable_id(client: &Client, topic: &str) -> Result<Uuid, Refusal> {
     Ok(found.topic().id.uuid())
 }
 
-/// Serves an AlterShareGroupOffsets request. Like `quipu group reset`, it also forgets the dead letters of its partitions.
+/// Serves an AlterShareGroupOffsets request. Like `quipu queue reset`, it also forgets the dead letters of its partitions.
 pub(in crate::kafka) async fn alter_offsets(
     client: Client,
     mut request: AlterShareGroupOffsetsRequest,

@@ -34,7 +34,7 @@ const (
 	// The node has replicas and leads no partitions.
 	NodeState_NODE_STATE_DRAINING NodeState = 2
 	// The node is being removed from the cluster.
-	NodeState_NODE_STATE_DECOMMISSIONING NodeState = 3
+	NodeState_NODE_STATE_REMOVING NodeState = 3
 )
 
 // Enum value maps for NodeState.
@@ -43,13 +43,13 @@ var (
 		0: "NODE_STATE_UNSPECIFIED",
 		1: "NODE_STATE_ACTIVE",
 		2: "NODE_STATE_DRAINING",
-		3: "NODE_STATE_DECOMMISSIONING",
+		3: "NODE_STATE_REMOVING",
 	}
 	NodeState_value = map[string]int32{
-		"NODE_STATE_UNSPECIFIED":     0,
-		"NODE_STATE_ACTIVE":          1,
-		"NODE_STATE_DRAINING":        2,
-		"NODE_STATE_DECOMMISSIONING": 3,
+		"NODE_STATE_UNSPECIFIED": 0,
+		"NODE_STATE_ACTIVE":      1,
+		"NODE_STATE_DRAINING":    2,
+		"NODE_STATE_REMOVING":    3,
 	}
 )
 
@@ -1521,7 +1521,7 @@ type GetMetricsRequest struct {
 	// Beginnings of names, at most 100: `quipu_topic_` selects all metrics of topics. Empty means all metrics.
 	Names []string `protobuf:"bytes,2,rep,name=names,proto3" json:"names,omitempty"`
 	// If set, even to an empty string, the response has `history` instead of `text`. Name a group to
-	// count its unread records, or send an empty string for all groups.
+	// count its lag, or send an empty string for all groups.
 	HistoryOfGroup *string `protobuf:"bytes,3,opt,name=history_of_group,json=historyOfGroup,proto3,oneof" json:"history_of_group,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
@@ -1587,8 +1587,8 @@ type LoadSample struct {
 	ProducedRecords uint64 `protobuf:"varint,2,opt,name=produced_records,json=producedRecords,proto3" json:"produced_records,omitempty"`
 	// The number of records that clients have read from the node since its start.
 	FetchedRecords uint64 `protobuf:"varint,3,opt,name=fetched_records,json=fetchedRecords,proto3" json:"fetched_records,omitempty"`
-	// The number of unread records in the partitions that the node leads.
-	UnreadRecords uint64 `protobuf:"varint,4,opt,name=unread_records,json=unreadRecords,proto3" json:"unread_records,omitempty"`
+	// The lag in the partitions that the node leads, in records.
+	LagRecords    uint64 `protobuf:"varint,4,opt,name=lag_records,json=lagRecords,proto3" json:"lag_records,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1644,9 +1644,9 @@ func (x *LoadSample) GetFetchedRecords() uint64 {
 	return 0
 }
 
-func (x *LoadSample) GetUnreadRecords() uint64 {
+func (x *LoadSample) GetLagRecords() uint64 {
 	if x != nil {
-		return x.UnreadRecords
+		return x.LagRecords
 	}
 	return 0
 }
@@ -1706,6 +1706,198 @@ func (x *GetMetricsResponse) GetHistory() []*LoadSample {
 	return nil
 }
 
+// Request of ListClients.
+type ListClientsRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The id of a node. 0 means all nodes.
+	NodeId        uint64 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListClientsRequest) Reset() {
+	*x = ListClientsRequest{}
+	mi := &file_quipu_v1_cluster_proto_msgTypes[18]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListClientsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListClientsRequest) ProtoMessage() {}
+
+func (x *ListClientsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_quipu_v1_cluster_proto_msgTypes[18]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListClientsRequest.ProtoReflect.Descriptor instead.
+func (*ListClientsRequest) Descriptor() ([]byte, []int) {
+	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{18}
+}
+
+func (x *ListClientsRequest) GetNodeId() uint64 {
+	if x != nil {
+		return x.NodeId
+	}
+	return 0
+}
+
+// An open connection of a client. A program can have a connection to each node.
+type ConnectedClient struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The node that has the connection.
+	NodeId uint64 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	// The protocol of the first request: `grpc`, `kafka` or `http`. SQS and SNS count as `http`.
+	Protocol string `protobuf:"bytes,2,opt,name=protocol,proto3" json:"protocol,omitempty"`
+	// The IP address and the port of the client, or of its proxy.
+	Address string `protobuf:"bytes,3,opt,name=address,proto3" json:"address,omitempty"`
+	// The user of the first login. Empty without a login.
+	User string `protobuf:"bytes,4,opt,name=user,proto3" json:"user,omitempty"`
+	// The `client.id` of a Kafka client, or the `user-agent` of another client. At most 100 characters.
+	ClientId string `protobuf:"bytes,5,opt,name=client_id,json=clientId,proto3" json:"client_id,omitempty"`
+	// The time at which the connection was opened, in milliseconds since the Unix epoch.
+	ConnectedMs   int64 `protobuf:"varint,6,opt,name=connected_ms,json=connectedMs,proto3" json:"connected_ms,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ConnectedClient) Reset() {
+	*x = ConnectedClient{}
+	mi := &file_quipu_v1_cluster_proto_msgTypes[19]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ConnectedClient) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ConnectedClient) ProtoMessage() {}
+
+func (x *ConnectedClient) ProtoReflect() protoreflect.Message {
+	mi := &file_quipu_v1_cluster_proto_msgTypes[19]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ConnectedClient.ProtoReflect.Descriptor instead.
+func (*ConnectedClient) Descriptor() ([]byte, []int) {
+	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{19}
+}
+
+func (x *ConnectedClient) GetNodeId() uint64 {
+	if x != nil {
+		return x.NodeId
+	}
+	return 0
+}
+
+func (x *ConnectedClient) GetProtocol() string {
+	if x != nil {
+		return x.Protocol
+	}
+	return ""
+}
+
+func (x *ConnectedClient) GetAddress() string {
+	if x != nil {
+		return x.Address
+	}
+	return ""
+}
+
+func (x *ConnectedClient) GetUser() string {
+	if x != nil {
+		return x.User
+	}
+	return ""
+}
+
+func (x *ConnectedClient) GetClientId() string {
+	if x != nil {
+		return x.ClientId
+	}
+	return ""
+}
+
+func (x *ConnectedClient) GetConnectedMs() int64 {
+	if x != nil {
+		return x.ConnectedMs
+	}
+	return 0
+}
+
+// Response of ListClients.
+type ListClientsResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The connections, by node. The oldest connection of a node comes first.
+	Clients []*ConnectedClient `protobuf:"bytes,1,rep,name=clients,proto3" json:"clients,omitempty"`
+	// The nodes that did not answer within two seconds. Their clients are missing.
+	SilentNodeIds []uint64 `protobuf:"varint,2,rep,packed,name=silent_node_ids,json=silentNodeIds,proto3" json:"silent_node_ids,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListClientsResponse) Reset() {
+	*x = ListClientsResponse{}
+	mi := &file_quipu_v1_cluster_proto_msgTypes[20]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListClientsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListClientsResponse) ProtoMessage() {}
+
+func (x *ListClientsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_quipu_v1_cluster_proto_msgTypes[20]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListClientsResponse.ProtoReflect.Descriptor instead.
+func (*ListClientsResponse) Descriptor() ([]byte, []int) {
+	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{20}
+}
+
+func (x *ListClientsResponse) GetClients() []*ConnectedClient {
+	if x != nil {
+		return x.Clients
+	}
+	return nil
+}
+
+func (x *ListClientsResponse) GetSilentNodeIds() []uint64 {
+	if x != nil {
+		return x.SilentNodeIds
+	}
+	return nil
+}
+
 // Request of GetTopology.
 type GetTopologyRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1719,7 +1911,7 @@ type GetTopologyRequest struct {
 
 func (x *GetTopologyRequest) Reset() {
 	*x = GetTopologyRequest{}
-	mi := &file_quipu_v1_cluster_proto_msgTypes[18]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1731,7 +1923,7 @@ func (x *GetTopologyRequest) String() string {
 func (*GetTopologyRequest) ProtoMessage() {}
 
 func (x *GetTopologyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_cluster_proto_msgTypes[18]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1744,7 +1936,7 @@ func (x *GetTopologyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetTopologyRequest.ProtoReflect.Descriptor instead.
 func (*GetTopologyRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{18}
+	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *GetTopologyRequest) GetTopics() []string {
@@ -1778,7 +1970,7 @@ type PartitionLeader struct {
 
 func (x *PartitionLeader) Reset() {
 	*x = PartitionLeader{}
-	mi := &file_quipu_v1_cluster_proto_msgTypes[19]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1790,7 +1982,7 @@ func (x *PartitionLeader) String() string {
 func (*PartitionLeader) ProtoMessage() {}
 
 func (x *PartitionLeader) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_cluster_proto_msgTypes[19]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1803,7 +1995,7 @@ func (x *PartitionLeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PartitionLeader.ProtoReflect.Descriptor instead.
 func (*PartitionLeader) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{19}
+	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *PartitionLeader) GetPartition() uint32 {
@@ -1851,7 +2043,7 @@ type TopicTopology struct {
 
 func (x *TopicTopology) Reset() {
 	*x = TopicTopology{}
-	mi := &file_quipu_v1_cluster_proto_msgTypes[20]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1863,7 +2055,7 @@ func (x *TopicTopology) String() string {
 func (*TopicTopology) ProtoMessage() {}
 
 func (x *TopicTopology) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_cluster_proto_msgTypes[20]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1876,7 +2068,7 @@ func (x *TopicTopology) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopicTopology.ProtoReflect.Descriptor instead.
 func (*TopicTopology) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{20}
+	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *TopicTopology) GetName() string {
@@ -1925,7 +2117,7 @@ type GetTopologyResponse struct {
 
 func (x *GetTopologyResponse) Reset() {
 	*x = GetTopologyResponse{}
-	mi := &file_quipu_v1_cluster_proto_msgTypes[21]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1937,7 +2129,7 @@ func (x *GetTopologyResponse) String() string {
 func (*GetTopologyResponse) ProtoMessage() {}
 
 func (x *GetTopologyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_cluster_proto_msgTypes[21]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1950,7 +2142,7 @@ func (x *GetTopologyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetTopologyResponse.ProtoReflect.Descriptor instead.
 func (*GetTopologyResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{21}
+	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *GetTopologyResponse) GetNodes() []*Node {
@@ -1992,7 +2184,7 @@ type DrainNodeRequest struct {
 
 func (x *DrainNodeRequest) Reset() {
 	*x = DrainNodeRequest{}
-	mi := &file_quipu_v1_cluster_proto_msgTypes[22]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2004,7 +2196,7 @@ func (x *DrainNodeRequest) String() string {
 func (*DrainNodeRequest) ProtoMessage() {}
 
 func (x *DrainNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_cluster_proto_msgTypes[22]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2017,7 +2209,7 @@ func (x *DrainNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainNodeRequest.ProtoReflect.Descriptor instead.
 func (*DrainNodeRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{22}
+	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *DrainNodeRequest) GetNodeId() uint64 {
@@ -2038,7 +2230,7 @@ type DrainNodeResponse struct {
 
 func (x *DrainNodeResponse) Reset() {
 	*x = DrainNodeResponse{}
-	mi := &file_quipu_v1_cluster_proto_msgTypes[23]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2050,7 +2242,7 @@ func (x *DrainNodeResponse) String() string {
 func (*DrainNodeResponse) ProtoMessage() {}
 
 func (x *DrainNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_cluster_proto_msgTypes[23]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2063,7 +2255,7 @@ func (x *DrainNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainNodeResponse.ProtoReflect.Descriptor instead.
 func (*DrainNodeResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{23}
+	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *DrainNodeResponse) GetNode() *Node {
@@ -2073,8 +2265,8 @@ func (x *DrainNodeResponse) GetNode() *Node {
 	return nil
 }
 
-// Request of UndrainNode.
-type UndrainNodeRequest struct {
+// Request of ResumeNode.
+type ResumeNodeRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The id of the node.
 	NodeId        uint64 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
@@ -2082,21 +2274,21 @@ type UndrainNodeRequest struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *UndrainNodeRequest) Reset() {
-	*x = UndrainNodeRequest{}
-	mi := &file_quipu_v1_cluster_proto_msgTypes[24]
+func (x *ResumeNodeRequest) Reset() {
+	*x = ResumeNodeRequest{}
+	mi := &file_quipu_v1_cluster_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *UndrainNodeRequest) String() string {
+func (x *ResumeNodeRequest) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*UndrainNodeRequest) ProtoMessage() {}
+func (*ResumeNodeRequest) ProtoMessage() {}
 
-func (x *UndrainNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_cluster_proto_msgTypes[24]
+func (x *ResumeNodeRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_quipu_v1_cluster_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2107,20 +2299,20 @@ func (x *UndrainNodeRequest) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use UndrainNodeRequest.ProtoReflect.Descriptor instead.
-func (*UndrainNodeRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{24}
+// Deprecated: Use ResumeNodeRequest.ProtoReflect.Descriptor instead.
+func (*ResumeNodeRequest) Descriptor() ([]byte, []int) {
+	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{27}
 }
 
-func (x *UndrainNodeRequest) GetNodeId() uint64 {
+func (x *ResumeNodeRequest) GetNodeId() uint64 {
 	if x != nil {
 		return x.NodeId
 	}
 	return 0
 }
 
-// Response of UndrainNode.
-type UndrainNodeResponse struct {
+// Response of ResumeNode.
+type ResumeNodeResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The node.
 	Node          *Node `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`
@@ -2128,21 +2320,21 @@ type UndrainNodeResponse struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *UndrainNodeResponse) Reset() {
-	*x = UndrainNodeResponse{}
-	mi := &file_quipu_v1_cluster_proto_msgTypes[25]
+func (x *ResumeNodeResponse) Reset() {
+	*x = ResumeNodeResponse{}
+	mi := &file_quipu_v1_cluster_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *UndrainNodeResponse) String() string {
+func (x *ResumeNodeResponse) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*UndrainNodeResponse) ProtoMessage() {}
+func (*ResumeNodeResponse) ProtoMessage() {}
 
-func (x *UndrainNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_cluster_proto_msgTypes[25]
+func (x *ResumeNodeResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_quipu_v1_cluster_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2153,12 +2345,12 @@ func (x *UndrainNodeResponse) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use UndrainNodeResponse.ProtoReflect.Descriptor instead.
-func (*UndrainNodeResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{25}
+// Deprecated: Use ResumeNodeResponse.ProtoReflect.Descriptor instead.
+func (*ResumeNodeResponse) Descriptor() ([]byte, []int) {
+	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{28}
 }
 
-func (x *UndrainNodeResponse) GetNode() *Node {
+func (x *ResumeNodeResponse) GetNode() *Node {
 	if x != nil {
 		return x.Node
 	}
@@ -2180,7 +2372,7 @@ type MovePartitionRequest struct {
 
 func (x *MovePartitionRequest) Reset() {
 	*x = MovePartitionRequest{}
-	mi := &file_quipu_v1_cluster_proto_msgTypes[26]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2192,7 +2384,7 @@ func (x *MovePartitionRequest) String() string {
 func (*MovePartitionRequest) ProtoMessage() {}
 
 func (x *MovePartitionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_cluster_proto_msgTypes[26]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2205,7 +2397,7 @@ func (x *MovePartitionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MovePartitionRequest.ProtoReflect.Descriptor instead.
 func (*MovePartitionRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{26}
+	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *MovePartitionRequest) GetTopic() string {
@@ -2238,7 +2430,7 @@ type MovePartitionResponse struct {
 
 func (x *MovePartitionResponse) Reset() {
 	*x = MovePartitionResponse{}
-	mi := &file_quipu_v1_cluster_proto_msgTypes[27]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2250,7 +2442,7 @@ func (x *MovePartitionResponse) String() string {
 func (*MovePartitionResponse) ProtoMessage() {}
 
 func (x *MovePartitionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_cluster_proto_msgTypes[27]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2263,7 +2455,7 @@ func (x *MovePartitionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MovePartitionResponse.ProtoReflect.Descriptor instead.
 func (*MovePartitionResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{27}
+	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{30}
 }
 
 // Request of TransferLeadership.
@@ -2281,7 +2473,7 @@ type TransferLeadershipRequest struct {
 
 func (x *TransferLeadershipRequest) Reset() {
 	*x = TransferLeadershipRequest{}
-	mi := &file_quipu_v1_cluster_proto_msgTypes[28]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2293,7 +2485,7 @@ func (x *TransferLeadershipRequest) String() string {
 func (*TransferLeadershipRequest) ProtoMessage() {}
 
 func (x *TransferLeadershipRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_cluster_proto_msgTypes[28]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2306,7 +2498,7 @@ func (x *TransferLeadershipRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeadershipRequest.ProtoReflect.Descriptor instead.
 func (*TransferLeadershipRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{28}
+	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *TransferLeadershipRequest) GetTopic() string {
@@ -2341,7 +2533,7 @@ type TransferLeadershipResponse struct {
 
 func (x *TransferLeadershipResponse) Reset() {
 	*x = TransferLeadershipResponse{}
-	mi := &file_quipu_v1_cluster_proto_msgTypes[29]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2353,7 +2545,7 @@ func (x *TransferLeadershipResponse) String() string {
 func (*TransferLeadershipResponse) ProtoMessage() {}
 
 func (x *TransferLeadershipResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_cluster_proto_msgTypes[29]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2366,7 +2558,7 @@ func (x *TransferLeadershipResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeadershipResponse.ProtoReflect.Descriptor instead.
 func (*TransferLeadershipResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{29}
+	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *TransferLeadershipResponse) GetLeaderEpoch() uint64 {
@@ -2376,8 +2568,8 @@ func (x *TransferLeadershipResponse) GetLeaderEpoch() uint64 {
 	return 0
 }
 
-// Request of DecommissionNode.
-type DecommissionNodeRequest struct {
+// Request of RemoveNode.
+type RemoveNodeRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The id of the node.
 	NodeId uint64 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
@@ -2388,21 +2580,21 @@ type DecommissionNodeRequest struct {
 	sizeCache       protoimpl.SizeCache
 }
 
-func (x *DecommissionNodeRequest) Reset() {
-	*x = DecommissionNodeRequest{}
-	mi := &file_quipu_v1_cluster_proto_msgTypes[30]
+func (x *RemoveNodeRequest) Reset() {
+	*x = RemoveNodeRequest{}
+	mi := &file_quipu_v1_cluster_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *DecommissionNodeRequest) String() string {
+func (x *RemoveNodeRequest) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*DecommissionNodeRequest) ProtoMessage() {}
+func (*RemoveNodeRequest) ProtoMessage() {}
 
-func (x *DecommissionNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_cluster_proto_msgTypes[30]
+func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_quipu_v1_cluster_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2413,27 +2605,27 @@ func (x *DecommissionNodeRequest) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use DecommissionNodeRequest.ProtoReflect.Descriptor instead.
-func (*DecommissionNodeRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{30}
+// Deprecated: Use RemoveNodeRequest.ProtoReflect.Descriptor instead.
+func (*RemoveNodeRequest) Descriptor() ([]byte, []int) {
+	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{33}
 }
 
-func (x *DecommissionNodeRequest) GetNodeId() uint64 {
+func (x *RemoveNodeRequest) GetNodeId() uint64 {
 	if x != nil {
 		return x.NodeId
 	}
 	return 0
 }
 
-func (x *DecommissionNodeRequest) GetPermanentlyLost() bool {
+func (x *RemoveNodeRequest) GetPermanentlyLost() bool {
 	if x != nil {
 		return x.PermanentlyLost
 	}
 	return false
 }
 
-// Response of DecommissionNode. DescribeCluster shows the progress.
-type DecommissionNodeResponse struct {
+// Response of RemoveNode. DescribeCluster shows the progress.
+type RemoveNodeResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The number of replicas that have to be moved first.
 	ReplicasRemaining uint32 `protobuf:"varint,1,opt,name=replicas_remaining,json=replicasRemaining,proto3" json:"replicas_remaining,omitempty"`
@@ -2441,21 +2633,21 @@ type DecommissionNodeResponse struct {
 	sizeCache         protoimpl.SizeCache
 }
 
-func (x *DecommissionNodeResponse) Reset() {
-	*x = DecommissionNodeResponse{}
-	mi := &file_quipu_v1_cluster_proto_msgTypes[31]
+func (x *RemoveNodeResponse) Reset() {
+	*x = RemoveNodeResponse{}
+	mi := &file_quipu_v1_cluster_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *DecommissionNodeResponse) String() string {
+func (x *RemoveNodeResponse) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*DecommissionNodeResponse) ProtoMessage() {}
+func (*RemoveNodeResponse) ProtoMessage() {}
 
-func (x *DecommissionNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_cluster_proto_msgTypes[31]
+func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_quipu_v1_cluster_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2466,12 +2658,12 @@ func (x *DecommissionNodeResponse) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use DecommissionNodeResponse.ProtoReflect.Descriptor instead.
-func (*DecommissionNodeResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{31}
+// Deprecated: Use RemoveNodeResponse.ProtoReflect.Descriptor instead.
+func (*RemoveNodeResponse) Descriptor() ([]byte, []int) {
+	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{34}
 }
 
-func (x *DecommissionNodeResponse) GetReplicasRemaining() uint32 {
+func (x *RemoveNodeResponse) GetReplicasRemaining() uint32 {
 	if x != nil {
 		return x.ReplicasRemaining
 	}
@@ -2491,7 +2683,7 @@ type RecoverMetadataRequest struct {
 
 func (x *RecoverMetadataRequest) Reset() {
 	*x = RecoverMetadataRequest{}
-	mi := &file_quipu_v1_cluster_proto_msgTypes[32]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2503,7 +2695,7 @@ func (x *RecoverMetadataRequest) String() string {
 func (*RecoverMetadataRequest) ProtoMessage() {}
 
 func (x *RecoverMetadataRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_cluster_proto_msgTypes[32]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2516,7 +2708,7 @@ func (x *RecoverMetadataRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecoverMetadataRequest.ProtoReflect.Descriptor instead.
 func (*RecoverMetadataRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{32}
+	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *RecoverMetadataRequest) GetNodeId() uint64 {
@@ -2549,7 +2741,7 @@ type MetadataCopy struct {
 
 func (x *MetadataCopy) Reset() {
 	*x = MetadataCopy{}
-	mi := &file_quipu_v1_cluster_proto_msgTypes[33]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2561,7 +2753,7 @@ func (x *MetadataCopy) String() string {
 func (*MetadataCopy) ProtoMessage() {}
 
 func (x *MetadataCopy) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_cluster_proto_msgTypes[33]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2574,7 +2766,7 @@ func (x *MetadataCopy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetadataCopy.ProtoReflect.Descriptor instead.
 func (*MetadataCopy) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{33}
+	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *MetadataCopy) GetNodeId() uint64 {
@@ -2613,7 +2805,7 @@ type RecoverMetadataResponse struct {
 
 func (x *RecoverMetadataResponse) Reset() {
 	*x = RecoverMetadataResponse{}
-	mi := &file_quipu_v1_cluster_proto_msgTypes[34]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2625,7 +2817,7 @@ func (x *RecoverMetadataResponse) String() string {
 func (*RecoverMetadataResponse) ProtoMessage() {}
 
 func (x *RecoverMetadataResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_cluster_proto_msgTypes[34]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2638,7 +2830,7 @@ func (x *RecoverMetadataResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecoverMetadataResponse.ProtoReflect.Descriptor instead.
 func (*RecoverMetadataResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{34}
+	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *RecoverMetadataResponse) GetCopies() []*MetadataCopy {
@@ -2676,7 +2868,7 @@ type RebalanceRequest struct {
 
 func (x *RebalanceRequest) Reset() {
 	*x = RebalanceRequest{}
-	mi := &file_quipu_v1_cluster_proto_msgTypes[35]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2688,7 +2880,7 @@ func (x *RebalanceRequest) String() string {
 func (*RebalanceRequest) ProtoMessage() {}
 
 func (x *RebalanceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_cluster_proto_msgTypes[35]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2701,7 +2893,7 @@ func (x *RebalanceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RebalanceRequest.ProtoReflect.Descriptor instead.
 func (*RebalanceRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{35}
+	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *RebalanceRequest) GetAction() RebalanceAction {
@@ -2735,7 +2927,7 @@ type ReplicaMove struct {
 
 func (x *ReplicaMove) Reset() {
 	*x = ReplicaMove{}
-	mi := &file_quipu_v1_cluster_proto_msgTypes[36]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2747,7 +2939,7 @@ func (x *ReplicaMove) String() string {
 func (*ReplicaMove) ProtoMessage() {}
 
 func (x *ReplicaMove) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_cluster_proto_msgTypes[36]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2760,7 +2952,7 @@ func (x *ReplicaMove) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplicaMove.ProtoReflect.Descriptor instead.
 func (*ReplicaMove) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{36}
+	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *ReplicaMove) GetTopic() string {
@@ -2808,7 +3000,7 @@ type RebalanceResponse struct {
 
 func (x *RebalanceResponse) Reset() {
 	*x = RebalanceResponse{}
-	mi := &file_quipu_v1_cluster_proto_msgTypes[37]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2820,7 +3012,7 @@ func (x *RebalanceResponse) String() string {
 func (*RebalanceResponse) ProtoMessage() {}
 
 func (x *RebalanceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_cluster_proto_msgTypes[37]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2833,7 +3025,7 @@ func (x *RebalanceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RebalanceResponse.ProtoReflect.Descriptor instead.
 func (*RebalanceResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{37}
+	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *RebalanceResponse) GetMoves() []*ReplicaMove {
@@ -2873,7 +3065,7 @@ type FinalizeUpgradeRequest struct {
 
 func (x *FinalizeUpgradeRequest) Reset() {
 	*x = FinalizeUpgradeRequest{}
-	mi := &file_quipu_v1_cluster_proto_msgTypes[38]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2885,7 +3077,7 @@ func (x *FinalizeUpgradeRequest) String() string {
 func (*FinalizeUpgradeRequest) ProtoMessage() {}
 
 func (x *FinalizeUpgradeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_cluster_proto_msgTypes[38]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2898,7 +3090,7 @@ func (x *FinalizeUpgradeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FinalizeUpgradeRequest.ProtoReflect.Descriptor instead.
 func (*FinalizeUpgradeRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{38}
+	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{41}
 }
 
 // Response of FinalizeUpgrade.
@@ -2910,7 +3102,7 @@ type FinalizeUpgradeResponse struct {
 
 func (x *FinalizeUpgradeResponse) Reset() {
 	*x = FinalizeUpgradeResponse{}
-	mi := &file_quipu_v1_cluster_proto_msgTypes[39]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2922,7 +3114,7 @@ func (x *FinalizeUpgradeResponse) String() string {
 func (*FinalizeUpgradeResponse) ProtoMessage() {}
 
 func (x *FinalizeUpgradeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_cluster_proto_msgTypes[39]
+	mi := &file_quipu_v1_cluster_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2935,7 +3127,7 @@ func (x *FinalizeUpgradeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FinalizeUpgradeResponse.ProtoReflect.Descriptor instead.
 func (*FinalizeUpgradeResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{39}
+	return file_quipu_v1_cluster_proto_rawDescGZIP(), []int{42}
 }
 
 var File_quipu_v1_cluster_proto protoreflect.FileDescriptor
@@ -3059,16 +3251,29 @@ const file_quipu_v1_cluster_proto_rawDesc = "" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x14\n" +
 	"\x05names\x18\x02 \x03(\tR\x05names\x12-\n" +
 	"\x10history_of_group\x18\x03 \x01(\tH\x00R\x0ehistoryOfGroup\x88\x01\x01B\x13\n" +
-	"\x11_history_of_group\"\x9e\x01\n" +
+	"\x11_history_of_group\"\x98\x01\n" +
 	"\n" +
 	"LoadSample\x12\x15\n" +
 	"\x06age_ms\x18\x01 \x01(\x04R\x05ageMs\x12)\n" +
 	"\x10produced_records\x18\x02 \x01(\x04R\x0fproducedRecords\x12'\n" +
-	"\x0ffetched_records\x18\x03 \x01(\x04R\x0efetchedRecords\x12%\n" +
-	"\x0eunread_records\x18\x04 \x01(\x04R\runreadRecords\"X\n" +
+	"\x0ffetched_records\x18\x03 \x01(\x04R\x0efetchedRecords\x12\x1f\n" +
+	"\vlag_records\x18\x04 \x01(\x04R\n" +
+	"lagRecords\"X\n" +
 	"\x12GetMetricsResponse\x12\x12\n" +
 	"\x04text\x18\x01 \x01(\tR\x04text\x12.\n" +
-	"\ahistory\x18\x02 \x03(\v2\x14.quipu.v1.LoadSampleR\ahistory\"K\n" +
+	"\ahistory\x18\x02 \x03(\v2\x14.quipu.v1.LoadSampleR\ahistory\"-\n" +
+	"\x12ListClientsRequest\x12\x17\n" +
+	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\"\xb4\x01\n" +
+	"\x0fConnectedClient\x12\x17\n" +
+	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x1a\n" +
+	"\bprotocol\x18\x02 \x01(\tR\bprotocol\x12\x18\n" +
+	"\aaddress\x18\x03 \x01(\tR\aaddress\x12\x12\n" +
+	"\x04user\x18\x04 \x01(\tR\x04user\x12\x1b\n" +
+	"\tclient_id\x18\x05 \x01(\tR\bclientId\x12!\n" +
+	"\fconnected_ms\x18\x06 \x01(\x03R\vconnectedMs\"r\n" +
+	"\x13ListClientsResponse\x123\n" +
+	"\aclients\x18\x01 \x03(\v2\x19.quipu.v1.ConnectedClientR\aclients\x12&\n" +
+	"\x0fsilent_node_ids\x18\x02 \x03(\x04R\rsilentNodeIds\"K\n" +
 	"\x12GetTopologyRequest\x12\x16\n" +
 	"\x06topics\x18\x01 \x03(\tR\x06topics\x12\x1d\n" +
 	"\n" +
@@ -3093,10 +3298,10 @@ const file_quipu_v1_cluster_proto_rawDesc = "" +
 	"\x10DrainNodeRequest\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\"7\n" +
 	"\x11DrainNodeResponse\x12\"\n" +
-	"\x04node\x18\x01 \x01(\v2\x0e.quipu.v1.NodeR\x04node\"-\n" +
-	"\x12UndrainNodeRequest\x12\x17\n" +
-	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\"9\n" +
-	"\x13UndrainNodeResponse\x12\"\n" +
+	"\x04node\x18\x01 \x01(\v2\x0e.quipu.v1.NodeR\x04node\",\n" +
+	"\x11ResumeNodeRequest\x12\x17\n" +
+	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\"8\n" +
+	"\x12ResumeNodeResponse\x12\"\n" +
 	"\x04node\x18\x01 \x01(\v2\x0e.quipu.v1.NodeR\x04node\"f\n" +
 	"\x14MovePartitionRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x1c\n" +
@@ -3108,11 +3313,11 @@ const file_quipu_v1_cluster_proto_rawDesc = "" +
 	"\tpartition\x18\x02 \x01(\rR\tpartition\x12$\n" +
 	"\x0etarget_node_id\x18\x03 \x01(\x04R\ftargetNodeId\"?\n" +
 	"\x1aTransferLeadershipResponse\x12!\n" +
-	"\fleader_epoch\x18\x01 \x01(\x04R\vleaderEpoch\"]\n" +
-	"\x17DecommissionNodeRequest\x12\x17\n" +
+	"\fleader_epoch\x18\x01 \x01(\x04R\vleaderEpoch\"W\n" +
+	"\x11RemoveNodeRequest\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12)\n" +
-	"\x10permanently_lost\x18\x02 \x01(\bR\x0fpermanentlyLost\"I\n" +
-	"\x18DecommissionNodeResponse\x12-\n" +
+	"\x10permanently_lost\x18\x02 \x01(\bR\x0fpermanentlyLost\"C\n" +
+	"\x12RemoveNodeResponse\x12-\n" +
 	"\x12replicas_remaining\x18\x01 \x01(\rR\x11replicasRemaining\"V\n" +
 	"\x16RecoverMetadataRequest\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12#\n" +
@@ -3143,12 +3348,12 @@ const file_quipu_v1_cluster_proto_rawDesc = "" +
 	"\arunning\x18\x03 \x01(\bR\arunning\x12!\n" +
 	"\fsilent_nodes\x18\x04 \x03(\x04R\vsilentNodes\"\x18\n" +
 	"\x16FinalizeUpgradeRequest\"\x19\n" +
-	"\x17FinalizeUpgradeResponse*w\n" +
+	"\x17FinalizeUpgradeResponse*p\n" +
 	"\tNodeState\x12\x1a\n" +
 	"\x16NODE_STATE_UNSPECIFIED\x10\x00\x12\x15\n" +
 	"\x11NODE_STATE_ACTIVE\x10\x01\x12\x17\n" +
-	"\x13NODE_STATE_DRAINING\x10\x02\x12\x1e\n" +
-	"\x1aNODE_STATE_DECOMMISSIONING\x10\x03*\xf1\x01\n" +
+	"\x13NODE_STATE_DRAINING\x10\x02\x12\x17\n" +
+	"\x13NODE_STATE_REMOVING\x10\x03*\xf1\x01\n" +
 	"\fSilenceCause\x12\x1d\n" +
 	"\x19SILENCE_CAUSE_UNSPECIFIED\x10\x00\x12\x19\n" +
 	"\x15SILENCE_CAUSE_REFUSED\x10\x01\x12\x19\n" +
@@ -3162,20 +3367,24 @@ const file_quipu_v1_cluster_proto_rawDesc = "" +
 	"\x1cREBALANCE_ACTION_UNSPECIFIED\x10\x00\x12\x1d\n" +
 	"\x19REBALANCE_ACTION_DESCRIBE\x10\x01\x12\x1a\n" +
 	"\x16REBALANCE_ACTION_START\x10\x02\x12\x19\n" +
-	"\x15REBALANCE_ACTION_STOP\x10\x032\xd2\t\n" +
+	"\x15REBALANCE_ACTION_STOP\x10\x032\x94\n" +
+	"\n" +
 	"\x0eClusterService\x12a\n" +
 	"\x0fDescribeCluster\x12 .quipu.v1.DescribeClusterRequest\x1a!.quipu.v1.DescribeClusterResponse\"\t\x9a\xb7\x18\x020\x01\x90\x02\x01\x12X\n" +
 	"\fDescribeNode\x12\x1d.quipu.v1.DescribeNodeRequest\x1a\x1e.quipu.v1.DescribeNodeResponse\"\t\x9a\xb7\x18\x020\x01\x90\x02\x01\x12X\n" +
 	"\fFindProblems\x12\x1d.quipu.v1.FindProblemsRequest\x1a\x1e.quipu.v1.FindProblemsResponse\"\t\x9a\xb7\x18\x020\x01\x90\x02\x01\x12R\n" +
 	"\n" +
-	"GetMetrics\x12\x1b.quipu.v1.GetMetricsRequest\x1a\x1c.quipu.v1.GetMetricsResponse\"\t\x9a\xb7\x18\x020\x01\x90\x02\x01\x12j\n" +
+	"GetMetrics\x12\x1b.quipu.v1.GetMetricsRequest\x1a\x1c.quipu.v1.GetMetricsResponse\"\t\x9a\xb7\x18\x020\x01\x90\x02\x01\x12U\n" +
+	"\vListClients\x12\x1c.quipu.v1.ListClientsRequest\x1a\x1d.quipu.v1.ListClientsResponse\"\t\x9a\xb7\x18\x02(\x01\x90\x02\x01\x12j\n" +
 	"\vGetTopology\x12\x1c.quipu.v1.GetTopologyRequest\x1a\x1d.quipu.v1.GetTopologyResponse\"\x1e\x9a\xb7\x18\x17\n" +
 	"\x15all_described(topics)\x90\x02\x01\x12O\n" +
-	"\tDrainNode\x12\x1a.quipu.v1.DrainNodeRequest\x1a\x1b.quipu.v1.DrainNodeResponse\"\t\x9a\xb7\x18\x02(\x01\x90\x02\x02\x12U\n" +
-	"\vUndrainNode\x12\x1c.quipu.v1.UndrainNodeRequest\x1a\x1d.quipu.v1.UndrainNodeResponse\"\t\x9a\xb7\x18\x02(\x01\x90\x02\x02\x12[\n" +
+	"\tDrainNode\x12\x1a.quipu.v1.DrainNodeRequest\x1a\x1b.quipu.v1.DrainNodeResponse\"\t\x9a\xb7\x18\x02(\x01\x90\x02\x02\x12R\n" +
+	"\n" +
+	"ResumeNode\x12\x1b.quipu.v1.ResumeNodeRequest\x1a\x1c.quipu.v1.ResumeNodeResponse\"\t\x9a\xb7\x18\x02(\x01\x90\x02\x02\x12[\n" +
 	"\rMovePartition\x12\x1e.quipu.v1.MovePartitionRequest\x1a\x1f.quipu.v1.MovePartitionResponse\"\t\x9a\xb7\x18\x02(\x01\x90\x02\x02\x12j\n" +
-	"\x12TransferLeadership\x12#.quipu.v1.TransferLeadershipRequest\x1a$.quipu.v1.TransferLeadershipResponse\"\t\x9a\xb7\x18\x02(\x01\x90\x02\x02\x12d\n" +
-	"\x10DecommissionNode\x12!.quipu.v1.DecommissionNodeRequest\x1a\".quipu.v1.DecommissionNodeResponse\"\t\x9a\xb7\x18\x02(\x01\x90\x02\x02\x12^\n" +
+	"\x12TransferLeadership\x12#.quipu.v1.TransferLeadershipRequest\x1a$.quipu.v1.TransferLeadershipResponse\"\t\x9a\xb7\x18\x02(\x01\x90\x02\x02\x12R\n" +
+	"\n" +
+	"RemoveNode\x12\x1b.quipu.v1.RemoveNodeRequest\x1a\x1c.quipu.v1.RemoveNodeResponse\"\t\x9a\xb7\x18\x02(\x01\x90\x02\x02\x12^\n" +
 	"\x0fRecoverMetadata\x12 .quipu.v1.RecoverMetadataRequest\x1a!.quipu.v1.RecoverMetadataResponse\"\x06\x9a\xb7\x18\x02(\x01\x12O\n" +
 	"\tRebalance\x12\x1a.quipu.v1.RebalanceRequest\x1a\x1b.quipu.v1.RebalanceResponse\"\t\x9a\xb7\x18\x02(\x01\x90\x02\x02\x12a\n" +
 	"\x0fFinalizeUpgrade\x12 .quipu.v1.FinalizeUpgradeRequest\x1a!.quipu.v1.FinalizeUpgradeResponse\"\t\x9a\xb7\x18\x02(\x01\x90\x02\x02B!\n" +
@@ -3194,7 +3403,7 @@ func file_quipu_v1_cluster_proto_rawDescGZIP() []byte {
 }
 
 var file_quipu_v1_cluster_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_quipu_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 41)
+var file_quipu_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 44)
 var file_quipu_v1_cluster_proto_goTypes = []any{
 	(NodeState)(0),                     // 0: quipu.v1.NodeState
 	(SilenceCause)(0),                  // 1: quipu.v1.SilenceCause
@@ -3217,31 +3426,34 @@ var file_quipu_v1_cluster_proto_goTypes = []any{
 	(*GetMetricsRequest)(nil),          // 18: quipu.v1.GetMetricsRequest
 	(*LoadSample)(nil),                 // 19: quipu.v1.LoadSample
 	(*GetMetricsResponse)(nil),         // 20: quipu.v1.GetMetricsResponse
-	(*GetTopologyRequest)(nil),         // 21: quipu.v1.GetTopologyRequest
-	(*PartitionLeader)(nil),            // 22: quipu.v1.PartitionLeader
-	(*TopicTopology)(nil),              // 23: quipu.v1.TopicTopology
-	(*GetTopologyResponse)(nil),        // 24: quipu.v1.GetTopologyResponse
-	(*DrainNodeRequest)(nil),           // 25: quipu.v1.DrainNodeRequest
-	(*DrainNodeResponse)(nil),          // 26: quipu.v1.DrainNodeResponse
-	(*UndrainNodeRequest)(nil),         // 27: quipu.v1.UndrainNodeRequest
-	(*UndrainNodeResponse)(nil),        // 28: quipu.v1.UndrainNodeResponse
-	(*MovePartitionRequest)(nil),       // 29: quipu.v1.MovePartitionRequest
-	(*MovePartitionResponse)(nil),      // 30: quipu.v1.MovePartitionResponse
-	(*TransferLeadershipRequest)(nil),  // 31: quipu.v1.TransferLeadershipRequest
-	(*TransferLeadershipResponse)(nil), // 32: quipu.v1.TransferLeadershipResponse
-	(*DecommissionNodeRequest)(nil),    // 33: quipu.v1.DecommissionNodeRequest
-	(*DecommissionNodeResponse)(nil),   // 34: quipu.v1.DecommissionNodeResponse
-	(*RecoverMetadataRequest)(nil),     // 35: quipu.v1.RecoverMetadataRequest
-	(*MetadataCopy)(nil),               // 36: quipu.v1.MetadataCopy
-	(*RecoverMetadataResponse)(nil),    // 37: quipu.v1.RecoverMetadataResponse
-	(*RebalanceRequest)(nil),           // 38: quipu.v1.RebalanceRequest
-	(*ReplicaMove)(nil),                // 39: quipu.v1.ReplicaMove
-	(*RebalanceResponse)(nil),          // 40: quipu.v1.RebalanceResponse
-	(*FinalizeUpgradeRequest)(nil),     // 41: quipu.v1.FinalizeUpgradeRequest
-	(*FinalizeUpgradeResponse)(nil),    // 42: quipu.v1.FinalizeUpgradeResponse
-	nil,                                // 43: quipu.v1.DescribeNodeResponse.SilentNodesEntry
-	(*OffsetRange)(nil),                // 44: quipu.v1.OffsetRange
-	(*ErrorDetail)(nil),                // 45: quipu.v1.ErrorDetail
+	(*ListClientsRequest)(nil),         // 21: quipu.v1.ListClientsRequest
+	(*ConnectedClient)(nil),            // 22: quipu.v1.ConnectedClient
+	(*ListClientsResponse)(nil),        // 23: quipu.v1.ListClientsResponse
+	(*GetTopologyRequest)(nil),         // 24: quipu.v1.GetTopologyRequest
+	(*PartitionLeader)(nil),            // 25: quipu.v1.PartitionLeader
+	(*TopicTopology)(nil),              // 26: quipu.v1.TopicTopology
+	(*GetTopologyResponse)(nil),        // 27: quipu.v1.GetTopologyResponse
+	(*DrainNodeRequest)(nil),           // 28: quipu.v1.DrainNodeRequest
+	(*DrainNodeResponse)(nil),          // 29: quipu.v1.DrainNodeResponse
+	(*ResumeNodeRequest)(nil),          // 30: quipu.v1.ResumeNodeRequest
+	(*ResumeNodeResponse)(nil),         // 31: quipu.v1.ResumeNodeResponse
+	(*MovePartitionRequest)(nil),       // 32: quipu.v1.MovePartitionRequest
+	(*MovePartitionResponse)(nil),      // 33: quipu.v1.MovePartitionResponse
+	(*TransferLeadershipRequest)(nil),  // 34: quipu.v1.TransferLeadershipRequest
+	(*TransferLeadershipResponse)(nil), // 35: quipu.v1.TransferLeadershipResponse
+	(*RemoveNodeRequest)(nil),          // 36: quipu.v1.RemoveNodeRequest
+	(*RemoveNodeResponse)(nil),         // 37: quipu.v1.RemoveNodeResponse
+	(*RecoverMetadataRequest)(nil),     // 38: quipu.v1.RecoverMetadataRequest
+	(*MetadataCopy)(nil),               // 39: quipu.v1.MetadataCopy
+	(*RecoverMetadataResponse)(nil),    // 40: quipu.v1.RecoverMetadataResponse
+	(*RebalanceRequest)(nil),           // 41: quipu.v1.RebalanceRequest
+	(*ReplicaMove)(nil),                // 42: quipu.v1.ReplicaMove
+	(*RebalanceResponse)(nil),          // 43: quipu.v1.RebalanceResponse
+	(*FinalizeUpgradeRequest)(nil),     // 44: quipu.v1.FinalizeUpgradeRequest
+	(*FinalizeUpgradeResponse)(nil),    // 45: quipu.v1.FinalizeUpgradeResponse
+	nil,                                // 46: quipu.v1.DescribeNodeResponse.SilentNodesEntry
+	(*OffsetRange)(nil),                // 47: quipu.v1.OffsetRange
+	(*ErrorDetail)(nil),                // 48: quipu.v1.ErrorDetail
 }
 var file_quipu_v1_cluster_proto_depIdxs = []int32{
 	0,  // 0: quipu.v1.Node.state:type_name -> quipu.v1.NodeState
@@ -3249,56 +3461,59 @@ var file_quipu_v1_cluster_proto_depIdxs = []int32{
 	1,  // 2: quipu.v1.Silence.cause:type_name -> quipu.v1.SilenceCause
 	3,  // 3: quipu.v1.DescribeClusterResponse.nodes:type_name -> quipu.v1.Node
 	5,  // 4: quipu.v1.DescribeClusterResponse.upgrade:type_name -> quipu.v1.Upgrade
-	44, // 5: quipu.v1.QuarantinedLog.missing_records:type_name -> quipu.v1.OffsetRange
+	47, // 5: quipu.v1.QuarantinedLog.missing_records:type_name -> quipu.v1.OffsetRange
 	9,  // 6: quipu.v1.DescribeNodeResponse.stopped_replicas:type_name -> quipu.v1.StoppedReplica
 	10, // 7: quipu.v1.DescribeNodeResponse.quarantined_logs:type_name -> quipu.v1.QuarantinedLog
-	43, // 8: quipu.v1.DescribeNodeResponse.silent_nodes:type_name -> quipu.v1.DescribeNodeResponse.SilentNodesEntry
+	46, // 8: quipu.v1.DescribeNodeResponse.silent_nodes:type_name -> quipu.v1.DescribeNodeResponse.SilentNodesEntry
 	14, // 9: quipu.v1.DescribeNodeResponse.refused_calls:type_name -> quipu.v1.RefusedCall
 	13, // 10: quipu.v1.DescribeNodeResponse.uncompacted_partitions:type_name -> quipu.v1.UncompactedPartition
 	12, // 11: quipu.v1.DescribeNodeResponse.task_failures:type_name -> quipu.v1.TaskFailure
-	45, // 12: quipu.v1.RefusedCall.error:type_name -> quipu.v1.ErrorDetail
+	48, // 12: quipu.v1.RefusedCall.error:type_name -> quipu.v1.ErrorDetail
 	16, // 13: quipu.v1.FindProblemsResponse.findings:type_name -> quipu.v1.Finding
 	19, // 14: quipu.v1.GetMetricsResponse.history:type_name -> quipu.v1.LoadSample
-	22, // 15: quipu.v1.TopicTopology.partitions:type_name -> quipu.v1.PartitionLeader
-	3,  // 16: quipu.v1.GetTopologyResponse.nodes:type_name -> quipu.v1.Node
-	23, // 17: quipu.v1.GetTopologyResponse.topics:type_name -> quipu.v1.TopicTopology
-	3,  // 18: quipu.v1.DrainNodeResponse.node:type_name -> quipu.v1.Node
-	3,  // 19: quipu.v1.UndrainNodeResponse.node:type_name -> quipu.v1.Node
-	36, // 20: quipu.v1.RecoverMetadataResponse.copies:type_name -> quipu.v1.MetadataCopy
-	2,  // 21: quipu.v1.RebalanceRequest.action:type_name -> quipu.v1.RebalanceAction
-	39, // 22: quipu.v1.RebalanceResponse.moves:type_name -> quipu.v1.ReplicaMove
-	4,  // 23: quipu.v1.DescribeNodeResponse.SilentNodesEntry.value:type_name -> quipu.v1.Silence
-	6,  // 24: quipu.v1.ClusterService.DescribeCluster:input_type -> quipu.v1.DescribeClusterRequest
-	8,  // 25: quipu.v1.ClusterService.DescribeNode:input_type -> quipu.v1.DescribeNodeRequest
-	15, // 26: quipu.v1.ClusterService.FindProblems:input_type -> quipu.v1.FindProblemsRequest
-	18, // 27: quipu.v1.ClusterService.GetMetrics:input_type -> quipu.v1.GetMetricsRequest
-	21, // 28: quipu.v1.ClusterService.GetTopology:input_type -> quipu.v1.GetTopologyRequest
-	25, // 29: quipu.v1.ClusterService.DrainNode:input_type -> quipu.v1.DrainNodeRequest
-	27, // 30: quipu.v1.ClusterService.UndrainNode:input_type -> quipu.v1.UndrainNodeRequest
-	29, // 31: quipu.v1.ClusterService.MovePartition:input_type -> quipu.v1.MovePartitionRequest
-	31, // 32: quipu.v1.ClusterService.TransferLeadership:input_type -> quipu.v1.TransferLeadershipRequest
-	33, // 33: quipu.v1.ClusterService.DecommissionNode:input_type -> quipu.v1.DecommissionNodeRequest
-	35, // 34: quipu.v1.ClusterService.RecoverMetadata:input_type -> quipu.v1.RecoverMetadataRequest
-	38, // 35: quipu.v1.ClusterService.Rebalance:input_type -> quipu.v1.RebalanceRequest
-	41, // 36: quipu.v1.ClusterService.FinalizeUpgrade:input_type -> quipu.v1.FinalizeUpgradeRequest
-	7,  // 37: quipu.v1.ClusterService.DescribeCluster:output_type -> quipu.v1.DescribeClusterResponse
-	11, // 38: quipu.v1.ClusterService.DescribeNode:output_type -> quipu.v1.DescribeNodeResponse
-	17, // 39: quipu.v1.ClusterService.FindProblems:output_type -> quipu.v1.FindProblemsResponse
-	20, // 40: quipu.v1.ClusterService.GetMetrics:output_type -> quipu.v1.GetMetricsResponse
-	24, // 41: quipu.v1.ClusterService.GetTopology:output_type -> quipu.v1.GetTopologyResponse
-	26, // 42: quipu.v1.ClusterService.DrainNode:output_type -> quipu.v1.DrainNodeResponse
-	28, // 43: quipu.v1.ClusterService.UndrainNode:output_type -> quipu.v1.UndrainNodeResponse
-	30, // 44: quipu.v1.ClusterService.MovePartition:output_type -> quipu.v1.MovePartitionResponse
-	32, // 45: quipu.v1.ClusterService.TransferLeadership:output_type -> quipu.v1.TransferLeadershipResponse
-	34, // 46: quipu.v1.ClusterService.DecommissionNode:output_type -> quipu.v1.DecommissionNodeResponse
-	37, // 47: quipu.v1.ClusterService.RecoverMetadata:output_type -> quipu.v1.RecoverMetadataResponse
-	40, // 48: quipu.v1.ClusterService.Rebalance:output_type -> quipu.v1.RebalanceResponse
-	42, // 49: quipu.v1.ClusterService.FinalizeUpgrade:output_type -> quipu.v1.FinalizeUpgradeResponse
-	37, // [37:50] is the sub-list for method output_type
-	24, // [24:37] is the sub-list for method input_type
-	24, // [24:24] is the sub-list for extension type_name
-	24, // [24:24] is the sub-list for extension extendee
-	0,  // [0:24] is the sub-list for field type_name
+	22, // 15: quipu.v1.ListClientsResponse.clients:type_name -> quipu.v1.ConnectedClient
+	25, // 16: quipu.v1.TopicTopology.partitions:type_name -> quipu.v1.PartitionLeader
+	3,  // 17: quipu.v1.GetTopologyResponse.nodes:type_name -> quipu.v1.Node
+	26, // 18: quipu.v1.GetTopologyResponse.topics:type_name -> quipu.v1.TopicTopology
+	3,  // 19: quipu.v1.DrainNodeResponse.node:type_name -> quipu.v1.Node
+	3,  // 20: quipu.v1.ResumeNodeResponse.node:type_name -> quipu.v1.Node
+	39, // 21: quipu.v1.RecoverMetadataResponse.copies:type_name -> quipu.v1.MetadataCopy
+	2,  // 22: quipu.v1.RebalanceRequest.action:type_name -> quipu.v1.RebalanceAction
+	42, // 23: quipu.v1.RebalanceResponse.moves:type_name -> quipu.v1.ReplicaMove
+	4,  // 24: quipu.v1.DescribeNodeResponse.SilentNodesEntry.value:type_name -> quipu.v1.Silence
+	6,  // 25: quipu.v1.ClusterService.DescribeCluster:input_type -> quipu.v1.DescribeClusterRequest
+	8,  // 26: quipu.v1.ClusterService.DescribeNode:input_type -> quipu.v1.DescribeNodeRequest
+	15, // 27: quipu.v1.ClusterService.FindProblems:input_type -> quipu.v1.FindProblemsRequest
+	18, // 28: quipu.v1.ClusterService.GetMetrics:input_type -> quipu.v1.GetMetricsRequest
+	21, // 29: quipu.v1.ClusterService.ListClients:input_type -> quipu.v1.ListClientsRequest
+	24, // 30: quipu.v1.ClusterService.GetTopology:input_type -> quipu.v1.GetTopologyRequest
+	28, // 31: quipu.v1.ClusterService.DrainNode:input_type -> quipu.v1.DrainNodeRequest
+	30, // 32: quipu.v1.ClusterService.ResumeNode:input_type -> quipu.v1.ResumeNodeRequest
+	32, // 33: quipu.v1.ClusterService.MovePartition:input_type -> quipu.v1.MovePartitionRequest
+	34, // 34: quipu.v1.ClusterService.TransferLeadership:input_type -> quipu.v1.TransferLeadershipRequest
+	36, // 35: quipu.v1.ClusterService.RemoveNode:input_type -> quipu.v1.RemoveNodeRequest
+	38, // 36: quipu.v1.ClusterService.RecoverMetadata:input_type -> quipu.v1.RecoverMetadataRequest
+	41, // 37: quipu.v1.ClusterService.Rebalance:input_type -> quipu.v1.RebalanceRequest
+	44, // 38: quipu.v1.ClusterService.FinalizeUpgrade:input_type -> quipu.v1.FinalizeUpgradeRequest
+	7,  // 39: quipu.v1.ClusterService.DescribeCluster:output_type -> quipu.v1.DescribeClusterResponse
+	11, // 40: quipu.v1.ClusterService.DescribeNode:output_type -> quipu.v1.DescribeNodeResponse
+	17, // 41: quipu.v1.ClusterService.FindProblems:output_type -> quipu.v1.FindProblemsResponse
+	20, // 42: quipu.v1.ClusterService.GetMetrics:output_type -> quipu.v1.GetMetricsResponse
+	23, // 43: quipu.v1.ClusterService.ListClients:output_type -> quipu.v1.ListClientsResponse
+	27, // 44: quipu.v1.ClusterService.GetTopology:output_type -> quipu.v1.GetTopologyResponse
+	29, // 45: quipu.v1.ClusterService.DrainNode:output_type -> quipu.v1.DrainNodeResponse
+	31, // 46: quipu.v1.ClusterService.ResumeNode:output_type -> quipu.v1.ResumeNodeResponse
+	33, // 47: quipu.v1.ClusterService.MovePartition:output_type -> quipu.v1.MovePartitionResponse
+	35, // 48: quipu.v1.ClusterService.TransferLeadership:output_type -> quipu.v1.TransferLeadershipResponse
+	37, // 49: quipu.v1.ClusterService.RemoveNode:output_type -> quipu.v1.RemoveNodeResponse
+	40, // 50: quipu.v1.ClusterService.RecoverMetadata:output_type -> quipu.v1.RecoverMetadataResponse
+	43, // 51: quipu.v1.ClusterService.Rebalance:output_type -> quipu.v1.RebalanceResponse
+	45, // 52: quipu.v1.ClusterService.FinalizeUpgrade:output_type -> quipu.v1.FinalizeUpgradeResponse
+	39, // [39:53] is the sub-list for method output_type
+	25, // [25:39] is the sub-list for method input_type
+	25, // [25:25] is the sub-list for extension type_name
+	25, // [25:25] is the sub-list for extension extendee
+	0,  // [0:25] is the sub-list for field type_name
 }
 
 func init() { file_quipu_v1_cluster_proto_init() }
@@ -3316,7 +3531,7 @@ func file_quipu_v1_cluster_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_quipu_v1_cluster_proto_rawDesc), len(file_quipu_v1_cluster_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   41,
+			NumMessages:   44,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

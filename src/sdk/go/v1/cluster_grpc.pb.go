@@ -25,12 +25,13 @@ const (
 	ClusterService_DescribeNode_FullMethodName       = "/quipu.v1.ClusterService/DescribeNode"
 	ClusterService_FindProblems_FullMethodName       = "/quipu.v1.ClusterService/FindProblems"
 	ClusterService_GetMetrics_FullMethodName         = "/quipu.v1.ClusterService/GetMetrics"
+	ClusterService_ListClients_FullMethodName        = "/quipu.v1.ClusterService/ListClients"
 	ClusterService_GetTopology_FullMethodName        = "/quipu.v1.ClusterService/GetTopology"
 	ClusterService_DrainNode_FullMethodName          = "/quipu.v1.ClusterService/DrainNode"
-	ClusterService_UndrainNode_FullMethodName        = "/quipu.v1.ClusterService/UndrainNode"
+	ClusterService_ResumeNode_FullMethodName         = "/quipu.v1.ClusterService/ResumeNode"
 	ClusterService_MovePartition_FullMethodName      = "/quipu.v1.ClusterService/MovePartition"
 	ClusterService_TransferLeadership_FullMethodName = "/quipu.v1.ClusterService/TransferLeadership"
-	ClusterService_DecommissionNode_FullMethodName   = "/quipu.v1.ClusterService/DecommissionNode"
+	ClusterService_RemoveNode_FullMethodName         = "/quipu.v1.ClusterService/RemoveNode"
 	ClusterService_RecoverMetadata_FullMethodName    = "/quipu.v1.ClusterService/RecoverMetadata"
 	ClusterService_Rebalance_FullMethodName          = "/quipu.v1.ClusterService/Rebalance"
 	ClusterService_FinalizeUpgrade_FullMethodName    = "/quipu.v1.ClusterService/FinalizeUpgrade"
@@ -51,18 +52,20 @@ type ClusterServiceClient interface {
 	FindProblems(ctx context.Context, in *FindProblemsRequest, opts ...grpc.CallOption) (*FindProblemsResponse, error)
 	// Returns metrics of any node.
 	GetMetrics(ctx context.Context, in *GetMetricsRequest, opts ...grpc.CallOption) (*GetMetricsResponse, error)
+	// Lists the open connections of clients.
+	ListClients(ctx context.Context, in *ListClientsRequest, opts ...grpc.CallOption) (*ListClientsResponse, error)
 	// Returns the leaders of partitions, for clients that connect to leaders directly.
 	GetTopology(ctx context.Context, in *GetTopologyRequest, opts ...grpc.CallOption) (*GetTopologyResponse, error)
 	// Moves all leaderships to other nodes, so that the node can be stopped.
 	DrainNode(ctx context.Context, in *DrainNodeRequest, opts ...grpc.CallOption) (*DrainNodeResponse, error)
 	// Lets a drained node lead partitions again, or ends the removal of a node. Replicas that have left stay away.
-	UndrainNode(ctx context.Context, in *UndrainNodeRequest, opts ...grpc.CallOption) (*UndrainNodeResponse, error)
+	ResumeNode(ctx context.Context, in *ResumeNodeRequest, opts ...grpc.CallOption) (*ResumeNodeResponse, error)
 	// Moves the replicas of a partition to other nodes. Replaces a move that has not ended.
 	MovePartition(ctx context.Context, in *MovePartitionRequest, opts ...grpc.CallOption) (*MovePartitionResponse, error)
 	// Moves the leadership of a partition to another replica.
 	TransferLeadership(ctx context.Context, in *TransferLeadershipRequest, opts ...grpc.CallOption) (*TransferLeadershipResponse, error)
 	// Moves all replicas to other nodes and removes the node from the cluster.
-	DecommissionNode(ctx context.Context, in *DecommissionNodeRequest, opts ...grpc.CallOption) (*DecommissionNodeResponse, error)
+	RemoveNode(ctx context.Context, in *RemoveNodeRequest, opts ...grpc.CallOption) (*RemoveNodeResponse, error)
 	// Continues the cluster with the metadata of one node, after it lost the majority of its metadata
 	// replicas. Changes that only other replicas have are lost. Fails while the metadata has a leader,
 	// or while a majority of its replicas runs.
@@ -123,6 +126,16 @@ func (c *clusterServiceClient) GetMetrics(ctx context.Context, in *GetMetricsReq
 	return out, nil
 }
 
+func (c *clusterServiceClient) ListClients(ctx context.Context, in *ListClientsRequest, opts ...grpc.CallOption) (*ListClientsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ListClientsResponse)
+	err := c.cc.Invoke(ctx, ClusterService_ListClients_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *clusterServiceClient) GetTopology(ctx context.Context, in *GetTopologyRequest, opts ...grpc.CallOption) (*GetTopologyResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(GetTopologyResponse)
@@ -143,10 +156,10 @@ func (c *clusterServiceClient) DrainNode(ctx context.Context, in *DrainNodeReque
 	return out, nil
 }
 
-func (c *clusterServiceClient) UndrainNode(ctx context.Context, in *UndrainNodeRequest, opts ...grpc.CallOption) (*UndrainNodeResponse, error) {
+func (c *clusterServiceClient) ResumeNode(ctx context.Context, in *ResumeNodeRequest, opts ...grpc.CallOption) (*ResumeNodeResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(UndrainNodeResponse)
-	err := c.cc.Invoke(ctx, ClusterService_UndrainNode_FullMethodName, in, out, cOpts...)
+	out := new(ResumeNodeResponse)
+	err := c.cc.Invoke(ctx, ClusterService_ResumeNode_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -173,10 +186,10 @@ func (c *clusterServiceClient) TransferLeadership(ctx context.Context, in *Trans
 	return out, nil
 }
 
-func (c *clusterServiceClient) DecommissionNode(ctx context.Context, in *DecommissionNodeRequest, opts ...grpc.CallOption) (*DecommissionNodeResponse, error) {
+func (c *clusterServiceClient) RemoveNode(ctx context.Context, in *RemoveNodeRequest, opts ...grpc.CallOption) (*RemoveNodeResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(DecommissionNodeResponse)
-	err := c.cc.Invoke(ctx, ClusterService_DecommissionNode_FullMethodName, in, out, cOpts...)
+	out := new(RemoveNodeResponse)
+	err := c.cc.Invoke(ctx, ClusterService_RemoveNode_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -228,18 +241,20 @@ type ClusterServiceServer interface {
 	FindProblems(context.Context, *FindProblemsRequest) (*FindProblemsResponse, error)
 	// Returns metrics of any node.
 	GetMetrics(context.Context, *GetMetricsRequest) (*GetMetricsResponse, error)
+	// Lists the open connections of clients.
+	ListClients(context.Context, *ListClientsRequest) (*ListClientsResponse, error)
 	// Returns the leaders of partitions, for clients that connect to leaders directly.
 	GetTopology(context.Context, *GetTopologyRequest) (*GetTopologyResponse, error)
 	// Moves all leaderships to other nodes, so that the node can be stopped.
 	DrainNode(context.Context, *DrainNodeRequest) (*DrainNodeResponse, error)
 	// Lets a drained node lead partitions again, or ends the removal of a node. Replicas that have left stay away.
-	UndrainNode(context.Context, *UndrainNodeRequest) (*UndrainNodeResponse, error)
+	ResumeNode(context.Context, *ResumeNodeRequest) (*ResumeNodeResponse, error)
 	// Moves the replicas of a partition to other nodes. Replaces a move that has not ended.
 	MovePartition(context.Context, *MovePartitionRequest) (*MovePartitionResponse, error)
 	// Moves the leadership of a partition to another replica.
 	TransferLeadership(context.Context, *TransferLeadershipRequest) (*TransferLeadershipResponse, error)
 	// Moves all replicas to other nodes and removes the node from the cluster.
-	DecommissionNode(context.Context, *DecommissionNodeRequest) (*DecommissionNodeResponse, error)
+	RemoveNode(context.Context, *RemoveNodeRequest) (*RemoveNodeResponse, error)
 	// Continues the cluster with the metadata of one node, after it lost the majority of its metadata
 	// replicas. Changes that only other replicas have are lost. Fails while the metadata has a leader,
 	// or while a majority of its replicas runs.
@@ -272,14 +287,17 @@ func (UnimplementedClusterServiceServer) FindProblems(context.Context, *FindProb
 func (UnimplementedClusterServiceServer) GetMetrics(context.Context, *GetMetricsRequest) (*GetMetricsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method GetMetrics not implemented")
 }
+func (UnimplementedClusterServiceServer) ListClients(context.Context, *ListClientsRequest) (*ListClientsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListClients not implemented")
+}
 func (UnimplementedClusterServiceServer) GetTopology(context.Context, *GetTopologyRequest) (*GetTopologyResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method GetTopology not implemented")
 }
 func (UnimplementedClusterServiceServer) DrainNode(context.Context, *DrainNodeRequest) (*DrainNodeResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method DrainNode not implemented")
 }
-func (UnimplementedClusterServiceServer) UndrainNode(context.Context, *UndrainNodeRequest) (*UndrainNodeResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method UndrainNode not implemented")
+func (UnimplementedClusterServiceServer) ResumeNode(context.Context, *ResumeNodeRequest) (*ResumeNodeResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ResumeNode not implemented")
 }
 func (UnimplementedClusterServiceServer) MovePartition(context.Context, *MovePartitionRequest) (*MovePartitionResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method MovePartition not implemented")
@@ -287,8 +305,8 @@ func (UnimplementedClusterServiceServer) MovePartition(context.Context, *MovePar
 func (UnimplementedClusterServiceServer) TransferLeadership(context.Context, *TransferLeadershipRequest) (*TransferLeadershipResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method TransferLeadership not implemented")
 }
-func (UnimplementedClusterServiceServer) DecommissionNode(context.Context, *DecommissionNodeRequest) (*DecommissionNodeResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method DecommissionNode not implemented")
+func (UnimplementedClusterServiceServer) RemoveNode(context.Context, *RemoveNodeRequest) (*RemoveNodeResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method RemoveNode not implemented")
 }
 func (UnimplementedClusterServiceServer) RecoverMetadata(context.Context, *RecoverMetadataRequest) (*RecoverMetadataResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method RecoverMetadata not implemented")
@@ -392,6 +410,24 @@ func _ClusterService_GetMetrics_Handler(srv interface{}, ctx context.Context, de
 	return interceptor(ctx, in, info, handler)
 }
 
+func _ClusterService_ListClients_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ListClientsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ClusterServiceServer).ListClients(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: ClusterService_ListClients_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ClusterServiceServer).ListClients(ctx, req.(*ListClientsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _ClusterService_GetTopology_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(GetTopologyRequest)
 	if err := dec(in); err != nil {
@@ -428,20 +464,20 @@ func _ClusterService_DrainNode_Handler(srv interface{}, ctx context.Context, dec
 	return interceptor(ctx, in, info, handler)
 }
 
-func _ClusterService_UndrainNode_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(UndrainNodeRequest)
+func _ClusterService_ResumeNode_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ResumeNodeRequest)
 	if err := dec(in); err != nil {
 		return nil, err
 	}
 	if interceptor == nil {
-		return srv.(ClusterServiceServer).UndrainNode(ctx, in)
+		return srv.(ClusterServiceServer).ResumeNode(ctx, in)
 	}
 	info := &grpc.UnaryServerInfo{
 		Server:     srv,
-		FullMethod: ClusterService_UndrainNode_FullMethodName,
+		FullMethod: ClusterService_ResumeNode_FullMethodName,
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(ClusterServiceServer).UndrainNode(ctx, req.(*UndrainNodeRequest))
+		return srv.(ClusterServiceServer).ResumeNode(ctx, req.(*ResumeNodeRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -482,20 +518,20 @@ func _ClusterService_TransferLeadership_Handler(srv interface{}, ctx context.Con
 	return interceptor(ctx, in, info, handler)
 }
 
-func _ClusterService_DecommissionNode_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(DecommissionNodeRequest)
+func _ClusterService_RemoveNode_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(RemoveNodeRequest)
 	if err := dec(in); err != nil {
 		return nil, err
 	}
 	if interceptor == nil {
-		return srv.(ClusterServiceServer).DecommissionNode(ctx, in)
+		return srv.(ClusterServiceServer).RemoveNode(ctx, in)
 	}
 	info := &grpc.UnaryServerInfo{
 		Server:     srv,
-		FullMethod: ClusterService_DecommissionNode_FullMethodName,
+		FullMethod: ClusterService_RemoveNode_FullMethodName,
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(ClusterServiceServer).DecommissionNode(ctx, req.(*DecommissionNodeRequest))
+		return srv.(ClusterServiceServer).RemoveNode(ctx, req.(*RemoveNodeRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -578,6 +614,10 @@ var ClusterService_ServiceDesc = grpc.ServiceDesc{
 			Handler:    _ClusterService_GetMetrics_Handler,
 		},
 		{
+			MethodName: "ListClients",
+			Handler:    _ClusterService_ListClients_Handler,
+		},
+		{
 			MethodName: "GetTopology",
 			Handler:    _ClusterService_GetTopology_Handler,
 		},
@@ -586,8 +626,8 @@ var ClusterService_ServiceDesc = grpc.ServiceDesc{
 			Handler:    _ClusterService_DrainNode_Handler,
 		},
 		{
-			MethodName: "UndrainNode",
-			Handler:    _ClusterService_UndrainNode_Handler,
+			MethodName: "ResumeNode",
+			Handler:    _ClusterService_ResumeNode_Handler,
 		},
 		{
 			MethodName: "MovePartition",
@@ -598,8 +638,8 @@ var ClusterService_ServiceDesc = grpc.ServiceDesc{
 			Handler:    _ClusterService_TransferLeadership_Handler,
 		},
 		{
-			MethodName: "DecommissionNode",
-			Handler:    _ClusterService_DecommissionNode_Handler,
+			MethodName: "RemoveNode",
+			Handler:    _ClusterService_RemoveNode_Handler,
 		},
 		{
 			MethodName: "RecoverMetadata",

@@ -531,7 +531,7 @@ const file_quipu_v1_error_proto_rawDesc = "" +
 	"\rMetadataEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\x11\n" +
-	"\x0f_retry_after_ms*\xddA\n" +
+	"\x0f_retry_after_ms*\xf1A\n" +
 	"\vErrorReason\x12R\n" +
 	"\x18ERROR_REASON_UNSPECIFIED\x10\x00\x1a4\xa2\xb7\x180\n" +
 	"\bINTERNAL\x1a$see the message and the server's log\x12u\n" +
@@ -546,9 +546,9 @@ const file_quipu_v1_error_proto_rawDesc = "" +
 	"\x1eERROR_REASON_CHECKSUM_MISMATCH\x10\x05\x1aO\xa2\xb7\x18K\n" +
 	"\vUNAVAILABLE\x102\x1a:retry; if it happens often, check memory and network cards\x12\x98\x01\n" +
 	"\x1dERROR_REASON_RECORD_TOO_LARGE\x10\x06\x1au\xa2\xb7\x18q\n" +
-	"\x10INVALID_ARGUMENT\x1aJsend smaller records, or raise `record_bytes_max` with `quipu topic alter`\"\frecord_index\"\x03max\x12\x88\x01\n" +
-	"\x1cERROR_REASON_BATCH_TOO_LARGE\x10\a\x1af\xa2\xb7\x18b\n" +
-	"\x10INVALID_ARGUMENT\x1aIsend smaller batches, or raise `batch_bytes_max` with `quipu topic alter`\"\x03max\x12u\n" +
+	"\x10INVALID_ARGUMENT\x1aJsend smaller records, or raise `max.record.bytes` with `quipu topic alter`\"\frecord_index\"\x03max\x12\x8a\x01\n" +
+	"\x1cERROR_REASON_BATCH_TOO_LARGE\x10\a\x1ah\xa2\xb7\x18d\n" +
+	"\x10INVALID_ARGUMENT\x1aKsend smaller batches, or raise `max.message.bytes` with `quipu topic alter`\"\x03max\x12u\n" +
 	"#ERROR_REASON_DECOMPRESSED_TOO_LARGE\x10\b\x1aL\xa2\xb7\x18H\n" +
 	"\x10INVALID_ARGUMENT\x1a/send smaller batches, or send them uncompressed\"\x03max\x12R\n" +
 	"\x1eERROR_REASON_UNSUPPORTED_CODEC\x10\t\x1a.\xa2\xb7\x18*\n" +
@@ -560,9 +560,9 @@ const file_quipu_v1_error_proto_rawDesc = "" +
 	"\tNOT_FOUND\x1a'restart the client to use the new topic\"\btopic_id\x12\x90\x01\n" +
 	"\x1eERROR_REASON_UNKNOWN_PARTITION\x10\f\x1al\xa2\xb7\x18h\n" +
 	"\tNOT_FOUND\x1a=`quipu topic describe` lists the partitions, which begin at 0\"\x05topic\"\tpartition\"\n" +
-	"partitions\x12[\n" +
-	"\x19ERROR_REASON_UNKNOWN_NODE\x10\r\x1a<\xa2\xb7\x188\n" +
-	"\tNOT_FOUND\x1a%`quipu cluster nodes` lists the nodes\"\x04node\x12o\n" +
+	"partitions\x12W\n" +
+	"\x19ERROR_REASON_UNKNOWN_NODE\x10\r\x1a8\xa2\xb7\x184\n" +
+	"\tNOT_FOUND\x1a!`quipu node list` lists the nodes\"\x04node\x12o\n" +
 	"\x19ERROR_REASON_TOPIC_EXISTS\x10\x0e\x1aP\xa2\xb7\x18L\n" +
 	"\x0eALREADY_EXISTS\x1a3use another name, or create it with --if-not-exists\"\x05topic\x12\xad\x01\n" +
 	" ERROR_REASON_OFFSET_OUT_OF_RANGE\x10\x0f\x1a\x86\x01\xa2\xb7\x18\x81\x01\n" +
@@ -576,9 +576,9 @@ const file_quipu_v1_error_proto_rawDesc = "" +
 	"\x1cERROR_REASON_SEQUENCE_REUSED\x10\x13\x1aZ\xa2\xb7\x18V\n" +
 	"\x13FAILED_PRECONDITION\x1a2report it to the maintainers of the client library\"\vbase_offset\x12g\n" +
 	" ERROR_REASON_FAILED_PRECONDITION\x10\x14\x1aA\xa2\xb7\x18=\n" +
-	"\x13FAILED_PRECONDITION\x1a&see the message for the required state\x12\x95\x01\n" +
-	"\x1dERROR_REASON_NOT_ENOUGH_NODES\x10\x15\x1ar\xa2\xb7\x18n\n" +
-	"\x13FAILED_PRECONDITION\x1aFrequest fewer replicas, or add nodes; `quipu cluster nodes` lists them\"\breplicas\"\x05nodes\x12u\n" +
+	"\x13FAILED_PRECONDITION\x1a&see the message for the required state\x12\x91\x01\n" +
+	"\x1dERROR_REASON_NOT_ENOUGH_NODES\x10\x15\x1an\xa2\xb7\x18j\n" +
+	"\x13FAILED_PRECONDITION\x1aBrequest fewer replicas, or add nodes; `quipu node list` lists them\"\breplicas\"\x05nodes\x12u\n" +
 	"\x17ERROR_REASON_NOT_LEADER\x10\x17\x1aX\xa2\xb7\x18T\n" +
 	"\vUNAVAILABLE\x102\x1a&no action: clients retry at the leader\"\vleader_node\"\x0eleader_address\x12r\n" +
 	"!ERROR_REASON_LEADER_NOT_AVAILABLE\x10\x18\x1aK\xa2\xb7\x18G\n" +
@@ -602,13 +602,13 @@ const file_quipu_v1_error_proto_rawDesc = "" +
 	"\x1bERROR_REASON_STORAGE_FAILED\x10!\x1a@\xa2\xb7\x18<\n" +
 	"\vUNAVAILABLE\x10\xe8\a\x1a*replace the disk; other replicas take over\x12[\n" +
 	"\x15ERROR_REASON_INTERNAL\x10\"\x1a@\xa2\xb7\x18<\n" +
-	"\bINTERNAL\x1a0report it, with the message and the server's log\x12\x84\x01\n" +
-	"\x1aERROR_REASON_UNKNOWN_GROUP\x10#\x1ad\xa2\xb7\x18`\n" +
-	"\tNOT_FOUND\x1aLlist groups with `quipu group list`, or create one with `quipu group create`\"\x05group\x12k\n" +
+	"\bINTERNAL\x1a0report it, with the message and the server's log\x12\x83\x01\n" +
+	"\x1aERROR_REASON_UNKNOWN_GROUP\x10#\x1ac\xa2\xb7\x18_\n" +
+	"\tNOT_FOUND\x1aKsee `quipu group list` and `quipu queue list`, or create the group or queue\"\x05group\x12k\n" +
 	"\x19ERROR_REASON_GROUP_EXISTS\x10$\x1aL\xa2\xb7\x18H\n" +
-	"\x0eALREADY_EXISTS\x1a/use another name, or see `quipu group describe`\"\x05group\x12\xc0\x01\n" +
-	"\x1cERROR_REASON_GROUP_NOT_EMPTY\x10%\x1a\x9d\x01\xa2\xb7\x18\x98\x01\n" +
-	"\x13FAILED_PRECONDITION\x1ahstop the members or finish the records, or use --force; see `quipu group describe` and `quipu group lag`\"\x05group\"\amembers\"\arecords\x12T\n" +
+	"\x0eALREADY_EXISTS\x1a/use another name, or see `quipu group describe`\"\x05group\x12\xc4\x01\n" +
+	"\x1cERROR_REASON_GROUP_NOT_EMPTY\x10%\x1a\xa1\x01\xa2\xb7\x18\x9c\x01\n" +
+	"\x13FAILED_PRECONDITION\x1alstop the members or finish the records, or use --force; see `quipu group describe` or `quipu queue describe`\"\x05group\"\amembers\"\arecords\x12T\n" +
 	"\x1eERROR_REASON_UNKNOWN_MEMBER_ID\x10&\x1a0\xa2\xb7\x18,\n" +
 	"\x13FAILED_PRECONDITION\x1a\n" +
 	"join again\"\tmember_id\x12\x91\x01\n" +
@@ -644,9 +644,9 @@ const file_quipu_v1_error_proto_rawDesc = "" +
 	"\x19ERROR_REASON_UNKNOWN_USER\x104\x1a8\xa2\xb7\x184\n" +
 	"\tNOT_FOUND\x1a!list users with `quipu user list`\"\x04user\x12\x8f\x01\n" +
 	"\x18ERROR_REASON_USER_EXISTS\x105\x1aq\xa2\xb7\x18m\n" +
-	"\x0eALREADY_EXISTS\x1aUgive it another token with `quipu user token`, or permissions with `quipu user grant`\"\x04user\x12\x87\x01\n" +
-	"\x1dERROR_REASON_WRONG_GROUP_MODE\x10:\x1ad\xa2\xb7\x18`\n" +
-	"\x13FAILED_PRECONDITION\x1aIsee the message for the right call; `quipu group describe` shows the mode\x12i\n" +
+	"\x0eALREADY_EXISTS\x1aUgive it another token with `quipu user token`, or permissions with `quipu user grant`\"\x04user\x12\x9f\x01\n" +
+	"\x1dERROR_REASON_WRONG_GROUP_MODE\x10:\x1a|\xa2\xb7\x18x\n" +
+	"\x13FAILED_PRECONDITION\x1aasee the message for the right call; `quipu group list` and `quipu queue list` show which is which\x12i\n" +
 	"\x19ERROR_REASON_TOPIC_MOVING\x10<\x1aJ\xa2\xb7\x18F\n" +
 	"\vUNAVAILABLE\x10\xc8\x01\x1a-no action: clients try again for some seconds\"\x05topic\x12y\n" +
 	"$ERROR_REASON_GROUP_HAS_KAFKA_CLIENTS\x10=\x1aO\xa2\xb7\x18K\n" +
@@ -664,9 +664,9 @@ const file_quipu_v1_error_proto_rawDesc = "" +
 	"\x19ERROR_REASON_RECEIPT_LOST\x10C\x1ae\xa2\xb7\x18a\n" +
 	"\aABORTED\x1aVdo nothing: another worker processes the record; use longer leases if it happens often\x12\xad\x01\n" +
 	"\x1eERROR_REASON_MESSAGE_TOO_LARGE\x10D\x1a\x88\x01\xa2\xb7\x18\x83\x01\n" +
-	"\x13FAILED_PRECONDITION\x1a_raise the message limit of the gRPC library, and send it as the metadata `quipu-accepted-bytes`\"\x06offset\"\x03max\x12\x8e\x01\n" +
-	"\x1fERROR_REASON_BUCKET_UNAVAILABLE\x10E\x1ai\xa2\xb7\x18e\n" +
-	"\vUNAVAILABLE\x10d\x1aTretry; if it lasts, `quipu cluster bucket` shows why the nodes cannot use the bucket\x12\x94\x01\n" +
+	"\x13FAILED_PRECONDITION\x1a_raise the message limit of the gRPC library, and send it as the metadata `quipu-accepted-bytes`\"\x06offset\"\x03max\x12\x8d\x01\n" +
+	"\x1fERROR_REASON_BUCKET_UNAVAILABLE\x10E\x1ah\xa2\xb7\x18d\n" +
+	"\vUNAVAILABLE\x10d\x1aSretry; if it lasts, `quipu backup status` shows why the nodes cannot use the bucket\x12\x94\x01\n" +
 	"\x1cERROR_REASON_SESSION_EXPIRED\x10F\x1ar\xa2\xb7\x18n\n" +
 	"\vUNAVAILABLE\x102\x1a]join again; if it happens often, look for pauses of the process, or raise the session timeout:X\n" +
 	"\bhandling\x12!.google.protobuf.EnumValueOptions\x18\xf4\x86\x03 \x01(\v2\x17.quipu.v1.ErrorHandlingR\bhandlingB!\n" +

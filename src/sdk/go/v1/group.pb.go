@@ -27,17 +27,17 @@ const (
 type GroupMode int32
 
 const (
-	// Same as GROUP_MODE_STREAM.
+	// Same as GROUP_MODE_ORDERED.
 	GroupMode_GROUP_MODE_UNSPECIFIED GroupMode = 0
 	// Each partition is read in order by one member at a time.
-	GroupMode_GROUP_MODE_STREAM GroupMode = 1
+	GroupMode_GROUP_MODE_ORDERED GroupMode = 1
 	// Each record goes to one worker. Workers use QueueService, and the group has no members.
 	GroupMode_GROUP_MODE_QUEUE GroupMode = 2
 	// Like GROUP_MODE_QUEUE, but the records with the same key are delivered one after the other, in their
 	// order. A record that fails holds up only its key.
 	GroupMode_GROUP_MODE_KEYED_QUEUE GroupMode = 3
 	// The members are Kafka clients, and one of them assigns the partitions. When they have left, clients of
-	// this API can join, which changes the mode to GROUP_MODE_STREAM.
+	// this API can join, which changes the mode to GROUP_MODE_ORDERED.
 	GroupMode_GROUP_MODE_CLASSIC GroupMode = 4
 	// The group stands for a cluster that copies topics of this one. It has no members. Topics with
 	// `retention=consumed` keep the records that the other cluster and its groups have not read. If that
@@ -49,7 +49,7 @@ const (
 var (
 	GroupMode_name = map[int32]string{
 		0: "GROUP_MODE_UNSPECIFIED",
-		1: "GROUP_MODE_STREAM",
+		1: "GROUP_MODE_ORDERED",
 		2: "GROUP_MODE_QUEUE",
 		3: "GROUP_MODE_KEYED_QUEUE",
 		4: "GROUP_MODE_CLASSIC",
@@ -57,7 +57,7 @@ var (
 	}
 	GroupMode_value = map[string]int32{
 		"GROUP_MODE_UNSPECIFIED": 0,
-		"GROUP_MODE_STREAM":      1,
+		"GROUP_MODE_ORDERED":     1,
 		"GROUP_MODE_QUEUE":       2,
 		"GROUP_MODE_KEYED_QUEUE": 3,
 		"GROUP_MODE_CLASSIC":     4,
@@ -191,7 +191,7 @@ type RecordState int32
 const (
 	// Not used.
 	RecordState_RECORD_STATE_UNSPECIFIED RecordState = 0
-	// A queue has not delivered the record yet, or a stream has not committed it.
+	// A queue has not delivered the record yet, or a consumer group has not committed it.
 	RecordState_RECORD_STATE_WAITING RecordState = 1
 	// The record waits for its delivery time.
 	RecordState_RECORD_STATE_DELAYED RecordState = 2
@@ -349,10 +349,10 @@ type CreateGroupRequest struct {
 	// A queue drops records of this age instead of delivering them, in milliseconds. 0 means never.
 	TtlMs uint64 `protobuf:"varint,10,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`
 	// The circuit breaker of a queue opens when this number of records in a row has failed in a
-	// partition. 0 means never. By default 10 with `push`, and otherwise 0.
+	// partition. 0 means never. By default 10 with `webhook`, and otherwise 0.
 	BreakerFailures *uint32 `protobuf:"varint,11,opt,name=breaker_failures,json=breakerFailures,proto3,oneof" json:"breaker_failures,omitempty"`
 	// Lets the cluster send each record of a queue to a webhook.
-	Push          *Push `protobuf:"bytes,12,opt,name=push,proto3" json:"push,omitempty"`
+	Webhook       *Webhook `protobuf:"bytes,12,opt,name=webhook,proto3" json:"webhook,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -464,18 +464,18 @@ func (x *CreateGroupRequest) GetBreakerFailures() uint32 {
 	return 0
 }
 
-func (x *CreateGroupRequest) GetPush() *Push {
+func (x *CreateGroupRequest) GetWebhook() *Webhook {
 	if x != nil {
-		return x.Push
+		return x.Webhook
 	}
 	return nil
 }
 
 // A webhook: an HTTP endpoint that gets a POST request for each record of a queue. In AlterGroup,
 // fields that are not set keep their values.
-type Push struct {
+type Webhook struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// An http or https URL of at most 2,048 bytes. The server setting `push.allow` must include its
+	// An http or https URL of at most 2,048 bytes. The server setting `webhook.allow` must include its
 	// address. In AlterGroup, the empty text removes the webhook.
 	Url *string `protobuf:"bytes,1,opt,name=url,proto3,oneof" json:"url,omitempty"`
 	// One or two secrets of Standard Webhooks: `whsec_` and 24 to 64 random bytes in base64. Each
@@ -489,20 +489,20 @@ type Push struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *Push) Reset() {
-	*x = Push{}
+func (x *Webhook) Reset() {
+	*x = Webhook{}
 	mi := &file_quipu_v1_group_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *Push) String() string {
+func (x *Webhook) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*Push) ProtoMessage() {}
+func (*Webhook) ProtoMessage() {}
 
-func (x *Push) ProtoReflect() protoreflect.Message {
+func (x *Webhook) ProtoReflect() protoreflect.Message {
 	mi := &file_quipu_v1_group_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -514,33 +514,33 @@ func (x *Push) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use Push.ProtoReflect.Descriptor instead.
-func (*Push) Descriptor() ([]byte, []int) {
+// Deprecated: Use Webhook.ProtoReflect.Descriptor instead.
+func (*Webhook) Descriptor() ([]byte, []int) {
 	return file_quipu_v1_group_proto_rawDescGZIP(), []int{2}
 }
 
-func (x *Push) GetUrl() string {
+func (x *Webhook) GetUrl() string {
 	if x != nil && x.Url != nil {
 		return *x.Url
 	}
 	return ""
 }
 
-func (x *Push) GetSecrets() []string {
+func (x *Webhook) GetSecrets() []string {
 	if x != nil {
 		return x.Secrets
 	}
 	return nil
 }
 
-func (x *Push) GetConcurrency() uint32 {
+func (x *Webhook) GetConcurrency() uint32 {
 	if x != nil {
 		return x.Concurrency
 	}
 	return 0
 }
 
-func (x *Push) GetTimeoutMs() uint32 {
+func (x *Webhook) GetTimeoutMs() uint32 {
 	if x != nil {
 		return x.TimeoutMs
 	}
@@ -548,7 +548,7 @@ func (x *Push) GetTimeoutMs() uint32 {
 }
 
 // The settings of a webhook that are not secret.
-type PushSummary struct {
+type WebhookSummary struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The host and port of the URL. Empty if the queue has moved here from another cluster without its URL.
 	Host string `protobuf:"bytes,1,opt,name=host,proto3" json:"host,omitempty"`
@@ -562,20 +562,20 @@ type PushSummary struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *PushSummary) Reset() {
-	*x = PushSummary{}
+func (x *WebhookSummary) Reset() {
+	*x = WebhookSummary{}
 	mi := &file_quipu_v1_group_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *PushSummary) String() string {
+func (x *WebhookSummary) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*PushSummary) ProtoMessage() {}
+func (*WebhookSummary) ProtoMessage() {}
 
-func (x *PushSummary) ProtoReflect() protoreflect.Message {
+func (x *WebhookSummary) ProtoReflect() protoreflect.Message {
 	mi := &file_quipu_v1_group_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -587,33 +587,33 @@ func (x *PushSummary) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use PushSummary.ProtoReflect.Descriptor instead.
-func (*PushSummary) Descriptor() ([]byte, []int) {
+// Deprecated: Use WebhookSummary.ProtoReflect.Descriptor instead.
+func (*WebhookSummary) Descriptor() ([]byte, []int) {
 	return file_quipu_v1_group_proto_rawDescGZIP(), []int{3}
 }
 
-func (x *PushSummary) GetHost() string {
+func (x *WebhookSummary) GetHost() string {
 	if x != nil {
 		return x.Host
 	}
 	return ""
 }
 
-func (x *PushSummary) GetSecretCount() uint32 {
+func (x *WebhookSummary) GetSecretCount() uint32 {
 	if x != nil {
 		return x.SecretCount
 	}
 	return 0
 }
 
-func (x *PushSummary) GetConcurrency() uint32 {
+func (x *WebhookSummary) GetConcurrency() uint32 {
 	if x != nil {
 		return x.Concurrency
 	}
 	return 0
 }
 
-func (x *PushSummary) GetTimeoutMs() uint32 {
+func (x *WebhookSummary) GetTimeoutMs() uint32 {
 	if x != nil {
 		return x.TimeoutMs
 	}
@@ -773,7 +773,7 @@ type Group struct {
 	// The number of failed records in a row that opens the circuit breaker. 0 means never. Only for queues.
 	BreakerFailures *uint32 `protobuf:"varint,15,opt,name=breaker_failures,json=breakerFailures,proto3,oneof" json:"breaker_failures,omitempty"`
 	// The webhook, if the queue has one.
-	Push          *PushSummary `protobuf:"bytes,16,opt,name=push,proto3" json:"push,omitempty"`
+	Webhook       *WebhookSummary `protobuf:"bytes,16,opt,name=webhook,proto3" json:"webhook,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -913,9 +913,9 @@ func (x *Group) GetBreakerFailures() uint32 {
 	return 0
 }
 
-func (x *Group) GetPush() *PushSummary {
+func (x *Group) GetWebhook() *WebhookSummary {
 	if x != nil {
-		return x.Push
+		return x.Webhook
 	}
 	return nil
 }
@@ -1464,7 +1464,7 @@ type AlterGroupRequest struct {
 	// See CreateGroupRequest. 0 also closes an open circuit breaker.
 	BreakerFailures *uint32 `protobuf:"varint,5,opt,name=breaker_failures,json=breakerFailures,proto3,oneof" json:"breaker_failures,omitempty"`
 	// Adds, changes or removes the webhook.
-	Push          *Push `protobuf:"bytes,6,opt,name=push,proto3" json:"push,omitempty"`
+	Webhook       *Webhook `protobuf:"bytes,6,opt,name=webhook,proto3" json:"webhook,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1534,9 +1534,9 @@ func (x *AlterGroupRequest) GetBreakerFailures() uint32 {
 	return 0
 }
 
-func (x *AlterGroupRequest) GetPush() *Push {
+func (x *AlterGroupRequest) GetWebhook() *Webhook {
 	if x != nil {
-		return x.Push
+		return x.Webhook
 	}
 	return nil
 }
@@ -3134,7 +3134,7 @@ const file_quipu_v1_group_proto_rawDesc = "" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x1e\n" +
 	"\n" +
 	"partitions\x18\x02 \x03(\rR\n" +
-	"partitions\"\xc9\x03\n" +
+	"partitions\"\xd2\x03\n" +
 	"\x12CreateGroupRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12'\n" +
 	"\x04mode\x18\x02 \x01(\x0e2\x13.quipu.v1.GroupModeR\x04mode\x12\x16\n" +
@@ -3147,17 +3147,17 @@ const file_quipu_v1_group_proto_rawDesc = "" +
 	"\x06filter\x18\t \x01(\tR\x06filter\x12\x15\n" +
 	"\x06ttl_ms\x18\n" +
 	" \x01(\x04R\x05ttlMs\x12.\n" +
-	"\x10breaker_failures\x18\v \x01(\rH\x00R\x0fbreakerFailures\x88\x01\x01\x12\"\n" +
-	"\x04push\x18\f \x01(\v2\x0e.quipu.v1.PushR\x04pushB\x13\n" +
-	"\x11_breaker_failures\"\x8c\x01\n" +
-	"\x04Push\x12\x1b\n" +
+	"\x10breaker_failures\x18\v \x01(\rH\x00R\x0fbreakerFailures\x88\x01\x01\x12+\n" +
+	"\awebhook\x18\f \x01(\v2\x11.quipu.v1.WebhookR\awebhookB\x13\n" +
+	"\x11_breaker_failures\"\x8f\x01\n" +
+	"\aWebhook\x12\x1b\n" +
 	"\x03url\x18\x01 \x01(\tB\x04\xa0\xb7\x18\x01H\x00R\x03url\x88\x01\x01\x12\x1e\n" +
 	"\asecrets\x18\x02 \x03(\tB\x04\xa0\xb7\x18\x01R\asecrets\x12 \n" +
 	"\vconcurrency\x18\x03 \x01(\rR\vconcurrency\x12\x1d\n" +
 	"\n" +
 	"timeout_ms\x18\x04 \x01(\rR\ttimeoutMsB\x06\n" +
-	"\x04_url\"\x85\x01\n" +
-	"\vPushSummary\x12\x12\n" +
+	"\x04_url\"\x88\x01\n" +
+	"\x0eWebhookSummary\x12\x12\n" +
 	"\x04host\x18\x01 \x01(\tR\x04host\x12!\n" +
 	"\fsecret_count\x18\x02 \x01(\rR\vsecretCount\x12 \n" +
 	"\vconcurrency\x18\x03 \x01(\rR\vconcurrency\x12\x1d\n" +
@@ -3172,7 +3172,7 @@ const file_quipu_v1_group_proto_rawDesc = "" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"<\n" +
 	"\x13CreateGroupResponse\x12%\n" +
-	"\x05group\x18\x01 \x01(\v2\x0f.quipu.v1.GroupR\x05group\"\xad\x05\n" +
+	"\x05group\x18\x01 \x01(\v2\x0f.quipu.v1.GroupR\x05group\"\xb6\x05\n" +
 	"\x05Group\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\tR\x02id\x12'\n" +
@@ -3193,8 +3193,8 @@ const file_quipu_v1_group_proto_rawDesc = "" +
 	"\x06paused\x18\f \x01(\bH\x01R\x06paused\x88\x01\x01\x12<\n" +
 	"\rsubscriptions\x18\r \x03(\v2\x16.quipu.v1.SubscriptionR\rsubscriptions\x12\x1a\n" +
 	"\x06ttl_ms\x18\x0e \x01(\x04H\x02R\x05ttlMs\x88\x01\x01\x12.\n" +
-	"\x10breaker_failures\x18\x0f \x01(\rH\x03R\x0fbreakerFailures\x88\x01\x01\x12)\n" +
-	"\x04push\x18\x10 \x01(\v2\x15.quipu.v1.PushSummaryR\x04pushB\x0f\n" +
+	"\x10breaker_failures\x18\x0f \x01(\rH\x03R\x0fbreakerFailures\x88\x01\x01\x122\n" +
+	"\awebhook\x18\x10 \x01(\v2\x18.quipu.v1.WebhookSummaryR\awebhookB\x0f\n" +
 	"\r_max_attemptsB\t\n" +
 	"\a_pausedB\t\n" +
 	"\a_ttl_msB\x13\n" +
@@ -3242,14 +3242,14 @@ const file_quipu_v1_group_proto_rawDesc = "" +
 	"\a_lag_ms\"l\n" +
 	"\x12ListGroupsResponse\x12.\n" +
 	"\x06groups\x18\x01 \x03(\v2\x16.quipu.v1.GroupSummaryR\x06groups\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\x9a\x02\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xa3\x02\n" +
 	"\x11AlterGroupRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12&\n" +
 	"\fmax_attempts\x18\x02 \x01(\rH\x00R\vmaxAttempts\x88\x01\x01\x12\x1b\n" +
 	"\x06paused\x18\x03 \x01(\bH\x01R\x06paused\x88\x01\x01\x12\x1a\n" +
 	"\x06ttl_ms\x18\x04 \x01(\x04H\x02R\x05ttlMs\x88\x01\x01\x12.\n" +
-	"\x10breaker_failures\x18\x05 \x01(\rH\x03R\x0fbreakerFailures\x88\x01\x01\x12\"\n" +
-	"\x04push\x18\x06 \x01(\v2\x0e.quipu.v1.PushR\x04pushB\x0f\n" +
+	"\x10breaker_failures\x18\x05 \x01(\rH\x03R\x0fbreakerFailures\x88\x01\x01\x12+\n" +
+	"\awebhook\x18\x06 \x01(\v2\x11.quipu.v1.WebhookR\awebhookB\x0f\n" +
 	"\r_max_attemptsB\t\n" +
 	"\a_pausedB\t\n" +
 	"\a_ttl_msB\x13\n" +
@@ -3387,10 +3387,10 @@ const file_quipu_v1_group_proto_rawDesc = "" +
 	"\v_unfinished\"m\n" +
 	"\x14ResetOffsetsResponse\x12-\n" +
 	"\x06resets\x18\x01 \x03(\v2\x15.quipu.v1.OffsetResetR\x06resets\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken*\x9d\x01\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken*\x9e\x01\n" +
 	"\tGroupMode\x12\x1a\n" +
-	"\x16GROUP_MODE_UNSPECIFIED\x10\x00\x12\x15\n" +
-	"\x11GROUP_MODE_STREAM\x10\x01\x12\x14\n" +
+	"\x16GROUP_MODE_UNSPECIFIED\x10\x00\x12\x16\n" +
+	"\x12GROUP_MODE_ORDERED\x10\x01\x12\x14\n" +
 	"\x10GROUP_MODE_QUEUE\x10\x02\x12\x1a\n" +
 	"\x16GROUP_MODE_KEYED_QUEUE\x10\x03\x12\x16\n" +
 	"\x12GROUP_MODE_CLASSIC\x10\x04\x12\x13\n" +
@@ -3419,15 +3419,15 @@ const file_quipu_v1_group_proto_rawDesc = "" +
 	"\x18RECORD_STATE_DEAD_LETTER\x10\x05\x12\x15\n" +
 	"\x11RECORD_STATE_DONE\x10\x06\x12\x1d\n" +
 	"\x19RECORD_STATE_NOT_MATCHING\x10\a\x12\x1d\n" +
-	"\x19RECORD_STATE_UNSUBSCRIBED\x10\b2\xaa\t\n" +
-	"\fGroupService\x12\x84\x01\n" +
-	"\vCreateGroup\x12\x1c.quipu.v1.CreateGroupRequest\x1a\x1d.quipu.v1.CreateGroupResponse\"8\x9a\xb7\x184\n" +
-	"\rnames(topics)\"\x1dname copied_group(start.spec):\x04push\x12k\n" +
+	"\x19RECORD_STATE_UNSUBSCRIBED\x10\b2\xb0\t\n" +
+	"\fGroupService\x12\x87\x01\n" +
+	"\vCreateGroup\x12\x1c.quipu.v1.CreateGroupRequest\x1a\x1d.quipu.v1.CreateGroupResponse\";\x9a\xb7\x187\n" +
+	"\rnames(topics)\"\x1dname copied_group(start.spec):\awebhook\x12k\n" +
 	"\rDescribeGroup\x12\x1e.quipu.v1.DescribeGroupRequest\x1a\x1f.quipu.v1.DescribeGroupResponse\"\x19\x9a\xb7\x18\x12\"\x10described(group)\x90\x02\x01\x12R\n" +
 	"\n" +
-	"ListGroups\x12\x1b.quipu.v1.ListGroupsRequest\x1a\x1c.quipu.v1.ListGroupsResponse\"\t\x9a\xb7\x18\x020\x01\x90\x02\x01\x12]\n" +
+	"ListGroups\x12\x1b.quipu.v1.ListGroupsRequest\x1a\x1c.quipu.v1.ListGroupsResponse\"\t\x9a\xb7\x18\x020\x01\x90\x02\x01\x12`\n" +
 	"\n" +
-	"AlterGroup\x12\x1b.quipu.v1.AlterGroupRequest\x1a\x1c.quipu.v1.AlterGroupResponse\"\x14\x9a\xb7\x18\r\"\x05group:\x04push\x90\x02\x02\x12t\n" +
+	"AlterGroup\x12\x1b.quipu.v1.AlterGroupRequest\x1a\x1c.quipu.v1.AlterGroupResponse\"\x17\x9a\xb7\x18\x10\"\x05group:\awebhook\x90\x02\x02\x12t\n" +
 	"\tSubscribe\x12\x1a.quipu.v1.SubscribeRequest\x1a\x1b.quipu.v1.SubscribeResponse\".\x9a\xb7\x18'\n" +
 	"\x05topic\"\x1egroup copied_group(start.spec)\x90\x02\x02\x12Z\n" +
 	"\vUnsubscribe\x12\x1c.quipu.v1.UnsubscribeRequest\x1a\x1d.quipu.v1.UnsubscribeResponse\"\x0e\x9a\xb7\x18\a\"\x05group\x90\x02\x02\x12a\n" +
@@ -3461,8 +3461,8 @@ var file_quipu_v1_group_proto_goTypes = []any{
 	(RecordState)(0),              // 2: quipu.v1.RecordState
 	(*TopicPartitions)(nil),       // 3: quipu.v1.TopicPartitions
 	(*CreateGroupRequest)(nil),    // 4: quipu.v1.CreateGroupRequest
-	(*Push)(nil),                  // 5: quipu.v1.Push
-	(*PushSummary)(nil),           // 6: quipu.v1.PushSummary
+	(*Webhook)(nil),               // 5: quipu.v1.Webhook
+	(*WebhookSummary)(nil),        // 6: quipu.v1.WebhookSummary
 	(*Subscription)(nil),          // 7: quipu.v1.Subscription
 	(*CreateGroupResponse)(nil),   // 8: quipu.v1.CreateGroupResponse
 	(*Group)(nil),                 // 9: quipu.v1.Group
@@ -3503,7 +3503,7 @@ var file_quipu_v1_group_proto_goTypes = []any{
 var file_quipu_v1_group_proto_depIdxs = []int32{
 	0,  // 0: quipu.v1.CreateGroupRequest.mode:type_name -> quipu.v1.GroupMode
 	41, // 1: quipu.v1.CreateGroupRequest.start:type_name -> quipu.v1.OffsetSpec
-	5,  // 2: quipu.v1.CreateGroupRequest.push:type_name -> quipu.v1.Push
+	5,  // 2: quipu.v1.CreateGroupRequest.webhook:type_name -> quipu.v1.Webhook
 	39, // 3: quipu.v1.Subscription.config:type_name -> quipu.v1.Subscription.ConfigEntry
 	9,  // 4: quipu.v1.CreateGroupResponse.group:type_name -> quipu.v1.Group
 	0,  // 5: quipu.v1.Group.mode:type_name -> quipu.v1.GroupMode
@@ -3511,11 +3511,11 @@ var file_quipu_v1_group_proto_depIdxs = []int32{
 	10, // 7: quipu.v1.Group.members:type_name -> quipu.v1.GroupMember
 	11, // 8: quipu.v1.Group.partitions:type_name -> quipu.v1.GroupPartition
 	7,  // 9: quipu.v1.Group.subscriptions:type_name -> quipu.v1.Subscription
-	6,  // 10: quipu.v1.Group.push:type_name -> quipu.v1.PushSummary
+	6,  // 10: quipu.v1.Group.webhook:type_name -> quipu.v1.WebhookSummary
 	9,  // 11: quipu.v1.DescribeGroupResponse.group:type_name -> quipu.v1.Group
 	0,  // 12: quipu.v1.GroupSummary.mode:type_name -> quipu.v1.GroupMode
 	15, // 13: quipu.v1.ListGroupsResponse.groups:type_name -> quipu.v1.GroupSummary
-	5,  // 14: quipu.v1.AlterGroupRequest.push:type_name -> quipu.v1.Push
+	5,  // 14: quipu.v1.AlterGroupRequest.webhook:type_name -> quipu.v1.Webhook
 	9,  // 15: quipu.v1.AlterGroupResponse.group:type_name -> quipu.v1.Group
 	41, // 16: quipu.v1.SubscribeRequest.start:type_name -> quipu.v1.OffsetSpec
 	40, // 17: quipu.v1.SubscribeRequest.config:type_name -> quipu.v1.SubscribeRequest.ConfigEntry

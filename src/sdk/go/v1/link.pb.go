@@ -366,9 +366,9 @@ type CreateLinkRequest struct {
 	RateBytes uint64 `protobuf:"varint,7,opt,name=rate_bytes,json=rateBytes,proto3" json:"rate_bytes,omitempty"`
 	// The access to the origin, if it uses TLS.
 	Access *OriginAccess `protobuf:"bytes,8,opt,name=access,proto3" json:"access,omitempty"`
-	// Also copies the URLs and secrets of webhooks, so that queues continue to push after a move. The
+	// Also copies the URLs and secrets of webhooks, so that webhooks continue after a move. The
 	// origin needs TLS, and the token must belong to an administrator of the origin.
-	WithPush      bool `protobuf:"varint,9,opt,name=with_push,json=withPush,proto3" json:"with_push,omitempty"`
+	WithWebhooks  bool `protobuf:"varint,9,opt,name=with_webhooks,json=withWebhooks,proto3" json:"with_webhooks,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -459,9 +459,9 @@ func (x *CreateLinkRequest) GetAccess() *OriginAccess {
 	return nil
 }
 
-func (x *CreateLinkRequest) GetWithPush() bool {
+func (x *CreateLinkRequest) GetWithWebhooks() bool {
 	if x != nil {
-		return x.WithPush
+		return x.WithWebhooks
 	}
 	return false
 }
@@ -952,10 +952,10 @@ type PromoteLinkResponse struct {
 	// True if this cluster has all records, but the connection broke before the origin confirmed the new
 	// owner. The topics open here as soon as the origin answers. If it is lost, use `force`.
 	Unconfirmed bool `protobuf:"varint,6,opt,name=unconfirmed,proto3" json:"unconfirmed,omitempty"`
-	// The queues whose webhooks the link has not copied. Their records wait until AlterGroup sets `push`.
-	QueuesWithoutPush []string `protobuf:"bytes,7,rep,name=queues_without_push,json=queuesWithoutPush,proto3" json:"queues_without_push,omitempty"`
-	unknownFields     protoimpl.UnknownFields
-	sizeCache         protoimpl.SizeCache
+	// The queues whose webhooks the link has not copied. Their records wait until AlterGroup sets `webhook`.
+	QueuesWithoutWebhook []string `protobuf:"bytes,7,rep,name=queues_without_webhook,json=queuesWithoutWebhook,proto3" json:"queues_without_webhook,omitempty"`
+	unknownFields        protoimpl.UnknownFields
+	sizeCache            protoimpl.SizeCache
 }
 
 func (x *PromoteLinkResponse) Reset() {
@@ -1030,9 +1030,9 @@ func (x *PromoteLinkResponse) GetUnconfirmed() bool {
 	return false
 }
 
-func (x *PromoteLinkResponse) GetQueuesWithoutPush() []string {
+func (x *PromoteLinkResponse) GetQueuesWithoutWebhook() []string {
 	if x != nil {
-		return x.QueuesWithoutPush
+		return x.QueuesWithoutWebhook
 	}
 	return nil
 }
@@ -1620,7 +1620,7 @@ type DescribeOriginRequest struct {
 	// topics.
 	Addresses []string `protobuf:"bytes,3,rep,name=addresses,proto3" json:"addresses,omitempty"`
 	// Includes the URLs and secrets of webhooks in the definitions of queues.
-	WithPush      bool `protobuf:"varint,4,opt,name=with_push,json=withPush,proto3" json:"with_push,omitempty"`
+	WithWebhooks  bool `protobuf:"varint,4,opt,name=with_webhooks,json=withWebhooks,proto3" json:"with_webhooks,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1676,9 +1676,9 @@ func (x *DescribeOriginRequest) GetAddresses() []string {
 	return nil
 }
 
-func (x *DescribeOriginRequest) GetWithPush() bool {
+func (x *DescribeOriginRequest) GetWithWebhooks() bool {
 	if x != nil {
-		return x.WithPush
+		return x.WithWebhooks
 	}
 	return false
 }
@@ -3021,7 +3021,7 @@ const file_quipu_v1_link_proto_rawDesc = "" +
 	"\x06rename\x18\a \x01(\tR\x06rename\x12\x1d\n" +
 	"\n" +
 	"rate_bytes\x18\b \x01(\x04R\trateBytes\x12%\n" +
-	"\x0edeleted_topics\x18\t \x03(\tR\rdeletedTopics\"\xab\x02\n" +
+	"\x0edeleted_topics\x18\t \x03(\tR\rdeletedTopics\"\xb3\x02\n" +
 	"\x11CreateLinkRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n" +
 	"\aservers\x18\x02 \x03(\tR\aservers\x12\x16\n" +
@@ -3031,8 +3031,8 @@ const file_quipu_v1_link_proto_rawDesc = "" +
 	"\x06rename\x18\x06 \x01(\tR\x06rename\x12\x1d\n" +
 	"\n" +
 	"rate_bytes\x18\a \x01(\x04R\trateBytes\x12.\n" +
-	"\x06access\x18\b \x01(\v2\x16.quipu.v1.OriginAccessR\x06access\x12\x1b\n" +
-	"\twith_push\x18\t \x01(\bR\bwithPush\":\n" +
+	"\x06access\x18\b \x01(\v2\x16.quipu.v1.OriginAccessR\x06access\x12#\n" +
+	"\rwith_webhooks\x18\t \x01(\bR\fwithWebhooks\":\n" +
 	"\fOriginAccess\x12\x0e\n" +
 	"\x02ca\x18\x01 \x01(\tR\x02ca\x12\x1a\n" +
 	"\x05token\x18\x02 \x01(\tB\x04\xa0\xb7\x18\x01R\x05token\"\xab\x01\n" +
@@ -3068,7 +3068,7 @@ const file_quipu_v1_link_proto_rawDesc = "" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
 	"\x06topics\x18\x02 \x03(\tR\x06topics\x12\x14\n" +
 	"\x05force\x18\x03 \x01(\bR\x05force\x12#\n" +
-	"\rvalidate_only\x18\x04 \x01(\bR\fvalidateOnly\"\xb0\x02\n" +
+	"\rvalidate_only\x18\x04 \x01(\bR\fvalidateOnly\"\xb6\x02\n" +
 	"\x13PromoteLinkResponse\x12\x16\n" +
 	"\x06topics\x18\x01 \x03(\tR\x06topics\x12,\n" +
 	"\x0fmissing_records\x18\x02 \x01(\x04H\x00R\x0emissingRecords\x88\x01\x01\x12\x1d\n" +
@@ -3076,8 +3076,8 @@ const file_quipu_v1_link_proto_rawDesc = "" +
 	"missing_ms\x18\x03 \x01(\x04R\tmissingMs\x12'\n" +
 	"\x0fexisting_groups\x18\x04 \x03(\tR\x0eexistingGroups\x12%\n" +
 	"\x0eorigin_answers\x18\x05 \x01(\bR\roriginAnswers\x12 \n" +
-	"\vunconfirmed\x18\x06 \x01(\bR\vunconfirmed\x12.\n" +
-	"\x13queues_without_push\x18\a \x03(\tR\x11queuesWithoutPushB\x12\n" +
+	"\vunconfirmed\x18\x06 \x01(\bR\vunconfirmed\x124\n" +
+	"\x16queues_without_webhook\x18\a \x03(\tR\x14queuesWithoutWebhookB\x12\n" +
 	"\x10_missing_records\"?\n" +
 	"\x11DeleteLinkRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
@@ -3128,14 +3128,14 @@ const file_quipu_v1_link_proto_rawDesc = "" +
 	"\x0fexisting_topics\x18\x04 \x03(\tR\x0eexistingTopics\x128\n" +
 	"\forigin_error\x18\x05 \x01(\v2\x15.quipu.v1.ErrorDetailR\voriginError\x12&\n" +
 	"\x0fnext_page_token\x18\x06 \x01(\tR\rnextPageToken\x12!\n" +
-	"\fother_topics\x18\a \x03(\tR\votherTopics\"\x90\x01\n" +
+	"\fother_topics\x18\a \x03(\tR\votherTopics\"\x98\x01\n" +
 	"\x15DescribeOriginRequest\x12\x1d\n" +
 	"\n" +
 	"page_token\x18\x01 \x01(\tR\tpageToken\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x02 \x01(\tR\tclusterId\x12\x1c\n" +
-	"\taddresses\x18\x03 \x03(\tR\taddresses\x12\x1b\n" +
-	"\twith_push\x18\x04 \x01(\bR\bwithPush\"\xe1\x03\n" +
+	"\taddresses\x18\x03 \x03(\tR\taddresses\x12#\n" +
+	"\rwith_webhooks\x18\x04 \x01(\bR\fwithWebhooks\"\xe1\x03\n" +
 	"\vOriginTopic\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\tR\x02id\x12'\n" +
@@ -3272,9 +3272,9 @@ const file_quipu_v1_link_proto_rawDesc = "" +
 	"\tAlterLink\x12\x1a.quipu.v1.AlterLinkRequest\x1a\x1b.quipu.v1.AlterLinkResponse\"\t\x9a\xb7\x18\x02(\x01\x90\x02\x02\x12R\n" +
 	"\vPromoteLink\x12\x1c.quipu.v1.PromoteLinkRequest\x1a\x1d.quipu.v1.PromoteLinkResponse\"\x06\x9a\xb7\x18\x02(\x01\x12O\n" +
 	"\n" +
-	"DeleteLink\x12\x1b.quipu.v1.DeleteLinkRequest\x1a\x1c.quipu.v1.DeleteLinkResponse\"\x06\x9a\xb7\x18\x02(\x012\xe0\x04\n" +
-	"\rOriginService\x12\x7f\n" +
-	"\x0eDescribeOrigin\x12\x1f.quipu.v1.DescribeOriginRequest\x1a .quipu.v1.DescribeOriginResponse\"*\x9a\xb7\x18#\"\x16cluster_id(cluster_id):\twith_push\x90\x02\x02\x12}\n" +
+	"DeleteLink\x12\x1b.quipu.v1.DeleteLinkRequest\x1a\x1c.quipu.v1.DeleteLinkResponse\"\x06\x9a\xb7\x18\x02(\x012\xe5\x04\n" +
+	"\rOriginService\x12\x83\x01\n" +
+	"\x0eDescribeOrigin\x12\x1f.quipu.v1.DescribeOriginRequest\x1a .quipu.v1.DescribeOriginResponse\".\x9a\xb7\x18'\"\x16cluster_id(cluster_id):\rwith_webhooks\x90\x02\x02\x12}\n" +
 	"\bHandOver\x12\x19.quipu.v1.HandOverRequest\x1a\x1a.quipu.v1.HandOverResponse\":\x9a\xb7\x183\x1a\x19topic_id(topics.topic_id)\"\x16cluster_id(cluster_id)\x90\x02\x02\x12z\n" +
 	"\vKeepRecords\x12\x1c.quipu.v1.KeepRecordsRequest\x1a\x1d.quipu.v1.KeepRecordsResponse\".\x9a\xb7\x18'\n" +
 	"\rnames(topics)\"\x16cluster_id(cluster_id)\x90\x02\x02\x12\x89\x01\n" +

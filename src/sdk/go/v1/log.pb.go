@@ -1437,7 +1437,7 @@ type ConsumeAssign struct {
 	// The id of the topic, a UUID. Optional.
 	TopicId string `protobuf:"bytes,2,opt,name=topic_id,json=topicId,proto3" json:"topic_id,omitempty"`
 	// The partitions with their start offsets, at most 1,000. Empty means all partitions of the
-	// topic, each from `start`.
+	// topic, each from `start`. Without `end`, that includes the partitions that the topic gets later.
 	Partitions []*PartitionStart `protobuf:"bytes,3,rep,name=partitions,proto3" json:"partitions,omitempty"`
 	// The start offset if `partitions` is empty.
 	Start *OffsetSpec `protobuf:"bytes,4,opt,name=start,proto3" json:"start,omitempty"`
@@ -1453,8 +1453,12 @@ type ConsumeAssign struct {
 	// Sends `batches` instead of `records`. That is faster, and compressed batches stay compressed. But
 	// the client must decode `StoredBatch.compacted`, and each codec that producers of the topic use.
 	StoredBatches bool `protobuf:"varint,8,opt,name=stored_batches,json=storedBatches,proto3" json:"stored_batches,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	// Also reads all partitions above the highest one in `partitions`, from their first records. A
+	// further `assigned` message announces them, also if the topic gets them later. Set this when you
+	// continue to read a whole topic on a new stream. Cannot be combined with `end`.
+	AddNewPartitions bool `protobuf:"varint,9,opt,name=add_new_partitions,json=addNewPartitions,proto3" json:"add_new_partitions,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *ConsumeAssign) Reset() {
@@ -1532,6 +1536,13 @@ func (x *ConsumeAssign) GetEnd() *OffsetSpec {
 func (x *ConsumeAssign) GetStoredBatches() bool {
 	if x != nil {
 		return x.StoredBatches
+	}
+	return false
+}
+
+func (x *ConsumeAssign) GetAddNewPartitions() bool {
+	if x != nil {
+		return x.AddNewPartitions
 	}
 	return false
 }
@@ -3589,7 +3600,7 @@ const file_quipu_v1_log_proto_rawDesc = "" +
 	"generation\x18\x03 \x01(\x04R\n" +
 	"generation\x12\x1f\n" +
 	"\vnext_offset\x18\x04 \x01(\x04R\n" +
-	"nextOffset\"\x98\x02\n" +
+	"nextOffset\"\xc6\x02\n" +
 	"\rConsumeAssign\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x19\n" +
 	"\btopic_id\x18\x02 \x01(\tR\atopicId\x128\n" +
@@ -3599,7 +3610,8 @@ const file_quipu_v1_log_proto_rawDesc = "" +
 	"\x05start\x18\x04 \x01(\v2\x14.quipu.v1.OffsetSpecR\x05start\x12!\n" +
 	"\fcredit_bytes\x18\x05 \x01(\rR\vcreditBytes\x12&\n" +
 	"\x03end\x18\a \x01(\v2\x14.quipu.v1.OffsetSpecR\x03end\x12%\n" +
-	"\x0estored_batches\x18\b \x01(\bR\rstoredBatches\"%\n" +
+	"\x0estored_batches\x18\b \x01(\bR\rstoredBatches\x12,\n" +
+	"\x12add_new_partitions\x18\t \x01(\bR\x10addNewPartitions\"%\n" +
 	"\rConsumeCredit\x12\x14\n" +
 	"\x05bytes\x18\x01 \x01(\rR\x05bytes\"\x97\x01\n" +
 	"\x10AssignmentCommit\x12#\n" +

@@ -184,7 +184,8 @@ func (x *WrittenBatch) GetRecordCount() uint32 {
 type WriteResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The stored batches, in the order of the requests. The records of a request without a partition are in one batch or more
-	// for each partition.
+	// for each partition. Empty if `is_repeated` is true and the call has other batches than the
+	// earlier call, for example because the topic has got more partitions.
 	Batches []*WrittenBatch `protobuf:"bytes,1,rep,name=batches,proto3" json:"batches,omitempty"`
 	// True if an earlier call with the same number has stored them.
 	IsRepeated    bool `protobuf:"varint,2,opt,name=is_repeated,json=isRepeated,proto3" json:"is_repeated,omitempty"`

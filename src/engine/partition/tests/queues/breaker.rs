@@ -92,9 +92,12 @@ fn a_run_of_bad_records_does_not_stop_the_queue() {
 
 #[test]
 fn single_bad_records_still_become_dead_letters() {
-    let mut cluster = with_breaker(40);
-    work(&mut cluster, HOUR_MS, FAILURES_MAX.into(), |offset| {
-        if offset % 2 == 0 { FAILED } else { FINISHED }
-    });
-    assert_eq!(counts(&cluster).dead, 20);
+    // When only the bad records are left, ten or more of them look like an outage, and wait.
+    for (bad, dead, is_open) in [(9, 9, false), (20, 0, true)] {
+        let mut cluster = with_breaker(2 * bad);
+        work(&mut cluster, HOUR_MS, FAILURES_MAX.into(), |offset| {
+            if offset % 2 == 0 { FAILED } else { FINISHED }
+        });
+        assert_eq!((counts(&cluster).dead, counts(&cluster).is_breaker_open), (dead, is_open));
+    }
 }

@@ -211,7 +211,7 @@ impl Coordinator {
             return Err(match group.mode() {
                 _ if group.has_filter() => INCONSISTENT_GROUP_PROTOCOL,
                 // Kafka clients wait until the members of the other protocol have left.
-                Mode::Stream | Mode::Classic => COORDINATOR_LOAD_IN_PROGRESS,
+                Mode::Ordered | Mode::Classic => COORDINATOR_LOAD_IN_PROGRESS,
                 Mode::Queue | Mode::KeyedQueue | Mode::Link => INCONSISTENT_GROUP_PROTOCOL,
             });
         }
@@ -400,7 +400,7 @@ impl Coordinator {
         check_group_name(name).map_err(|_| INVALID_GROUP_ID)?;
         let state = self.context.node().state();
         let known = state.groups().named(name);
-        if known.is_some_and(|group| group.mode() == Mode::Stream && !group.members.is_empty()) {
+        if known.is_some_and(|group| group.mode() == Mode::Ordered && !group.members.is_empty()) {
             return Err(UNKNOWN_MEMBER_ID);
         }
         self.load_or_create(name, &topics.iter().cloned().collect::<Vec<_>>(), 0).await?;

@@ -245,7 +245,7 @@ impl Consumers {
         let group = state
             .groups()
             .named(&request.group_id)
-            .filter(|group| group.mode() == Mode::Stream && !group.members.is_empty())?;
+            .filter(|group| group.mode() == Mode::Ordered && !group.members.is_empty())?;
         let mut leaving = Vec::new();
         let mut members = Vec::new();
         for MemberIdentity { member_id, group_instance_id, .. } in request.members.clone() {
@@ -403,7 +403,7 @@ impl Consumers {
             });
         }
         match group.mode() {
-            Mode::Stream => {}
+            Mode::Ordered => {}
             // Clients of the other protocol have to leave first. This one tries again.
             Mode::Classic if !group.members.is_empty() => return Err(COORDINATOR_LOAD_IN_PROGRESS),
             Mode::Classic => {}

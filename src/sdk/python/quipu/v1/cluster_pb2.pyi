@@ -14,7 +14,7 @@ class NodeState(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     NODE_STATE_UNSPECIFIED: _ClassVar[NodeState]
     NODE_STATE_ACTIVE: _ClassVar[NodeState]
     NODE_STATE_DRAINING: _ClassVar[NodeState]
-    NODE_STATE_DECOMMISSIONING: _ClassVar[NodeState]
+    NODE_STATE_REMOVING: _ClassVar[NodeState]
 
 class SilenceCause(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
@@ -36,7 +36,7 @@ class RebalanceAction(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
 NODE_STATE_UNSPECIFIED: NodeState
 NODE_STATE_ACTIVE: NodeState
 NODE_STATE_DRAINING: NodeState
-NODE_STATE_DECOMMISSIONING: NodeState
+NODE_STATE_REMOVING: NodeState
 SILENCE_CAUSE_UNSPECIFIED: SilenceCause
 SILENCE_CAUSE_REFUSED: SilenceCause
 SILENCE_CAUSE_TIMEOUT: SilenceCause
@@ -292,16 +292,16 @@ class GetMetricsRequest(_message.Message):
     def __init__(self, node_id: _Optional[int] = ..., names: _Optional[_Iterable[str]] = ..., history_of_group: _Optional[str] = ...) -> None: ...
 
 class LoadSample(_message.Message):
-    __slots__ = ("age_ms", "produced_records", "fetched_records", "unread_records")
+    __slots__ = ("age_ms", "produced_records", "fetched_records", "lag_records")
     AGE_MS_FIELD_NUMBER: _ClassVar[int]
     PRODUCED_RECORDS_FIELD_NUMBER: _ClassVar[int]
     FETCHED_RECORDS_FIELD_NUMBER: _ClassVar[int]
-    UNREAD_RECORDS_FIELD_NUMBER: _ClassVar[int]
+    LAG_RECORDS_FIELD_NUMBER: _ClassVar[int]
     age_ms: int
     produced_records: int
     fetched_records: int
-    unread_records: int
-    def __init__(self, age_ms: _Optional[int] = ..., produced_records: _Optional[int] = ..., fetched_records: _Optional[int] = ..., unread_records: _Optional[int] = ...) -> None: ...
+    lag_records: int
+    def __init__(self, age_ms: _Optional[int] = ..., produced_records: _Optional[int] = ..., fetched_records: _Optional[int] = ..., lag_records: _Optional[int] = ...) -> None: ...
 
 class GetMetricsResponse(_message.Message):
     __slots__ = ("text", "history")
@@ -310,6 +310,36 @@ class GetMetricsResponse(_message.Message):
     text: str
     history: _containers.RepeatedCompositeFieldContainer[LoadSample]
     def __init__(self, text: _Optional[str] = ..., history: _Optional[_Iterable[_Union[LoadSample, _Mapping]]] = ...) -> None: ...
+
+class ListClientsRequest(_message.Message):
+    __slots__ = ("node_id",)
+    NODE_ID_FIELD_NUMBER: _ClassVar[int]
+    node_id: int
+    def __init__(self, node_id: _Optional[int] = ...) -> None: ...
+
+class ConnectedClient(_message.Message):
+    __slots__ = ("node_id", "protocol", "address", "user", "client_id", "connected_ms")
+    NODE_ID_FIELD_NUMBER: _ClassVar[int]
+    PROTOCOL_FIELD_NUMBER: _ClassVar[int]
+    ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    USER_FIELD_NUMBER: _ClassVar[int]
+    CLIENT_ID_FIELD_NUMBER: _ClassVar[int]
+    CONNECTED_MS_FIELD_NUMBER: _ClassVar[int]
+    node_id: int
+    protocol: str
+    address: str
+    user: str
+    client_id: str
+    connected_ms: int
+    def __init__(self, node_id: _Optional[int] = ..., protocol: _Optional[str] = ..., address: _Optional[str] = ..., user: _Optional[str] = ..., client_id: _Optional[str] = ..., connected_ms: _Optional[int] = ...) -> None: ...
+
+class ListClientsResponse(_message.Message):
+    __slots__ = ("clients", "silent_node_ids")
+    CLIENTS_FIELD_NUMBER: _ClassVar[int]
+    SILENT_NODE_IDS_FIELD_NUMBER: _ClassVar[int]
+    clients: _containers.RepeatedCompositeFieldContainer[ConnectedClient]
+    silent_node_ids: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, clients: _Optional[_Iterable[_Union[ConnectedClient, _Mapping]]] = ..., silent_node_ids: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class GetTopologyRequest(_message.Message):
     __slots__ = ("topics", "page_token")
@@ -367,13 +397,13 @@ class DrainNodeResponse(_message.Message):
     node: Node
     def __init__(self, node: _Optional[_Union[Node, _Mapping]] = ...) -> None: ...
 
-class UndrainNodeRequest(_message.Message):
+class ResumeNodeRequest(_message.Message):
     __slots__ = ("node_id",)
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
     node_id: int
     def __init__(self, node_id: _Optional[int] = ...) -> None: ...
 
-class UndrainNodeResponse(_message.Message):
+class ResumeNodeResponse(_message.Message):
     __slots__ = ("node",)
     NODE_FIELD_NUMBER: _ClassVar[int]
     node: Node
@@ -409,7 +439,7 @@ class TransferLeadershipResponse(_message.Message):
     leader_epoch: int
     def __init__(self, leader_epoch: _Optional[int] = ...) -> None: ...
 
-class DecommissionNodeRequest(_message.Message):
+class RemoveNodeRequest(_message.Message):
     __slots__ = ("node_id", "permanently_lost")
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
     PERMANENTLY_LOST_FIELD_NUMBER: _ClassVar[int]
@@ -417,7 +447,7 @@ class DecommissionNodeRequest(_message.Message):
     permanently_lost: bool
     def __init__(self, node_id: _Optional[int] = ..., permanently_lost: bool = ...) -> None: ...
 
-class DecommissionNodeResponse(_message.Message):
+class RemoveNodeResponse(_message.Message):
     __slots__ = ("replicas_remaining",)
     REPLICAS_REMAINING_FIELD_NUMBER: _ClassVar[int]
     replicas_remaining: int

@@ -55,6 +55,11 @@ class ClusterServiceStub(object):
                 request_serializer=quipu_dot_v1_dot_cluster__pb2.GetMetricsRequest.SerializeToString,
                 response_deserializer=quipu_dot_v1_dot_cluster__pb2.GetMetricsResponse.FromString,
                 _registered_method=True)
+        self.ListClients = channel.unary_unary(
+                '/quipu.v1.ClusterService/ListClients',
+                request_serializer=quipu_dot_v1_dot_cluster__pb2.ListClientsRequest.SerializeToString,
+                response_deserializer=quipu_dot_v1_dot_cluster__pb2.ListClientsResponse.FromString,
+                _registered_method=True)
         self.GetTopology = channel.unary_unary(
                 '/quipu.v1.ClusterService/GetTopology',
                 request_serializer=quipu_dot_v1_dot_cluster__pb2.GetTopologyRequest.SerializeToString,
@@ -65,10 +70,10 @@ class ClusterServiceStub(object):
                 request_serializer=quipu_dot_v1_dot_cluster__pb2.DrainNodeRequest.SerializeToString,
                 response_deserializer=quipu_dot_v1_dot_cluster__pb2.DrainNodeResponse.FromString,
                 _registered_method=True)
-        self.UndrainNode = channel.unary_unary(
-                '/quipu.v1.ClusterService/UndrainNode',
-                request_serializer=quipu_dot_v1_dot_cluster__pb2.UndrainNodeRequest.SerializeToString,
-                response_deserializer=quipu_dot_v1_dot_cluster__pb2.UndrainNodeResponse.FromString,
+        self.ResumeNode = channel.unary_unary(
+                '/quipu.v1.ClusterService/ResumeNode',
+                request_serializer=quipu_dot_v1_dot_cluster__pb2.ResumeNodeRequest.SerializeToString,
+                response_deserializer=quipu_dot_v1_dot_cluster__pb2.ResumeNodeResponse.FromString,
                 _registered_method=True)
         self.MovePartition = channel.unary_unary(
                 '/quipu.v1.ClusterService/MovePartition',
@@ -80,10 +85,10 @@ class ClusterServiceStub(object):
                 request_serializer=quipu_dot_v1_dot_cluster__pb2.TransferLeadershipRequest.SerializeToString,
                 response_deserializer=quipu_dot_v1_dot_cluster__pb2.TransferLeadershipResponse.FromString,
                 _registered_method=True)
-        self.DecommissionNode = channel.unary_unary(
-                '/quipu.v1.ClusterService/DecommissionNode',
-                request_serializer=quipu_dot_v1_dot_cluster__pb2.DecommissionNodeRequest.SerializeToString,
-                response_deserializer=quipu_dot_v1_dot_cluster__pb2.DecommissionNodeResponse.FromString,
+        self.RemoveNode = channel.unary_unary(
+                '/quipu.v1.ClusterService/RemoveNode',
+                request_serializer=quipu_dot_v1_dot_cluster__pb2.RemoveNodeRequest.SerializeToString,
+                response_deserializer=quipu_dot_v1_dot_cluster__pb2.RemoveNodeResponse.FromString,
                 _registered_method=True)
         self.RecoverMetadata = channel.unary_unary(
                 '/quipu.v1.ClusterService/RecoverMetadata',
@@ -135,6 +140,13 @@ class ClusterServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ListClients(self, request, context):
+        """Lists the open connections of clients.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def GetTopology(self, request, context):
         """Returns the leaders of partitions, for clients that connect to leaders directly.
         """
@@ -149,7 +161,7 @@ class ClusterServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def UndrainNode(self, request, context):
+    def ResumeNode(self, request, context):
         """Lets a drained node lead partitions again, or ends the removal of a node. Replicas that have left stay away.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -170,7 +182,7 @@ class ClusterServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def DecommissionNode(self, request, context):
+    def RemoveNode(self, request, context):
         """Moves all replicas to other nodes and removes the node from the cluster.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -225,6 +237,11 @@ def add_ClusterServiceServicer_to_server(servicer, server):
                     request_deserializer=quipu_dot_v1_dot_cluster__pb2.GetMetricsRequest.FromString,
                     response_serializer=quipu_dot_v1_dot_cluster__pb2.GetMetricsResponse.SerializeToString,
             ),
+            'ListClients': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListClients,
+                    request_deserializer=quipu_dot_v1_dot_cluster__pb2.ListClientsRequest.FromString,
+                    response_serializer=quipu_dot_v1_dot_cluster__pb2.ListClientsResponse.SerializeToString,
+            ),
             'GetTopology': grpc.unary_unary_rpc_method_handler(
                     servicer.GetTopology,
                     request_deserializer=quipu_dot_v1_dot_cluster__pb2.GetTopologyRequest.FromString,
@@ -235,10 +252,10 @@ def add_ClusterServiceServicer_to_server(servicer, server):
                     request_deserializer=quipu_dot_v1_dot_cluster__pb2.DrainNodeRequest.FromString,
                     response_serializer=quipu_dot_v1_dot_cluster__pb2.DrainNodeResponse.SerializeToString,
             ),
-            'UndrainNode': grpc.unary_unary_rpc_method_handler(
-                    servicer.UndrainNode,
-                    request_deserializer=quipu_dot_v1_dot_cluster__pb2.UndrainNodeRequest.FromString,
-                    response_serializer=quipu_dot_v1_dot_cluster__pb2.UndrainNodeResponse.SerializeToString,
+            'ResumeNode': grpc.unary_unary_rpc_method_handler(
+                    servicer.ResumeNode,
+                    request_deserializer=quipu_dot_v1_dot_cluster__pb2.ResumeNodeRequest.FromString,
+                    response_serializer=quipu_dot_v1_dot_cluster__pb2.ResumeNodeResponse.SerializeToString,
             ),
             'MovePartition': grpc.unary_unary_rpc_method_handler(
                     servicer.MovePartition,
@@ -250,10 +267,10 @@ def add_ClusterServiceServicer_to_server(servicer, server):
                     request_deserializer=quipu_dot_v1_dot_cluster__pb2.TransferLeadershipRequest.FromString,
                     response_serializer=quipu_dot_v1_dot_cluster__pb2.TransferLeadershipResponse.SerializeToString,
             ),
-            'DecommissionNode': grpc.unary_unary_rpc_method_handler(
-                    servicer.DecommissionNode,
-                    request_deserializer=quipu_dot_v1_dot_cluster__pb2.DecommissionNodeRequest.FromString,
-                    response_serializer=quipu_dot_v1_dot_cluster__pb2.DecommissionNodeResponse.SerializeToString,
+            'RemoveNode': grpc.unary_unary_rpc_method_handler(
+                    servicer.RemoveNode,
+                    request_deserializer=quipu_dot_v1_dot_cluster__pb2.RemoveNodeRequest.FromString,
+                    response_serializer=quipu_dot_v1_dot_cluster__pb2.RemoveNodeResponse.SerializeToString,
             ),
             'RecoverMetadata': grpc.unary_unary_rpc_method_handler(
                     servicer.RecoverMetadata,
@@ -391,6 +408,33 @@ class ClusterService(object):
             _registered_method=True)
 
     @staticmethod
+    def ListClients(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quipu.v1.ClusterService/ListClients',
+            quipu_dot_v1_dot_cluster__pb2.ListClientsRequest.SerializeToString,
+            quipu_dot_v1_dot_cluster__pb2.ListClientsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
     def GetTopology(request,
             target,
             options=(),
@@ -445,7 +489,7 @@ class ClusterService(object):
             _registered_method=True)
 
     @staticmethod
-    def UndrainNode(request,
+    def ResumeNode(request,
             target,
             options=(),
             channel_credentials=None,
@@ -458,9 +502,9 @@ class ClusterService(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/quipu.v1.ClusterService/UndrainNode',
-            quipu_dot_v1_dot_cluster__pb2.UndrainNodeRequest.SerializeToString,
-            quipu_dot_v1_dot_cluster__pb2.UndrainNodeResponse.FromString,
+            '/quipu.v1.ClusterService/ResumeNode',
+            quipu_dot_v1_dot_cluster__pb2.ResumeNodeRequest.SerializeToString,
+            quipu_dot_v1_dot_cluster__pb2.ResumeNodeResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -526,7 +570,7 @@ class ClusterService(object):
             _registered_method=True)
 
     @staticmethod
-    def DecommissionNode(request,
+    def RemoveNode(request,
             target,
             options=(),
             channel_credentials=None,
@@ -539,9 +583,9 @@ class ClusterService(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/quipu.v1.ClusterService/DecommissionNode',
-            quipu_dot_v1_dot_cluster__pb2.DecommissionNodeRequest.SerializeToString,
-            quipu_dot_v1_dot_cluster__pb2.DecommissionNodeResponse.FromString,
+            '/quipu.v1.ClusterService/RemoveNode',
+            quipu_dot_v1_dot_cluster__pb2.RemoveNodeRequest.SerializeToString,
+            quipu_dot_v1_dot_cluster__pb2.RemoveNodeResponse.FromString,
             options,
             channel_credentials,
             insecure,

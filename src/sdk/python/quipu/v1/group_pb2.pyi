@@ -12,7 +12,7 @@ DESCRIPTOR: _descriptor.FileDescriptor
 class GroupMode(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
     GROUP_MODE_UNSPECIFIED: _ClassVar[GroupMode]
-    GROUP_MODE_STREAM: _ClassVar[GroupMode]
+    GROUP_MODE_ORDERED: _ClassVar[GroupMode]
     GROUP_MODE_QUEUE: _ClassVar[GroupMode]
     GROUP_MODE_KEYED_QUEUE: _ClassVar[GroupMode]
     GROUP_MODE_CLASSIC: _ClassVar[GroupMode]
@@ -46,7 +46,7 @@ class RecordState(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     RECORD_STATE_NOT_MATCHING: _ClassVar[RecordState]
     RECORD_STATE_UNSUBSCRIBED: _ClassVar[RecordState]
 GROUP_MODE_UNSPECIFIED: GroupMode
-GROUP_MODE_STREAM: GroupMode
+GROUP_MODE_ORDERED: GroupMode
 GROUP_MODE_QUEUE: GroupMode
 GROUP_MODE_KEYED_QUEUE: GroupMode
 GROUP_MODE_CLASSIC: GroupMode
@@ -83,7 +83,7 @@ class TopicPartitions(_message.Message):
     def __init__(self, topic: _Optional[str] = ..., partitions: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class CreateGroupRequest(_message.Message):
-    __slots__ = ("name", "mode", "topics", "start", "session_timeout_ms", "idle_expiry_ms", "validate_only", "max_attempts", "filter", "ttl_ms", "breaker_failures", "push")
+    __slots__ = ("name", "mode", "topics", "start", "session_timeout_ms", "idle_expiry_ms", "validate_only", "max_attempts", "filter", "ttl_ms", "breaker_failures", "webhook")
     NAME_FIELD_NUMBER: _ClassVar[int]
     MODE_FIELD_NUMBER: _ClassVar[int]
     TOPICS_FIELD_NUMBER: _ClassVar[int]
@@ -95,7 +95,7 @@ class CreateGroupRequest(_message.Message):
     FILTER_FIELD_NUMBER: _ClassVar[int]
     TTL_MS_FIELD_NUMBER: _ClassVar[int]
     BREAKER_FAILURES_FIELD_NUMBER: _ClassVar[int]
-    PUSH_FIELD_NUMBER: _ClassVar[int]
+    WEBHOOK_FIELD_NUMBER: _ClassVar[int]
     name: str
     mode: GroupMode
     topics: _containers.RepeatedScalarFieldContainer[str]
@@ -107,10 +107,10 @@ class CreateGroupRequest(_message.Message):
     filter: str
     ttl_ms: int
     breaker_failures: int
-    push: Push
-    def __init__(self, name: _Optional[str] = ..., mode: _Optional[_Union[GroupMode, str]] = ..., topics: _Optional[_Iterable[str]] = ..., start: _Optional[_Union[_log_pb2.OffsetSpec, _Mapping]] = ..., session_timeout_ms: _Optional[int] = ..., idle_expiry_ms: _Optional[int] = ..., validate_only: bool = ..., max_attempts: _Optional[int] = ..., filter: _Optional[str] = ..., ttl_ms: _Optional[int] = ..., breaker_failures: _Optional[int] = ..., push: _Optional[_Union[Push, _Mapping]] = ...) -> None: ...
+    webhook: Webhook
+    def __init__(self, name: _Optional[str] = ..., mode: _Optional[_Union[GroupMode, str]] = ..., topics: _Optional[_Iterable[str]] = ..., start: _Optional[_Union[_log_pb2.OffsetSpec, _Mapping]] = ..., session_timeout_ms: _Optional[int] = ..., idle_expiry_ms: _Optional[int] = ..., validate_only: bool = ..., max_attempts: _Optional[int] = ..., filter: _Optional[str] = ..., ttl_ms: _Optional[int] = ..., breaker_failures: _Optional[int] = ..., webhook: _Optional[_Union[Webhook, _Mapping]] = ...) -> None: ...
 
-class Push(_message.Message):
+class Webhook(_message.Message):
     __slots__ = ("url", "secrets", "concurrency", "timeout_ms")
     URL_FIELD_NUMBER: _ClassVar[int]
     SECRETS_FIELD_NUMBER: _ClassVar[int]
@@ -122,7 +122,7 @@ class Push(_message.Message):
     timeout_ms: int
     def __init__(self, url: _Optional[str] = ..., secrets: _Optional[_Iterable[str]] = ..., concurrency: _Optional[int] = ..., timeout_ms: _Optional[int] = ...) -> None: ...
 
-class PushSummary(_message.Message):
+class WebhookSummary(_message.Message):
     __slots__ = ("host", "secret_count", "concurrency", "timeout_ms")
     HOST_FIELD_NUMBER: _ClassVar[int]
     SECRET_COUNT_FIELD_NUMBER: _ClassVar[int]
@@ -160,7 +160,7 @@ class CreateGroupResponse(_message.Message):
     def __init__(self, group: _Optional[_Union[Group, _Mapping]] = ...) -> None: ...
 
 class Group(_message.Message):
-    __slots__ = ("name", "id", "mode", "topics", "start", "session_timeout_ms", "idle_expiry_ms", "generation", "members", "partitions", "max_attempts", "paused", "subscriptions", "ttl_ms", "breaker_failures", "push")
+    __slots__ = ("name", "id", "mode", "topics", "start", "session_timeout_ms", "idle_expiry_ms", "generation", "members", "partitions", "max_attempts", "paused", "subscriptions", "ttl_ms", "breaker_failures", "webhook")
     NAME_FIELD_NUMBER: _ClassVar[int]
     ID_FIELD_NUMBER: _ClassVar[int]
     MODE_FIELD_NUMBER: _ClassVar[int]
@@ -176,7 +176,7 @@ class Group(_message.Message):
     SUBSCRIPTIONS_FIELD_NUMBER: _ClassVar[int]
     TTL_MS_FIELD_NUMBER: _ClassVar[int]
     BREAKER_FAILURES_FIELD_NUMBER: _ClassVar[int]
-    PUSH_FIELD_NUMBER: _ClassVar[int]
+    WEBHOOK_FIELD_NUMBER: _ClassVar[int]
     name: str
     id: str
     mode: GroupMode
@@ -192,8 +192,8 @@ class Group(_message.Message):
     subscriptions: _containers.RepeatedCompositeFieldContainer[Subscription]
     ttl_ms: int
     breaker_failures: int
-    push: PushSummary
-    def __init__(self, name: _Optional[str] = ..., id: _Optional[str] = ..., mode: _Optional[_Union[GroupMode, str]] = ..., topics: _Optional[_Iterable[str]] = ..., start: _Optional[_Union[_log_pb2.OffsetSpec, _Mapping]] = ..., session_timeout_ms: _Optional[int] = ..., idle_expiry_ms: _Optional[int] = ..., generation: _Optional[int] = ..., members: _Optional[_Iterable[_Union[GroupMember, _Mapping]]] = ..., partitions: _Optional[_Iterable[_Union[GroupPartition, _Mapping]]] = ..., max_attempts: _Optional[int] = ..., paused: bool = ..., subscriptions: _Optional[_Iterable[_Union[Subscription, _Mapping]]] = ..., ttl_ms: _Optional[int] = ..., breaker_failures: _Optional[int] = ..., push: _Optional[_Union[PushSummary, _Mapping]] = ...) -> None: ...
+    webhook: WebhookSummary
+    def __init__(self, name: _Optional[str] = ..., id: _Optional[str] = ..., mode: _Optional[_Union[GroupMode, str]] = ..., topics: _Optional[_Iterable[str]] = ..., start: _Optional[_Union[_log_pb2.OffsetSpec, _Mapping]] = ..., session_timeout_ms: _Optional[int] = ..., idle_expiry_ms: _Optional[int] = ..., generation: _Optional[int] = ..., members: _Optional[_Iterable[_Union[GroupMember, _Mapping]]] = ..., partitions: _Optional[_Iterable[_Union[GroupPartition, _Mapping]]] = ..., max_attempts: _Optional[int] = ..., paused: bool = ..., subscriptions: _Optional[_Iterable[_Union[Subscription, _Mapping]]] = ..., ttl_ms: _Optional[int] = ..., breaker_failures: _Optional[int] = ..., webhook: _Optional[_Union[WebhookSummary, _Mapping]] = ...) -> None: ...
 
 class GroupMember(_message.Message):
     __slots__ = ("member_id", "instance_id", "client_id", "rack", "node_id", "partition_count", "address", "lag", "stalled_since_ms")
@@ -284,20 +284,20 @@ class ListGroupsResponse(_message.Message):
     def __init__(self, groups: _Optional[_Iterable[_Union[GroupSummary, _Mapping]]] = ..., next_page_token: _Optional[str] = ...) -> None: ...
 
 class AlterGroupRequest(_message.Message):
-    __slots__ = ("group", "max_attempts", "paused", "ttl_ms", "breaker_failures", "push")
+    __slots__ = ("group", "max_attempts", "paused", "ttl_ms", "breaker_failures", "webhook")
     GROUP_FIELD_NUMBER: _ClassVar[int]
     MAX_ATTEMPTS_FIELD_NUMBER: _ClassVar[int]
     PAUSED_FIELD_NUMBER: _ClassVar[int]
     TTL_MS_FIELD_NUMBER: _ClassVar[int]
     BREAKER_FAILURES_FIELD_NUMBER: _ClassVar[int]
-    PUSH_FIELD_NUMBER: _ClassVar[int]
+    WEBHOOK_FIELD_NUMBER: _ClassVar[int]
     group: str
     max_attempts: int
     paused: bool
     ttl_ms: int
     breaker_failures: int
-    push: Push
-    def __init__(self, group: _Optional[str] = ..., max_attempts: _Optional[int] = ..., paused: bool = ..., ttl_ms: _Optional[int] = ..., breaker_failures: _Optional[int] = ..., push: _Optional[_Union[Push, _Mapping]] = ...) -> None: ...
+    webhook: Webhook
+    def __init__(self, group: _Optional[str] = ..., max_attempts: _Optional[int] = ..., paused: bool = ..., ttl_ms: _Optional[int] = ..., breaker_failures: _Optional[int] = ..., webhook: _Optional[_Union[Webhook, _Mapping]] = ...) -> None: ...
 
 class AlterGroupResponse(_message.Message):
     __slots__ = ("group",)

@@ -80,7 +80,7 @@ class Link(_message.Message):
     def __init__(self, name: _Optional[str] = ..., origin_cluster_id: _Optional[str] = ..., servers: _Optional[_Iterable[str]] = ..., topics: _Optional[_Iterable[str]] = ..., excluded_topics: _Optional[_Iterable[str]] = ..., paused: bool = ..., rename: _Optional[str] = ..., rate_bytes: _Optional[int] = ..., deleted_topics: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class CreateLinkRequest(_message.Message):
-    __slots__ = ("name", "servers", "topics", "excluded_topics", "validate_only", "rename", "rate_bytes", "access", "with_push")
+    __slots__ = ("name", "servers", "topics", "excluded_topics", "validate_only", "rename", "rate_bytes", "access", "with_webhooks")
     NAME_FIELD_NUMBER: _ClassVar[int]
     SERVERS_FIELD_NUMBER: _ClassVar[int]
     TOPICS_FIELD_NUMBER: _ClassVar[int]
@@ -89,7 +89,7 @@ class CreateLinkRequest(_message.Message):
     RENAME_FIELD_NUMBER: _ClassVar[int]
     RATE_BYTES_FIELD_NUMBER: _ClassVar[int]
     ACCESS_FIELD_NUMBER: _ClassVar[int]
-    WITH_PUSH_FIELD_NUMBER: _ClassVar[int]
+    WITH_WEBHOOKS_FIELD_NUMBER: _ClassVar[int]
     name: str
     servers: _containers.RepeatedScalarFieldContainer[str]
     topics: _containers.RepeatedScalarFieldContainer[str]
@@ -98,8 +98,8 @@ class CreateLinkRequest(_message.Message):
     rename: str
     rate_bytes: int
     access: OriginAccess
-    with_push: bool
-    def __init__(self, name: _Optional[str] = ..., servers: _Optional[_Iterable[str]] = ..., topics: _Optional[_Iterable[str]] = ..., excluded_topics: _Optional[_Iterable[str]] = ..., validate_only: bool = ..., rename: _Optional[str] = ..., rate_bytes: _Optional[int] = ..., access: _Optional[_Union[OriginAccess, _Mapping]] = ..., with_push: bool = ...) -> None: ...
+    with_webhooks: bool
+    def __init__(self, name: _Optional[str] = ..., servers: _Optional[_Iterable[str]] = ..., topics: _Optional[_Iterable[str]] = ..., excluded_topics: _Optional[_Iterable[str]] = ..., validate_only: bool = ..., rename: _Optional[str] = ..., rate_bytes: _Optional[int] = ..., access: _Optional[_Union[OriginAccess, _Mapping]] = ..., with_webhooks: bool = ...) -> None: ...
 
 class OriginAccess(_message.Message):
     __slots__ = ("ca", "token")
@@ -176,22 +176,22 @@ class PromoteLinkRequest(_message.Message):
     def __init__(self, name: _Optional[str] = ..., topics: _Optional[_Iterable[str]] = ..., force: bool = ..., validate_only: bool = ...) -> None: ...
 
 class PromoteLinkResponse(_message.Message):
-    __slots__ = ("topics", "missing_records", "missing_ms", "existing_groups", "origin_answers", "unconfirmed", "queues_without_push")
+    __slots__ = ("topics", "missing_records", "missing_ms", "existing_groups", "origin_answers", "unconfirmed", "queues_without_webhook")
     TOPICS_FIELD_NUMBER: _ClassVar[int]
     MISSING_RECORDS_FIELD_NUMBER: _ClassVar[int]
     MISSING_MS_FIELD_NUMBER: _ClassVar[int]
     EXISTING_GROUPS_FIELD_NUMBER: _ClassVar[int]
     ORIGIN_ANSWERS_FIELD_NUMBER: _ClassVar[int]
     UNCONFIRMED_FIELD_NUMBER: _ClassVar[int]
-    QUEUES_WITHOUT_PUSH_FIELD_NUMBER: _ClassVar[int]
+    QUEUES_WITHOUT_WEBHOOK_FIELD_NUMBER: _ClassVar[int]
     topics: _containers.RepeatedScalarFieldContainer[str]
     missing_records: int
     missing_ms: int
     existing_groups: _containers.RepeatedScalarFieldContainer[str]
     origin_answers: bool
     unconfirmed: bool
-    queues_without_push: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, topics: _Optional[_Iterable[str]] = ..., missing_records: _Optional[int] = ..., missing_ms: _Optional[int] = ..., existing_groups: _Optional[_Iterable[str]] = ..., origin_answers: bool = ..., unconfirmed: bool = ..., queues_without_push: _Optional[_Iterable[str]] = ...) -> None: ...
+    queues_without_webhook: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, topics: _Optional[_Iterable[str]] = ..., missing_records: _Optional[int] = ..., missing_ms: _Optional[int] = ..., existing_groups: _Optional[_Iterable[str]] = ..., origin_answers: bool = ..., unconfirmed: bool = ..., queues_without_webhook: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class DeleteLinkRequest(_message.Message):
     __slots__ = ("name", "forget")
@@ -290,16 +290,16 @@ class DescribeLinkResponse(_message.Message):
     def __init__(self, link: _Optional[_Union[Link, _Mapping]] = ..., partitions: _Optional[_Iterable[_Union[MirroredPartition, _Mapping]]] = ..., groups: _Optional[_Iterable[_Union[OriginGroup, _Mapping]]] = ..., existing_topics: _Optional[_Iterable[str]] = ..., origin_error: _Optional[_Union[_error_pb2.ErrorDetail, _Mapping]] = ..., next_page_token: _Optional[str] = ..., other_topics: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class DescribeOriginRequest(_message.Message):
-    __slots__ = ("page_token", "cluster_id", "addresses", "with_push")
+    __slots__ = ("page_token", "cluster_id", "addresses", "with_webhooks")
     PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     ADDRESSES_FIELD_NUMBER: _ClassVar[int]
-    WITH_PUSH_FIELD_NUMBER: _ClassVar[int]
+    WITH_WEBHOOKS_FIELD_NUMBER: _ClassVar[int]
     page_token: str
     cluster_id: str
     addresses: _containers.RepeatedScalarFieldContainer[str]
-    with_push: bool
-    def __init__(self, page_token: _Optional[str] = ..., cluster_id: _Optional[str] = ..., addresses: _Optional[_Iterable[str]] = ..., with_push: bool = ...) -> None: ...
+    with_webhooks: bool
+    def __init__(self, page_token: _Optional[str] = ..., cluster_id: _Optional[str] = ..., addresses: _Optional[_Iterable[str]] = ..., with_webhooks: bool = ...) -> None: ...
 
 class OriginTopic(_message.Message):
     __slots__ = ("name", "id", "partition_count", "config", "role", "role_version", "owner_epoch", "root_id", "owner_cluster_id", "owner_topic_id", "additions")

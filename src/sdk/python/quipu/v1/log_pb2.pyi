@@ -237,7 +237,7 @@ class ResumePosition(_message.Message):
     def __init__(self, topic_id: _Optional[str] = ..., partition: _Optional[int] = ..., generation: _Optional[int] = ..., next_offset: _Optional[int] = ...) -> None: ...
 
 class ConsumeAssign(_message.Message):
-    __slots__ = ("topic", "topic_id", "partitions", "start", "credit_bytes", "end", "stored_batches")
+    __slots__ = ("topic", "topic_id", "partitions", "start", "credit_bytes", "end", "stored_batches", "add_new_partitions")
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
     PARTITIONS_FIELD_NUMBER: _ClassVar[int]
@@ -245,6 +245,7 @@ class ConsumeAssign(_message.Message):
     CREDIT_BYTES_FIELD_NUMBER: _ClassVar[int]
     END_FIELD_NUMBER: _ClassVar[int]
     STORED_BATCHES_FIELD_NUMBER: _ClassVar[int]
+    ADD_NEW_PARTITIONS_FIELD_NUMBER: _ClassVar[int]
     topic: str
     topic_id: str
     partitions: _containers.RepeatedCompositeFieldContainer[PartitionStart]
@@ -252,7 +253,8 @@ class ConsumeAssign(_message.Message):
     credit_bytes: int
     end: OffsetSpec
     stored_batches: bool
-    def __init__(self, topic: _Optional[str] = ..., topic_id: _Optional[str] = ..., partitions: _Optional[_Iterable[_Union[PartitionStart, _Mapping]]] = ..., start: _Optional[_Union[OffsetSpec, _Mapping]] = ..., credit_bytes: _Optional[int] = ..., end: _Optional[_Union[OffsetSpec, _Mapping]] = ..., stored_batches: bool = ...) -> None: ...
+    add_new_partitions: bool
+    def __init__(self, topic: _Optional[str] = ..., topic_id: _Optional[str] = ..., partitions: _Optional[_Iterable[_Union[PartitionStart, _Mapping]]] = ..., start: _Optional[_Union[OffsetSpec, _Mapping]] = ..., credit_bytes: _Optional[int] = ..., end: _Optional[_Union[OffsetSpec, _Mapping]] = ..., stored_batches: bool = ..., add_new_partitions: bool = ...) -> None: ...
 
 class ConsumeCredit(_message.Message):
     __slots__ = ("bytes",)

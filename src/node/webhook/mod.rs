@@ -23,7 +23,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quipu_engine::cluster::{State, next_tick};
-use quipu_engine::group::{Group, Push};
+use quipu_engine::group::{Group, Webhook};
 use quipu_protocol::types::{Id, NodeId};
 use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout_at};
@@ -43,7 +43,7 @@ const DEBOUNCE: Duration = Duration::from_millis(20);
 struct Assignment {
     queue: Id,
     name: String,
-    push: Push,
+    webhook: Webhook,
     /// The number of concurrent requests that this node allows.
     slots: usize,
 }
@@ -52,7 +52,7 @@ struct Assignment {
 type Slot = Arc<Mutex<()>>;
 
 /// Runs a sender for each queue that this node is responsible for. Runs forever.
-pub(crate) async fn push_queues(context: Context, connector: Connector) {
+pub(crate) async fn send_queues(context: Context, connector: Connector) {
     let connector = Arc::new(connector);
     let mut states = context.node().watch_state();
     let mut senders = TasksByKey::new();
@@ -78,20 +78,22 @@ pub(crate) async fn push_queues(context: Context, connector: Connector) {
 
 fn assignments(context: &Context, state: &State) -> HashSet<Assignment> {
     let mut own = Vec::new();
-    for queue in state.groups().iter().filter(|queue| !queue.is_paused && !queue.lacks_push_url()) {
-        if let Some(push) = &queue.push
+    for queue in
+        state.groups().iter().filter(|queue| !queue.is_paused && !queue.lacks_webhook_url())
+    {
+        if let Some(webhook) = &queue.webhook
             && sending_node(context, state, queue) == Some(context.node().id())
         {
-            let slots = push.concurrency as usize;
+            let slots = webhook.concurrency as usize;
             own.push(Assignment {
                 queue: queue.id,
                 name: queue.name.clone(),
-                push: push.clone(),
+                webhook: webhook.clone(),
                 slots,
             });
         }
     }
-    divide(&mut own, context.limits().push_requests_max);
+    divide(&mut own, context.limits().webhook_requests_max);
     own.into_iter().collect()
 }
 
@@ -125,7 +127,7 @@ mod tests {
             let sender = |slots| Assignment {
                 queue: Id::default(),
                 name: String::new(),
-                push: Push::default(),
+                webhook: Webhook::default(),
                 slots,
             };
             let mut senders = [256, 8, 256].map(sender);

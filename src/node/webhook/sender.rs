@@ -50,7 +50,7 @@ pub(super) async fn run(
     stop: CancellationToken,
 ) {
     let status = context.runner().register(TASK, "the webhook gets no records, or gets some twice");
-    let Ok(endpoint) = Endpoint::parse(&assignment.push.url) else {
+    let Ok(endpoint) = Endpoint::parse(&assignment.webhook.url) else {
         tracing::error!(queue = assignment.name, "the URL of a webhook is invalid");
         let subject = format!("group {}", assignment.name);
         status.end_step(Err(Failures::about(subject, "the URL is invalid; set it again")));
@@ -177,7 +177,7 @@ impl Sender {
         let deadline = Instant::now() + self.timeout();
         let queue = self.assignment.queue;
         let endpoint = self.endpoint.clone();
-        let secrets = self.assignment.push.secrets.clone();
+        let secrets = self.assignment.webhook.secrets.clone();
         let request = self.context.compute(delivery.encoded_len(), move |_| {
             Ok(request::build(&endpoint, queue, &secrets, delivery, now_ms() / 1_000))
         });
@@ -189,9 +189,9 @@ impl Sender {
         };
         let counters = self.context.counters();
         let counter = match outcome {
-            Outcome::Delivered => &counters.push_delivered,
-            Outcome::Failed(_) => &counters.push_failed,
-            Outcome::Postponed(..) => &counters.push_postponed,
+            Outcome::Delivered => &counters.webhook_delivered,
+            Outcome::Failed(_) => &counters.webhook_failed,
+            Outcome::Postponed(..) => &counters.webhook_postponed,
         };
         add(counter, 1);
         outcome
@@ -223,8 +223,8 @@ impl Sender {
         } else if pause > BACKOFF_MIN {
             tracing::info!(queue, ?pause, reason, "a webhook requests a pause");
             // The next sender must keep the pause, too.
-            let push_resume_ms = Some(now_ms() + pause.as_millis() as i64);
-            self.alter(AlterGroup { push_resume_ms, ..AlterGroup::default() }).await;
+            let webhook_resume_ms = Some(now_ms() + pause.as_millis() as i64);
+            self.alter(AlterGroup { webhook_resume_ms, ..AlterGroup::default() }).await;
         }
         Outcome::Postponed(reason, pause)
     }
@@ -240,7 +240,7 @@ impl Sender {
         let own = self.resume_at.borrow().saturating_duration_since(Instant::now());
         let state = self.context.node().state();
         let resume_ms =
-            state.groups().get(self.assignment.queue).map_or(0, |queue| queue.push_resume_ms);
+            state.groups().get(self.assignment.queue).map_or(0, |queue| queue.webhook_resume_ms);
         let stored =
             Duration::from_millis(resume_ms.saturating_sub(now_ms()).max(0).unsigned_abs());
         // A much longer pause is from a wrong clock.
@@ -298,7 +298,7 @@ impl Sender {
         let state = self.context.node().state();
         let queue = state.groups().get(self.assignment.queue);
         queue.is_some_and(|queue| {
-            !queue.is_paused && queue.push.as_ref() == Some(&self.assignment.push)
+            !queue.is_paused && queue.webhook.as_ref() == Some(&self.assignment.webhook)
         })
     }
 
@@ -307,7 +307,7 @@ impl Sender {
     }
 
     fn timeout(&self) -> Duration {
-        Duration::from_millis(self.assignment.push.timeout_ms.into())
+        Duration::from_millis(self.assignment.webhook.timeout_ms.into())
     }
 
     /// Returns the length of a lease. Its second half is for the report of the outcome.
