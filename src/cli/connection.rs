@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use clap::CommandFactory as _;
@@ -24,6 +24,8 @@ pub(super) use self::diagnosis::Diagnosis;
 
 /// Time that a failure lasts before it is reported. An election takes about as long.
 const REPORT_AFTER: Duration = Duration::from_millis(500);
+/// The same for a node that starts. It needs a moment to find the other nodes and its leaders.
+const REPORT_START_AFTER: Duration = Duration::from_secs(10);
 /// Time between two checks of the cause while a command waits.
 const REPORT_INTERVAL: Duration = Duration::from_secs(3);
 /// The longest wait for a connection, after which the next server is tried.
@@ -35,53 +37,64 @@ const TOKEN_PREFIX: &str = "quipu_";
 const JWT_PREFIX: &str = "eyJ";
 const DEFAULT_SERVER: &str = "127.0.0.1:7401";
 
-/// The options of all commands that call a cluster.
+/// The options of all commands that call a cluster. They are hidden, because the help of each
+/// command would repeat them. Only `quipu --help` shows them, by [`Args::help`].
 #[derive(Debug, Clone, clap::Args)]
-#[command(next_help_heading = "Connection")]
+#[command(next_help_heading = "Connection options, for all commands", about = None, long_about = None)]
 pub(super) struct Args {
     /// Addresses of the cluster's nodes; with several, one of them may be down
     /// [default: 127.0.0.1:7401] [env: QUIPU_SERVER]
     #[arg(
         long,
-        global = true,
+        global = true, hide = true,
         value_name = "HOST:PORT[,…]",
         value_delimiter = ',',
         value_parser = parse_server
     )]
     server: Vec<String>,
     /// Use the cluster with this name: see `quipu context` [env: QUIPU_CONTEXT]
-    #[arg(long, global = true, value_name = "NAME", conflicts_with = "server",
+    #[arg(long, global = true, hide = true, value_name = "NAME", conflicts_with = "server",
         add = completions::contexts())]
     context: Option<String>,
     /// File with the certificates that the servers' ones must come from: the `ca.crt` of the cluster.
     /// `system` for those of the operating system [env: QUIPU_CA]
-    #[arg(long, global = true, value_name = "FILE")]
+    #[arg(long, global = true, hide = true, value_name = "FILE")]
     ca: Option<String>,
     /// File with the token of your user, or with a token of OpenID Connect [env: QUIPU_TOKEN, which can also
     /// be the token itself]
-    #[arg(long, global = true, value_name = "FILE")]
+    #[arg(long, global = true, hide = true, value_name = "FILE")]
     token: Option<String>,
     /// File with a client certificate, to log in without a token [env: QUIPU_CLIENT_CERT]
-    #[arg(long, global = true, value_name = "FILE")]
+    #[arg(long, global = true, hide = true, value_name = "FILE")]
     client_cert: Option<String>,
     /// File with the key of the client certificate [default: the same file] [env: QUIPU_CLIENT_KEY]
-    #[arg(long, global = true, value_name = "FILE")]
+    #[arg(long, global = true, hide = true, value_name = "FILE")]
     client_key: Option<String>,
     /// Time limit of each request, with all retries
     #[arg(
         long,
-        global = true,
+        global = true, hide = true,
         value_name = "DURATION",
         default_value = "30s",
         value_parser = humantime::parse_duration
     )]
     timeout: Duration,
     /// W3C trace context of the requests; `produce` adds it to the records as a header
-    #[arg(long, global = true, value_name = "TRACE", env = "QUIPU_TRACEPARENT")]
+    #[arg(long, global = true, hide = true, value_name = "TRACE", env = "QUIPU_TRACEPARENT")]
     traceparent: Option<TraceContext>,
 }
 
 impl Args {
+    /// Returns the section of the help for these options.
+    pub(super) fn help() -> String {
+        let options = <Self as clap::Args>::augment_args(clap::Command::new("quipu"));
+        let mut options = options
+            .mut_args(|option| option.hide(false))
+            .disable_help_flag(true)
+            .help_template("{all-args}");
+        options.render_help().to_string().trim_end().to_owned()
+    }
+
     /// Returns the configuration of a client.
     ///
     /// # Errors
@@ -219,12 +232,18 @@ async fn explain_failure(config: &ClientConfig, error: anyhow::Error) -> anyhow:
 async fn report_retries(client: Client, config: ClientConfig, timeout: Duration) -> Diagnosis {
     let mut failures = client.retried_failure();
     let mut reported = None;
+    let began = Instant::now();
     loop {
         let failing = failures.wait_for(Option::is_some).await.is_ok();
         assert!(failing, "the client holds the sender");
         tokio::time::sleep(REPORT_AFTER).await;
         let Some(failure) = failures.borrow().clone() else { continue };
-        let diagnosis = diagnose(&config, &failure).await.unwrap_or_else(|| Diagnosis {
+        let diagnosis = diagnose(&config, &failure).await;
+        let is_starting = diagnosis.is_none() && failure.reason == ErrorReason::NodeStarting;
+        if is_starting && began.elapsed() < REPORT_START_AFTER {
+            continue;
+        }
+        let diagnosis = diagnosis.unwrap_or_else(|| Diagnosis {
             cause: failure.message.clone(),
             remedy: failure.reason.handling().remedy.to_owned(),
             is_final: false,
@@ -256,7 +275,7 @@ impl fmt::Display for Hint {
     }
 }
 
-fn with_hint(error: anyhow::Error, text: String) -> anyhow::Error {
+pub(super) fn with_hint(error: anyhow::Error, text: String) -> anyhow::Error {
     let hint = Hint { text, error: message(&error) };
     error.context(hint)
 }
@@ -293,6 +312,25 @@ pub(super) async fn with_group_hint<T>(
     group: &str,
     call: impl Future<Output = Result<T, Error>>,
 ) -> anyhow::Result<T> {
+    let command = format!("quipu group create {group} --topic TOPIC --from earliest");
+    with_creation_hint(client, group, &command, call).await
+}
+
+/// Like [`with_group_hint`], for a queue.
+pub(super) async fn with_queue_hint<T>(
+    client: &Client,
+    queue: &str,
+    call: impl Future<Output = Result<T, Error>>,
+) -> anyhow::Result<T> {
+    with_creation_hint(client, queue, &format!("quipu queue create {queue}"), call).await
+}
+
+async fn with_creation_hint<T>(
+    client: &Client,
+    group: &str,
+    command: &str,
+    call: impl Future<Output = Result<T, Error>>,
+) -> anyhow::Result<T> {
     let error = match call.await {
         Ok(response) => return Ok(response),
         Err(error) if error.reason() != ErrorReason::UnknownGroup => return Err(error.into()),
@@ -304,10 +342,7 @@ pub(super) async fn with_group_hint<T>(
             Some(name) => format!("did you mean `{name}`? "),
             None => String::new(),
         };
-    let hint = format!(
-        "{hint}create it with `quipu group create {group} --topic TOPIC --from earliest`, and add `--mode queue` for a queue"
-    );
-    Err(with_hint(error.into(), hint))
+    Err(with_hint(error.into(), format!("{hint}create it with `{command}`")))
 }
 
 fn variable(name: &str) -> Option<String> {

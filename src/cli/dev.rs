@@ -24,7 +24,7 @@ use quipu_protocol::types::NodeId;
 use serde::Serialize;
 
 use super::ExitStatus;
-use super::bucket;
+use super::backup;
 use super::output::{Format, Output, count};
 use super::ports::ReservedPort;
 
@@ -75,7 +75,8 @@ const DISK_RESERVE: u64 = 4 << 20;
 const CONNECTIONS_MAX: usize = 256;
 
 pub(super) fn run(args: &Args, output: &mut Output) -> anyhow::Result<ExitStatus> {
-    let log = Log { level: "warn".to_owned(), ..Log::default() };
+    // The lines of the audit log would appear between the outputs of the user's commands.
+    let log = Log { level: "warn,audit=off".to_owned(), ..Log::default() };
     let _logger =
         Logger::start(&log).map_err(|error| anyhow::anyhow!("cannot start logging: {error}"))?;
     // The default limit is enough for a few topics.
@@ -179,12 +180,12 @@ async fn serve(
         {
             let client =
                 Client::new(ClientConfig::new([servers[0].addresses().clients.to_string()]))?;
-            let restored = bucket::restore(
+            let restored = backup::restore(
                 &client,
                 RestoreRequest { url, is_copy: true, ..RestoreRequest::default() },
             )
             .await?;
-            eprintln!("restored {}", bucket::summary(&restored));
+            eprintln!("restored {}", backup::summary(&restored));
         }
         anyhow::Ok(servers)
     };
@@ -243,7 +244,7 @@ fn node_configs(
             kafka: kafka::Config { creates_topics: true, ..kafka::Config::default() },
             limits: api::Limits {
                 connections_max: CONNECTIONS_MAX,
-                push_allow: api::endpoint::AllowList::parse("loopback,private,public")
+                webhook_allow: api::endpoint::AllowList::parse("loopback,private,public")
                     .expect("the list is valid"),
                 ..api::Limits::default()
             },

@@ -1,24 +1,22 @@
 //! `quipu group`: creates, shows, resets and deletes consumer groups.
 
+pub(super) mod print;
+
 use std::cmp::Reverse;
 use std::time::Duration;
 
-use quipu_client::{Client, GroupStart};
+use quipu_client::{Client, ErrorReason, GroupStart};
 use quipu_protocol::proto::v1::{
-    AlterGroupRequest, CreateGroupRequest, GroupMode, GroupOffset, TopicPartitions,
+    CreateGroupRequest, Group, GroupMode, GroupOffset, GroupSummary, OffsetReset, SubscribeRequest,
+    TopicPartitions,
 };
 use serde_json::json;
 
-use self::settings::{QueueSettings, new_secret};
 use super::confirmation::Confirmation;
-use super::connection::{self, with_group_hint, with_topic_hint};
+use super::connection::{usage_error, with_group_hint, with_topic_hint};
 use super::offset_spec::{Consent, parse_group_start};
 use super::output::{Output, count};
 use super::{ExitStatus, completions};
-
-mod print;
-mod settings;
-mod subscribe;
 
 #[derive(Debug, clap::Args)]
 #[command(arg_required_else_help = true, after_help = AFTER_HELP)]
@@ -31,82 +29,24 @@ pub(super) struct Args {
 enum Subcommand {
     /// Create a group with its first offsets
     Create(Create),
-    /// List groups with their members and their lag: the number of unread records
-    List {
-        /// List only groups with this prefix
-        #[arg(default_value = "")]
-        prefix: String,
-        /// Order of the groups. `lag` begins with the one that has the most unread records
-        #[arg(long, value_enum, default_value = "name")]
-        sort: Order,
-    },
-    /// Show the members of a group, the slowest one first, and their partitions
-    Describe {
-        /// The group
-        #[arg(add = completions::groups())]
-        group: String,
-    },
-    /// Show the committed offsets and the lag of a group
-    Lag {
-        /// The group
-        #[arg(add = completions::groups())]
-        group: String,
-        /// Only this topic, or these partitions of it; can be repeated
-        #[arg(long = "topic", value_name = "T[:P[,P…]]", value_parser = parse_partitions)]
-        topics: Vec<TopicPartitions>,
-    },
-    /// Set the committed offsets of a group; active members continue there
-    Reset {
-        /// The group
-        #[arg(add = completions::groups())]
-        group: String,
-        /// earliest, latest, an offset, a time, an age like 2h, or group:OTHER
-        #[arg(long, value_name = "OFFSET", value_parser = parse_group_start,
-            allow_hyphen_values = true)]
-        from: GroupStart,
-        #[command(flatten)]
-        consent: Consent,
-        /// Only this topic, or these partitions of it; can be repeated
-        #[arg(long = "topic", value_name = "T[:P[,P…]]", value_parser = parse_partitions)]
-        topics: Vec<TopicPartitions>,
-        /// Print the new offsets without setting them
-        #[arg(long)]
-        dry_run: bool,
-        #[command(flatten)]
-        confirmation: Confirmation,
-    },
-    /// Change the settings of a queue, or pause it
+    /// List groups with their members and their lag: the number of records not yet committed
+    List(List),
+    /// Show the members, the offsets and the lag of a group
+    Describe(Describe),
+    /// Change the filter of a group
     Alter(Alter),
-    /// Change the filter for a topic of a group, or add a topic to a queue
-    Subscribe(subscribe::Subscribe),
-    /// Remove a topic from a queue, after the queue has finished the records stored so far
-    Unsubscribe(subscribe::Unsubscribe),
+    /// Replay or skip records: set the offsets of a group. Active members continue there
+    Reset(Reset),
     /// Delete a group and its committed offsets
-    Delete {
-        /// The group
-        #[arg(add = completions::groups())]
-        group: String,
-        /// Delete the group even if it has members or unfinished records
-        #[arg(long)]
-        force: bool,
-        #[command(flatten)]
-        confirmation: Confirmation,
-    },
-}
-
-/// The order of a list of groups.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-enum Order {
-    Name,
-    Lag,
+    Delete(Delete),
 }
 
 /// The options of `quipu group create`.
 #[derive(Debug, clap::Args)]
 struct Create {
     /// Name: 1 to 249 of A-Z a-z 0-9 . _ -
-    group: String,
-    /// Topic to read, or a pattern with *; can be repeated. A queue delivers the first topic first
+    name: String,
+    /// Topic to read, or a pattern with *; can be repeated
     #[arg(long = "topic", value_name = "T", required = true, add = completions::topics())]
     topics: Vec<String>,
     /// First offset: earliest, latest, an offset, a time, an age like 2h, or group:OTHER
@@ -115,14 +55,9 @@ struct Create {
     from: Option<GroupStart>,
     #[command(flatten)]
     consent: Consent,
-    /// Assignment of records to members
-    #[arg(long, value_enum, default_value = "stream")]
-    mode: Mode,
     /// Deliver only the records that meet this condition: see `quipu consume --help`
     #[arg(long, value_name = "CONDITION")]
     filter: Option<String>,
-    #[command(flatten)]
-    queue: QueueSettings,
     /// Time without a heartbeat after which a member loses its partitions
     #[arg(long, value_name = "DURATION", default_value = "30s",
         value_parser = humantime::parse_duration)]
@@ -135,62 +70,105 @@ struct Create {
     dry_run: bool,
 }
 
-/// The options of `quipu group alter`.
+/// The options of `list`, for groups and queues.
 #[derive(Debug, clap::Args)]
-#[command(
-    after_help = "Other settings keep their values. `quipu group subscribe` changes filters."
-)]
-struct Alter {
-    /// The queue
-    #[arg(add = completions::groups())]
-    group: String,
-    #[command(flatten)]
-    queue: QueueSettings,
-    /// Deliver no records until --resume. Workers can finish the records that they have
-    #[arg(long)]
-    pause: bool,
-    /// Deliver records again
-    #[arg(long, conflicts_with = "pause")]
-    resume: bool,
+pub(super) struct List {
+    /// List only names with this prefix
+    #[arg(default_value = "")]
+    prefix: String,
+    /// Order of the list. `lag` begins with the largest lag
+    #[arg(long, value_enum, default_value = "name")]
+    sort: Order,
 }
 
-#[derive(Debug, Clone, Copy, clap::ValueEnum)]
-enum Mode {
-    /// Each partition is assigned to one member, which reads it in order
-    Stream,
-    /// Each record is given to one worker, which acknowledges it
-    Queue,
-    /// Like queue, but the records of a key are given to workers one after the other
-    KeyedQueue,
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+enum Order {
+    Name,
+    Lag,
+}
+
+/// The options of `describe`, for groups and queues.
+#[derive(Debug, clap::Args)]
+pub(super) struct Describe {
+    /// Its name
+    #[arg(add = completions::groups())]
+    pub(super) name: String,
+    /// Only this topic, or these partitions of it; can be repeated
+    #[arg(long = "topic", value_name = "T[:P[,P…]]", value_parser = parse_partitions)]
+    topics: Vec<TopicPartitions>,
+}
+
+/// The options of `quipu group alter`.
+#[derive(Debug, clap::Args)]
+struct Alter {
+    /// The group
+    #[arg(add = completions::groups())]
+    name: String,
+    /// Deliver only the records that meet this condition; '' removes the filter
+    #[arg(long, value_name = "CONDITION")]
+    filter: String,
+    /// Change the filter only for this topic of the group [default: all its topics]
+    #[arg(long, value_name = "T", add = completions::topics())]
+    topic: Option<String>,
+}
+
+/// The options of `reset`, for groups and queues.
+#[derive(Debug, clap::Args)]
+pub(super) struct Reset {
+    /// Its name
+    #[arg(add = completions::groups())]
+    pub(super) name: String,
+    /// The next record to deliver: earliest, latest, an offset, a time, an age like 2h, or
+    /// group:OTHER
+    #[arg(long, value_name = "OFFSET", value_parser = parse_group_start,
+        allow_hyphen_values = true)]
+    from: GroupStart,
+    #[command(flatten)]
+    consent: Consent,
+    /// Only this topic, or these partitions of it; can be repeated
+    #[arg(long = "topic", value_name = "T[:P[,P…]]", value_parser = parse_partitions)]
+    topics: Vec<TopicPartitions>,
+    /// Print the new offsets without setting them
+    #[arg(long)]
+    dry_run: bool,
+    #[command(flatten)]
+    confirmation: Confirmation,
+}
+
+/// The options of `delete`, for groups and queues.
+#[derive(Debug, clap::Args)]
+pub(super) struct Delete {
+    /// Its name
+    #[arg(add = completions::groups())]
+    pub(super) name: String,
+    /// Delete it even if it has members or unfinished records
+    #[arg(long)]
+    force: bool,
+    #[command(flatten)]
+    confirmation: Confirmation,
 }
 
 const AFTER_HELP: &str = "\
-A group stores an offset for each partition. Only offset commits of its members and
-`reset` change them.
+The members of a consumer group share the partitions of its topics, and read each partition in
+order. The group stores an offset for each partition, at which the members continue after a restart.
+For jobs with retries and dead letters, see `quipu queue`.
 
 Examples:
   quipu group create billing --topic orders --from earliest
   quipu consume --group billing
   quipu group list --sort lag             the group that is behind most first
   quipu group describe billing            its slowest member first
-  quipu group lag billing
-  quipu group create payments --topic orders --from earliest --mode queue
-  quipu group alter payments --pause
-  quipu group alter payments --push https://example.org/payments --ttl 1h
-  quipu group subscribe payments --topic orders --filter \"region = 'eu'\"
-  quipu group subscribe payments --topic refunds --from latest
-  quipu group reset payments --from latest    empty the queue, also its dead letters
-  quipu -o json group lag billing | jq '[.partitions[].lag] | add'
-  quipu group reset billing --from 1h --topic orders:0,3 --dry-run
+  quipu -o json group describe billing | jq '[.offsets[].lag] | add'
+  quipu group reset billing --from 500 --topic orders:0    replay partition 0 from offset 500
+  quipu group reset billing --from 1h --dry-run
   quipu group create audit --topic 'orders-*' --from group:billing
 
 JSON:
-  list       [GroupSummary]
-  describe, subscribe, unsubscribe    Group
-  create, alter    Group, and `secret` if the command has generated one
-  lag        {group, partitions: [GroupOffset]}
-  reset      {group, dry_run, partitions: [OffsetReset]}
-  delete     {group, id}
+  list             [GroupSummary]
+  describe         Group, and `offsets`: [GroupOffset]
+  create, alter    Group
+  reset            {group, dry_run, partitions: [OffsetReset]}
+  delete           {group, id}
 Capitals stand for messages of the API: see proto/quipu/v1/group.proto.";
 
 pub(super) async fn run(
@@ -200,43 +178,133 @@ pub(super) async fn run(
 ) -> anyhow::Result<ExitStatus> {
     match &args.command {
         Subcommand::Create(create) => create.run(client, output).await?,
-        Subcommand::List { prefix, sort } => {
-            let mut groups = client.list_groups(prefix).await?;
-            if *sort == Order::Lag {
-                groups.sort_by_key(|group| Reverse(group.lag));
-            }
-            print::list(&groups, output)?;
-        }
-        Subcommand::Describe { group } => {
-            let call = client.describe_group(group);
-            print::described(&with_group_hint(client, group, call).await?, output)?;
-        }
-        Subcommand::Lag { group, topics } => {
-            let call = client.fetch_offsets(group, topics.clone());
-            return print::lag(group, &with_group_hint(client, group, call).await?, output);
-        }
-        Subcommand::Reset { group, from, consent, topics, dry_run, confirmation } => {
-            let from = consent.apply_to_group(from.clone());
-            if !dry_run {
-                let loss = async || loss_of_reset(client, group, topics, &from).await;
-                confirmation.request(loss).await?;
-            }
-            let call = client.reset_offsets(group, topics.clone(), from, *dry_run);
-            let resets = with_group_hint(client, group, call).await?;
-            return print::resets(group, *dry_run, &resets, output);
+        Subcommand::List(list) => print::groups(&list.read(client, false).await?, output)?,
+        Subcommand::Describe(describe) => {
+            let name = &describe.name;
+            let group = with_group_hint(client, name, client.describe_group(name)).await?;
+            return describe.print(&group, client, output).await;
         }
         Subcommand::Alter(alter) => alter.run(client, output).await?,
-        Subcommand::Subscribe(subscribe) => subscribe.run(client, output).await?,
-        Subcommand::Unsubscribe(unsubscribe) => unsubscribe.run(client, output).await?,
-        Subcommand::Delete { group, force, confirmation } => {
-            confirmation.request(async || loss_of_group(client, group).await).await?;
-            let call = client.delete_group(group, *force);
-            let id = with_group_hint(client, group, call).await?;
-            let deleted = json!({"group": group, "id": id});
-            output.result(&deleted, &format!("deleted {group} ({id})"))?;
-        }
+        Subcommand::Reset(reset) => return reset.run(client, output).await,
+        Subcommand::Delete(delete) => delete.run(client, output).await?,
     }
     Ok(ExitStatus::Good)
+}
+
+impl Create {
+    async fn run(&self, client: &Client, output: &mut Output) -> anyhow::Result<()> {
+        let request = CreateGroupRequest {
+            name: self.name.clone(),
+            mode: GroupMode::Ordered.into(),
+            topics: self.topics.clone(),
+            start: Some(start(self.from.clone(), self.consent).into()),
+            session_timeout_ms: u32::try_from(self.session_timeout.as_millis()).unwrap_or(u32::MAX),
+            idle_expiry_ms: self.idle_expiry.map_or(0, milliseconds),
+            validate_only: self.dry_run,
+            filter: self.filter.clone().unwrap_or_default(),
+            ..CreateGroupRequest::default()
+        };
+        let topic = self.topics.first().map_or("", String::as_str);
+        let group = with_topic_hint(client, topic, client.create_group(request)).await?;
+        let done = if self.dry_run { "valid" } else { "created" };
+        print::changed(&group, None, &format!("{done} group {}", self.name), output)
+    }
+}
+
+impl List {
+    /// Returns either the queues or all other groups.
+    pub(super) async fn read(
+        &self,
+        client: &Client,
+        wants_queues: bool,
+    ) -> anyhow::Result<Vec<GroupSummary>> {
+        let mut groups = client.list_groups(&self.prefix).await?;
+        groups.retain(|group| is_queue(group.mode()) == wants_queues);
+        if self.sort == Order::Lag {
+            groups.sort_by_key(|group| Reverse(group.lag));
+        }
+        Ok(groups)
+    }
+}
+
+impl Describe {
+    pub(super) async fn print(
+        &self,
+        group: &Group,
+        client: &Client,
+        output: &mut Output,
+    ) -> anyhow::Result<ExitStatus> {
+        let offsets = client.fetch_offsets(&self.name, self.topics.clone()).await?;
+        print::described(group, &offsets, output)
+    }
+}
+
+impl Alter {
+    async fn run(&self, client: &Client, output: &mut Output) -> anyhow::Result<()> {
+        let name = &self.name;
+        let mut group = with_group_hint(client, name, client.describe_group(name)).await?;
+        let topics = match &self.topic {
+            Some(topic) if group.topics.contains(topic) => vec![topic.clone()],
+            Some(topic) => anyhow::bail!(
+                "{topic} is not a topic of {name}, which reads {}",
+                group.topics.join(", ")
+            ),
+            None => group.topics.clone(),
+        };
+        for topic in topics {
+            let request = SubscribeRequest {
+                group: name.clone(),
+                topic,
+                filter: self.filter.clone(),
+                ..SubscribeRequest::default()
+            };
+            group = client.subscribe_group(request).await?;
+        }
+        print::changed(&group, None, &format!("changed the filter of {name}"), output)
+    }
+}
+
+impl Reset {
+    pub(super) async fn run(
+        &self,
+        client: &Client,
+        output: &mut Output,
+    ) -> anyhow::Result<ExitStatus> {
+        let Self { name, topics, dry_run, .. } = self;
+        let from = self.consent.apply_to_group(self.from.clone());
+        let call = client.reset_offsets(name, topics.clone(), from.clone(), true);
+        let mut resets = with_group_hint(client, name, call).await?;
+        if !dry_run {
+            check_offsets_exist(&resets)?;
+            self.confirmation.request(async || Ok(loss_of_reset(name, &resets))).await?;
+            resets = client.reset_offsets(name, topics.clone(), from, false).await?;
+        }
+        print::resets(name, *dry_run, &resets, output)
+    }
+}
+
+impl Delete {
+    pub(super) async fn run(&self, client: &Client, output: &mut Output) -> anyhow::Result<()> {
+        let name = &self.name;
+        self.confirmation.request(async || loss_of_group(client, name).await).await?;
+        let id = with_group_hint(client, name, client.delete_group(name, self.force)).await?;
+        output.result(&json!({"group": name, "id": id}), &format!("deleted {name} ({id})"))
+    }
+}
+
+pub(super) fn is_queue(mode: GroupMode) -> bool {
+    matches!(mode, GroupMode::Queue | GroupMode::KeyedQueue)
+}
+
+/// Returns the first offset of a new group or queue. Exits if `--from` is missing.
+pub(super) fn start(from: Option<GroupStart>, consent: Consent) -> GroupStart {
+    let Some(from) = from else {
+        usage_error(
+            "--from is missing: use `--from earliest` for all existing records, `--from latest` \
+             for new ones only, or an offset, a time, an age or group:OTHER",
+        );
+    };
+    consent.apply_to_group(from)
 }
 
 /// Describes what is lost with a group.
@@ -258,23 +326,33 @@ async fn loss_of_group(client: &Client, group: &str) -> anyhow::Result<Option<St
     )))
 }
 
+/// Fails if a partition does not have the offset of a reset. The cluster would otherwise reset only
+/// the other partitions.
+fn check_offsets_exist(plan: &[OffsetReset]) -> anyhow::Result<()> {
+    for OffsetReset { topic, partition, error, .. } in plan {
+        if let Some(error) = error
+            && error.reason() == ErrorReason::OffsetOutOfRange
+        {
+            anyhow::bail!(
+                "{topic}/{partition}: {}; nothing was changed\nhint: each partition has its own \
+                 offsets; name one with --topic TOPIC:PARTITION, or use a time",
+                error.message
+            );
+        }
+    }
+    Ok(())
+}
+
 /// Describes the records that a group skips or reads again after a reset. Returns `None` if its
 /// offsets stay the same.
-async fn loss_of_reset(
-    client: &Client,
-    group: &str,
-    topics: &[TopicPartitions],
-    from: &GroupStart,
-) -> anyhow::Result<Option<String>> {
-    let call = client.reset_offsets(group, topics.to_vec(), from.clone(), true);
-    let resets = with_group_hint(client, group, call).await?;
+fn loss_of_reset(group: &str, resets: &[OffsetReset]) -> Option<String> {
     let changed = || resets.iter().filter(|reset| reset.error.is_none());
     let skipped: u64 =
         changed().map(|reset| reset.new_offset.saturating_sub(reset.old_offset)).sum();
     let repeated: u64 =
         changed().map(|reset| reset.old_offset.saturating_sub(reset.new_offset)).sum();
     let unfinished: u64 = changed().filter_map(|reset| reset.unfinished).sum();
-    Ok((skipped + repeated + unfinished > 0).then(|| {
+    (skipped + repeated + unfinished > 0).then(|| {
         let skipped = count(skipped, "record");
         let repeated = count(repeated, "record");
         let forgotten = match unfinished {
@@ -285,82 +363,10 @@ async fn loss_of_reset(
             ),
         };
         format!("{group} will skip {skipped}, and read {repeated} again.{forgotten}")
-    }))
+    })
 }
 
-impl Alter {
-    async fn run(&self, client: &Client, output: &mut Output) -> anyhow::Result<()> {
-        let Self { group, queue, pause, resume } = self;
-        if *queue == QueueSettings::default() && !pause && !resume {
-            connection::usage_error(
-                "nothing to change: use --max-attempts, --ttl, --breaker, --push, --pause or --resume",
-            );
-        }
-        let mut secret = None;
-        if queue.lacks_secret() {
-            let known = with_group_hint(client, group, client.describe_group(group)).await?;
-            secret = known.push.is_none_or(|push| push.secret_count == 0).then(new_secret);
-        }
-        let request = AlterGroupRequest {
-            group: group.clone(),
-            max_attempts: queue.max_attempts,
-            paused: (*pause || *resume).then_some(*pause),
-            ttl_ms: queue.ttl.map(milliseconds),
-            breaker_failures: queue.breaker,
-            push: queue.push(secret.clone())?,
-        };
-        let altered = with_group_hint(client, group, client.alter_group(request)).await?;
-        print::changed(&altered, secret, output, |output| print::described(&altered, output))
-    }
-}
-
-impl Create {
-    async fn run(&self, client: &Client, output: &mut Output) -> anyhow::Result<()> {
-        let secret = self.queue.lacks_secret().then(new_secret);
-        let request =
-            CreateGroupRequest { push: self.queue.push(secret.clone())?, ..self.request() };
-        let topic = self.topics.first().map_or("", String::as_str);
-        let group = with_topic_hint(client, topic, client.create_group(request)).await?;
-        let done = if self.dry_run { "valid" } else { "created" };
-        print::changed(&group, secret.filter(|_| !self.dry_run), output, |output| {
-            output.line(&format!("{done}: {}", self.group))
-        })
-    }
-
-    fn request(&self) -> CreateGroupRequest {
-        CreateGroupRequest {
-            name: self.group.clone(),
-            mode: match self.mode {
-                Mode::Stream => GroupMode::Stream.into(),
-                Mode::Queue => GroupMode::Queue.into(),
-                Mode::KeyedQueue => GroupMode::KeyedQueue.into(),
-            },
-            topics: self.topics.clone(),
-            start: Some(self.start().into()),
-            session_timeout_ms: u32::try_from(self.session_timeout.as_millis()).unwrap_or(u32::MAX),
-            idle_expiry_ms: self.idle_expiry.map_or(0, milliseconds),
-            validate_only: self.dry_run,
-            max_attempts: self.queue.max_attempts.unwrap_or(0),
-            filter: self.filter.clone().unwrap_or_default(),
-            ttl_ms: self.queue.ttl.map_or(0, milliseconds),
-            breaker_failures: self.queue.breaker,
-            push: None,
-        }
-    }
-
-    /// Returns the first offset. Exits if it is missing.
-    fn start(&self) -> GroupStart {
-        let start = self.from.clone().unwrap_or_else(|| {
-            let message = "--from is missing: use `--from earliest` for all existing records, \
-                           `--from latest` for new ones only, or an offset, a time, an age or \
-                           group:OTHER";
-            connection::usage_error(message)
-        });
-        self.consent.apply_to_group(start)
-    }
-}
-
-fn milliseconds(duration: Duration) -> u64 {
+pub(super) fn milliseconds(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 

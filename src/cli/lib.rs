@@ -15,7 +15,7 @@
 use std::io::{self, Write as _};
 use std::process::ExitCode;
 
-use clap::error::ErrorKind;
+use clap::error::{ContextKind, ErrorKind};
 use clap::{CommandFactory as _, Parser, Subcommand};
 use quipu_client::{self as client, Client};
 use quipu_engine::storage::Error;
@@ -25,7 +25,6 @@ use quipu_node::server::ServeError;
 mod api_message;
 mod backup;
 mod bench;
-mod bucket;
 mod cluster;
 mod completions;
 mod config;
@@ -35,7 +34,6 @@ mod consume;
 mod context;
 mod demo;
 mod dev;
-mod dlq;
 mod doctor;
 mod errors;
 mod group;
@@ -43,14 +41,16 @@ mod keygen;
 mod link;
 mod log;
 mod manual;
+mod node;
 mod offset_spec;
 mod other_tools;
 mod output;
 mod ports;
 mod produce;
 mod progress;
-mod rebalance;
+mod queue;
 mod record_json;
+mod recover;
 mod serve;
 #[cfg(test)]
 mod tests;
@@ -70,7 +70,7 @@ const EXIT_PRECONDITION: u8 = 5;
 
 /// A partitioned, replicated, append-only log server.
 #[derive(Debug, Parser)]
-#[command(name = "quipu", version, arg_required_else_help = true, after_help = AFTER_HELP)]
+#[command(name = "quipu", version, arg_required_else_help = true, after_help = after_help())]
 struct Cli {
     /// Output format: table or json; `consume` also has raw and templates
     #[arg(short, long, global = true, value_name = "FORMAT", value_parser = Printing::parse)]
@@ -83,74 +83,81 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
+    /// Start a cluster for development
+    Dev(dev::Args),
     /// Create, show, change and delete topics
     Topic(topic::Args),
     /// Send records, one per line
     Produce(produce::Args),
-    /// Read records
+    /// Read records, also from an offset or a time, or work on a queue
     Consume(consume::Args),
-    /// Create, show, reset and delete consumer groups
+    /// Manage consumer groups, which read partitions in order and keep their offsets
     Group(group::Args),
-    /// Show, redrive and drop the dead letters of a queue
-    Dlq(dlq::Args),
+    /// Manage queues, which retry each record, and their dead letters
+    Queue(queue::Args),
     /// Show what has happened to a record
     Trace(trace::Args),
     /// Show the open transactions, and abort one
     Transaction(transaction::Args),
+    /// Start a node of a cluster
+    Serve(Box<serve::Args>),
+    /// Show the state of the cluster, and move replicas
+    Cluster(cluster::Args),
+    /// List, drain and remove nodes
+    Node(node::Args),
+    /// Find faults of a cluster or a data directory
+    Doctor(doctor::Args),
+    /// Set up, verify and restore the backup in a bucket
+    Backup(backup::Args),
+    /// Continue after most replicas, or another cluster, are lost
+    Recover(recover::Args),
     /// Copy topics of other clusters
     Link(link::Args),
-    /// Show the cluster and manage its nodes
-    Cluster(cluster::Args),
-    /// Name clusters and select one
-    Context(context::Args),
-    /// Restore a cluster or some topics from a bucket, to any recent time
-    Restore(bucket::RestoreArgs),
-    /// Create the files with which a cluster uses TLS and has users
-    Keygen(keygen::Args),
     /// Create users and tokens, and change permissions and quotas
     User(user::Args),
+    /// Create the files with which a cluster uses TLS and has users
+    Keygen(keygen::Args),
+    /// Name clusters and select one
+    Context(context::Args),
+    /// Check and print the configuration of a server
+    Config(config::Args),
+    /// Inspect log files on disk without a server
+    Log(log::Args),
     /// Measure throughput and latency
     Bench(bench::Args),
+    /// Kill a leader of a temporary cluster and verify all records
+    Demo(demo::Args),
     /// Explain the reasons in error messages
     Errors(errors::Args),
     /// Print a completion script for a shell
     Completions(completions::Args),
     /// Write the manual pages
     Manual(manual::Args),
-    /// Check and print the configuration of a server
-    Config(config::Args),
-    /// Inspect log files on disk without a server
-    Log(log::Args),
-    /// Copy the data directory of a running node, for clusters without a bucket
-    Backup(backup::Args),
-    /// Find faults of a cluster or a data directory
-    Doctor(doctor::Args),
-    /// Kill a leader of a temporary cluster and verify all records
-    Demo(demo::Args),
-    /// Start a cluster for development
-    Dev(dev::Args),
-    /// Start a node of a cluster
-    Serve(Box<serve::Args>),
 }
 
-const AFTER_HELP: &str = "\
+const EXAMPLES: &str = "\
 Examples:
   quipu dev                                start a cluster for development
   quipu topic create orders --partitions 6
   quipu produce orders < orders.txt
   quipu consume orders --from earliest
+  quipu consume orders --partition 0 --from 500    replay from an offset
   quipu group create billing --topic orders --from earliest
   quipu consume --group billing            continue at the group's offsets
+  quipu queue create jobs
   quipu doctor                             find faults and their remedies
-  quipu log verify /var/lib/quipu          check the checksums of all files
 
 Exit codes: 0 success, 1 failure or fault found, 2 invalid command line or configuration,
 3 not found, 4 unavailable or outcome unknown, 5 not allowed in the current state";
 
+fn after_help() -> String {
+    format!("{}\n\n{EXAMPLES}", connection::Args::help())
+}
+
 /// Runs the command that the process was started with.
 pub fn main() -> ExitCode {
     completions::complete_for_shell();
-    let cli = Cli::try_parse().unwrap_or_else(|error| exit_with_usage(&error));
+    let cli = Cli::try_parse().unwrap_or_else(|error| exit_with_usage(error));
     let mut output = Output::new(cli.format());
     let done = cli.run(&mut output).and_then(|verdict| output.flush().map(|()| verdict));
     match done {
@@ -167,11 +174,18 @@ pub fn main() -> ExitCode {
 }
 
 /// Prints why the arguments are invalid, or the requested help, and exits.
-fn exit_with_usage(error: &clap::Error) -> ! {
+fn exit_with_usage(mut error: clap::Error) -> ! {
+    let args: Vec<String> = std::env::args().skip(1).collect();
+    let hint = if error.use_stderr() { other_tools::hint(&args) } else { None };
+    if hint.is_some() {
+        // These tips only compare spellings, and would contradict the hint.
+        error.remove(ContextKind::Suggested);
+        error.remove(ContextKind::SuggestedArg);
+        error.remove(ContextKind::SuggestedSubcommand);
+    }
     // Without standard error, nothing can be reported.
     let _ = error.print();
-    let args: Vec<String> = std::env::args().skip(1).collect();
-    if let Some(command) = other_tools::hint(&args).filter(|_| error.use_stderr()) {
+    if let Some(command) = hint {
         let _ = writeln!(io::stderr(), "\nhint: {command}");
     }
     std::process::exit(error.exit_code())
@@ -194,7 +208,9 @@ impl Cli {
             Command::Trace(args) => {
                 self.call(async |client| trace::run(args, &client, output).await)
             }
-            Command::Dlq(args) => self.call(async |client| dlq::run(args, &client, output).await),
+            Command::Queue(args) => {
+                self.call(async |client| queue::run(args, &client, output).await)
+            }
             Command::Transaction(args) => {
                 self.call(async |client| transaction::run(args, &client, output).await)
             }
@@ -202,8 +218,12 @@ impl Cli {
             Command::Cluster(args) => {
                 self.call(async |client| cluster::run(args, &client, output).await)
             }
-            Command::Restore(args) => {
-                self.call(async |client| bucket::run_restore(args, &client, output).await)
+            Command::Node(args) => self.call(async |client| node::run(args, &client, output).await),
+            Command::Backup(args) => {
+                self.call(async |client| backup::run(args, &client, output).await)
+            }
+            Command::Recover(args) => {
+                self.call(async |client| recover::run(args, &client, output).await)
             }
             Command::Bench(args) => bench::run(args, &self.remote, output),
             Command::Context(args) => context::run(args, output),
@@ -214,7 +234,6 @@ impl Cli {
             Command::Manual(args) => manual::run(args),
             Command::Config(args) => config::run(args, output),
             Command::Log(args) => log::run(args, output),
-            Command::Backup(args) => backup::run(args, output),
             Command::Doctor(args) => doctor::run(args, &self.remote, output),
             Command::Demo(args) => demo::run(args, output),
             Command::Dev(args) => dev::run(args, output),
@@ -333,6 +352,8 @@ fn advice(error: &anyhow::Error) -> Option<&str> {
             Some(error) if is_future_time(error) => {
                 Some("add --allow-future to skip all existing records")
             }
+            // The message of this reason has its own remedy.
+            Some(error) if error.reason() == client::ErrorReason::FailedPrecondition => None,
             Some(error) => error.hint(),
             None => storage_advice(storage_error(error)?),
         },

@@ -39,25 +39,13 @@ enum Subcommand {
         #[arg(long)]
         partitions: bool,
     },
-    /// Change the addresses or the topics of a link
+    /// Change the addresses or the topics of a link, or pause it
     Alter {
         /// The link
         #[arg(add = completions::links())]
         name: String,
         #[command(flatten)]
         selection: Selection,
-    },
-    /// Stop copying until `resume`
-    Pause {
-        /// The link
-        #[arg(add = completions::links())]
-        name: String,
-    },
-    /// Continue a paused link
-    Resume {
-        /// The link
-        #[arg(add = completions::links())]
-        name: String,
     },
     /// Move copied topics to this cluster: it accepts records, and the other one no longer does
     Promote(Promote),
@@ -92,7 +80,7 @@ struct Create {
     rename: Option<String>,
     /// Also copy the URLs and secrets of webhooks; needs the token of an administrator
     #[arg(long, conflicts_with = "rename")]
-    with_push: bool,
+    with_webhooks: bool,
     /// Maximum data per second of the whole cluster, like 20MiB
     #[arg(long, value_name = "SIZE", value_parser = parse_rate)]
     rate: Option<u64>,
@@ -158,6 +146,12 @@ struct Selection {
     /// New maximum data per second, like 20MiB; 0 for none
     #[arg(long, value_name = "SIZE", value_parser = parse_rate)]
     rate: Option<u64>,
+    /// Stop copying until --resume
+    #[arg(long)]
+    pause: bool,
+    /// Continue copying
+    #[arg(long, conflicts_with = "pause")]
+    resume: bool,
     #[command(flatten)]
     access: Access,
 }
@@ -181,7 +175,7 @@ States:
   LIVE          has all records
   COPYING       catches up
   CONNECTING    connects to the other cluster
-  PAUSED        stopped by `quipu link pause`
+  PAUSED        stopped by `quipu link alter --pause`
   STALLED       the other cluster has not answered for 30 s
   TARGET_FULL   the disk of this cluster is full
   NO_TOPICS     copies nothing: no topic matches, or this cluster has taken over all
@@ -192,7 +186,7 @@ JSON:
   create     CreateLinkResponse
   list       [Link]
   status     {state, lag_records, lag_ms, and the fields of DescribeLinkResponse}
-  alter, pause, resume    Link
+  alter      Link
   promote    PromoteLinkResponse
   delete     DeleteLinkResponse
 Capitals stand for messages of the API: see proto/quipu/v1/link.proto.";
@@ -220,7 +214,7 @@ pub(super) async fn run(args: &Args, client: &Client, output: &mut Output) -> an
                     .cloned()
                     .collect(),
                 clear_excluded_topics: selection.except.iter().any(String::is_empty),
-                paused: None,
+                paused: (selection.pause || selection.resume).then_some(selection.pause),
                 rate_bytes: selection.rate,
                 copy_again: selection.copy_again.clone(),
                 access: selection.access.read()?,
@@ -228,13 +222,12 @@ pub(super) async fn run(args: &Args, client: &Client, output: &mut Output) -> an
             if request == (AlterLinkRequest { name: name.clone(), ..AlterLinkRequest::default() }) {
                 connection::usage_error("name at least one change: see `quipu link alter --help`");
             }
-            print_changed(&client.alter_link(request).await?, "changed", output)
-        }
-        Subcommand::Pause { name } => {
-            print_changed(&set_paused(client, name, true).await?, "paused", output)
-        }
-        Subcommand::Resume { name } => {
-            print_changed(&set_paused(client, name, false).await?, "resumed", output)
+            let verb = match request.paused {
+                Some(true) => "paused",
+                Some(false) => "resumed",
+                None => "changed",
+            };
+            print_changed(&client.alter_link(request).await?, verb, output)
         }
         Subcommand::Promote(promote) => promote.run(client, output).await,
         Subcommand::Delete { name, forget } => {
@@ -246,7 +239,7 @@ pub(super) async fn run(args: &Args, client: &Client, output: &mut Output) -> an
             output.line(&format!("deleted {name}; its topics stay, read-only"))?;
             if *forget {
                 output.line(
-                    "to accept the records of a topic here, run `quipu topic reopen TOPIC`",
+                    "to accept the records of a topic here, run `quipu recover TOPIC --reopen`",
                 )?;
             }
             let Some(error) = &deleted.origin_error else { return Ok(()) };
@@ -260,12 +253,6 @@ pub(super) async fn run(args: &Args, client: &Client, output: &mut Output) -> an
     }
 }
 
-async fn set_paused(client: &Client, name: &str, is_paused: bool) -> anyhow::Result<Link> {
-    let name = name.to_owned();
-    let request = AlterLinkRequest { name, paused: Some(is_paused), ..AlterLinkRequest::default() };
-    Ok(client.alter_link(request).await?)
-}
-
 impl Create {
     async fn run(&self, client: &Client, output: &mut Output) -> anyhow::Result<()> {
         let request = CreateLinkRequest {
@@ -276,7 +263,7 @@ impl Create {
             validate_only: self.dry_run,
             rename: self.rename.clone().unwrap_or_default(),
             rate_bytes: self.rate.unwrap_or(0),
-            with_push: self.with_push,
+            with_webhooks: self.with_webhooks,
             access: self.access.read()?,
         };
         let created = client.create_link(request).await?;
@@ -313,8 +300,8 @@ impl Promote {
             output.json(&ApiMessage::of(&promoted))?;
         } else {
             output.line(&self.text(&promoted))?;
-            for queue in &promoted.queues_without_push {
-                let command = format!("`quipu group alter {queue} --push URL --secret FILE`");
+            for queue in &promoted.queues_without_webhook {
+                let command = format!("`quipu queue alter {queue} --webhook URL --secret FILE`");
                 output.line(&format!("the records of {queue} wait for {command}"))?;
             }
             if !promoted.existing_groups.is_empty() {

@@ -7,6 +7,7 @@ use super::Cli;
 
 /// Names of commands in other tools.
 const COMMANDS: &[(&str, &[&str])] = &[
+    ("queue", &["queues"]),
     ("topic", &["topics", "kafka-topics", "kafka-topics.sh", "stream", "streams"]),
     ("group", &["groups", "consumer-groups", "kafka-consumer-groups", "kafka-consumer-groups.sh"]),
     (
@@ -24,10 +25,11 @@ const COMMANDS: &[(&str, &[&str])] = &[
 const ACTIONS: &[(&str, &[&str])] = &[
     ("create", &["--create", "add", "new"]),
     ("list", &["--list", "ls"]),
-    ("describe", &["--describe", "info", "show", "get"]),
+    ("describe", &["--describe", "info", "show", "get", "lag"]),
     ("alter", &["--alter", "edit", "update"]),
     ("delete", &["--delete", "rm", "remove", "del"]),
-    ("reset", &["--reset-offsets", "seek"]),
+    ("reset", &["--reset-offsets", "reset-offsets", "seek", "replay"]),
+    ("dead-letters", &["dlq", "dead"]),
 ];
 /// Options with another name, or with a value that has one.
 const OPTIONS: &[(&str, &[&str])] = &[
@@ -39,7 +41,12 @@ const OPTIONS: &[(&str, &[&str])] = &[
     ("--max-records", &["--max-messages", "--count"]),
     ("--from earliest", &["--from-beginning", "--all", "--to-earliest"]),
     ("--from latest", &["--to-latest"]),
-    ("--from", &["--start", "--to", "--to-offset", "--to-datetime"]),
+    ("--from", &["--start", "--to", "--to-offset", "--to-datetime", "--offset"]),
+    ("--keep", &["--retention", "--max-age"]),
+    (
+        "--max-attempts",
+        &["--max-retries", "--max-deliveries", "--max-receive-count", "--delivery-limit"],
+    ),
     ("--dry-run", &["--dryrun"]),
     ("", &["--execute"]),
 ];
@@ -50,24 +57,50 @@ const TASKS: &[(&str, &[&str])] = &[
     ("group --help", &["kafka-consumer-groups", "kafka-consumer-groups.sh"]),
     ("produce TOPIC", &["pub", "publish", "send"]),
     ("consume TOPIC", &["sub", "subscribe", "tail"]),
-    ("group lag GROUP", &["lag", "offsets"]),
+    ("group describe GROUP", &["lag", "offsets"]),
     ("group reset GROUP --from OFFSET", &["seek", "replay", "rewind"]),
     ("cluster status", &["status", "info", "health"]),
     ("cluster rebalance", &["rebalance", "kafka-reassign-partitions"]),
-    ("cluster nodes", &["nodes", "brokers", "servers", "server"]),
-    ("topic empty TOPIC", &["purge", "truncate", "empty", "kafka-delete-records"]),
+    ("node list", &["nodes", "brokers", "servers"]),
+    ("topic delete-records TOPIC --all", &["truncate", "empty", "kafka-delete-records"]),
     ("user --help", &["acl", "acls", "kafka-acls", "kafka-acls.sh", "permissions", "login"]),
     ("topic alter TOPIC --config KEY=VALUE", &["kafka-configs", "kafka-configs.sh"]),
-    ("dlq list GROUP", &["dead-letters", "deadletter"]),
+    ("queue dead-letters QUEUE", &["dlq", "dead-letters", "deadletter"]),
+    ("queue redrive QUEUE", &["redrive", "requeue"]),
+    ("queue purge QUEUE", &["purge"]),
+    ("node remove NODE", &["decommission"]),
+    ("backup restore --help", &["restore"]),
+];
+/// Subcommands that users expect, and the command of this program.
+const SUBCOMMANDS: &[(&str, &str, &[&str])] = &[
+    ("produce TOPIC < FILE", "queue", &["send", "publish", "put", "enqueue"]),
+    ("consume --queue QUEUE --exec COMMAND", "queue", &["work", "receive", "consume"]),
+    ("queue describe QUEUE", "queue", &["status", "stats"]),
+    ("queue dead-letters QUEUE", "queue", &["dlq", "dead"]),
+    ("backup set URL", "backup", &["create", "setup", "start", "enable"]),
+    ("backup verify", "backup", &["test", "check"]),
+    ("node remove NODE", "cluster", &["remove", "remove-node", "decommission"]),
+    ("node list", "cluster", &["nodes"]),
+    ("dev --nodes 3", "cluster", &["start", "create"]),
 ];
 
 /// Returns a command of this program for a command line of another tool, or `None` if none is known.
 ///
 /// `args` are the arguments after the name of the program.
 pub(super) fn hint(args: &[String]) -> Option<String> {
-    let task =
-        || args.first().and_then(|word| TASKS.iter().find(|(_, words)| words.contains(&&**word)));
-    translate(args).or_else(|| task().map(|(command, _)| format!("quipu {command}")))
+    if let [first, second, ..] = args {
+        for (command, parent, words) in SUBCOMMANDS {
+            if first == parent && words.contains(&second.as_str()) {
+                return Some(format!("quipu {command}"));
+            }
+        }
+    }
+    if let Some(translated) = translate(args) {
+        return Some(translated);
+    }
+    let first = args.first()?.as_str();
+    let (command, _) = TASKS.iter().find(|(_, words)| words.contains(&first))?;
+    Some(format!("quipu {command}"))
 }
 
 /// Returns the command line with the same meaning, or `None` if no valid one is known.
@@ -146,6 +179,8 @@ mod tests {
             ("stream add orders", "topic create orders"),
             ("stream info orders", "topic describe orders"),
             ("sub orders", "consume orders"),
+            ("consume orders --offset 5", "consume orders --from 5"),
+            ("queue alter jobs --max-retries 3", "queue alter jobs --max-attempts 3"),
         ] {
             let args: Vec<String> = theirs.split(' ').map(str::to_owned).collect();
             assert_eq!(translate(&args), Some(format!("quipu {ours}")), "{theirs}");
@@ -155,8 +190,10 @@ mod tests {
     #[test]
     fn incomplete_commands_of_other_tools_get_a_hint() {
         for (theirs, ours) in [
-            ("lag", "group lag GROUP"),
+            ("lag", "group describe GROUP"),
             ("pub", "produce TOPIC"),
+            ("queue send jobs", "produce TOPIC < FILE"),
+            ("backup test", "backup verify"),
             ("status", "cluster status"),
             ("kafka-topics", "topic --help"),
             ("seek billing 5", "group reset GROUP --from OFFSET"),

@@ -85,7 +85,7 @@ fn in_help(command: &Command) -> Vec<Printed> {
 fn fault(printed: &Printed) -> Option<String> {
     let words = shlex::split(&printed.text).unwrap_or_default();
     let is_operator = |word: &String| {
-        matches!(&word[..], "|" | "<" | ">" | ">>" | "<<<" | "&&" | "&" | "||")
+        matches!(&word[..], "|" | "<" | ">" | "2>" | ">>" | "<<<" | "&&" | "&" | "||")
             || word.starts_with('#')
     };
     let words = words.into_iter().take_while(|word| !is_operator(word));
@@ -98,7 +98,7 @@ fn fault(printed: &Printed) -> Option<String> {
         | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => true,
         // Placeholders are no numbers.
         ErrorKind::ValueValidation => {
-            printed.text.contains(['{', '…'])
+            printed.text.contains(['{', '…', '$'])
                 || !printed.is_complete
                 || printed.text.split(' ').any(is_upper)
         }

@@ -1,7 +1,7 @@
 //! `quipu topic`: creates, shows, changes, copies and deletes topics.
 
+pub(super) mod keep;
 mod loss;
-mod recover;
 mod transfer;
 
 use std::cmp::Reverse;
@@ -10,19 +10,20 @@ use std::collections::{BTreeMap, HashMap};
 use quipu_client::{Client, ErrorReason};
 use quipu_node::api::topic_settings::{SETTINGS, Settings};
 use quipu_protocol::proto::v1::{
-    CreateTopicRequest, HandOverRequest, HandOverStep, MovingTopic, Partition, Topic, TopicOwner,
-    TopicSummary, UnavailableReason, UnavailableReplica,
+    CreateTopicRequest, Partition, Topic, TopicOwner, TopicSummary, UnavailableReason,
+    UnavailableReplica,
 };
 use serde_json::json;
 
+use self::keep::Keep;
 use super::api_message::ApiMessage;
 use super::completions;
-use super::confirmation::Confirmation;
+use super::confirmation::{Confirmation, Declined};
 use super::connection::with_topic_hint;
 use super::output::{Format, Output, Table, bytes, count, optional, or_dash};
 
 #[derive(Debug, clap::Args)]
-#[command(arg_required_else_help = true, after_help = after_help())]
+#[command(arg_required_else_help = true, after_help = AFTER_HELP)]
 pub(super) struct Args {
     #[command(subcommand)]
     command: Subcommand,
@@ -41,40 +42,14 @@ enum Subcommand {
         #[arg(long, value_enum, default_value = "name")]
         sort: Order,
     },
-    /// Show the configuration and the partitions of a topic
+    /// Show the settings and the partitions of a topic
     Describe {
         /// The topic
         #[arg(add = completions::topics())]
         name: String,
     },
-    /// Change the configuration of a topic
-    Alter {
-        /// The topic
-        #[arg(add = completions::topics())]
-        name: String,
-        /// Set a key; can be repeated
-        #[arg(
-            long,
-            value_name = "KEY=VALUE",
-            value_parser = parse_pair,
-            required_unless_present = "reset"
-        )]
-        config: Vec<(String, String)>,
-        /// Reset a key to its default; can be repeated
-        #[arg(long, value_name = "KEY")]
-        reset: Vec<String>,
-        #[command(flatten)]
-        confirmation: Confirmation,
-    },
-    /// Add partitions to a topic; keys may then move to other partitions
-    AddPartitions {
-        /// The topic
-        #[arg(add = completions::topics())]
-        name: String,
-        /// New number of partitions
-        #[arg(long, value_name = "P")]
-        partitions: u32,
-    },
+    /// Change the retention or other settings of a topic, or add partitions
+    Alter(Alter),
     /// Write all records of a topic to a file
     Export(transfer::Args),
     /// Store the records of a file in a topic
@@ -87,36 +62,8 @@ enum Subcommand {
         #[command(flatten)]
         confirmation: Confirmation,
     },
-    /// Delete all records of a topic, and keep the topic
-    Empty {
-        /// The topic
-        #[arg(add = completions::topics())]
-        name: String,
-        #[command(flatten)]
-        confirmation: Confirmation,
-    },
-    /// Delete the records of a partition before an offset
-    DeleteRecords {
-        /// The topic
-        #[arg(add = completions::topics())]
-        name: String,
-        /// The partition
-        #[arg(long, value_name = "N")]
-        partition: u32,
-        /// The first offset to keep
-        #[arg(long, value_name = "OFFSET")]
-        before_offset: u64,
-        #[command(flatten)]
-        confirmation: Confirmation,
-    },
-    /// Accept the records of a topic of another cluster that is lost
-    Reopen {
-        /// The topic
-        #[arg(add = completions::topics())]
-        name: String,
-    },
-    /// Continue a partition from one copy, after it lost the majority of its replicas
-    Recover(recover::Args),
+    /// Delete all records of a topic, or the oldest records of a partition
+    DeleteRecords(DeleteRecords),
 }
 
 /// The order of a list of topics.
@@ -128,6 +75,7 @@ enum Order {
 
 /// The options of `quipu topic create`.
 #[derive(Debug, clap::Args)]
+#[command(after_help = settings_help())]
 struct Create {
     /// Name: 1 to 249 of A-Z a-z 0-9 . _ -
     name: String,
@@ -137,7 +85,11 @@ struct Create {
     /// Replicas of each partition [default: 3, or 1 with fewer than three nodes]
     #[arg(long, value_name = "R")]
     replicas: Option<u32>,
-    /// Set a configuration key; can be repeated
+    /// How long to keep records: a time like 7d, a size for each partition like 10GiB,
+    /// until-consumed or forever; can be repeated [default: forever, unless the servers have limits]
+    #[arg(long, value_name = "LIMIT", value_parser = Keep::parse)]
+    keep: Vec<Keep>,
+    /// Set one of the settings below; can be repeated
     #[arg(long, value_name = "KEY=VALUE", value_parser = parse_pair)]
     config: Vec<(String, String)>,
     /// Succeed if the topic exists, and leave it unchanged
@@ -148,66 +100,85 @@ struct Create {
     dry_run: bool,
 }
 
-impl Create {
-    async fn run(&self, client: &Client) -> anyhow::Result<Topic> {
-        let request = CreateTopicRequest {
-            name: self.name.clone(),
-            partition_count: self.partitions.unwrap_or_default(),
-            replication_factor: self.replicas.unwrap_or(0),
-            config: self.config.iter().cloned().collect(),
-            validate_only: self.dry_run,
-        };
-        match client.create_topic(request).await {
-            Err(error) if self.if_not_exists && error.reason() == ErrorReason::TopicExists => {}
-            outcome => return Ok(outcome?),
-        }
-        let topic = client.describe_topic(&self.name).await?;
-        let partitions = topic.partitions.len();
-        if self.partitions.is_some_and(|requested| requested as usize != partitions) {
-            eprintln!("warning: topic {} exists with {partitions} partitions", self.name);
-        }
-        Ok(topic)
-    }
+/// The options of `quipu topic alter`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = settings_help())]
+#[command(group = clap::ArgGroup::new("change").required(true).multiple(true))]
+struct Alter {
+    /// The topic
+    #[arg(add = completions::topics())]
+    name: String,
+    /// How long to keep records: a time like 7d, a size for each partition like 10GiB,
+    /// until-consumed or forever; can be repeated, and replaces all present limits
+    #[arg(long, value_name = "LIMIT", value_parser = Keep::parse, group = "change")]
+    keep: Vec<Keep>,
+    /// Add partitions up to this number; keys may then move to other partitions
+    #[arg(long, value_name = "P", group = "change")]
+    partitions: Option<u32>,
+    /// Set one of the settings below; can be repeated
+    #[arg(long, value_name = "KEY=VALUE", value_parser = parse_pair, group = "change")]
+    config: Vec<(String, String)>,
+    /// Reset a setting to its default; can be repeated
+    #[arg(long, value_name = "KEY", group = "change")]
+    reset: Vec<String>,
+    #[command(flatten)]
+    confirmation: Confirmation,
 }
 
-fn after_help() -> String {
-    let mut help = "Settings for --config, with dots or underscores in their names:\n".to_owned();
+/// The options of `quipu topic delete-records`.
+#[derive(Debug, clap::Args)]
+#[command(group = clap::ArgGroup::new("records").required(true))]
+struct DeleteRecords {
+    /// The topic
+    #[arg(add = completions::topics())]
+    name: String,
+    /// Delete all records of all partitions
+    #[arg(long, group = "records")]
+    all: bool,
+    /// Delete the records of this partition before --before-offset
+    #[arg(long, value_name = "N", group = "records", requires = "before_offset")]
+    partition: Option<u32>,
+    /// The first offset to keep
+    #[arg(long, value_name = "OFFSET", requires = "partition", conflicts_with = "all")]
+    before_offset: Option<u64>,
+    #[command(flatten)]
+    confirmation: Confirmation,
+}
+
+fn settings_help() -> String {
+    let mut help = "Settings for --config:".to_owned();
     for row in SETTINGS {
-        let alias = row.kafka_name.filter(|alias| *alias != row.name);
-        let alias = alias.map(|alias| format!(", {alias}")).unwrap_or_default();
         let default = row.value(&Settings::default());
-        help += &format!("  {}{alias} [default: {default}]\n", row.name);
-        help += &format!("      {}\n      Values: {}\n", row.help, row.allowed);
+        help += &format!("\n  {} [default: {default}]", row.name);
+        help += &format!("\n      {}\n      Values: {}", row.help, row.allowed);
     }
-    help + EXAMPLES
+    help
 }
 
-const EXAMPLES: &str = "\
-The server's keys topics.partitions, topics.retention_time and topics.retention_size set the defaults.
+const AFTER_HELP: &str = "\
+A topic stores records in partitions. It keeps them forever, unless you set a limit with --keep.
 
 Examples:
-  quipu topic create orders --partitions 6 --config retention_ms=7days
+  quipu topic create orders --partitions 6 --keep 7d
   quipu topic list --sort size        the largest topic first
   quipu topic describe orders
   quipu -o json topic describe orders | jq '.partitions[].leader_id'
-  quipu topic alter orders --config retention_bytes=10GiB --reset retention_ms
+  quipu topic alter orders --keep 30d --keep 10GiB
   quipu topic export orders orders.jsonl
-  quipu topic empty orders
+  quipu topic delete-records orders --all
   quipu topic delete-records orders --partition 0 --before-offset 5000
 
 JSON:
-  list       [TopicSummary]
-  create, describe, alter, add-partitions    Topic
+  list              [TopicSummary]
+  create, describe, alter    Topic
   export, import    {topic, file, records}
-  delete, reopen
-             {name, id}
-  empty      {name, records}
-  delete-records    {name, partition, log_start_offset}
+  delete            {name, id}
+  delete-records    {name, records} with --all, otherwise {name, partition, log_start_offset}
 Capitals stand for messages of the API: see proto/quipu/v1/topic.proto.";
 
 pub(super) async fn run(args: &Args, client: &Client, output: &mut Output) -> anyhow::Result<()> {
     match &args.command {
-        Subcommand::Create(create) => print_topic(&create.run(client).await?, output),
+        Subcommand::Create(create) => create.run(client, output).await,
         Subcommand::List { prefix, sort } => {
             let mut topics = client.list_topics(prefix).await?;
             if *sort == Order::Size {
@@ -219,69 +190,129 @@ pub(super) async fn run(args: &Args, client: &Client, output: &mut Output) -> an
             let call = client.describe_topic(name);
             print_topic(&with_topic_hint(client, name, call).await?, output)
         }
-        Subcommand::Alter { name, config, reset, confirmation } => {
-            let loss = async || loss::of_retention(client, name, config, reset).await;
-            confirmation.request(loss).await?;
-            let set: HashMap<_, _> = config.iter().cloned().collect();
-            let call = client.alter_topic(name, set, reset.clone());
-            print_topic(&with_topic_hint(client, name, call).await?, output)
-        }
-        Subcommand::AddPartitions { name, partitions } => {
-            let call = client.add_partitions(name, *partitions);
-            print_topic(&with_topic_hint(client, name, call).await?, output)
-        }
+        Subcommand::Alter(alter) => alter.run(client, output).await,
         Subcommand::Export(args) => transfer::export(args, client, output).await,
         Subcommand::Import(args) => transfer::import(args, client, output).await,
         Subcommand::Delete { name, confirmation } => {
             confirmation.request(async || loss::of_topic(client, name).await).await?;
             delete(client, name, output).await
         }
-        Subcommand::Empty { name, confirmation } => {
-            confirmation.request(async || loss::of_all_records(client, name).await).await?;
-            let call = client.delete_all_records(name);
-            let records = with_topic_hint(client, name, call).await?;
+        Subcommand::DeleteRecords(delete) => delete.run(client, output).await,
+    }
+}
+
+impl Create {
+    async fn run(&self, client: &Client, output: &mut Output) -> anyhow::Result<()> {
+        let name = &self.name;
+        let request = CreateTopicRequest {
+            name: name.clone(),
+            partition_count: self.partitions.unwrap_or_default(),
+            replication_factor: self.replicas.unwrap_or(0),
+            config: HashMap::from_iter(keep::settings(&self.keep, &self.config)),
+            validate_only: self.dry_run,
+        };
+        let topic = match client.create_topic(request).await {
+            Err(error) if self.if_not_exists && error.reason() == ErrorReason::TopicExists => {
+                return self.print_existing(client, output).await;
+            }
+            created => created?,
+        };
+        let mut text = if self.dry_run {
+            format!("valid topic {name}")
+        } else {
+            format!(
+                "created topic {name} with {}",
+                count(topic.partitions.len() as u64, "partition")
+            )
+        };
+        // The limits can come from the servers, so the user may not know them.
+        let retention = keep::describe(&topic.config);
+        if retention != "forever" {
+            text += &format!("; it keeps records {retention}");
+        }
+        output.result(&ApiMessage::of(&topic), &text)
+    }
+
+    async fn print_existing(&self, client: &Client, output: &mut Output) -> anyhow::Result<()> {
+        let topic = client.describe_topic(&self.name).await?;
+        let partitions = topic.partitions.len();
+        if self.partitions.is_some_and(|requested| requested as usize != partitions) {
+            eprintln!("warning: topic {} exists with {partitions} partitions", self.name);
+        }
+        output.result(&ApiMessage::of(&topic), &format!("topic {} exists already", self.name))
+    }
+}
+
+impl Alter {
+    async fn run(&self, client: &Client, output: &mut Output) -> anyhow::Result<()> {
+        let Self { name, reset, .. } = self;
+        let config = keep::settings(&self.keep, &self.config);
+        if self.endangers_unfinished_records(client).await? {
+            // A script has to confirm this, too: the user may not know that --keep replaces the rule.
+            eprintln!(
+                "{name} keeps records until they are consumed. With this --keep, it will also \
+                 delete records that its queues and groups have not finished. To prevent that, add \
+                 `--keep until-consumed`."
+            );
+            anyhow::ensure!(self.confirmation.is_given("change the topic")?, Declined);
+        } else {
+            let loss = async || loss::of_retention(client, name, &config, reset).await;
+            self.confirmation.request(loss).await?;
+        }
+        let mut topic = Topic::default();
+        let mut changes = Vec::new();
+        if !config.is_empty() || !reset.is_empty() {
+            let call = client.alter_topic(name, HashMap::from_iter(config), reset.clone());
+            topic = with_topic_hint(client, name, call).await?;
+            changes.push(format!("keeps records {}", keep::describe(&topic.config)));
+        }
+        if let Some(partitions) = self.partitions {
+            let added =
+                with_topic_hint(client, name, client.add_partitions(name, partitions)).await;
+            if added.is_err() && !changes.is_empty() {
+                eprintln!("changed the settings of {name}, but not its partitions");
+            }
+            topic = added?;
+            changes.push(format!("has {}", count(partitions.into(), "partition")));
+        }
+        let text = format!("changed topic {name}; it {}", changes.join(", and "));
+        output.result(&ApiMessage::of(&topic), &text)
+    }
+
+    /// Returns true if `--keep` replaces the rule `until-consumed` by a limit.
+    async fn endangers_unfinished_records(&self, client: &Client) -> anyhow::Result<bool> {
+        let is_safe = |limit: &Keep| matches!(limit, Keep::Forever | Keep::UntilConsumed);
+        if self.keep.is_empty() || self.keep.iter().any(is_safe) {
+            return Ok(false);
+        }
+        let topic = with_topic_hint(client, &self.name, client.describe_topic(&self.name)).await?;
+        Ok(topic.config.get("retention").is_some_and(|rule| rule != "time"))
+    }
+}
+
+impl DeleteRecords {
+    async fn run(&self, client: &Client, output: &mut Output) -> anyhow::Result<()> {
+        let name = &self.name;
+        let Some((partition, before)) = self.partition.zip(self.before_offset) else {
+            assert!(self.all, "the parser requires --all, or a partition with an offset");
+            self.confirmation.request(async || loss::of_all_records(client, name).await).await?;
+            let records = with_topic_hint(client, name, client.delete_all_records(name)).await?;
             let text = format!("deleted {} of {name}", count(records, "record"));
-            output.result(&json!({"name": name, "records": records}), &text)
-        }
-        Subcommand::DeleteRecords { name, partition, before_offset, confirmation } => {
-            let loss = async || loss::of_records(client, name, *partition, *before_offset).await;
-            confirmation.request(loss).await?;
-            delete_records(client, name, *partition, *before_offset, output).await
-        }
-        Subcommand::Reopen { name } => reopen(client, name, output).await,
-        Subcommand::Recover(args) => recover::run(args, client, output).await,
+            return output.result(&json!({"name": name, "records": records}), &text);
+        };
+        let loss = async || loss::of_records(client, name, partition, before).await;
+        self.confirmation.request(loss).await?;
+        let call = client.delete_records(name, partition, before);
+        let start = with_topic_hint(client, name, call).await?;
+        let text = format!("the first offset of {name}/{partition} is now {start}");
+        let result = json!({"name": name, "partition": partition, "log_start_offset": start});
+        output.result(&result, &text)
     }
 }
 
 async fn delete(client: &Client, name: &str, output: &mut Output) -> anyhow::Result<()> {
     let id = with_topic_hint(client, name, client.delete_topic(name)).await?;
     output.result(&json!({"name": name, "id": id}), &format!("deleted {name} ({id})"))
-}
-
-async fn reopen(client: &Client, name: &str, output: &mut Output) -> anyhow::Result<()> {
-    let topic = with_topic_hint(client, name, client.describe_topic(name)).await?;
-    let moving = MovingTopic { topic_id: topic.id.clone(), ..Default::default() };
-    let step = HandOverStep::Reopen.into();
-    let request = HandOverRequest { step, topics: vec![moving], ..Default::default() };
-    if !client.hand_over(request).await? {
-        anyhow::bail!("the role of {name} has changed in the meantime; try again");
-    }
-    let text = format!("{name} accepts records in this cluster");
-    output.result(&json!({"name": name, "id": topic.id}), &text)
-}
-
-async fn delete_records(
-    client: &Client,
-    name: &str,
-    partition: u32,
-    before: u64,
-    output: &mut Output,
-) -> anyhow::Result<()> {
-    let call = client.delete_records(name, partition, before);
-    let start = with_topic_hint(client, name, call).await?;
-    let text = format!("the first offset of {name}/{partition} is now {start}");
-    let result = json!({"name": name, "partition": partition, "log_start_offset": start});
-    output.result(&result, &text)
 }
 
 /// Returns the addresses of the cluster that accepts the records of a topic.
@@ -325,6 +356,7 @@ fn print_topic(topic: &Topic, output: &mut Output) -> anyhow::Result<()> {
         let owner = owner_text(topic.owner.as_ref());
         output.line(&format!("  records are accepted by another cluster: {owner}"))?;
     }
+    output.line(&format!("  keeps records {}", keep::describe(&topic.config)))?;
     for (key, value) in topic.config.iter().collect::<BTreeMap<_, _>>() {
         output.line(&format!("  {key} = {value}"))?;
     }
@@ -375,7 +407,7 @@ fn reason_text(replica: &UnavailableReplica) -> String {
     format!("{} {reason}", replica.node_id)
 }
 
-fn node_list(nodes: &[u64]) -> String {
+pub(super) fn node_list(nodes: &[u64]) -> String {
     let nodes: Vec<String> = nodes.iter().map(u64::to_string).collect();
     or_dash(nodes.join(","))
 }

@@ -13,9 +13,9 @@ use serde::Serialize;
 use serde_json::json;
 
 use super::api_message::ApiMessage;
+use super::cluster::rebalance::parse_rate;
 use super::confirmation::Confirmation;
 use super::output::{Format, Output, Table, count, time};
-use super::rebalance::parse_rate;
 use super::{completions, connection};
 
 #[derive(Debug, clap::Args)]
@@ -150,8 +150,7 @@ struct TokenArgs {
     /// Time after which the token is not valid, like 90d [default: never]
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     expires: Option<Duration>,
-    /// Use the token in this file, and print none: for a second cluster, or to add keys for SCRAM to an
-    /// old token
+    /// Use the token in this file, and print none: for a second cluster
     #[arg(long, value_name = "FILE")]
     existing: Option<String>,
 }

@@ -8,9 +8,9 @@ use quipu_protocol::types::text::node_names;
 use serde_json::json;
 use tokio::time::sleep;
 
+use super::rebalance::{self, parse_rate};
 use crate::confirmation::Confirmation;
 use crate::output::{Output, count};
-use crate::rebalance::{self, parse_rate};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -31,7 +31,7 @@ pub(super) struct Args {
 }
 
 const AFTER_HELP: &str = "\
-First decommissions the nodes with ids above COUNT, which must keep running until the command
+First removes the nodes with ids above COUNT, which must keep running until the command
 has ended. Then waits until the nodes 1 to COUNT run, and rebalances if one of them has no
 replicas. The Helm chart runs this command. You can interrupt and repeat it.
 
@@ -83,8 +83,8 @@ async fn shrink(args: &Args, client: &Client) -> anyhow::Result<Vec<u64>> {
             break;
         }
         // A removed node with the setting `rejoin` is active again if it restarts meanwhile.
-        for node in leaving.iter().filter(|node| node.state() != NodeState::Decommissioning) {
-            client.decommission_node(node.id, false).await?;
+        for node in leaving.iter().filter(|node| node.state() != NodeState::Removing) {
+            client.remove_node(node.id, false).await?;
         }
         let replicas = leaving.iter().map(|node| u64::from(node.replica_count)).sum();
         progress

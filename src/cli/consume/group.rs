@@ -72,7 +72,7 @@ async fn consume_until(
     output: &mut Output,
     stop: watch::Receiver<bool>,
 ) -> anyhow::Result<()> {
-    args.work.check_stream(named.group);
+    args.work.check_no_queue(named.group);
     let config = args.member.config(named.group);
     let mut reader = Reader {
         consumer: client.group_consumer(config),
@@ -97,15 +97,15 @@ async fn consume_until(
 async fn check_topics(client: &Client, named: Named<'_>) -> anyhow::Result<GroupMode> {
     let call = client.describe_group(named.group);
     let group = with_group_hint(client, named.group, call).await?;
-    if group.push.is_some() {
+    if group.webhook.is_some() {
         bail!(
             "queue {0} has a webhook, which would miss the records that this command finishes; read the topic \
-             without --group, or remove the webhook with `quipu group alter {0} --push ''`",
+             without --group, or remove the webhook with `quipu queue alter {0} --webhook ''`",
             named.group
         );
     }
     if group.paused == Some(true) {
-        eprintln!("{0} is paused: `quipu group alter {0} --resume` continues", named.group);
+        eprintln!("{0} is paused: `quipu queue alter {0} --resume` continues", named.group);
     }
     for topic in named.topics {
         let is_read = group.topics.contains(topic)
@@ -143,7 +143,7 @@ fn interruptions() -> anyhow::Result<(watch::Receiver<bool>, watch::Receiver<boo
 }
 
 impl Membership {
-    /// Exits if an option needs a stream. A queue has no members and no offset commits.
+    /// Exits if an option needs a consumer group. A queue has no members and no offset commits.
     pub(super) fn check_queue(&self, queue: &str) {
         let options = [
             ("--no-commit", self.no_commit),
@@ -153,7 +153,7 @@ impl Membership {
         ];
         if let Some((option, _)) = options.iter().find(|(_, is_given)| *is_given) {
             usage_error(&format!(
-                "{option} needs a stream, and {queue} is a queue, whose records are finished one \
+                "{option} needs a consumer group, and {queue} is a queue, whose records are finished one \
                  by one. To look at records without finishing them, use `quipu consume TOPIC`"
             ));
         }

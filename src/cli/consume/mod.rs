@@ -5,11 +5,12 @@ use std::io::{self, IsTerminal as _};
 use std::time::{Duration, Instant};
 
 use indicatif::ProgressBar;
-use quipu_client::{Client, Consumer, ConsumerConfig, Event, Gap, OffsetSpec, Record};
+use quipu_client::{Client, Consumer, ConsumerConfig, Error, Event, Gap, OffsetSpec, Record};
 use quipu_protocol::batch::split_schema_id;
 
 use self::template::Template;
-use super::connection::{self, add_hint, usage_error, with_topic_hint};
+use super::connection::{self, add_hint, usage_error, with_hint, with_topic_hint};
+use super::group::is_queue;
 use super::offset_spec::{Consent, parse_start};
 use super::output::{Format, Output, Printing};
 use super::record_json::line;
@@ -34,7 +35,7 @@ pub(super) struct Args {
     from: Option<OffsetSpec>,
     #[command(flatten)]
     consent: Consent,
-    /// Stop at the end that the partitions have when the command starts
+    /// Stop at the end that the partitions have when the command starts, or when the queue is empty
     #[arg(long, alias = "to-end")]
     until_end: bool,
     /// Stop before this offset, time or age
@@ -50,8 +51,8 @@ pub(super) struct Args {
     /// Stop after N records
     #[arg(long, value_name = "N")]
     max_records: Option<u64>,
-    /// Read as a member of this consumer group
-    #[arg(long, add = completions::groups())]
+    /// Read as a member of this consumer group, or as a worker of this queue
+    #[arg(long, value_name = "NAME", visible_alias = "queue", add = completions::groups())]
     group: Option<String>,
     #[command(flatten)]
     member: group::Membership,
@@ -98,17 +99,17 @@ With --group, reading continues at the group's committed offsets until Ctrl-C.
 Offsets are committed after their records are written, every second and at the
 end. After a crash some records are read again.
 
-If the group is a queue, each record goes to one consumer. With --exec, a command
+With --queue, each record goes to one consumer. With --exec, a command
 processes the records. If it fails, the record comes again after a delay. With
-exit status 65, it becomes a dead letter: see `quipu dlq`. The command gets
+exit status 65, it becomes a dead letter: see `quipu queue`. The command gets
 QUIPU_TOPIC, QUIPU_PARTITION, QUIPU_OFFSET and QUIPU_ATTEMPT. Without --exec, a
-record is finished as soon as it is written. A queue has no end, so stop with
---max-records or Ctrl-C.
+record is finished as soon as it is written. --until-end stops when each record
+is finished, is a dead letter, or is delayed by its producer.
 
 A condition of --filter is like WHERE in SQL. `key` is the key, `value.a.b` is a field
 of a JSON value, and other names are headers. Text is in single quotes. The tests are
 =, <>, <, <=, >, >=, IN, BETWEEN, LIKE, ILIKE, MATCHES and IS NULL, joined by AND, OR
-and NOT. A group gets its filter from `quipu group create` or `quipu group subscribe`.
+and NOT. Groups and queues have filters of their own.
 
 Output, -o:
   raw       the value and a newline; the default
@@ -121,13 +122,14 @@ Output, -o:
 Examples:
   quipu consume orders --until-end
   quipu consume orders --last 10
+  quipu consume orders --partition 0 --from 500
   quipu consume orders --from 15m -o json | jq -r .value
   quipu consume orders --from 2026-11-20T10:00:00+01:00 --until 2026-11-20T11:00:00+01:00
   quipu consume orders --key alice --until-end
   quipu consume orders --filter \"region = 'eu' AND value.total >= 100\" --until-end
   quipu consume orders -o '%p %o %k %v\\n'
   quipu consume orders --group billing --until-end -o json
-  quipu consume --group payments --exec ./charge.sh --concurrency 8
+  quipu consume --queue payments --exec ./charge.sh --concurrency 8
 
 JSON: {topic, partition, offset, append_time, event_time_ms, key, value,
 headers: [{name, value}]}. Keys and values are null, text, or {hex} if they are
@@ -155,7 +157,7 @@ pub(super) fn run(
         }
         None => {
             let topic = args.topic();
-            args.work.check_stream(topic);
+            args.work.check_no_queue(topic);
             remote.run(async |client| match args.last {
                 Some(last) => last::print(args, topic, last, &client, &printer, output).await,
                 None => consume(args, topic, &client, printer, output).await,
@@ -183,11 +185,22 @@ async fn consume(
     let mut consumer = client.consumer(args.config(topic));
     let started = match consumer.start().await {
         Ok(started) => started.collect::<Vec<_>>(),
+        Err(error @ Error::OffsetOutOfRange(_)) if args.partitions.is_empty() => {
+            let hint = format!(
+                "each partition has its own offsets, which `quipu topic describe {topic}` shows; \
+                 name one with --partition, or use a time"
+            );
+            return Err(with_hint(error.into(), hint));
+        }
         Err(error) => return Err(add_hint(client, topic, error).await),
     };
     announce(topic, &started);
     if args.from.is_none() && ends.is_none() {
         eprintln!("waiting for new records; --from earliest also reads the existing ones");
+        // The queue is only a hint, so an error does not matter.
+        if client.describe_group(topic).await.is_ok_and(|found| is_queue(found.mode())) {
+            eprintln!("this finishes no job; to work on the queue, use `--queue {topic}`");
+        }
     }
     let progress = progress(ends.as_ref(), &started);
     let left = args.max_records.unwrap_or(u64::MAX);

@@ -1,8 +1,8 @@
-//! `quipu consume --group` for queues: gives each record to a command, or prints it.
+//! `quipu consume --queue`: gives each record to a command, or prints it.
 
 use std::cell::Cell;
 use std::fmt::Display;
-use std::future::ready;
+use std::future::{pending, ready};
 use std::io::{self, Write as _};
 use std::os::fd::AsFd as _;
 use std::pin::pin;
@@ -17,11 +17,11 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Interest};
 use tokio::net::unix::pipe;
 use tokio::process::{ChildStderr, Command};
-use tokio::sync::watch;
+use tokio::sync::{SetOnce, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use super::{Args, Printer};
+use super::{Args, END_CHECK_INTERVAL, Printer};
 use crate::connection::usage_error;
 use crate::output::Output;
 
@@ -55,13 +55,13 @@ pub(super) struct Work {
 }
 
 impl Work {
-    /// Exits if an option needs a queue. `stream` names what the command reads instead.
-    pub(super) fn check_stream(&self, stream: &str) {
+    /// Exits if an option needs a queue. `name` is the topic or the group that the command reads.
+    pub(super) fn check_no_queue(&self, name: &str) {
         if self.exec.is_some() || self.prefetch.is_some() {
             let option = if self.exec.is_some() { "--exec" } else { "--prefetch" };
             usage_error(&format!(
-                "{option} needs a queue, and {stream} is a stream. Create a queue with `quipu group \
-                 create --mode queue`, and name it with --group"
+                "{option} needs a queue, and {name} is none. Create a queue with `quipu queue \
+                 create`, and name it with --queue"
             ));
         }
     }
@@ -77,18 +77,25 @@ pub(super) async fn work(
     stop: watch::Receiver<bool>,
     end: watch::Receiver<bool>,
 ) -> anyhow::Result<()> {
-    if args.until_end {
-        usage_error(
-            "--until-end cannot be used with a queue, whose records can come again: stop with \
-             --max-records or Ctrl-C",
-        );
-    }
     args.member.check_queue(group);
     let mut config = WorkerConfig { lease: LEASE, ..WorkerConfig::new(group) };
     let left = args.max_records.unwrap_or(u64::MAX);
     let further = left.saturating_sub(1) as usize;
     config.prefetch = args.work.prefetch.map_or(config.prefetch, usize::from).min(further);
-    let jobs = Jobs { worker: client.worker(config), left: Cell::new(left), stop: stop.clone() };
+    let jobs = Jobs {
+        worker: client.worker(config),
+        left: Cell::new(left),
+        stop: stop.clone(),
+        has_ended: SetOnce::new(),
+    };
+    let mut watched = Ok(());
+    let watch_end = async {
+        if args.until_end {
+            watched = wait_until_empty(client, group).await;
+            jobs.has_ended.set(()).expect("only this task sets it");
+        }
+        pending::<()>().await;
+    };
     let work = async {
         let done = match &args.work.exec {
             Some(command) => {
@@ -112,9 +119,22 @@ pub(super) async fn work(
     tokio::select! {
         done = work => done?,
         () = interrupted => {}
+        () = watch_end => {}
     }
     ensure!(!*end.borrow(), "interrupted");
-    Ok(())
+    Ok(watched?)
+}
+
+/// Waits until a queue has no lag. The lag includes the records that other workers have, and those
+/// that wait for a retry, because such records can come again.
+async fn wait_until_empty(client: &Client, queue: &str) -> Result<(), Error> {
+    loop {
+        let offsets = client.fetch_offsets(queue, Vec::new()).await?;
+        if offsets.iter().all(|offset| offset.error.is_none() && offset.lag == 0) {
+            return Ok(());
+        }
+        sleep(END_CHECK_INTERVAL).await;
+    }
 }
 
 /// The records of the queue, until the user wants no more.
@@ -123,6 +143,8 @@ struct Jobs {
     /// The number of jobs that may still begin.
     left: Cell<u64>,
     stop: watch::Receiver<bool>,
+    /// Set when `--until-end` has seen the end.
+    has_ended: SetOnce<()>,
 }
 
 impl Jobs {
@@ -135,6 +157,7 @@ impl Jobs {
             let next = tokio::select! {
                 biased;
                 _ = stop.wait_for(|is_stopped| *is_stopped) => return Ok(None),
+                () = self.has_ended.wait() => return Ok(None),
                 next = self.worker.next() => next,
             };
             match next {

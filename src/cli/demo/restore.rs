@@ -11,7 +11,7 @@ use tokio::time::sleep;
 use super::history::{Findings, Ledger};
 use super::nodes::Nodes;
 use super::{announce, create_topic, produce_all, read_all};
-use crate::bucket;
+use crate::backup;
 
 /// The demo uploads more often than the default, so that it need not wait for a minute.
 const OPTIONS: &[&str] = &["--bucket-tail-interval=1s"];
@@ -33,7 +33,7 @@ pub(super) async fn demonstrate(partitions: u32, lines: &[Bytes]) -> anyhow::Res
     produce_all(&client, &ledger, lines).await?;
     announce(&format!("{} records stored; waiting for their backup", lines.len()));
     anyhow::ensure!(
-        bucket::wait_for_backup(&client, now_ms()).await?,
+        backup::wait_for_backup(&client, now_ms()).await?,
         "the backup makes no progress"
     );
 
@@ -47,8 +47,8 @@ pub(super) async fn demonstrate(partitions: u32, lines: &[Bytes]) -> anyhow::Res
     // The new cluster takes the bucket over only after the old cluster has been silent for three intervals.
     sleep(Duration::from_secs(3)).await;
     let restored =
-        bucket::restore(&client, RestoreRequest { url, ..RestoreRequest::default() }).await?;
-    announce(&format!("three new nodes have restored {}", bucket::summary(&restored)));
+        backup::restore(&client, RestoreRequest { url, ..RestoreRequest::default() }).await?;
+    announce(&format!("three new nodes have restored {}", backup::summary(&restored)));
 
     let read = read_all(&client, OffsetSpec::Earliest).await?;
     announce(&format!("{} records read back and compared", read.len()));

@@ -1,10 +1,11 @@
-//! Output of consumer groups.
+//! Output of consumer groups and queues.
 
 use std::cmp::Reverse;
+use std::collections::HashMap;
 
 use quipu_protocol::proto::v1::{
     ErrorDetail, Group, GroupMember, GroupMode, GroupOffset, GroupPartition, GroupSummary,
-    OffsetReset, PushSummary, Subscription,
+    OffsetReset, Subscription, WebhookSummary,
 };
 use quipu_protocol::types::now_ms;
 use serde::Serialize;
@@ -14,9 +15,10 @@ use crate::api_message::ApiMessage;
 use crate::output::{Format, Output, Table, count, duration, optional, or_dash};
 
 #[derive(Serialize)]
-struct Lag<'a> {
-    group: &'a str,
-    partitions: Vec<ApiMessage>,
+struct Described {
+    #[serde(flatten)]
+    group: ApiMessage,
+    offsets: Vec<ApiMessage>,
 }
 
 #[derive(Serialize)]
@@ -34,30 +36,49 @@ struct Changed {
     secret: Option<String>,
 }
 
-/// Prints a group after a change, as JSON or with `as_text`. Adds the secret that the command has generated.
-pub(super) fn changed(
+/// Prints a group or a queue after a change, as JSON or as the line `text`. Adds the secret that
+/// the command has generated.
+pub(crate) fn changed(
     group: &Group,
     secret: Option<String>,
+    text: &str,
     output: &mut Output,
-    as_text: impl FnOnce(&mut Output) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
     if output.format == Format::Json {
         return output.json(&Changed { group: ApiMessage::of(group), secret });
     }
-    as_text(output)?;
+    output.line(text)?;
     secret.map_or(Ok(()), |secret| output.line(&format!("secret: {secret}  (shown only once)")))
 }
 
-pub(super) fn list(groups: &[GroupSummary], output: &mut Output) -> anyhow::Result<()> {
+pub(super) fn groups(groups: &[GroupSummary], output: &mut Output) -> anyhow::Result<()> {
+    list(groups, ["GROUP", "MEMBERS"], output, |group| match group.mode() {
+        GroupMode::Link => "link".to_owned(),
+        _ => group.member_count.to_string(),
+    })
+}
+
+pub(crate) fn queues(queues: &[GroupSummary], output: &mut Output) -> anyhow::Result<()> {
+    list(queues, ["QUEUE", "KEYED"], output, |queue| {
+        if queue.mode() == GroupMode::KeyedQueue { "yes" } else { "no" }.to_owned()
+    })
+}
+
+/// Prints groups or queues. Their tables differ only in the first two columns.
+fn list(
+    groups: &[GroupSummary],
+    headings: [&str; 2],
+    output: &mut Output,
+    second_column: impl Fn(&GroupSummary) -> String,
+) -> anyhow::Result<()> {
     if output.format == Format::Json {
         return output.json(&ApiMessage::all(groups));
     }
-    let mut table = Table::new(&["GROUP", "MODE", "MEMBERS", "LAG", "BEHIND", "TOPICS"]);
+    let mut table = Table::new(&[headings[0], headings[1], "LAG", "BEHIND", "TOPICS"]);
     for group in groups {
         table.push(vec![
             group.name.clone(),
-            mode(group.mode()).to_owned(),
-            group.member_count.to_string(),
+            second_column(group),
             optional(group.lag),
             or_dash(group.lag_ms.map(duration).unwrap_or_default()),
             group.topics.join(", "),
@@ -66,40 +87,58 @@ pub(super) fn list(groups: &[GroupSummary], output: &mut Output) -> anyhow::Resu
     table.print(output, 0)
 }
 
-pub(super) fn described(group: &Group, output: &mut Output) -> anyhow::Result<()> {
+/// Prints a group or a queue with its offsets. The result is bad if some partitions have an error.
+pub(super) fn described(
+    group: &Group,
+    offsets: &[GroupOffset],
+    output: &mut Output,
+) -> anyhow::Result<ExitStatus> {
+    let status = exit_status(offsets.iter().any(|offset| offset.error.is_some()));
     if output.format == Format::Json {
-        return output.json(&ApiMessage::of(group));
+        let offsets = ApiMessage::all(offsets);
+        output.json(&Described { group: ApiMessage::of(group), offsets })?;
+        return Ok(status);
     }
-    let members = count(group.members.len() as u64, "member");
     let Group { name, generation, id, .. } = group;
-    output.line(&format!("{name}  {members}  generation {generation}  {id}"))?;
-    output.line(&format!("  topics = {}", group.topics.join(", ")))?;
-    match group.max_attempts {
-        Some(max) => {
-            let paused = if group.paused == Some(true) { ", paused" } else { "" };
-            let attempts = count(max.into(), "attempt");
-            output.line(&format!("  mode = {}, {attempts}{paused}", mode(group.mode())))?;
-        }
-        None => {
-            let timeout = duration(group.session_timeout_ms.into());
-            output.line(&format!("  session timeout = {timeout}"))?;
-        }
+    let mut settings = vec![format!("topics = {}", group.topics.join(", "))];
+    if let Some(attempts) = group.max_attempts {
+        let kind = if group.mode() == GroupMode::KeyedQueue { "keyed queue" } else { "queue" };
+        let paused = if group.paused == Some(true) { ", paused" } else { "" };
+        output.line(&format!("{name}  {kind}{paused}  {id}"))?;
+        settings.push(format!("max attempts = {attempts}"));
+    } else {
+        let members = count(group.members.len() as u64, "member");
+        output.line(&format!("{name}  {members}  generation {generation}  {id}"))?;
+        settings.push(format!("session timeout = {}", duration(group.session_timeout_ms.into())));
     }
-    for setting in delivery_settings(group) {
-        output.line(&format!("  {setting}"))?;
-    }
+    settings.extend(delivery_settings(group));
     if group.idle_expiry_ms > 0 {
-        output.line(&format!("  idle expiry = {}", duration(group.idle_expiry_ms)))?;
+        settings.push(format!("idle expiry = {}", duration(group.idle_expiry_ms)));
+    }
+    for setting in settings {
+        output.line(&format!("  {setting}"))?;
     }
     if !group.members.is_empty() {
         output.line("")?;
         member_table(&group.members).print(output, 0)?;
     }
-    if !group.partitions.is_empty() {
-        output.line("")?;
-        partition_table(&group.partitions).print(output, 0)?;
+    output.line("")?;
+    if super::is_queue(group.mode()) {
+        queue_table(offsets).print(output, 0)?;
+    } else {
+        offset_table(offsets, &group.partitions).print(output, 0)?;
     }
-    Ok(())
+    for offset in offsets {
+        let GroupOffset { topic, partition, error, .. } = offset;
+        if offset.breaker_open() {
+            output.line(&format!("the circuit breaker is open in {topic}/{partition}"))?;
+        }
+        warn(topic, *partition, error.as_ref());
+    }
+    if offsets.iter().any(|offset| offset.skipped_records > 0) {
+        output.line("MISSED counts the records that were deleted before they were consumed")?;
+    }
+    Ok(status)
 }
 
 /// Describes the filters, the time to live, the circuit breaker and the webhook of a group.
@@ -124,16 +163,18 @@ fn delivery_settings(group: &Group) -> Vec<String> {
             count(group.breaker_failures().into(), "failed record")
         ));
     }
-    if let Some(PushSummary { host, secret_count, concurrency, timeout_ms }) = &group.push {
+    if let Some(WebhookSummary { host, secret_count, concurrency, timeout_ms }) = &group.webhook {
         let host = if host.is_empty() { "no URL in this cluster" } else { host };
         let timeout = duration((*timeout_ms).into());
         let secrets = count((*secret_count).into(), "secret");
-        lines.push(format!("push = {host}, {concurrency} at a time, timeout {timeout}, {secrets}"));
+        lines.push(format!(
+            "webhook = {host}, {concurrency} at a time, timeout {timeout}, {secrets}"
+        ));
     }
     lines
 }
 
-/// Returns a table of the members. The one with the most unread records comes first.
+/// Returns a table of the members. The one with the largest lag comes first.
 fn member_table(members: &[GroupMember]) -> Table {
     let mut members: Vec<_> = members.iter().collect();
     members.sort_by_key(|member| Reverse(member.lag));
@@ -162,76 +203,57 @@ fn member_table(members: &[GroupMember]) -> Table {
     table
 }
 
-fn partition_table(partitions: &[GroupPartition]) -> Table {
-    let mut table = Table::new(&["TOPIC", "PARTITION", "GENERATION", "MEMBER", "MOVING TO"]);
-    for partition in partitions {
+fn offset_table(offsets: &[GroupOffset], partitions: &[GroupPartition]) -> Table {
+    let mut targets = HashMap::new();
+    for GroupPartition { topic, partition, member_id, target_member_id, .. } in partitions {
+        if !target_member_id.is_empty() && target_member_id != member_id {
+            targets.insert((topic, *partition), target_member_id);
+        }
+    }
+    let headings = ["TOPIC", "PARTITION", "COMMITTED", "NEXT", "LAG", "BEHIND", "MISSED", "MEMBER"];
+    let mut table = Table::new(&headings);
+    for offset in offsets {
+        let mut member = or_dash(short(&offset.member_id));
+        if let Some(target) = targets.get(&(&offset.topic, offset.partition)) {
+            member += &format!(", moving to {}", short(target));
+        }
         table.push(vec![
-            partition.topic.clone(),
-            partition.partition.to_string(),
-            partition.generation.to_string(),
-            or_dash(short(&partition.member_id)),
-            or_dash(short(&partition.target_member_id)),
+            offset.topic.clone(),
+            offset.partition.to_string(),
+            optional(known(offset, offset.next_offset).filter(|_| offset.committed)),
+            optional(known(offset, offset.next_offset)),
+            optional(known(offset, offset.lag)),
+            or_dash(known(offset, offset.lag_ms).map_or_else(String::new, duration)),
+            optional(known(offset, offset.skipped_records)),
+            member,
         ]);
     }
     table
 }
 
-/// Prints the offsets and the lag of a group. The result is bad if some partitions have an error.
-pub(super) fn lag(
-    group: &str,
-    offsets: &[GroupOffset],
-    output: &mut Output,
-) -> anyhow::Result<ExitStatus> {
-    if output.format == Format::Json {
-        output.json(&Lag { group, partitions: ApiMessage::all(offsets) })?;
-    } else {
-        lag_table(offsets).print(output, 0)?;
-        for GroupOffset { topic, partition, .. } in offsets.iter().filter(|at| at.breaker_open()) {
-            output.line(&format!("the circuit breaker is open in {topic}/{partition}"))?;
-        }
-        offsets.iter().for_each(|at| warn(&at.topic, at.partition, at.error.as_ref()));
-    }
-    Ok(exit_status(offsets.iter().any(|offset| offset.error.is_some())))
-}
-
-fn lag_table(offsets: &[GroupOffset]) -> Table {
-    let is_queue = offsets.iter().any(|offset| offset.leased.is_some());
-    let headings: &[&str] = if is_queue {
-        &[
-            "TOPIC",
-            "PARTITION",
-            "UNREAD",
-            "LEASED",
-            "RETRYING",
-            "DELAYED",
-            "DEAD",
-            "BEHIND",
-            "MISSED",
-        ]
-    } else {
-        &["TOPIC", "PARTITION", "COMMITTED", "NEXT", "LAG", "BEHIND", "MISSED", "MEMBER"]
-    };
-    let mut table = Table::new(headings);
+fn queue_table(offsets: &[GroupOffset]) -> Table {
+    let headings =
+        ["TOPIC", "PARTITION", "LAG", "LEASED", "RETRYING", "DELAYED", "DEAD", "BEHIND", "MISSED"];
+    let mut table = Table::new(&headings);
     for offset in offsets {
-        // After an error, the numbers are unknown.
-        let known = |number: u64| offset.error.is_none().then_some(number);
-        let behind = or_dash(known(offset.lag_ms).map_or_else(String::new, duration));
-        let missed = optional(known(offset.skipped_records));
-        let mut row = vec![offset.topic.clone(), offset.partition.to_string()];
-        if is_queue {
-            let open = offset.leased.unwrap_or(0) + offset.retrying.unwrap_or(0);
-            row.push(optional(known(offset.lag.saturating_sub(open))));
-            let counts = [offset.leased, offset.retrying, offset.delayed, offset.dead_letters];
-            row.extend(counts.map(optional));
-            row.extend([behind, missed]);
-        } else {
-            row.push(optional(known(offset.next_offset).filter(|_| offset.committed)));
-            row.extend([offset.next_offset, offset.lag].map(|number| optional(known(number))));
-            row.extend([behind, missed, or_dash(short(&offset.member_id))]);
-        }
-        table.push(row);
+        table.push(vec![
+            offset.topic.clone(),
+            offset.partition.to_string(),
+            optional(known(offset, offset.lag)),
+            optional(offset.leased),
+            optional(offset.retrying),
+            optional(offset.delayed),
+            optional(offset.dead_letters),
+            or_dash(known(offset, offset.lag_ms).map_or_else(String::new, duration)),
+            optional(known(offset, offset.skipped_records)),
+        ]);
     }
     table
+}
+
+/// Returns a number of a partition, unless the partition has an error instead of its numbers.
+fn known(offset: &GroupOffset, number: u64) -> Option<u64> {
+    offset.error.is_none().then_some(number)
 }
 
 /// Prints the old and new offsets. The result is bad if some partitions have an error.
@@ -277,16 +299,6 @@ fn exit_status(has_errors: bool) -> ExitStatus {
 fn warn(topic: &str, partition: u32, error: Option<&ErrorDetail>) {
     if let Some(error) = error {
         eprintln!("warning: {topic}/{partition}: {}", error.message);
-    }
-}
-
-fn mode(mode: GroupMode) -> &'static str {
-    match mode {
-        GroupMode::Unspecified | GroupMode::Stream => "stream",
-        GroupMode::Queue => "queue",
-        GroupMode::KeyedQueue => "keyed-queue",
-        GroupMode::Classic => "classic",
-        GroupMode::Link => "link",
     }
 }
 

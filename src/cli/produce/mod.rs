@@ -42,10 +42,10 @@ pub(super) struct Args {
     /// Add a header to each record; can be repeated
     #[arg(long = "header", value_name = "NAME=VALUE", value_parser = parse_pair)]
     headers: Vec<(String, String)>,
-    /// Queues deliver the records after this time; streams ignore it
+    /// Queues deliver the records after this time; consumer groups ignore it
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     delay: Option<Duration>,
-    /// Queues drop the records that they have not delivered within this time; streams ignore it
+    /// Queues drop the records that they have not delivered within this time; consumer groups ignore it
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     ttl: Option<Duration>,
     #[command(flatten)]
@@ -167,7 +167,7 @@ async fn warn_of_retention(client: &Client, name: &str, delay: Duration) -> anyh
     let value = |key: &str| config.get(key).map_or("", String::as_str);
     // Otherwise, the limit counts only for records that are finished.
     let is_by_time = value("retention") == "time" && !keeps_all(config.get(CLEANUP_POLICY));
-    let limit_ms = Unit::Milliseconds.parse(value("retention_ms")).filter(|_| is_by_time);
+    let limit_ms = Unit::Milliseconds.parse(value("retention.ms")).filter(|_| is_by_time);
     if let Some(limit_ms) = limit_ms.filter(|limit_ms| delay.as_millis() >= (*limit_ms).into()) {
         let limit = duration(limit_ms);
         let delay = humantime::format_duration(delay);

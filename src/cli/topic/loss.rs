@@ -88,19 +88,29 @@ pub(super) async fn of_retention(
         .filter(|rule| topic.config.get("retention") != Some(rule))
         .map(String::as_str)
     {
-        Some("consumed") => {
+        Some("consumed" | "subscribed") => {
             losses.push(format!("Records of {name} that all groups have read will be deleted."));
         }
+        Some("time") if new("retention.ms").is_some_and(|value| value == "unlimited") => {}
         Some(_) => losses.push(format!(
             "Expired records of {name} will be deleted, also if a group has not read them."
         )),
         None => {}
     }
+    // In a topic that deletes consumed records, the time is a minimum. Without it, they go at once.
+    let rule = new("retention").or(topic.config.get("retention"));
+    let is_time = |value: &String| Unit::Milliseconds.parse(value).is_some();
+    if rule.is_some_and(|rule| rule != "time")
+        && topic.config.get("retention.ms").is_some_and(is_time)
+        && new("retention.ms").is_some_and(|value| !is_time(value))
+    {
+        losses.push(format!("Consumed records of {name} will be deleted at once."));
+    }
     if reset.iter().any(|key| key.starts_with("retention")) {
         losses
             .push(format!("Records of {name} beyond the defaults of the servers will be deleted."));
     }
-    if let Some(limit_ms) = shorter("retention_ms", Unit::Milliseconds) {
+    if let Some(limit_ms) = shorter("retention.ms", Unit::Milliseconds) {
         let first = OffsetSpec::TimeMs(now_ms().saturating_sub_unsigned(limit_ms));
         let offsets = client.list_offsets(name, Vec::new(), first).await?;
         let expired = offsets.iter().filter_map(|first| {
@@ -111,7 +121,7 @@ pub(super) async fn of_retention(
         let age = Unit::Milliseconds.show(limit_ms);
         losses.push(format!("{records} of {name} older than {age} will be deleted."));
     }
-    if let Some(limit) = shorter("retention_bytes", Unit::Bytes) {
+    if let Some(limit) = shorter("retention.bytes", Unit::Bytes) {
         let size = Unit::Bytes.show(limit);
         losses.push(format!(
             "Partitions of {name} larger than {size} will lose their oldest records."

@@ -7,9 +7,9 @@ use quipu_protocol::proto::v1::{RebalanceAction, RebalanceRequest, RebalanceResp
 use quipu_protocol::types::Unit;
 use quipu_protocol::types::text::node_names;
 
-use super::api_message::ApiMessage;
-use super::output::{Format, Output, Table, count};
-use super::progress;
+use crate::api_message::ApiMessage;
+use crate::output::{Format, Output, Table, count};
+use crate::progress;
 
 /// Interval at which the progress is requested.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -40,7 +40,7 @@ Examples:
 
 JSON: RebalanceResponse, a message of the API: see proto/quipu/v1/cluster.proto";
 
-pub(super) fn parse_rate(text: &str) -> Result<u64, &'static str> {
+pub(crate) fn parse_rate(text: &str) -> Result<u64, &'static str> {
     Unit::Bytes.parse(text).ok_or("expected a size like 20MiB")
 }
 

@@ -1,21 +1,22 @@
-//! `quipu group subscribe` and `quipu group unsubscribe`.
+//! `quipu queue subscribe` and `quipu queue unsubscribe`.
 
 use quipu_client::{Client, GroupStart};
 use quipu_protocol::proto::v1::{SubscribeRequest, UnsubscribeRequest};
 
-use super::print;
+use super::find;
 use crate::completions;
 use crate::confirmation::Confirmation;
-use crate::connection::{usage_error, with_group_hint, with_topic_hint};
+use crate::connection::{usage_error, with_topic_hint};
+use crate::group::print;
 use crate::offset_spec::{Consent, parse_group_start};
 use crate::output::Output;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Subscribe {
-    /// The group
+    /// The queue
     #[arg(add = completions::groups())]
-    group: String,
-    /// A topic of the group, or a further topic for a queue
+    queue: String,
+    /// A further topic, or a topic of the queue whose filter you change
     #[arg(long, value_name = "T", add = completions::topics())]
     topic: String,
     /// Deliver only the records that meet this condition; '' removes the filter
@@ -32,7 +33,7 @@ pub(super) struct Subscribe {
 pub(super) struct Unsubscribe {
     /// The queue
     #[arg(add = completions::groups())]
-    group: String,
+    queue: String,
     /// The topic
     #[arg(long, value_name = "T", add = completions::topics())]
     topic: String,
@@ -45,51 +46,54 @@ pub(super) struct Unsubscribe {
 
 impl Subscribe {
     pub(super) async fn run(&self, client: &Client, output: &mut Output) -> anyhow::Result<()> {
-        let Self { group, topic, .. } = self;
-        let known = with_group_hint(client, group, client.describe_group(group)).await?;
+        let Self { queue: name, topic, .. } = self;
+        let known = find(client, name).await?;
         let present =
             known.subscriptions.into_iter().find(|subscription| subscription.topic == *topic);
         let present = present.unwrap_or_default();
         match (known.topics.contains(topic), &self.from) {
             (false, None) => usage_error(&format!(
-                "{topic} is not a topic of {group}; to add it, use `--from earliest` or `--from latest`"
+                "{topic} is not a topic of {name}; to add it, use `--from earliest` or `--from latest`"
             )),
             (true, Some(_)) if !present.ending => eprintln!(
-                "{group} reads {topic} already, and keeps its offsets; `quipu group reset` changes them"
+                "{name} reads {topic} already, and keeps its offsets; `quipu queue reset` changes them"
             ),
             _ => {}
         }
         let request = SubscribeRequest {
-            group: group.clone(),
+            group: name.clone(),
             topic: topic.clone(),
             filter: self.filter.clone().unwrap_or(present.filter),
             start: self.from.clone().map(|from| self.consent.apply_to_group(from).into()),
             ..SubscribeRequest::default()
         };
-        print::described(
-            &with_topic_hint(client, topic, client.subscribe_group(request)).await?,
-            output,
-        )
+        let queue = with_topic_hint(client, topic, client.subscribe_group(request)).await?;
+        print::changed(&queue, None, &format!("subscribed {name} to {topic}"), output)
     }
 }
 
 impl Unsubscribe {
     pub(super) async fn run(&self, client: &Client, output: &mut Output) -> anyhow::Result<()> {
-        let Self { group, topic, force, .. } = self;
-        let topics = with_group_hint(client, group, client.describe_group(group)).await?.topics;
+        let Self { queue: name, topic, force, .. } = self;
+        let topics = find(client, name).await?.topics;
         anyhow::ensure!(
             topics.contains(topic),
-            "{topic} is not a topic of {group}, which reads {}",
+            "{topic} is not a topic of {name}, which reads {}",
             topics.join(", ")
         );
         if *force {
             let loss = format!(
-                "{group} will never deliver its unfinished records and dead letters of {topic}."
+                "{name} will never deliver its unfinished records and dead letters of {topic}."
             );
             self.confirmation.request(async || Ok(Some(loss))).await?;
         }
         let request =
-            UnsubscribeRequest { group: group.clone(), topic: topic.clone(), force: *force };
-        print::described(&client.unsubscribe_group(request).await?, output)
+            UnsubscribeRequest { group: name.clone(), topic: topic.clone(), force: *force };
+        let queue = client.unsubscribe_group(request).await?;
+        let mut text = format!("unsubscribed {name} from {topic}");
+        if queue.topics.contains(topic) {
+            text += "; its earlier records are still delivered";
+        }
+        print::changed(&queue, None, &text, output)
     }
 }

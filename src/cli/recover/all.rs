@@ -7,7 +7,8 @@ use quipu_engine::partition::TRANSACTIONS_TOPIC;
 use quipu_protocol::proto::v1::RecoverPartitionRequest;
 use serde::Serialize;
 
-use super::{Args, print_silent_nodes};
+use super::Args;
+use super::partition::print_silent_nodes;
 use crate::output::{Format, Output, Table, optional, or_dash};
 
 /// A partition without a leader.

@@ -1,6 +1,4 @@
-//! `quipu topic recover`: continues a partition from one copy after the loss of its majority.
-
-mod all;
+//! Continues a partition from one copy after the loss of its majority.
 
 use quipu_client::Client;
 use quipu_protocol::proto::v1::{
@@ -8,58 +6,20 @@ use quipu_protocol::proto::v1::{
 };
 use serde::Serialize;
 
-use super::node_list;
+use super::Args;
 use crate::api_message::ApiMessage;
-use crate::completions;
-use crate::confirmation::Confirmation;
 use crate::connection::with_topic_hint;
 use crate::output::{Format, Output, Table, or_dash, time};
+use crate::topic::node_list;
 
-#[derive(Debug, clap::Args)]
-#[command(after_help = AFTER_HELP)]
-pub(super) struct Args {
-    /// The topic
-    #[arg(add = completions::topics(), required_unless_present = "all")]
-    name: Option<String>,
-    /// The partition
-    #[arg(long, value_name = "N", required_unless_present = "all")]
-    partition: Option<u32>,
-    /// All partitions without a leader
-    #[arg(long, conflicts_with_all = ["name", "partition"])]
-    all: bool,
-    /// The node with the copy to use, instead of the newest one
-    #[arg(long, value_name = "NODE")]
-    node: Option<u64>,
-    #[command(flatten)]
-    confirmation: Confirmation,
-}
-
-const AFTER_HELP: &str = "\
-For a partition that has no leader because a majority of its replicas is gone for good or damaged.
-If their nodes can come back, bring them back instead: then nothing is lost.
-
-The newest copy, or the one on NODE, becomes the only replica. Records that only other copies have
-are lost to readers.
-The cluster then makes new replicas on the other nodes. Their old copies go to the directory
-`quarantine` of each node. Damaged records in the middle of the copy stay errors (DATA_LOSS), and
-other nodes cannot copy the partition before they are deleted: quipu topic delete-records.
-
-The command needs the cluster's metadata, and so a majority of the voting nodes. If this is lost, too,
-run `quipu cluster recover` first.
-
-Examples:
-  quipu topic recover orders --partition 3                   show all copies, then ask
-  quipu topic recover orders --partition 3 --node 2 --yes
-  quipu topic recover --all                                  all partitions without a leader
-
-JSON: {name, partition, node, recovered, and the fields of RecoverPartitionResponse, a message of the
-API: see proto/quipu/v1/topic.proto}. With --all: a list of {name, partition, node, log_end_offset,
-silent_nodes, recovered, error}.";
-
-pub(super) async fn run(args: &Args, client: &Client, output: &mut Output) -> anyhow::Result<()> {
-    let (Some(topic), Some(partition)) = (args.name.clone(), args.partition) else {
-        return all::run(args, client, output).await;
-    };
+pub(super) async fn run(
+    args: &Args,
+    topic: &str,
+    partition: u32,
+    client: &Client,
+    output: &mut Output,
+) -> anyhow::Result<()> {
+    let topic = topic.to_owned();
     let node = args.node.unwrap_or(0);
     let mut request = RecoverPartitionRequest { topic, partition, node, validate_only: true };
     let call = client.call(request.clone());
@@ -118,7 +78,7 @@ fn print_plan(
     ))
 }
 
-fn print_silent_nodes(nodes: &[u64], output: &mut Output) -> anyhow::Result<()> {
+pub(super) fn print_silent_nodes(nodes: &[u64], output: &mut Output) -> anyhow::Result<()> {
     if nodes.is_empty() {
         return Ok(());
     }

@@ -1,4 +1,4 @@
-//! The options for queues that `quipu group create` and `quipu group alter` share.
+//! The options that `quipu queue create` and `quipu queue alter` share.
 
 use std::fs;
 use std::path::PathBuf;
@@ -7,43 +7,43 @@ use std::time::Duration;
 use anyhow::Context as _;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use quipu_protocol::proto::v1::Push;
+use quipu_protocol::proto::v1::Webhook;
 
-use super::milliseconds;
+use crate::group::milliseconds;
 
 #[derive(Debug, Default, PartialEq, clap::Args)]
 pub(super) struct QueueSettings {
-    /// Failures after which a record of a queue waits for an operator [default: 20]
+    /// Failures after which a record becomes a dead letter [default: 20]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub(super) max_attempts: Option<u32>,
-    /// A queue drops records of this age instead of delivering them; 0 for never [default: 0]
+    /// Drop records of this age instead of delivering them; 0 for never [default: 0]
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     pub(super) ttl: Option<Duration>,
-    /// Open the circuit breaker after N failed records in a row; 0 for never [default: 10 with --push, otherwise 0]
+    /// Open the circuit breaker after N failed records in a row; 0 for never [default: 10 with --webhook, otherwise 0]
     #[arg(long, value_name = "N")]
     pub(super) breaker: Option<u32>,
-    /// Send each record of a queue to this webhook; '' removes the webhook
+    /// Send each record to this webhook; '' removes the webhook
     #[arg(long, value_name = "URL")]
-    push: Option<String>,
+    webhook: Option<String>,
     /// File with the secret that signs the requests; give two during a rotation [default for a new webhook: a random secret]
     #[arg(long = "secret", value_name = "FILE")]
     secrets: Vec<PathBuf>,
     /// Maximum number of requests to the webhook at a time [default: 8]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=256))]
-    push_concurrency: Option<u32>,
+    webhook_concurrency: Option<u32>,
     /// Time limit of a request to the webhook, 1s to 5m [default: 15s]
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
-    push_timeout: Option<Duration>,
+    webhook_timeout: Option<Duration>,
 }
 
 impl QueueSettings {
     /// Returns true if the options have the URL of a webhook, but no secret.
     pub(super) fn lacks_secret(&self) -> bool {
-        self.secrets.is_empty() && self.push.as_ref().is_some_and(|url| !url.is_empty())
+        self.secrets.is_empty() && self.webhook.as_ref().is_some_and(|url| !url.is_empty())
     }
 
     /// Returns the webhook for a request, unless no option concerns it.
-    pub(super) fn push(&self, new_secret: Option<String>) -> anyhow::Result<Option<Push>> {
+    pub(super) fn webhook(&self, new_secret: Option<String>) -> anyhow::Result<Option<Webhook>> {
         let mut secrets = Vec::from_iter(new_secret);
         for file in &self.secrets {
             // A user may give the secret in place of the file, so the error does not repeat the argument.
@@ -52,13 +52,13 @@ impl QueueSettings {
             secrets.push(secret.trim().to_owned());
         }
         let timeout_ms = |timeout| u32::try_from(milliseconds(timeout).max(1)).unwrap_or(u32::MAX);
-        let push = Push {
-            url: self.push.clone(),
+        let webhook = Webhook {
+            url: self.webhook.clone(),
             secrets,
-            concurrency: self.push_concurrency.unwrap_or(0),
-            timeout_ms: self.push_timeout.map_or(0, timeout_ms),
+            concurrency: self.webhook_concurrency.unwrap_or(0),
+            timeout_ms: self.webhook_timeout.map_or(0, timeout_ms),
         };
-        Ok(Some(push).filter(|push| *push != Push::default()))
+        Ok(Some(webhook).filter(|webhook| *webhook != Webhook::default()))
     }
 }
 

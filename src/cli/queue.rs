@@ -1,0 +1,322 @@
+//! `quipu queue`: creates, shows, changes and deletes queues, and handles their dead letters.
+//!
+//! The API stores a queue as a group with the mode of a queue. So the commands that only deal with
+//! offsets are those of [`crate::group`].
+
+mod dead_letters;
+mod settings;
+mod subscribe;
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use anyhow::{bail, ensure};
+use quipu_client::{Client, ErrorReason, GroupStart, OffsetSpec};
+use quipu_protocol::proto::v1::{
+    AlterGroupRequest, CreateGroupRequest, CreateTopicRequest, Group, GroupMode, Partition,
+};
+use serde_json::json;
+
+use self::settings::{QueueSettings, new_secret};
+use super::confirmation::Confirmation;
+use super::connection::{usage_error, with_queue_hint, with_topic_hint};
+use super::group::{self, milliseconds, print};
+use super::offset_spec::{Consent, parse_group_start};
+use super::output::{Output, count};
+use super::topic::keep::{self, Keep};
+use super::{ExitStatus, completions};
+
+#[derive(Debug, clap::Args)]
+#[command(arg_required_else_help = true, after_help = AFTER_HELP)]
+pub(super) struct Args {
+    #[command(subcommand)]
+    command: Subcommand,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum Subcommand {
+    /// Create a queue, with a topic of its own or on existing topics
+    Create(Create),
+    /// List queues with their lag
+    List(group::List),
+    /// Show the settings of a queue, and count its records and dead letters
+    Describe(group::Describe),
+    /// Change the settings of a queue, or pause it
+    Alter(Alter),
+    /// Add a topic to a queue, or change the filter for a topic
+    Subscribe(subscribe::Subscribe),
+    /// Remove a topic from a queue, after the queue has finished the records stored so far
+    Unsubscribe(subscribe::Unsubscribe),
+    /// Show the dead letters: the records that have failed too often
+    DeadLetters(dead_letters::List),
+    /// Deliver dead letters again
+    Redrive(dead_letters::Change),
+    /// Finish dead letters without processing them
+    Drop(dead_letters::Discard),
+    /// Skip all waiting records; the dead letters stay
+    Purge(Purge),
+    /// Replay or skip records: deliver all records from an offset or a time on
+    Reset(group::Reset),
+    /// Delete a queue; its topics stay
+    Delete(group::Delete),
+}
+
+/// The options of `quipu queue create`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = CREATE_HELP)]
+struct Create {
+    /// Name: 1 to 249 of A-Z a-z 0-9 . _ -
+    name: String,
+    /// An existing topic or a pattern with *; can be repeated, and the first topic is delivered
+    /// first [default: a new topic with the name of the queue]
+    #[arg(long = "topic", value_name = "T", add = completions::topics())]
+    topics: Vec<String>,
+    /// First offset in existing topics: earliest, latest, an offset, a time, an age like 2h, or
+    /// group:OTHER
+    #[arg(long, value_name = "OFFSET", value_parser = parse_group_start,
+        allow_hyphen_values = true)]
+    from: Option<GroupStart>,
+    #[command(flatten)]
+    consent: Consent,
+    /// Number of partitions of the new topic [default: as in `quipu topic create`]
+    #[arg(long, value_name = "P", conflicts_with_all = ["topics", "from"])]
+    partitions: Option<u32>,
+    /// Retention of the new topic, as in `quipu topic create` [default: until-consumed]
+    #[arg(long, value_name = "LIMIT", value_parser = Keep::parse,
+        conflicts_with_all = ["topics", "from"])]
+    keep: Vec<Keep>,
+    /// Deliver the records of a key one after the other, in their order
+    #[arg(long)]
+    keyed: bool,
+    /// Deliver only the records that meet this condition: see `quipu consume --help`
+    #[arg(long, value_name = "CONDITION")]
+    filter: Option<String>,
+    #[command(flatten)]
+    settings: QueueSettings,
+    /// Delete the queue after this time without a worker [default: never]
+    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    idle_expiry: Option<Duration>,
+    /// Check the request only
+    #[arg(long, requires = "topics")]
+    dry_run: bool,
+}
+
+/// The options of `quipu queue alter`.
+#[derive(Debug, clap::Args)]
+#[command(
+    after_help = "Other settings keep their values. `quipu queue subscribe` changes filters."
+)]
+struct Alter {
+    /// The queue
+    #[arg(add = completions::groups())]
+    name: String,
+    #[command(flatten)]
+    settings: QueueSettings,
+    /// Deliver no records until --resume. Workers can finish the records that they have
+    #[arg(long)]
+    pause: bool,
+    /// Deliver records again
+    #[arg(long, conflicts_with = "pause")]
+    resume: bool,
+}
+
+/// The options of `quipu queue purge`.
+#[derive(Debug, clap::Args)]
+struct Purge {
+    /// The queue
+    #[arg(add = completions::groups())]
+    name: String,
+    #[command(flatten)]
+    confirmation: Confirmation,
+}
+
+const AFTER_HELP: &str = "\
+A queue gives each record of its topics to one worker, and delivers the record again until a worker
+acknowledges it. A record that has failed 20 times, or that a worker has rejected, is a dead letter
+and waits for you. To read partitions in order instead, see `quipu group`.
+
+Examples:
+  quipu queue create jobs                      with a new topic of the same name
+  echo 'resize 1.png' | quipu produce jobs
+  quipu consume --queue jobs --exec ./work.sh
+  quipu queue describe jobs
+  quipu queue dead-letters jobs
+  quipu queue redrive jobs --error KeyError
+  quipu queue alter jobs --pause
+
+JSON:
+  list             [GroupSummary]
+  describe         Group, and `offsets`: [GroupOffset]
+  create, alter    Group, and `secret` if the command has generated one
+  subscribe, unsubscribe    Group
+  dead-letters     [FailedRecord], with the content of each record
+  redrive          {queue, dry_run, records, deleted, expired}
+  drop             {queue, dry_run, records}
+  purge            {queue, records}
+  reset, delete    as in `quipu group`
+Capitals stand for messages of the API: see group.proto and queue.proto in proto/quipu/v1.";
+
+const CREATE_HELP: &str = "\
+Without --topic, the queue gets a topic of the same name. That topic deletes a record after all
+its queues and groups have finished the record. With --keep forever, you can replay such records.
+
+Examples:
+  quipu queue create jobs --max-attempts 5
+  quipu queue create payments --topic orders --from earliest --keyed
+  quipu queue create mails --topic orders --from latest --webhook https://example.org/mails";
+
+pub(super) async fn run(
+    args: &Args,
+    client: &Client,
+    output: &mut Output,
+) -> anyhow::Result<ExitStatus> {
+    match &args.command {
+        Subcommand::Create(create) => create.run(client, output).await?,
+        Subcommand::List(list) => print::queues(&list.read(client, true).await?, output)?,
+        Subcommand::Describe(describe) => {
+            let queue = find(client, &describe.name).await?;
+            return describe.print(&queue, client, output).await;
+        }
+        Subcommand::Alter(alter) => alter.run(client, output).await?,
+        Subcommand::Subscribe(subscribe) => subscribe.run(client, output).await?,
+        Subcommand::Unsubscribe(unsubscribe) => unsubscribe.run(client, output).await?,
+        Subcommand::DeadLetters(list) => list.run(client, output).await?,
+        Subcommand::Redrive(change) => dead_letters::redrive(change, client, output).await?,
+        Subcommand::Drop(discard) => discard.run(client, output).await?,
+        Subcommand::Purge(purge) => purge.run(client, output).await?,
+        Subcommand::Reset(reset) => {
+            find(client, &reset.name).await?;
+            return reset.run(client, output).await;
+        }
+        Subcommand::Delete(delete) => {
+            find(client, &delete.name).await?;
+            delete.run(client, output).await?;
+        }
+    }
+    Ok(ExitStatus::Good)
+}
+
+/// Returns a queue.
+///
+/// # Errors
+/// The queue does not exist, or the name is that of a consumer group.
+async fn find(client: &Client, name: &str) -> anyhow::Result<Group> {
+    let found = with_queue_hint(client, name, client.describe_group(name)).await?;
+    ensure!(
+        group::is_queue(found.mode()),
+        "{name} is a consumer group, not a queue: see `quipu group --help`"
+    );
+    Ok(found)
+}
+
+impl Create {
+    async fn run(&self, client: &Client, output: &mut Output) -> anyhow::Result<()> {
+        let name = &self.name;
+        let secret = self.settings.lacks_secret().then(new_secret);
+        let mode = if self.keyed { GroupMode::KeyedQueue } else { GroupMode::Queue };
+        let mut request = CreateGroupRequest {
+            name: name.clone(),
+            mode: mode.into(),
+            topics: self.topics.clone(),
+            idle_expiry_ms: self.idle_expiry.map_or(0, milliseconds),
+            validate_only: self.dry_run,
+            max_attempts: self.settings.max_attempts.unwrap_or(0),
+            filter: self.filter.clone().unwrap_or_default(),
+            ttl_ms: self.settings.ttl.map_or(0, milliseconds),
+            breaker_failures: self.settings.breaker,
+            webhook: self.settings.webhook(secret.clone())?,
+            ..CreateGroupRequest::default()
+        };
+        let mut text = format!("{} queue {name}", if self.dry_run { "valid" } else { "created" });
+        if self.topics.is_empty() && self.from.is_none() {
+            let retention = self.create_topic(client).await?;
+            text += &format!(" on topic {name}, which keeps records {retention}");
+            request.start = Some(OffsetSpec::Earliest.into());
+        } else {
+            request.start = Some(group::start(self.from.clone(), self.consent).into());
+        }
+        if request.topics.is_empty() {
+            request.topics.push(name.clone());
+        }
+        let topic = request.topics[0].clone();
+        let queue = with_topic_hint(client, &topic, client.create_group(request)).await?;
+        print::changed(&queue, secret.filter(|_| !self.dry_run), &text, output)
+    }
+
+    /// Creates the topic of the queue. Returns the retention of the topic in words.
+    async fn create_topic(&self, client: &Client) -> anyhow::Result<String> {
+        let name = &self.name;
+        if client.describe_group(name).await.is_ok() {
+            bail!("{name} exists already: see `quipu queue describe {name}`");
+        }
+        let limits = if self.keep.is_empty() { &[Keep::UntilConsumed][..] } else { &self.keep };
+        let request = CreateTopicRequest {
+            name: name.clone(),
+            partition_count: self.partitions.unwrap_or(0),
+            config: HashMap::from_iter(keep::settings(limits, &[])),
+            ..CreateTopicRequest::default()
+        };
+        match client.create_topic(request).await {
+            Err(error) if error.reason() == ErrorReason::TopicExists => {}
+            created => return Ok(keep::describe(&created?.config)),
+        }
+        // An unused topic may be left from an earlier attempt, whose queue the cluster has refused.
+        let topic = client.describe_topic(name).await?;
+        let is_unused = |partition: &Partition| partition.high_watermark == Some(0);
+        ensure!(
+            topic.partitions.iter().all(is_unused),
+            "the topic {name} exists already; add `--from earliest` to deliver its records, or \
+             `--from latest` for new records only"
+        );
+        if self.partitions.is_some() || !self.keep.is_empty() {
+            eprintln!("warning: the topic {name} exists, and keeps its partitions and retention");
+        }
+        Ok(keep::describe(&topic.config))
+    }
+}
+
+impl Alter {
+    async fn run(&self, client: &Client, output: &mut Output) -> anyhow::Result<()> {
+        let Self { name, settings, pause, resume } = self;
+        if *settings == QueueSettings::default() && !pause && !resume {
+            usage_error("name at least one change: see `quipu queue alter --help`");
+        }
+        let known = find(client, name).await?;
+        let has_secret = known.webhook.is_some_and(|webhook| webhook.secret_count > 0);
+        let secret = (settings.lacks_secret() && !has_secret).then(new_secret);
+        let request = AlterGroupRequest {
+            group: name.clone(),
+            max_attempts: settings.max_attempts,
+            paused: (*pause || *resume).then_some(*pause),
+            ttl_ms: settings.ttl.map(milliseconds),
+            breaker_failures: settings.breaker,
+            webhook: settings.webhook(secret.clone())?,
+        };
+        let altered = client.alter_group(request).await?;
+        let verb = match (pause, resume) {
+            (true, _) => "paused",
+            (_, true) => "resumed",
+            _ => "changed",
+        };
+        print::changed(&altered, secret, &format!("{verb} queue {name}"), output)
+    }
+}
+
+impl Purge {
+    async fn run(&self, client: &Client, output: &mut Output) -> anyhow::Result<()> {
+        let name = &self.name;
+        find(client, name).await?;
+        let offsets = client.fetch_offsets(name, Vec::new()).await?;
+        let records = offsets.iter().map(|offset| offset.lag + offset.delayed.unwrap_or(0)).sum();
+        let waiting = count(records, "record");
+        let loss = format!("{name} will never deliver its waiting records. It has {waiting} now.");
+        self.confirmation.request(async || Ok(Some(loss))).await?;
+        for reset in client.purge_queue(name, false).await? {
+            if let Some(error) = reset.error {
+                bail!("cannot purge {}/{}: {}", reset.topic, reset.partition, error.message);
+            }
+        }
+        let text = format!("purged queue {name}, which had {waiting}");
+        output.result(&json!({"queue": name, "records": records}), &text)
+    }
+}
