@@ -13,4 +13,5 @@ mod membership;
 mod recovery;
 mod restored;
 mod status;
+mod stored_data;
 mod upgrades;
