@@ -8,10 +8,24 @@ use crate::programs::{expect_success, shell};
 
 async fn run(page: &str) {
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cluster/pages/run.sh");
-    let output = shell("pages", r#"exec bash "$@""#, Duration::from_secs(1_500), |shell| {
+    let output = shell("pages", r#"exec bash "$@""#, Duration::from_secs(2_400), |shell| {
         shell.args([script, env!("CARGO_BIN_EXE_quipu"), page]);
     });
     expect_success(page, &output.await);
+}
+
+#[tokio::test]
+#[ignore = "needs micromamba, which downloads mdBook"]
+async fn the_website_has_no_script_error_and_cuts_off_no_code() {
+    let script = r#"
+        cd "$1"
+        bash tests/cluster/pages/download.sh site
+        PATH=$1/target/tools/mdbook/bin:$PATH bash deploy/manual
+        node tests/cluster/pages/site.js target/manual/site"#;
+    let output = shell("pages", script, Duration::from_secs(1_500), |shell| {
+        shell.arg(env!("CARGO_MANIFEST_DIR"));
+    });
+    expect_success("the website", &output.await);
 }
 
 macro_rules! pages {
@@ -39,6 +53,10 @@ pages! {
     #[ignore = "builds the client and its dependencies once more"]
     rust: "src/docs/clients/rust.md",
     kafka: "src/docs/clients/kafka.md",
+    #[ignore = "needs Java and Maven"]
+    kafka_connect: "src/docs/clients/kafka-connect.md",
+    #[ignore = "needs Java and Maven, and downloads Python packages"]
+    schemas: "src/docs/clients/schemas.md",
     zones: "src/docs/clients/zones.md",
     http: "src/docs/clients/http.md",
     sqs: "src/docs/clients/sqs.md",
@@ -54,10 +72,12 @@ pages! {
     quotas: "src/docs/operations/quotas.md",
     audit: "src/docs/operations/audit.md",
     monitoring: "src/docs/operations/monitoring.md",
+    #[ignore = "downloads OpenTelemetry"]
+    tracing: "src/docs/operations/tracing.md",
     upgrades: "src/docs/operations/upgrades.md",
     tiered_storage: "src/docs/operations/tiered-storage.md",
     backups: "src/docs/operations/backups.md",
-    directory_copies: "src/docs/operations/directory-copies.md",
+    snapshots: "src/docs/operations/snapshots.md",
     disks: "src/docs/operations/disks.md",
     links: "src/docs/operations/links.md",
     #[ignore = "needs Java and Maven"]

@@ -72,9 +72,11 @@ check_load() {
     grep --quiet grpc-1000 stored && grep --quiet kafka-1000 stored || fail 'the clients have not written'
 }
 
+are_ready() { kubectl wait pod/quipu-{1,2,3} --for=condition=Ready; }
+
 # Succeeds if the cluster has this number of nodes, each with replicas.
 has_nodes() {
-    quipu cluster nodes -o json | python3 -c "
+    quipu node list -o json | python3 -c "
 import json, sys
 nodes = json.load(sys.stdin)
 assert len(nodes) == $1 and all(node['alive'] and node['replica_count'] for node in nodes), nodes"
@@ -89,7 +91,9 @@ before() {
     echo "after $SECONDS s:"
     case $1 in
     # Five pods must fit on a machine with two processors.
-    'helm install'*) echo 'resources: {requests: {cpu: 100m}}' >>values.yaml ;;
+    'helm install'*--wait) echo 'resources: {requests: {cpu: 100m}}' >>values.yaml ;;
+    'kubectl logs deployment/billing') eventually sh -c "$1 | grep plates" ;;
+    'kubectl logs quipu-1') eventually sh -c "$1 | grep invalid" ;;
     *certManager*) issue_certificate & ;;
     esac
 }
@@ -97,12 +101,19 @@ before() {
 after() {
     case $1 in
     'quipu topic create orders'*) start_load ;;
-    'kubectl rollout status'*)
+    'kubectl delete pod quipu-2')
+        eventually are_ready
         kubectl delete pod quipu-1 --force
-        eventually kubectl wait pod/quipu-{1,2,3} --for=condition=Ready
+        eventually are_ready
+        ;;
+    'kubectl rollout status'*) eventually are_ready ;;
+    'helm uninstall'*)
+        helm install quipu deploy/chart --values values.yaml --wait
+        eventually has_record plates
+        helm uninstall quipu --wait
         ;;
     *replicas=5*) eventually has_nodes 5 ;;
-    # The fourth node then finds the volume of a decommissioned node.
+    # The fourth node then finds the volume of a removed node.
     *replicas=3*) eventually has_nodes 3; resize 4; resize 3 ;;
     *'--cacert company.crt'*)
         issue_certificate

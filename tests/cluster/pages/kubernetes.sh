@@ -116,9 +116,10 @@ create_volumes() {
 ---
 {apiVersion: storage.k8s.io/v1, kind: StorageClass, provisioner: kubernetes.io/no-provisioner,
  metadata: {name: local, annotations: {storageclass.kubernetes.io/is-default-class: "true"}},
- volumeBindingMode: WaitForFirstConsumer}
+ volumeBindingMode: WaitForFirstConsumer, allowVolumeExpansion: true}
 END
-    for disk in {1,2,3}{a,b,c}; do
+    # A volume is not used again after its claim is deleted. A claim can ask for more space, but no volume grows.
+    for disk in {1,2,3}{a,b,c,d,e}; do
         mkdir -p disks/$disk
         cat <<END
 ---

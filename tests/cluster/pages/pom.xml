@@ -1,7 +1,7 @@
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>
   <groupId>test</groupId>
-  <artifactId>mirror-maker</artifactId>
+  <artifactId>pages</artifactId>
   <version>1</version>
   <dependencies>
     <dependency>
@@ -9,6 +9,9 @@
     </dependency>
     <dependency>
       <groupId>org.apache.kafka</groupId><artifactId>connect-mirror</artifactId><version>4.3.1</version>
+    </dependency>
+    <dependency>
+      <groupId>org.apache.kafka</groupId><artifactId>connect-file</artifactId><version>4.3.1</version>
     </dependency>
   </dependencies>
 </project>

@@ -11,9 +11,7 @@ set -euo pipefail
 if [[ $$ != 1 ]]; then
     ROOT=$(realpath "$(dirname "$0")/../../..")
     # The namespaces have no network.
-    [[ $2 != *from-kafka.md ]] || mvn --quiet --batch-mode --file "$ROOT/tests/cluster/pages/pom.xml" \
-        dependency:copy-dependencies -DoutputDirectory="$ROOT/target/tools/kafka"
-    [[ $2 != *kubernetes.md ]] || bash "$ROOT/tests/cluster/pages/kubernetes.sh" install
+    bash "$ROOT/tests/cluster/pages/download.sh" "$2"
     [[ $2 != */go.md ]] || {
         go -C "$ROOT/src/sdk/go" mod tidy -diff
         go_settings=(GOPROXY="file://$(go env GOMODCACHE)/cache/download" GOSUMDB=off GOMODCACHE="$(go env GOMODCACHE)" GOCACHE="$(go env GOCACHE)")

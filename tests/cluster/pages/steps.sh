@@ -3,6 +3,7 @@
 
 name=$(basename "$PAGE" .md)
 declare -A pids
+JAVA='java -Xmx512m -XX:TieredStopAtLevel=1'
 
 # Repeats a command until it succeeds, for at most three minutes.
 eventually() {
@@ -38,14 +39,17 @@ fill() {
 
 has_record() { quipu consume orders --until-end --timeout 5s | grep "$1"; }
 install_library() { PYTHONPATH+=:$ROOT/src/sdk/python; }
+install_packages() { PYTHONPATH+=:$ROOT/target/tools/pages-python; }
 
-# Starts a node with users, creates a topic, and selects the context of an administrator.
+# Starts a node with users, creates a topic, and selects the context of an administrator:
+# `serve_with_users [HOST]`.
 serve_with_users() {
+    local host=${1:-log-1}
     quipu keygen tls
-    serve 1 --tls-dir tls --advertise log-1:7401 --log-format json
+    serve 1 --tls-dir tls --advertise "$host:7401" --log-format json
     ready 1
     ln -s /run/nodes.log node.log
-    quipu context add prod log-1:7401 --ca tls/ca.crt --token tls/admin.token
+    quipu context add prod "$host:7401" --ca tls/ca.crt --token tls/admin.token
     quipu context use prod
     quipu topic create orders
 }
@@ -63,9 +67,14 @@ machine() {
     echo "10.0.0.$2 $1" >>/run/hosts
 }
 
+# Maven has Kafka's libraries, but not its scripts: `kafka_script NAME CLASS`.
+kafka_script() {
+    echo "exec $JAVA -cp '$ROOT/target/tools/kafka/*' $2 \"\$@\"" | install -D /dev/stdin "bin/$1"
+}
+
 # Starts a Kafka broker with three records, and a group that has read them.
 start_kafka() {
-    local java="java -Xmx512m -XX:TieredStopAtLevel=1 -cp '$ROOT/target/tools/kafka/*'"
+    local java="$JAVA -cp '$ROOT/target/tools/kafka/*'"
     printf '%s\n' process.roles=broker,controller node.id=1 controller.quorum.voters=1@localhost:9093 \
         controller.listener.names=CONTROLLER listeners=PLAINTEXT://kafka-1:9092,CONTROLLER://localhost:9093 \
         log.dirs=/var/lib/kafka offsets.topic.replication.factor=1 offsets.topic.num.partitions=1 >kafka.properties
@@ -74,8 +83,7 @@ start_kafka() {
     eventually kcat -L -b kafka-1:9092 -t orders
     printf 'cup\nplate\npot\n' | kcat -P -b kafka-1:9092 -t orders
     kcat -b kafka-1:9092 -X auto.offset.reset=earliest -e -G billing orders
-    # Maven has Kafka's libraries, but not its scripts.
-    echo "exec $java org.apache.kafka.connect.mirror.MirrorMaker \"\$@\"" | install -D /dev/stdin bin/connect-mirror-maker.sh
+    kafka_script connect-mirror-maker.sh org.apache.kafka.connect.mirror.MirrorMaker
 }
 
 # The tests have built the program already.
@@ -103,6 +111,14 @@ prepare() {
     rust) cd "$ROOT" && export CARGO_NET_OFFLINE=true CARGO_TARGET_DIR=$ROOT/target/tmp/pages ;;
     patterns) install_library; serve 1; ready 1 ;;
     security) install_library ;;
+    schemas) install_library; install_packages; ln -s "$ROOT"/target/tools/apicurio/{*.jar,lib} . ;;
+    tracing) install_library; install_packages ;;
+    kafka-connect)
+        echo '127.0.0.1 log-1.example.org' >>/run/hosts
+        serve_with_users log-1.example.org
+        kafka_script connect-distributed.sh org.apache.kafka.connect.cli.ConnectDistributed
+        mkdir libs && ln -s "$ROOT"/target/tools/kafka/connect-file-*.jar libs
+        ;;
     quotas | audit) serve_with_users ;;
     logins)
         serve_with_users
@@ -110,7 +126,7 @@ prepare() {
         certificate shop -subj /CN=shop.example.org -CA company.crt -CAkey company.key -addext basicConstraints=CA:FALSE
         ;;
     zones) members 1 2 3; ready 1 2 3 ;;
-    sizing | monitoring | upgrades | tiered-storage | directory-copies) serve 1; ready 1; fill ;;
+    sizing | monitoring | upgrades | tiered-storage | snapshots) serve 1; ready 1; fill ;;
     backups) serve 1 --bucket-tail-interval 1s; ready 1; fill ;;
     disks) members 1 2 3; ready 1 2 3; fill; eventually has_record cup; stop 2 3; rm -r /var/lib/quipu[23]; members 2 3 ;;
     from-kafka) members 1 2 3; start_kafka; ready 1 2 3 ;;
@@ -137,20 +153,22 @@ before() {
     case $name:$1 in
     # The dependencies of the project are downloaded already.
     rust:'cargo add quipu'*) cp "$ROOT/Cargo.lock" . ;;
-    backups:'quipu cluster bucket  '*) eventually sh -c 'quipu cluster bucket | grep "restorable: from"' ;;
-    backups:'quipu restore file'*)
+    backups:'quipu backup status  '*) eventually sh -c 'quipu backup status | grep "restorable: from"' ;;
+    backups:'quipu backup restore file'*)
         # The restored topic is in the bucket only after the next tail.
-        eventually quipu restore --topics orders --time 0s --rename other --dry-run
+        eventually quipu backup restore --topics orders --time 0s --rename other --dry-run
         stop 1; rm -r /var/lib/quipu; serve 1 --bucket-tail-interval 1s; ready 1
-        eventually quipu restore file:///var/lib/bucket --dry-run
+        eventually quipu backup restore file:///var/lib/bucket --dry-run
         ;;
-    directory-copies:mv*) stop 1 ;;
-    directory-copies:'quipu doctor') serve 1; ready 1; has_record cup ;;
-    disks:'quipu cluster recover'*) eventually sh -c '! curl --fail 127.0.0.1:7601/readyz' ;;
-    disks:'quipu topic recover'*) eventually sh -c 'quipu cluster nodes --server 127.0.0.1:7402 && quipu cluster nodes --server 127.0.0.1:7403' ;;
+    snapshots:mv*) stop 1; cp -a /var/lib/quipu /var/lib/quipu-snapshot ;;
+    snapshots:'quipu doctor') serve 1; ready 1; has_record cup ;;
+    disks:'quipu recover --metadata'*) eventually sh -c '! curl --fail 127.0.0.1:7601/readyz' ;;
+    disks:'quipu recover --all'*) eventually sh -c 'quipu node list --server 127.0.0.1:7402 && quipu node list --server 127.0.0.1:7403' ;;
     links:'quipu link promote'*) eventually sh -c 'quipu link status hq | grep LIVE' ;;
+    kafka-connect:'cat copy.txt') eventually grep pot copy.txt ;;
+    kafka-connect:*/offsets) eventually sh -c "$1 | grep position" ;;
     from-kafka:'quipu consume'*) eventually has_record pot ;;
-    from-kafka:'quipu group lag'*) eventually sh -c "quipu group lag billing -o json | grep -E '\"lag\": ?0'" ;;
+    from-kafka:'quipu group describe'*) eventually sh -c "quipu group describe billing -o json | grep -E '\"lag\": ?0'" ;;
     esac
 }
 
@@ -161,16 +179,18 @@ after() {
     case $name:$1 in
     # A person needs longer for the next command than a node needs to start, or to elect a leader.
     *:'quipu dev &'*) eventually quipu topic list ;;
-    README:'quipu group create shipping'*) eventually has_event 2 0 failed ;;
     webhooks:'python shipping.py'*) eventually curl 127.0.0.1:8000 ;;
     webhooks:*'quipu produce'*) eventually has_event 0 0 finished ;;
+    schemas:java*) eventually curl --fail 127.0.0.1:8080/health/ready ;;
+    kafka-connect:bin/connect*) eventually curl --fail 127.0.0.1:8083/health ;;
+    tracing:'quipu serve'*) eventually quipu topic list ;;
     python:'python invoices.py'*) eventually quipu topic describe invoices ;;
     tutorial:'start_node '*) ready 1 2 3 ;;
     security:'quipu keygen tls') serve 1 --tls-dir tls --advertise log-1:7401; ready 1 ;;
     logins:'cp company.crt'*) eventually curl --fail -k --cert shop.crt --key shop.key https://log-1:7401/topics/orders ;;
     audit:'quipu topic delete'*) eventually grep DeleteTopic /run/nodes.log ;;
     zones:*'quipu produce'*) eventually sh -c "quipu topic describe orders | grep -E '^ +0 +1 +[0-9]+ +1,2,3 +- '" ;;
-    disks:'quipu topic recover'*) eventually has_record cup ;;
+    disks:'quipu recover --all'*) eventually has_record cup ;;
     cluster:'quipu serve'*)
         for n in 2 3; do
             ip netns exec log-$n quipu serve --config quipu.toml --data-dir /var/lib/quipu$n --node-id $n \
