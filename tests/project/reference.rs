@@ -1,10 +1,13 @@
 //! Generates the reference pages of the manual from the code, and fails if a page is outdated.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::Command;
 use std::{env, fs};
 
-use prost_reflect::{FieldDescriptor, FileDescriptor, Kind, MethodDescriptor};
+use prost_reflect::{
+    FieldDescriptor, FileDescriptor, Kind, MessageDescriptor, MethodDescriptor, ServiceDescriptor,
+};
 use quipu::api::topic_settings::{SETTINGS, Settings};
 use quipu::config::{DefaultValue, KEYS};
 use quipu::proto::v1::ErrorReason;
@@ -15,7 +18,8 @@ const UPDATE: &str = "UPDATE_REFERENCE=1 cargo test --test project reference";
 /// Compares the part of a page that follows its introduction with `content`.
 fn check(page: &str, content: &str) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/docs/reference").join(page);
-    let found = fs::read_to_string(&path).unwrap();
+    let found = fs::read_to_string(&path)
+        .unwrap_or_else(|error| panic!("create {page} with a title: {error}"));
     let mark = format!("<!-- The rest of this page is generated: {UPDATE} -->");
     let introduction = found.split(&mark).next().unwrap().trim_end();
     let expected = format!("{introduction}\n\n{mark}\n\n{}\n", content.trim());
@@ -47,9 +51,9 @@ fn topic_settings() {
     let mut page = String::new();
     for row in SETTINGS {
         let default = row.value(&Settings::default());
-        let kafka_name = row.kafka_name.map_or("none".to_owned(), |name| format!("`{name}`"));
+        let in_kafka = if row.is_in_kafka { "yes" } else { "no" };
         page += &format!("## `{}`\n\n{}.\n\n* Default: `{default}`\n", row.name, row.help);
-        page += &format!("* Values: {}\n* Name in Kafka: {kafka_name}\n\n", row.allowed);
+        page += &format!("* Values: {}\n* Known to Kafka's tools: {in_kafka}\n\n", row.allowed);
     }
     check("topic-settings.md", &page);
 }
@@ -65,9 +69,7 @@ fn help_of(path: &[&str]) -> String {
     let output = quipu.args(path).arg("-h").env_clear().output().unwrap();
     assert!(output.status.success(), "{output:?}");
     let help = String::from_utf8(output.stdout).unwrap();
-    // These options are the same for all commands.
-    let is_own = |section: &&str| path.is_empty() || !section.starts_with("Connection");
-    let own = Vec::from_iter(help.trim_end().split("\n\n").filter(is_own)).join("\n\n");
+    let own = help.trim_end();
     let level = "#".repeat(path.len().max(1) + 1);
     let name = [&["quipu"], path].concat().join(" ");
     let mut page = format!("{level} {name}\n\n```text\n{own}\n```\n\n");
@@ -111,40 +113,66 @@ fn errors() {
     check("errors.md", &page);
 }
 
+/// Each service has a page in `calls/`, and `calls.md` is their index.
 #[test]
 fn calls() {
+    let mut index = String::new();
+    let mut pages = BTreeMap::<String, String>::new();
+    for file in DESCRIPTORS.files().filter(|file| file.package_name() == "quipu.v1") {
+        for service in file.services() {
+            let name = page_of_service(&service);
+            let text = comment(&file, service.path());
+            index += &format!("## {}\n\n{text}\n\n", service.name());
+            let mut links = Vec::new();
+            let mut page = format!("{text}\n\n## Calls\n\n");
+            for method in service.methods() {
+                links.push(link(&format!("calls/{name}"), method.name()));
+                page += &describe_call(&method);
+            }
+            index += &format!("{}\n\n", links.join(",\n"));
+            pages.insert(name, page);
+        }
+        let page = pages.entry(page_of_types(&file)).or_default();
+        if !page.contains("## Messages\n") {
+            page.push_str("## Messages\n\n");
+        }
+        page.push_str(&describe_types(&file));
+    }
+    check("calls.md", &index);
+    for (name, page) in &pages {
+        check(&format!("calls/{name}"), page);
+    }
+}
+
+fn page_of_service(service: &ServiceDescriptor) -> String {
+    format!("{}.md", service.name().trim_end_matches("Service").to_lowercase())
+}
+
+/// Returns the page with the messages and enums of a file, which is that of its first service.
+fn page_of_types(file: &FileDescriptor) -> String {
+    let service = file.services().next();
+    service.map_or("shared.md".to_owned(), |service| page_of_service(&service))
+}
+
+fn describe_types(file: &FileDescriptor) -> String {
     let mut page = String::new();
-    let files =
-        Vec::from_iter(DESCRIPTORS.files().filter(|file| file.package_name() == "quipu.v1"));
-    for service in files.iter().flat_map(FileDescriptor::services) {
-        let text = comment(&service.parent_file(), service.path());
-        page += &format!("## {}\n\n{text}\n\n", service.name());
-        page.extend(service.methods().map(|method| describe_call(&method)));
-    }
-    page += "## Messages\n\n";
-    for file in &files {
-        let item = |path: &[i32]| Vec::from_iter(comment(file, path).split_whitespace()).join(" ");
-        for message in file.messages() {
-            page += &format!("### {}\n\n{}\n\n", message.name(), comment(file, message.path()));
-            for field in message.fields() {
-                page += &format!(
-                    "* `{}` ({}): {}\n",
-                    field.name(),
-                    type_of(&field),
-                    item(field.path())
-                );
-            }
-            page += "\n";
+    let item = |path: &[i32]| Vec::from_iter(comment(file, path).split_whitespace()).join(" ");
+    for message in file.messages() {
+        page += &format!("### {}\n\n{}\n\n", message.name(), comment(file, message.path()));
+        for field in message.fields() {
+            page +=
+                &format!("* `{}` ({}): {}\n", field.name(), type_of(&field), item(field.path()));
         }
-        for found in file.enums() {
-            page += &format!("### {}\n\n{}\n\n", found.name(), comment(file, found.path()));
-            for value in found.values() {
-                page += &format!("* `{}`: {}\n", value.name(), item(value.path()));
-            }
-            page += "\n";
-        }
+        page += "\n";
     }
-    check("calls.md", &page);
+    for found in file.enums() {
+        page += &format!("### {}\n\n{}\n\n", found.name(), comment(file, found.path()));
+        for value in found.values() {
+            page += &format!("* `{}`: {}\n", value.name(), item(value.path()));
+        }
+        page += "\n";
+    }
+    page
 }
 
 fn describe_call(method: &MethodDescriptor) -> String {
@@ -165,9 +193,9 @@ fn describe_call(method: &MethodDescriptor) -> String {
         method.name(),
         comment(&method.parent_file(), method.path()),
         stream(method.is_client_streaming()),
-        link(method.input().name()),
+        link_to_message(&method.input()),
         stream(method.is_server_streaming()),
-        link(method.output().name()),
+        link_to_message(&method.output()),
         Vec::from_iter(permissions).join(", "),
         if is_repeatable { "yes" } else { "not in general" },
     )
@@ -176,15 +204,19 @@ fn describe_call(method: &MethodDescriptor) -> String {
 fn type_of(field: &FieldDescriptor) -> String {
     let name = match field.kind() {
         _ if field.is_map() => "map".to_owned(),
-        Kind::Message(message) => link(message.name()),
-        Kind::Enum(found) => link(found.name()),
+        Kind::Message(message) => link_to_message(&message),
+        Kind::Enum(found) => link(&page_of_types(&found.parent_file()), found.name()),
         scalar => format!("{scalar:?}"),
     };
     if field.is_list() { format!("list of {name}") } else { name }
 }
 
-fn link(name: &str) -> String {
-    format!("[{name}](#{})", name.to_lowercase())
+fn link_to_message(message: &MessageDescriptor) -> String {
+    link(&page_of_types(&message.parent_file()), message.name())
+}
+
+fn link(page: &str, name: &str) -> String {
+    format!("[{name}]({page}#{})", name.to_lowercase())
 }
 
 /// Returns the comment before the item at a path in a `.proto` file.
