@@ -76,7 +76,7 @@ impl Bench<'_> {
             name: name.to_owned(),
             partition_count: partitions,
             replication_factor: 3,
-            config: [("retention_bytes".to_owned(), KEPT_BYTES.to_string())].into(),
+            config: [("retention.bytes".to_owned(), KEPT_BYTES.to_string())].into(),
             ..CreateTopicRequest::default()
         };
         self.runtime.block_on(self.client.create_topic(topic)).unwrap()

@@ -88,7 +88,7 @@ fn streams(criterion: &mut Criterion, board: &mut Scoreboard, runtime: &Runtime,
 }
 
 fn in_memory(topic: &str) -> CreateTopicRequest {
-    let config = [("durability", "memory".to_owned()), ("retention_bytes", KEPT_BYTES.to_string())];
+    let config = [("durability", "memory".to_owned()), ("retention.bytes", KEPT_BYTES.to_string())];
     CreateTopicRequest {
         name: topic.to_owned(),
         partition_count: 1,

@@ -285,7 +285,7 @@ fn producers(
     partitions: u32,
     kept_bytes: Option<usize>,
 ) -> Vec<Producer> {
-    let limit = kept_bytes.map(|bytes| ("retention_bytes".to_owned(), bytes.to_string()));
+    let limit = kept_bytes.map(|bytes| ("retention.bytes".to_owned(), bytes.to_string()));
     let client = nodes.client(runtime);
     let request = CreateTopicRequest {
         name: topic.to_owned(),

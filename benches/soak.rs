@@ -50,7 +50,7 @@ fn main() {
         name: TOPIC.to_owned(),
         partition_count: PARTITIONS,
         replication_factor: 3,
-        config: [("retention_bytes".to_owned(), KEPT_BYTES.to_string())].into(),
+        config: [("retention.bytes".to_owned(), KEPT_BYTES.to_string())].into(),
         ..CreateTopicRequest::default()
     };
     runtime.block_on(nodes.client(&runtime).create_topic(request)).unwrap();

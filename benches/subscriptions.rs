@@ -21,7 +21,7 @@ use hyper_util::rt::TokioIo;
 use processes::Nodes;
 use quipu::batch::Record;
 use quipu::client::{Client, NewTopic, OffsetSpec, ProducerConfig};
-use quipu::proto::v1::{AckRequest, CreateGroupRequest, GroupMode, Push, ReceiveRequest};
+use quipu::proto::v1::{AckRequest, CreateGroupRequest, GroupMode, ReceiveRequest, Webhook};
 use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
@@ -44,10 +44,10 @@ fn main() {
     let mut board = Scoreboard::default();
     let directory = BenchDirectory::new();
     let runtime = Runtime::new().unwrap();
-    let nodes = Nodes::start_with(&runtime, directory.path(), 3, &["--push-allow=loopback"]);
+    let nodes = Nodes::start_with(&runtime, directory.path(), 3, &["--webhook-allow=loopback"]);
     let client = &nodes.client(&runtime);
     runtime.block_on(fill(client));
-    let push = runtime.block_on(start_webhook());
+    let webhook = runtime.block_on(start_webhook());
     let mut race = |group, target, sides: &mut [(&str, TimedLap<'_>)]| {
         let parameters = format!("size={RECORD_BYTES}B");
         board.race(
@@ -78,17 +78,17 @@ fn main() {
         ],
     );
     race(
-        "push",
+        "webhook",
         0.7,
         &mut [
             ("grpc", &mut || lap(queue(""))),
-            ("quipu-push", &mut || {
-                lap(CreateGroupRequest { push: Some(push.clone()), ..queue("") })
+            ("quipu-webhook", &mut || {
+                lap(CreateGroupRequest { webhook: Some(webhook.clone()), ..queue("") })
             }),
         ],
     );
     let [workers, pushes] =
-        [None, Some(push)].map(|push| runtime.block_on(idle_share(&nodes, client, push)));
+        [None, Some(webhook)].map(|webhook| runtime.block_on(idle_share(&nodes, client, webhook)));
     board.note_figure("idle-workers/count=500", "% of a core", workers, workers);
     board.note_figure("idle-pushes/count=500", "% of a core", pushes, (1.5 * workers).floor());
     board.print();
@@ -113,7 +113,7 @@ async fn fill(client: &Client) {
     }
 }
 
-async fn start_webhook() -> Push {
+async fn start_webhook() -> Webhook {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = Some(format!("http://{}/", listener.local_addr().unwrap()));
     let service = hyper::service::service_fn(|request: http::Request<Incoming>| async {
@@ -129,7 +129,7 @@ async fn start_webhook() -> Push {
             );
         }
     });
-    Push {
+    Webhook {
         url,
         secrets: vec![format!("whsec_{}", "A".repeat(32))],
         concurrency: WORKERS,
@@ -173,7 +173,7 @@ async fn scan(client: &Client, filter: &str) -> Work {
 /// Lets the webhook of a new queue, or else workers, process records for a lap.
 async fn lap(client: &Client, queue: CreateGroupRequest) -> Work {
     let queue = client.create_group(queue).await.unwrap();
-    let count = if queue.push.is_some() { 0 } else { WORKERS };
+    let count = if queue.webhook.is_some() { 0 } else { WORKERS };
     let workers: JoinSet<()> =
         (0..count).map(|_| work(client.clone(), queue.name.clone())).collect();
     PROCESSED.store(0, Ordering::Relaxed);
@@ -196,16 +196,16 @@ async fn work(client: Client, group: String) {
 }
 
 /// Returns the processor time of all nodes, in percent of a core, while many empty queues have a webhook or a worker.
-async fn idle_share(nodes: &Nodes, client: &Client, push: Option<Push>) -> f64 {
+async fn idle_share(nodes: &Nodes, client: &Client, webhook: Option<Webhook>) -> f64 {
     let mut workers = JoinSet::new();
     for _ in 0..IDLE_QUEUES {
         let empty = CreateGroupRequest {
             start: Some(OffsetSpec::Latest.into()),
-            push: push.clone(),
+            webhook: webhook.clone(),
             ..queue("")
         };
         let name = client.create_group(empty).await.unwrap().name;
-        if push.is_none() {
+        if webhook.is_none() {
             workers.spawn(work(client.clone(), name));
         }
     }

@@ -1,4 +1,4 @@
-//! All nodes are restored from backups of different moments, as `src/docs/operations/directory-copies.md` describes.
+//! All nodes are restored from backups of different moments, as `src/docs/operations/snapshots.md` describes.
 //!
 //! Records that were acknowledged after the first backup began can be lost. All earlier ones must be there, and each
 //! partition must continue from one copy.
@@ -102,14 +102,15 @@ async fn recover(cluster: &Cluster, last: u64) -> Result<()> {
     let wait = Wait::with_limit("the commands to recover the cluster", TIMEOUT);
     let mut node = last;
     loop {
-        let metadata = quipu(cluster, &["cluster", "recover", "--node", &node.to_string()]).await?;
+        let metadata =
+            quipu(cluster, &["recover", "--metadata", "--node", &node.to_string()]).await?;
         let is_named = |id: &u64| {
             let advice = format!("node {id} has newer metadata");
             metadata.as_ref().is_some_and(|error| error.contains(&advice))
         };
         node = (1..=cluster.hosts().len() as u64).find(is_named).unwrap_or(node);
         let has_leader = metadata.is_none_or(|error| error.contains("the metadata has a leader"));
-        if has_leader && quipu(cluster, &["topic", "recover", "--all"]).await?.is_none() {
+        if has_leader && quipu(cluster, &["recover", "--all"]).await?.is_none() {
             return Ok(());
         }
         wait.pause(("has a metadata leader", has_leader)).await?;

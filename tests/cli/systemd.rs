@@ -59,7 +59,7 @@ fn a_server_that_starts_again_in_its_process_is_not_stopping() {
     for id in [2, 3] {
         nodes.node(id).kill();
     }
-    let recover = ["cluster", "recover", "--node", "1", "--yes", "--server"];
+    let recover = ["recover", "--metadata", "--node", "1", "--yes", "--server"];
     let server = nodes.node(1).addresses.clients.to_string();
     block_until("the recovery of the metadata", || {
         command(program()).args(recover).arg(&server).status().unwrap().success()

@@ -115,7 +115,7 @@ async fn a_cluster_is_described() {
     let fake = FakeCluster::start(1).await;
     let status = json(&quipu(&fake, &["cluster", "status", "-o", "json"], "").await);
     assert_eq!((&status["ok"], &status["nodes"][1]["id"]), (&true.into(), &2.into()));
-    let nodes = quipu(&fake, &["cluster", "nodes"], "").await;
+    let nodes = quipu(&fake, &["node", "list"], "").await;
     assert!(out(&nodes).starts_with("NODE  STATE   ADDRESS"), "{nodes:?}");
 }
 
@@ -255,7 +255,7 @@ async fn an_existing_topic_is_accepted_on_request() {
     assert_eq!(quipu(&fake, &create, "").await.status.code(), Some(5));
     fake.state().errors.push_back(ErrorReason::TopicExists);
     let output = quipu(&fake, &[&create[..], &["--if-not-exists"]].concat(), "").await;
-    assert!(out(&output).starts_with("orders  2 partitions"), "{output:?}");
+    assert!(out(&output).starts_with("topic orders exists"), "{output:?}");
     assert!(text(&output.stderr).contains("exists with 2 partitions"), "{output:?}");
 }
 
@@ -267,8 +267,7 @@ async fn tables_fit_eighty_columns() {
         &["topic", "describe", TOPIC],
         &["group", "list"],
         &["group", "describe", "billing"],
-        &["group", "lag", "billing"],
-        &["cluster", "nodes"],
+        &["node", "list"],
         &["cluster", "status"],
         &["errors"],
     ] {

@@ -66,10 +66,10 @@ async fn the_question_states_the_loss() {
     fake.fill(0, 20);
     let reset = ["group", "reset", GROUP, "--from", "earliest"];
     let records = ["topic", "delete-records", TOPIC, "--partition", "0", "--before-offset", "5"];
-    let limit = ["topic", "alter", TOPIC, "--config", "retention_bytes=1MiB"];
+    let limit = ["topic", "alter", TOPIC, "--config", "retention.bytes=1MiB"];
     let consumed = ["topic", "alter", TOPIC, "--config", "retention=consumed"];
     let compact = ["topic", "alter", TOPIC, "--config", "cleanup.policy=compact"];
-    let default = ["topic", "alter", TOPIC, "--reset", "retention_bytes"];
+    let default = ["topic", "alter", TOPIC, "--reset", "retention.bytes"];
     for (args, loss) in [
         (&["topic", "delete", TOPIC][..], "with 20 records in 1 partition"),
         (&records, "5 records of orders/0 will be deleted"),
@@ -95,7 +95,7 @@ async fn deletion_in_a_topic_with_compaction_needs_a_confirmation() {
     for (change, asks) in [
         (&["--config", "cleanup.policy=delete"][..], true),
         (&["--reset", "cleanup.policy"], true),
-        (&["--config", "retention_ms=1000"], false),
+        (&["--config", "retention.ms=1000"], false),
     ] {
         let output = on_terminal(&fake, &[&alter[..], change].concat(), "no\n").await;
         assert_eq!(text(&output.stdout).contains(question), asks, "{output:?}");

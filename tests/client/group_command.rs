@@ -48,13 +48,13 @@ async fn groups_are_listed_and_described() {
 #[tokio::test]
 async fn lag_distinguishes_partitions_without_a_commit() {
     let fake = FakeCluster::start(1).await;
-    let lag = json(&quipu(&fake, &["group", "lag", GROUP, "-o", "json"], "").await);
-    assert_eq!(lag["group"], GROUP);
-    let [first, second] = lag["partitions"].as_array().unwrap().as_slice() else { panic!("{lag}") };
+    let lag = json(&quipu(&fake, &["group", "describe", GROUP, "-o", "json"], "").await);
+    assert_eq!(lag["name"], GROUP);
+    let [first, second] = lag["offsets"].as_array().unwrap().as_slice() else { panic!("{lag}") };
     assert_eq!((&first["next_offset"], &first["lag"]), (&40.into(), &60.into()));
     assert_eq!((&first["lag_ms"], &first["member_id"]), (&61_500.into(), &"m1".into()));
     assert_eq!((&first["committed"], &second["committed"]), (&true.into(), &false.into()));
-    let table = quipu(&fake, &["group", "lag", GROUP], "").await;
+    let table = quipu(&fake, &["group", "describe", GROUP], "").await;
     assert!(out(&table).contains("1m 1s"), "{table:?}");
 }
 
@@ -90,7 +90,7 @@ async fn a_group_with_members_is_only_deleted_with_force() {
 #[tokio::test]
 async fn an_unknown_group_is_reported_with_suggestions() {
     let fake = FakeCluster::start(1).await;
-    for args in [&["consume", "--group", "biling"][..], &["group", "lag", "biling"]] {
+    for args in [&["consume", "--group", "biling"][..], &["group", "describe", "biling"]] {
         let output = quipu(&fake, args, "").await;
         assert_eq!(output.status.code(), Some(3), "{output:?}");
         let error = text(&output.stderr);

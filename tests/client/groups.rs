@@ -245,7 +245,7 @@ fn group() -> api::Group {
     api::Group {
         name: GROUP.into(),
         id: "0b7e8a52-0000-4000-8000-000000000007".into(),
-        mode: api::GroupMode::Stream.into(),
+        mode: api::GroupMode::Ordered.into(),
         topics: vec![TOPIC.into()],
         session_timeout_ms: 30_000,
         generation: 4,

@@ -24,7 +24,6 @@ macro_rules! not_served {
         )*
     };
 }
-pub(crate) use not_served;
 
 impl Node {
     fn topic(&self) -> api::Topic {
@@ -159,10 +158,10 @@ impl ClusterService for Node {
         get_metrics(GetMetricsRequest) -> GetMetricsResponse;
         list_clients(ListClientsRequest) -> ListClientsResponse;
         drain_node(DrainNodeRequest) -> DrainNodeResponse;
-        undrain_node(UndrainNodeRequest) -> UndrainNodeResponse;
+        resume_node(ResumeNodeRequest) -> ResumeNodeResponse;
         move_partition(MovePartitionRequest) -> MovePartitionResponse;
         transfer_leadership(TransferLeadershipRequest) -> TransferLeadershipResponse;
-        decommission_node(DecommissionNodeRequest) -> DecommissionNodeResponse;
+        remove_node(RemoveNodeRequest) -> RemoveNodeResponse;
         rebalance(RebalanceRequest) -> RebalanceResponse;
         finalize_upgrade(FinalizeUpgradeRequest) -> FinalizeUpgradeResponse;
         recover_metadata(RecoverMetadataRequest) -> RecoverMetadataResponse;

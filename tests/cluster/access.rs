@@ -72,10 +72,10 @@ fn rows(method: Method, ids: &Ids) -> Rows {
         Method::ListClients => one(&[Admin], &api::ListClientsRequest::default()),
         Method::GetTopology => one(&[DESCRIBE], &api::GetTopologyRequest { topics: vec![t()], ..Default::default() }),
         Method::DrainNode => one(&[Admin], &api::DrainNodeRequest { node_id: 99 }),
-        Method::UndrainNode => one(&[Admin], &api::UndrainNodeRequest { node_id: 99 }),
+        Method::ResumeNode => one(&[Admin], &api::ResumeNodeRequest { node_id: 99 }),
         Method::MovePartition => one(&[Admin], &api::MovePartitionRequest { topic: t(), ..Default::default() }),
         Method::TransferLeadership => one(&[Admin], &api::TransferLeadershipRequest { topic: t(), partition: 99, ..Default::default() }),
-        Method::DecommissionNode => one(&[Admin], &api::DecommissionNodeRequest { node_id: 99, ..Default::default() }),
+        Method::RemoveNode => one(&[Admin], &api::RemoveNodeRequest { node_id: 99, ..Default::default() }),
         Method::RecoverMetadata => one(&[Admin], &api::RecoverMetadataRequest { node_id: 99, validate_only: true }),
         Method::Rebalance => one(&[Admin], &api::RebalanceRequest { action: 99, ..Default::default() }),
         Method::FinalizeUpgrade => one(&[Admin], &api::FinalizeUpgradeRequest {}),
@@ -114,13 +114,13 @@ fn rows(method: Method, ids: &Ids) -> Rows {
         Method::InitProducer => one(&[Write], &api::InitProducerRequest { topic: t(), ..Default::default() }),
         Method::CreateGroup => {
             let request = api::CreateGroupRequest { name: g(), topics: vec![t(), "t*".to_owned()], ..Default::default() };
-            [one(&[Group, Read], &request), one(&[Admin], &api::CreateGroupRequest { push: Some(api::Push::default()), ..request })].concat()
+            [one(&[Group, Read], &request), one(&[Admin], &api::CreateGroupRequest { webhook: Some(api::Webhook::default()), ..request })].concat()
         }
         Method::DescribeGroup => one(&[DESCRIBE], &api::DescribeGroupRequest { group: g(), ..Default::default() }),
         Method::ListGroups => one(&[], &api::ListGroupsRequest::default()),
         Method::AlterGroup => {
             let request = api::AlterGroupRequest { group: "g-unknown".to_owned(), ..Default::default() };
-            [one(&[Group], &request), one(&[Admin], &api::AlterGroupRequest { push: Some(api::Push::default()), ..request })].concat()
+            [one(&[Group], &request), one(&[Admin], &api::AlterGroupRequest { webhook: Some(api::Webhook::default()), ..request })].concat()
         }
         Method::Subscribe => one(&[Group, Read], &api::SubscribeRequest { group: "g-unknown".to_owned(), topic: t(), ..Default::default() }),
         Method::Unsubscribe => one(&[Group], &api::UnsubscribeRequest { group: "g-unknown".to_owned(), topic: t(), force: false }),
@@ -153,7 +153,7 @@ fn rows(method: Method, ids: &Ids) -> Rows {
         Method::DeleteLink => one(&[Admin], &api::DeleteLinkRequest { name: "l".to_owned(), forget: false }),
         Method::DescribeOrigin => {
             let another = api::DescribeOriginRequest { cluster_id: "x".to_owned(), ..Default::default() };
-            let secrets = api::DescribeOriginRequest { with_push: true, ..Default::default() };
+            let secrets = api::DescribeOriginRequest { with_webhooks: true, ..Default::default() };
             [one(&[Monitor], &api::DescribeOriginRequest::default()), one(&[Monitor, Group], &another), one(&[Admin], &secrets)].concat()
         }
         Method::HandOver => one(&[Manage, Group], &api::HandOverRequest {
@@ -386,7 +386,7 @@ async fn every_call_needs_exactly_its_permissions() {
     let topic = admin.create_topic(NewTopic::new("t").partitions(1).replicas(1)).await.unwrap();
     let group = api::CreateGroupRequest {
         name: "g".to_owned(),
-        mode: api::GroupMode::Stream.into(),
+        mode: api::GroupMode::Ordered.into(),
         topics: vec!["t".to_owned()],
         start: Some(OffsetSpec::Earliest.into()),
         ..Default::default()

@@ -31,9 +31,9 @@ async fn the_commands_manage_a_group() {
     quipu(&["group", "create", GROUP, "--topic", SOURCE, "--from", "earliest"]).await;
     let read = quipu(&["consume", "--group", GROUP, "--until-end"]).await;
     assert_eq!(read.lines().count(), 40, "{read}");
-    let lag = quipu(&["group", "lag", GROUP, "-o", "json"]).await;
+    let lag = quipu(&["group", "describe", GROUP, "-o", "json"]).await;
     let lag: serde_json::Value = serde_json::from_str(&lag).unwrap();
-    for partition in lag["partitions"].as_array().unwrap() {
+    for partition in lag["offsets"].as_array().unwrap() {
         assert_eq!(
             (&partition["next_offset"], &partition["lag"]),
             (&10.into(), &0.into()),

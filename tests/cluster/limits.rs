@@ -224,10 +224,10 @@ async fn topics_get_the_defaults_of_the_node() {
         created.config
     };
     let config = create("default", &[]).await;
-    assert_eq!(config["retention_ms"], "604800000");
-    assert_eq!(config["retention_bytes"], "1073741824");
-    let config = create("own", &[("retention_bytes", "unlimited")]).await;
-    assert_eq!(config["retention_ms"], "604800000");
-    assert_eq!(config["retention_bytes"], "unlimited");
+    assert_eq!(config["retention.ms"], "604800000");
+    assert_eq!(config["retention.bytes"], "1073741824");
+    let config = create("own", &[("retention.bytes", "unlimited")]).await;
+    assert_eq!(config["retention.ms"], "604800000");
+    assert_eq!(config["retention.bytes"], "unlimited");
     server.stop().await;
 }

@@ -16,7 +16,7 @@ use quipu::proto::v1::offset_spec::Spec;
 use quipu::proto::v1::{
     CreateGroupRequest, CreateLinkRequest, CreateTopicRequest, FetchRequest, GetMetricsRequest,
     GroupMode, InitProducerRequest, ListOffsetsRequest, LogBoundary, NackRequest, ProduceRequest,
-    ProducerSequence, Push, ReceiveRequest, WriteRequest,
+    ProducerSequence, ReceiveRequest, Webhook, WriteRequest,
 };
 use quipu::server::metrics_catalog;
 use quipu_testing::kafka;
@@ -149,7 +149,7 @@ async fn start() -> Servers {
         settings.http_listen = Some("127.0.0.1:0".parse().unwrap());
         // The Kafka client has no token.
         settings.tls = optional();
-        settings.limits.push_allow = quipu::api::endpoint::AllowList::parse("loopback").unwrap();
+        settings.limits.webhook_allow = quipu::api::endpoint::AllowList::parse("loopback").unwrap();
     });
     start.await
 }
@@ -353,10 +353,10 @@ async fn push_to_closed_port(cluster: &Servers) {
             .await
             .unwrap();
     }
-    let push = Push {
+    let webhook = Webhook {
         url: Some("http://127.0.0.1:1".into()),
         secrets: vec![format!("whsec_{}", "A".repeat(32))],
-        ..Push::default()
+        ..Webhook::default()
     };
     let queue = CreateGroupRequest {
         name: "pushed".into(),
@@ -365,7 +365,7 @@ async fn push_to_closed_port(cluster: &Servers) {
         start: Some(OffsetSpec::Earliest.into()),
         filter: "TRUE".into(),
         breaker_failures: Some(1),
-        push: Some(push),
+        webhook: Some(webhook),
         ..CreateGroupRequest::default()
     };
     client.create_group(queue).await.unwrap();

@@ -6,7 +6,9 @@ use std::process::Stdio;
 
 use quipu::client::{Client, NewTopic};
 use quipu::proto::v1::{AckRequest, GroupMode, NackRequest};
-use quipu_testing::queues::{QUEUE, create_group, create_topic, open, receive, send, value};
+use quipu_testing::queues::{
+    QUEUE, create_group, create_topic, open, receive, send, send_one, value,
+};
 use quipu_testing::{Cluster, Process, TIMEOUT, command, program, wait_for};
 
 #[tokio::test(flavor = "multi_thread")]
@@ -50,7 +52,7 @@ async fn a_mistake_in_the_shell_costs_no_record_an_attempt() {
     }
     for (options, error) in [
         (&["--exec", "./missing", "--concurrency", "3"][..], "correct --exec"),
-        (&["--no-commit", "--max-records", "1"], "--no-commit needs a stream"),
+        (&["--no-commit", "--max-records", "1"], "--no-commit needs a consumer group"),
     ] {
         let ended = consume(options).output().unwrap();
         assert!(!ended.status.success(), "{ended:?}");
@@ -85,8 +87,62 @@ async fn an_interrupted_command_returns_its_record_and_a_queue_can_be_emptied() 
     assert_eq!(worker.wait(TIMEOUT).unwrap().code(), Some(1));
     assert_eq!(open(&client).await.1, 0, "the record is not leased");
 
-    assert!(quipu(&["group", "reset", QUEUE, "--from", "latest"]).wait(TIMEOUT).unwrap().success());
+    assert!(quipu(&["queue", "reset", QUEUE, "--from", "latest"]).wait(TIMEOUT).unwrap().success());
     assert_eq!(open(&client).await, (0, 0, 0));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_queue_with_its_own_topic_is_worked_off_and_purged() {
+    let nodes = Cluster::start(3).await;
+    let client = nodes.client();
+    let quipu = |line: &str| {
+        let output = nodes.try_run(&line.split(' ').collect::<Vec<_>>());
+        let printed = if output.status.success() { output.stdout } else { output.stderr };
+        String::from_utf8(printed).unwrap()
+    };
+    let send = async |values: &[&str]| {
+        for value in values {
+            send_one(&client, "mails", "key", value, std::time::Duration::ZERO).await;
+        }
+    };
+    // The cluster refuses the queue after it has created the topic.
+    assert!(quipu("queue create mails --filter =").starts_with("error"));
+    assert_eq!(
+        quipu("queue create mails --max-attempts 1"),
+        "created queue mails on topic mails, which keeps records until they are consumed\n"
+    );
+    assert!(quipu("queue create mails").contains("exists already"));
+    assert!(quipu("queue list").contains("mails") && !quipu("group list").contains("mails"));
+
+    send(&["a", "b"]).await;
+    assert_eq!(quipu("consume --queue mails --until-end"), "a\nb\n");
+    send(&["bad"]).await;
+    assert_eq!(quipu("consume --queue mails --until-end --exec false"), "");
+    send(&["c", "d"]).await;
+    assert_eq!(quipu("queue purge mails"), "purged queue mails, which had 2 records\n");
+    assert_eq!(quipu("queue redrive mails"), "redrove 1 record\n");
+    assert_eq!(quipu("consume --queue mails --until-end"), "bad\n");
+
+    // A new queue must not repeat the finished jobs unless the user asks for that.
+    assert!(quipu("queue delete mails").starts_with("deleted mails"));
+    assert!(quipu("queue create mails").contains("--from earliest"));
+    nodes.run(&["group", "create", "readers", "--topic", "mails", "--from", "latest"]);
+    assert!(quipu("queue delete readers").contains("not a queue"));
+    assert!(quipu("topic alter mails --keep 7d").contains("have not finished"));
+    assert_eq!(
+        quipu("topic alter mails --keep 7d --partitions 2 --yes"),
+        "changed topic mails; it keeps records for 7days, and has 2 partitions\n"
+    );
+
+    // The new partition has no offset 1, so the reset must not change the first partition either.
+    let position = async || client.fetch_offsets("readers", vec![]).await.unwrap()[0].next_offset;
+    wait_for("both partitions", async || {
+        quipu("group reset readers --from 1 --dry-run").contains("mails/1: offset 1")
+    })
+    .await;
+    assert!(quipu("group reset readers --from 1").contains("--topic TOPIC:PARTITION"));
+    assert_eq!(position().await, 5);
+    assert!(quipu("consume mails --from 1 --until-end").contains("--partition"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -106,30 +162,34 @@ async fn dead_letters_are_delivered_again_or_dropped() {
         };
         client.call(nack).await.unwrap();
     }
-    let dlq = |args: &[&str]| {
+    let queue = |args: &[&str]| {
         let mut command = command(program());
-        command.arg("dlq").args(args).args(["--server", &nodes.servers().join(",")]);
+        command.arg("queue").args(args).args(["--server", &nodes.servers().join(",")]);
         let output = command.stdin(Stdio::null()).output().unwrap();
         assert!(output.status.success(), "{args:?}: {output:?}");
         String::from_utf8(output.stdout).unwrap()
     };
-    let all = dlq(&["list", QUEUE]);
+    let all = queue(&["dead-letters", QUEUE]);
     assert!(all.contains("no such customer") && all.contains("KeyError: amount"), "{all}");
-    let customers = dlq(&["list", QUEUE, "--error", "customer", "--each"]).lines().count() - 1;
+    let customers =
+        queue(&["dead-letters", QUEUE, "--error", "customer", "--each"]).lines().count() - 1;
     assert!((1..=3).contains(&customers), "{all}");
     let listed: serde_json::Value =
-        serde_json::from_str(&dlq(&["list", QUEUE, "-o", "json"])).unwrap();
+        serde_json::from_str(&queue(&["dead-letters", QUEUE, "-o", "json"])).unwrap();
     let listed = listed.as_array().unwrap().iter();
     let listed = listed.map(|failed| failed["record"]["value"].as_str().unwrap());
     assert_eq!(listed.map(str::to_owned).collect::<BTreeSet<_>>(), values);
-    assert_eq!(dlq(&["redrive", QUEUE, "--error", "KeyError", "--dry-run"]).lines().count(), 1);
+    assert_eq!(queue(&["redrive", QUEUE, "--error", "KeyError", "--dry-run"]).lines().count(), 1);
     assert_eq!(open(&client).await, (0, 0, 0));
-    assert_eq!(dlq(&["redrive", QUEUE, "--error", "KeyError", "--max", "1"]), "redrove 1 record\n");
+    assert_eq!(
+        queue(&["redrive", QUEUE, "--error", "KeyError", "--max", "1"]),
+        "redrove 1 record\n"
+    );
     assert_eq!(open(&client).await, (0, 0, 1));
-    dlq(&["redrive", QUEUE, "--error", "KeyError"]);
+    queue(&["redrive", QUEUE, "--error", "KeyError"]);
     assert_eq!(open(&client).await, (0, 0, 9 - customers as u64));
-    dlq(&["drop", QUEUE, "--error", "customer", "--yes"]);
-    assert_eq!(dlq(&["list", QUEUE]).lines().count(), 1, "only the heading is left");
+    queue(&["drop", QUEUE, "--error", "customer", "--yes"]);
+    assert_eq!(queue(&["dead-letters", QUEUE]).lines().count(), 1, "only the heading is left");
     for _ in customers..9 {
         let job = receive(&client, 1, 60_000).await.remove(0);
         client.call(AckRequest { receipts: vec![job.receipt] }).await.unwrap();
@@ -140,9 +200,9 @@ async fn dead_letters_are_delivered_again_or_dropped() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_command_warns_of_records_that_expire_before_their_delivery() {
     let (nodes, client) = start(1, 1).await;
-    let kept = NewTopic::new("kept").config("retention", "consumed").config("retention_ms", "1h");
+    let kept = NewTopic::new("kept").config("retention", "consumed").config("retention.ms", "1h");
     client.create_topic(kept).await.unwrap();
-    client.create_topic(NewTopic::new("short").config("retention_ms", "1h")).await.unwrap();
+    client.create_topic(NewTopic::new("short").config("retention.ms", "1h")).await.unwrap();
     for (topic, delay, is_warned) in
         [("short", "1h", true), ("short", "59m", false), ("kept", "24h", false)]
     {

@@ -35,7 +35,7 @@ impl Site {
         let mut node = Node::new(1, &root.path().join("data"), Addresses::free());
         node.set_tls(&tls);
         node.set("--log-level=debug");
-        node.set("--push-allow=loopback");
+        node.set("--webhook-allow=loopback");
         node.start();
         node.wait_until_ready();
         let admin = connect(&node, &tls, admin_token(&tls));
@@ -196,11 +196,11 @@ fn each_secret_field_has_a_test() {
     fields.sort();
     let tested = [
         "OriginAccess.token",
-        "Push.secrets",
-        "Push.url",
         "RestoreRequest.url",
         "SetBucketRequest.url",
         "VerifyBucketRequest.url",
+        "Webhook.secrets",
+        "Webhook.url",
     ];
     assert_eq!(
         fields,
@@ -251,13 +251,19 @@ async fn no_secret_of_a_request_is_shown() {
     .into_iter()
     .enumerate()
     {
-        let push = Some(api::Push { url: Some(url), secrets: vec![secret], ..Default::default() });
-        let create =
-            api::CreateGroupRequest { push: push.clone(), ..queue(&format!("hook-{number}"), "t") };
+        let webhook =
+            Some(api::Webhook { url: Some(url), secrets: vec![secret], ..Default::default() });
+        let create = api::CreateGroupRequest {
+            webhook: webhook.clone(),
+            ..queue(&format!("hook-{number}"), "t")
+        };
         shown.push(format!("{:?}", admin.call(create).await));
         if number > 0 {
-            let alter =
-                api::AlterGroupRequest { group: "hook-0".to_owned(), push, ..Default::default() };
+            let alter = api::AlterGroupRequest {
+                group: "hook-0".to_owned(),
+                webhook,
+                ..Default::default()
+            };
             shown.push(format!("{:?}", admin.call(alter).await));
         }
     }

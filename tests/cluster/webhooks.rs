@@ -63,10 +63,10 @@ impl Endpoint {
         Self { scheme, address, _process, files }
     }
 
-    fn push(&self, name: &str) -> api::Push {
+    fn push(&self, name: &str) -> api::Webhook {
         let url =
             Some(format!("{}://localhost:{}/{name}/{SECRET}", self.scheme, self.address.port()));
-        api::Push {
+        api::Webhook {
             url,
             secrets: vec![format!("whsec_{}", "A".repeat(32)), secret()],
             concurrency: 0,
@@ -77,7 +77,7 @@ impl Endpoint {
     /// Returns a queue that pushes to the path of its name.
     fn queue(&self, name: &str, filter: &str) -> api::CreateGroupRequest {
         api::CreateGroupRequest {
-            push: Some(self.push(name)),
+            webhook: Some(self.push(name)),
             ..group(name, GroupMode::Queue, filter)
         }
     }
@@ -112,14 +112,14 @@ struct Site {
 }
 
 impl Site {
-    async fn start(count: u64, push_ca: Option<&Path>) -> Self {
+    async fn start(count: u64, webhook_ca: Option<&Path>) -> Self {
         let mut nodes = Cluster::new(count);
         let tls = files(nodes.root(), "tls");
         for node in nodes.iter_mut() {
             node.set_tls(&tls);
-            node.set("--push-allow=loopback");
+            node.set("--webhook-allow=loopback");
             node.set("--log-level=info,quipu_node=debug");
-            push_ca.inspect(|path| node.set(&format!("--push-ca={}", path.display())));
+            webhook_ca.inspect(|path| node.set(&format!("--webhook-ca={}", path.display())));
             node.start();
         }
         nodes.iter_mut().for_each(Node::wait_until_ready);
@@ -168,7 +168,7 @@ impl Site {
     }
 
     /// Moves the topic here from another cluster. Returns the queues that lack their webhooks.
-    async fn take_over(&self, origin: &Self, with_push: bool) -> Vec<String> {
+    async fn take_over(&self, origin: &Self, with_webhooks: bool) -> Vec<String> {
         let access = Some(api::OriginAccess {
             ca: read(&origin.tls, "ca.crt"),
             token: admin_token(&origin.tls).reveal().to_owned(),
@@ -179,14 +179,14 @@ impl Site {
             servers: origin.nodes.servers(),
             topics: vec![TOPIC.to_owned()],
             access,
-            with_push,
+            with_webhooks,
             ..Default::default()
         };
         self.admin.create_link(link).await.unwrap();
         let promote = api::PromoteLinkRequest { name, ..Default::default() };
         wait_for("the move", async || self.admin.promote_link(promote.clone()).await)
             .await
-            .queues_without_push
+            .queues_without_webhook
     }
 }
 
@@ -245,7 +245,7 @@ async fn each_subscriber_gets_exactly_its_records_while_leaders_are_killed() {
     let grants = [(Permission::Read, "*"), (Permission::Write, TOPIC), (Permission::Group, "*")];
     let user = client(&site.nodes, &site.tls, create_user(&site.admin, "shop", &grants).await);
     user.create_group(group(QUEUE, GroupMode::KeyedQueue, EU)).await.unwrap();
-    user.create_group(group("stream", GroupMode::Stream, EU)).await.unwrap();
+    user.create_group(group("stream", GroupMode::Ordered, EU)).await.unwrap();
     site.admin
         .create_group(api::CreateGroupRequest {
             mode: GroupMode::KeyedQueue.into(),
@@ -316,7 +316,7 @@ async fn filters_and_webhooks_continue_after_a_move_and_after_the_move_back() {
     first
         .alter(
             "hook",
-            api::AlterGroupRequest { push: Some(endpoint.push("new")), ..Default::default() },
+            api::AlterGroupRequest { webhook: Some(endpoint.push("new")), ..Default::default() },
         )
         .await;
     wait_for("the waiting record", async || endpoint.numbers("new").contains(&12)).await;
@@ -330,11 +330,11 @@ async fn bad_endpoints_harm_no_other_queue() {
     // Together, these queues want more requests than the node has.
     endpoint.answer("hang", "hang");
     for n in 0..5 {
-        let push =
-            Some(api::Push { concurrency: 256, timeout_ms: 300_000, ..endpoint.push("hang") });
+        let webhook =
+            Some(api::Webhook { concurrency: 256, timeout_ms: 300_000, ..endpoint.push("hang") });
         site.admin
             .create_group(api::CreateGroupRequest {
-                push,
+                webhook,
                 ..endpoint.queue(&format!("hang-{n}"), "")
             })
             .await
@@ -359,8 +359,9 @@ async fn pausing_and_resuming_adds_no_request_to_an_endpoint_that_hangs() {
     let site = Site::with_topic().await;
     send(&site.admin, TOPIC, 0..10).await;
     endpoint.answer("hang", "hang");
-    let push = Some(api::Push { concurrency: 2, timeout_ms: 300_000, ..endpoint.push("hang") });
-    let queue = api::CreateGroupRequest { push, ..endpoint.queue("hang", "") };
+    let webhook =
+        Some(api::Webhook { concurrency: 2, timeout_ms: 300_000, ..endpoint.push("hang") });
+    let queue = api::CreateGroupRequest { webhook, ..endpoint.queue("hang", "") };
     site.admin.create_group(queue).await.unwrap();
     wait_for("two requests", async || endpoint.requests("hang").len() == 2).await;
     for (paused, witness) in [(true, "after-pause"), (false, "after-resumption")] {
@@ -402,22 +403,24 @@ async fn a_node_calls_only_allowed_addresses_with_trusted_certificates() {
     let endpoint = Endpoint::start("https").await;
     let mut site = Site::with_topic().await;
     for host in ["169.254.169.254", "[::ffff:10.0.0.1]", "0.0.0.0", "167772161"] {
-        let push =
-            Some(api::Push { url: Some(format!("http://{host}/{SECRET}")), ..endpoint.push("") });
+        let webhook = Some(api::Webhook {
+            url: Some(format!("http://{host}/{SECRET}")),
+            ..endpoint.push("")
+        });
         let refused = site
             .admin
-            .create_group(api::CreateGroupRequest { push, ..endpoint.queue("hook", "") })
+            .create_group(api::CreateGroupRequest { webhook, ..endpoint.queue("hook", "") })
             .await;
         let refused = refused.unwrap_err().to_string();
-        assert!(refused.contains("push.allow") && !refused.contains(SECRET), "{refused}");
+        assert!(refused.contains("webhook.allow") && !refused.contains(SECRET), "{refused}");
     }
     site.admin.create_group(endpoint.queue("hook", "")).await.unwrap();
     send(&site.admin, TOPIC, 0..1).await;
     site.wait_for_failure("hook", "certificate").await;
     // The name was allowed when the queue was created, and now resolves to a forbidden address.
-    site.nodes.node(1).set("--push-allow=public,private");
+    site.nodes.node(1).set("--webhook-allow=public,private");
     site.restart(1);
-    site.wait_for_failure("hook", "push.allow").await;
+    site.wait_for_failure("hook", "webhook.allow").await;
     assert!(endpoint.requests("hook").is_empty());
 }
 

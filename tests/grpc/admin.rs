@@ -9,11 +9,11 @@ use quipu::proto::error::reason_of;
 use quipu::proto::v1::cluster_service_client::ClusterServiceClient;
 use quipu::proto::v1::topic_service_client::TopicServiceClient;
 use quipu::proto::v1::{
-    AddPartitionsRequest, AlterTopicRequest, CreateTopicRequest, DecommissionNodeRequest,
-    DeleteRecordsRequest, DeleteTopicRequest, DescribeTopicRequest, DrainNodeRequest, ErrorReason,
-    FetchRequest, GetTopologyRequest, InitProducerRequest, ListOffsetsRequest, ListTopicsRequest,
-    MovePartitionRequest, ProduceRequest, RebalanceAction, RebalanceRequest,
-    TransferLeadershipRequest, UndrainNodeRequest,
+    AddPartitionsRequest, AlterTopicRequest, CreateTopicRequest, DeleteRecordsRequest,
+    DeleteTopicRequest, DescribeTopicRequest, DrainNodeRequest, ErrorReason, FetchRequest,
+    GetTopologyRequest, InitProducerRequest, ListOffsetsRequest, ListTopicsRequest,
+    MovePartitionRequest, ProduceRequest, RebalanceAction, RebalanceRequest, RemoveNodeRequest,
+    ResumeNodeRequest, TransferLeadershipRequest,
 };
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
@@ -141,11 +141,11 @@ async fn unknown_nodes_cannot_be_drained_or_removed() {
     for node in [0, 3, u64::MAX] {
         let drained = admin.nodes.drain_node(DrainNodeRequest { node_id: node }).await;
         assert_eq!(rejection(drained), NO_NODE, "{node}");
-        let undrained = admin.nodes.undrain_node(UndrainNodeRequest { node_id: node }).await;
-        assert_eq!(rejection(undrained), NO_NODE, "{node}");
+        let resumed = admin.nodes.resume_node(ResumeNodeRequest { node_id: node }).await;
+        assert_eq!(rejection(resumed), NO_NODE, "{node}");
         for permanently_lost in [false, true] {
-            let leave = DecommissionNodeRequest { node_id: node, permanently_lost };
-            assert_eq!(rejection(admin.nodes.decommission_node(leave).await), NO_NODE, "{node}");
+            let leave = RemoveNodeRequest { node_id: node, permanently_lost };
+            assert_eq!(rejection(admin.nodes.remove_node(leave).await), NO_NODE, "{node}");
         }
         assert_eq!(admin.state(), before);
     }
@@ -154,10 +154,10 @@ async fn unknown_nodes_cannot_be_drained_or_removed() {
     let create = CreateTopic { id, name: "both".into(), partitions, ..CreateTopic::default() };
     admin.cluster.propose(CommandKind::CreateTopic(create).into()).await;
     let before = admin.state();
-    let leave = DecommissionNodeRequest { node_id: 2, permanently_lost: false };
-    assert_eq!(rejection(admin.nodes.decommission_node(leave).await), TOO_FEW);
-    let alive = DecommissionNodeRequest { node_id: 1, permanently_lost: true };
-    assert_eq!(rejection(admin.nodes.decommission_node(alive).await), BAD_FIELD);
+    let leave = RemoveNodeRequest { node_id: 2, permanently_lost: false };
+    assert_eq!(rejection(admin.nodes.remove_node(leave).await), TOO_FEW);
+    let alive = RemoveNodeRequest { node_id: 1, permanently_lost: true };
+    assert_eq!(rejection(admin.nodes.remove_node(alive).await), BAD_FIELD);
     assert_eq!(admin.state(), before);
     let named = |topics| GetTopologyRequest { topics, ..Default::default() };
     let different = (0..1_001).map(|n| n.to_string()).collect();
@@ -207,10 +207,10 @@ async fn invalid_topics_are_not_created() {
     let with = |config| CreateTopicRequest { config, ..named("new") };
     let cases = [
         ("unknown key", with(config("retained", "1")), BAD_CONFIG),
-        ("not a number", with(config("retention_ms", "long")), BAD_CONFIG),
-        ("negative number", with(config("retention_bytes", "-2")), BAD_CONFIG),
-        ("record limit too high", with(config("record_bytes_max", "999999999999")), BAD_CONFIG),
-        ("batch limit too high", with(config("batch_bytes_max", "16777217")), BAD_CONFIG),
+        ("not a number", with(config("retention.ms", "long")), BAD_CONFIG),
+        ("negative number", with(config("retention.bytes", "-2")), BAD_CONFIG),
+        ("record limit too high", with(config("max.record.bytes", "999999999999")), BAD_CONFIG),
+        ("batch limit too high", with(config("max.message.bytes", "16777217")), BAD_CONFIG),
         ("unknown durability", with(config("durability", "none")), BAD_CONFIG),
         (
             "too many partitions",
@@ -250,7 +250,7 @@ async fn invalid_topic_changes_are_rejected() {
         ..Default::default()
     };
     let alter = [
-        ("unknown topic", set("u", "retention_ms", "1"), NO_TOPIC),
+        ("unknown topic", set("u", "retention.ms", "1"), NO_TOPIC),
         ("unknown key", set("t", "retained", "1"), BAD_CONFIG),
         ("changed durability", set("t", "durability", "memory"), BAD_CONFIG),
         ("unknown key to reset", reset, BAD_CONFIG),

@@ -439,7 +439,7 @@ async fn a_queue_is_empty_although_the_topic_of_its_predecessor_has_stayed() {
     let address = cluster.nodes[0].address;
     let small = json!({"QueueName": "jobs", "Attributes": {"MaximumMessageSize": "1024"}});
     call(address, "CreateQueue", small).await;
-    let audit = json!({"name": "audit", "topics": ["jobs"], "mode": "GROUP_MODE_STREAM",
+    let audit = json!({"name": "audit", "topics": ["jobs"], "mode": "GROUP_MODE_ORDERED",
         "start": {"boundary": "LOG_BOUNDARY_EARLIEST"}});
     let created = post(address, "/quipu.v1.GroupService/CreateGroup", audit.to_string()).await;
     assert_eq!(created.status, 200, "{created:?}");

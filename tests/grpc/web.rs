@@ -149,13 +149,17 @@ fn request_of(kind: &MethodDescriptor, count: usize) -> (DynamicMessage, Json) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_call_has_the_same_outcome_as_json() {
     let mut succeeded = BTreeSet::new();
-    for mode in ["GROUP_MODE_STREAM", "GROUP_MODE_QUEUE"] {
+    for mode in ["GROUP_MODE_ORDERED", "GROUP_MODE_QUEUE"] {
         let cluster = Cluster::single_node().await;
         let node = &cluster.nodes[0];
         let channel = node.channel().await;
         for ((method, kind), count) in
             unary_calls().iter().flat_map(|call| [0, 1, 9].map(|n| (call, n)))
         {
+            if *method == Method::ListClients {
+                // The response has the connection of its own request.
+                continue;
+            }
             let (message, object) = request_of(kind, count);
             // Sizes and lags are measured in the background, so they can change between the calls.
             for attempt in 1.. {

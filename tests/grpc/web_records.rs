@@ -203,7 +203,7 @@ async fn large_records_are_limited_by_their_size() {
 async fn a_record_can_be_as_large_as_its_topic_allows() {
     let cluster = Cluster::single_node().await;
     let address = cluster.nodes[0].address;
-    let config = [("batch_bytes_max".to_owned(), "8MiB".to_owned())].into();
+    let config = [("max.message.bytes".to_owned(), "8MiB".to_owned())].into();
     let topic = CreateTopicRequest { name: "t".to_owned(), config, ..Default::default() };
     TopicServiceClient::new(cluster.nodes[0].channel().await).create_topic(topic).await.unwrap();
     let value = "x".repeat(6 << 20);

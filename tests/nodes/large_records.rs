@@ -49,7 +49,7 @@ async fn records_of_a_topic_with_higher_limits_reach_every_client() {
     let cluster = Cluster::start(3).await;
     let address = cluster.nodes[0].address();
     let admin = cluster.client();
-    let topic = NewTopic::new(TOPIC).partitions(1).config("batch_bytes_max", "16MiB");
+    let topic = NewTopic::new(TOPIC).partitions(1).config("max.message.bytes", "16MiB");
     admin.create_topic(topic).await.unwrap();
     let large = noise(LARGE);
     let large = || Record { value: Some(&large), ..Record::default() };

@@ -17,7 +17,6 @@ use quipu::tls::connect_lazy;
 use quipu_testing::kafka::{self, batch, produce};
 use quipu_testing::load::{TOPIC, read_all};
 use quipu_testing::tls::{admin_token, authorities, optional};
-use quipu_testing::wait_for;
 use tonic::body::Body;
 use tonic::codegen::Service as _;
 use tonic::transport::Endpoint;

@@ -15,7 +15,7 @@ use quipu::client::Client;
 use quipu::config::ServerConfig;
 use quipu::proto::v1::{
     AlterGroupRequest, CreateGroupRequest, DropRecordsRequest, FailedRecordFilter, GroupMode,
-    GroupOffset, Push,
+    GroupOffset, Webhook,
 };
 use quipu_testing::queues::{QUEUE, TOPIC, create_topic, send_one};
 use quipu_testing::subscriptions::{group, total};
@@ -103,19 +103,19 @@ impl Endpoint {
 }
 
 pub fn configure(config: &mut ServerConfig) {
-    config.limits.push_allow = quipu::api::endpoint::AllowList::parse("loopback").unwrap();
+    config.limits.webhook_allow = quipu::api::endpoint::AllowList::parse("loopback").unwrap();
 }
 
 /// Returns a queue that sends to the endpoint.
 pub fn queue(mode: GroupMode, concurrency: u32) -> CreateGroupRequest {
     let secrets = vec![format!("whsec_{}", "A".repeat(32))];
-    let push = Push {
+    let webhook = Webhook {
         url: Some("http://127.0.0.1:9001/hook".to_owned()),
         secrets,
         concurrency,
         timeout_ms: 5_000,
     };
-    CreateGroupRequest { push: Some(push), ..group(QUEUE, mode, "") }
+    CreateGroupRequest { webhook: Some(webhook), ..group(QUEUE, mode, "") }
 }
 
 pub async fn resume(client: &Client) -> bool {

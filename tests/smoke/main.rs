@@ -123,7 +123,7 @@ async fn a_group_continues_at_its_committed_offsets() {
     let client = cluster.client();
     cluster.create_topic(2, 3).await;
     cluster.settle().await;
-    create_group(&client, GroupMode::Stream).await;
+    create_group(&client, GroupMode::Ordered).await;
     for offsets in [0..10, 10..20] {
         produce(&client, offsets.clone()).await;
         let expected: BTreeSet<_> = offsets.flat_map(|offset| [(0, offset), (1, offset)]).collect();

@@ -110,8 +110,8 @@ pub(super) async fn replace(
         move_partitions(schedule, cluster, old_id, new_id).await?;
     }
     let client = cluster.node(new).polling_client();
-    wait_for(cluster, "the start of the decommission", async |_| {
-        client.decommission_node(old_id, is_dead).await.ok()
+    wait_for(cluster, "the start of the removal", async |_| {
+        client.remove_node(old_id, is_dead).await.ok()
     })
     .await?;
     // Any other node can be killed in the meantime.

@@ -438,7 +438,7 @@ impl Schedule {
         let limit = Duration::from_secs(3);
         let _ = timeout(limit, client.drain_node(id)).await;
         self.sleep(200, 1_500).await;
-        let _ = timeout(limit, client.undrain_node(id)).await;
+        let _ = timeout(limit, client.resume_node(id)).await;
     }
 
     async fn inject_exclusive(&mut self, cluster: &mut Cluster, fault: Fault) -> Result<()> {
@@ -474,7 +474,7 @@ impl Schedule {
     /// Ends the draining of all nodes, and waits until the cluster is healthy.
     pub(crate) async fn wait_until_healthy(&mut self, cluster: &mut Cluster) -> Result<()> {
         for host in cluster.hosts() {
-            let _ = cluster.client().undrain_node(cluster.node(host).id).await;
+            let _ = cluster.client().resume_node(cluster.node(host).id).await;
         }
         cluster.wait_until_healthy().await
     }

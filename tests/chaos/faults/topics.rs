@@ -71,7 +71,7 @@ pub(super) async fn create_groups_late(
     create(cluster, topic.config("retention", "consumed")).await?;
     let group = |number: u64| CreateGroupRequest {
         name: format!("{name}-{number}"),
-        mode: GroupMode::Stream.into(),
+        mode: GroupMode::Ordered.into(),
         topics: vec![name.clone()],
         start: Some(OffsetSpec::Earliest.into()),
         ..CreateGroupRequest::default()

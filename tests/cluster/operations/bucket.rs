@@ -166,7 +166,7 @@ async fn small_disks_keep_a_large_topic_that_all_clients_read_without_tls() {
         node.set("--storage-segment-size=8MiB");
     }
     cluster.start_all().await;
-    cluster.run(&["cluster", "bucket", URL]);
+    cluster.run(&["backup", "set", URL]);
     cluster.create_topic(PARTITIONS, 3).await;
     let client = cluster.client();
     let mut last_round_ms = 0;
@@ -202,7 +202,7 @@ async fn small_disks_keep_a_large_topic_that_all_clients_read_without_tls() {
     assert_eq!(String::from_utf8_lossy(&counted.stdout), counts.repeat(2));
 
     for (queue, from, first) in [("all", "earliest", 0), ("later", &time(last_round_ms), later)] {
-        cluster.run(&["group", "create", queue, "--mode=queue", "--topic", TOPIC, "--from", from]);
+        cluster.run(&["queue", "create", queue, "--topic", TOPIC, "--from", from]);
         finish_jobs(&client, queue, 2 * (end - first), &values).await;
     }
     let mut copy = Cluster::on_disk(1);
@@ -232,7 +232,7 @@ async fn finish_jobs(client: &Client, queue: &str, mut left: u64, values: &Value
 async fn a_cluster_that_is_lost_under_load_is_restored_without_tls() {
     let minio = Minio::new();
     let mut lost = Cluster::start_with(3, |node| minio.configure(node)).await;
-    lost.run(&["cluster", "bucket", URL]);
+    lost.run(&["backup", "set", URL]);
     lost.create_topic(PARTITIONS, 3).await;
     let mut load = Load::start(&lost.client()).await;
     load.progress(500).await;
@@ -261,7 +261,7 @@ async fn a_cluster_that_is_lost_under_load_is_restored_without_tls() {
     let new = Cluster::start_with(3, |node| minio.configure(node)).await;
     drop(drill);
     assert_eq!(minio.files(), before);
-    new.wait_for_output(&["restore", URL, "--yes"], "restored 1 topic").await;
+    new.wait_for_output(&["backup", "restore", URL, "--yes"], "restored 1 topic").await;
     expect_records(&new.client()).await;
     wait_for_backup(&new.client()).await;
     new.run(&["doctor"]);
@@ -275,19 +275,19 @@ async fn wrong_buckets_and_credentials_are_refused_with_advice() {
     cluster.node(3).set_variable("AWS_SECRET_ACCESS_KEY", "wrong");
     cluster.start_all().await;
     for text in ["node 3 cannot use the bucket", "AWS_SECRET_ACCESS_KEY"] {
-        expect_refusal(&cluster, &["cluster", "bucket", URL], text);
+        expect_refusal(&cluster, &["backup", "set", URL], text);
     }
-    expect_refusal(&cluster, &["cluster", "bucket", "s3://other"], "check that the bucket exists");
-    expect_refusal(&cluster, &["cluster", "bucket", "acme"], "use s3://BUCKET/PREFIX");
-    expect_refusal(&cluster, &["restore", "s3://acme/test", "--yes"], "check the URL");
-    cluster.wait_for_output(&["cluster", "bucket"], "this cluster has no bucket").await;
+    expect_refusal(&cluster, &["backup", "set", "s3://other"], "check that the bucket exists");
+    expect_refusal(&cluster, &["backup", "set", "acme"], "use s3://BUCKET/PREFIX");
+    expect_refusal(&cluster, &["backup", "restore", "s3://acme/test", "--yes"], "check the URL");
+    cluster.wait_for_output(&["backup", "status"], "this cluster has no bucket").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn other_users_of_the_machine_cannot_read_the_records_in_a_directory() {
     let cluster = Cluster::start(1).await;
     let bucket = TempDir::new().unwrap();
-    cluster.run(&["cluster", "bucket", &format!("file://{}", bucket.path().display())]);
+    cluster.run(&["backup", "set", &format!("file://{}", bucket.path().display())]);
     for name in ["logs", "tails"] {
         let mode = fs::metadata(bucket.path().join(name)).unwrap().permissions().mode();
         assert_eq!(mode & 0o007, 0, "{name}");
@@ -299,7 +299,7 @@ async fn other_users_of_the_machine_cannot_read_the_records_in_a_directory() {
 async fn a_cluster_from_disk_snapshots_leaves_the_bucket_to_the_original() {
     let minio = Minio::new();
     let mut original = Cluster::start_with(1, |node| minio.configure(node)).await;
-    original.run(&["cluster", "bucket", URL]);
+    original.run(&["backup", "set", URL]);
     original.create_topic(1, 1).await;
     wait_for_backup(&original.client()).await;
     let mut drill = Cluster::new(1);
@@ -309,7 +309,7 @@ async fn a_cluster_from_disk_snapshots_leaves_the_bucket_to_the_original() {
     original.node(1).resume();
     drill.start_all().await;
     drill.wait_for_output(&["doctor"], "another copy of this cluster").await;
-    expect_refusal(&drill, &["cluster", "bucket", URL], "may still run");
+    expect_refusal(&drill, &["backup", "set", URL], "may still run");
     assert_eq!(drill.node(1).metric("quipu_bucket_written_bytes_total"), Some(0.0));
     wait_for_backup(&original.client()).await;
 }

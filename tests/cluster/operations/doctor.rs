@@ -51,7 +51,7 @@ async fn a_node_with_other_tls_settings_does_not_count_as_dead() {
     })
     .await;
     assert!(remedy.contains("tls.dir") && !remedy.contains("disk"), "{remedy}");
-    let output = cluster.try_run(&["cluster", "decommission", "3", "--dead"]);
+    let output = cluster.try_run(&["node", "remove", "3", "--dead"]);
     let error = String::from_utf8_lossy(&output.stderr);
     assert!(
         !output.status.success() && error.contains("node 3 runs, but refuses node "),
@@ -74,7 +74,7 @@ async fn the_doctor_reports_the_problems_of_a_cluster() {
     let (code, report) = diagnose(&cluster, &["--offline", "--data-dir", &dir]);
     assert_eq!((code, report["data_dir"].as_str()), (Some(0), Some(dir.as_str())));
 
-    cluster.run(&["cluster", "drain", "2"]);
+    cluster.run(&["node", "drain", "2"]);
     let report = wait_for_report(&cluster, 0).await;
     assert_eq!(findings(&report, false), ["node 2"]);
 

@@ -96,9 +96,9 @@ async fn a_group_reads_all_records_although_members_and_nodes_fail() {
     })
     .await;
     wait_for("the group to commit all offsets", async || {
-        let lag = cluster.try_run(&["group", "lag", GROUP, "-o", "json"]);
+        let lag = cluster.try_run(&["group", "describe", GROUP, "-o", "json"]);
         let lag: serde_json::Value = serde_json::from_slice(&lag.stdout).ok()?;
-        let partitions = lag["partitions"].as_array()?;
+        let partitions = lag["offsets"].as_array()?;
         let is_done = partitions.len() == PARTITIONS as usize
             && partitions.iter().all(|partition| partition["lag"] == 0);
         is_done.then_some(())

@@ -33,13 +33,9 @@ fn recovery_command(cluster: &Cluster) -> Vec<String> {
     let report: Value = serde_json::from_slice(&output.stdout).unwrap();
     let findings = report["findings"].as_array().unwrap().iter();
     let mut remedies = findings.map(|finding| finding["remedy"].as_str().unwrap());
-    let command = remedies.find_map(|remedy| Some(remedy.split_once("quipu topic recover")?.1));
+    let command = remedies.find_map(|remedy| Some(remedy.split_once("quipu recover")?.1));
     let arguments = command.unwrap_or_else(|| panic!("no recovery in {report:#}"));
-    ["topic", "recover"]
-        .into_iter()
-        .chain(arguments.split_whitespace())
-        .map(str::to_owned)
-        .collect()
+    ["recover"].into_iter().chain(arguments.split_whitespace()).map(str::to_owned).collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]

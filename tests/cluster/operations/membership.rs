@@ -48,7 +48,7 @@ async fn a_drained_node_leads_no_partitions() {
     let client = cluster.client();
     let mut load = Load::start(&client).await;
     load.progress(50).await;
-    cluster.run(&["cluster", "drain", "2"]);
+    cluster.run(&["node", "drain", "2"]);
     wait_for("the drained node to lead no partitions", async || {
         let led = partitions(&cluster).await.iter().filter(|p| p.leader_id == 2).count();
         let seen = cluster.seen_by(1).await?;
@@ -56,7 +56,7 @@ async fn a_drained_node_leads_no_partitions() {
     })
     .await;
     load.progress(50).await;
-    cluster.run(&["cluster", "undrain", "2"]);
+    cluster.run(&["node", "resume", "2"]);
     wait_for("the node to lead partitions again", async || {
         let led = partitions(&cluster).await.iter().filter(|p| p.leader_id == 2).count();
         (led == 2).then_some(())
@@ -96,9 +96,9 @@ async fn a_partition_moves_under_load() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_new_node_replaces_a_decommissioned_one() {
+async fn a_new_node_replaces_a_removed_one() {
     let (mut cluster, client, mut load) = start_with_fourth_node().await;
-    cluster.run(&["cluster", "decommission", "3"]);
+    cluster.run(&["node", "remove", "3"]);
     wait_for_replacement(&cluster).await;
     load.progress(50).await;
     cluster.node(3).kill();
@@ -114,7 +114,7 @@ async fn a_new_node_replaces_a_decommissioned_one() {
 async fn a_node_can_join_if_the_metadata_leader_is_not_a_seed() {
     let mut cluster = Cluster::start(3).await;
     assert_eq!(cluster.join().await, 4);
-    cluster.run(&["cluster", "decommission", "3"]);
+    cluster.run(&["node", "remove", "3"]);
     wait_for("the removal of node 3", async || {
         described(&cluster, 3).await.is_none().then_some(())
     })
@@ -122,7 +122,7 @@ async fn a_node_can_join_if_the_metadata_leader_is_not_a_seed() {
     cluster.node(3).kill();
     // The only node that is not drained becomes the leader.
     for node in ["1", "2"] {
-        cluster.run(&["cluster", "drain", node]);
+        cluster.run(&["node", "drain", node]);
     }
     wait_for("node 4 to lead the metadata", async || {
         (cluster.seen_by(4).await?.metadata_leader_id == 4).then_some(())
@@ -134,8 +134,8 @@ async fn a_node_can_join_if_the_metadata_leader_is_not_a_seed() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dead_node_is_replaced_and_a_live_node_is_not_declared_dead() {
     let (mut cluster, client, mut load) = start_with_fourth_node().await;
-    let decommission = ["cluster", "decommission", "3", "--dead"];
-    let output = cluster.try_run(&decommission);
+    let remove = ["node", "remove", "3", "--dead"];
+    let output = cluster.try_run(&remove);
     let error = String::from_utf8_lossy(&output.stderr);
     assert!(!output.status.success(), "{output:?}");
     assert!(error.contains("stop the node first, because node 3 answers node"), "{error}");
@@ -144,7 +144,7 @@ async fn a_dead_node_is_replaced_and_a_live_node_is_not_declared_dead() {
         (!described(&cluster, 3).await?.alive).then_some(())
     })
     .await;
-    cluster.run(&decommission);
+    cluster.run(&remove);
     wait_for_replacement(&cluster).await;
     load.progress(50).await;
     load.stop().await.expect_all(&client).await;
@@ -194,7 +194,7 @@ async fn a_move_to_a_dead_node_is_replaced() {
     kill(&mut cluster, 4).await;
     let before = partitions(&cluster).await[0].replicas.clone();
     cluster.run(&["cluster", "move", TOPIC, "0", "--replicas", "1,2,4"]);
-    cluster.run(&["cluster", "decommission", "4", "--dead"]);
+    cluster.run(&["node", "remove", "4", "--dead"]);
     wait_for("the removal of node 4", async || {
         described(&cluster, 4).await.is_none().then_some(())
     })

@@ -1,4 +1,4 @@
-//! `quipu topic recover` for partitions that lost the majority of their replicas.
+//! `quipu recover` for partitions that lost the majority of their replicas.
 
 use std::fs;
 use std::path::PathBuf;
@@ -13,10 +13,10 @@ use serde_json::Value;
 use super::directories::damage_last;
 use quipu_testing::transactions::numbered_write;
 
-/// Runs `quipu topic recover` for partition 0 with the copy on `node`.
+/// Runs `quipu recover` for partition 0 with the copy on `node`.
 fn recover(cluster: &Cluster, node: u64, more: &[&str]) -> (Option<i32>, Value, String) {
     let node = node.to_string();
-    let command = ["-o", "json", "topic", "recover", TOPIC, "--partition", "0", "--node", &node];
+    let command = ["-o", "json", "recover", TOPIC, "--partition", "0", "--node", &node];
     let output = cluster.try_run(&[&command, more].concat());
     let result = serde_json::from_slice(&output.stdout).unwrap_or(Value::Null);
     let errors = String::from_utf8_lossy(&output.stderr).into_owned();
@@ -202,9 +202,9 @@ async fn the_coordinators_of_transactions_are_recovered_with_all_partitions() {
     cluster.node(4).kill();
     cluster.node(5).kill();
     let warning = "nodes that do not answer: 4,5";
-    cluster.wait_for_output(&["topic", "recover", "--all"], warning).await;
+    cluster.wait_for_output(&["recover", "--all"], warning).await;
     wait_for("leaders of all coordinators", async || {
-        cluster.try_run(&["topic", "recover", "--all", "--yes"]);
+        cluster.try_run(&["recover", "--all", "--yes"]);
         let topic = client.describe_topic(TRANSACTIONS_TOPIC).await.ok()?;
         let has_majority = |replicas: &[u64]| replicas.iter().filter(|id| **id > 3).count() < 2;
         topic.partitions.iter().all(|found| has_majority(&found.replicas)).then_some(())

@@ -98,15 +98,15 @@ async fn a_cluster_continues_from_one_of_three_disks() {
     let mut cluster = Cluster::start(3).await;
     cluster.create_topic(2, 3).await;
     let sent = fill(&cluster, 2, 1).await;
-    let refused = cluster.try_run(&["cluster", "recover", "--node", "1", "--yes"]);
+    let refused = cluster.try_run(&["recover", "--metadata", "--node", "1", "--yes"]);
     assert_eq!(refused.status.code(), Some(5), "{refused:?}");
     for id in [2, 3] {
         cluster.node(id).kill();
         fs::remove_dir_all(&cluster.node(id).data_dir).unwrap();
         cluster.node(id).start();
     }
-    run_until_done(&cluster, &["cluster", "recover", "--node", "1", "--yes"]).await;
-    let recovered = run_until_done(&cluster, &["topic", "recover", "--all", "--yes"]).await;
+    run_until_done(&cluster, &["recover", "--metadata", "--node", "1", "--yes"]).await;
+    let recovered = run_until_done(&cluster, &["recover", "--all", "--yes"]).await;
     println!("{recovered:#}");
     cluster.wait_until_healthy().await;
     sent.expect_all(&cluster.client()).await;
@@ -135,7 +135,7 @@ async fn backups_of_different_times_continue_as_one_history() {
         restore(&mut cluster, id);
         cluster.node(id).start();
     }
-    run_until_done(&cluster, &["cluster", "recover", "--node", "3", "--yes"]).await;
+    run_until_done(&cluster, &["recover", "--metadata", "--node", "3", "--yes"]).await;
     // The other nodes restart themselves. A node is left out while its port is closed.
     for (node, before) in cluster.iter().zip(stops_before).take(2) {
         wait_for("a node that starts again", async || {
@@ -143,7 +143,7 @@ async fn backups_of_different_times_continue_as_one_history() {
         })
         .await;
     }
-    run_until_done(&cluster, &["topic", "recover", "--all", "--yes"]).await;
+    run_until_done(&cluster, &["recover", "--all", "--yes"]).await;
     cluster.wait_until_healthy().await;
     let found = load::read_all(&client).await.remove(&0).unwrap();
     assert!((100..=sent.0[0].len()).contains(&found.len()), "{} records", found.len());
@@ -211,11 +211,11 @@ async fn a_cluster_continues_from_snapshots_of_running_nodes() {
         cluster.node(id).start();
     }
     if cluster.seen_by(3).await.is_none_or(|seen| seen.metadata_leader_id == 0) {
-        cluster.try_run(&["cluster", "recover", "--node", "3", "--yes"]);
+        cluster.try_run(&["recover", "--metadata", "--node", "3", "--yes"]);
     }
     // A partition can lose its leader later, when a node learns that its backup is outdated.
     wait_for("a healthy cluster after the recovery", async || {
-        run_until_done(&cluster, &["topic", "recover", "--all", "--yes"]).await;
+        run_until_done(&cluster, &["recover", "--all", "--yes"]).await;
         let ids: Vec<u64> = cluster.ids().collect();
         for node in cluster.iter() {
             node.check_health(&ids).await.map_err(|error| error.to_string())?;
@@ -274,7 +274,7 @@ async fn replicas_that_diverged_after_a_restore_are_replaced() {
     cluster.node(RESTORED).start();
     wait_for("the new replicas", async || {
         // The node needs a moment to find out that its records differ.
-        run_until_done(&cluster, &["topic", "recover", "--all", "--yes"]).await;
+        run_until_done(&cluster, &["recover", "--all", "--yes"]).await;
         let report = cluster.try_run(&["-o", "json", "doctor"]).stdout;
         String::from_utf8_lossy(&report).contains("has its former records").then_some(())
     })
@@ -325,7 +325,7 @@ async fn a_recovery_tells_a_diverged_copy_from_a_damaged_one() {
     })
     .await;
     assert_eq!((copy.state(), copy.lost_entries), (CopyState::Diverged, 0));
-    run_until_done(&cluster, &["topic", "recover", "--all", "--yes"]).await;
+    run_until_done(&cluster, &["recover", "--all", "--yes"]).await;
     cluster.node(diverged % 3 + 1).start();
     cluster.wait_until_healthy().await;
     sent.expect_all(&client).await;
@@ -398,11 +398,11 @@ async fn diverged_metadata_does_not_prevent_a_recovery() {
     })
     .await;
     wait_for("the advice to use node 1", async || {
-        let refused = cluster.try_run(&["cluster", "recover", "--node", "3"]);
+        let refused = cluster.try_run(&["recover", "--metadata", "--node", "3"]);
         String::from_utf8_lossy(&refused.stderr).contains("node 1 has newer metadata").then_some(())
     })
     .await;
-    run_until_done(&cluster, &["cluster", "recover", "--node", "1", "--yes"]).await;
+    run_until_done(&cluster, &["recover", "--metadata", "--node", "1", "--yes"]).await;
     wait_for("the topic on the other node", async || third.describe_topic("kept").await.ok()).await;
     // Nodes that start themselves again have closed their former streams.
     assert!(cluster.iter().all(|node| !node.log().contains("runs twice")));
@@ -416,7 +416,7 @@ async fn a_majority_continues_although_the_metadata_was_recovered_on_another_nod
     for id in [2, 3] {
         cluster.node(id).suspend();
     }
-    run_until_done(&cluster, &["cluster", "recover", "--node", "1", "--yes"]).await;
+    run_until_done(&cluster, &["recover", "--metadata", "--node", "1", "--yes"]).await;
     for id in [2, 3] {
         cluster.node(id).resume();
     }

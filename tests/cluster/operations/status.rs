@@ -4,7 +4,9 @@ use quipu::batch;
 use quipu::client::{
     Client, Commit, GroupConsumer, GroupConsumerConfig, GroupEvent, OffsetSpec, ProducerConfig,
 };
-use quipu::proto::v1::{CreateGroupRequest, CreateTopicRequest, GetMetricsRequest};
+use quipu::proto::v1::{
+    CreateGroupRequest, CreateTopicRequest, GetMetricsRequest, ListClientsRequest,
+};
 use quipu_testing::{Cluster, wait_for};
 use serde_json::Value;
 
@@ -122,6 +124,30 @@ async fn records_are_selected_by_key_text_and_time_and_a_topic_is_emptied() {
     assert_eq!(read(&["--until-end", "--key", "a"]), "cup,pots,");
     assert_eq!(read(&["--until-end", "--contains", "pot"]), "pot,pots,");
     assert_eq!(read(&["--until", "1h"]), "");
-    cluster.run(&["topic", "empty", "t", "--yes"]);
+    cluster.run(&["topic", "delete-records", "t", "--all", "--yes"]);
     assert_eq!(read(&["--until-end"]), "");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_clients_of_all_nodes_are_listed_until_they_disconnect() {
+    let mut cluster = Cluster::start(3).await;
+    let client = cluster.node(2).client();
+    client.describe_node().await.unwrap();
+    let mut kafka = std::net::TcpStream::connect(cluster.node(3).addresses.clients).unwrap();
+    // ApiVersions in version 0, with the request number 1 and the client id "shop".
+    std::io::Write::write_all(&mut kafka, b"\0\0\0\x0e\0\x12\0\0\0\0\0\x01\0\x04shop").unwrap();
+    let address = kafka.local_addr().unwrap().to_string();
+    let list = async || client.call(ListClientsRequest::default()).await.unwrap();
+    let find = async || list().await.clients.into_iter().find(|found| found.address == address);
+    let found = wait_for("the Kafka client", async || find().await).await;
+    assert_eq!((found.node_id, &*found.protocol, &*found.client_id), (3, "kafka", "shop"));
+    assert!(list().await.clients.iter().any(|own| own.node_id == 2 && own.protocol == "grpc"));
+    cluster.wait_for_output(&["cluster", "clients"], "shop").await;
+
+    drop(kafka);
+    wait_for("the end of the connection", async || find().await.is_none()).await;
+    cluster.node(3).kill();
+    assert_eq!(list().await.silent_node_ids, [3]);
+    let unknown = client.call(ListClientsRequest { node_id: 9 }).await.unwrap_err();
+    assert_eq!(unknown.reason(), quipu::client::ErrorReason::UnknownNode);
 }

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use quipu::proto::v1::log_service_client::LogServiceClient;
 use quipu::proto::v1::InitProducerRequest;
+use quipu::proto::v1::log_service_client::LogServiceClient;
 use quipu::types::{Level, now_ms};
 use quipu_testing::load::TOPIC;
 use quipu_testing::{Addresses, Cluster, Load, Node, command, wait_for};

@@ -73,7 +73,7 @@ struct Processed {
 impl Test {
     async fn members_come_and_go_during_a_backlog(&mut self) {
         self.cluster.create(TOPIC, PARTITIONS, 3).await;
-        self.create_group("calm", GroupMode::Stream).await;
+        self.create_group("calm", GroupMode::Ordered).await;
         self.store_compressed_backlog().await;
         let mut members = BTreeMap::new();
         for name in ["a", "b", "c"] {
@@ -96,7 +96,7 @@ impl Test {
 
     async fn nodes_and_members_fail(&mut self) {
         self.cluster.create(TOPIC, PARTITIONS, 3).await;
-        self.create_group("stormy", GroupMode::Stream).await;
+        self.create_group("stormy", GroupMode::Ordered).await;
         let mut producer = self.start("producer", &["produce"]);
         let feeder = Feeder::start(&mut producer);
         let mut members = ["e", "f"].map(|name| self.start_member("stormy", name));
@@ -138,7 +138,7 @@ impl Test {
         if !self.program.is_library {
             return Vec::new();
         }
-        for (name, mode) in [("transformed", GroupMode::Stream), ("worked", GroupMode::Queue)] {
+        for (name, mode) in [("transformed", GroupMode::Ordered), ("worked", GroupMode::Queue)] {
             self.cluster.create(name, 2, 3).await;
             self.create_group(name, mode).await;
         }

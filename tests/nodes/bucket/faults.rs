@@ -189,7 +189,7 @@ async fn no_record_leaves_the_disk_for_an_empty_mount_point() {
 #[apply(simulated)]
 async fn retention_deletes_from_the_bucket_while_a_partition_is_busy() {
     let site = Site::start(1).await;
-    site.set(TOPIC, "retention_bytes", "300000").await;
+    site.set(TOPIC, "retention.bytes", "300000").await;
     // Each round of retention sees several new objects.
     for first in (0..1_500).step_by(15) {
         produce(&site.client, TOPIC, first..first + 15).await;

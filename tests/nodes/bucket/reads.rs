@@ -267,7 +267,7 @@ async fn retention_and_the_cleaner_delete_what_has_expired_and_an_idle_log_uploa
     let site = Site::start(1).await;
     produce(&site.client, TOPIC, 0..300).await;
     site.wait_for_eviction(250).await;
-    site.set(TOPIC, "retention_bytes", "100000").await;
+    site.set(TOPIC, "retention.bytes", "100000").await;
     sleep(Duration::from_secs(12)).await;
     let start = site.earliest().await;
     assert!((150..=220).contains(&start), "{start}");
@@ -282,7 +282,7 @@ async fn retention_and_the_cleaner_delete_what_has_expired_and_an_idle_log_uploa
     );
     assert_eq!(content(&site.client, TOPIC).await[&0].len() as u64, 300 - start);
 
-    site.set(TOPIC, "retention_ms", "1000").await;
+    site.set(TOPIC, "retention.ms", "1000").await;
     wait_for("retention by time", async || site.earliest().await == 300).await;
     site.client.create_topic(NewTopic::new("other")).await.unwrap();
     site.client.delete_topic("other").await.unwrap();

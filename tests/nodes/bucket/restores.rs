@@ -60,7 +60,7 @@ async fn a_new_cluster_continues_a_lost_one_which_can_no_longer_use_the_bucket()
     produce(&site.client, TOPIC, 0..200).await;
     for (name, mode, start) in [
         ("jobs", GroupMode::Queue, OffsetSpec::Earliest),
-        ("billing", GroupMode::Stream, OffsetSpec::Offset(70)),
+        ("billing", GroupMode::Ordered, OffsetSpec::Offset(70)),
     ] {
         let (name, topics) = (name.to_owned(), vec![TOPIC.to_owned()]);
         site.client
@@ -516,7 +516,7 @@ async fn a_renamed_topic_keeps_its_records_and_can_be_restored_again() {
     let site = Site::start(1).await;
     produce(&site.client, TOPIC, 0..200).await;
     let stored = content(&site.client, TOPIC).await;
-    site.set(TOPIC, "retention_ms", "70000").await;
+    site.set(TOPIC, "retention.ms", "70000").await;
     sleep(Duration::from_secs(30)).await;
     for (from, to) in [(TOPIC, "second"), ("second", "third"), ("third", "fourth")] {
         wait_for_backup(&site.client).await;
@@ -551,10 +551,10 @@ async fn records_that_have_expired_without_an_upload_leave_no_hole() {
     produce(&site.client, TOPIC, 0..100).await;
     site.wait_for_eviction(50).await;
     site.client.call(SetBucketRequest { is_paused: true, ..Default::default() }).await.unwrap();
-    site.set(TOPIC, "retention_bytes", "200000").await;
+    site.set(TOPIC, "retention.bytes", "200000").await;
     produce(&site.client, TOPIC, 100..600).await;
     site.wait_for_eviction(300).await;
-    site.set(TOPIC, "retention_bytes", "1000000000").await;
+    site.set(TOPIC, "retention.bytes", "1000000000").await;
     site.client.call(SetBucketRequest::default()).await.unwrap();
     site.wait_for_eviction(550).await;
     sleep(Duration::from_secs(30)).await;

@@ -169,14 +169,15 @@ async fn a_group_that_a_client_has_created_too_early_does_not_take_the_place_of_
     let site = Site::start(1).await;
     site.wait_for_tail().await;
     produce(&site.client, TOPIC, 0..10).await;
-    create_group(&site.client, "billing", GroupMode::Stream, &[TOPIC], OffsetSpec::Offset(4)).await;
-    create_group(&site.client, "waiting", GroupMode::Stream, &["later.*"], OffsetSpec::Earliest)
+    create_group(&site.client, "billing", GroupMode::Ordered, &[TOPIC], OffsetSpec::Offset(4))
+        .await;
+    create_group(&site.client, "waiting", GroupMode::Ordered, &["later.*"], OffsetSpec::Earliest)
         .await;
     let time_ms = wait_for_backup(&site.client).await;
 
     let new = start_cluster(1).await;
     let client = new.client();
-    create_group(&client, "billing", GroupMode::Stream, &["order*"], OffsetSpec::Latest).await;
+    create_group(&client, "billing", GroupMode::Ordered, &["order*"], OffsetSpec::Latest).await;
     restore(&client, RestoreRequest { is_copy: true, ..whole() }).await;
     assert_eq!(client.fetch_offsets("billing", Vec::new()).await.unwrap()[0].next_offset, 4);
     client.describe_group("waiting").await.expect("a group without a topic comes back, too");
@@ -186,7 +187,7 @@ async fn a_group_that_a_client_has_created_too_early_does_not_take_the_place_of_
     client.delete_topic(TOPIC).await.unwrap();
     client.delete_group("billing", true).await.unwrap();
     client.create_topic(NewTopic::new("other")).await.unwrap();
-    create_group(client, "billing", GroupMode::Stream, &["other"], OffsetSpec::Earliest).await;
+    create_group(client, "billing", GroupMode::Ordered, &["other"], OffsetSpec::Earliest).await;
     expect_refusal(
         client.call(of_topic(time_ms)).await,
         "group billing: another group has this name",
@@ -219,7 +220,7 @@ async fn the_records_of_a_restored_topic_do_not_age_while_the_topic_is_gone() {
     let site = Site::start(1).await;
     let client = &site.client;
     site.keep_history().await;
-    site.set(TOPIC, "retention_ms", "60000").await;
+    site.set(TOPIC, "retention.ms", "60000").await;
     site.wait_for_tail().await;
     produce(client, TOPIC, 0..50).await;
     let time_ms = wait_for_backup(client).await;

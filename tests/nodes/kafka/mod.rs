@@ -556,7 +556,7 @@ async fn the_largest_batch_is_measured_as_its_producer_has_sent_it() {
     let admin = cluster.client();
     let mut codes = Vec::new();
     for limit in [batch.len(), batch.len() / 2] {
-        let config = [("batch_bytes_max".to_owned(), limit.to_string())].into();
+        let config = [("max.message.bytes".to_owned(), limit.to_string())].into();
         admin.alter_topic(TOPIC, config, Vec::new()).await.unwrap();
         let has_limit = |node: &Node| {
             let state = node.engine().state();

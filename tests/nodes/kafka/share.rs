@@ -109,7 +109,7 @@ async fn invalid_acknowledgements_settle_nothing() {
     let (cluster, mut consumer) = start().await;
     let admin = cluster.client();
     create_group(&admin, QUEUE, GroupMode::Queue).await;
-    create_group(&admin, "stream", GroupMode::Stream).await;
+    create_group(&admin, "stream", GroupMode::Ordered).await;
     assert_eq!(heartbeat(&mut consumer.client, "stream", 0).await.error_code, 69);
     assert_eq!(heartbeat(&mut consumer.client, QUEUE, 7).await.error_code, 25);
     send(&admin, 0..2).await;

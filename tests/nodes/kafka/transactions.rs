@@ -19,7 +19,7 @@ use quipu::kafka::messages::transactions::{
 };
 use quipu::proto::v1::{
     CreateLinkRequest, DescribeCopyRequest, DrainNodeRequest, GroupMode, PromoteLinkRequest,
-    ReceiveRequest, UndrainNodeRequest,
+    ReceiveRequest, ResumeNodeRequest,
 };
 use quipu_testing::kafka::{Client, batch, fetch, in_transaction, produce, settle};
 use quipu_testing::tls::origin_access;
@@ -326,7 +326,7 @@ async fn move_coordinator(cluster: &Cluster, target: u64) {
     })
     .await;
     for node_id in others() {
-        client.call(UndrainNodeRequest { node_id }).await.unwrap();
+        client.call(ResumeNodeRequest { node_id }).await.unwrap();
     }
 }
 

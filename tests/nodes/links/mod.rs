@@ -233,7 +233,7 @@ async fn topics_follow_their_origin_and_are_never_deleted() {
 
     origin.create_topic(NewTopic::new("later").partitions(1)).await.unwrap();
     origin.add_partitions("orders", 2).await.unwrap();
-    let set = [("retention_ms", "7days"), ("cleanup.policy", "compact")];
+    let set = [("retention.ms", "7days"), ("cleanup.policy", "compact")];
     let set = set.map(|(key, value)| (key.to_owned(), value.to_owned())).into();
     origin.alter_topic("orders", set, Vec::new()).await.unwrap();
     origin.delete_records("orders", 0, 40).await.unwrap();
@@ -242,7 +242,7 @@ async fn topics_follow_their_origin_and_are_never_deleted() {
         let topic = mirror.describe_topic("orders").await.unwrap();
         let log_start = topic.partitions[0].log_start_offset;
         let config =
-            ["retention_ms", "cleanup.policy"].map(|key| topic.config.get(key).map(String::as_str));
+            ["retention.ms", "cleanup.policy"].map(|key| topic.config.get(key).map(String::as_str));
         let is_copied = config == [Some("604800000"), Some("compact")] && log_start == Some(40);
         is_copied.then_some(()).ok_or(topic)
     })

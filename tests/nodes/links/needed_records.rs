@@ -84,7 +84,7 @@ async fn fill_with_commits(client: &Client, next_offset: u64) {
 #[apply(simulated)]
 async fn commands_use_up_no_size_limit_and_are_deleted_with_the_records_before_them() {
     let (cluster, client) = start().await;
-    let jobs = NewTopic::new("jobs").config("retention_bytes", RETENTION_BYTES.to_string());
+    let jobs = NewTopic::new("jobs").config("retention.bytes", RETENTION_BYTES.to_string());
     let topic = client.create_topic(jobs).await.unwrap();
     produce(&client, "jobs", 0..1, 1_000).await;
     for group in ["first", "second"] {
@@ -115,7 +115,7 @@ async fn a_topic_does_not_move_while_a_group_needs_records_that_the_copy_has_del
     other.create_link(link).await.unwrap();
     wait_for_link(&other, "no copy", |link| link.partitions.len() == 1).await;
     // The limit applies to the copy only.
-    let limit = [("retention_bytes".to_owned(), "1MiB".to_owned())].into();
+    let limit = [("retention.bytes".to_owned(), "1MiB".to_owned())].into();
     other.alter_topic("jobs", limit, Vec::new()).await.unwrap();
     for _ in 0..16 {
         produce(&client, "jobs", 0..1, 256 << 10).await;

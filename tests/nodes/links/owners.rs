@@ -374,7 +374,7 @@ async fn a_former_owner_follows_although_the_common_records_were_deleted() {
     let [origin, mirror] = start().await;
     let clients = [origin.client(), mirror.client()];
     promote(&clients[1], false).await;
-    let limit = [("retention_bytes".to_owned(), "1MiB".to_owned())].into();
+    let limit = [("retention.bytes".to_owned(), "1MiB".to_owned())].into();
     let topic = clients[1].alter_topic("orders", limit, Vec::new()).await.unwrap();
     let segments = || mirror.nodes[0].segments(&topic.partitions[0].log_id);
     let first = segments().remove(0);

@@ -22,7 +22,7 @@ async fn files_are_deleted_in_the_round_that_expires_them() {
     let (cluster, client, log) = start(INTERVAL).await;
     // The size is below the limit, so only the age can expire the records.
     send(&client, 5).await;
-    let shorter = [("retention_ms".to_owned(), "1ms".to_owned())].into();
+    let shorter = [("retention.ms".to_owned(), "1ms".to_owned())].into();
     client.alter_topic(TOPIC, shorter, Vec::new()).await.unwrap();
     wait_for("a higher log start offset", async || {
         let starts = client.list_offsets(TOPIC, vec![0], OffsetSpec::Earliest).await.ok()?;
@@ -56,7 +56,7 @@ async fn a_new_size_limit_applies_before_the_next_round() {
     let (cluster, client, log) = start(Duration::from_secs(3600)).await;
     send(&client, 7).await;
     let before = cluster.nodes[0].segments(&log).len();
-    let smaller = [("retention_bytes".to_owned(), "1MiB".to_owned())].into();
+    let smaller = [("retention.bytes".to_owned(), "1MiB".to_owned())].into();
     client.alter_topic(TOPIC, smaller, Vec::new()).await.unwrap();
     wait_for("the deletion of a segment", async || cluster.nodes[0].segments(&log).len() < before)
         .await;
@@ -69,7 +69,7 @@ async fn start(interval: Duration) -> (Cluster, Client, String) {
     let cluster = Cluster::start_with(1, |config| config.retention_interval = interval).await;
     let client = cluster.client();
     let topic =
-        NewTopic::new(TOPIC).partitions(1).config("retention_bytes", RETENTION_BYTES.to_string());
+        NewTopic::new(TOPIC).partitions(1).config("retention.bytes", RETENTION_BYTES.to_string());
     let log = client.create_topic(topic).await.unwrap().partitions.remove(0).log_id;
     (cluster, client, log)
 }

@@ -163,7 +163,7 @@ async fn a_removed_node_joins_again_only_with_the_setting_rejoin() {
     cluster.start_all().await;
     cluster.create_topic(4, 3).await;
     let load = Load::start(&client).await;
-    client.decommission_node(4, false).await.unwrap();
+    client.remove_node(4, false).await.unwrap();
     let has_nodes =
         async |count| client.describe_cluster().await.is_ok_and(|seen| seen.nodes.len() == count);
     wait_for("the removal", async || has_nodes(3).await).await;

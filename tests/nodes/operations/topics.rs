@@ -91,7 +91,7 @@ async fn retention_by_size_applies_on_all_nodes() {
         name: TOPIC.to_owned(),
         partition_count: 1,
         replication_factor: 3,
-        config: [("retention_bytes".to_owned(), (2 * MIB).to_string())].into(),
+        config: [("retention.bytes".to_owned(), (2 * MIB).to_string())].into(),
         ..CreateTopicRequest::default()
     };
     let client = cluster.client();

@@ -40,7 +40,7 @@ pub async fn start(count: u64, partitions: u32) -> (Cluster, Client) {
 #[apply(simulated)]
 async fn requests_that_do_not_fit_a_queue_change_nothing() {
     let (_nodes, client) = start(1, 1).await;
-    create_group(&client, "readers", GroupMode::Stream).await;
+    create_group(&client, "readers", GroupMode::Ordered).await;
     let of = |group: &str| ReceiveRequest { group: group.to_owned(), ..Default::default() };
     let unknown = client.call(of("missing")).await;
     assert!(matches!(unknown, Err(Error::NotFound(_))), "{unknown:?}");
@@ -152,7 +152,7 @@ async fn dead_letters_end_when_retention_by_size_deletes_them() {
         name: TOPIC.to_owned(),
         partition_count: 1,
         replication_factor: 3,
-        config: [("retention_bytes".to_owned(), "1MiB".to_owned())].into(),
+        config: [("retention.bytes".to_owned(), "1MiB".to_owned())].into(),
         ..CreateTopicRequest::default()
     };
     client.create_topic(topic).await.unwrap();
@@ -433,7 +433,7 @@ async fn topics_are_served_in_their_order_and_records_fail_as_often_as_configure
         max_attempts: 2,
         ..CreateGroupRequest::default()
     };
-    let stream = CreateGroupRequest { mode: GroupMode::Stream.into(), ..group.clone() };
+    let stream = CreateGroupRequest { mode: GroupMode::Ordered.into(), ..group.clone() };
     let invalid = client.create_group(stream).await;
     assert!(matches!(invalid, Err(Error::InvalidRequest(_))), "{invalid:?}");
     client.create_group(group).await.unwrap();
@@ -525,7 +525,7 @@ async fn a_paused_queue_delivers_nothing_and_accepts_outcomes() {
     client.alter_group(alter(true)).await.unwrap();
     send(&client, 2..3).await;
     assert_eq!(waiting.await.unwrap(), []);
-    create_group(&client, "readers", GroupMode::Stream).await;
+    create_group(&client, "readers", GroupMode::Ordered).await;
     let stream = AlterGroupRequest { group: "readers".to_owned(), ..alter(true) };
     let refused = client.alter_group(stream).await;
     assert!(matches!(refused, Err(Error::FailedPrecondition(_))), "{refused:?}");

@@ -97,7 +97,7 @@ pub async fn repeat_receives(shared: Arc<Shared>, end: Instant) {
 pub async fn simple_members(shared: Arc<Shared>, end: Instant) {
     const NAME: &str = "backlog";
     const PARTITIONS: u32 = 4;
-    create_with_group(&shared, NAME, PARTITIONS, GroupMode::Stream).await;
+    create_with_group(&shared, NAME, PARTITIONS, GroupMode::Ordered).await;
     for partition in 0..PARTITIONS {
         // A batch that is stored twice only makes the backlog longer.
         while store_batch(&shared.client(), NAME, partition, 1_000).await.is_err() {}
@@ -205,6 +205,6 @@ pub async fn move_coordinator(shared: Arc<Shared>, end: Instant) {
         let Ok(seen) = client.describe_cluster().await else { continue };
         let _ = client.drain_node(seen.metadata_leader_id).await;
         pause(&mut rng, 3 * PAUSE).await;
-        let _ = client.undrain_node(seen.metadata_leader_id).await;
+        let _ = client.resume_node(seen.metadata_leader_id).await;
     }
 }

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use quipu::client::{Client, NewTopic};
 use quipu::config::ServerConfig;
-use quipu_testing::workloads::clients::Shared;
 use quipu_testing::Rng;
+use quipu_testing::workloads::clients::Shared;
 use tokio::time::sleep;
 
 use crate::cluster::Cluster;
@@ -176,7 +176,7 @@ impl Schedule {
         cluster.wait_until_healthy().await;
         let client = cluster.client();
         for id in cluster.ids() {
-            let _ = client.undrain_node(id).await;
+            let _ = client.resume_node(id).await;
         }
     }
 
@@ -281,7 +281,7 @@ async fn operate(client: Client, fault: Fault, node: u64, mut rng: Rng) -> Optio
             Drain => {
                 let _ = client.drain_node(node).await;
                 pause.await;
-                return client.undrain_node(node).await.ok().map(drop);
+                return client.resume_node(node).await.ok().map(drop);
             }
             TopicChurn => {
                 let _ = client.create_topic(NewTopic::new("churn").partitions(1)).await;

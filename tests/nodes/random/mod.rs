@@ -41,8 +41,9 @@ use crate::seeds::Seeds;
 const SEEDS: Seeds = Seeds { count: 20, is_repeated: false };
 /// No round of faults begins after this time.
 const FAULT_TIME: Duration = Duration::from_secs(8);
-/// The time limit for progress in all partitions after the end of a fault.
-const RECOVERY_MAX: Duration = Duration::from_secs(15);
+/// The time limit for progress in all partitions after the end of a fault. The longest case is a load balancer
+/// that keeps a client at a node with a lost disk: that node needs 12 s to join again, and the client's backoff adds 5 s.
+const RECOVERY_MAX: Duration = Duration::from_secs(20);
 /// Each request costs real time, and pauses cost none. So clients make much longer pauses than in the chaos tests.
 const SLOWNESS: u32 = 20;
 
@@ -263,7 +264,7 @@ async fn remove_fourth_node(cluster: &mut Cluster, shared: &Shared) {
     shared.set_server(3, None);
     let client = cluster.client();
     wait_for("the removal of a node", async || {
-        let refusal = client.decommission_node(4, false).await;
+        let refusal = client.remove_node(4, false).await;
         sleep(Duration::from_millis(500)).await;
         let seen = cluster.wait_until_seen_by(1).await;
         (seen.nodes.len() == 3).then_some(()).ok_or(refusal)

@@ -97,7 +97,7 @@ async fn a_member_that_commits_only_its_records_is_not_slow() {
     let servers = Cluster::start_with(1, |config| config.limits.processing_timeout = timeout).await;
     let client = servers.client();
     create_topic(&client, 1, 1).await;
-    client.create_group(group("stream", GroupMode::Stream, EU)).await.unwrap();
+    client.create_group(group("stream", GroupMode::Ordered, EU)).await.unwrap();
     send(&client, TOPIC, 1..3).await;
     let join = api::consume_request::Message::Join(api::ConsumeJoin {
         group: "stream".to_owned(),
@@ -223,7 +223,7 @@ async fn expired_records_are_dropped_but_dead_letters_stay() {
 async fn a_trace_has_the_history_of_a_record_and_its_state_in_each_group() {
     let (_servers, client) = start("").await;
     client.create_group(group("eu", GroupMode::Queue, EU)).await.unwrap();
-    client.create_group(group("stream", GroupMode::Stream, "")).await.unwrap();
+    client.create_group(group("stream", GroupMode::Ordered, "")).await.unwrap();
     send(&client, TOPIC, 2..4).await;
     assert_eq!(drain(&client, "eu").await, [3]);
     reject_one(&client).await;

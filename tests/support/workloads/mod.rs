@@ -79,8 +79,7 @@ impl Workloads {
         let shared = shared.clone();
         let mut all = Self { shared, main, group, queues: None, transfers: None, table: None };
         if let Some(network) = plan.workers_network {
-            all.queues =
-                Some(QueueWorkload::start(&all.shared, network, rng).await?);
+            all.queues = Some(QueueWorkload::start(&all.shared, network, rng).await?);
         }
         if let Some(clients) = plan.transfers {
             all.transfers = Some(TransferWorkload::start(&all.shared, clients, rng).await?);

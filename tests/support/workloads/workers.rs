@@ -203,7 +203,7 @@ impl QueueWorkload {
                 is_calm: AtomicBool::new(false),
             })
         };
-        let ledgers = queues.map(ledger);
+        let ledgers = QUEUES.map(ledger);
         let is_stopped = Arc::new(AtomicBool::new(false));
         let produced = Arc::new(AtomicU64::new(0));
         let send = produce(client, ledgers.clone(), produced.clone(), is_stopped.clone());

@@ -117,7 +117,7 @@ impl Application {
             }
             _ => {
                 let limit = [(
-                    "retention_bytes".to_owned(),
+                    "retention.bytes".to_owned(),
                     self.rng.between(1 << 30, 1 << 31).to_string(),
                 )];
                 client.alter_topic(topic, limit.into(), Vec::new()).await.map(drop)

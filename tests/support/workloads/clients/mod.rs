@@ -129,7 +129,7 @@ impl Shared {
     pub async fn create_topic(&self, name: &str, partitions: u32) -> Result<()> {
         // No record gets so old during a run. A wrong clock must not delete any.
         let topic = NewTopic::new(name).partitions(partitions).replicas(3);
-        let topic = topic.config("retention_ms", "7days");
+        let topic = topic.config("retention.ms", "7days");
         create(async || self.client().create_topic(topic.clone()).await.map(drop)).await
     }
 
