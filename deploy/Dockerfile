@@ -40,6 +40,6 @@ EXPOSE 7401 7501 7601
 STOPSIGNAL SIGTERM
 # The node answers requests. If `listen` has another port, set QUIPU_SERVER to 127.0.0.1:PORT. With TLS, set
 # QUIPU_CA and QUIPU_TOKEN.
-HEALTHCHECK --interval=10s --timeout=5s --start-period=5m CMD ["/quipu", "cluster", "nodes"]
+HEALTHCHECK --interval=10s --timeout=5s --start-period=5m CMD ["/quipu", "node", "list"]
 ENTRYPOINT ["/quipu"]
 CMD ["serve"]

@@ -30,7 +30,7 @@ affinity: {}
 podAnnotations: {}
 priorityClassName: ""
 
-# The credentials of the nodes for the bucket. `quipu cluster bucket` names the bucket itself.
+# The credentials of the nodes for the bucket. `quipu backup set` names the bucket itself.
 bucket:
   # A secret with environment variables, such as AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_REGION.
   credentialsSecret: ""

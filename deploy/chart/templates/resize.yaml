@@ -1,5 +1,5 @@
 {{- /*
-A pod must not go away while its node has replicas, and a new node has none. So one job decommissions nodes before Helm
+A pod must not go away while its node has replicas, and a new node has none. So one job removes nodes before Helm
 removes their pods, and another job rebalances after Helm has added pods. An upgrade that keeps the number of nodes runs
 no job, so it can repair a cluster that does not answer. A rollback cannot know the current number, and runs both.
 */}}

@@ -164,7 +164,7 @@ spec:
                   items: [{key: ca.crt, path: clients.crt}]
               {{- end }}
   # DURABILITY: with `Delete`, a mistaken `kubectl scale` would delete records. A node that gets the volume of a
-  # decommissioned node starts over, because of the setting `rejoin`.
+  # removed node starts over, because of the setting `rejoin`.
   persistentVolumeClaimRetentionPolicy:
     whenDeleted: Retain
     whenScaled: Retain
