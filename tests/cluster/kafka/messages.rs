@@ -52,7 +52,13 @@ impl<'a> Sample<'a> {
         }
         // Two fields of the same type could have changed places.
         let text = format!("{message:?}").replace("Some(", "");
-        let missing = self.fields.iter().find(|field| !text.contains(**field))?;
+        // Some messages share a type, whose fields have the names of another message.
+        let is_present = |field: &str| {
+            let shared = field.replace("topic_name:", "name:").replace("topic:", "name:");
+            let shared = shared.replace("partition_id:", "partition_index:");
+            text.contains(field) || text.contains(&shared)
+        };
+        let missing = self.fields.iter().find(|field| !is_present(field))?;
         Some(format!("has another {}", missing.split(':').next()?))
     }
 }

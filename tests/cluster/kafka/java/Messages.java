@@ -115,7 +115,8 @@ public class Messages {
             case "UINT16" -> RANDOM.nextInt(1 << 16);
             case "INT32" -> RANDOM.nextInt();
             case "INT64" -> RANDOM.nextLong();
-            case "FLOAT64" -> RANDOM.nextDouble();
+            // Java and Rust print smaller numbers differently.
+            case "FLOAT64" -> 1 + RANDOM.nextDouble();
             case "UUID" -> Uuid.randomUuid();
             case "STRING" -> HexFormat.of().formatHex(bytes);
             case "BYTES" -> ByteBuffer.wrap(bytes);
