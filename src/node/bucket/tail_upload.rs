@@ -20,6 +20,7 @@ use super::history::topic_with;
 use super::owner::Permit;
 use super::tail::{Index, LEADERSHIP_DELAY_MS, Row, TailName};
 use super::{is_active, is_uploaded, random, wait_for_bucket};
+use crate::api::bucket::flush;
 use crate::api::bucket::store::Store;
 use crate::api::{Context, Error, clock};
 use crate::tasks::{Failures, Task};
@@ -58,6 +59,8 @@ struct Series {
     metadata_index: u64,
     /// The epoch and the time of the last check.
     checked: (CheckEpoch, Instant),
+    /// True if a partition had more entries than fit into its row of the last tail.
+    is_behind: bool,
 }
 
 /// The rows that a leader has uploaded.
@@ -97,6 +100,20 @@ impl Tails {
         Self { context, permit, object_bytes, series: None, due: (Instant::now(), false) }
     }
 
+    /// Like [`Self::upload`], but before the deletion of a topic, uploads further tails until they
+    /// have all entries. No later tail could have the rest of that topic.
+    async fn upload_all(&mut self, store: &Store) -> Result<bool, Failures> {
+        let is_requested = self.context.bucket().flushes.is_requested();
+        let until = Instant::now() + flush::WAIT_MAX;
+        while self.upload(store).await? {
+            let is_behind = self.series.as_ref().is_some_and(|series| series.is_behind);
+            if !is_requested || !is_behind || Instant::now() >= until {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
     /// Uploads a tail. Returns false if the node has to wait for a new generation of the lease.
     async fn upload(&mut self, store: &Store) -> Result<bool, Failures> {
         // DURABILITY: a restore takes the metadata and the generation in a tail for those of the tail's time. So both are
@@ -133,7 +150,7 @@ impl Task for Tails {
         // The task `bucket_owner` reports why the node has no permit.
         let Some(store) = self.permit.store() else { return Ok(()) };
         self.due = (Instant::now() + interval, true);
-        if !context.bucket().flushes.serve_with(self.upload(&store)).await? {
+        if !context.bucket().flushes.serve_with(self.upload_all(&store)).await? {
             self.due = later;
         }
         Ok(())
@@ -181,8 +198,10 @@ impl Series {
             writers: HashMap::new(),
             metadata_index: 0,
             checked: (bucket.check_epoch(), now),
+            is_behind: false,
         });
         series.read_at = (now, time_ms);
+        series.is_behind = false;
         series
     }
 }
@@ -316,7 +335,11 @@ impl Upload<'_> {
                 self.context.read_cold(move || read(&reader, first, last, bytes_max)).await??;
             let end = entries.last().expect("a read returns an entry or fails").header;
             if end.index < last {
-                row.complete_ms = row.complete_ms.min(end.append_time_ms.saturating_sub(1));
+                // DURABILITY: for the last row of a deleted topic, a restore adds the delay to this
+                // time again. Without the delay here, it would take this row for a complete one.
+                let end_ms = end.append_time_ms.saturating_sub(1 + LEADERSHIP_DELAY_MS);
+                row.complete_ms = row.complete_ms.min(end_ms);
+                self.series.is_behind = true;
             }
             if end.index < last || entries.iter().any(is_news) {
                 row.position = draft.bytes;

@@ -235,6 +235,27 @@ async fn the_records_of_a_restored_topic_do_not_age_while_the_topic_is_gone() {
 }
 
 #[apply(simulated)]
+async fn a_topic_that_is_deleted_just_after_a_burst_is_restored_with_the_whole_burst() {
+    let site = Site::start(1).await;
+    let client = &site.client;
+    produce(client, TOPIC, 0..1).await;
+    wait_for_backup(client).await;
+    // Each batch fills the row of a tail.
+    let mut rng = kernel::rng();
+    for _ in 0..5 {
+        let value = (0..150_000).map(|_| char::from(b'0' + rng.below(75) as u8)).collect();
+        client.call(records(TOPIC, Some(0), &[value])).await.unwrap();
+    }
+    let time_ms = now_ms() + 1;
+    sleep(Duration::from_millis(2)).await;
+    client.delete_topic(TOPIC).await.unwrap();
+    sleep(Duration::from_secs(25)).await;
+    restore(client, of_topic(time_ms)).await;
+    let ends = client.list_offsets(TOPIC, Vec::new(), OffsetSpec::Latest).await.unwrap();
+    assert_eq!(ends[0].offset, 6);
+}
+
+#[apply(simulated)]
 async fn a_restore_without_tls_keeps_the_users() {
     let site = Site::start(1).await;
     let user = User { name: "shop".to_owned(), ..User::default() };

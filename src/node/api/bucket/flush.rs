@@ -15,7 +15,7 @@ use crate::api::{Context, Error};
 use crate::peer::RequestContext;
 
 /// The longest wait for the uploads. An operator must be able to free a disk while the bucket is down.
-const WAIT_MAX: Duration = Duration::from_secs(3);
+pub(crate) const WAIT_MAX: Duration = Duration::from_secs(3);
 
 /// The numbers of requested and of served uploads. One tail serves all earlier requests.
 #[derive(Debug, Default)]
@@ -28,6 +28,12 @@ impl Flushes {
         let result = upload.await;
         self.0.send_modify(|(_, served)| *served = requested);
         result
+    }
+
+    /// Returns true if a request is not served.
+    pub(crate) fn is_requested(&self) -> bool {
+        let (requested, served) = *self.0.borrow();
+        requested > served
     }
 
     /// Waits until a request is not served.
