@@ -319,8 +319,9 @@ async fn run_restore(
         excluded_topics: args.exclude.clone(),
         force: args.force,
     };
-    if let Some(time_ms) =
-        args.time.filter(|_| known.state() == BucketState::Active && !args.partial)
+    if let Some(time_ms) = args.time
+        && known.state() == BucketState::Active
+        && !args.partial
     {
         wait_for_backup(&patient(client)?, time_ms).await?;
     }

@@ -240,7 +240,9 @@ impl Create {
         }
         let topic = request.topics[0].clone();
         let queue = with_topic_hint(client, &topic, client.create_group(request)).await?;
-        print::changed(&queue, secret.filter(|_| !self.dry_run), &text, output)
+        // A dry run creates no webhook, so its secret would never sign a request.
+        let secret = if self.dry_run { None } else { secret };
+        print::changed(&queue, secret, &text, output)
     }
 
     /// Creates the topic of the queue. Returns the retention of the topic in words.

@@ -217,10 +217,12 @@ fn offset_table(offsets: &[GroupOffset], partitions: &[GroupPartition]) -> Table
         if let Some(target) = targets.get(&(&offset.topic, offset.partition)) {
             member += &format!(", moving to {}", short(target));
         }
+        let committed_offset =
+            if offset.committed { known(offset, offset.next_offset) } else { None };
         table.push(vec![
             offset.topic.clone(),
             offset.partition.to_string(),
-            optional(known(offset, offset.next_offset).filter(|_| offset.committed)),
+            optional(committed_offset),
             optional(known(offset, offset.next_offset)),
             optional(known(offset, offset.lag)),
             or_dash(known(offset, offset.lag_ms).map_or_else(String::new, duration)),

@@ -165,9 +165,12 @@ pub(super) fn run(
 async fn warn_of_retention(client: &Client, name: &str, delay: Duration) -> anyhow::Result<()> {
     let config = client.describe_topic(name).await?.config;
     let value = |key: &str| config.get(key).map_or("", String::as_str);
-    // Otherwise, the limit counts only for records that are finished.
     let is_by_time = value("retention") == "time" && !keeps_all(config.get(CLEANUP_POLICY));
-    let limit_ms = Unit::Milliseconds.parse(value("retention.ms")).filter(|_| is_by_time);
+    if !is_by_time {
+        // The time limit of such a topic deletes no record that a queue has yet to deliver.
+        return Ok(());
+    }
+    let limit_ms = Unit::Milliseconds.parse(value("retention.ms"));
     if let Some(limit_ms) = limit_ms.filter(|limit_ms| delay.as_millis() >= (*limit_ms).into()) {
         let limit = duration(limit_ms);
         let delay = humantime::format_duration(delay);
