@@ -191,13 +191,15 @@ pub(super) async fn describe(
                         .is_none_or(|wanted| wanted.is_empty() || wanted.contains(name))
                 };
                 configs.retain(|config| is_wanted(&config.name));
-                for config in configs.iter_mut().filter(|_| request.include_synonyms) {
-                    let (name, value) = (config.name.clone(), config.value.clone());
-                    config.synonyms.push(DescribeConfigsSynonym {
-                        name,
-                        value,
-                        source: config.config_source,
-                    });
+                if request.include_synonyms {
+                    for config in &mut configs {
+                        let (name, value) = (config.name.clone(), config.value.clone());
+                        config.synonyms.push(DescribeConfigsSynonym {
+                            name,
+                            value,
+                            source: config.config_source,
+                        });
+                    }
                 }
                 result.configs = configs;
             }

@@ -74,7 +74,9 @@ async fn try_subscribe(
     }
     let is_ending = subscription.ends.is_some();
     // Otherwise, a user could let the cluster sign any body for the webhook, or send records that its filter holds back.
-    if let Some(caller) = caller.filter(|_| group.webhook.is_some()) {
+    if group.webhook.is_some()
+        && let Some(caller) = caller
+    {
         caller.check(&[Need::new(Permission::Admin, Object::Name, "")].as_slice()).await?;
     }
     // The queue may have passed records since it has unsubscribed, and a reset would repeat or drop its open records.

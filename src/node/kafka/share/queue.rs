@@ -228,9 +228,14 @@ fn parse_start(value: &str) -> Option<Spec> {
 
 /// Parses a duration of ISO 8601 with whole days, hours, minutes and seconds, like `P1DT12H`.
 fn parse_duration_ms(text: &str) -> Option<i64> {
-    let rest = text
-        .strip_prefix('P')
-        .filter(|_| text.len() <= 64 && text.ends_with(['D', 'H', 'M', 'S']))?;
+    if text.len() > 64 {
+        return None;
+    }
+    if !text.ends_with(['D', 'H', 'M', 'S']) {
+        // `P` and `PT` have no number with a unit, and would count as zero.
+        return None;
+    }
+    let rest = text.strip_prefix('P')?;
     let (days, time) = rest.split_once('T').unwrap_or((rest, ""));
     let mut total_ms = 0_i64;
     for (mut rest, units) in
