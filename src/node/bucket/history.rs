@@ -81,6 +81,8 @@ pub(super) struct Moment {
     pub(super) rows: Rows,
     /// The uploaded logs whose rows end too early.
     pub(super) incomplete: BTreeSet<LogId>,
+    /// The logs that are too new for an earlier row, each with a time before its creation.
+    pub(super) new_logs: BTreeMap<LogId, i64>,
     /// True if the clocks of the cluster were wrong around the time.
     pub(super) has_wrong_clocks: bool,
     /// A time at which the logs without a row did not exist yet.
@@ -246,6 +248,14 @@ impl History {
         let logs = logs_of(topics.iter().filter(|topic| is_uploaded(topic)));
         let mut earlier_rows = before.rows;
         earlier_rows.retain(|log, _| logs.contains(log));
+        let mut new_logs = BTreeMap::new();
+        for log in &logs {
+            if !has_log(&before.metadata.state, *log) {
+                new_logs.insert(*log, before.metadata.tail.time_ms);
+            } else if !earlier_rows.contains_key(log) && !before.without_rows.contains(log) {
+                new_logs.insert(*log, before.before_new_logs_ms);
+            }
+        }
         let mut rows = earlier_rows.clone();
         rows.retain(|_, found| found.row.is_backed_up());
         let incomplete = self.complete_rows(&before.metadata, time_ms, logs, &mut rows).await?;
@@ -274,6 +284,7 @@ impl History {
             earlier_rows,
             rows,
             incomplete,
+            new_logs,
             has_wrong_clocks,
             before_new_logs_ms,
         }))

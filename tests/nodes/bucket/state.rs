@@ -6,17 +6,20 @@ use quipu::client::{Client, NewTopic, OffsetSpec};
 use quipu::cluster::command::{CommandKind, SetUser, User};
 use quipu::proto::v1::{
     AckRequest, AlterGroupRequest, CreateGroupRequest, DescribeBucketRequest, GroupMode,
-    NackRequest, ReceiveRequest, RestoreRequest, UnsubscribeRequest, WriteRequest,
+    NackRequest, ReceiveRequest, RestoreRequest, SetBucketRequest, UnsubscribeRequest,
+    WriteRequest,
 };
 use quipu::types::now_ms;
 use quipu_testing::load::TOPIC;
 use quipu_testing::transactions::records;
 use tokio::time::sleep;
 
+use super::store::{Store, URL};
 use super::{
-    Site, content, expect_refusal, of_topic, produce, restore, restore_copy, start_cluster,
-    wait_for_backup, whole,
+    Site, configure, content, expect_refusal, of_topic, produce, restore, restore_copy,
+    start_cluster, wait_for_backup, whole,
 };
+use crate::cluster::Cluster;
 use crate::kernel;
 
 async fn create_group(
@@ -305,4 +308,45 @@ async fn restore_around_a_jump(offset_ms: i64) {
         start_cluster(1).await.client().call(request).await,
         "clocks of the cluster were wrong",
     );
+}
+
+/// The first object of a compacted topic can begin after the time of a restore. If the clock was
+/// behind meanwhile, the append time at that beginning looks early enough.
+#[apply(simulated)]
+async fn a_restore_names_a_new_topic_that_was_compacted_while_the_clock_was_behind() {
+    let store = Store::start().await;
+    let cluster = Cluster::start_with(1, |config| {
+        configure(config);
+        config.compaction.delay = Duration::from_secs(1);
+    })
+    .await;
+    let client = cluster.client();
+    let host = cluster.nodes[0].host;
+    client.call(SetBucketRequest { url: URL.to_owned(), ..Default::default() }).await.unwrap();
+    sleep(Duration::from_secs(30)).await;
+
+    store.state().refused = Some("logs");
+    let topic = NewTopic::new(TOPIC)
+        .partitions(1)
+        .config("cleanup.policy", "compact")
+        .config("max.compaction.lag.ms", "1");
+    client.create_topic(topic).await.unwrap();
+    let time_ms = now_ms();
+    sleep(Duration::from_secs(5)).await;
+
+    kernel::set_clock_offset(host, -86_400_000);
+    sleep(Duration::from_secs(3)).await;
+    produce(&client, TOPIC, 0..20).await;
+    sleep(Duration::from_secs(5)).await;
+    kernel::set_clock_offset(host, 0);
+    store.state().refused = None;
+    sleep(Duration::from_secs(60)).await;
+
+    let copy = start_cluster(1).await;
+    let client = copy.client();
+    restore(&client, RestoreRequest { is_copy: true, is_partial: true, time_ms, ..whole() }).await;
+    let bucket = client.call(DescribeBucketRequest::default()).await.unwrap().bucket.unwrap();
+    let losses = bucket.last_restore.unwrap().losses;
+    let expected = format!("{TOPIC}/0: the clocks were wrong");
+    assert!(losses.iter().any(|loss| loss.starts_with(&expected)), "{losses:?}");
 }

@@ -22,7 +22,7 @@ use quipu_protocol::types::CLOCK_TOLERANCE_MS;
 
 use super::is_news;
 use crate::partition::{Command, Effect, Reply, State};
-use crate::storage::{Entry, EntryHeader, Kind};
+use crate::storage::{Entry, EntryHeader, Kind, Tip};
 
 /// The difference from which a time counts as the reading of a wrong clock, and no longer as a delay.
 pub const CLOCK_JUMP_MS: i64 = 60_000;
@@ -140,29 +140,39 @@ impl Replay {
     /// A replay must begin this long before the time of the restore.
     pub const WINDOW_MS: i64 = 2 * CLOCK_TOLERANCE_MS;
 
-    /// Begins with the state of a log whose next offset is `offset`.
-    pub fn new(state: State, offset: u64, boundary: Boundary) -> Self {
+    /// Begins with the state of a log at the entry `start`.
+    ///
+    /// `reached_ms` is a time that the clocks had reached before `start`, or `i64::MIN`. If the
+    /// clocks have jumped back, `start` can be later than the time of the restore although its
+    /// append time is earlier. The replay then [is uncertain](Self::is_uncertain).
+    pub fn new(state: State, start: Tip, reached_ms: i64, boundary: Boundary) -> Self {
         let open = state.producers.open_transactions();
         let facts = Facts {
             last_index: state.applied_index,
-            first_offset: state.first_undecided().unwrap_or(offset),
+            first_offset: state.first_undecided().unwrap_or(start.end_offset),
             spans: open
                 .map(|open| ((open.id.producer_id, open.id.number), Span::default()))
                 .collect(),
             decisions: state.coordinator.commits().map(|transaction| (transaction, 0)).collect(),
         };
-        Self {
+        let mut replay = Self {
             state,
             boundary,
-            latest_ms: i64::MIN,
+            // A later time can be from a clock that was ahead.
+            latest_ms: reached_ms.min(boundary.time_ms),
             has_passed_time: false,
             is_uncertain: false,
             is_complete: false,
             facts,
+        };
+        if start.index > 0 && replay.side_of(start.index, start.append_time_ms) != Side::Before {
+            replay.is_uncertain = true;
         }
+        replay
     }
 
-    /// Returns true if the last entries before the cut can be from a moment after the time, because a clock was wrong.
+    /// Returns true if the last entries before the cut can be from after the time, because a clock
+    /// was wrong.
     pub fn is_uncertain(&self) -> bool {
         self.is_uncertain
     }
@@ -222,13 +232,7 @@ impl Replay {
     /// Moves the cut behind an entry, unless the entry is from after the time.
     fn place(&mut self, entry: &Entry) {
         let EntryHeader { index, append_time_ms, .. } = entry.header;
-        let mut side = self.boundary.side_of(index, append_time_ms);
-        // A new log has no earlier upload, so only its own entries show that the clock has jumped back.
-        let has_jumped_back = append_time_ms < self.latest_ms.saturating_sub(CLOCK_JUMP_MS);
-        if side == Side::Before && self.boundary.uploaded.is_none() && has_jumped_back {
-            side = Side::Unknown;
-        }
-        match side {
+        match self.side_of(index, append_time_ms) {
             // The order of the log shows that this entry is later, too.
             Side::Unknown if self.has_passed_time => {}
             // DURABILITY: the entry may have been acknowledged before the time, so the restored log has it.
@@ -249,6 +253,18 @@ impl Replay {
                 self.is_complete = append_time_ms > self.boundary.time_ms + CLOCK_TOLERANCE_MS;
             }
         }
+    }
+
+    fn side_of(&self, index: u64, append_time_ms: i64) -> Side {
+        let side = self.boundary.side_of(index, append_time_ms);
+        // A new log has no earlier upload, so only earlier times show that the clock has jumped back.
+        // The entries with which a log is created have no time.
+        let has_jumped_back = append_time_ms != i64::MIN
+            && append_time_ms < self.latest_ms.saturating_sub(CLOCK_JUMP_MS);
+        if side == Side::Before && self.boundary.uploaded.is_none() && has_jumped_back {
+            return Side::Unknown;
+        }
+        side
     }
 }
 

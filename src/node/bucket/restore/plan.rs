@@ -102,11 +102,12 @@ impl Sink for Replayed {
         }
     }
 
-    async fn start(&mut self, source: &Source, _: usize, object: &Object) -> Result<(), Error> {
+    async fn start(&mut self, source: &Source, n: usize, object: &Object) -> Result<(), Error> {
         let state = partition::State::from_checkpoint(&object.checkpoint);
         let state = state
             .map_err(|reason| Error::Precondition(format!("cannot read a checkpoint: {reason}")))?;
-        self.replay = Some(Replay::new(state, object.position.tip.end_offset, source.boundary));
+        let start = object.position.tip;
+        self.replay = Some(Replay::new(state, start, source.reached_ms(n), source.boundary));
         Ok(())
     }
 

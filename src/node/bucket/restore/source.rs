@@ -44,6 +44,8 @@ pub(in crate::bucket) struct Source {
     pub(super) log_start: u64,
     /// The last entry that the bucket had at the time of the restore.
     known_index: u64,
+    /// A time at which the log did not exist yet, or `i64::MIN` if no such time is known.
+    created_after_ms: i64,
     /// The chain of the archive.
     pub(super) objects: Vec<ObjectName>,
     /// The chain of the compacted records, and the number of objects that it replaces.
@@ -99,7 +101,7 @@ impl fmt::Display for Loss {
             ),
             Self::WrongClock => write!(
                 f,
-                "the clocks were wrong around that time, so the partition can have entries from up to a minute later"
+                "the clocks were wrong around that time, so the partition can have later records"
             ),
             Self::NotUploaded(Some(since_ms)) => write!(
                 f,
@@ -192,6 +194,7 @@ impl Sources {
             known_index: earlier.map_or(0, |row| {
                 row.last_index.max(row.archive.map_or(0, |archive| archive.last_index()))
             }),
+            created_after_ms: self.moment.new_logs.get(&log).copied().unwrap_or(i64::MIN),
             objects,
             base: Vec::new(),
             replaced: 0,
@@ -244,6 +247,12 @@ impl Source {
             first -= 1;
         }
         first
+    }
+
+    /// Returns the latest time that the clocks are known to have reached before object `n`.
+    pub(super) fn reached_ms(&self, n: usize) -> i64 {
+        let earlier_objects = self.base.iter().chain(&self.objects[..n]);
+        earlier_objects.map(|name| name.end_ms).fold(self.created_after_ms, i64::max)
     }
 
     fn is_after_window(&self, name: &ObjectName) -> bool {

@@ -128,7 +128,8 @@ fn replay(log: &[Stored], time_ms: i64) -> Replay {
     let mut state = State::new();
     early.iter().for_each(|stored| drop(state.apply(&stored.entry.header, &stored.entry.payload)));
     let completed = Uploaded { last_index: u64::MAX, complete_ms: time_ms + CLOCK_TOLERANCE_MS };
-    let mut replay = Replay::new(state, 0, Boundary { time_ms, uploaded: None, completed });
+    let boundary = Boundary { time_ms, uploaded: None, completed };
+    let mut replay = Replay::new(state, Tip::EMPTY, i64::MIN, boundary);
     let is_uploaded =
         |stored: &&Stored| stored.entry.header.append_time_ms <= time_ms + CLOCK_TOLERANCE_MS;
     late.iter().take_while(is_uploaded).for_each(|stored| replay.apply(&stored.entry));
