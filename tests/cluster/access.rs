@@ -56,7 +56,6 @@ fn one(needs: &[Permission], request: &impl Message) -> Rows {
 
 /// Returns the requests of a method. They change nothing that others need. A new method needs a row here.
 #[rustfmt::skip]
-#[allow(clippy::too_many_lines, reason = "it is a table")]
 fn rows(method: Method, ids: &Ids) -> Rows {
     let t = || "t".to_owned();
     let g = || "g".to_owned();

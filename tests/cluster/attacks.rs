@@ -81,7 +81,6 @@ struct Protocol {
 }
 
 /// Returns all protocols. The requests have a token, or an invalid one for a stranger.
-#[allow(clippy::too_many_lines, reason = "it is a table")]
 fn protocols(token: &str) -> Vec<Protocol> {
     let bearer = || ("authorization", format!("Bearer {token}"));
     let post = |path: &str, media_type: &str, body: Vec<u8>| {

@@ -104,7 +104,6 @@ async fn a_worker_gets_the_message_as_it_was_sent_until_it_deletes_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[allow(clippy::too_many_lines, reason = "a table")]
 async fn invalid_requests_change_nothing_and_have_the_errors_of_sqs() {
     let cluster = Cluster::single_node().await;
     let address = cluster.nodes[0].address;

@@ -243,7 +243,6 @@ impl State {
     ///
     /// # Panics
     /// If the entry does not follow the last one.
-    #[allow(clippy::too_many_lines, reason = "it is a table")]
     pub fn apply(
         &mut self,
         index: u64,

@@ -90,7 +90,6 @@ fn text(value: &(impl ToString + ?Sized)) -> String {
     value.to_string()
 }
 
-#[allow(clippy::too_many_lines, reason = "it is a table")]
 fn reason_and_metadata(error: &Error) -> (Reason, Metadata) {
     match error {
         Error::InvalidField { field, expected } => {

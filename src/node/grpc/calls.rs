@@ -160,7 +160,6 @@ macro_rules! list {
 }
 
 /// Calls the function that serves a call.
-#[allow(clippy::too_many_lines, reason = "it is a table")]
 fn dispatch(call: Call) -> Answering {
     match call.method {
         Method::DescribeCluster => unary!(call, cluster::describe),

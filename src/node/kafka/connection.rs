@@ -393,7 +393,6 @@ pub(super) fn numbers(request: &mut Bytes) -> io::Result<(i16, i16, i32)> {
 }
 
 /// Calls the function that serves a request.
-#[allow(clippy::too_many_lines, reason = "it is a table")]
 pub(super) async fn dispatch(
     head: Head,
     client: Client,

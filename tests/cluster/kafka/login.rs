@@ -94,7 +94,6 @@ fn fetch_of(max_wait_ms: i32) -> FetchRequest {
 
 /// Sends a request of a kind. Returns the error code of its response, and the permissions that it needs. A new
 /// kind needs a row here.
-#[allow(clippy::too_many_lines, reason = "it is a table")]
 async fn try_request(client: &mut Client, api: Api) -> (i16, &'static [Permission]) {
     let topic = || TOPIC.to_owned();
     let group_id = GROUP.to_owned();

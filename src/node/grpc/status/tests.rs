@@ -24,7 +24,6 @@ const FAULTS_OF_ONE_NODE: [Reason; 3] =
     [Reason::NodeDraining, Reason::ConnectionExpired, Reason::StorageFailed];
 
 /// Returns one error of each kind.
-#[allow(clippy::too_many_lines, reason = "it is a table")]
 fn all_errors() -> Vec<Error> {
     let damage = Corruption { file: "f".into(), position: 1, what: "w".into() };
     let path = || std::path::PathBuf::from("p");
