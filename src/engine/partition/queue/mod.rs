@@ -46,7 +46,7 @@ use self::command::{
     Content, DeliveryId, LeaseRecords, Leased, Return, SettleRecords, Settled, Settlement,
     UPCOMING_MAX, Upcoming, UpcomingRecord,
 };
-use self::open_records::{OpenRecord, OpenRecords};
+use self::open_records::{OpenRecord, OpenRecords, RecordState};
 
 /// Maximum number of open records of a queue. At the limit, the queue delivers no new records. Tests reach a lower one
 /// faster.
@@ -110,12 +110,12 @@ impl QueueCounts {
 
     /// Returns the counter of an open record.
     fn of(&mut self, record: &OpenRecord) -> &mut u64 {
-        match record {
-            OpenRecord { is_dead: true, .. } => &mut self.dead,
-            OpenRecord { call: 1.., .. } => &mut self.leased,
-            OpenRecord { deliver_at_ms: 1.., .. } => &mut self.delayed,
-            OpenRecord { delivery: 0, .. } => &mut self.blocked,
-            _ => &mut self.retrying,
+        match record.state() {
+            RecordState::Delayed => &mut self.delayed,
+            RecordState::Undelivered => &mut self.blocked,
+            RecordState::Leased => &mut self.leased,
+            RecordState::Retrying => &mut self.retrying,
+            RecordState::DeadLetter | RecordState::LeasedDeadLetter => &mut self.dead,
         }
     }
 }
@@ -408,9 +408,16 @@ impl Queue {
         let now_ms = self.time_at(leader);
         let mut counts = self.counts;
         for mut record in self.open.near_due(now_ms, leader.wall_ms) {
-            let is_over = record.is_leased() && record.due_ms <= now_ms;
             let is_on_time = (1..=leader.wall_ms).contains(&record.deliver_at_ms);
-            if !record.is_dead && (is_over || is_on_time) {
+            let has_time_come = match record.state() {
+                RecordState::Leased => record.due_ms <= now_ms || is_on_time,
+                RecordState::Delayed => is_on_time,
+                RecordState::Undelivered
+                | RecordState::Retrying
+                | RecordState::DeadLetter
+                | RecordState::LeasedDeadLetter => false,
+            };
+            if has_time_come {
                 *counts.of(&record) -= 1;
                 record.call = 0;
                 record.deliver_at_ms = 0;
@@ -439,11 +446,14 @@ impl Queue {
         let is_selected = |record: &OpenRecord| match request.kind() {
             OpenRecordKind::Leasable => record.is_dead && !record.is_busy_letter(now_ms),
             OpenRecordKind::Dead => record.is_dead,
-            OpenRecordKind::Failed => {
+            OpenRecordKind::Failed => match record.state() {
+                RecordState::DeadLetter | RecordState::LeasedDeadLetter => true,
+                RecordState::Leased => false,
                 // That includes postponed records with a reason, and the probes of an open breaker.
-                let has_failed = record.has_ever_failed();
-                record.is_dead || (has_failed && !record.is_leased())
-            }
+                RecordState::Delayed | RecordState::Undelivered | RecordState::Retrying => {
+                    record.has_ever_failed()
+                }
+            },
             OpenRecordKind::Kept => record.content.is_some(),
             OpenRecordKind::InLog => record.content.is_none(),
             OpenRecordKind::Unfinished => !record.is_dead,
@@ -555,7 +565,9 @@ impl Queue {
     fn due_together(&self, first: u64, count_max: u32) -> Range<u64> {
         let now_ms = self.state.now_ms;
         let is_untried = |record: &OpenRecord| {
-            let is_due = !record.is_leased() && record.is_pending() && record.due_ms <= now_ms;
+            let is_waiting =
+                matches!(record.state(), RecordState::Undelivered | RecordState::Retrying);
+            let is_due = is_waiting && record.due_ms <= now_ms;
             is_due && record.failures == 0 && record.key.is_none()
         };
         let mut open = self.open.range(first, |_| true).take(count_max as usize);
@@ -741,7 +753,9 @@ impl Queue {
             // Only one worker gets a dead letter, and an operator does not deliver it again meanwhile.
             let is_taken = |record: &OpenRecord| match settlement {
                 Settlement::LeaseDead(_) => record.is_busy_letter(now_ms),
-                Settlement::Redrive(_) => record.is_leased() && record.is_busy_letter(now_ms),
+                Settlement::Redrive(_) => {
+                    record.state() == RecordState::LeasedDeadLetter && record.due_ms > now_ms
+                }
                 _ => false,
             };
             let is_other =
@@ -824,7 +838,7 @@ impl Queue {
                 record.due_ms = now_ms.saturating_add(lease.lease_ms);
                 record.delivery = record.delivery.saturating_add(1);
             }
-            Settlement::Redrive(_) if record.is_dead || !record.is_leased() => {
+            Settlement::Redrive(_) if record.state() != RecordState::Leased => {
                 record.end_lease();
                 // Outcomes of the last delivery do not count any more.
                 record.delivery = record.delivery.saturating_add(1);
@@ -847,7 +861,7 @@ impl Queue {
     fn on_finished(&mut self, record: &OpenRecord, settlement: Settlement) {
         if matches!(settlement, Settlement::Discard(_)) {
             self.tell_breaker(Breaker::on_undelivered);
-        } else if record.is_leased() && !record.is_dead {
+        } else if record.state() == RecordState::Leased {
             self.tell_breaker(Breaker::on_success);
         }
     }

@@ -37,7 +37,27 @@ const KEPT: u64 = 4;
 const BEHIND: u64 = 8;
 const SHORTENED: u64 = 16;
 
+/// The state of an open record, as of the last command. A lease or a delay whose time is over
+/// counts until a command notices that.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum RecordState {
+    /// The record waits for its delivery time.
+    Delayed,
+    /// The record waits for its first delivery: for a worker, or for an earlier record of its key.
+    Undelivered,
+    /// A worker has the record.
+    Leased,
+    /// The record was delivered before, and waits for another delivery.
+    Retrying,
+    /// The record has failed too often, or a worker has rejected it. It waits for an operator.
+    DeadLetter,
+    /// A worker has a dead letter, which stays a dead letter when the lease ends.
+    LeasedDeadLetter,
+}
+
 /// A record below the cursor that is not finished.
+///
+/// The fields are the stored form. [`Self::state`] tells which state they stand for.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct OpenRecord {
     /// The number of its last delivery.
@@ -74,17 +94,37 @@ pub(super) struct OpenRecord {
 }
 
 impl OpenRecord {
+    /// Returns the state that the fields stand for.
+    pub(super) fn state(&self) -> RecordState {
+        if self.is_dead && self.is_leased() {
+            RecordState::LeasedDeadLetter
+        } else if self.is_dead {
+            RecordState::DeadLetter
+        } else if self.is_leased() {
+            RecordState::Leased
+        } else if self.deliver_at_ms > 0 {
+            RecordState::Delayed
+        } else if self.delivery == 0 {
+            RecordState::Undelivered
+        } else {
+            RecordState::Retrying
+        }
+    }
+
+    /// Returns true if a worker has the record, which can be a dead letter.
     pub(super) fn is_leased(&self) -> bool {
         self.call != 0
     }
 
+    /// Returns true if workers have to process the record: it is not a dead letter, and does not
+    /// wait for its delivery time.
     pub(super) fn is_pending(&self) -> bool {
         !self.is_dead && self.deliver_at_ms == 0
     }
 
     /// Returns true if the record was never delivered, and waits only for a worker.
     pub(super) fn is_untried(&self) -> bool {
-        self.delivery == 0 && self.is_pending() && !self.is_behind
+        self.state() == RecordState::Undelivered && !self.is_behind
     }
 
     pub(super) fn error(&self) -> &str {
@@ -156,8 +196,13 @@ impl OpenRecord {
 
     /// Returns true if an operator has redriven the record after this delivery, and no worker has got it since.
     pub(super) fn was_redriven_after(&self, delivery: u32) -> bool {
-        let is_waiting = !self.is_leased() && !self.is_dead && self.failures == 0;
-        is_waiting && self.delivery == delivery.saturating_add(1)
+        match self.state() {
+            RecordState::Leased | RecordState::DeadLetter | RecordState::LeasedDeadLetter => false,
+            // A redrive resets the failures and uses up one delivery number.
+            RecordState::Delayed | RecordState::Undelivered | RecordState::Retrying => {
+                self.failures == 0 && self.delivery == delivery.saturating_add(1)
+            }
+        }
     }
 
     /// Returns true for a dead letter that a worker has, or has returned for a while.
