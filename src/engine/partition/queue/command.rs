@@ -172,9 +172,13 @@ pub struct DeliveryId {
     pub delivery: u32,
 }
 
+/// The change that a [`SettleRecords`] makes to its records.
+///
+/// Each case of a Protobuf `oneof` needs a value, so the stored form of some cases has a `bool`.
+/// Create these cases with the constants, such as [`Self::FINISH`].
 #[derive(Clone, Copy, PartialEq, Eq, Oneof)]
 pub enum Settlement {
-    /// The records are finished. Always true.
+    /// The records are finished. See [`Self::FINISH`].
     #[prost(bool, tag = "3")]
     Finish(bool),
     /// The leases end after this time, in milliseconds.
@@ -183,11 +187,12 @@ pub enum Settlement {
     /// The worker returns the records.
     #[prost(message, tag = "5")]
     Return(Return),
-    /// An operator delivers failed records again, at once and with a new count of failures. Always true.
+    /// An operator delivers failed records again, at once and with a new count of failures. See
+    /// [`Self::REDRIVE`].
     #[prost(bool, tag = "8")]
     Redrive(bool),
     /// The queue keeps the content of the records in its state, up to [`crate::partition::KEPT_BYTES_MAX`]. So the log can be
-    /// deleted before they are finished. Always true.
+    /// deleted before they are finished. See [`Self::KEEP`].
     #[prost(bool, tag = "10")]
     Keep(bool),
     /// The leases end after this time, in milliseconds, also if they would end later. The records come again at that time.
@@ -200,10 +205,23 @@ pub enum Settlement {
     /// The leases end after this time, in milliseconds, because the transaction that has held them was aborted.
     #[prost(uint64, tag = "14")]
     Release(u64),
-    /// The records are finished although no worker has seen them, so a circuit breaker stays open. True if they have
-    /// expired, false if the offsets have no records.
+    /// The records are finished although no worker has seen them, so a circuit breaker stays open.
+    /// See [`Self::DISCARD_EXPIRED`] and [`Self::DISCARD_MISSING`].
     #[prost(bool, tag = "15")]
     Discard(bool),
+}
+
+impl Settlement {
+    /// Finishes the records.
+    pub const FINISH: Self = Self::Finish(true);
+    /// Delivers failed records again.
+    pub const REDRIVE: Self = Self::Redrive(true);
+    /// Keeps the content of the records in the state of the queue.
+    pub const KEEP: Self = Self::Keep(true);
+    /// Discards records that have expired.
+    pub const DISCARD_EXPIRED: Self = Self::Discard(true);
+    /// Discards offsets that have no records.
+    pub const DISCARD_MISSING: Self = Self::Discard(false);
 }
 
 /// Leases dead letters, each of which its last delivery identifies.

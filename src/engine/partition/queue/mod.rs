@@ -763,7 +763,7 @@ impl Queue {
             if id.epoch != self.state.epoch || id.offset >= cursor || is_other {
                 settled.lost |= 1 << n;
             } else if let Some(record) = self.take(id.offset) {
-                settled.expired += u64::from(settlement == Settlement::Discard(true));
+                settled.expired += u64::from(settlement == Settlement::DISCARD_EXPIRED);
                 let left = self.settle_one(n, record, settle, settlement, context);
                 let is_leased = left.as_ref().is_some_and(OpenRecord::is_leased);
                 settled.leased |= u64::from(is_leased) << n;

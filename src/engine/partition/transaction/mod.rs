@@ -247,7 +247,7 @@ impl State {
         for mut settle in records {
             settle.leader_ms = end.leader_ms;
             let settlement = if end.is_committed {
-                Settlement::Finish(true)
+                Settlement::FINISH
             } else {
                 Settlement::Release(NEXT_LEASE_MS)
             };

@@ -94,7 +94,7 @@ pub(crate) async fn keep(
         request.set_kind(OpenRecordKind::InLog);
         let mut keep = SettleRecords {
             group: queue.id,
-            settlement: Some(Settlement::Keep(true)),
+            settlement: Some(Settlement::KEEP),
             ..SettleRecords::default()
         };
         let mut is_full = false;

@@ -176,7 +176,7 @@ pub(super) async fn drop_open(
         delivery,
     };
     let command = |chunk: &[OpenRecord]| {
-        (log, settle::command(queue, chunk.iter().map(id), Settlement::Discard(true), ""))
+        (log, settle::command(queue, chunk.iter().map(id), Settlement::DISCARD_EXPIRED, ""))
     };
     let mut dropped = 0;
     for applied in execute(context, waiting.chunks(SETTLED_MAX).map(command).collect(), call).await

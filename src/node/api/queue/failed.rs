@@ -137,7 +137,7 @@ impl Selection {
                 if validate_only {
                     continue;
                 }
-                let finished = Settlement::Finish(true);
+                let finished = Settlement::FINISH;
                 self.settle_in(context, partition, &deleted, finished, call).await?;
                 // Another operator was faster.
                 changed.records -=
@@ -314,7 +314,7 @@ pub(crate) async fn redrive(
     call: RequestContext,
 ) -> Result<api::RedriveRecordsResponse, Error> {
     let selection = Selection::new(context, request.filter).await?;
-    let redrive = Settlement::Redrive(true);
+    let redrive = Settlement::REDRIVE;
     let changed =
         selection.settle(context, request.max_records, redrive, request.validate_only, call);
     let Changed { records, deleted, expired, .. } = changed.await?;
@@ -327,7 +327,7 @@ pub(crate) async fn drop(
     call: RequestContext,
 ) -> Result<api::DropRecordsResponse, Error> {
     let selection = Selection::new(context, request.filter).await?;
-    let finish = Settlement::Finish(true);
+    let finish = Settlement::FINISH;
     let changed =
         selection.settle(context, request.max_records, finish, request.validate_only, call);
     let Changed { records, last_failed_ms, .. } = changed.await?;

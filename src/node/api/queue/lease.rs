@@ -357,9 +357,9 @@ impl Lease {
         let at_once = Return { delay_ms: Some(0), ..undelivered };
         Some(match verdict {
             Verdict::Deliver => return None,
-            Verdict::Expire => Settlement::Discard(true),
-            Verdict::Finish if self.group.breaker_failures > 0 => Settlement::Discard(false),
-            Verdict::Finish => Settlement::Finish(true),
+            Verdict::Expire => Settlement::DISCARD_EXPIRED,
+            Verdict::Finish if self.group.breaker_failures > 0 => Settlement::DISCARD_MISSING,
+            Verdict::Finish => Settlement::FINISH,
             Verdict::Fail => Settlement::Return(Return { has_failed: true, ..undelivered }),
             Verdict::Return => Settlement::Return(at_once),
             Verdict::Delay { deliver_at_ms } => {

@@ -42,7 +42,7 @@ pub(crate) async fn ack(
     call: RequestContext,
 ) -> Result<api::AckResponse, Error> {
     let count = request.receipts.len();
-    let outcome = settle(context, request.receipts, Settlement::Finish(true), "", call).await?;
+    let outcome = settle(context, request.receipts, Settlement::FINISH, "", call).await?;
     add(&context.counters().queue_finished, (count - outcome.lost.len()) as u64);
     Ok(api::AckResponse { lost: outcome.lost })
 }
@@ -200,7 +200,7 @@ pub(crate) async fn finishing(
     for ((_, log), (queue, deliveries)) in by_log {
         commands.extend(deliveries.chunks(SETTLED_MAX).map(|chunk| {
             let ids = chunk.iter().map(|(_, id)| *id);
-            (log, settlement_of(&queue, ids, Settlement::Finish(true), ""))
+            (log, settlement_of(&queue, ids, Settlement::FINISH, ""))
         }));
     }
     Ok(commands)
