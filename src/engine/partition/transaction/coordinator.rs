@@ -5,9 +5,10 @@
 //!
 //! A transaction has these steps:
 //!
-//! 1. [`Start`] gives a client a new epoch. The former client with the id can commit nothing more.
-//! 2. [`Join`] notes the partitions before they get records. So the coordinator knows who must learn the outcome.
-//! 3. [`Finish`] decides.
+//! 1. [`Start`] gives a client a new producer epoch, which fences the former client with the id.
+//! 2. [`Join`] notes the partitions before they get records. So the coordinator knows which
+//!    partitions must learn the outcome.
+//! 3. [`Finish`] commits or aborts the transaction.
 //! 4. The partitions get an [`EndTransaction`](crate::partition::EndTransaction) each, and [`Confirm`] removes them here.
 //!
 //! If a node fails in between, the partitions [`Ask`]. A coordinator can forget an id, because a transaction that it does
@@ -198,7 +199,7 @@ enum Status {
     Aborted = 0,
     Open = 1,
     Committed = 2,
-    /// Aborted by the server, and the client does not know that.
+    /// Aborted by the coordinator after an [`Ask`]. The client has not aborted it yet.
     Expired = 3,
 }
 
@@ -212,7 +213,7 @@ pub(crate) struct TransactionalId {
     /// The producer of the newest client.
     #[prost(message, required, tag = "3")]
     producer: ProducerEpoch,
-    /// Counts the transactions.
+    /// The number of the last transaction, counted from 1. 0 before the first transaction.
     #[prost(uint64, tag = "4")]
     number: u64,
     /// The producer of the last transaction, with the epoch before which the partitions reject all batches.
@@ -237,7 +238,7 @@ pub(crate) struct TransactionalId {
     /// Begin of the last transaction in milliseconds since 1970.
     #[prost(int64, tag = "12")]
     begin_ms: i64,
-    /// The former producer of the client that continues. It can repeat its last [`Start`].
+    /// [`Start::known`] of the last [`Start`]. It identifies a retry of that command.
     #[prost(message, optional, tag = "13")]
     former: Option<ProducerEpoch>,
     /// [`Finish::batches_crc`] of the last call.
@@ -257,13 +258,15 @@ impl TransactionalId {
         }
     }
 
-    /// Begins the next epoch, or the first one of a new producer id.
+    /// Begins the next producer epoch. After [`EPOCH_MAX`], begins epoch 0 of `new_producer_id`.
     fn advance(&mut self, new_producer_id: u64) -> Result<(), Rejection> {
         let next = self.producer.producer_epoch + 1;
         if next > EPOCH_MAX && new_producer_id == 0 {
             return Err(Rejection::NoProducerId);
         }
-        // After a new producer id, all epochs of the former one are over already.
+        // The end of the last transaction carries this epoch to the partitions, which then fence
+        // earlier epochs. If that transaction had a former producer id, all epochs of that
+        // producer id are fenced already.
         if self.last.producer_id == self.producer.producer_id {
             self.last.producer_epoch = next;
         }
@@ -282,7 +285,16 @@ impl TransactionalId {
         }
     }
 
+    /// Begins the next transaction, and forgets the outcome of the last transaction.
     fn begin(&mut self, log_ids: &[Id], wall_ms: i64) {
+        // A partition that asks for a forgotten outcome aborts its part of the transaction.
+        assert!(
+            self.is_confirmed(),
+            "transaction {} cannot be forgotten: it is {:?}, and {} partitions lack its outcome",
+            self.number,
+            self.status(),
+            self.log_ids.len()
+        );
         self.number += 1;
         self.last = self.producer;
         self.set_status(Status::Open);
@@ -310,15 +322,20 @@ impl TransactionalId {
         }
     }
 
+    /// Returns the response to a command: the current producer, and either the number of the open
+    /// transaction or the outcome of the last transaction.
     fn result(&self) -> Coordinated {
-        let is_open = self.status() == Status::Open;
-        Coordinated {
+        let mut result = Coordinated {
             producer_id: self.producer.producer_id,
             producer_epoch: self.producer.producer_epoch,
-            number: if is_open { self.number } else { 0 },
-            ended: (!is_open).then(|| self.end()),
             ..Coordinated::default()
+        };
+        if self.status() == Status::Open {
+            result.number = self.number;
+        } else {
+            result.ended = Some(self.end());
         }
+        result
     }
 
     /// Returns true if the transaction is over, and all partitions have its outcome.
@@ -346,7 +363,8 @@ impl Coordinator {
         now_ms: i64,
     ) -> Result<Coordinated, Rejection> {
         let Coordinate { step, new_producer_id, wall_ms } = command;
-        let name = match step.as_ref().ok_or(Rejection::NoTransaction)? {
+        let Some(step) = step else { return Err(Rejection::NoTransaction) };
+        let name = match step {
             Step::Start(Start { id, .. }) | Step::Write(Write { id, .. }) => Some(id.clone()),
             Step::Join(Join { producer, .. }) | Step::Finish(Finish { producer, .. }) => {
                 self.by_producer.get(&producer.producer_id).cloned()
@@ -356,22 +374,25 @@ impl Coordinator {
             }
         };
         let known = name.and_then(|name| self.by_name.get(&name));
-        let is_new = known.is_none() && matches!(step, Some(Step::Start(_) | Step::Write(_)));
+        let is_new = known.is_none() && matches!(step, Step::Start(_) | Step::Write(_));
+        // If an id is idle, the end of this function removes it, which makes room for the new id.
         if is_new && self.idle(now_ms).is_none() {
-            self.check_room(step.as_ref())?;
+            self.check_room(step)?;
         }
-        // A rejected command changes nothing.
+        // The step works on a copy, so that a rejected command changes nothing.
         let mut id = known.cloned();
-        let result = step.as_ref().map(|step| match step {
+        let result = match step {
             Step::Start(start) => start_client(start, *new_producer_id, &mut id),
             Step::Write(write) => begin_write(write, *new_producer_id, *wall_ms, &mut id),
             Step::Join(join) => join_partitions(join, *wall_ms, id.as_mut()),
             Step::Finish(finish) => finish_transaction(finish, id.as_mut()),
             Step::Ask(ask) => Ok(answer(ask, id.as_mut())),
             Step::Confirm(confirm) => Ok(note_confirmed(confirm, id.as_mut())),
-        });
-        let result = result.unwrap_or(Err(Rejection::NoTransaction))?;
+        }?;
         if let Some(id) = id {
+            if let Some(before) = known {
+                assert_outcome_stays(before, &id);
+            }
             self.put(TransactionalId { active_ms: now_ms, ..id });
         }
         if let Some(name) = self.idle(now_ms).cloned() {
@@ -381,19 +402,22 @@ impl Coordinator {
     }
 
     /// Fails unless the coordinator has room for the new id of a step.
-    fn check_room(&self, step: Option<&Step>) -> Result<(), Rejection> {
+    fn check_room(&self, step: &Step) -> Result<(), Rejection> {
         if self.by_name.len() >= IDS_MAX {
             return Err(Rejection::TooManyTransactions { max: IDS_MAX });
         }
+        // The limit for each user does not apply to the commands of old logs.
+        let (Step::Start(Start { user, is_permitted: true, .. })
+        | Step::Write(Write { user, is_permitted: true, .. })) = step
+        else {
+            return Ok(());
+        };
+        if user.is_empty() || self.by_name.len() < IDS_KEPT {
+            return Ok(());
+        }
         // One user must leave room for the others.
-        if let Some(
-            Step::Start(Start { user, is_permitted: true, .. })
-            | Step::Write(Write { user, is_permitted: true, .. }),
-        ) = step
-            && !user.is_empty()
-            && self.by_name.len() >= IDS_KEPT
-            && self.by_name.values().filter(|id| id.user == *user).count() >= IDS_OF_USER_MAX
-        {
+        let ids_of_user = self.by_name.values().filter(|id| id.user == *user).count();
+        if ids_of_user >= IDS_OF_USER_MAX {
             return Err(Rejection::TooManyTransactions { max: IDS_OF_USER_MAX });
         }
         Ok(())
@@ -418,19 +442,34 @@ impl Coordinator {
     fn idle(&self, now_ms: i64) -> Option<&String> {
         let idle_max = if self.by_name.len() > IDS_KEPT { RETRY_WINDOW_MS } else { IDLE_MS };
         let last_ms = now_ms.saturating_sub(idle_max);
-        let idle = self.by_activity.iter().take_while(|(active_ms, _)| *active_ms <= last_ms);
-        // DURABILITY: a partition that asks about an unknown transaction aborts its part.
-        let must_stay = |id: &TransactionalId| {
-            matches!(id.status(), Status::Open | Status::Committed) && !id.is_confirmed()
-        };
-        idle.map(|(_, name)| name).find(|name| !must_stay(&self.by_name[*name]))
+        for (active_ms, name) in &self.by_activity {
+            if *active_ms > last_ms {
+                break;
+            }
+            let id = &self.by_name[name];
+            // DURABILITY: a partition that asks about an unknown transaction aborts its part. So
+            // the id stays while its transaction is open, or a partition lacks its commit.
+            let must_stay = match id.status() {
+                Status::Open => true,
+                Status::Committed => !id.is_confirmed(),
+                Status::Aborted | Status::Expired => false,
+            };
+            if !must_stay {
+                return Some(name);
+            }
+        }
+        None
     }
 
-    /// Returns true if the transaction of a question is open and stays so.
+    /// Returns true if the transaction of an [`Ask`] is open, and the command would not abort it.
     pub(crate) fn stays_open(&self, ask: &Ask) -> bool {
-        let name = self.by_producer.get(&ask.producer_id);
-        let id = name.map(|name| &self.by_name[name]).filter(|id| id.number == ask.number);
-        id.is_some_and(|id| id.status() == Status::Open && !is_over(ask, id))
+        let Some(name) = self.by_producer.get(&ask.producer_id) else { return false };
+        let id = &self.by_name[name];
+        if id.number != ask.number {
+            // The partition asks about another transaction than the last one.
+            return false;
+        }
+        id.status() == Status::Open && !is_over(ask, id)
     }
 
     /// Returns the ids that have an open transaction, or one whose end not all partitions have confirmed.
@@ -451,13 +490,13 @@ impl Coordinator {
         shown.collect()
     }
 
-    /// Returns the ids for a checkpoint, by name.
     /// Returns the producer id and the number of each last transaction that is committed.
     pub(crate) fn commits(&self) -> impl Iterator<Item = (u64, u64)> {
         let committed = self.by_name.values().filter(|id| id.status() == Status::Committed);
         committed.map(|id| (id.last.producer_id, id.number))
     }
 
+    /// Returns the ids for a checkpoint, by name.
     pub(crate) fn entries(&self) -> Vec<TransactionalId> {
         self.by_name.values().cloned().collect()
     }
@@ -470,7 +509,22 @@ impl Coordinator {
     }
 }
 
-/// Returns the id if the client is its newest one.
+/// Panics if a command has turned a commit into an abort, or an abort into a commit. Partitions
+/// may have got the first outcome already.
+fn assert_outcome_stays(before: &TransactionalId, after: &TransactionalId) {
+    if before.number != after.number || before.status() == Status::Open {
+        return;
+    }
+    assert!(
+        (before.status() == Status::Committed) == (after.status() == Status::Committed),
+        "the outcome of transaction {} cannot change from {:?} to {:?}",
+        before.number,
+        before.status(),
+        after.status()
+    );
+}
+
+/// Returns the transactional id, if `producer` is its current producer and `sender` owns the id.
 fn find<'a>(
     id: Option<&'a mut TransactionalId>,
     producer: ProducerEpoch,
@@ -480,13 +534,17 @@ fn find<'a>(
     if sender.is_some_and(|sender| sender.id != id.name || sender.user != id.user) {
         return Err(Rejection::TransactionalIdTaken);
     }
-    if id.producer == producer { Ok(id) } else { Err(fenced(id)) }
+    if id.producer != producer {
+        return Err(fenced(id));
+    }
+    Ok(id)
 }
 
 fn fenced(id: &TransactionalId) -> Rejection {
     Rejection::ProducerFenced { current: id.producer.producer_epoch as u16 }
 }
 
+/// Makes `user` the owner of a transactional id. See [`Start::is_permitted`].
 fn give_to(id: &mut TransactionalId, user: &str, is_permitted: bool) -> Result<(), Rejection> {
     if id.user != user && !is_permitted {
         return Err(Rejection::TransactionalIdTaken);
@@ -502,6 +560,7 @@ fn create(name: &str, user: &str, new_producer_id: u64) -> Result<TransactionalI
     }
 }
 
+/// Applies a [`Start`]. `known` is the transactional id if it exists, and receives the changed id.
 fn start_client(
     start: &Start,
     new_producer_id: u64,
@@ -516,11 +575,13 @@ fn start_client(
                 give_to(&mut id, &start.user, start.is_permitted)?;
             }
             if start.known.is_some() && start.known == id.former {
+                // The client retries its last command, and gets the same producer again.
                 let result = id.result();
                 *known = Some(id);
                 return Ok(result);
             }
             if start.known.is_some_and(|known| known != id.producer) {
+                // Another client has replaced this client.
                 return Err(fenced(&id));
             }
             id.advance(new_producer_id)?;
@@ -539,6 +600,10 @@ fn start_client(
     Ok(result)
 }
 
+/// Applies a [`Write`]. `known` is the transactional id if it exists, and receives the changed id.
+///
+/// If partitions lack the outcome of the last transaction, no transaction begins, and the result
+/// has that outcome.
 fn begin_write(
     write: &Write,
     new_producer_id: u64,
@@ -551,16 +616,19 @@ fn begin_write(
     };
     give_to(&mut id, &write.user, write.is_permitted)?;
     if id.write_number == Some(write.number) && id.status() == Status::Committed {
+        // The client retries a call that is committed, and gets the same offsets again.
         let offsets = id.offsets.clone();
         let result =
             Coordinated { offsets, batches_crc: id.batches_crc, is_repeated: true, ..id.result() };
         *known = Some(id);
         return Ok(result);
     }
-    if let Some(last) = id.write_number.filter(|last| write.number < *last) {
+    if let Some(last) = id.write_number
+        && write.number < last
+    {
         return Err(Rejection::WriteNumberPassed { last });
     }
-    // An earlier attempt, or another call with this id, can still run.
+    // An earlier attempt, or another call with this id, can still run. Abort and fence it.
     id.abort();
     id.advance(new_producer_id)?;
     id.timeout_ms = write.timeout_ms;
@@ -590,7 +658,8 @@ fn join_partitions(
         Status::Aborted | Status::Committed if !id.log_ids.is_empty() => {}
         Status::Aborted | Status::Committed => {
             id.begin(&join.log_ids, wall_ms);
-            // Its commit must not pass for that of a Write call.
+            // Otherwise, a retry of the last Write call would take the commit of this transaction
+            // for its own commit.
             id.write_number = None;
         }
     }
@@ -602,11 +671,13 @@ fn finish_transaction(
     id: Option<&mut TransactionalId>,
 ) -> Result<Coordinated, Rejection> {
     if id.is_none() && !finish.is_committed {
+        // An unknown transaction counts as aborted already.
         return Ok(Coordinated::default());
     }
     let id = find(id, finish.producer, finish.sender.as_ref())?;
     if finish.number == 0 {
-        // The command can be late. It would then end a part of the next transaction.
+        // A command without a number can be late, and would then end a part of the next
+        // transaction. So it only returns the number.
         return Ok(Coordinated { number: id.number, ..Coordinated::default() });
     }
     if finish.number != id.number {
@@ -619,7 +690,7 @@ fn finish_transaction(
             id.batches_crc = finish.batches_crc;
         }
         (Status::Open | Status::Expired, false) => id.set_status(Status::Aborted),
-        // Repeated.
+        // The client retries the command.
         (Status::Committed, true) | (Status::Aborted, false) => {}
         (Status::Expired | Status::Aborted, true) | (Status::Committed, false) => {
             return Err(Rejection::TransactionExpired);
@@ -628,6 +699,8 @@ fn finish_transaction(
     Ok(id.result())
 }
 
+/// Applies an [`Ask`]. Reports an unknown transaction as aborted, and aborts an open transaction
+/// that [must end](is_over).
 fn answer(ask: &Ask, id: Option<&mut TransactionalId>) -> Coordinated {
     let unknown = TransactionEnd {
         producer_id: ask.producer_id,
@@ -654,11 +727,15 @@ fn is_over(ask: &Ask, id: &TransactionalId) -> bool {
     ask.is_urgent || ask.open_ms >= id.timeout_ms
 }
 
+/// Applies a [`Confirm`]: removes its partitions from those that lack the outcome.
 fn note_confirmed(confirm: &Confirm, id: Option<&mut TransactionalId>) -> Coordinated {
-    if let Some(id) = id
-        && id.number == confirm.number
-        && id.status() != Status::Open
-    {
+    let Some(id) = id else { return Coordinated::default() };
+    if id.number != confirm.number {
+        // The partitions have confirmed another transaction than the last one.
+        return Coordinated::default();
+    }
+    // An open transaction has no outcome that a partition could confirm.
+    if id.status() != Status::Open {
         id.log_ids.retain(|log| !confirm.log_ids.contains(log));
     }
     Coordinated::default()

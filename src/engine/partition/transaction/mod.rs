@@ -8,9 +8,9 @@
 //! | [`HoldOffset`], [`HoldRecords`] | keeps a command for the case that the transaction is committed |
 //! | [`EndTransaction`] | runs or drops these commands |
 //!
-//! Readers get no records from the first one of an open transaction on. Later, they skip the batches of an aborted one.
-//! To know these, a reader looks for the next entry of the producer with an [`EndTransaction`]. Its header has the producer
-//! and the outcome.
+//! Readers wait at the first record of an open transaction. If the transaction is aborted, they
+//! skip its batches. To find the outcome of a batch, a reader looks for the producer's next entry
+//! with an [`EndTransaction`]. The header of that entry has the producer and the outcome.
 //!
 //! A transaction cannot stay open. The leader of the partition asks the coordinator, and a transaction that the coordinator
 //! does not know is aborted.
@@ -31,7 +31,7 @@ use crate::storage::{ABORTED, EntryHeader, TRANSACTIONAL};
 
 /// Maximum number of open transactions of a partition. Further ones are refused for now.
 pub(super) const OPEN_TRANSACTIONS_MAX: usize = 4096;
-/// Maximum number of commands about records that a transaction holds.
+/// Maximum number of [`HoldRecords`] commands of a transaction in one partition.
 const HELD_SETTLEMENTS_MAX: usize = 1_000usize.div_ceil(SETTLED_MAX) * 2;
 /// Length of a lease while a transaction holds the success of its worker: seven days. The outcome comes within seconds,
 /// unless a majority of the nodes is down.
@@ -94,12 +94,13 @@ impl EndTransaction {
 pub struct OpenTransaction {
     #[prost(message, required, tag = "1")]
     pub id: TransactionRef,
-    /// Offset of its first record. `None` if it has none yet.
+    /// Offset of the first record of the transaction. `None` if it has no record yet.
     #[prost(uint64, optional, tag = "2")]
     pub first_offset: Option<u64>,
-    /// At most one for each group.
+    /// The offsets to commit with the transaction, at most one for each group.
     #[prost(message, repeated, tag = "3")]
     offsets: Vec<OffsetCommit>,
+    /// The records of queues to finish with the transaction.
     #[prost(message, repeated, tag = "4")]
     records: Vec<SettleRecords>,
     /// The groups whose held offset moves them back.
@@ -130,18 +131,19 @@ impl OpenTransaction {
 }
 
 impl State {
-    /// Returns the offset from which on readers must wait: that of the first record of an open transaction. `None` if there
-    /// is none.
+    /// Returns the offset of the first record of an open transaction, at which readers must wait.
+    /// Returns `None` if no open transaction has a record.
     pub fn first_undecided(&self) -> Option<u64> {
         let first = match self.mirror() {
             Some(mirror) => mirror.state().first_undecided(),
             None => self.producers.first_undecided(),
         };
-        // Retention by size can delete such records.
+        // Retention by size can delete the records of an open transaction.
         first.map(|first| first.max(self.log_start))
     }
 
-    /// Returns true if transactions are open. Those of a copied log end with the entries of its origin.
+    /// Returns true if transactions are open. Transactions that a mirror has copied do not count,
+    /// because the entries of the origin end them.
     pub fn has_open_transactions(&self) -> bool {
         self.producers.open_transactions().next().is_some()
     }
@@ -162,8 +164,8 @@ impl State {
         self.mirror().map_or(Level::FIRST, |mirror| mirror.state().level())
     }
 
-    /// Holds an offset. Within a transaction, it never becomes lower: a node that hung can send an earlier command after a
-    /// later one.
+    /// Holds an offset until its transaction ends. Within a transaction, the held offset never
+    /// decreases, because a node that hung can send an earlier command after a later command.
     pub(super) fn hold_offset(
         &mut self,
         hold: &HoldOffset,
@@ -187,27 +189,36 @@ impl State {
             transaction.drop_offset(&group);
             let offset = offset.max(held);
             transaction.offsets.push(OffsetCommit { offset, ..hold.commit.clone() });
-            transaction.rewound.extend(rewinds.then_some(group));
+            if rewinds {
+                transaction.rewound.push(group);
+            }
         }
         if hold.may_rewind {
-            transaction.refuses_records |= is_new;
+            if is_new {
+                // The client has not added this partition to the transaction for records.
+                transaction.refuses_records = true;
+            }
             self.producers.note_offset(&hold.transaction);
         }
         Ok(Reply::TransactionChanged)
     }
 
+    /// Holds records of a queue until their transaction ends. Extends their leases, so that no
+    /// other worker gets the records meanwhile.
     pub(super) fn hold_records(
         &mut self,
         hold: &HoldRecords,
         context: ApplyContext<'_>,
     ) -> Result<Reply, Rejection> {
         self.producers.check_begin(&hold.transaction)?;
-        let held = self.producers.transaction(hold.transaction.producer_id);
-        if held.is_some_and(|held| held.records.contains(&hold.finish)) {
-            return Ok(Reply::TransactionChanged);
-        }
-        if held.is_some_and(|held| held.records.len() >= HELD_SETTLEMENTS_MAX) {
-            return Err(Rejection::TooManyTransactions { max: HELD_SETTLEMENTS_MAX });
+        if let Some(open) = self.producers.transaction(hold.transaction.producer_id) {
+            if open.records.contains(&hold.finish) {
+                // The command is a retry.
+                return Ok(Reply::TransactionChanged);
+            }
+            if open.records.len() >= HELD_SETTLEMENTS_MAX {
+                return Err(Rejection::TooManyTransactions { max: HELD_SETTLEMENTS_MAX });
+            }
         }
         if !self.groups.has_leases(&hold.finish) {
             return Err(Rejection::LeaseLost);
@@ -219,31 +230,50 @@ impl State {
         Ok(Reply::TransactionChanged)
     }
 
-    /// Rejects a command for records that a transaction holds, unless it is that of the producer `own`. The results of a record
-    /// would be stored twice if a second transaction finished it, or if another worker got it.
+    /// Rejects a command for records that a transaction holds. The transaction of the producer
+    /// `own` does not count. The results of a record would be stored twice if a second transaction
+    /// finished the record, or if another worker got it.
     pub(super) fn check_not_held(
         &self,
         settle: &SettleRecords,
         own: Option<u64>,
     ) -> Result<(), Rejection> {
-        let others =
-            self.producers.open_transactions().filter(|open| Some(open.id.producer_id) != own);
-        let held = others.flat_map(|open| &open.records).filter(|held| held.group == settle.group);
-        let mut deliveries = held.flat_map(|held| &held.deliveries);
-        if deliveries.any(|id| settle.deliveries.contains(id)) {
-            return Err(Rejection::TransactionOpen);
+        for open in self.producers.open_transactions() {
+            if Some(open.id.producer_id) == own {
+                continue;
+            }
+            for held in &open.records {
+                if held.group != settle.group {
+                    continue;
+                }
+                if held.deliveries.iter().any(|id| settle.deliveries.contains(id)) {
+                    return Err(Rejection::TransactionOpen);
+                }
+            }
         }
         Ok(())
     }
 
-    /// Ends a transaction. If another one of the producer is open, nothing changes.
+    /// Ends a transaction. A commit finishes the held records and commits the held offsets. An
+    /// abort drops the offsets, and leaves the records with their worker for [`NEXT_LEASE_MS`].
+    ///
+    /// If another transaction of the producer is open, the command is rejected.
     pub(super) fn end_transaction(
         &mut self,
         end: &EndTransaction,
         context: ApplyContext<'_>,
     ) -> Result<Reply, Rejection> {
-        let ended = self.producers.end(end, self.time.now_ms)?;
-        let OpenTransaction { offsets, records, rewound, .. } = ended.unwrap_or_default();
+        let Some(ended) = self.producers.end(end, self.time.now_ms)? else {
+            // The transaction has ended before, or has never begun in this partition.
+            return Ok(Reply::TransactionChanged);
+        };
+        let OpenTransaction { id, offsets, records, rewound, .. } = ended;
+        assert!(
+            id.number == end.number,
+            "the outcome of transaction {} cannot end transaction {}",
+            end.number,
+            id.number
+        );
         for mut settle in records {
             settle.leader_ms = end.leader_ms;
             let settlement = if end.is_committed {
@@ -254,8 +284,10 @@ impl State {
             #[expect(clippy::let_underscore_must_use, reason = "the queue was reset or deleted")]
             let _ = self.groups.set_leases(&settle, settlement, context);
         }
-        for commit in offsets.into_iter().filter(|_| end.is_committed) {
-            self.groups.commit_held(&commit, rewound.contains(&commit.group));
+        if end.is_committed {
+            for commit in offsets {
+                self.groups.commit_held(&commit, rewound.contains(&commit.group));
+            }
         }
         Ok(Reply::TransactionChanged)
     }

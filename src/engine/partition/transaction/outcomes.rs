@@ -10,7 +10,8 @@ use crate::storage::{ABORTED, Access, Entry, EntryHeader, Kind, LogReader, Resul
 
 /// Maximum number of outcomes that are remembered.
 const REMEMBERED_MAX: usize = 1_000;
-/// Stands for the producers of all earlier transactions, whose ends the log does not have.
+/// The producer id of an entry that ends the open transactions of all producers. The log of a copy
+/// has such an entry where it lacks the ends of transactions.
 const ALL: u64 = 0;
 
 /// The outcomes that readers of a partition have found last, by producer.
@@ -26,7 +27,10 @@ struct Outcome {
 
 /// Returns the producer if an entry ends its transaction.
 fn ended_producer(header: &EntryHeader) -> Option<u64> {
-    (header.kind != Kind::Records && header.is_transactional()).then_some(header.producer_id)
+    if header.kind == Kind::Records || !header.is_transactional() {
+        return None;
+    }
+    Some(header.producer_id)
 }
 
 fn is_aborted(end: &EntryHeader) -> bool {
@@ -50,7 +54,8 @@ impl Outcomes {
         remove(entries, |producer| self.find(producer, next_index, reader, last_index, access))
     }
 
-    /// Returns true if the next end of a producer's transaction from an entry on aborts it, or is missing.
+    /// Looks for the first entry from `first_index` to `last_index` that ends a transaction of the
+    /// producer. Returns true if that entry aborts the transaction, or if there is no such entry.
     fn find(
         &self,
         producer: u64,
@@ -60,13 +65,14 @@ impl Outcomes {
         access: Access,
     ) -> Result<bool> {
         let known = self.lock().get(&producer).copied();
-        let known =
-            known.filter(|known| (known.first_index..=known.end.index).contains(&first_index));
-        if let Some(Outcome { end, .. }) = known {
-            // A log can lose entries after a power failure, if its durability is `memory`.
-            let found = reader.header(end.index, access)?;
-            if found.chain_checksum == end.chain_checksum {
-                return Ok(is_aborted(&end));
+        if let Some(known) = known
+            && (known.first_index..=known.end.index).contains(&first_index)
+        {
+            // A log with the durability `memory` can lose entries after a power failure. So the
+            // remembered entry counts only if the log still has it.
+            let found = reader.header(known.end.index, access)?;
+            if found.chain_checksum == known.end.chain_checksum {
+                return Ok(is_aborted(&known.end));
             }
         }
         let is_end = |header: &EntryHeader| {
@@ -104,7 +110,11 @@ fn remove(entries: &mut Vec<Entry>, mut find: impl FnMut(u64) -> Result<bool>) -
         } else if header.is_transactional() {
             let producer = header.producer_id;
             let known = next_ends.get(&producer).or(next_ends.get(&ALL)).copied();
-            let is_hidden = known.map_or_else(|| find(producer), Ok)?;
+            let is_hidden = match known {
+                Some(is_hidden) => is_hidden,
+                // The transaction ends after these entries.
+                None => find(producer)?,
+            };
             next_ends.insert(producer, is_hidden);
             if is_hidden {
                 continue;
