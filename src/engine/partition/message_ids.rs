@@ -60,16 +60,21 @@ impl Stored {
 impl MessageIds {
     /// Checks a message as if it were appended at this log time. Changes nothing.
     pub(super) fn check(&self, id: u128, now_ms: i64) -> SequenceCheck {
-        let counts = |id| self.by_id.get(id).filter(|stored| stored.counts_at(now_ms));
-        if let Some(stored) = counts(&id) {
+        if let Some(stored) = self.by_id.get(&id)
+            && stored.counts_at(now_ms)
+        {
             return SequenceCheck::Duplicate { base_offset: stored.offset };
         }
-        let is_full = self.in_order.len() >= MESSAGE_IDS_MAX;
-        if is_full && self.in_order.front().and_then(counts).is_some() {
-            SequenceCheck::Rejected(Rejection::TooManyMessageIds { max: MESSAGE_IDS_MAX })
-        } else {
-            SequenceCheck::Next
+        if self.in_order.len() < MESSAGE_IDS_MAX {
+            return SequenceCheck::Next;
         }
+        // There is room only if the oldest id expires when the entry is applied.
+        if let Some(oldest) = self.in_order.front()
+            && self.by_id[oldest].counts_at(now_ms)
+        {
+            return SequenceCheck::Rejected(Rejection::TooManyMessageIds { max: MESSAGE_IDS_MAX });
+        }
+        SequenceCheck::Next
     }
 
     /// Forgets the ids that no longer count.

@@ -94,8 +94,11 @@ impl ProducerBatchId {
     /// Returns the id of the message, if the entry has one instead of a producer.
     fn message_id(&self) -> Option<u128> {
         let Self { producer_id, producer_epoch, base_sequence, .. } = *self;
+        if producer_id < FIRST_MESSAGE_ID {
+            return None;
+        }
         let id = u128::from(producer_id) << 48 | u128::from(producer_epoch) << 32;
-        (producer_id >= FIRST_MESSAGE_ID).then_some(id | u128::from(base_sequence))
+        Some(id | u128::from(base_sequence))
     }
 }
 
@@ -204,14 +207,20 @@ impl Producer {
         self.batches.last().map_or(0, Batch::next_sequence)
     }
 
+    /// Checks the order of a batch, and that a transactional batch belongs to the open transaction.
     fn check(&self, batch_id: &ProducerBatchId) -> SequenceCheck {
         let checked = self.check_order(batch_id);
         if !batch_id.is_transactional || matches!(checked, SequenceCheck::Rejected(_)) {
             return checked;
         }
-        let Some(open) = self.transaction.as_ref().filter(|open| !open.refuses_records) else {
+        let Some(open) = &self.transaction else {
             return SequenceCheck::Rejected(Rejection::NoTransaction);
         };
+        if open.refuses_records {
+            // The open transaction has only offsets here, so this is a delayed batch of an earlier
+            // transaction.
+            return SequenceCheck::Rejected(Rejection::NoTransaction);
+        }
         if open.id.producer_epoch != u32::from(batch_id.producer_epoch) {
             // The transaction of the batch begins after the end of the open one.
             return SequenceCheck::Rejected(Rejection::TransactionOpen);
@@ -229,6 +238,7 @@ impl Producer {
         }
     }
 
+    /// Checks the producer epoch and the sequence number of a batch.
     fn check_order(&self, batch_id: &ProducerBatchId) -> SequenceCheck {
         let current = self.epoch();
         if batch_id.producer_epoch < current {
@@ -241,8 +251,10 @@ impl Producer {
         let expected = self.next_sequence();
         // The next sequence number belongs to a new batch, even if it was used before the numbers
         // wrapped around.
-        let is_retry = |batch: &&Batch| found != expected && batch.contains(found);
-        match self.batches.iter().rev().find(is_retry) {
+        if found == expected {
+            return SequenceCheck::Next;
+        }
+        match self.batches.iter().rev().find(|batch| batch.contains(found)) {
             Some(batch) if batch.is_same(batch_id) => {
                 SequenceCheck::Duplicate { base_offset: batch.base_offset }
             }
@@ -393,11 +405,11 @@ impl Producers {
         verdict
     }
 
-    /// Notes the first record of a transaction.
+    /// Notes the offset of a batch of a transaction, if the batch is its first one.
     fn note_first_offset(&mut self, producer_id: u64, offset: u64) {
-        let producer = self.by_id.get_mut(&producer_id);
-        let transaction = producer.and_then(|producer| producer.transaction.as_mut());
-        if let Some(transaction) = transaction.filter(|open| open.first_offset.is_none()) {
+        let Some(producer) = self.by_id.get_mut(&producer_id) else { return };
+        let Some(transaction) = &mut producer.transaction else { return };
+        if transaction.first_offset.is_none() {
             transaction.first_offset = Some(offset);
             self.in_transaction.remove(&(u64::MAX, producer_id));
             self.in_transaction.insert((offset, producer_id));
@@ -406,7 +418,12 @@ impl Producers {
 
     /// Returns the offset of the first record of an open transaction.
     pub(super) fn first_undecided(&self) -> Option<u64> {
-        self.in_transaction.first().map(|(first, _)| *first).filter(|first| *first != u64::MAX)
+        let &(first, _) = self.in_transaction.first()?;
+        if first == u64::MAX {
+            // No open transaction has a record yet.
+            return None;
+        }
+        Some(first)
     }
 
     /// Returns all producers, by id.
@@ -437,11 +454,11 @@ impl Producers {
     /// Changes all open transactions.
     pub(super) fn change_transactions(&mut self, change: impl Fn(&mut OpenTransaction)) {
         for (_, id) in &self.in_transaction {
-            let producer = self.by_id.get_mut(id);
-            producer
-                .and_then(|producer| producer.transaction.as_mut())
-                .into_iter()
-                .for_each(&change);
+            if let Some(producer) = self.by_id.get_mut(id)
+                && let Some(transaction) = &mut producer.transaction
+            {
+                change(transaction);
+            }
         }
     }
 
@@ -485,12 +502,17 @@ impl Producers {
 
     /// Returns true if a transaction has held an offset with `may_rewind`, and has ended since.
     pub(super) fn has_ended_with_offset(&self, id: &TransactionRef) -> bool {
-        self.by_id.get(&id.producer_id).is_some_and(|producer| {
-            let is_open = producer.transaction.as_ref().is_some_and(|open| open.id == *id);
-            let has_ended =
-                id.number < producer.held_in || (id.number == producer.held_in && !is_open);
-            id.producer_epoch == producer.producer_epoch && has_ended
-        })
+        let Some(producer) = self.by_id.get(&id.producer_id) else { return false };
+        if id.producer_epoch != producer.producer_epoch {
+            // `held_in` describes only the current producer epoch.
+            return false;
+        }
+        if id.number < producer.held_in {
+            // A later transaction has held an offset, so this transaction has ended.
+            return true;
+        }
+        let is_open = producer.transaction.as_ref().is_some_and(|open| open.id == *id);
+        id.number == producer.held_in && !is_open
     }
 
     /// Notes that an open transaction holds an offset with `may_rewind`.
@@ -498,7 +520,10 @@ impl Producers {
         self.by_id.get_mut(&id.producer_id).expect("the transaction is open").held_in = id.number;
     }
 
-    /// Ends a transaction, and begins the epoch of its end. Returns the transaction if it is open.
+    /// Ends a transaction, and advances the producer to the epoch in `end`, which fences earlier
+    /// epochs. Returns the transaction if it was open.
+    ///
+    /// Fails if another transaction of the producer is open.
     pub(super) fn end(
         &mut self,
         end: &EndTransaction,
@@ -532,8 +557,11 @@ impl Producers {
             return Err(Rejection::ReservedProducerId);
         }
         let producer_epoch = self.producer_epoch_after(producer_id, fence_previous)?;
-        let ended = self.by_id.get(&producer_id).filter(|_| fence_previous);
-        let ended_sequence = ended.map(Producer::next_sequence);
+        // The reply tells the producer which sequence numbers the fenced epoch has stored.
+        let ended_sequence = match self.by_id.get(&producer_id) {
+            Some(fenced) if fence_previous => Some(fenced.next_sequence()),
+            _ => None,
+        };
         if self.by_id.contains_key(&producer_id) {
             *self.touch(producer_id, now_ms) = Producer::new(producer_epoch, now_ms);
         } else {
@@ -588,6 +616,8 @@ impl Producers {
         producer
     }
 
+    /// Forgets the producers that have been idle for too long. Producers with an open transaction
+    /// are not in `by_activity`, so they stay.
     fn expire_idle(&mut self, now_ms: i64) {
         while let Some(&(active_ms, producer_id)) = self.by_activity.first() {
             let idle_max =
@@ -705,10 +735,17 @@ impl UncommittedBatches {
             SequenceCheck::Rejected(rejection) => Err(rejection),
         };
         if applied.check(batch_id, time.now_ms) == verdict {
+            // The committed entries alone give the same response.
             return AppendDecision::Duplicate(response);
         }
-        let index = response.ok().and_then(|offset| self.pending_at(offset));
-        AppendDecision::RespondAfterCommit { index: index.unwrap_or(self.tip_index()), response }
+        // The response depends on an entry that can still be lost: on the first copy of the batch
+        // if that is pending, and otherwise on any entry up to the last.
+        let first_copy = match response {
+            Ok(base_offset) => self.pending_at(base_offset),
+            Err(_) => None,
+        };
+        let index = first_copy.unwrap_or(self.tip_index());
+        AppendDecision::RespondAfterCommit { index, response }
     }
 
     /// Returns the index of the pending batch at an offset.
