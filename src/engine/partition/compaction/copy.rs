@@ -42,7 +42,8 @@ impl CopiedRecords {
     }
 }
 
-/// A compacted file that is filled with the records of other replicas. These can change between two parts.
+/// A compacted file that is filled with the records of other replicas. Each part can come from
+/// another replica.
 pub struct RecordCopy {
     writer: RecordWriter,
     /// The offsets that are not copied yet.
@@ -73,8 +74,10 @@ impl RecordCopy {
 
     /// Returns the offsets to ask for next, or `None` if the file is complete.
     pub fn wanted(&self) -> Option<Range<u64>> {
-        let is_complete = self.missing.is_empty() || self.writer.bytes() >= self.bytes_max;
-        (!is_complete).then(|| self.missing.clone())
+        if self.missing.is_empty() || self.writer.bytes() >= self.bytes_max {
+            return None;
+        }
+        Some(self.missing.clone())
     }
 
     /// Adds the answer for the [wanted](Self::wanted) offsets. Blocks on the disk.

@@ -2,7 +2,7 @@
 
 use crate::partition::Compact;
 
-/// Compaction begins when this much is not compacted.
+/// Compaction is worthwhile when this many bytes are not compacted.
 const DIRTY_BYTES: u64 = 64 << 20;
 
 /// Properties of a partition on which its leader decides.
@@ -10,19 +10,20 @@ const DIRTY_BYTES: u64 = 64 << 20;
 pub struct CompactFacts {
     /// Records before this offset may be compacted.
     pub before: u64,
-    /// True if there are no later records.
+    /// True if there are no records from `before` on.
     pub is_quiet: bool,
     /// Records before this offset are older than `max.compaction.lag.ms`.
     pub overdue_before: u64,
     /// Records before this offset are older than [`Self::DIRTY_MS`].
     pub late_before: u64,
-    /// Length of the compacted records, and of the others.
+    /// The bytes of the compacted (clean) records, and of the other (dirty) records.
     pub bytes: (u64, u64),
     /// Tombstones from this offset on stay.
     pub last_record: u64,
     /// Milliseconds since 1970.
     pub now_ms: i64,
-    /// Tombstones go if all replicas had removed the earlier records of their keys at this time.
+    /// A tombstone may be removed if, by this time, all replicas had removed the earlier records of
+    /// its key.
     pub deletable_ms: i64,
 }
 
@@ -30,7 +31,8 @@ impl CompactFacts {
     /// Records of this age are compacted, even if they are few.
     pub const DIRTY_MS: u64 = 60 * 60 * 1000;
 
-    /// Returns the next decision. `finished_before` is the lowest boundary of all replicas, if they have answered.
+    /// Returns the decision that follows `state`. `finished_before` is the offset before which all
+    /// replicas have compacted their logs, or `None` if a replica has not answered.
     pub fn next(&self, state: &Compact, dirty_ratio: f64, finished_before: Option<u64>) -> Compact {
         let mut next = *state;
         let (clean, dirty) = self.bytes;
@@ -39,17 +41,23 @@ impl CompactFacts {
         // The tombstones in a segment stay until all of its records are compacted. Later records may never come.
         let is_unfinished =
             state.may_ask() && finished_before.is_some_and(|found| found < state.before);
-        if is_worthwhile || self.overdue_before > state.before || (self.is_quiet && is_unfinished) {
+        let is_overdue = self.overdue_before > state.before;
+        if is_worthwhile || is_overdue || (self.is_quiet && is_unfinished) {
             next.before = state.before.max(self.before);
         }
-        if state.finished_before > state.deleted_before && state.finished_ms <= self.deletable_ms {
+        // DURABILITY: a tombstone stays until all replicas have removed the earlier records of its
+        // key. Otherwise, the key would return when another replica takes over.
+        let has_finished_more = state.finished_before > state.deleted_before;
+        let has_waited = state.finished_ms <= self.deletable_ms;
+        if has_finished_more && has_waited {
             next.deleted_before =
                 state.deleted_before.max(state.finished_before.min(self.last_record));
         }
-        if let Some(finished_before) =
-            finished_before.filter(|found| *found > state.finished_before)
+        if let Some(finished_before) = finished_before
+            && finished_before > state.finished_before
         {
-            (next.finished_before, next.finished_ms) = (finished_before, self.now_ms);
+            next.finished_before = finished_before;
+            next.finished_ms = self.now_ms;
         }
         next
     }

@@ -1,7 +1,8 @@
 //! Compaction by key: removes the records of a partition that a later one with the same key has replaced.
 //!
-//! The leader writes what goes as a [`Compact`] command (`decision.rs`). Each replica then compacts its own log
-//! (`pass.rs`). A replica that lacks compacted records gets them from another one (`copy.rs`).
+//! The leader decides up to which offset to compact, and writes that as a [`Compact`] command
+//! (`decision.rs`). Each replica then compacts its own log (`pass.rs`). A replica that lacks
+//! compacted records gets them from another replica (`copy.rs`).
 //!
 //! A tombstone is a record that deletes its key. It stays until no replica has an earlier record of the key. Otherwise, the
 //! key would return when another replica takes over.
@@ -66,7 +67,7 @@ pub enum CompactError {
     /// No other replica has returned records.
     #[error("the records from offset {offset} on are missing: {reason}")]
     Missing { offset: u64, reason: String },
-    /// A mistake in this program. It is in the log.
+    /// A bug in Quipu. The node has logged the panic.
     #[error("the thread panicked; please report it")]
     Panicked,
     /// The replica stops, or another thread has changed the compacted records. The next pass continues.

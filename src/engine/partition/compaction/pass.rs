@@ -94,7 +94,10 @@ impl Pass {
         pass.note_keys(log, pace)?;
         let end = between_entries(reader, pass.noted.end)?.max(reader.compacted_end());
         pass.files = ranges(reader, log().log_start(), end).into();
-        pass.files.retain(|range| has_new || has_deletable(reader, goal, range));
+        if !has_new {
+            // No new record can replace an earlier record, so only tombstones are to be removed.
+            pass.files.retain(|range| has_deletable(reader, goal, range));
+        }
         Ok(pass)
     }
 
@@ -112,9 +115,12 @@ impl Pass {
                 for record in batch.records() {
                     let offset = base_offset + u64::from(record.offset_delta);
                     // A copy can have ended within a batch, whose first records were then read before.
-                    let is_new = (next..self.noted.end).contains(&offset);
-                    let Some(key) = record.key.filter(|_| is_new) else { continue };
+                    if !(next..self.noted.end).contains(&offset) {
+                        continue;
+                    }
+                    let Some(key) = record.key else { continue };
                     if self.keys.insert(key, offset).is_err() {
+                        // The key table is full. The next pass continues with this record.
                         self.noted.end = offset;
                         self.report.is_complete = false;
                         return Ok(());
@@ -153,14 +159,19 @@ impl Pass {
                     if !(next..range.end).contains(&offset) {
                         return false;
                     }
-                    // If the memory was too small for a tombstone, the earlier records of its key are still there.
-                    let is_compared = offset < noted.end;
-                    let is_deleted = is_tombstone(record) && offset < *deleted_before;
-                    let is_latest = record.key.is_none_or(|key| keys.is_latest(key, offset));
-                    let stays = !is_compared || (is_latest && !is_deleted);
                     report.records += 1;
-                    report.removed += u64::from(!stays);
-                    stays
+                    if offset >= noted.end {
+                        // The key of this record was not noted, so earlier records of the key
+                        // stay. If the record is a tombstone, they would return without it.
+                        return true;
+                    }
+                    let is_replaced = record.key.is_some_and(|key| !keys.is_latest(key, offset));
+                    let is_old_tombstone = is_tombstone(record) && offset < *deleted_before;
+                    if is_replaced || is_old_tombstone {
+                        report.removed += 1;
+                        return false;
+                    }
+                    true
                 })?;
             }
             next = after;
@@ -202,7 +213,7 @@ fn compared_before(log: CommittedLog<'_>) -> u64 {
     log.reader.compacted().compared_before.max(log.log_start())
 }
 
-/// Returns true if a compacted file in the range has a tombstone that can go.
+/// Returns true if a compacted file in the range has a tombstone that may be removed.
 fn has_deletable(reader: &LogReader, goal: &Compact, range: &Range<u64>) -> bool {
     let files = reader.compacted_files();
     let mut files = files.iter().filter(|file| range.contains(&file.offsets().start));
@@ -232,12 +243,13 @@ fn ranges(reader: &LogReader, start: u64, end: u64) -> Vec<Range<u64>> {
     let mut bytes = 0;
     for file in reader.compacted_files() {
         bytes += file.bytes();
-        match ranges.last_mut().filter(|_| bytes <= bytes_max) {
-            Some(range) => range.end = file.offsets().end,
-            None => {
-                bytes = file.bytes();
-                ranges.push(file.offsets());
-            }
+        if bytes <= bytes_max
+            && let Some(range) = ranges.last_mut()
+        {
+            range.end = file.offsets().end;
+        } else {
+            bytes = file.bytes();
+            ranges.push(file.offsets());
         }
     }
     let segments = reader.segments();
