@@ -35,11 +35,10 @@ impl Breaker {
     /// Returns the breaker after a command. The limit 0 removes the breaker.
     pub(super) fn after(known: Option<Self>, command: &LeaseRecords) -> Option<Self> {
         let limit = command.breaker_failures;
-        (limit > 0).then(|| Self {
-            limit,
-            is_current: command.has_current_breaker,
-            ..known.unwrap_or_default()
-        })
+        if limit == 0 {
+            return None;
+        }
+        Some(Self { limit, is_current: command.has_current_breaker, ..known.unwrap_or_default() })
     }
 
     pub(super) fn is_open(&self) -> bool {
@@ -79,6 +78,7 @@ impl Breaker {
             return false;
         }
         if !self.is_current {
+            // The rule of old logs: only the first failure in the life of a record counts.
             self.failed += u32::from(earlier_failures == 0);
         } else if let Err(place) = self.failed_offsets.binary_search(&offset) {
             self.failed_offsets.insert(place, offset);

@@ -46,7 +46,7 @@ use self::command::{
     Content, DeliveryId, LeaseRecords, Leased, Return, SettleRecords, Settled, Settlement,
     UPCOMING_MAX, Upcoming, UpcomingRecord,
 };
-use self::open_records::{OpenRecord, OpenRecords, RecordState};
+use self::open_records::{Block, OpenRecord, OpenRecords, RecordState};
 
 /// Maximum number of open records of a queue. At the limit, the queue delivers no new records. Tests reach a lower one
 /// faster.
@@ -175,14 +175,24 @@ pub(super) struct QueueState {
 pub(super) struct Queue {
     state: QueueState,
     open: OpenRecords,
-    /// The key, true unless the record is leased, and the offset. Without dead letters. So the first record
-    /// of each key is the next one to deliver, or a worker has it. The others are behind it.
-    by_key: BTreeSet<(u32, bool, u64)>,
-    /// The leased records by call.
+    /// The records that have a key, without dead letters. The first record of each key is leased,
+    /// or is the next one to deliver. The other records of the key are behind that record.
+    by_key: BTreeSet<KeyEntry>,
+    /// The (call, offset) of each leased record.
     by_call: BTreeSet<(u64, u64)>,
     counts: QueueCounts,
     /// The number of records that wait only for a worker, and that were never delivered.
     untried: u64,
+}
+
+/// A record in [`Queue::by_key`]. The order of the fields is the sort order: within a key, a leased
+/// record comes first, and the other records follow by offset.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct KeyEntry {
+    key: u32,
+    /// False if a worker has the record.
+    is_waiting: bool,
+    offset: u64,
 }
 
 impl Queue {
@@ -222,16 +232,18 @@ impl Queue {
             queue.count(&record);
             queue.untried += u64::from(record.is_untried());
             keys.extend(key_entry(offset, &record));
-            calls.extend(record.is_leased().then_some((record.call, offset)));
+            if record.is_leased() {
+                calls.push((record.call, offset));
+            }
         }
-        // Many entries take less time and memory together than one by one.
+        // Building a set at once takes less time and memory than inserting each entry.
         queue.by_key = keys.into_iter().collect();
         queue.by_call = calls.into_iter().collect();
         queue.open = open;
         Ok(queue)
     }
 
-    /// Ends a command.
+    /// Packs the open records. Must be called at the end of each command.
     pub(super) fn pack(&mut self) {
         self.open.pack();
     }
@@ -265,6 +277,8 @@ impl Queue {
         self.state.epoch - 1
     }
 
+    /// Returns the time of the queue at this time of a leader. The monotonic times of two leaders
+    /// cannot be compared, so no time passes until a new leader's first command.
     fn time_at(&self, leader: LeaderTime) -> u64 {
         let is_same = leader.epoch == self.state.leader_epoch;
         let passed = leader.monotonic_ms.saturating_sub(self.state.leader_ms);
@@ -284,8 +298,10 @@ impl Queue {
     fn end_delays(&mut self, wall_ms: i64) {
         let now_ms = self.state.now_ms;
         for _ in 0..LATE_CHANGES_MAX {
-            let first = self.open.first_delayed();
-            let Some((_, offset)) = first.filter(|(at_ms, _)| *at_ms <= wall_ms) else { return };
+            let Some((deliver_at_ms, offset)) = self.open.first_delayed() else { return };
+            if deliver_at_ms > wall_ms {
+                return;
+            }
             self.change(offset, |record| {
                 record.deliver_at_ms = 0;
                 record.is_on_time = true;
@@ -306,6 +322,7 @@ impl Queue {
         self.counts.kept_bytes += record.kept_bytes();
     }
 
+    /// Adds an open record, and updates the counts and the indexes.
     fn put(&mut self, offset: u64, mut record: OpenRecord) {
         self.count(&record);
         if record.is_leased() {
@@ -316,11 +333,13 @@ impl Queue {
         }
         record.is_behind = false;
         if let Some(entry) = key_entry(offset, &record) {
-            let before = self.next(entry.0);
-            record.is_behind = before.is_some_and(|before| before < entry);
+            let first = self.first_of_key(entry.key);
             self.by_key.insert(entry);
-            if let Some((.., next)) = before.filter(|_| !record.is_behind) {
-                self.set_behind(next, true);
+            match first {
+                Some(first) if first < entry => record.is_behind = true,
+                // The record takes the first place of its key.
+                Some(first) => self.set_behind(first.offset, true),
+                None => {}
             }
         }
         self.untried += u64::from(record.is_untried());
@@ -329,6 +348,8 @@ impl Queue {
         assert!(count <= OPEN_RECORDS_MAX, "{count} open records exceed {OPEN_RECORDS_MAX}");
     }
 
+    /// Removes an open record, and updates the counts and the indexes. Unless the caller
+    /// [puts](Self::put) the record back, it is finished.
     fn take(&mut self, offset: u64) -> Option<OpenRecord> {
         let record = self.open.remove(offset)?;
         *self.counts.of(&record) -= 1;
@@ -337,17 +358,24 @@ impl Queue {
         self.by_call.remove(&(record.call, offset));
         if let Some(entry) = key_entry(offset, &record) {
             self.by_key.remove(&entry);
-            if let Some((.., next)) = self.next(entry.0).filter(|_| !record.is_behind) {
-                self.set_behind(next, false);
+            // If the record had the first place of its key, the next record gets that place.
+            if !record.is_behind
+                && let Some(next) = self.first_of_key(entry.key)
+            {
+                self.set_behind(next.offset, false);
             }
         }
         Some(record)
     }
 
-    /// Returns the next record of a key.
-    fn next(&self, key: u32) -> Option<(u32, bool, u64)> {
-        let next = self.by_key.range((key, false, 0)..).next();
-        next.filter(|(first, ..)| *first == key).copied()
+    /// Returns the record of a key that a worker has, or else the next one to deliver.
+    fn first_of_key(&self, key: u32) -> Option<KeyEntry> {
+        let lowest = KeyEntry { key, is_waiting: false, offset: 0 };
+        let first = *self.by_key.range(lowest..).next()?;
+        if first.key != key {
+            return None;
+        }
+        Some(first)
     }
 
     fn set_behind(&mut self, offset: u64, is_behind: bool) {
@@ -365,27 +393,42 @@ impl Queue {
             return 0;
         }
         let now_ms = self.state.now_ms;
-        let is_deleted = |record: &OpenRecord| {
-            record.content.is_none() && !(record.is_leased() && record.due_ms > now_ms)
-        };
-        let open = self.open.range(self.state.log_start, |_| true);
-        let deleted: Vec<u64> = open
-            .take_while(|(offset, _)| *offset < log_start)
-            .filter(|(_, record)| is_deleted(record))
-            .map(|(offset, _)| offset)
-            .take(LATE_CHANGES_MAX)
-            .collect();
-        let is_complete = deleted.len() < LATE_CHANGES_MAX;
-        let next = deleted.last().map_or(log_start, |last| last + 1);
-        self.state.log_start = if is_complete { log_start } else { next };
-        deleted.iter().for_each(|offset| drop(self.take(*offset)));
+        let mut deleted = Vec::new();
+        let mut checked_end = log_start;
+        for (offset, record) in self.open.range(self.state.log_start, |_| true) {
+            if offset >= log_start {
+                break;
+            }
+            if record.content.is_some() {
+                // The queue can deliver the record without the log.
+                continue;
+            }
+            if record.is_leased() && record.due_ms > now_ms {
+                // The worker can still finish the record. If it does not, the end of the lease
+                // removes the record.
+                continue;
+            }
+            deleted.push(offset);
+            if deleted.len() == LATE_CHANGES_MAX {
+                // The next command continues after this record.
+                checked_end = offset + 1;
+                break;
+            }
+        }
+        self.state.log_start = checked_end;
+        for offset in &deleted {
+            self.take(*offset);
+        }
         deleted.len() as u64
     }
 
     /// Returns true if [`Self::delete_before`] may remove records.
     pub(super) fn has_deletable(&self, log_start: u64) -> bool {
-        let first = || self.open.range(self.state.log_start, |_| true).next();
-        log_start > self.state.log_start && first().is_some_and(|(first, _)| first < log_start)
+        if log_start <= self.state.log_start {
+            return false;
+        }
+        let first = self.open.range(self.state.log_start, |_| true).next();
+        first.is_some_and(|(offset, _)| offset < log_start)
     }
 
     /// Returns the offset of the first open record that is only in the log.
@@ -402,8 +445,9 @@ impl Queue {
 
     /// Counts the records. `cursor` is the offset of the group.
     ///
-    /// The next lease changes the records whose time has come. If there are no workers, it is the count that starts one.
-    /// So it includes such changes, up to a number.
+    /// Only a lease command notices that a lease or a delay is over, and a queue without workers
+    /// gets no such command. But workers may be started only when the counts show work. So the
+    /// counts include these changes already, for a limited number of records.
     pub(super) fn counts(&self, cursor: u64, limit: QueueSize, leader: LeaderTime) -> QueueCounts {
         let now_ms = self.time_at(leader);
         let mut counts = self.counts;
@@ -443,43 +487,24 @@ impl Queue {
         leader: LeaderTime,
     ) -> Vec<internal::OpenRecord> {
         let now_ms = self.time_at(leader);
-        let is_selected = |record: &OpenRecord| match request.kind() {
-            OpenRecordKind::Leasable => record.is_dead && !record.is_busy_letter(now_ms),
-            OpenRecordKind::Dead => record.is_dead,
-            OpenRecordKind::Failed => match record.state() {
-                RecordState::DeadLetter | RecordState::LeasedDeadLetter => true,
-                RecordState::Leased => false,
-                // That includes postponed records with a reason, and the probes of an open breaker.
-                RecordState::Delayed | RecordState::Undelivered | RecordState::Retrying => {
-                    record.has_ever_failed()
-                }
-            },
-            OpenRecordKind::Kept => record.content.is_some(),
-            OpenRecordKind::InLog => record.content.is_none(),
-            OpenRecordKind::Unfinished => !record.is_dead,
-        };
         let from = match request.kind() {
             OpenRecordKind::InLog => request.from_offset.max(self.state.log_start),
             _ => request.from_offset,
         };
-        let selected = self.open.range(
-            from,
-            match request.kind() {
-                OpenRecordKind::Dead | OpenRecordKind::Leasable | OpenRecordKind::Failed => {
-                    |block| block.has_failed
-                }
-                OpenRecordKind::Kept => |block| block.has_kept,
-                OpenRecordKind::InLog | OpenRecordKind::Unfinished => |_| true,
-            },
-        );
-        let selected = selected
-            .filter(|(_, record)| is_selected(record) && record.error().contains(&request.error))
-            .filter(|(_, record)| {
-                request.failed_until_ms.is_none_or(|until_ms| record.failed_ms <= until_ms)
-            });
-        let has_content = request.kind() != OpenRecordKind::Unfinished;
+        let may_have_selected: fn(&Block) -> bool = match request.kind() {
+            OpenRecordKind::Dead | OpenRecordKind::Leasable | OpenRecordKind::Failed => {
+                |block| block.has_failed
+            }
+            OpenRecordKind::Kept => |block| block.has_kept,
+            OpenRecordKind::InLog | OpenRecordKind::Unfinished => |_| true,
+        };
+        let records = self.open.range(from, may_have_selected);
+        let selected = records.filter(|(_, record)| is_selected(record, request, now_ms));
         let listed = selected.map(|(offset, record)| {
-            let content = record.content.as_deref().filter(|_| has_content);
+            let content = match request.kind() {
+                OpenRecordKind::Unfinished => None,
+                _ => record.content.as_deref(),
+            };
             internal::OpenRecord {
                 epoch: self.state.epoch,
                 offset,
@@ -513,8 +538,10 @@ impl Queue {
             if !self.open.get(offset)?.is_leased() {
                 return Some(offset);
             }
+            // The lease has ended without an answer of the worker.
             let mut record = self.take(offset)?;
             if self.is_deleted(offset, &record) {
+                // The record cannot be delivered again, so it stays removed.
                 continue;
             }
             let is_shortened = record.is_shortened;
@@ -524,8 +551,9 @@ impl Queue {
                 record.fail(failures_max);
             }
             if record.failures > 1 && !is_shortened && !record.is_dead {
-                // Another worker replaces one that has crashed at once. But if none answers, the record must not become
-                // a dead letter within minutes.
+                // The first failure has no delay, so that another worker takes over from a crashed
+                // worker at once. Later failures have one: if no worker answers, the record must
+                // not become a dead letter within minutes.
                 record.due_ms += retry_delay_ms(offset, record.failures - 1);
             }
             self.put(offset, record);
@@ -535,24 +563,35 @@ impl Queue {
 
     /// Tells the circuit breaker that a worker has failed. Returns true if that counts as an attempt of the record.
     fn is_attempt(&mut self, offset: u64, record: &OpenRecord) -> bool {
-        let breaker = self.state.breaker.as_mut().filter(|_| !record.is_dead);
-        breaker.is_none_or(|breaker| breaker.on_failure(offset, record.failures))
+        if record.is_dead {
+            // The breaker ignores the failures of dead letters.
+            return true;
+        }
+        match &mut self.state.breaker {
+            Some(breaker) => breaker.on_failure(offset, record.failures),
+            None => true,
+        }
     }
 
     fn tell_breaker(&mut self, event: impl FnOnce(&mut Breaker)) {
-        self.state.breaker.as_mut().map(event);
+        if let Some(breaker) = &mut self.state.breaker {
+            event(breaker);
+        }
     }
 
     fn is_breaker_open(&self) -> bool {
         self.state.breaker.as_ref().is_some_and(Breaker::is_open)
     }
 
-    /// Returns the time until the circuit breaker allows a delivery. A new leader first needs a command, which starts
-    /// the time again.
+    /// Returns the time until the circuit breaker allows a delivery.
     pub(super) fn probe_wait_ms(&self, leader: LeaderTime) -> u64 {
-        let breaker =
-            self.state.breaker.as_ref().filter(|_| leader.epoch == self.state.leader_epoch);
-        breaker.map_or(0, |breaker| breaker.wait_ms(self.time_at(leader)))
+        let Some(breaker) = &self.state.breaker else { return 0 };
+        if leader.epoch != self.state.leader_epoch {
+            // The time of the queue stands still until the first command of the new leader. If
+            // workers waited now, that command would never come.
+            return 0;
+        }
+        breaker.wait_ms(self.time_at(leader))
     }
 
     /// Returns true if retention has deleted a record while a worker had it.
@@ -560,42 +599,47 @@ impl Queue {
         offset < self.state.log_start && record.content.is_none()
     }
 
-    /// Returns the record at an offset and those after it that can be delivered with it, at most `count_max`:
-    /// the records that workers have returned before they began.
+    /// Returns the offsets to lease together with the due record at `first`, at most `count_max`.
+    ///
+    /// A record that has failed is delivered alone, so that it cannot make other records fail. So
+    /// is a record with a key.
     fn due_together(&self, first: u64, count_max: u32) -> Range<u64> {
         let now_ms = self.state.now_ms;
-        let is_untried = |record: &OpenRecord| {
-            let is_waiting =
-                matches!(record.state(), RecordState::Undelivered | RecordState::Retrying);
-            let is_due = is_waiting && record.due_ms <= now_ms;
-            is_due && record.failures == 0 && record.key.is_none()
-        };
+        let mut together = first..first + 1;
         let mut open = self.open.range(first, |_| true).take(count_max as usize);
-        let Some((_, record)) = open.next().filter(|(_, record)| is_untried(record)) else {
-            return first..first + 1;
-        };
-        let is_like = |other: &OpenRecord| {
-            let is_same =
-                (other.delivery, other.is_on_time) == (record.delivery, record.is_on_time);
-            is_same && is_untried(other)
-        };
-        let rest = (first + 1..)
-            .zip(open)
-            .take_while(|(next, (offset, other))| next == offset && is_like(other));
-        first..rest.last().map_or(first, |(last, _)| last) + 1
+        let Some((_, record)) = open.next() else { return together };
+        if !may_share_lease(&record, now_ms) {
+            return together;
+        }
+        for (offset, other) in open {
+            if offset != together.end || !may_share_lease(&other, now_ms) {
+                break;
+            }
+            // `Leased` has only one value of these fields for all of its records.
+            if other.delivery != record.delivery || other.is_on_time != record.is_on_time {
+                break;
+            }
+            together.end += 1;
+        }
+        together
     }
 
-    /// Returns the records that a call has leased and that are not finished.
+    /// Returns the first consecutive offsets among the open records that a call has leased.
     fn leased_by(&self, call: u64) -> Range<u64> {
-        let mut offsets =
-            self.by_call.range((call, 0)..=(call, u64::MAX)).map(|(_, offset)| *offset);
-        let Some(first) = offsets.next() else { return 0..0 };
-        let rest = (first + 1..).zip(offsets).take_while(|(next, offset)| next == offset);
-        first..rest.last().map_or(first, |(last, _)| last) + 1
+        let mut of_call = self.by_call.range((call, 0)..=(call, u64::MAX));
+        let Some(&(_, first)) = of_call.next() else { return 0..0 };
+        let mut leased = first..first + 1;
+        for &(_, offset) in of_call {
+            if offset != leased.end {
+                break;
+            }
+            leased.end += 1;
+        }
+        leased
     }
 
-    /// Returns the records that a call has leased from an offset on to the queue. A repetition of the call gets only the
-    /// consecutive ones before them.
+    /// Ends the leases of a call from an offset on, so that other calls can get these records. A
+    /// repetition of the call gets only the consecutive records before the offset.
     fn return_after(&mut self, call: u64, offset: u64) {
         let now_ms = self.state.now_ms;
         let rest = self.by_call.range((call, offset)..=(call, u64::MAX));
@@ -611,6 +655,7 @@ impl Queue {
     pub(super) fn add(&mut self, upcoming: &Upcoming, new: &Range<u64>, limit: QueueSize) -> u64 {
         let mut cursor = new.start;
         if upcoming.start > cursor {
+            // The command does not describe the records at the cursor, which would be skipped.
             return cursor;
         }
         let end = upcoming.end.min(new.end);
@@ -653,9 +698,12 @@ impl Queue {
         self.state.breaker = Breaker::after(self.state.breaker.take(), command);
         let mut leased = self.leased_by(command.call);
         let is_repeated = !leased.is_empty();
-        let last =
-            self.open.get(leased.start).filter(|_| is_repeated).map(|record| record.repetition);
+        let last = match self.open.get(leased.start) {
+            Some(record) if is_repeated => Some(record.repetition),
+            _ => None,
+        };
         let Some(repetition) = repetition_after(last, command.repetition) else {
+            // A later repetition of the call has got the records already.
             return Leased { cursor: new.start, is_late: true, ..Leased::default() };
         };
         let now_ms = self.state.now_ms;
@@ -678,7 +726,10 @@ impl Queue {
                 record.delivery = record.delivery.saturating_add(u32::from(!is_repeated));
             });
         }
-        let first = self.open.get(leased.start).filter(|_| !leased.is_empty());
+        let first = match self.open.get(leased.start) {
+            Some(record) if !leased.is_empty() => Some(record),
+            _ => None,
+        };
         Leased {
             epoch: self.state.epoch,
             offset: leased.start,
@@ -706,8 +757,9 @@ impl Queue {
         let count_max = if self.is_breaker_open() { 1 } else { command.count_max };
         let new_max = if command.is_keyed { 0 } else { count_max.into() };
         let count = new.end.saturating_sub(new.start).min(new_max).min(free);
+        // New records and open records take turns, so that neither kind waits without a limit.
         let may_retry = count == 0 || !self.state.has_retried;
-        let retry = may_retry.then(|| self.first_due(command.failures_max, context)).flatten();
+        let retry = if may_retry { self.first_due(command.failures_max, context) } else { None };
         self.state.has_retried = retry.is_some();
         if let Some(first) = retry {
             return self.due_together(first, count_max);
@@ -719,9 +771,18 @@ impl Queue {
 
     /// Returns true if a worker still has a record from this delivery.
     pub(super) fn has_lease(&self, id: &DeliveryId) -> bool {
-        let mut open = self.open.range(id.offset, |_| true).take_while(|(at, _)| *at == id.offset);
-        id.epoch == self.state.epoch
-            && open.any(|(_, record)| record.is_leased() && record.delivery == id.delivery)
+        if id.epoch != self.state.epoch {
+            // Deliveries of another epoch of the queue do not count.
+            return false;
+        }
+        let Some((offset, record)) = self.open.range(id.offset, |_| true).next() else {
+            return false;
+        };
+        if offset != id.offset {
+            // The record is not open.
+            return false;
+        }
+        record.is_leased() && record.delivery == id.delivery
     }
 
     /// Ends or extends leases. A repetition succeeds and changes nothing.
@@ -737,45 +798,51 @@ impl Queue {
         let mut settled = Settled::default();
         for (n, id) in settle.deliveries.iter().enumerate() {
             let now_ms = self.state.now_ms;
-            let known = self.open.get(id.offset);
-            let is_repetition = known.is_some_and(|record| match settlement {
-                Settlement::Redrive(_) => record.was_redriven_after(id.delivery),
-                Settlement::LeaseDead(lease) => {
-                    record.call == lease.call && record.delivery == id.delivery.saturating_add(1)
+            let bit = 1u64 << n;
+            if let Some(record) = self.open.get(id.offset) {
+                if is_repetition(record, id, settlement) {
+                    if record.is_leased() {
+                        settled.leased |= bit;
+                    }
+                    continue;
                 }
-                _ => false,
-            });
-            if is_repetition {
-                let is_leased = known.is_some_and(OpenRecord::is_leased);
-                settled.leased |= u64::from(is_leased) << n;
+                if record.delivery != id.delivery {
+                    // The command is for another delivery than the last one.
+                    settled.lost |= bit;
+                    continue;
+                }
+                if is_taken(record, settlement, now_ms) {
+                    settled.lost |= bit;
+                    continue;
+                }
+            }
+            if id.epoch != self.state.epoch {
+                // Deliveries of another epoch of the queue do not count.
+                settled.lost |= bit;
                 continue;
             }
-            // Only one worker gets a dead letter, and an operator does not deliver it again meanwhile.
-            let is_taken = |record: &OpenRecord| match settlement {
-                Settlement::LeaseDead(_) => record.is_busy_letter(now_ms),
-                Settlement::Redrive(_) => {
-                    record.state() == RecordState::LeasedDeadLetter && record.due_ms > now_ms
+            if id.offset >= cursor {
+                // The queue has not delivered this record.
+                settled.lost |= bit;
+                continue;
+            }
+            // A record below the cursor that is not open is finished already.
+            let Some(record) = self.take(id.offset) else { continue };
+            if settlement == Settlement::DISCARD_EXPIRED {
+                settled.expired += 1;
+            }
+            if let Some(record) = self.settle_one(n, record, settle, settlement, context) {
+                if record.is_leased() {
+                    settled.leased |= bit;
                 }
-                _ => false,
-            };
-            let is_other =
-                known.is_some_and(|record| record.delivery != id.delivery || is_taken(record));
-            if id.epoch != self.state.epoch || id.offset >= cursor || is_other {
-                settled.lost |= 1 << n;
-            } else if let Some(record) = self.take(id.offset) {
-                settled.expired += u64::from(settlement == Settlement::DISCARD_EXPIRED);
-                let left = self.settle_one(n, record, settle, settlement, context);
-                let is_leased = left.as_ref().is_some_and(OpenRecord::is_leased);
-                settled.leased |= u64::from(is_leased) << n;
-                if let Some(left) = left {
-                    self.put(id.offset, left);
-                }
+                self.put(id.offset, record);
             }
         }
         settled
     }
 
-    /// Returns the record of a delivery after its settlement, or `None` if it is finished.
+    /// Applies a settlement to the record of the command's delivery `n`. Returns the changed record,
+    /// or `None` if the record is finished.
     fn settle_one(
         &mut self,
         n: usize,
@@ -807,11 +874,14 @@ impl Queue {
                     record.is_shortened = true;
                 }
             }
-            Settlement::Return(returned)
-                if record.is_leased()
-                    && returned.repetition.is_none_or(|last| last == record.repetition) =>
-            {
-                if self.is_deleted(settle.deliveries[n].offset, &record) {
+            Settlement::Return(returned) if record.is_leased() => {
+                if returned.repetition.is_some_and(|last| last != record.repetition) {
+                    // After a later repetition of the call, the worker may get the record from
+                    // another node.
+                    return Some(record);
+                }
+                let offset = settle.deliveries[n].offset;
+                if self.is_deleted(offset, &record) {
                     return None;
                 }
                 record.end_lease();
@@ -822,11 +892,11 @@ impl Queue {
                     let error = if has_space { settle.error.as_str() } else { "" };
                     record.note_error(error, log_time_ms);
                 }
-                if self.is_failed_attempt(settle.deliveries[n].offset, &record, returned) {
+                if self.is_failed_attempt(offset, &record, returned) {
                     record.fail(settle.failures_max);
                 }
-                let by_failures = || retry_delay_ms(settle.deliveries[n].offset, record.failures);
-                let delay_ms = returned.delay_ms.unwrap_or_else(by_failures);
+                let delay_ms =
+                    returned.delay_ms.unwrap_or_else(|| retry_delay_ms(offset, record.failures));
                 // A new dead letter can be leased at once.
                 let is_new_letter = record.is_dead && !was_dead;
                 record.due_ms = if is_new_letter { 0 } else { now_ms.saturating_add(delay_ms) };
@@ -847,9 +917,11 @@ impl Queue {
                 record.due_ms = now_ms;
             }
             Settlement::Keep(_) if record.content.is_none() => {
-                let free = self.free_bytes(limit);
-                let content = settle.contents.get(n).filter(|c| c.record.len() as u64 <= free);
-                record.content = content.cloned().map(Box::new);
+                if let Some(content) = settle.contents.get(n)
+                    && content.record.len() as u64 <= self.free_bytes(limit)
+                {
+                    record.content = Some(Box::new(content.clone()));
+                }
             }
             _ => {}
         }
@@ -906,21 +978,82 @@ impl Queue {
         if !new.is_empty() && !self.is_full(limit) {
             return Some(probe_ms);
         }
-        let due = self
-            .open
-            .first_due()
-            .map(|(due_ms, _)| due_ms.saturating_sub(now_ms))
-            .map(|wait_ms| if is_stopped { 0 } else { wait_ms });
-        let delay = |(at_ms, _): (i64, u64)| at_ms.saturating_sub(leader.wall_ms).max(0);
-        let delayed = self.open.first_delayed().map(delay).map(i64::cast_unsigned);
-        due.into_iter().chain(delayed).min().map(|wait_ms| wait_ms.max(probe_ms))
+        let due = match self.open.first_due() {
+            Some(_) if is_stopped => Some(0),
+            Some((due_ms, _)) => Some(due_ms.saturating_sub(now_ms)),
+            None => None,
+        };
+        let delayed = self.open.first_delayed().map(|(deliver_at_ms, _)| {
+            deliver_at_ms.saturating_sub(leader.wall_ms).max(0).cast_unsigned()
+        });
+        let wait_ms = due.into_iter().chain(delayed).min()?;
+        Some(wait_ms.max(probe_ms))
     }
 }
 
 /// Returns the entry of a record in [`Queue::by_key`].
-fn key_entry(offset: u64, record: &OpenRecord) -> Option<(u32, bool, u64)> {
-    let key = record.key.filter(|_| !record.is_dead);
-    key.map(|key| (key, !record.is_leased(), offset))
+fn key_entry(offset: u64, record: &OpenRecord) -> Option<KeyEntry> {
+    if record.is_dead {
+        // A dead letter does not hold up the later records of its key.
+        return None;
+    }
+    Some(KeyEntry { key: record.key?, is_waiting: !record.is_leased(), offset })
+}
+
+/// Returns true if a request asks for this record.
+fn is_selected(record: &OpenRecord, request: &ListOpenRequest, now_ms: u64) -> bool {
+    let is_of_kind = match request.kind() {
+        OpenRecordKind::Leasable => record.is_dead && !record.is_busy_letter(now_ms),
+        OpenRecordKind::Dead => record.is_dead,
+        OpenRecordKind::Failed => match record.state() {
+            RecordState::DeadLetter | RecordState::LeasedDeadLetter => true,
+            RecordState::Leased => false,
+            // That includes postponed records with a reason, and the probes of an open breaker.
+            RecordState::Delayed | RecordState::Undelivered | RecordState::Retrying => {
+                record.has_ever_failed()
+            }
+        },
+        OpenRecordKind::Kept => record.content.is_some(),
+        OpenRecordKind::InLog => record.content.is_none(),
+        OpenRecordKind::Unfinished => !record.is_dead,
+    };
+    if !is_of_kind || !record.error().contains(&request.error) {
+        return false;
+    }
+    request.failed_until_ms.is_none_or(|until_ms| record.failed_ms <= until_ms)
+}
+
+/// Returns true if a record is due, and may be leased together with its neighbors.
+fn may_share_lease(record: &OpenRecord, now_ms: u64) -> bool {
+    let is_waiting = matches!(record.state(), RecordState::Undelivered | RecordState::Retrying);
+    if !is_waiting || record.due_ms > now_ms {
+        return false;
+    }
+    record.failures == 0 && record.key.is_none()
+}
+
+/// Returns true if an earlier attempt of the same command has changed the record. Only these
+/// settlements need the check: they raise the delivery number, so a retry would count as lost.
+fn is_repetition(record: &OpenRecord, id: &DeliveryId, settlement: Settlement) -> bool {
+    match settlement {
+        Settlement::Redrive(_) => record.was_redriven_after(id.delivery),
+        Settlement::LeaseDead(lease) => {
+            record.call == lease.call && record.delivery == id.delivery.saturating_add(1)
+        }
+        _ => false,
+    }
+}
+
+/// Returns true if a settlement must not take a dead letter. Only one worker gets a dead letter,
+/// and an operator cannot redrive the dead letter while that worker has it.
+fn is_taken(record: &OpenRecord, settlement: Settlement, now_ms: u64) -> bool {
+    match settlement {
+        Settlement::LeaseDead(_) => record.is_busy_letter(now_ms),
+        Settlement::Redrive(_) => {
+            record.state() == RecordState::LeasedDeadLetter && record.due_ms > now_ms
+        }
+        _ => false,
+    }
 }
 
 /// Returns the next [`OpenRecord::repetition`]: the number of the worker's call in the upper half, and the number of

@@ -60,13 +60,14 @@ pub(super) enum RecordState {
 /// The fields are the stored form. [`Self::state`] tells which state they stand for.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct OpenRecord {
-    /// The number of its last delivery.
+    /// The number of the last delivery, or 0 before the first delivery.
     pub(super) delivery: u32,
-    /// Time of the queue from which on it can be delivered again: the end of the lease or of the delay. 0 until the
-    /// delivery time, and for a dead letter that can be leased.
+    /// The time of the queue from which on the record can be delivered: the end of its lease, or of
+    /// its retry delay. 0 while the record waits for its delivery time, and for a dead letter that
+    /// can be leased.
     pub(super) due_ms: u64,
-    /// The call that has leased it. 0 from the time on when the worker returned it, or when the end of the
-    /// lease was noticed.
+    /// The worker's call that has leased the record, or 0 if the record is not leased. A lease
+    /// counts until the worker returns the record, or a command notices that its time is over.
     pub(super) call: u64,
     /// The number of deliveries that have failed. A lease that ended without an outcome is one.
     pub(super) failures: u32,
@@ -81,7 +82,7 @@ pub(super) struct OpenRecord {
     pub(super) deliver_at_ms: i64,
     /// Hash of the key, in a keyed queue.
     pub(super) key: Option<u32>,
-    /// True if another record of its key comes before it.
+    /// True if the record waits until another record of its key is finished or a dead letter.
     pub(super) is_behind: bool,
     /// See [`crate::partition::Leased::is_on_time`].
     pub(super) is_on_time: bool,
@@ -220,12 +221,14 @@ impl OpenRecord {
     pub(super) fn fail(&mut self, failures_max: u32) {
         let failures_max = if failures_max == 0 { FAILURES_MAX } else { failures_max };
         self.failures = self.failures.saturating_add(1);
-        self.is_dead |= self.failures >= failures_max;
+        if self.failures >= failures_max {
+            self.is_dead = true;
+        }
     }
 
     /// Stores the reason of a failure, before [`Self::fail`] counts the failure.
     pub(super) fn note_error(&mut self, error: &str, log_time_ms: i64) {
-        self.error = (!error.is_empty()).then(|| error.into());
+        self.error = if error.is_empty() { None } else { Some(error.into()) };
         self.failed_ms = log_time_ms;
         if self.failures == 0 {
             self.first_failed_ms = log_time_ms;
@@ -240,29 +243,28 @@ impl OpenRecord {
 
 type Records = Vec<(u64, OpenRecord)>;
 
-/// The first records of a block that will be due, and whose delivery time will come. Without dead letters, and without
-/// records that are behind others.
+/// The records of a block that the queue needs next. Dead letters, and records that are behind
+/// another record of their key, do not count.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct Next {
+    /// The lowest (`due_ms`, offset) of the records without a delivery time.
     due: Option<(u64, u64)>,
+    /// The lowest (`deliver_at_ms`, offset) of the records with a delivery time.
     delayed: Option<(i64, u64)>,
 }
 
 impl Next {
     fn of((offset, record): &(u64, OpenRecord)) -> Self {
-        match record {
-            OpenRecord { is_dead: true, .. } | OpenRecord { is_behind: true, .. } => {
-                Self::default()
-            }
-            OpenRecord { deliver_at_ms: 0, due_ms, .. } => {
-                Self { due: Some((*due_ms, *offset)), delayed: None }
-            }
-            OpenRecord { deliver_at_ms, .. } => {
-                Self { due: None, delayed: Some((*deliver_at_ms, *offset)) }
-            }
+        if record.is_dead || record.is_behind {
+            Self::default()
+        } else if record.deliver_at_ms == 0 {
+            Self { due: Some((record.due_ms, *offset)), delayed: None }
+        } else {
+            Self { due: None, delayed: Some((record.deliver_at_ms, *offset)) }
         }
     }
 
+    /// Returns the earlier record of each kind.
     fn or(self, other: Self) -> Self {
         Self {
             due: self.due.into_iter().chain(other.due).min(),
@@ -276,7 +278,8 @@ impl Next {
     }
 }
 
-/// Consecutive open records. Outdated while it is unpacked, except for `next`.
+/// Consecutive open records, encoded. While a command has unpacked the block, only `next` is
+/// current.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Block {
     bytes: Arc<[u8]>,
@@ -368,8 +371,8 @@ fn unzigzag(number: u64) -> u64 {
 
 /// The open records of a queue.
 ///
-/// * Each record that can be delivered next is in `due` or, until its delivery time, in `delayed`, or comes after one
-///   of its block there. These are all records except dead letters and records behind others.
+/// * `due` and `delayed` have the [`Next`] records of each block. So their first entries are the
+///   next records of the whole queue.
 /// * Between two commands, no block is unpacked. Then equal records are in equal blocks on all replicas.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct OpenRecords {
@@ -497,14 +500,19 @@ impl OpenRecords {
         let block = self.blocks.get_mut(&key).expect("the block exists");
         let before = std::mem::replace(&mut block.next, next);
         if before != next {
-            before.due.map(|due| self.due.remove(&due));
-            before.delayed.map(|delayed| self.delayed.remove(&delayed));
+            if let Some(due) = before.due {
+                self.due.remove(&due);
+            }
+            if let Some(delayed) = before.delayed {
+                self.delayed.remove(&delayed);
+            }
             self.due.extend(next.due);
             self.delayed.extend(next.delayed);
         }
     }
 
-    /// Ends a command.
+    /// Packs the blocks that a command has unpacked, and drops empty blocks. Must be called at the
+    /// end of each command.
     pub(super) fn pack(&mut self) {
         for (key, records) in std::mem::take(&mut self.unpacked) {
             let before = self.blocks.remove(&key).expect("the block exists");
@@ -554,7 +562,11 @@ impl OpenRecords {
             open.blocks.insert(first, block);
         }
         open.contents = contents;
-        (kept == open.contents.len()).then_some(open)
+        if kept != open.contents.len() {
+            // A content belongs to no record.
+            return None;
+        }
+        Some(open)
     }
 }
 
