@@ -62,11 +62,15 @@ impl CommittedLog<'_> {
     pub(super) fn log_start_with(&self, disk_start: u64) -> u64 {
         let local_start =
             disk_start.max(self.status.archived.map_or(0, |archived| archived.inherited_end));
-        // Otherwise, a size limit has deleted records after the archive, and so the archive has expired, too.
-        let archived = self.status.archived.filter(|archived| archived.end_offset >= local_start);
-        self.status
-            .log_start
-            .max(archived.map_or(local_start, |archived| archived.start_offset.min(local_start)))
+        let stored_start = match self.status.archived {
+            Some(archived) if archived.end_offset >= local_start => {
+                archived.start_offset.min(local_start)
+            }
+            // A size limit has deleted records after the archive, so the archive has expired, too.
+            Some(_) => local_start,
+            None => local_start,
+        };
+        self.status.log_start.max(stored_start)
     }
 
     /// Returns the first offset on the disk. Earlier records are deleted, or only in the bucket.
@@ -160,11 +164,13 @@ impl CommittedLog<'_> {
             }
             let last = batches.last().expect("a read returns an entry or fails").header;
             (index, fetched.next_offset) = (last.index + 1, last.end_offset().min(high_watermark));
-            let is_record = |entry: &Entry| entry.header.kind == Kind::Records;
-            // The committed entries after the high watermark can belong to open transactions.
-            batches.retain(|entry| !is_record(entry) || entry.header.base_offset < high_watermark);
+            // The committed batches after the high watermark can belong to open transactions. Other
+            // entries stay for now, because they can have the outcomes of transactions.
+            batches.retain(|entry| {
+                entry.header.kind != Kind::Records || entry.header.base_offset < high_watermark
+            });
             outcomes.remove_aborted(batches, reader, committed_index, access)?;
-            batches.retain(is_record);
+            batches.retain(|entry| entry.header.kind == Kind::Records);
         }
         Ok(fetched)
     }

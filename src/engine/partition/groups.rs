@@ -83,8 +83,9 @@ pub struct Group {
 }
 
 impl Group {
-    /// Returns a value that increases with each commit.
-    fn groups(&self) -> (u64, Option<u64>) {
+    /// Returns the generation and the offset. Of two versions of a group, the version with the
+    /// higher value has the later commit.
+    fn progress(&self) -> (u64, Option<u64>) {
         (self.generation, self.position.as_ref().map(|position| position.offset))
     }
 }
@@ -127,7 +128,7 @@ impl Position {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct QueueRef {
     pub group: GroupId,
-    /// Its offset in this case.
+    /// The offset at which the queue starts if it has no offset.
     pub start: u64,
 }
 
@@ -215,9 +216,17 @@ impl Groups {
 
     /// Returns true if a group needs records before `offset`. `ignored` groups do not count.
     pub(super) fn needs_before(&self, offset: u64, ignored: &[GroupId]) -> bool {
-        let needs = |position: &Position| position.offset.unwrap_or(0) < offset;
-        let mut needing = self.positions().into_iter().filter(needs);
-        needing.any(|position| !ignored.contains(&position.group))
+        for position in self.positions() {
+            if ignored.contains(&position.group) {
+                continue;
+            }
+            // A group without an offset may still read all records.
+            let first_needed = position.offset.unwrap_or(0);
+            if first_needed < offset {
+                return true;
+            }
+        }
+        false
     }
 
     /// Returns the offset of the first record that a queue has never delivered.
@@ -245,7 +254,8 @@ impl Groups {
                     known.wait_ms(new, leader, self.queues.limit(known))
                 }
             }
-            None => (!new.is_empty()).then_some(0),
+            None if new.is_empty() => None,
+            None => Some(0),
         }
     }
 
@@ -293,8 +303,9 @@ impl Groups {
     /// offsets increase within a generation.
     pub(super) fn merge(&mut self, mut origin: Self) {
         for (id, copied) in origin.by_id {
-            let local = self.by_id.remove(&id);
-            if let Some(local) = local.filter(|local| local.groups() > copied.groups()) {
+            if let Some(local) = self.by_id.remove(&id)
+                && local.progress() > copied.progress()
+            {
                 self.put(id, local);
                 continue;
             }
@@ -363,6 +374,8 @@ impl Groups {
         check_generation(&group, commit.generation)?;
         let committed = group.position.as_ref().map_or(0, |position| position.offset);
         let is_queue = self.queues.get(&commit.group).is_some();
+        // Only Kafka clients create groups, and may commit any offset. But a queue cannot go back,
+        // because its records would be open twice.
         if !creates_group || (may_rewind && is_queue) {
             check_end(commit.offset, context)?;
             if commit.offset < committed {
@@ -383,7 +396,9 @@ impl Groups {
     pub(super) fn commit_held(&mut self, commit: &OffsetCommit, rewinds: bool) {
         let Some(group) = self.by_id.get_mut(&commit.group) else { return };
         let is_later = group.position.as_ref().is_none_or(|known| known.offset <= commit.offset);
-        if is_later || (rewinds && self.queues.get(&commit.group).is_none()) {
+        // A queue cannot go back, because its records would be open twice.
+        let may_go_back = rewinds && self.queues.get(&commit.group).is_none();
+        if is_later || may_go_back {
             group.position = Some(CommittedOffset::of(commit));
         }
     }
@@ -394,7 +409,7 @@ impl Groups {
         queue.is_some_and(|queue| settle.deliveries.iter().all(|id| queue.has_lease(id)))
     }
 
-    /// Settles records in another way than the command says.
+    /// Applies `settlement` to the records of a command, in place of the command's own settlement.
     pub(super) fn set_leases(
         &mut self,
         settle: &SettleRecords,
@@ -414,11 +429,10 @@ impl Groups {
         let group = self.find(&commit.group, context)?.ok_or(Rejection::UnknownGroup)?;
         check_generation(&group, generation)?;
         check_end(offset, context)?;
-        match &group.position {
-            Some(CommittedOffset { offset: committed, .. }) if offset < *committed => {
-                return Err(Rejection::OffsetRegressed { committed: *committed });
-            }
-            _ => {}
+        if let Some(committed) = &group.position
+            && offset < committed.offset
+        {
+            return Err(Rejection::OffsetRegressed { committed: committed.offset });
         }
         let group = Group { generation, position: Some(CommittedOffset::of(commit)), ..group };
         self.put(commit.group, group);
@@ -447,11 +461,13 @@ impl Groups {
 
     /// Returns true if the last command of the group was an equal commit. `log_end` limits its offset.
     pub(super) fn has_offset(&self, commit: &OffsetCommit, log_end: u64) -> bool {
-        let group =
-            self.by_id.get(&commit.group).filter(|group| group.generation == commit.generation);
+        let Some(group) = self.by_id.get(&commit.group) else { return false };
+        if group.generation != commit.generation {
+            return false;
+        }
         let offset = commit.offset.min(log_end);
         let position = CommittedOffset { offset, ..CommittedOffset::of(commit) };
-        group.is_some_and(|group| group.position == Some(position))
+        group.position == Some(position)
     }
 
     /// Returns the response to a fence if the group has its generation and an offset already.
@@ -459,14 +475,13 @@ impl Groups {
         let group = self.by_id.get(&fence.group)?;
         let generation = fence.generation;
         let offset = group.position.as_ref()?.offset;
-        let previous = generation;
-        (group.generation == generation).then_some(Reply::GenerationFenced {
-            generation,
-            previous,
-            offset,
-        })
+        if group.generation != generation {
+            return None;
+        }
+        Some(Reply::GenerationFenced { generation, previous: generation, offset })
     }
 
+    /// Sets the offset of a group for an operator, and begins a new generation.
     fn reset(
         &mut self,
         reset: &ResetOffsets,
@@ -476,11 +491,13 @@ impl Groups {
         check_end(offset, context)?;
         let group = self.find(&reset.group, context)?.unwrap_or_default();
         if reset.id != 0 && group.reset_id == reset.id {
+            // The command is a retry. It must not undo the commits since its first attempt.
             let offset = group.position.map_or(offset, |position| position.offset);
             return Ok(Reply::OffsetsReset { offset, generation: group.generation });
         }
         let last = self.by_id.get(&reset.group).map_or(0, |group| group.reset_id);
         if reset.after.is_some_and(|known| known != last) {
+            // Another reset has come first, and this command must not undo it.
             return Err(Rejection::OutdatedReset);
         }
         let generation = group
@@ -488,8 +505,11 @@ impl Groups {
             .max(reset.above)
             .checked_add(1)
             .ok_or(Rejection::GenerationExhausted)?;
-        let kept = group.position.filter(|_| reset.keeps_dead_letters);
-        let offset = kept.map_or(offset, |position| offset.max(position.offset));
+        let offset = match &group.position {
+            // The dead letters are open records, which must stay below the cursor.
+            Some(position) if reset.keeps_dead_letters => offset.max(position.offset),
+            _ => offset,
+        };
         let position = Some(CommittedOffset::at(offset));
         let group = Group { generation, position, reset_id: reset.id };
         self.put(reset.group, group);
@@ -524,12 +544,16 @@ impl Groups {
             previous <= generation,
             "generation {generation} cannot fence the later one {previous}"
         );
-        // With memory durability, acknowledged records may be lost, so the start may be above the
-        // log end.
-        let first = if is_new { context.log_start } else { 0 };
-        let start = CommittedOffset::at(fence.start.max(first).min(context.log_end));
-        let start = Some(start).filter(|_| fence.start != NO_START);
-        let position = group.position.clone().or(start);
+        let position = if group.position.is_some() {
+            group.position.clone()
+        } else if fence.start == NO_START {
+            None
+        } else {
+            // With memory durability, acknowledged records may be lost, so the start may be above
+            // the log end.
+            let first = if is_new { context.log_start } else { 0 };
+            Some(CommittedOffset::at(fence.start.max(first).min(context.log_end)))
+        };
         let offset = position.as_ref().map_or(NO_START, |position| position.offset);
         self.put(fence.group, Group { generation, position, ..group });
         Ok(Reply::GenerationFenced { generation, previous, offset })
@@ -625,14 +649,22 @@ impl Groups {
         settled.map(Reply::Settled).ok_or(Rejection::UnknownGroup)
     }
 
-    /// Returns a group before a change. On a mirror, it continues where it was in the origin.
+    /// Returns a copy of a group that a command is going to change. On a mirror, returns the group
+    /// of the origin unless the local group has a later commit.
+    ///
+    /// Fails if the partition lacks the group and has no room for it.
     fn find(&self, id: &GroupId, context: ApplyContext<'_>) -> Result<Option<Group>, Rejection> {
         let local = self.by_id.get(id);
         if local.is_none() && self.by_id.len() >= GROUPS_MAX {
             return Err(Rejection::TooManyGroups { max: GROUPS_MAX });
         }
         let copied = context.origin.and_then(|origin| origin.get(id));
-        Ok(local.into_iter().chain(copied).max_by_key(|group| group.groups()).cloned())
+        let latest = match (local, copied) {
+            (Some(local), Some(copied)) if local.progress() > copied.progress() => Some(local),
+            (_, Some(copied)) => Some(copied),
+            (local, None) => local,
+        };
+        Ok(latest.cloned())
     }
 
     fn put(&mut self, id: GroupId, group: Group) {
@@ -680,8 +712,10 @@ impl ApplyContext<'_> {
 /// DURABILITY: if the first offset of a group is beyond the log end, it comes from a deleted topic of the same name.
 /// It has no effect. Otherwise, the group would skip the records that the new topic has already.
 fn kafka_offset(group: &Group, commit: &OffsetCommit, context: ApplyContext<'_>) -> Option<u64> {
-    let is_known = group.position.is_some() || commit.offset <= context.log_end;
-    is_known.then_some(commit.offset.min(context.log_end))
+    if group.position.is_none() && commit.offset > context.log_end {
+        return None;
+    }
+    Some(commit.offset.min(context.log_end))
 }
 
 /// Fails for a queue of the origin. Its workers use the other cluster until the topic has moved here.

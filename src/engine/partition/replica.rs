@@ -103,9 +103,14 @@ impl Request {
             Self::Command(command) => matches!(command, Command::InitProducer(_)),
             _ => false,
         };
-        let is_change = is_for_origin
-            || matches!(self, Self::Command(command) if
-                !matches!(command, Command::SetRole(_) | Command::EndTransaction(_) | Command::SetArchive(_)));
+        let is_change = match self {
+            Self::Command(
+                Command::SetRole(_) | Command::EndTransaction(_) | Command::SetArchive(_),
+            ) => false,
+            Self::Command(_) => true,
+            _ => is_for_origin,
+        };
+        // A mirror gets its records, its log start and its producers only from the origin.
         if state.mirror().is_some() && is_for_origin {
             return Err(Rejection::ReadOnlyMirror);
         }
@@ -327,10 +332,17 @@ impl Replica {
             empty = Leased { cursor: committed, has_more, ..empty };
             log.end = cursor;
         }
-        let is_new = |new: &Upcoming| (new.start..new.end).contains(&cursor);
-        let adds_records = lease.upcoming.as_ref().is_some_and(is_new);
-        let wait_ms = state.groups().queue_wait_ms(&call, log, time);
-        (!adds_records && wait_ms != Some(0)).then_some(empty)
+        if let Some(Upcoming { start, end, .. }) = &lease.upcoming
+            && (*start..*end).contains(&cursor)
+        {
+            // The command adds records to the queue.
+            return None;
+        }
+        if state.groups().queue_wait_ms(&call, log, time) == Some(0) {
+            // The command has something to do now.
+            return None;
+        }
+        Some(empty)
     }
 
     /// Returns the time until a queue has a record for a call. Commands count before they are committed. Otherwise all
@@ -338,12 +350,11 @@ impl Replica {
     fn queue_wait_ms(&mut self, call: &QueueCall, group: &Group, now: Clock) -> Option<u64> {
         let log_end = self.readable_end(group, group.committed()).unwrap_or(0);
         let time = leader_time(group, now);
-        let wait_ms =
-            |state: &State| state.groups().queue_wait_ms(call, state.log_start()..log_end, time);
-        match leading(&mut self.leader_state, group) {
-            Some(leader_state) => wait_ms(leader_state.uncommitted.tip()),
-            None => wait_ms(&self.state),
-        }
+        let state = match leading(&mut self.leader_state, group) {
+            Some(leader_state) => leader_state.uncommitted.tip(),
+            None => &self.state,
+        };
+        state.groups().queue_wait_ms(call, state.log_start()..log_end, time)
     }
 
     /// Returns true if the end of a transaction needs no entry, because the log has it, or the partition has nothing of the
@@ -352,19 +363,24 @@ impl Replica {
     /// INVARIANT: the log has no end of a transaction while another one of its producer is open. Readers would take it for
     /// the end of that one.
     fn has_end(&mut self, end: &EndTransaction, group: &Group) -> bool {
-        leading(&mut self.leader_state, group).is_some_and(|leader_state| {
-            let tip = leader_state.uncommitted.tip();
-            tip.role().seal.is_some() || !tip.producers().is_changed_by(end)
-        })
+        let Some(leader_state) = leading(&mut self.leader_state, group) else { return false };
+        let tip = leader_state.uncommitted.tip();
+        if tip.role().seal.is_some() {
+            // A partition is sealed only while it has no open transaction.
+            return true;
+        }
+        !tip.producers().is_changed_by(end)
     }
 
-    /// Returns the response to the leader of a partition if its transaction stays open. It changes nothing, so it needs no
-    /// entry.
+    /// Returns the coordinator's response to an [`Ask`] if the transaction stays open. Such a
+    /// command changes nothing, so it needs no entry.
     fn still_open(&mut self, ask: &Ask, group: &Group) -> Option<Response> {
         let state = leading(&mut self.leader_state, group)?.uncommitted.tip();
+        if !state.coordinator.stays_open(ask) {
+            return None;
+        }
         let open = Coordinated { number: ask.number, ..Coordinated::default() };
-        let open = || Response::Applied(Reply::Coordinated(Box::new(open)));
-        state.coordinator.stays_open(ask).then(open)
+        Some(Response::Applied(Reply::Coordinated(Box::new(open))))
     }
 
     /// Checks a request against the role at the end of the log, uncommitted entries included.
@@ -376,22 +392,28 @@ impl Replica {
         }
     }
 
-    /// Returns true if the partition has this commit, and the end of the log as well. Kafka clients repeat
-    /// their last commit every few seconds. Storing it again would keep idle partitions busy.
+    /// Returns true if an offset commit would change nothing. Kafka clients repeat their last
+    /// commit every few seconds. Storing it again would keep idle partitions busy.
     fn has_offset(&mut self, commit: &OffsetCommit, group: &Group) -> bool {
         let log_end = group.last_tip().end_offset;
-        let has_offset = |state: &State| state.groups().has_offset(commit, log_end);
-        has_offset(&self.state)
-            && leading(&mut self.leader_state, group)
-                .is_some_and(|leader_state| has_offset(leader_state.uncommitted.tip()))
+        if !self.state.groups().has_offset(commit, log_end) {
+            return false;
+        }
+        // An uncommitted entry may change the offset again.
+        let Some(leader_state) = leading(&mut self.leader_state, group) else { return false };
+        leader_state.uncommitted.tip().groups().has_offset(commit, log_end)
     }
 
     /// Returns the response to a fence that changes nothing. Kafka clients send one with each question for their offsets.
     fn is_fenced(&mut self, fence: &FenceGeneration, group: &Group) -> Option<Reply> {
-        let known = |state: &State| state.groups().fenced(fence);
-        let reply = known(&self.state)?;
+        let reply = self.state.groups().fenced(fence)?;
         let leader_state = leading(&mut self.leader_state, group)?;
-        (known(leader_state.uncommitted.tip()).as_ref() == Some(&reply)).then_some(reply)
+        let reply_at_tip = leader_state.uncommitted.tip().groups().fenced(fence)?;
+        if reply_at_tip != reply {
+            // An uncommitted entry changes the offset.
+            return None;
+        }
+        Some(reply)
     }
 
     /// Returns true if a group needs records before `offset`, uncommitted entries included.
@@ -399,9 +421,11 @@ impl Replica {
     /// DURABILITY: the caller has decided the deletion with an earlier state. A group that was created or reset since
     /// then has an entry in the log.
     fn is_needed(&mut self, offset: u64, ignored: &[GroupId], group: &Group) -> bool {
-        leading(&mut self.leader_state, group).is_some_and(|leader_state| {
-            leader_state.uncommitted.tip().groups().needs_before(offset, ignored)
-        })
+        let Some(leader_state) = leading(&mut self.leader_state, group) else {
+            // Only a leader can propose the deletion, so the request fails anyway.
+            return false;
+        };
+        leader_state.uncommitted.tip().groups().needs_before(offset, ignored)
     }
 
     fn origin_position(&mut self, group: &Group) -> Response {
@@ -488,7 +512,10 @@ impl Replica {
             return Some(not_leader(group));
         }
         let read = Read { request_id, index: 0, what: None };
-        self.reads.start(read, group).err().map(|_| not_leader(group))
+        if self.reads.start(read, group).is_err() {
+            return Some(not_leader(group));
+        }
+        None
     }
 
     /// Responds to a request without an entry, after a quorum has confirmed the leader and has the whole log. Otherwise,
@@ -501,15 +528,16 @@ impl Replica {
     ) -> Option<Response> {
         let index = group.last_index();
         let read = Read { request_id, index, what: Some(response) };
-        self.reads.start(read, group).err().map(|_| not_leader(group))
+        if self.reads.start(read, group).is_err() {
+            return Some(not_leader(group));
+        }
+        None
     }
 
     /// Fails the waiting requests if this replica is no longer the leader of the same term.
     fn check_role(&mut self, group: &mut Group, responses: &mut Responses<Response>) {
-        let is_leader = group.role() == Role::Leader;
-        let is_same =
-            self.leader_state.as_ref().is_none_or(|leader_state| leader_state.term == group.term());
-        if self.leader_state.is_some() && !(is_leader && is_same) {
+        let Some(leader_state) = &self.leader_state else { return };
+        if group.role() != Role::Leader || group.term() != leader_state.term {
             self.fail_waiters(responses);
         }
     }
@@ -760,7 +788,10 @@ fn leading<'a>(
     leader_state: &'a mut Option<Box<LeaderState>>,
     group: &Group,
 ) -> Option<&'a mut LeaderState> {
-    let leader_state = leader_state.as_mut().filter(|state| state.is_current(group))?;
+    let leader_state = leader_state.as_mut()?;
+    if !leader_state.is_current(group) {
+        return None;
+    }
     leader_state.sync_with_log(group);
     Some(leader_state)
 }

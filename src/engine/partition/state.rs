@@ -239,9 +239,10 @@ impl State {
         // The groups of the origin are read while those of the copy change.
         let mirror = self.mirror.take();
         let log_end = header.base_offset;
-        let undecided = mirror
-            .as_ref()
-            .map_or(self.producers.first_undecided(), |mirror| mirror.state.first_undecided());
+        let undecided = match &mirror {
+            Some(mirror) => mirror.state.first_undecided(),
+            None => self.producers.first_undecided(),
+        };
         let context = ApplyContext {
             log_start: self.log_start,
             log_end,
@@ -275,6 +276,7 @@ impl State {
                 Ok(Reply::Coordinated(Box::new(result)))
             }
             command => {
+                // These settlements could give a record that a transaction holds to another worker.
                 if let Command::SettleRecords(settle) = command
                     && let Some(Settlement::Return(_) | Settlement::SetLease(_)) = settle.settlement
                 {
@@ -294,6 +296,8 @@ impl State {
         }
     }
 
+    /// Applies an entry that deletes the records before an offset. Returns the new log start, which
+    /// never decreases.
     fn advance_log_start(
         &mut self,
         header: &EntryHeader,
