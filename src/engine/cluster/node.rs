@@ -353,7 +353,10 @@ impl Node {
     /// Returns the leader that the local replica of a partition knows, once it accepts requests.
     fn known_leader(&self, log: LogId) -> Option<Leader> {
         let status = self.registry.get(log)?.status();
-        let leader = status.leader.filter(|_| status.is_writable)?;
+        if !status.is_writable {
+            return None;
+        }
+        let leader = status.leader?;
         Some(Leader { node: leader.node(), term: status.term })
     }
 
@@ -363,9 +366,9 @@ impl Node {
         let known = self.known_leader(log);
         self.reports.inspect(log, |reports| {
             let is_stopped =
-                |(node, report): &(NodeId, ReplicaReport)| *node == self.id() && report.is_stopped;
+                reports.iter().any(|(node, report)| *node == self.id() && report.is_stopped);
             // The leader that a stopped replica knows is outdated.
-            let known = known.filter(|_| !reports.iter().any(is_stopped));
+            let known = if is_stopped { None } else { known };
             PartitionHealth::judge(partition, reports, known, is_up)
         })
     }

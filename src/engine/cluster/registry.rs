@@ -112,8 +112,12 @@ fn next_step(
 /// DURABILITY: the metadata also forgets a new replica that is lost and replaced during its reassignment. It may have voted,
 /// and have the last copy of records.
 fn is_moved(partition: &Partition, replica: ReplicaId, is_running: bool) -> bool {
+    if partition.all_replicas().any(|known| known == replica) {
+        return false;
+    }
+    // If the partition has another replica on this node, that replica may have replaced a lost one.
     let is_replaced = !is_running && partition.replica_on(replica.node()).is_some();
-    !is_replaced && !partition.all_replicas().any(|known| known == replica)
+    !is_replaced
 }
 
 /// Reason why reconciling was aborted.
@@ -341,8 +345,13 @@ impl Registry {
             let all = self.dir.logs()?.into_iter();
             return Ok(all.filter(|log| *log != self.metadata_log).collect());
         };
-        let find = |log: &LogId| self.dir.has_log(*log).map(|has| has.then_some(*log)).transpose();
-        logs.iter().filter_map(find).collect()
+        let mut found = BTreeSet::new();
+        for log in logs {
+            if self.dir.has_log(*log)? {
+                found.insert(*log);
+            }
+        }
+        Ok(found)
     }
 
     /// Returns the diverged replicas that may be replaced.
@@ -350,8 +359,10 @@ impl Registry {
         let mut diverged = self.diverged();
         if !diverged.is_empty() {
             let copies = self.dir.quarantined_logs()?;
-            let count = |log| copies.iter().filter(|name| is_copy_of(name, log)).count();
-            diverged.retain(|replica| count(replica.log) < COPIES_MAX);
+            diverged.retain(|replica| {
+                let count = copies.iter().filter(|name| is_copy_of(name, replica.log)).count();
+                count < COPIES_MAX
+            });
         }
         Ok(diverged)
     }
@@ -363,8 +374,15 @@ impl Registry {
     fn finish_deletions(&self, scope: Scope<'_>) -> Result<(), ReconcileError> {
         let journal = self.dir.journal();
         for log in self.logs(scope)? {
-            let has_id = topic_of(log).is_some() && replica_here(&self.dir, log).is_some();
-            if has_id && journal.get(log, RecordKind::HardState).is_none() {
+            if topic_of(log).is_none() {
+                // The log belongs to no partition.
+                continue;
+            }
+            if replica_here(&self.dir, log).is_none() {
+                // A deletion removes the id last. A log without an id may be unknown data.
+                continue;
+            }
+            if journal.get(log, RecordKind::HardState).is_none() {
                 self.dir.delete_log(log)?;
             }
         }
@@ -395,34 +413,37 @@ impl Registry {
         Ok(())
     }
 
+    /// Returns the replicas that the metadata assigns to this node.
     fn desired(&self, state: &State, scope: Scope<'_>) -> BTreeMap<LogId, DesiredReplica> {
-        let here = |topic: &Topic, partition: &Partition| {
-            let replica = partition.replica_on(self.node)?;
-            let is_initial = partition.initial_replicas.contains(&replica.0);
-            let is_first_leader = partition.initial_replicas.first() == Some(&replica.0);
-            let initial_replicas = partition.initial_replicas.iter().copied().map(ReplicaId);
+        let logs: Vec<LogId> = match scope {
+            Some(logs) => logs.iter().copied().collect(),
+            None => state.topics().flat_map(Topic::logs).map(|(log, _)| log).collect(),
+        };
+        let mut desired = BTreeMap::new();
+        for log in logs {
+            let Some((id, n)) = topic_of(log) else { continue };
+            let Some(topic) = state.topic(id) else { continue };
+            let Some(partition) = topic.partitions.get(n as usize) else { continue };
+            let Some(replica) = partition.replica_on(self.node) else { continue };
+            let initial = &partition.initial_replicas;
+            let initial_replicas = if initial.contains(&replica.0) {
+                Some(Membership::of_voters(initial.iter().copied().map(ReplicaId)))
+            } else {
+                None
+            };
             let durability =
                 if topic.config.is_memory { Durability::Memory } else { Durability::Fsync };
-            let initial_replicas = is_initial.then(|| Membership::of_voters(initial_replicas));
-            let kept_bytes = topic.retention().bytes;
-            let recovery = partition.recovery.filter(|recovery| recovery.replica == replica.0);
-            Some(DesiredReplica {
+            let here = DesiredReplica {
                 replica,
                 durability,
                 initial_replicas,
-                is_first_leader,
-                kept_bytes,
-                recovery,
-            })
-        };
-        let replica_of = |log: LogId| {
-            let (id, n) = topic_of(log)?;
-            let topic = state.topic(id)?;
-            Some((log, here(topic, topic.partitions.get(n as usize)?)?))
-        };
-        let all = || state.topics().flat_map(Topic::logs).map(|(log, _)| log).collect();
-        let logs: Vec<_> = scope.map_or_else(all, |logs| logs.iter().copied().collect());
-        logs.into_iter().filter_map(replica_of).collect()
+                is_first_leader: initial.first() == Some(&replica.0),
+                kept_bytes: topic.retention().bytes,
+                recovery: partition.recovery.filter(|recovery| recovery.replica == replica.0),
+            };
+            desired.insert(log, here);
+        }
+        desired
     }
 
     /// Removes replicas of deleted topics, and replicas that are no longer in their groups.
@@ -439,12 +460,17 @@ impl Registry {
                 self.remove_without_topic(state, log, topic)?;
                 continue;
             };
-            let known = known.partitions.get(partition as usize);
-            let (Some(known), Some(here)) = (known, replica_here(&self.dir, log)) else { continue };
-            let is_kept =
-                |desired: &DesiredReplica| desired.replica == here || desired.recovery.is_some();
-            if desired.get(&log).is_some_and(is_kept) {
-                continue;
+            // Unknown data is never deleted: both the partition and the replica must be known.
+            let Some(known) = known.partitions.get(partition as usize) else { continue };
+            let Some(here) = replica_here(&self.dir, log) else { continue };
+            if let Some(desired) = desired.get(&log) {
+                if desired.replica == here {
+                    continue;
+                }
+                if desired.recovery.is_some() {
+                    // The partition is recovered from this log.
+                    continue;
+                }
             }
             let is_excluded = known.is_left_out(here) || state.is_of_lost_history(here);
             if is_excluded || diverged.contains(&log) {
@@ -505,10 +531,11 @@ impl Registry {
     ) -> Result<Vec<StoppedReplica>, ReconcileError> {
         let mut stopped = Vec::new();
         for (log, desired) in desired {
-            let Some(recovery) = desired.recovery.filter(|_| self.is_to_recover(*log, desired))
-            else {
+            let Some(recovery) = desired.recovery else { continue };
+            if !self.is_to_recover(*log, desired) {
+                // The replica has taken over the copy already.
                 continue;
-            };
+            }
             self.close(*log)?;
             let replica = desired.replica;
             match self.recover(*log, replica, recovery) {
@@ -536,7 +563,9 @@ impl Registry {
         forget_replica(&self.dir, log)?;
         self.dir.journal().sync()?;
         let copy = self.dir.find_copy(log, BOOTSTRAP_INDEX)?;
-        if let Some(copy) = copy.filter(|copy| copy.is_quarantined) {
+        if let Some(copy) = copy
+            && copy.is_quarantined
+        {
             self.dir.restore_log(log, &copy)?;
         }
         recover_replica::<Replica>(&self.dir, log, replica, recovery.leader_epoch)?;
@@ -563,10 +592,13 @@ impl Registry {
         }
         // A shard whose disk hangs may block this thread, which must not hold the lock then.
         drop(running);
-        changed.into_iter().try_for_each(|(log, bytes)| self.shards.set_size_limit(log, bytes))?;
+        for (log, bytes) in changed {
+            self.shards.set_size_limit(log, bytes)?;
+        }
         Ok(())
     }
 
+    /// Stops the local replica of a log if it runs, and waits until its shard has closed the log.
     fn close(&self, log: LogId) -> Result<(), ReconcileError> {
         let removed =
             self.running.write().expect("no thread panics while it holds the lock").remove(&log);

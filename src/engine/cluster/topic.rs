@@ -104,8 +104,12 @@ impl Partition {
     /// Returns true if a recovery excluded `replica`: its log may have records that the partition
     /// has lost.
     pub fn is_left_out(&self, replica: ReplicaId) -> bool {
-        let is_older = self.recovery.is_some_and(|recovery| replica.0 < recovery.replica);
-        is_older && !self.all_replicas().any(|known| known == replica)
+        let Some(recovery) = self.recovery else { return false };
+        if replica.0 >= recovery.replica {
+            // The replica was created by the recovery, or after it.
+            return false;
+        }
+        !self.all_replicas().any(|known| known == replica)
     }
 }
 
