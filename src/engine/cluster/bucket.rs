@@ -281,6 +281,7 @@ impl State {
         }
     }
 
+    /// Returns the topics that a restore is filling.
     fn hidden_topics(&self) -> Vec<(Id, TopicRestore)> {
         self.topics().filter_map(|topic| Some((topic.id, topic.restore.clone()?))).collect()
     }
@@ -291,7 +292,9 @@ impl State {
         }
         let former = self.restore().map(|restore| restore.id);
         self.bucket = set.after.clone().map(Into::into);
-        if former.is_some() && former != self.restore().map(|restore| restore.id) {
+        let current = self.restore().map(|restore| restore.id);
+        if former.is_some() && former != current {
+            // The command has cancelled or replaced a restore, whose topics stay incomplete.
             for (id, _) in self.hidden_topics() {
                 self.delete_topic(id)?;
             }
@@ -303,10 +306,13 @@ impl State {
         &mut self,
         restore: &RestoreTopic,
     ) -> Result<CommandResult, Rejection> {
-        if !self
-            .restore()
-            .is_some_and(|current| current.id == restore.restore_id && !current.is_planned)
-        {
+        let Some(current) = self.restore() else { return Err(Rejection::Stale) };
+        if current.id != restore.restore_id {
+            // The command belongs to an earlier restore.
+            return Err(Rejection::Stale);
+        }
+        if current.is_planned {
+            // The restore has all of its hidden topics already.
             return Err(Rejection::Stale);
         }
         self.create_topic(&restore.topic)?;
@@ -335,16 +341,23 @@ impl State {
         time_ms: i64,
     ) -> Result<CommandResult, Rejection> {
         let hidden = self.hidden_topics();
-        let is_complete = |restore: &&Restore| {
-            let has_all = restore.topics.len() == hidden.len()
-                && hidden.iter().all(|(_, topic)| topic.cuts.is_empty());
-            restore.id == finish.restore_id && restore.is_planned && has_all
-        };
-        let restore = self.restore().filter(is_complete).ok_or(Rejection::Stale)?.clone();
-        if let Some(taken) =
-            restore.topics.iter().find(|topic| self.topic_named(&topic.name).is_some())
-        {
-            return Err(Rejection::TopicExists(taken.name.clone()));
+        let Some(restore) = self.restore().cloned() else { return Err(Rejection::Stale) };
+        if restore.id != finish.restore_id {
+            // The command belongs to an earlier restore.
+            return Err(Rejection::Stale);
+        }
+        if !restore.is_planned || restore.topics.len() != hidden.len() {
+            // Hidden topics are missing.
+            return Err(Rejection::Stale);
+        }
+        if hidden.iter().any(|(_, topic)| !topic.cuts.is_empty()) {
+            // A partition is still incomplete.
+            return Err(Rejection::Stale);
+        }
+        for topic in &restore.topics {
+            if self.topic_named(&topic.name).is_some() {
+                return Err(Rejection::TopicExists(topic.name.clone()));
+            }
         }
         let groups = finish.outcome.as_ref().map_or(&[][..], |outcome| &outcome.groups);
         let places: Vec<_> = groups.iter().map(|group| self.place_of(group)).collect();
@@ -361,10 +374,14 @@ impl State {
             self.groups.restore(group, place, &names, time_ms);
         }
         self.adopt_unmapped_groups(&finish.unmapped_groups, &local_ids, time_ms);
-        local_ids.values().for_each(|id| self.on_lost_records(*id));
+        for id in local_ids.values() {
+            self.on_lost_records(*id);
+        }
         self.add_missing_users(&finish.users);
         if restore.is_whole {
-            // DURABILITY: the cluster was gone since that time, so neither queues nor the history of the bucket may count it.
+            // DURABILITY: the cluster did not run between the restored time and now. Record that
+            // period as a clock jump, so that it counts neither for queues nor for the history of
+            // the bucket.
             self.timeline.record(time_ms, time_ms.saturating_sub(restore.time_ms));
         }
         self.end_restore(&restore, finish);
@@ -390,6 +407,7 @@ impl State {
         Ok(())
     }
 
+    /// Gives a hidden topic its real name, and opens its partitions.
     fn reveal_topic(&mut self, id: Id, hidden: &TopicRestore, time_ms: i64) {
         let mut topic = self.topics.remove(&id).expect("the topic was just found");
         topic.name.clone_from(&hidden.target.name);

@@ -2,14 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::Arc;
 
 use prost::Message;
 
 use super::command::{
     AlterMirror, ChangeRoles, CreateMirror, HandOver, HandOverPhase, Id, OpenMirrors, OriginTopic,
-    RemoteCluster, RemoveLink, RoleChange, RoleEvent, RoleState, SetHandOver, SetLink, Topic,
-    TopicConfig, TopicRole,
+    RemoteCluster, RemoveLink, RoleEvent, RoleState, SetHandOver, SetLink, Topic, TopicConfig,
+    TopicRole,
 };
 use super::error::Rejection;
 use super::state::{CommandResult, State, unknown};
@@ -158,10 +157,11 @@ impl State {
     }
 
     fn link_to(&self, origin: OriginTopic) -> Option<&Link> {
-        let is_its = |link: &&Link| {
-            link.cluster == origin.remote.cluster && link.rename.is_empty() != origin.is_renamed
-        };
-        self.links.values().find(is_its)
+        // Two links can have the same origin: one link that renames topics, and one that does not.
+        self.links.values().find(|link| {
+            let renames = !link.rename.is_empty();
+            link.cluster == origin.remote.cluster && renames == origin.is_renamed
+        })
     }
 
     /// Notes that a topic is deleted. If it is a copy, its link does not create it again.
@@ -207,13 +207,12 @@ impl State {
         &mut self,
         create: &CreateMirror,
     ) -> Result<CommandResult, Rejection> {
-        let is_deleted = |link: &Link| {
+        if let Some(link) = self.link_to(create.origin) {
             let original = link.original_name(&create.topic.name);
-            link.deleted_topics.iter().any(|deleted| deleted == original)
-        };
-        // The copy was deleted after the leader had compared the topics.
-        if self.link_to(create.origin).is_some_and(is_deleted) {
-            return Err(Rejection::Stale);
+            if link.deleted_topics.iter().any(|deleted| deleted == original) {
+                // The copy was deleted after the leader had compared the topics.
+                return Err(Rejection::Stale);
+            }
         }
         let result = self.create_topic(&create.topic)?;
         let topic = self.topics.get_mut(&create.topic.id).expect("the topic was just created");
@@ -229,23 +228,29 @@ impl State {
         &mut self,
         change: &ChangeRoles,
     ) -> Result<CommandResult, Rejection> {
+        // All changes are checked first, so that a rejected command changes nothing.
         let mut roles = Vec::new();
+        let mut opened = Vec::new();
         for change in &change.changes {
             let topic = self.topics.get(&change.topic).ok_or_else(|| unknown(change.topic))?;
             let event = change.event.as_ref().ok_or(Rejection::Stale)?;
             roles.push((change.topic, topic.role.next(event)?));
+            if matches!(event, RoleEvent::TakeOver(_)) {
+                opened.push(change.topic);
+            }
         }
         if let Some(cluster) = &change.cluster {
             self.note_cluster(cluster);
         }
-        let is_opened = |change: &&RoleChange| matches!(change.event, Some(RoleEvent::TakeOver(_)));
-        let opened: Vec<_> = change.changes.iter().filter(is_opened).map(|c| c.topic).collect();
         let mut moved = Vec::new();
         for (id, role) in roles {
             let topic = self.topics.get_mut(&id).expect("the topic was just found");
             let before = topic.successor();
             topic.role = role;
-            moved.extend((topic.successor() != before).then_some((id, before.is_none())));
+            if topic.successor() != before {
+                let was_own = before.is_none();
+                moved.push((id, was_own));
+            }
         }
         self.move_groups(&moved);
         let opened: Vec<_> = opened.iter().filter_map(|id| self.topics.get(id)).collect();
@@ -272,13 +277,15 @@ impl State {
 
     pub(super) fn set_link(&mut self, set: &SetLink) -> Result<CommandResult, Rejection> {
         let SetLink { link, previous, nodes } = set;
-        let is_taken = |other: &&Link| {
+        for other in self.links.values() {
+            if previous.is_some() && other.name == link.name {
+                // The command changes this link.
+                continue;
+            }
             // A topic can have two copies: one with its name, and one with another name.
-            (other.cluster, other.rename.is_empty()) == (link.cluster, link.rename.is_empty())
-                && (previous.is_none() || other.name != link.name)
-        };
-        if let Some(other) = self.links.values().find(is_taken) {
-            return Err(Rejection::LinkExists(other.name.clone()));
+            if other.cluster == link.cluster && other.rename.is_empty() == link.rename.is_empty() {
+                return Err(Rejection::LinkExists(other.name.clone()));
+            }
         }
         match (self.links.get(&link.name), previous) {
             (Some(_), None) => return Err(Rejection::LinkExists(link.name.clone())),
@@ -304,8 +311,8 @@ impl State {
         }
         let cluster = RemoteCluster { id: link.cluster, servers: nodes.clone() };
         self.links.insert(link.name.clone(), link);
-        // The cluster is remembered when the link is deleted: one of them may take over a topic of the
-        // other one.
+        // The origin stays known after the link is deleted, because each of the two clusters may
+        // take over a topic of the other cluster.
         self.note_cluster(&cluster);
         Ok(0)
     }
@@ -323,9 +330,13 @@ impl State {
         {
             self.clusters.remove(&lost);
             let name = link_group_name(lost.uuid(), false);
-            let is_its =
-                |group: &&Arc<Group>| group.mode() == Mode::Link && group.name.starts_with(&name);
-            let ids: Vec<_> = self.groups.iter().filter(is_its).map(|group| group.id).collect();
+            // The groups of the lost cluster's links would keep records for that cluster.
+            let mut ids = Vec::new();
+            for group in self.groups.iter() {
+                if group.mode() == Mode::Link && group.name.starts_with(&name) {
+                    ids.push(group.id);
+                }
+            }
             for id in ids {
                 self.groups.delete(DeleteGroup { id, force: true, generation: None })?;
             }
@@ -335,12 +346,10 @@ impl State {
 
     fn remove_named_link(&mut self, name: &str, time_ms: i64) -> Result<(), Rejection> {
         let link = self.links.get(name).ok_or_else(|| Rejection::UnknownLink(name.to_owned()))?;
-        let is_moving = |hand_over: &HandOver| {
-            hand_over.topics.iter().any(|moving| self.topics.contains(&moving.id))
-        };
+        let mut moving = link.hand_overs.iter().flat_map(|hand_over| &hand_over.topics);
         // DURABILITY: the origin may have confirmed this cluster as the owner, which has to open the
         // topics then.
-        if link.hand_overs.iter().any(is_moving) {
+        if moving.any(|topic| self.topics.contains(&topic.id)) {
             let text = "the link is moving topics; wait until `quipu link promote` has ended";
             return Err(Rejection::Invalid(text.to_owned()));
         }
@@ -354,7 +363,9 @@ impl State {
             .collect();
         self.links.remove(name);
         self.adopt_groups(groups, &copies, time_ms);
-        copies.values().for_each(|id| self.on_lost_records(*id));
+        for id in copies.values() {
+            self.on_lost_records(*id);
+        }
         Ok(())
     }
 
@@ -392,12 +403,13 @@ impl State {
         set: &SetOriginGroups,
     ) -> Result<CommandResult, Rejection> {
         let link = self.link_mut(&set.link)?;
-        // The origin may have given up its groups by now. They are needed here.
-        let is_confirming = |hand_over: &HandOver| hand_over.phase() == HandOverPhase::Confirming;
-        if !link.hand_overs.iter().any(is_confirming) {
-            link.groups.clone_from(&set.groups);
-            self.groups.mark_moved(&set.groups);
+        if link.hand_overs.iter().any(|hand_over| hand_over.phase() == HandOverPhase::Confirming) {
+            // The origin may have given up its groups by now. This cluster needs the stored groups
+            // to complete the hand-over.
+            return Ok(0);
         }
+        link.groups.clone_from(&set.groups);
+        self.groups.mark_moved(&set.groups);
         Ok(0)
     }
 
@@ -422,16 +434,27 @@ impl State {
     /// Begins, continues or ends a hand-over, if it is still in the phase `before`.
     pub(super) fn set_hand_over(&mut self, set: &SetHandOver) -> Result<CommandResult, Rejection> {
         let SetHandOver { link, before, after } = set;
-        let mut new = after.iter().filter(|_| before.is_none()).flat_map(|after| &after.topics);
-        let is_copy = |id: Id| self.topics.get(&id).is_some_and(|topic| topic.origin().is_some());
-        // An earlier hand-over can have opened the topics since the request.
-        let is_late = !new.all(|moving| is_copy(moving.id));
+        if !self.links.contains_key(link) {
+            return Err(Rejection::UnknownLink(link.clone()));
+        }
+        if let (None, Some(new)) = (before, after) {
+            for moving in &new.topics {
+                let Some(topic) = self.topics.get(&moving.id) else {
+                    // The topic was deleted since the request.
+                    return Err(Rejection::Stale);
+                };
+                if topic.origin().is_none() {
+                    // An earlier hand-over has opened the topic since the request.
+                    return Err(Rejection::Stale);
+                }
+            }
+        }
         let link = self.link_mut(link)?;
         let is_current = match before {
             Some(before) => link.hand_overs.contains(before),
             None => link.hand_overs.is_empty(),
         };
-        if is_late || !is_current {
+        if !is_current {
             return Err(Rejection::Stale);
         }
         link.hand_overs.retain(|hand_over| Some(hand_over) != before.as_ref());
@@ -456,8 +479,9 @@ impl State {
         for moving in &hand_over.topics {
             // A topic can have been deleted or opened in the meantime.
             let Some(topic) = self.topics.get(&moving.id) else { continue };
-            let role = topic.role.next(&RoleEvent::TakeOver(moving.owner_epoch));
-            opened.extend(role.ok().map(|role| (moving.id, role)));
+            if let Ok(role) = topic.role.next(&RoleEvent::TakeOver(moving.owner_epoch)) {
+                opened.push((moving.id, role));
+            }
             local_ids.insert(moving.origin, moving.id);
         }
         if opened.is_empty() && *is_forced {
@@ -477,27 +501,38 @@ impl State {
         local_ids.retain(|_, id| ids.contains(id));
         self.adopt_groups(groups, &local_ids, time_ms);
         if *is_forced {
-            ids.iter().for_each(|id| self.on_lost_records(*id));
+            for id in &ids {
+                self.on_lost_records(*id);
+            }
         }
         self.move_groups(&ids.into_iter().map(|id| (id, false)).collect::<Vec<_>>());
         Ok(0)
     }
 
     /// Deletes groups that had moved to the origin together with topics that now come back, and that
-    /// the origin has deleted since then.
+    /// the origin has deleted since then. `groups` are the groups that the origin has now.
     fn delete_moved_groups(&mut self, groups: &[Group], opened: &[(Id, TopicRole)]) {
-        let reads_opened = |group: &Group| {
+        let mut deleted = Vec::new();
+        for group in self.groups.iter() {
+            if !group.has_moved {
+                // The group was never seen in the origin, so its absence there proves nothing.
+                continue;
+            }
             let mut topics = opened.iter().filter_map(|(id, _)| self.topics.get(id));
-            topics.any(|topic| reads(group, topic))
-        };
-        let is_deleted = |group: &Group| {
-            group.has_moved
-                && reads_opened(group)
-                && moved_topic(self, group).is_some()
-                && !groups.iter().any(|known| known.id == group.id)
-        };
-        let all = self.groups.iter();
-        let deleted: Vec<_> = all.filter(|group| is_deleted(group)).map(|group| group.id).collect();
+            if !topics.any(|topic| reads(group, topic)) {
+                // The group reads none of the topics that come back.
+                continue;
+            }
+            if moved_topic(self, group).is_none() {
+                // The group has not moved to one other cluster with all of its topics.
+                continue;
+            }
+            if groups.iter().any(|known| known.id == group.id) {
+                // The origin still has the group.
+                continue;
+            }
+            deleted.push(group.id);
+        }
         for id in deleted {
             let deleted = self.groups.delete(DeleteGroup { id, force: true, generation: None });
             deleted.expect("a forced deletion of an existing group succeeds");

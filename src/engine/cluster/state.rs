@@ -122,7 +122,10 @@ impl State {
                 return None;
             }
         }
-        self.has_same_nodes(earlier).then_some(logs)
+        if !self.has_same_nodes(earlier) {
+            return None;
+        }
+        Some(logs)
     }
 
     fn has_same_nodes(&self, earlier: &Self) -> bool {
@@ -367,7 +370,8 @@ impl State {
         if !self.may_set_level(set) {
             return Err(Rejection::Stale);
         }
-        self.upgrade = Some(set).filter(|set| set.at_ms.is_some());
+        // Without a time, the command finalizes the upgrade at once: see `level_after`.
+        self.upgrade = if set.at_ms.is_some() { Some(set) } else { None };
         Ok(0)
     }
 
@@ -405,9 +409,11 @@ impl State {
             None => (self.take_incarnation(), NodeState::Active as i32),
         };
         self.nodes.insert(new.id, Node { incarnation, state, ..new.clone() });
-        // A node that has returned to an earlier version takes the upgrade back.
+        // A node that has returned to an earlier version cancels the planned upgrade.
         let supported = self.supported_level();
-        self.upgrade = self.upgrade.filter(|upgrade| Level(upgrade.level) <= supported);
+        if self.upgrade.is_some_and(|upgrade| Level(upgrade.level) > supported) {
+            self.upgrade = None;
+        }
         if is_replaced {
             self.replace_all_on(NodeId(new.id));
         }
@@ -417,8 +423,8 @@ impl State {
     /// Assigns new replica ids for all replicas on a node, because its disk is lost.
     fn replace_all_on(&mut self, node: NodeId) {
         self.topics.change_partitions(|partition| {
-            let is_there = |id: &u64| ReplicaId(*id).node() == node;
-            if partition.replicas.iter().chain(&partition.target_replicas).any(is_there) {
+            let mut replicas = partition.replicas.iter().chain(&partition.target_replicas);
+            if replicas.any(|id| ReplicaId(*id).node() == node) {
                 let new = ReplicaId::new(node, self.next_incarnation);
                 self.next_incarnation += 1;
                 retarget(partition, node, new);
@@ -431,7 +437,8 @@ impl State {
         self.gone.contains(&directory)
     }
 
-    /// Returns true if this metadata has created `replica`, not another one or a part that was lost.
+    /// Returns true if an entry of this metadata log has created `replica`. Returns false for the
+    /// replicas of other metadata, and of entries that were lost before a recovery.
     pub fn has_created(&self, replica: ReplicaId) -> bool {
         replica.incarnation() < self.next_incarnation && !self.is_of_lost_history(replica)
     }
@@ -496,12 +503,13 @@ impl State {
         if known.state() != NodeState::Removing {
             return Err(Rejection::Stale);
         }
-        let mut all = self.topics.iter().flat_map(|topic| &topic.partitions);
-        if all.any(|partition| partition.all_replicas().any(|id| id.node().0 == node)) {
-            return Err(Rejection::NodeHasReplicas(node));
+        for partition in self.topics.iter().flat_map(|topic| &topic.partitions) {
+            if partition.all_replicas().any(|id| id.node().0 == node) {
+                return Err(Rejection::NodeHasReplicas(node));
+            }
         }
-        let removed = self.nodes.remove(&node);
-        self.gone.extend(removed.map(|node| node.directory));
+        self.gone.insert(known.directory);
+        self.nodes.remove(&node);
         Ok(0)
     }
 
@@ -511,13 +519,18 @@ impl State {
         if count + placements.len() > PARTITIONS_MAX {
             return Err(Rejection::LimitReached(PARTITIONS_MAX as u64));
         }
-        placements.iter().try_for_each(|placement| self.check_nodes(&placement.nodes))?;
-        let found = |placement: &Placement| {
+        // All checks come first, so that a rejected command uses no incarnation.
+        for placement in placements {
+            self.check_nodes(&placement.nodes)?;
+        }
+        let mut partitions = Vec::with_capacity(placements.len());
+        for placement in placements {
             let replicas: Vec<u64> =
                 placement.nodes.iter().map(|node| self.new_replica(*node)).collect();
-            Partition { initial_replicas: replicas.clone(), replicas, ..Partition::default() }
-        };
-        Ok(placements.iter().map(found).collect())
+            let initial_replicas = replicas.clone();
+            partitions.push(Partition { initial_replicas, replicas, ..Partition::default() });
+        }
+        Ok(partitions)
     }
 
     fn new_replica(&mut self, node: u64) -> u64 {
@@ -578,11 +591,13 @@ impl State {
     fn add_partitions(&mut self, add: &AddPartitions) -> Result<CommandResult, Rejection> {
         let topic = self.topics.get(&add.id).ok_or_else(|| unknown(add.id))?;
         let count = topic.partitions.len();
-        // DURABILITY: the other cluster would not have the records of a partition that is added after the
-        // seal.
-        let is_sealed =
-            matches!(topic.role.state, Some(RoleState::Sealed(_) | RoleState::Moved(_)));
-        if count != add.from as usize || is_sealed {
+        if count != add.from as usize {
+            // The number of partitions has changed since the caller has read it.
+            return Err(Rejection::Stale);
+        }
+        if matches!(topic.role.state, Some(RoleState::Sealed(_) | RoleState::Moved(_))) {
+            // DURABILITY: the other cluster would not have the records of a partition that is added
+            // after the seal.
             return Err(Rejection::Stale);
         }
         if count + add.partitions.len() > TOPIC_PARTITIONS_MAX {
@@ -596,6 +611,7 @@ impl State {
         Ok(0)
     }
 
+    /// Removes a topic from the metadata. Each node then deletes its logs of the topic.
     pub(super) fn delete_topic(&mut self, id: Id) -> Result<CommandResult, Rejection> {
         let topic = self.topics.remove(&id).ok_or_else(|| unknown(id))?;
         self.note_deleted_copy(&topic);
@@ -604,10 +620,15 @@ impl State {
         Ok(0)
     }
 
-    /// DURABILITY: a client can have created the topic again since the caller has seen it retired.
+    /// Deletes a retired topic, if it is still [abandoned](is_abandoned).
     fn delete_retired_topic(&mut self, id: Id) -> Result<CommandResult, Rejection> {
         let topic = self.topic(id).ok_or_else(|| unknown(id))?;
-        if is_abandoned(self, topic) { self.delete_topic(id) } else { Err(Rejection::Stale) }
+        if !is_abandoned(self, topic) {
+            // DURABILITY: a client can have created the topic again since the caller has seen it
+            // retired.
+            return Err(Rejection::Stale);
+        }
+        self.delete_topic(id)
     }
 
     fn partition_mut(&mut self, id: Id, partition: u32) -> Result<&mut Partition, Rejection> {
@@ -634,19 +655,23 @@ impl State {
         self.check_nodes(&r#move.nodes)?;
         let partition =
             self.unchanged_partition(r#move.id, r#move.partition, r#move.partition_epoch)?.clone();
-        let kept = |node: &u64| partition.replica_on(NodeId(*node)).map(|replica| replica.0);
-        let target: Vec<u64> = r#move
-            .nodes
-            .iter()
-            .map(|node| kept(node).unwrap_or_else(|| self.new_replica(*node)))
-            .collect();
+        let mut target = Vec::new();
+        for node in &r#move.nodes {
+            match partition.replica_on(NodeId(*node)) {
+                Some(kept) => target.push(kept.0),
+                None => target.push(self.new_replica(*node)),
+            }
+        }
         let found = self.partition_mut(r#move.id, r#move.partition)?;
         let is_moving = !found.target_replicas.is_empty();
         // DURABILITY: replicas of the former target may vote already. Their nodes keep them until the group
         // has removed them.
         let replicas: Vec<u64> = partition.all_replicas().map(|replica| replica.0).collect();
-        let is_there = !is_moving && target == replicas;
-        found.assign(replicas, if is_there { Vec::new() } else { target });
+        if !is_moving && target == replicas {
+            // The partition is on these nodes already, so no reassignment begins.
+            target.clear();
+        }
+        found.assign(replicas, target);
         Ok(0)
     }
 

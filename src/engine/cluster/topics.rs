@@ -101,16 +101,29 @@ impl Topics {
     pub(super) fn changed_since(&self, earlier: &Self) -> Option<BTreeSet<Id>> {
         let History { origin, count, last } = &self.history;
         let changes = count.checked_sub(earlier.history.count)? as usize;
-        let is_known = Arc::ptr_eq(origin, &earlier.history.origin) && changes <= last.len();
-        is_known.then(|| last.range(..changes).copied().collect())
+        if !Arc::ptr_eq(origin, &earlier.history.origin) {
+            // One version was restored from a checkpoint, so the counts cannot be compared.
+            return None;
+        }
+        if changes > last.len() {
+            return None;
+        }
+        Some(last.range(..changes).copied().collect())
     }
 
-    /// Ends a command. `earlier` are the topics before the command.
+    /// Updates the totals at the end of a command. `earlier` are the topics before the command.
     pub(super) fn update_totals(&mut self, earlier: &Self) {
-        let all = || self.by_id.keys().chain(earlier.by_id.keys()).copied().collect();
-        for id in self.changed_since(earlier).unwrap_or_else(all) {
-            earlier.by_id.get(&id).inspect(|topic| self.totals.remove(topic));
-            self.by_id.get(&id).inspect(|topic| self.totals.add(topic));
+        let changed = match self.changed_since(earlier) {
+            Some(changed) => changed,
+            None => self.by_id.keys().chain(earlier.by_id.keys()).copied().collect(),
+        };
+        for id in changed {
+            if let Some(topic) = earlier.by_id.get(&id) {
+                self.totals.remove(topic);
+            }
+            if let Some(topic) = self.by_id.get(&id) {
+                self.totals.add(topic);
+            }
         }
     }
 
@@ -187,6 +200,7 @@ impl Topics {
         self.by_id.insert_mut(topic.id, topic);
     }
 
+    /// Removes a topic, so that it [counts as deleted](Self::is_deleted).
     pub(super) fn remove(&mut self, id: &Id) -> Option<Topic> {
         let topic = self.by_id.get(id)?.clone();
         self.history.note(*id);
