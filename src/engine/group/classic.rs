@@ -83,7 +83,7 @@ impl Group {
 }
 
 impl Groups {
-    /// INVARIANT: a former coordinator changes nothing, because it does not know the last generation.
+    /// Stores the members and assignments of a group after a rebalance. Returns the new generation.
     pub(crate) fn set_classic(
         &mut self,
         set: &SetClassicMembers,
@@ -94,7 +94,13 @@ impl Groups {
             let members = group.members.len() as u64;
             return Err(Rejection::GroupNotEmpty { group: group.name.clone(), members });
         }
-        if group.generation != set.previous || set.generation <= set.previous {
+        if group.generation != set.previous {
+            // INVARIANT: a former coordinator changes nothing, because it does not know the last
+            // generation.
+            return Err(Rejection::Stale);
+        }
+        if set.generation <= set.previous {
+            // Each rebalance must begin a later generation.
             return Err(Rejection::Stale);
         }
         let mut members = set.members.clone();

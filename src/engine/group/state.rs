@@ -114,7 +114,8 @@ impl Groups {
         group.kafka_settings.retain(|_, value| !value.is_empty());
         if let Some(webhook) = &alter.webhook {
             group.webhook_resume_ms = 0;
-            group.webhook = Some(webhook.clone()).filter(|webhook| !webhook.url.is_empty());
+            // An empty URL removes the webhook.
+            group.webhook = if webhook.url.is_empty() { None } else { Some(webhook.clone()) };
         }
         Ok(0)
     }
@@ -157,30 +158,34 @@ impl Groups {
     /// cluster, or back. The second field of a topic is true if this cluster was its owner.
     pub(crate) fn follow_topics(&mut self, changed: &[(&Topic, bool)], topics: &[&Topic]) {
         for group in self.by_id.values_mut() {
-            let is_local = group.mode() != Mode::Link;
-            if is_local && changed.iter().any(|(topic, _)| reads(group, topic)) {
-                let mut read = topics.iter().filter(|topic| reads(group, topic));
-                let is_moved = read.any(|topic| topic.successor().is_some());
-                // Groups that were created after the first move read the copies of this cluster.
-                let was_own =
-                    changed.iter().any(|(topic, was_own)| *was_own && reads(group, topic));
-                let group = Arc::make_mut(group);
-                group.has_moved_topics = is_moved && (group.has_moved_topics || was_own);
-                // Another cluster may have the topics now.
-                group.has_moved = false;
-                // The members notice the new generation.
-                group.generation += 1;
+            if group.mode() == Mode::Link {
+                // The group belongs to another cluster, and does not move with its topics.
+                continue;
             }
+            if !changed.iter().any(|(topic, _)| reads(group, topic)) {
+                continue;
+            }
+            let mut read = topics.iter().filter(|topic| reads(group, topic));
+            let is_moved = read.any(|topic| topic.successor().is_some());
+            // Groups that were created after the first move read the copies of this cluster.
+            let was_own = changed.iter().any(|(topic, was_own)| *was_own && reads(group, topic));
+            let group = Arc::make_mut(group);
+            group.has_moved_topics = is_moved && (group.has_moved_topics || was_own);
+            // Another cluster may have the topics now.
+            group.has_moved = false;
+            // The members notice the new generation.
+            group.generation += 1;
         }
     }
 
-    /// Returns those of another cluster's groups that have moved there, and are not marked yet.
+    /// Returns the local groups that have moved to another cluster with their topics, and are not
+    /// marked as moved yet. `groups` are the groups of that cluster.
     pub fn newly_moved(&self, groups: &[Group]) -> impl Iterator<Item = Id> {
         let known = groups.iter().filter_map(|group| self.by_id.get(&group.id));
         known.filter(|known| known.has_moved_topics && !known.has_moved).map(|known| known.id)
     }
 
-    /// Marks those of another cluster's groups that have moved there.
+    /// Marks the groups that [`Self::newly_moved`] returns.
     pub(crate) fn mark_moved(&mut self, groups: &[Group]) {
         for id in self.newly_moved(groups).collect::<Vec<_>>() {
             self.by_id.get_mut(&id).map(Arc::make_mut).expect("it was just found").has_moved = true;
@@ -286,8 +291,10 @@ impl Groups {
     pub(crate) fn join(&mut self, join: &JoinGroup) -> Result<u64, Rejection> {
         let known = self.by_id.get(&join.group).ok_or_else(|| unknown(join.group))?;
         check_join(known, join)?;
-        let same = known.member(join.member.id).filter(|m| m.join_id == join.member.join_id);
-        if let Some(member) = same {
+        if let Some(member) = known.member(join.member.id)
+            && member.join_id == join.member.join_id
+        {
+            // The command is a retry.
             return Ok(member.session);
         }
         let group = self.group_mut(join.group)?;
@@ -316,20 +323,27 @@ impl Groups {
     /// Removes members. Members that have joined again stay.
     pub(crate) fn leave(&mut self, leave: &LeaveGroups, time_ms: i64) -> Result<u64, Rejection> {
         for leaving in &leave.leaving {
-            let group = self.by_id.get_mut(&leaving.group);
-            if let Some(group) = group.filter(|group| matches_session(group, leaving)) {
+            let Some(group) = self.by_id.get_mut(&leaving.group) else { continue };
+            if matches_session(group, leaving) {
                 remove_member(Arc::make_mut(group), leaving.member, time_ms);
             }
         }
         Ok(0)
     }
 
+    /// Stores a target assignment. A partition that has a member goes to its next member only when
+    /// the current member releases the partition or leaves.
     pub(crate) fn plan(&mut self, plan: &SetTargetAssignment) -> Result<u64, Rejection> {
         let known = self.by_id.get(&plan.group).ok_or_else(|| unknown(plan.group))?;
-        let is_member =
-            |planned: &TargetAssignment| planned.member.is_none_or(|id| known.member(id).is_some());
-        if known.generation != plan.generation || !plan.planned.iter().all(is_member) {
+        if known.generation != plan.generation {
+            // The group has changed since the assignment was computed.
             return Err(Rejection::Stale);
+        }
+        for planned in &plan.planned {
+            // Each assignment must be for an existing member.
+            if planned.member.is_some_and(|id| known.member(id).is_none()) {
+                return Err(Rejection::Stale);
+            }
         }
         let group = self.group_mut(plan.group)?;
         for planned in &plan.planned {
@@ -338,6 +352,8 @@ impl Groups {
         Ok(group.generation)
     }
 
+    /// Ends assignments that their member has released. Ignores a late release of a partition that
+    /// was assigned again.
     pub(crate) fn release(&mut self, release: &ReleaseAssignments) -> Result<u64, Rejection> {
         let group = self.group_mut(release.group)?;
         for released in &release.released {
@@ -353,6 +369,8 @@ impl Groups {
         Ok(group.generation)
     }
 
+    /// Raises the generations of a group and its assignments to those in the logs of partitions,
+    /// which reject offset commits of lower generations.
     pub(crate) fn raise(&mut self, raise: &RaiseGenerations) -> Result<u64, Rejection> {
         let group = self.group_mut(raise.group)?;
         let latest = raise.raised.iter().map(|raised| raised.log_generation).max().unwrap_or(0);
@@ -376,52 +394,51 @@ impl Groups {
 
     /// Sets the idle time of groups with an impossible one to `time_ms`.
     pub(crate) fn correct_clock(&mut self, time_ms: i64) {
-        let is_possible =
-            |group: &Group| (EARLIEST_TIME_MS..=time_ms).contains(&group.idle_since_ms);
-        for group in self.by_id.values_mut().filter(|group| !is_possible(group)) {
-            Arc::make_mut(group).idle_since_ms = time_ms;
+        for group in self.by_id.values_mut() {
+            if !(EARLIEST_TIME_MS..=time_ms).contains(&group.idle_since_ms) {
+                Arc::make_mut(group).idle_since_ms = time_ms;
+            }
         }
     }
 
     /// Removes the names of missing topics from a group with too many topics. Kafka clients can name any. The topics
     /// of current members stay: they can be created later.
     pub(crate) fn limit_topics(&mut self, id: Id, exists: impl Fn(&str) -> bool) {
-        let known = self.by_id.get_mut(&id);
-        if let Some(group) = known.filter(|group| group.topics.len() > KAFKA_TOPICS_MAX) {
+        let Some(group) = self.by_id.get_mut(&id) else { return };
+        if group.topics.len() > KAFKA_TOPICS_MAX {
             let Group { topics, members, .. } = Arc::make_mut(group);
             let named: BTreeSet<_> = members.iter().flat_map(kafka_topics).collect();
             topics.retain(|name| is_pattern(name) || exists(name) || named.contains(name));
         }
     }
 
-    /// Removes a deleted topic from all groups. Its name stays, because it can be created again, unless former Kafka
-    /// clients have named many topics.
+    /// Removes a deleted topic from all groups. Usually a group keeps the name of the topic, because
+    /// the topic can be created again.
     pub(crate) fn forget_topic(&mut self, topic: Id, name: &str) {
-        for group in self.by_id.values_mut().filter(|group| group.ends_with_topic(name)) {
-            let group = Arc::make_mut(group);
-            group.remove_topic(name);
-            group.generation += 1;
-        }
-        let has_name = |group: &Group| {
-            group.topics.len() > TOPICS_MAX
-                && group.topics.iter().any(|known| known == name)
-                && !group.members.iter().flat_map(kafka_topics).any(|named| named == name)
-        };
-        for group in self.by_id.values_mut().filter(|group| has_name(group)) {
-            Arc::make_mut(group).remove_topic(name);
-        }
-        let is_concerned = |group: &Group| {
-            let mut assigned = group.assignments.iter();
-            assigned.any(|assignment| assignment.topic == topic)
-                || group.starts.iter().any(|start| start.topic == topic)
-                || group.left.iter().any(|left| left.topic == name)
-        };
-        for group in self.by_id.values_mut().filter(|group| is_concerned(group)) {
-            let group = Arc::make_mut(group);
-            group.assignments.retain(|assignment| assignment.topic != topic);
-            group.starts.retain(|start| start.topic != topic);
-            group.left.retain(|left| left.topic != name);
-            group.generation += 1;
+        for group in self.by_id.values_mut() {
+            if group.ends_with_topic(name) {
+                let group = Arc::make_mut(group);
+                group.remove_topic(name);
+                group.generation += 1;
+            }
+            // Kafka clients can name any number of topics over time. A group with many names loses
+            // this name, unless a current member reads the topic.
+            if group.topics.len() > TOPICS_MAX && group.topics.iter().any(|known| known == name) {
+                let is_read = group.members.iter().flat_map(kafka_topics).any(|read| read == name);
+                if !is_read {
+                    Arc::make_mut(group).remove_topic(name);
+                }
+            }
+            let is_assigned = group.assignments.iter().any(|assignment| assignment.topic == topic);
+            let has_start = group.starts.iter().any(|start| start.topic == topic);
+            let has_left = group.left.iter().any(|left| left.topic == name);
+            if is_assigned || has_start || has_left {
+                let group = Arc::make_mut(group);
+                group.assignments.retain(|assignment| assignment.topic != topic);
+                group.starts.retain(|start| start.topic != topic);
+                group.left.retain(|left| left.topic != name);
+                group.generation += 1;
+            }
         }
     }
 }
@@ -477,8 +494,11 @@ pub(super) fn add_topics<'a>(group: &mut Group, topics: impl IntoIterator<Item =
 
 /// Returns another member with the same instance id.
 fn member_with_instance<'a>(group: &'a Group, new: &Member) -> Option<&'a Member> {
-    let is_previous = |member: &&Member| member.instance == new.instance && member.id != new.id;
-    group.members.iter().find(is_previous).filter(|_| !new.instance.is_empty())
+    if new.instance.is_empty() {
+        // Only static members have an instance id.
+        return None;
+    }
+    group.members.iter().find(|member| member.instance == new.instance && member.id != new.id)
 }
 
 fn check_join(group: &Group, join: &JoinGroup) -> Result<(), Rejection> {

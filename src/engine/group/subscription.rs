@@ -187,11 +187,17 @@ impl Group {
         Ok(())
     }
 
-    /// Returns true if the group keeps reading another topic than this one.
+    /// Returns true if the group has another topic than this one, from which it has not unsubscribed.
     fn has_topic_beside(&self, topic: &str) -> bool {
-        let is_lasting =
-            |entry: &String| self.subscription(entry).is_none_or(|other| other.ends.is_none());
-        self.topics.iter().any(|entry| entry != topic && is_lasting(entry))
+        for entry in &self.topics {
+            if entry == topic {
+                continue;
+            }
+            if self.subscription(entry).is_none_or(|other| other.ends.is_none()) {
+                return true;
+            }
+        }
+        false
     }
 
     pub(super) fn put_subscription(&mut self, new: Subscription) {
@@ -224,8 +230,14 @@ impl Group {
     /// Returns true if the group must not read the next topic that has the name of a deleted topic: after
     /// Unsubscribe, and for an SNS subscription.
     pub(super) fn ends_with_topic(&self, topic: &str) -> bool {
-        let is_temporary = |known: &Subscription| !known.config.is_empty() || known.ends.is_some();
-        self.subscription(topic).is_some_and(is_temporary) && self.has_topic_beside(topic)
+        let Some(subscription) = self.subscription(topic) else { return false };
+        let is_of_sns = !subscription.config.is_empty();
+        let has_unsubscribed = subscription.ends.is_some();
+        if !is_of_sns && !has_unsubscribed {
+            return false;
+        }
+        // A group must keep at least one topic.
+        self.has_topic_beside(topic)
     }
 }
 
@@ -236,19 +248,17 @@ impl Groups {
         if known.generation != set.generation {
             return Err(Rejection::Stale);
         }
-        let refuse = |reason: String| Err(Rejection::Invalid(reason));
         let Subscription { topic, ends, .. } = &set.subscription;
         if known.members.iter().any(|member| member.kafka.is_some() || member.classic.is_some()) {
             let reason = "Kafka clients read the group, and their requests cannot be filtered";
-            return refuse(format!("{reason}; use another group"));
+            return Err(Rejection::Invalid(format!("{reason}; use another group")));
         }
-        if (set.removes_topic || ends.is_some())
-            && !known.has_topic_beside(topic)
-            && !known.is_share_group
-        {
-            return refuse(format!(
+        let unsubscribes = set.removes_topic || ends.is_some();
+        // Only a share group may be without topics.
+        if unsubscribes && !known.has_topic_beside(topic) && !known.is_share_group {
+            return Err(Rejection::Invalid(format!(
                 "{topic:?} is the last topic from which the queue has not unsubscribed; delete the queue instead"
-            ));
+            )));
         }
         let mut group = known.clone();
         if set.removes_topic {
@@ -257,7 +267,9 @@ impl Groups {
             group.put_subscription(set.subscription.clone());
         }
         if group.topics.len() > known.topics.len().max(TOPICS_MAX) {
-            return refuse(format!("a queue can have at most {TOPICS_MAX} topics"));
+            return Err(Rejection::Invalid(format!(
+                "a queue can have at most {TOPICS_MAX} topics"
+            )));
         }
         group.check_subscriptions()?;
         group.generation += 1;
@@ -276,16 +288,26 @@ pub fn is_elsewhere(state: &State, group: &Group, topic: &Topic) -> bool {
 
 /// Returns true if the group with this id reads a topic that this cluster owns. The `arriving` topics do not count.
 pub fn is_in_use(state: &State, group: Id, arriving: &[&str]) -> bool {
-    let is_own = |topic: &Topic| topic.accepts_records() && !arriving.contains(&&*topic.name);
-    state.groups().get(group).is_some_and(|group| topics(state, group).any(is_own))
+    let Some(group) = state.groups().get(group) else { return false };
+    topics(state, group).any(|topic| topic.accepts_records() && !arriving.contains(&&*topic.name))
 }
 
 /// Returns true if a topic is retired and no group of this cluster reads it any more, so that it can be deleted.
 pub fn is_abandoned(state: &State, topic: &Topic) -> bool {
-    let is_reader = |group: &Group| group.mode() != Mode::Link && reads(group, topic);
-    topic.is_retired()
-        && topic.accepts_records()
-        && !state.groups().iter().any(|group| is_reader(group))
+    if !topic.is_retired() {
+        return false;
+    }
+    if !topic.accepts_records() {
+        // The topic is a copy, or is moving or has moved to another cluster.
+        return false;
+    }
+    for group in state.groups().iter() {
+        // The group of a link stands for another cluster, and does not count.
+        if group.mode() != Mode::Link && reads(group, topic) {
+            return false;
+        }
+    }
+    true
 }
 
 /// Returns true for a pattern, and false for a name.
@@ -385,8 +407,13 @@ fn moved_topic_among<'a>(all: impl Iterator<Item = &'a Topic>, group: &Group) ->
         return None;
     }
     let mut topics = all.filter(|topic| reads(group, topic));
-    let first = topics.next().filter(|first| first.successor().is_some())?;
-    topics.all(|topic| topic.successor() == first.successor()).then_some(first)
+    let first = topics.next()?;
+    let successor = first.successor()?;
+    if topics.any(|topic| topic.successor() != Some(successor)) {
+        // Another topic of the group is still here, or has moved to a third cluster.
+        return None;
+    }
+    Some(first)
 }
 
 #[cfg(test)]
