@@ -360,7 +360,10 @@ impl Member {
     }
 
     fn processing_deadline(&self) -> Option<Instant> {
-        let delivered_at = self.delivered_at.filter(|_| self.intent == Intent::Stay)?;
+        if self.intent != Intent::Stay {
+            return None;
+        }
+        let delivered_at = self.delivered_at?;
         self.config.processing_timeout.map(|timeout| delivered_at + timeout)
     }
 
@@ -410,7 +413,10 @@ impl Member {
 
     /// Returns the time at which the next timer is due.
     pub(super) fn wake_at(&self, now: Instant) -> Instant {
-        let auto_at = matches!(self.config.commit, Commit::Auto(_)).then_some(self.auto_at);
+        let auto_at = match self.config.commit {
+            Commit::Auto(_) if self.intent == Intent::Stay => Some(self.auto_at),
+            _ => None,
+        };
         let by = self.partitions.iter().filter_map(|(_, state)| match state.phase {
             RevocationPhase::Revoked(by) | RevocationPhase::Releasing(by) => Some(by),
             RevocationPhase::Assigned => None,
@@ -418,7 +424,7 @@ impl Member {
         let session = self.session.as_ref();
         let heartbeat_at = session.and_then(Session::heartbeat_at);
         let times = [
-            auto_at.filter(|_| self.intent == Intent::Stay),
+            auto_at,
             session.map(Session::liveness_deadline),
             heartbeat_at,
             self.processing_deadline(),

@@ -81,7 +81,10 @@ impl Member {
                 state.assignment.is_none() && state.next_offset == assignment.next_offset
             });
             let existing = existing.map(|(key, _)| key);
-            if let Some(key) = existing.filter(|_| assignment.resumed && is_kept) {
+            if assignment.resumed
+                && is_kept
+                && let Some(key) = existing
+            {
                 self.partitions.confirm(key, &assignment);
                 continue;
             }

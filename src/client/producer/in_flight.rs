@@ -221,7 +221,10 @@ impl InFlightBatches {
     }
 
     fn assign_sequence(&mut self, record_count: u32) -> Option<ProducerSequence> {
-        let identity = self.identity.as_mut().filter(|_| self.is_idempotent)?;
+        if !self.is_idempotent {
+            return None;
+        }
+        let identity = self.identity.as_mut()?;
         let sequence = *identity;
         identity.base_sequence = sequence_after(identity.base_sequence, record_count);
         Some(sequence)

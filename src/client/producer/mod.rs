@@ -234,9 +234,13 @@ impl Producer {
         partition: u32,
         record: &Record<'_>,
     ) -> Result<DeliveryFuture, Error> {
-        let has_header = |header| record.headers.iter().any(|(name, _)| *name == header);
-        let trace = self.inner.client.config().trace.filter(|_| !has_header(TRACEPARENT));
-        let Some(trace) = trace else { return self.take(partition, record).await };
+        let Some(trace) = self.inner.client.config().trace else {
+            return self.take(partition, record).await;
+        };
+        if record.headers.iter().any(|(name, _)| *name == TRACEPARENT) {
+            // The application has given the record its own trace context.
+            return self.take(partition, record).await;
+        }
         let trace = trace.to_string();
         let headers = [record.headers, &[(TRACEPARENT, trace.as_bytes())]].concat();
         self.take(partition, &Record { headers: &headers, ..*record }).await

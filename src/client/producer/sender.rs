@@ -186,9 +186,12 @@ impl PartitionSender {
             producer_epoch: response.producer_epoch,
             base_sequence: response.next_sequence,
         };
-        // An earlier attempt, whose response was lost, may have begun another epoch in between.
-        let is_next = current.producer_epoch + 1 == identity.producer_epoch;
-        Ok((identity, response.fenced_end_sequence.filter(|_| is_next)))
+        if current.producer_epoch + 1 != identity.producer_epoch {
+            // An earlier attempt, whose response was lost, may have begun another epoch in between.
+            // Then the end sequence in the response is not that of the current epoch.
+            return Ok((identity, None));
+        }
+        Ok((identity, response.fenced_end_sequence))
     }
 
     /// Sends batches and handles responses until the stream to the node at `address` ends or is not
