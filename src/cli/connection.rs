@@ -103,7 +103,7 @@ impl Args {
         let Cluster { servers, ca, token } = self.cluster()?;
         let certificate = self.client_cert.clone().or_else(|| variable("QUIPU_CLIENT_CERT"));
         // A node prefers a token, so the token of the context would hide the certificate.
-        let token = token.filter(|_| certificate.is_none());
+        let token = if certificate.is_some() { None } else { token };
         let token = self.token.clone().or_else(|| variable("QUIPU_TOKEN")).or(token);
         let ca = self.ca.clone().or_else(|| variable("QUIPU_CA")).or(ca);
         // Clusters that have users use TLS.

@@ -175,8 +175,8 @@ async fn serve(
         })?;
         wait_until_ready(&servers).await?;
         // A data directory that is used again has its topics already.
-        if let Some(url) =
-            args.restore.clone().filter(|_| servers[0].node().state().bucket().is_none())
+        if let Some(url) = args.restore.clone()
+            && servers[0].node().state().bucket().is_none()
         {
             let client =
                 Client::new(ClientConfig::new([servers[0].addresses().clients.to_string()]))?;

@@ -122,7 +122,9 @@ fn translate(args: &[String]) -> Option<String> {
         };
         if is_named && name.is_none() {
             name = words.next();
-        } else if let Some(found) = lookup(ACTIONS, word).filter(|_| action.is_none()) {
+        } else if action.is_none()
+            && let Some(found) = lookup(ACTIONS, word)
+        {
             action = Some(found);
         } else if let Some(option) = lookup(OPTIONS, word) {
             rest.extend(option.split_whitespace());

@@ -85,7 +85,7 @@ pub(super) fn run(
     let has_problem = diagnosis.findings.iter().any(|finding| finding.is_problem);
     diagnosis.ok = unreachable.is_none() && is_cluster_good && !has_problem;
     // A healthy cluster is no headline for problems of this machine.
-    let headline = diagnosis.summary.clone().filter(|_| !is_cluster_good || diagnosis.ok);
+    let headline = if is_cluster_good && !diagnosis.ok { None } else { diagnosis.summary.clone() };
     if unreachable.is_none() || args.data_dir.is_some() {
         print(&diagnosis, headline.as_deref(), output)?;
     }

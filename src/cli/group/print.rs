@@ -186,8 +186,11 @@ fn member_table(members: &[GroupMember]) -> Table {
     headings.extend(["ADDRESS", "NODE", "PARTITIONS", "LAG", "NO COMMIT FOR"]);
     let mut table = Table::new(&headings);
     for member in members {
-        let stalled_ms = now_ms() - member.stalled_since_ms;
-        let stalled_ms = u64::try_from(stalled_ms).ok().filter(|_| member.stalled_since_ms > 0);
+        let stalled_ms = if member.stalled_since_ms > 0 {
+            u64::try_from(now_ms() - member.stalled_since_ms).ok()
+        } else {
+            None
+        };
         let mut row = vec![short(&member.member_id), or_dash(&member.client_id)];
         row.extend(has_names.then(|| or_dash(&member.instance_id)));
         row.extend(has_racks.then(|| or_dash(&member.rack)));

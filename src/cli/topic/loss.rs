@@ -67,7 +67,8 @@ pub(super) async fn of_retention(
     };
     let policy = topic.config.get(CLEANUP_POLICY);
     let is_removed = reset.iter().any(|key| canonical_name(key) == CLEANUP_POLICY);
-    let new_policy = new(CLEANUP_POLICY).or(policy.filter(|_| !is_removed));
+    let kept_policy = if is_removed { None } else { policy };
+    let new_policy = new(CLEANUP_POLICY).or(kept_policy);
     let mut losses = Vec::new();
     if is_compacted(new_policy) && !is_compacted(policy) {
         losses.push(format!("All records of {name} but the latest of each key will be deleted."));
