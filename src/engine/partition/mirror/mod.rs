@@ -71,7 +71,10 @@ impl OriginPosition {
     /// Decodes the output of [`Self::to_bytes`].
     pub fn from_bytes(mut bytes: &[u8]) -> Option<Self> {
         let position = Self::decode(&mut bytes)?;
-        bytes.is_empty().then_some(position)
+        if !bytes.is_empty() {
+            return None;
+        }
+        Some(position)
     }
 
     pub(super) fn encode(&self, bytes: &mut BytesMut) {
@@ -108,7 +111,8 @@ impl OriginPosition {
 
     /// Returns the position after `last`, which follows this one.
     pub fn at(&self, last: &EntryHeader) -> Self {
-        // The first entry of a log has no records. So this one comes from the compacted part, with an index of its own.
+        // The first entry of a log has no records. So a compacted entry that follows index 0
+        // comes from the compacted part of the origin, and its index is not a position in the log.
         if self.tip.index == 0 && last.is_compacted() {
             Self::after_records(self.log, last.end_offset())
         } else {
@@ -126,10 +130,18 @@ impl OriginPosition {
             return if is_next { Ok(self.at(next)) } else { Err(Rejection::NotContinued) };
         }
         // A term begins with a no-op, so a copied record batch has the term of the entry before.
-        let has_known_term = next.kind != Kind::Records || next.term == self.tip.term;
-        let is_next = has_known_term && self.tip.check_continued_by(next).is_ok();
-        let is_same_history = self.tip.check_chain_to(next).is_ok();
-        if is_next && is_same_history { Ok(self.at(next)) } else { Err(Rejection::NotContinued) }
+        if next.kind == Kind::Records && next.term != self.tip.term {
+            return Err(Rejection::NotContinued);
+        }
+        if self.tip.check_continued_by(next).is_err() {
+            // The entry is not the next one.
+            return Err(Rejection::NotContinued);
+        }
+        if self.tip.check_chain_to(next).is_err() {
+            // The entry is from a log with other earlier entries.
+            return Err(Rejection::NotContinued);
+        }
+        Ok(self.at(next))
     }
 
     /// Returns the header that a copied record batch has in the log of the origin.
@@ -141,6 +153,7 @@ impl OriginPosition {
     }
 }
 
+/// The position and the state of the origin from which a mirror copies entries.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CopyStart {
     /// The position that the first copied entry follows.
@@ -251,8 +264,11 @@ pub fn command_in(entry: &Entry) -> Option<(EntryHeader, Command)> {
         let Ok(Payload::Entry(copied, rest)) = Payload::decode(payload) else { return None };
         (header, payload) = (copied, rest);
     }
-    let command = (header.kind == Kind::Control).then(|| Command::decode(payload))?;
-    Some((header, command.ok()?))
+    if header.kind != Kind::Control {
+        return None;
+    }
+    let command = Command::decode(payload).ok()?;
+    Some((header, command))
 }
 
 /// Returns the level to which an entry with its payload belongs. The origin can have copied it from a third cluster,
@@ -387,21 +403,30 @@ impl State {
     pub(super) fn may_start_copy(&self, log_end: u64, start: &CopyStart) -> bool {
         let current = self.role().version;
         let next_offset = start.position.tip.end_offset;
-        match self.mirror().map(Mirror::position) {
-            Some(position) if position.log == start.position.log => {
-                // Compacted records can follow any entry, if the next ones were deleted.
-                let index = start.position.tip.index;
-                let is_later = (index == 0 || position.tip.index < index) && next_offset >= log_end;
-                is_later && start.role_version == current
-            }
-            // DURABILITY: the records are from another log, or there are none. So the copy must continue
-            // after the last one that both logs have, and a partition that has taken over must not become
-            // a mirror because of a late request.
-            _ => {
-                let is_due = start.role_version > current;
-                is_due && (start.common_end == log_end || log_end == 0) && next_offset >= log_end
-            }
+        if next_offset < log_end {
+            // The copy would repeat offsets that the log has already.
+            return false;
         }
+        if let Some(position) = self.mirror().map(Mirror::position)
+            && position.log == start.position.log
+        {
+            // The mirror continues at a later position of the same log.
+            if start.role_version != current {
+                return false;
+            }
+            // Compacted records have index 0. They can follow any entry, if the origin has deleted
+            // the next entries.
+            let index = start.position.tip.index;
+            return index == 0 || position.tip.index < index;
+        }
+        if start.role_version <= current {
+            // DURABILITY: a partition that has taken over must not become a mirror because of a
+            // late request.
+            return false;
+        }
+        // DURABILITY: the local records are from another log, or there are none. So the copy must
+        // continue after the last record that both logs have.
+        start.common_end == log_end || log_end == 0
     }
 
     /// Applies an entry of kind [`Kind::Copied`].
@@ -423,19 +448,27 @@ impl State {
                     self.producers = Producers::default();
                 }
                 self.role = Role { version: role_version, ..Role::default() };
-                // Until the next state arrives, the former one has the groups and producers.
-                let known = self.mirror.take().filter(|known| {
-                    position.is_after_records() && known.position.log == position.log
-                });
-                let state = known.map_or(state, |known| known.state);
+                let state = match self.mirror.take() {
+                    // Compacted records come without groups and producers. The former state of the
+                    // same log keeps these until the next state arrives.
+                    Some(known)
+                        if position.is_after_records() && known.position.log == position.log =>
+                    {
+                        known.state
+                    }
+                    _ => state,
+                };
                 self.mirror = Some(Box::new(Mirror { position, state }));
             }
             Payload::Entry(copied, payload) => {
                 let mirror = self.mirror.as_mut().ok_or(Rejection::NotContinued)?;
                 mirror.position.after(&copied)?;
                 let rejection = mirror.apply(&copied, payload).rejection();
-                if let Some(unknown) = rejection.filter(|found| !found.is_deterministic()) {
-                    return Err(unknown);
+                // The origin has rejected the entry, too, unless this version does not know it.
+                if let Some(rejection) = rejection
+                    && !rejection.is_deterministic()
+                {
+                    return Err(rejection);
                 }
             }
         }
