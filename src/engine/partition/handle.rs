@@ -118,9 +118,10 @@ impl PendingAppend {
     pub fn try_outcome(&mut self) -> Option<Result<Appended, RequestError>> {
         match self.receiver.try_recv() {
             Ok(response) => Some(appended(response)),
-            Err(oneshot::error::TryRecvError::Empty) => {
-                self.shard_pool.is_blocked(self.group).then_some(Err(RequestError::Unknown))
+            Err(oneshot::error::TryRecvError::Empty) if self.shard_pool.is_blocked(self.group) => {
+                Some(Err(RequestError::Unknown))
             }
+            Err(oneshot::error::TryRecvError::Empty) => None,
             Err(oneshot::error::TryRecvError::Closed) => Some(Err(RequestError::Unknown)),
         }
     }
@@ -666,7 +667,10 @@ impl Handle {
         let older = self.offset_after(time_ms, now_ms, access)?;
         let log_start = log_start.max(self.committed().local_start());
         let offset = older.unwrap_or(log_start).max(log_start);
-        Ok((offset < high_watermark).then_some(offset))
+        if offset >= high_watermark {
+            return Ok(None);
+        }
+        Ok(Some(offset))
     }
 
     /// Reads the committed record batches with these offsets. Returns about `bytes_max` bytes, but at

@@ -187,9 +187,6 @@ impl Draft {
         draft.name.log_start = log_start;
         draft.summary.inherited_end = status.archived.map_or(0, |archived| archived.inherited_end);
         let last_index = status.committed_index.min(reader.last_index());
-        let is_decided = |entry: &Entry| {
-            entry.header.kind != Kind::Records || entry.header.base_offset < status.high_watermark
-        };
         while draft.name.last_index < last_index && draft.entry_bytes() < bytes_max {
             let mut entries = Vec::new();
             let block_bytes = (bytes_max - draft.entry_bytes()).min(BLOCK_BYTES as u64) as usize;
@@ -200,7 +197,12 @@ impl Draft {
                 Access::Blocking,
                 &mut entries,
             )?;
-            entries.truncate(entries.iter().take_while(|entry| is_decided(entry)).count());
+            let first_undecided = entries.iter().position(|Entry { header, .. }| {
+                header.kind == Kind::Records && header.base_offset >= status.high_watermark
+            });
+            if let Some(first_undecided) = first_undecided {
+                entries.truncate(first_undecided);
+            }
             if entries.is_empty() {
                 break;
             }
@@ -211,13 +213,12 @@ impl Draft {
                 status.committed_index,
                 Access::Blocking,
             )?;
-            let is_hidden = |index: &u64| {
-                shown.binary_search_by_key(index, |entry| entry.header.index).is_err()
-            };
-            draft
-                .summary
-                .aborted
-                .extend(entries.iter().map(|entry| entry.header.index).filter(is_hidden));
+            for entry in &entries {
+                let index = entry.header.index;
+                if shown.binary_search_by_key(&index, |shown| shown.header.index).is_err() {
+                    draft.summary.aborted.push(index);
+                }
+            }
             draft.push(&entries);
         }
         Ok(Some(draft))
@@ -291,7 +292,9 @@ impl Waiting {
         let count = |header: &EntryHeader| {
             bytes.set(bytes.get() + header.frame_bytes());
             has_records.set(has_records.get() || header.kind == Kind::Records);
-            others.borrow_mut().extend((!has_records.get()).then_some(header.index));
+            if !has_records.get() {
+                others.borrow_mut().push(header.index);
+            }
             false
         };
         reader.find(
