@@ -295,7 +295,10 @@ impl Node {
     /// Returns the term of the metadata if this node is its leader.
     pub fn metadata_term(&self) -> Option<u64> {
         let published = self.metadata_group.published.borrow();
-        (published.role == Role::Leader && published.is_writable).then_some(published.term)
+        if published.role != Role::Leader || !published.is_writable {
+            return None;
+        }
+        Some(published.term)
     }
 
     /// Returns the status of the local metadata replica.

@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use quipu_protocol::proto::internal::Resource;
 use quipu_protocol::types::{NodeId, ReplicaId};
 
-use super::command::{Node, NodeState, Partition, Placement};
+use super::command::{NodeState, Partition, Placement};
 use super::state::State;
 
 /// Number of replicas that a node can still take.
@@ -133,14 +133,15 @@ struct Loads {
 
 impl Loads {
     fn of(state: &State, slots: &Slots) -> Self {
-        let takes = |state: NodeState| state != NodeState::Removing;
-        let nodes = state.nodes().filter(|node| takes(node.state()));
-        let receiver = |node: &Node| {
+        let mut nodes = BTreeMap::new();
+        for node in state.nodes() {
+            if node.state() == NodeState::Removing {
+                continue;
+            }
             let slots = slots.get(&node.id).copied().unwrap_or_default();
-            (node.id, Receiver { rack: node.rack.clone(), slots })
-        };
-        let all = state.topics.replicas().clone();
-        Self { nodes: nodes.map(receiver).collect(), all }
+            nodes.insert(node.id, Receiver { rack: node.rack.clone(), slots });
+        }
+        Self { nodes, all: state.topics.replicas().clone() }
     }
 
     /// Adds nodes to `chosen` until it has `replicas` elements. `topic` has the other partitions of the topic.
@@ -160,11 +161,14 @@ impl Loads {
 
     /// Returns the best node for another one of `replicas` replicas.
     fn next(&self, topic: &Counts, chosen: &[u64], replicas: usize) -> Result<u64, PlacementError> {
-        self.best_beside(topic, chosen).ok_or_else(|| {
-            let mut others = self.nodes.iter().filter(|(node, _)| !chosen.contains(node));
-            let few = PlacementError::TooFewNodes { replicas, nodes: self.nodes.len() };
-            others.next().map_or(few, |(node, receiver)| receiver.slots.error(*node))
-        })
+        if let Some(best) = self.best_beside(topic, chosen) {
+            return Ok(best);
+        }
+        // Each node that is not chosen yet lacks a free slot.
+        match self.nodes.iter().find(|(node, _)| !chosen.contains(node)) {
+            Some((node, receiver)) => Err(receiver.slots.error(*node)),
+            None => Err(PlacementError::TooFewNodes { replicas, nodes: self.nodes.len() }),
+        }
     }
 
     /// Returns the best node with a free slot that is not in `chosen`.
@@ -305,10 +309,16 @@ pub fn check_move(
     partition: &Partition,
     nodes: &[u64],
 ) -> Result<(), PlacementError> {
-    let has_replica = |node: u64| partition.all_replicas().any(|id| id.node().0 == node);
-    let slots_of = |node: u64| slots.get(&node).copied().unwrap_or_default();
-    let full = nodes.iter().find(|node| !has_replica(**node) && slots_of(**node).free == 0);
-    full.map_or(Ok(()), |node| Err(slots_of(*node).error(*node)))
+    for &node in nodes {
+        if partition.all_replicas().any(|id| id.node().0 == node) {
+            continue;
+        }
+        let slots = slots.get(&node).copied().unwrap_or_default();
+        if slots.free == 0 {
+            return Err(slots.error(node));
+        }
+    }
+    Ok(())
 }
 
 /// Returns the nodes of a partition after its current move, the preferred leader first.

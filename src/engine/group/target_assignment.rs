@@ -61,12 +61,10 @@ pub fn plan(state: &State, group: &Group) -> Option<SetTargetAssignment> {
     planned.extend(foreign);
     // The next plan has the rest.
     planned.truncate(PLANNED_MAX);
-    let is_needed = !planned.is_empty();
-    is_needed.then_some(SetTargetAssignment {
-        group: group.id,
-        generation: group.generation,
-        planned,
-    })
+    if planned.is_empty() {
+        return None;
+    }
+    Some(SetTargetAssignment { group: group.id, generation: group.generation, planned })
 }
 
 /// Like [`assignor::assign`], but gives the partitions with the same number in all topics to the same member.
