@@ -412,8 +412,8 @@ impl Groups {
         }
     }
 
-    /// Removes a deleted topic from all groups. Usually a group keeps the name of the topic, because
-    /// the topic can be created again.
+    /// Removes a deleted topic from all groups. Usually a group keeps the name of the topic,
+    /// because the topic can be created again.
     pub(crate) fn forget_topic(&mut self, topic: Id, name: &str) {
         for group in self.by_id.values_mut() {
             if group.ends_with_topic(name) {

@@ -187,7 +187,7 @@ impl Group {
         Ok(())
     }
 
-    /// Returns true if the group has another topic than this one, from which it has not unsubscribed.
+    /// Returns true if the group has another topic, from which it has not unsubscribed.
     fn has_topic_beside(&self, topic: &str) -> bool {
         for entry in &self.topics {
             if entry == topic {

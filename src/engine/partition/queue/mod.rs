@@ -841,8 +841,8 @@ impl Queue {
         settled
     }
 
-    /// Applies a settlement to the record of the command's delivery `n`. Returns the changed record,
-    /// or `None` if the record is finished.
+    /// Applies a settlement to the record of the command's delivery `n`. Returns the changed
+    /// record, or `None` if the record is finished.
     fn settle_one(
         &mut self,
         n: usize,
@@ -895,8 +895,7 @@ impl Queue {
                 if self.is_failed_attempt(offset, &record, returned) {
                     record.fail(settle.failures_max);
                 }
-                let delay_ms =
-                    returned.delay_ms.unwrap_or_else(|| retry_delay_ms(offset, record.failures));
+                let delay_ms = returned.delay_ms.unwrap_or(retry_delay_ms(offset, record.failures));
                 // A new dead letter can be leased at once.
                 let is_new_letter = record.is_dead && !was_dead;
                 record.due_ms = if is_new_letter { 0 } else { now_ms.saturating_add(delay_ms) };
