@@ -1,7 +1,7 @@
 //! Sends the steps of transactions to their coordinators, and the outcomes to the partitions.
 //!
-//! Each step can be repeated. So it does not matter which node runs a transaction, or whether it fails in between: the
-//! partitions then ask for the outcome.
+//! Each step is idempotent, so any node can run a transaction. If that node fails before the end,
+//! the leaders of the partitions ask the coordinator for the outcome: see [`ask_outcome`].
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -28,7 +28,8 @@ use crate::peer::{CallSource, RequestContext};
 
 /// Number of coordinators. It never changes, because it determines the coordinator of each id.
 const COORDINATORS: u32 = 16;
-/// Time for which a client waits until all partitions have the outcome. Then the others get it in the background.
+/// Maximum time for which a client waits until all partitions have the outcome of a transaction.
+/// Slower partitions get the outcome in the background.
 const DELIVERY_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// Returns the log of the coordinator of a transactional id. Creates the topic with the first transaction of the cluster.
@@ -40,16 +41,19 @@ pub(crate) async fn coordinator_of(
     id: &str,
     call: RequestContext,
 ) -> Result<LogId, Error> {
-    let find = || {
-        let state = context.node().state();
-        let topic = state.topic_named(TRANSACTIONS_TOPIC)?;
-        Some(topic.log_id(key::partition_of(id.as_bytes(), topic.partitions.len() as u32)))
-    };
-    if let Some(log) = find() {
+    if let Some(log) = find_coordinator(context, id) {
         return Ok(log);
     }
     topic::create_internal(context, TRANSACTIONS_TOPIC, COORDINATORS, call).await?;
-    find().ok_or(Error::NoLeader)
+    find_coordinator(context, id).ok_or(Error::NoLeader)
+}
+
+/// Returns the log of the coordinator of a transactional id, or `None` if this node does not know
+/// the topic of the coordinators.
+fn find_coordinator(context: &Context, id: &str) -> Option<LogId> {
+    let state = context.node().state();
+    let topic = state.topic_named(TRANSACTIONS_TOPIC)?;
+    Some(topic.log_id(key::partition_of(id.as_bytes(), topic.partitions.len() as u32)))
 }
 
 /// Returns the logs of all coordinators. There are none before the first transaction.
@@ -62,7 +66,7 @@ pub(crate) fn coordinators(context: &Context) -> Vec<LogId> {
 /// Executes a step at a coordinator.
 ///
 /// # Errors
-/// The reason why it was rejected, or [`Error::OutcomeUnknown`].
+/// The reason why the coordinator rejected the step, or [`Error::OutcomeUnknown`].
 pub(crate) async fn coordinate(
     context: &Context,
     coordinator: LogId,
@@ -74,54 +78,74 @@ pub(crate) async fn coordinate(
     applied.coordinated.ok_or(Error::Unexpected("a coordinator returned another response"))
 }
 
-/// Sends the outcome of a transaction to the partitions that lack it. Returns true if all have it.
+/// Sends the outcome of a transaction to the partitions that have not confirmed it. Returns true
+/// if all partitions have the outcome now, and the coordinator has recorded that.
 pub(crate) async fn deliver(
     context: &Context,
     coordinator: LogId,
     end: TransactionEnd,
     call: RequestContext,
 ) -> bool {
-    let (confirm, is_complete) = end_in_partitions(context, &end, call).await;
-    confirm_end(context, coordinator, confirm, call).await && is_complete
+    let Delivered { confirm, is_complete } = end_in_partitions(context, &end, call).await;
+    let is_recorded = confirm_end(context, coordinator, confirm, call).await;
+    is_recorded && is_complete
 }
 
-/// Ends a transaction in the partitions that lack its outcome. Returns those that have it, and true if these are all.
+/// The result of one attempt to send the outcome of a transaction to its partitions.
+struct Delivered {
+    /// The step that tells the coordinator which partitions no longer need the outcome.
+    confirm: Confirm,
+    /// True if `confirm` names all partitions that still needed the outcome.
+    is_complete: bool,
+}
+
+/// Ends a transaction in the partitions that have not confirmed its outcome.
 async fn end_in_partitions(
     context: &Context,
     end: &TransactionEnd,
     call: RequestContext,
-) -> (Confirm, bool) {
+) -> Delivered {
     let command = command_of(end);
     let logs: Vec<_> = end.log_ids.iter().map(|id| LogId::of(Some(*id))).collect();
-    let mut outcomes = BTreeMap::new();
-    let mut there = Vec::new();
+    let mut is_ended_by_log = BTreeMap::new();
+    let mut existing = Vec::new();
     for log in logs {
         match has_log(context, log).await {
-            Ok(true) => there.push(log),
-            // Its topic was deleted.
-            Ok(false) => drop(outcomes.insert(log, true)),
-            Err(_) => drop(outcomes.insert(log, false)),
+            Ok(true) => existing.push(log),
+            // The topic was deleted, so the partition does not need the outcome.
+            Ok(false) => drop(is_ended_by_log.insert(log, true)),
+            // The topic may exist, so the partition stays unconfirmed.
+            Err(_) => drop(is_ended_by_log.insert(log, false)),
         }
     }
-    let commands = there.iter().map(|log| (*log, command.clone())).collect();
+    let commands = existing.iter().map(|log| (*log, command.clone())).collect();
     let ended = execute(context, commands, call).await;
-    outcomes.extend(there.into_iter().zip(ended.iter().map(Result::is_ok)));
-    let confirmed = outcomes.iter().filter(|(_, is_ended)| **is_ended);
-    let log_ids: Vec<_> = confirmed.map(|(log, _)| (*log).into()).collect();
-    let is_complete = log_ids.len() == outcomes.len();
+    is_ended_by_log.extend(existing.into_iter().zip(ended.iter().map(Result::is_ok)));
+    let mut log_ids = Vec::new();
+    let mut is_complete = true;
+    for (log, is_ended) in is_ended_by_log {
+        if is_ended {
+            log_ids.push(log.into());
+        } else {
+            is_complete = false;
+        }
+    }
     let TransactionEnd { producer_id, number, .. } = *end;
-    (Confirm { producer_id, number, log_ids }, is_complete)
+    Delivered { confirm: Confirm { producer_id, number, log_ids }, is_complete }
 }
 
-/// Lets the coordinator note that partitions have the outcome of a transaction. Returns true if it has done so.
+/// Tells the coordinator which partitions have the outcome of a transaction. Returns true if the
+/// coordinator has recorded these partitions, or if there are none.
 async fn confirm_end(
     context: &Context,
     coordinator: LogId,
     confirm: Confirm,
     call: RequestContext,
 ) -> bool {
-    confirm.log_ids.is_empty()
-        || coordinate(context, coordinator, Step::Confirm(confirm), call).await.is_ok()
+    if confirm.log_ids.is_empty() {
+        return true;
+    }
+    coordinate(context, coordinator, Step::Confirm(confirm), call).await.is_ok()
 }
 
 fn command_of(end: &TransactionEnd) -> Command {
@@ -138,12 +162,13 @@ pub(crate) async fn deliver_soon(context: &Context, coordinator: LogId, end: Tra
     let context = context.clone();
     let (delivering, delivered) = oneshot::channel::<()>();
     tokio::spawn(async move {
-        let (confirm, _) = end_in_partitions(&context, &end, own_call()).await;
-        // The coordinator gets this before the next request of the client, which would have to wait for it otherwise.
+        let Delivered { confirm, .. } = end_in_partitions(&context, &end, own_call()).await;
+        // The client's next transaction cannot begin until the coordinator has the confirmation.
+        // So `join` starts the confirmation first, and then releases the caller.
         let confirmed = confirm_end(&context, coordinator, confirm, own_call());
         join(confirmed, async { drop(delivering) }).await;
     });
-    // Without a response, the partitions ask for the outcome.
+    // A timeout is no error: a partition that does not get the outcome asks the coordinator.
     wait::at_most(DELIVERY_WAIT_MAX, delivered).await;
 }
 
@@ -155,7 +180,7 @@ pub(crate) fn own_call() -> RequestContext {
 /// Returns true if the cluster has the topic of a log.
 ///
 /// # Errors
-/// [`Error::NoLeader`] if newer metadata may have it.
+/// [`Error::NoLeader`] if this node does not know the topic and cannot get the newest metadata.
 async fn has_log(context: &Context, log: LogId) -> Result<bool, Error> {
     let has_topic = || {
         let topic = topic_of(log);
@@ -164,8 +189,11 @@ async fn has_log(context: &Context, log: LogId) -> Result<bool, Error> {
     if has_topic() || context.refresh().await { Ok(has_topic()) } else { Err(Error::NoLeader) }
 }
 
-/// Sends the outcome of a transaction to the partitions that have not confirmed it. Aborts it after its timeout. Partitions
-/// that have nothing of it do not ask.
+/// Finishes a transaction that its node has abandoned. A partition that never got its part of the
+/// transaction does not ask for the outcome, so it would stay unconfirmed.
+///
+/// The coordinator aborts an undecided transaction after its timeout. If there is an outcome, this
+/// function sends it to the unconfirmed partitions.
 ///
 /// # Errors
 /// The leader of the coordinator does not answer.
@@ -201,20 +229,21 @@ pub(crate) async fn ask_outcome(
 ) -> Result<bool, Error> {
     let TransactionRef { producer_id, number, coordinator_id, .. } = *transaction;
     let coordinator = LogId::of(coordinator_id);
-    let unknown = TransactionEnd { producer_id, number, ..TransactionEnd::default() };
-    let is_known = has_log(context, coordinator).await?;
-    let end = if is_known {
+    let has_coordinator = has_log(context, coordinator).await?;
+    let end = if has_coordinator {
         let open_ms = open_for.as_millis() as u64;
         let ask = Ask { producer_id, number, open_ms, is_urgent };
         coordinate(context, coordinator, Step::Ask(ask), own_call()).await?.ended
     } else {
-        // The partition comes from another cluster, which has decided nothing else up to the move.
-        Some(unknown)
+        // The partition has moved here from another cluster, which has the coordinator. No outcome
+        // reached the partition before the move, so the transaction is aborted.
+        let is_committed = false;
+        Some(TransactionEnd { producer_id, number, is_committed, ..TransactionEnd::default() })
     };
     let Some(end) = end else { return Ok(false) };
     execute_one(context, log, command_of(&end), own_call()).await?;
     add(&context.counters().transactions_resolved, 1);
-    if is_known {
+    if has_coordinator {
         let confirm = Confirm { producer_id, number, log_ids: vec![log.into()] };
         coordinate(context, coordinator, Step::Confirm(confirm), own_call()).await?;
     }

@@ -43,14 +43,15 @@ pub(crate) async fn unfinished(
     context: &Context,
     call: RequestContext,
 ) -> Result<Vec<TransactionalId>, Error> {
-    let all: Result<Vec<_>, Error> =
-        join_all(coordinators(context).into_iter().map(|log| ask(context, log, call)))
-            .await
-            .into_iter()
-            .collect();
-    Ok(all?.into_iter().flat_map(|response| response.ids).collect())
+    let requests = coordinators(context).into_iter().map(|log| ask(context, log, call));
+    let mut ids = Vec::new();
+    for response in join_all(requests).await {
+        ids.extend(response?.ids);
+    }
+    Ok(ids)
 }
 
+/// Asks the leader of one coordinator for its unfinished transactions.
 async fn ask(
     context: &Context,
     log: LogId,
@@ -68,7 +69,7 @@ async fn ask(
     send_to_leader(Kind::Query, call, attempt).await
 }
 
-/// Serves the request of another node, for a log that this node leads.
+/// Returns the unfinished transactions of a coordinator that this node leads.
 pub(crate) async fn serve(
     context: &Context,
     request: GetTransactionalIdsRequest,

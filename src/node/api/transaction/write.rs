@@ -1,7 +1,13 @@
 //! Write: a whole transaction in one call.
 //!
-//! The node that gets the call runs the transaction: it begins it at the coordinator, stores the records and holds the other
-//! changes in their partitions, decides, and sends the outcome to the partitions.
+//! The node that gets the call runs a two-phase commit:
+//!
+//! 1. It begins the transaction at the coordinator.
+//! 2. It sends the changes to their partitions. A partition stores records at once, but holds
+//!    offset commits and acknowledgements until it learns the outcome.
+//! 3. It records the outcome at the coordinator: a commit if all partitions have accepted their
+//!    changes, otherwise an abort.
+//! 4. It sends the outcome to the partitions.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -38,17 +44,27 @@ const TIMEOUT_MS: u64 = 5_000;
 /// A pool of transactional ids for Write calls without a `writer`, each with its last call number.
 /// Each running call borrows one id. A cheap clone.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Writers(Arc<Mutex<Vec<(String, u64)>>>);
+pub(crate) struct Writers(Arc<Mutex<Vec<Writer>>>);
+
+/// The identity of a Write call, by which the coordinator recognizes a retry.
+#[derive(Debug, Clone)]
+struct Writer {
+    name: String,
+    /// The number of the call among the calls with this name.
+    number: u64,
+}
 
 impl Writers {
-    fn take(&self) -> (String, u64) {
+    /// Borrows a free id, or creates a new one. Returns the id with its next call number.
+    fn take(&self) -> Writer {
         let free = self.0.lock().unwrap_or_else(PoisonError::into_inner).pop();
-        let (name, number) =
-            free.unwrap_or_else(|| (format!("__quipu.{}", Uuid::new_v4().simple()), 0));
-        (name, number + 1)
+        match free {
+            Some(Writer { name, number }) => Writer { name, number: number + 1 },
+            None => Writer { name: format!("__quipu.{}", Uuid::new_v4().simple()), number: 1 },
+        }
     }
 
-    fn put(&self, writer: (String, u64)) {
+    fn put(&self, writer: Writer) {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).push(writer);
     }
 }
@@ -59,11 +75,13 @@ struct Changes {
     /// The batches, each with the name of its topic.
     batches: Vec<(String, ValidatedRequest)>,
     offsets: Vec<(LogId, OffsetCommit)>,
+    /// The acknowledgements of records in queues.
     finished: Vec<(LogId, SettleRecords)>,
     /// The reason why this cluster does not accept the changes now.
     ///
-    /// DURABILITY: an earlier attempt can have committed them before a topic moved. So the coordinator is asked before the
-    /// refusal, with which the client would repeat them in the other cluster.
+    /// DURABILITY: after a refusal, the client repeats the call in the cluster to which the topic
+    /// has moved. But an earlier attempt may have committed the changes before the move. So the
+    /// client gets the refusal only if the coordinator knows no such commit.
     refusal: Option<Error>,
 }
 
@@ -75,35 +93,40 @@ pub(crate) async fn write(
     user: String,
     call: RequestContext,
 ) -> Result<WriteResponse, Error> {
-    let own = request.writer.is_empty();
-    if own && request.number != 0 {
-        return Err(Error::field("number", "0, because `writer` is missing"));
-    }
-    if !own {
+    let has_writer = !request.writer.is_empty();
+    let writer = if has_writer {
         check_name(&request.writer)?;
-    }
-    let (name, number) =
-        if own { writers.take() } else { (request.writer.clone(), request.number) };
-    let user = if own { String::new() } else { user };
-    let checked = match Changes::check(context, request, (&name, number), call).await {
-        // A call without a writer is never a repetition.
-        Ok(Changes { refusal: Some(refusal), .. }) if own => Err(refusal),
+        Writer { name: request.writer.clone(), number: request.number }
+    } else {
+        if request.number != 0 {
+            return Err(Error::field("number", "0, because `writer` is missing"));
+        }
+        writers.take()
+    };
+    // The calls of all users share the ids of the pool.
+    let user = if has_writer { user } else { String::new() };
+    let checked = match Changes::check(context, request, &writer, call).await {
+        // A call without a writer is never a retry, so no earlier attempt can have committed.
+        Ok(Changes { refusal: Some(refusal), .. }) if !has_writer => Err(refusal),
         checked => checked,
     };
-    // Runs to the end even if the client disconnects. Otherwise, readers would wait until the partitions have asked.
+    // The task ends the transaction even if the client disconnects. Otherwise, the open transaction
+    // would block readers until the partitions ask the coordinator for the outcome.
     let context = context.clone();
     let written = tokio::spawn(async move {
-        let written =
-            async { run(&context, checked?, user, (name.clone(), number), call).await }.await;
-        if own {
-            writers.put((name, number));
+        let written = match checked {
+            Ok(changes) => run(&context, changes, user, writer.clone(), call).await,
+            Err(error) => Err(error),
+        };
+        if !has_writer {
+            writers.put(writer);
         }
         written
     });
     match written.await.map_err(|_| Error::Unexpected("a transaction has ended early"))? {
         // A slow attempt was aborted, by its timeout or by another attempt of the same call. The other attempt may have
         // committed, and a repetition finds that out.
-        Err(error) if !own && is_abort(&error) => Err(Error::OutcomeUnknown),
+        Err(error) if has_writer && is_abort(&error) => Err(Error::OutcomeUnknown),
         written => written,
     }
 }
@@ -113,19 +136,19 @@ fn is_abort(error: &Error) -> bool {
 }
 
 impl Changes {
+    /// Validates a request, and splits it into the changes of each partition. Changes nothing.
     async fn check(
         context: &Context,
         mut request: WriteRequest,
-        (writer, number): (&str, u64),
+        writer: &Writer,
         call: RequestContext,
     ) -> Result<Self, Error> {
         let mut changes = Self::default();
         for (n, mut records) in std::mem::take(&mut request.records).into_iter().enumerate() {
             check_records(&records)?;
-            // The records without a key go to the same partition if the call is repeated.
-            records.message_id = format!("{writer}/{number}/{n}");
-            if records.partition.is_some() {
-                records.message_id.clear();
+            if records.partition.is_none() {
+                // With this id, records without a key go to the same partition in each attempt.
+                records.message_id = format!("{}/{}/{n}", writer.name, writer.number);
             }
             for request in requests_of(context, records).await? {
                 let topic = request.topic.clone();
@@ -134,6 +157,7 @@ impl Changes {
                 if !target.accepts_records && changes.refusal.is_none() {
                     changes.refusal = Some(context.confirmed_read_only_error(&topic).await);
                 }
+                // `check_for` must not refuse a read-only topic yet: see `Changes::refusal`.
                 let target = PartitionRef { accepts_records: true, ..target };
                 changes.batches.push((topic, check_for(context, request, target).await?));
             }
@@ -208,14 +232,15 @@ impl Changes {
 
     /// Describes the stored batches for the client.
     fn respond(&self, offsets: &[u64], is_repeated: bool) -> WriteResponse {
-        let written =
-            |((topic, batch), base_offset): (&(String, ValidatedRequest), &u64)| WrittenBatch {
+        let mut batches = Vec::with_capacity(offsets.len());
+        for ((topic, batch), base_offset) in self.batches.iter().zip(offsets) {
+            batches.push(WrittenBatch {
                 topic: topic.clone(),
                 partition: batch.target.partition,
                 base_offset: *base_offset,
                 record_count: batch.batch.header.record_count,
-            };
-        let batches = self.batches.iter().zip(offsets).map(written).collect();
+            });
+        }
         WriteResponse { batches, is_repeated }
     }
 }
@@ -235,35 +260,41 @@ fn check_records(request: &ProduceRequest) -> Result<(), Error> {
     Ok(())
 }
 
+/// Runs the two-phase commit. If an earlier attempt of the same call has committed, changes nothing
+/// and returns the result of that attempt.
 async fn run(
     context: &Context,
     mut changes: Changes,
     user: String,
-    (writer, number): (String, u64),
+    Writer { name, number }: Writer,
     call: RequestContext,
 ) -> Result<WriteResponse, Error> {
     // Each user has its own writers, so a name needs no permission.
-    let id = if user.is_empty() { writer } else { format!("{user}/{writer}") };
+    let id = if user.is_empty() { name } else { format!("{user}/{name}") };
     let coordinator = coordinator_of(context, &id, call).await?;
-    let log_ids = if changes.refusal.is_some() { Vec::new() } else { changes.logs() };
+    // A refused call only asks whether an earlier attempt has committed, so it needs no partitions.
+    let is_refused = changes.refusal.is_some();
+    let log_ids = if is_refused { Vec::new() } else { changes.logs() };
     let write = Write { id, user, number, log_ids, timeout_ms: TIMEOUT_MS, is_permitted: true };
     let begun = loop {
         let step = Step::Write(write.clone());
         let begun: Coordinated = coordinate(context, coordinator, step, call).await?;
         if begun.number != 0 {
+            // The coordinator has opened the transaction.
             break begun;
         }
         let ended = begun.ended.unwrap_or_default();
         if begun.is_repeated {
             deliver_soon(context, coordinator, ended).await;
-            if ![0, changes.batches_crc()].contains(&begun.batches_crc) {
-                // The offsets of the earlier call would name other records.
+            if begun.batches_crc != 0 && begun.batches_crc != changes.batches_crc() {
+                // The earlier attempt had other batches, so its offsets would name other records.
                 return Ok(changes.respond(&[], true));
             }
             return Ok(changes.respond(&begun.offsets, true));
         }
-        // A partition has not learned the outcome of the last transaction yet.
-        if !deliver(context, coordinator, ended, call).await && call.time_left().is_zero() {
+        // No transaction can begin until all partitions have the outcome of the previous one.
+        let is_delivered = deliver(context, coordinator, ended, call).await;
+        if !is_delivered && call.time_left().is_zero() {
             return Err(Error::NoLeader);
         }
     };
@@ -276,8 +307,12 @@ async fn run(
     };
     let stored = changes.apply(context, transaction, call).await;
     let producer = ProducerEpoch { producer_id, producer_epoch };
-    // DURABILITY: a commit is final, so all partitions have stored their part before it.
+    // DURABILITY: a commit is final, so it requires that all partitions have stored their part.
     let is_committed = stored.is_ok();
+    if is_refused {
+        // The coordinator knows no partitions, so no partition would get the commit from it.
+        assert!(!is_committed, "the refused transaction {number} of {producer_id} would commit");
+    }
     let offsets = stored.as_ref().map(Clone::clone).unwrap_or_default();
     let finish = Finish {
         producer,
@@ -288,16 +323,20 @@ async fn run(
         batches_crc: changes.batches_crc(),
     };
     let finished = coordinate(context, coordinator, Step::Finish(finish), call).await;
-    if !is_committed {
-        add(&context.counters().transactions_aborted, 1);
-        if let Ok(Coordinated { ended: Some(ended), .. }) = finished {
-            deliver_soon(context, coordinator, ended).await;
+    let offsets = match stored {
+        Ok(offsets) => offsets,
+        Err(error) => {
+            add(&context.counters().transactions_aborted, 1);
+            // If the abort has failed, the coordinator aborts the transaction after its timeout.
+            if let Ok(Coordinated { ended: Some(ended), .. }) = finished {
+                deliver_soon(context, coordinator, ended).await;
+            }
+            return Err(error);
         }
-        return Err(stored.err().unwrap_or(Error::NoLeader));
-    }
-    let offsets = stored?;
+    };
     let ended = match finished {
-        // Another call of the writer has begun. An earlier attempt to commit this one can have succeeded before.
+        // Another call of the writer has begun. The commit may have been sent more than once, and
+        // may have succeeded before that call began.
         Err(error) if error.reason() == Some(ErrorReason::ProducerFenced) => {
             return Err(Error::OutcomeUnknown);
         }
@@ -309,7 +348,8 @@ async fn run(
 }
 
 impl Changes {
-    /// Stores the records, and holds the other changes. Returns the first offset of each batch.
+    /// Prepares the transaction: stores the records, and lets the partitions hold the offset commits
+    /// and acknowledgements until the outcome. Returns the first offset of each batch.
     async fn apply(
         &mut self,
         context: &Context,
@@ -319,6 +359,7 @@ impl Changes {
         if let Some(refusal) = self.refusal.take() {
             return Err(refusal);
         }
+        // For each partition: the next sequence number, and the indexes of its batches.
         let mut by_log: BTreeMap<LogId, (u32, Vec<usize>)> = BTreeMap::new();
         for (n, (_, batch)) in self.batches.iter_mut().enumerate() {
             let (sequence, batches) = by_log.entry(batch.target.log).or_default();
@@ -335,6 +376,7 @@ impl Changes {
             }
             Ok::<_, Error>(stored)
         });
+        // The commands that hold offset commits and acknowledgements, by group.
         let mut held: BTreeMap<Id, Vec<(LogId, Command)>> = BTreeMap::new();
         for (log, commit) in &self.offsets {
             let commit = commit.clone();
@@ -351,7 +393,9 @@ impl Changes {
             held.into_iter().try_for_each(|held| held.map(drop))
         });
         let (stored, held) = tokio::join!(join_all(store_all), join_all(hold_all));
-        held.into_iter().collect::<Result<(), Error>>()?;
+        for result in held {
+            result?;
+        }
         let mut offsets = vec![0; self.batches.len()];
         for stored in stored {
             for (n, offset) in stored? {
