@@ -39,18 +39,17 @@ pub(super) async fn describe_topic(context: &Context, id: Id) -> Result<api::Top
     });
     let statuses_by_log: HashMap<LogId, Option<ReplicaStatus>> =
         join_limited(CONCURRENT_REQUESTS, statuses).await.into_iter().collect();
-    let partitions = topic.partitions.iter().enumerate();
+    let mut partitions = Vec::with_capacity(logs.len());
+    for (n, partition) in topic.partitions.iter().enumerate() {
+        let status = statuses_by_log.get(&logs[n]).copied().flatten();
+        partitions.push(describe_partition(context, topic, (n as u32, partition), status));
+    }
     Ok(api::Topic {
         name: topic.name.clone(),
         id: topic.id.uuid().to_string(),
         config: Settings::of(topic).show(),
         owner: owner_of(&state, topic),
-        partitions: partitions
-            .map(|(n, partition)| {
-                let status = statuses_by_log.get(&logs[n]).copied().flatten();
-                describe_partition(context, topic, (n as u32, partition), status)
-            })
-            .collect(),
+        partitions,
     })
 }
 
@@ -118,7 +117,7 @@ async fn status_of(context: &Context, log: LogId) -> Option<ReplicaStatus> {
 /// Deletes the records that a topic has now, partition by partition.
 ///
 /// # Errors
-/// The first error of a partition. The records of other partitions can be deleted.
+/// The first error of a partition. Other partitions may have deleted their records already.
 pub(crate) async fn delete_all_records(
     context: &Context,
     request: api::DeleteAllRecordsRequest,
@@ -149,7 +148,7 @@ pub(crate) async fn delete_all_records(
 /// Deletes the records of a partition below an offset.
 ///
 /// # Errors
-/// The records cannot be deleted.
+/// The topic is read-only, the offset is after the high watermark, or the partition has no leader.
 pub(crate) async fn delete_records(
     context: &Context,
     request: api::DeleteRecordsRequest,

@@ -35,7 +35,7 @@ use crate::api::page::page_size;
 use crate::api::{convert, group};
 use crate::peer::RequestContext;
 
-/// Names of fields. The errors of these have their own codes for Kafka clients.
+/// Names of request fields. Kafka clients get a specific error code if one of them is invalid.
 pub(crate) const PARTITIONS: &str = "partitions";
 pub(crate) const REPLICAS: &str = "replicas";
 pub(crate) const ASSIGNMENTS: &str = "assignments";
@@ -90,7 +90,7 @@ pub(crate) async fn create_internal(
 struct Created {
     /// `None` if the request was only checked.
     id: Option<Id>,
-    /// The topic that it would create.
+    /// The topic that the request would create, if the request was only checked. Otherwise empty.
     topic: api::Topic,
 }
 
@@ -148,14 +148,7 @@ fn place(
     if chosen.is_empty() {
         return Ok(placement::place(state, &slots, existing, count, replicas)?);
     }
-    let accepts_replicas = |id: &&u64| {
-        state.node(NodeId(**id)).is_some_and(|node| node.state() != NodeState::Removing)
-    };
-    let is_valid = |Placement { nodes }: &Placement| {
-        nodes.len() == replicas
-            && nodes.iter().filter(accepts_replicas).collect::<BTreeSet<_>>().len() == replicas
-    };
-    if chosen.len() != count || !chosen.iter().all(is_valid) {
+    if chosen.len() != count || !chosen.iter().all(|it| is_valid_placement(state, it, replicas)) {
         return Err(Error::field(
             ASSIGNMENTS,
             format!("{count} lists, each with {replicas} different nodes of this cluster"),
@@ -165,16 +158,35 @@ fn place(
     Ok(chosen)
 }
 
-/// Waits until the metadata has all nodes with which a new cluster has begun, for a limited time.
+/// Returns true if a placement names exactly `replicas` different nodes that accept new replicas.
+fn is_valid_placement(state: &State, placement: &Placement, replicas: usize) -> bool {
+    if placement.nodes.len() != replicas {
+        return false;
+    }
+    let mut seen = BTreeSet::new();
+    for id in &placement.nodes {
+        let Some(node) = state.node(NodeId(*id)) else { return false };
+        if node.state() == NodeState::Removing {
+            return false;
+        }
+        if !seen.insert(*id) {
+            return false;
+        }
+    }
+    true
+}
+
+/// Waits, for a limited time, until all seed nodes of a new cluster are in the metadata.
 ///
-/// DURABILITY: the first nodes are ready a moment before the last one. A topic would get only one replica then.
+/// DURABILITY: the first nodes are ready a moment before the last one. A topic that is created in
+/// this moment would get only one replica by default.
 async fn wait_for_seeds(context: &Context, deadline: Instant) {
     let node = context.node();
     let Some(metadata) = node.inspect_metadata().await else { return };
     let voters = metadata.membership.voters.len();
     let mut states = node.watch_state();
     let has_all = states.wait_for(|state| state.nodes().len() >= voters);
-    // Then the topic gets the nodes that are there.
+    // After a timeout, the topic is placed on the nodes that the metadata has.
     wait::until(deadline.min(Instant::now() + SEEDS_TIMEOUT), has_all).await;
 }
 
@@ -217,30 +229,37 @@ pub(crate) async fn list(
     } else {
         request.prefix.as_str()
     };
-    let mut found =
-        state.topics_from(from).take_while(|topic| topic.name.starts_with(&request.prefix));
-    let has_internal = convert::is_internal(&request.prefix);
-    let is_listed =
-        |name: &str| (has_internal || !convert::is_internal(name)) && view.has_topic(name);
-    let mut found = found.by_ref().filter(|topic| is_listed(&topic.name));
-    let stored =
-        |topic: &Topic| topic.logs().filter_map(|(log, _)| measured.size(log)).reduce(Size::plus);
-    let topics = found.by_ref().take(size).map(|topic| api::TopicSummary {
-        size_bytes: stored(topic).map(|size| size.one_replica),
-        all_replicas_bytes: stored(topic).map(|size| size.all_replicas),
-        name: topic.name.clone(),
-        id: topic.id.uuid().to_string(),
-        partition_count: topic.partitions.len() as u32,
-        replication_factor: topic
-            .partitions
-            .iter()
-            .map(|p| p.desired_replicas().len() as u32)
-            .max()
-            .unwrap_or(0),
-        owner: owner_of(&state, topic),
-    });
-    let topics = topics.collect();
-    let next_page_token = found.next().map(|topic| topic.name.clone()).unwrap_or_default();
+    let lists_internal = convert::is_internal(&request.prefix);
+    let mut topics = Vec::new();
+    let mut next_page_token = String::new();
+    for topic in state.topics_from(from) {
+        if !topic.name.starts_with(&request.prefix) {
+            break;
+        }
+        if convert::is_internal(&topic.name) && !lists_internal {
+            // Only a client that asks for internal topics by their prefix gets them.
+            continue;
+        }
+        if !view.has_topic(&topic.name) {
+            // The user may not see this topic.
+            continue;
+        }
+        if topics.len() == size {
+            next_page_token.clone_from(&topic.name);
+            break;
+        }
+        let stored = topic.logs().filter_map(|(log, _)| measured.size(log)).reduce(Size::plus);
+        let replicas = topic.partitions.iter().map(|p| p.desired_replicas().len() as u32);
+        topics.push(api::TopicSummary {
+            size_bytes: stored.as_ref().map(|size| size.one_replica),
+            all_replicas_bytes: stored.as_ref().map(|size| size.all_replicas),
+            name: topic.name.clone(),
+            id: topic.id.uuid().to_string(),
+            partition_count: topic.partitions.len() as u32,
+            replication_factor: replicas.max().unwrap_or(0),
+            owner: owner_of(&state, topic),
+        });
+    }
     Ok(api::ListTopicsResponse { topics, next_page_token })
 }
 
@@ -334,8 +353,10 @@ pub(crate) async fn add_partitions_on(
     Ok(api::AddPartitionsResponse { topic: Some(describe_topic(context, id).await?) })
 }
 
-/// Returns the [`Topic::additions`] after a new one, with the current log ends. Leaves out those whose earlier records
-/// were all deleted.
+/// Returns the new value of [`Topic::additions`] for a topic that has `count` partitions so far.
+///
+/// Keyed queues need the log ends at each addition of partitions to keep the order of each key. An
+/// addition is left out if all records before its log ends were deleted.
 async fn additions(
     context: &Context,
     name: &str,
@@ -400,7 +421,8 @@ pub(crate) async fn delete(
     let found = context.lookup(&request.name, &request.id).await?;
     let id = found.topic().id;
     let delete = CommandKind::DeleteTopic(DeleteTopic { id });
-    // DURABILITY: the first tails have the last records of the topic. The second tails have the time of its deletion.
+    // DURABILITY: the first flush uploads the last records of the topic to the bucket. The second
+    // flush uploads the time of the deletion.
     flush_all(context, call).await;
     context.propose_until(call.deadline, delete, |state| state.is_deleted(id)).await?;
     flush_all(context, call).await;

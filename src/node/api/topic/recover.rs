@@ -38,14 +38,20 @@ pub(crate) async fn describe_copy(
     let read = move || -> storage::Result<_> {
         let Some(copy) = dir.find_copy(log, BOOTSTRAP_INDEX)? else { return Ok(None) };
         let report = dir.inspect_copy(&copy, &mut || Instant::now() < until)?;
-        let lost_tail = recorded_lost_tail(&dir, log).filter(|_| !copy.is_quarantined);
+        let mut lost_tail = recorded_lost_tail(&dir, log);
+        if copy.is_quarantined {
+            lost_tail = None;
+        }
         Ok(Some((copy, report, lost_tail)))
     };
     let Some((copy, report, lost_tail)) = context.check_copy(read).await?? else {
         return Ok(api::DescribeCopyResponse::default());
     };
     let has_diverged = lost_tail.is_some_and(LostTailVote::is_diverged);
-    let lost_index = lost_tail.filter(|_| !has_diverged).map_or(0, |lost| lost.index);
+    let lost_index = match lost_tail {
+        Some(lost) if !has_diverged => lost.index,
+        _ => 0,
+    };
     let view = context.node().inspect_replica(log).await.unwrap_or(ReplicaView::Nothing);
     let state = match &view {
         _ if copy.is_quarantined => api::CopyState::Quarantined,
@@ -57,11 +63,13 @@ pub(crate) async fn describe_copy(
         ReplicaView::Runs(replica) => Some(replica),
         ReplicaView::WaitsForRepair(_) | ReplicaView::Nothing => None,
     };
-    // The leader that a stopped replica knows is outdated.
     let is_stopped = context.node().report(None).get(&log).is_some_and(|report| report.is_stopped);
-    let leader = replica.and_then(|replica| replica.leader).filter(|_| !is_stopped);
-    let range =
-        |range: std::ops::Range<u64>| api::OffsetRange { start: range.start, end: range.end };
+    let leader = match replica {
+        // The leader that a stopped replica knows is outdated.
+        Some(replica) if !is_stopped => replica.leader,
+        _ => None,
+    };
+    let missing = report.missing.into_iter();
     let copy = api::PartitionCopy {
         node: context.node().id().0,
         state: state.into(),
@@ -70,7 +78,7 @@ pub(crate) async fn describe_copy(
         log_start_offset: report.log_start_offset,
         log_end_offset: report.log_end_offset,
         end_time_ms: report.end_time_ms,
-        missing: report.missing.into_iter().map(range).collect(),
+        missing: missing.map(|gap| api::OffsetRange { start: gap.start, end: gap.end }).collect(),
         checked_offset: report.checked_offset,
         lost_entries: report.lost_entries.max(lost_index.saturating_sub(report.last_index)),
         end_leader_epoch: report.last_term,
@@ -134,28 +142,43 @@ pub(crate) async fn recover(
 ///
 /// DURABILITY: an acknowledged record is in every copy whose last entry has a higher term, or the same
 /// term and a higher index. This is the rule by which Raft elects leaders. After a restore, two histories can have the
-/// same term. Then the one that the leader continued wins, because clients rely on its latest records.
+/// same term. Then a copy that has not diverged from the leader wins, because clients rely on the
+/// leader's latest records.
 fn newest(
     request: &api::RecoverPartitionRequest,
     copies: &[api::PartitionCopy],
 ) -> Result<u64, Error> {
     let api::RecoverPartitionRequest { topic, partition, .. } = request;
-    let is_whole = |copy: &api::PartitionCopy| copy.missing.is_empty() && copy.lost_entries == 0;
-    let has_diverged = |copy: &api::PartitionCopy| copy.state() == api::CopyState::Diverged;
     let newest = copies.iter().max_by_key(|copy| {
         (copy.end_leader_epoch, !has_diverged(copy), copy.end_index, is_whole(copy))
     });
-    let newest = newest.ok_or_else(|| {
-        Error::Precondition(format!("no node that answers has a copy of {topic}/{partition}"))
-    })?;
-    if has_diverged(newest) || !is_whole(newest) {
-        let defect = if has_diverged(newest) { "has diverged" } else { "lacks records" };
+    let Some(newest) = newest else {
+        let text = format!("no node that answers has a copy of {topic}/{partition}");
+        return Err(Error::Precondition(text));
+    };
+    // If the newest copy has a defect, each choice can lose records, so the operator must choose.
+    if has_diverged(newest) {
         return Err(Error::Precondition(format!(
-            "the newest copy of {topic}/{partition}, on node {}, {defect}; select a node",
+            "the newest copy of {topic}/{partition}, on node {}, has diverged; select a node",
+            newest.node
+        )));
+    }
+    if !is_whole(newest) {
+        return Err(Error::Precondition(format!(
+            "the newest copy of {topic}/{partition}, on node {}, lacks records; select a node",
             newest.node
         )));
     }
     Ok(newest.node)
+}
+
+/// Returns true if a copy has no known gaps, and has lost no entries at its end.
+fn is_whole(copy: &api::PartitionCopy) -> bool {
+    copy.missing.is_empty() && copy.lost_entries == 0
+}
+
+fn has_diverged(copy: &api::PartitionCopy) -> bool {
+    copy.state() == api::CopyState::Diverged
 }
 
 /// Checks that the partition may continue from the copy on the requested node. Returns the offset
@@ -166,7 +189,8 @@ fn check(
     silent_nodes: &[u64],
 ) -> Result<u64, Error> {
     let api::RecoverPartitionRequest { topic, partition, node, .. } = request;
-    // DURABILITY: this node may be the only one that does not reach the leader.
+    // DURABILITY: a leader that any replica knows forbids the recovery. The node that serves this
+    // call may be the only one that cannot reach the leader.
     if let Some(copy) = copies.iter().find(|copy| copy.leader_node != 0) {
         return Err(Error::Precondition(format!(
             "{topic}/{partition} has a leader on node {} and needs no recovery",
@@ -178,16 +202,16 @@ fn check(
             format!("node {node} does not answer; start it, or use the copy of another node");
         return Err(Error::Precondition(text));
     }
-    let copy = copies.iter().find(|copy| copy.node == *node);
-    let copy = copy.ok_or_else(|| {
+    let Some(copy) = copies.iter().find(|copy| copy.node == *node) else {
         let nodes: Vec<String> = copies.iter().map(|copy| copy.node.to_string()).collect();
         let others = if nodes.is_empty() {
             "no other node that answered has one".to_owned()
         } else {
             format!("use one of the nodes that have one: {}", nodes.join(", "))
         };
-        Error::Precondition(format!("node {node} has no copy of {topic}/{partition}; {others}"))
-    })?;
+        let text = format!("node {node} has no copy of {topic}/{partition}; {others}");
+        return Err(Error::Precondition(text));
+    };
     Ok(copy.log_end_offset)
 }
 
@@ -248,7 +272,11 @@ async fn copy_on(
         let is_starting = error.reason() == Some(ErrorReason::NodeStarting);
         let liveness = context.node().liveness();
         let may_return = liveness.has_just_ended(node, RESTART_TIME) || liveness.is_heard(node);
-        if !(is_starting || may_return) || Instant::now() >= until {
+        if !is_starting && !may_return {
+            // Nothing suggests that the node is restarting.
+            return Err(error);
+        }
+        if Instant::now() >= until {
             return Err(error);
         }
         last_error = error;
@@ -266,8 +294,9 @@ async fn wait_for_leader(
     deadline: Instant,
 ) -> u64 {
     while Instant::now() < deadline {
-        let leader = context.node().leader_of(log);
-        if let Some(leader) = leader.filter(|leader| leader.term > leader_epoch) {
+        if let Some(leader) = context.node().leader_of(log)
+            && leader.term > leader_epoch
+        {
             return leader.term;
         }
         sleep(CHECK_INTERVAL).await;

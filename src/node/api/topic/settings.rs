@@ -213,7 +213,7 @@ pub(crate) const REMOTE_STORAGE: &str = "remote.storage.enable";
 pub(crate) const LOCAL_RETENTION_MS: &str = "local.retention.ms";
 pub(crate) const LOCAL_RETENTION_BYTES: &str = "local.retention.bytes";
 
-/// Parses a limit for the disks. Kafka has two values for no limit.
+/// Parses the value of a `local.retention.*` setting. As in Kafka, -1 and -2 set no local limit.
 fn local_limit(unit: Unit, value: &str) -> Option<String> {
     if matches!(value, "-1" | "-2") {
         Some(value.to_owned())
@@ -248,10 +248,10 @@ const WITHOUT_EFFECT: [&str; 20] = [
 ];
 /// The prefix of the attributes and tags of SQS queues, which [`crate::aws`] reads.
 pub(crate) const SQS_PREFIX: &str = "sqs.";
-/// The same for SNS topics.
+/// The prefix of the attributes and tags of SNS topics.
 pub(crate) const SNS_PREFIX: &str = "sns.";
 pub(crate) const UNLIMITED: &str = "unlimited";
-/// Maximum length of the name and of the value of a setting that has no row.
+/// Maximum length of the name and of the value of a setting that is not in [`SETTINGS`].
 const TEXT_BYTES_MAX: usize = 1_024;
 /// The access policies of AWS are longer than other values.
 const POLICIES: [&str; 2] = ["sqs.Policy", "sns.Policy"];
@@ -275,8 +275,7 @@ impl Setting {
 
     /// Finds a setting by any of its spellings.
     pub fn named(name: &str) -> Option<&'static Self> {
-        let is_same = |known: &str| known.split(['.', '_']).eq(name.split(['.', '_']));
-        SETTINGS.iter().find(|row| is_same(row.name))
+        SETTINGS.iter().find(|row| row.name.split(['.', '_']).eq(name.split(['.', '_'])))
     }
 
     /// Returns the value in the settings of a topic.
@@ -305,7 +304,7 @@ impl Settings {
     /// [`Error::InvalidConfig`] for an unknown name, an invalid value, or two spellings of a name.
     pub(crate) fn with(mut self, values: &HashMap<String, String>) -> Result<Self, Error> {
         let mut spellings = HashMap::new();
-        // The order decides which of several errors the client gets.
+        // The names are sorted, so that a request with several errors always gets the same one.
         for (name, value) in BTreeMap::from_iter(values) {
             if let Some(other) = spellings.insert(canonical_name(name), name) {
                 return Err(invalid(name, format!("given once; {other:?} is the same setting")));
@@ -368,13 +367,14 @@ pub fn canonical_name(name: &str) -> &str {
 
 /// Returns the row of a setting, or `None` for a setting that only clients read.
 fn row_of(name: &str) -> Result<Option<&'static Setting>, Error> {
-    let row = Setting::named(name);
-    if row.is_some()
-        || WITHOUT_EFFECT.contains(&name)
+    if let Some(row) = Setting::named(name) {
+        return Ok(Some(row));
+    }
+    if WITHOUT_EFFECT.contains(&name)
         || name.starts_with(SQS_PREFIX)
         || name.starts_with(SNS_PREFIX)
     {
-        return Ok(row);
+        return Ok(None);
     }
     let known: Vec<_> = SETTINGS.iter().map(|row| row.name).collect();
     Err(invalid(name, format!("one of {}", known.join(", "))))
@@ -384,6 +384,7 @@ fn invalid(name: &str, expected: String) -> Error {
     Error::InvalidConfig { key: name.to_owned(), expected }
 }
 
+/// Parses a retention limit into `limit`. Returns false if the value is invalid.
 fn set_limit(limit: &mut Option<u64>, unit: Unit, value: &str) -> bool {
     *limit = unit.parse(value).filter(|number| *number > 0);
     // Kafka clients send -1 for "unlimited".
@@ -394,6 +395,7 @@ fn show_limit(limit: Option<u64>) -> String {
     limit.map_or_else(|| UNLIMITED.to_owned(), |limit| limit.to_string())
 }
 
+/// Parses a size of 1 to `max` bytes into `size`. Returns false if the value is invalid.
 fn set_size(size: &mut Option<u32>, value: &str, max: u32) -> bool {
     let number = Unit::Bytes.parse(value).and_then(|number| u32::try_from(number).ok());
     *size = number.filter(|number| (1..=max).contains(number));
