@@ -66,11 +66,12 @@ pub(crate) async fn create(
     Ok(api::CreateGroupResponse { group: Some(group) })
 }
 
-/// Adds a new group to its partitions, or a group to its new `topics`, so that they keep the records that it needs. Only
-/// partitions that delete consumed records have to know it.
+/// Registers a group in its partitions, so that they keep the records that the group needs. Only
+/// partitions that delete consumed records need this. `topics` selects the topics by name.
 ///
-/// DURABILITY: a leader decides a deletion with the groups that it knows, and the group may be newer. Its entry in the
-/// log decides: the partition refuses a deletion that comes after it, and after an earlier one the group begins later.
+/// DURABILITY: a leader may decide to delete records before it has heard of the group. The order in
+/// the partition's log resolves this race. The partition refuses a deletion that comes after the
+/// registration. If the deletion comes first, the group starts after the deleted records.
 ///
 /// # Errors
 /// [`Error::OutcomeUnknown`] if a partition does not answer. The group exists nevertheless.
@@ -81,18 +82,25 @@ pub(crate) async fn hold_records(
     call: RequestContext,
 ) -> Result<(), Error> {
     let state = context.node().state();
-    let deletes = |found: &partitions::GroupPartition| {
-        let PartitionRef { config, accepts_records, .. } = found.target;
-        config.is_kept_until_consumed && accepts_records && topics(&found.topic)
-    };
-    let register = |found: partitions::GroupPartition| {
-        let PartitionRef { topic_id, partition, log, .. } = found.target;
+    let mut commands = Vec::new();
+    for found in partitions::all(&state, group) {
+        let PartitionRef { topic_id, partition, log, config, accepts_records, .. } = found.target;
+        if !config.is_kept_until_consumed {
+            // The retention of this topic does not depend on groups.
+            continue;
+        }
+        if !accepts_records {
+            // The topic is read-only in this cluster.
+            continue;
+        }
+        if !topics(&found.topic) {
+            continue;
+        }
         let start = group.start_offset(topic_id.into(), partition).unwrap_or(NO_START);
         let fence = FenceGeneration { group: group.id, generation: 0, is_new: true, start };
-        (log, Command::FenceGeneration(fence))
-    };
-    let found = partitions::all(&state, group).into_iter().filter(deletes);
-    for held in execute(context, found.map(register).collect(), call).await {
+        commands.push((log, Command::FenceGeneration(fence)));
+    }
+    for held in execute(context, commands, call).await {
         // A partition that has the group already rejects the command.
         if held.is_err_and(|error| error.effect() != Effect::Final) {
             return Err(Error::OutcomeUnknown);
@@ -116,10 +124,11 @@ fn group_of(request: &api::CreateGroupRequest, start: StartOffset) -> Result<Gro
     if mode.is_queue() && request.idle_expiry_ms > 0 {
         return Err(Error::field("idle_expiry_ms", "0 for a queue, which has no members"));
     }
-    let breaker_failures = request
-        .breaker_failures
-        .or(request.webhook.as_ref().map(|_| webhook::BREAKER_FAILURES))
-        .unwrap_or(0);
+    let breaker_failures = match request.breaker_failures {
+        Some(given) => given,
+        None if request.webhook.is_some() => webhook::BREAKER_FAILURES,
+        None => 0,
+    };
     if !mode.is_queue() && (request.ttl_ms > 0 || breaker_failures > 0 || request.webhook.is_some())
     {
         return Err(Error::field(
@@ -147,10 +156,13 @@ fn group_of(request: &api::CreateGroupRequest, start: StartOffset) -> Result<Gro
     }
     let mut seen = BTreeSet::new();
     topics.retain(|topic| seen.insert(topic.clone()));
-    let has_filter = convert::parse_filter(&request.filter)?.is_some();
-    let subscription =
-        |topic: &String| Subscription { filter: request.filter.clone(), ..Subscription::to(topic) };
-    let subscriptions = topics.iter().filter(|_| has_filter).map(subscription).collect();
+    let mut subscriptions = Vec::new();
+    if convert::parse_filter(&request.filter)?.is_some() {
+        for topic in &topics {
+            let filter = request.filter.clone();
+            subscriptions.push(Subscription { filter, ..Subscription::to(topic) });
+        }
+    }
     Ok(Group {
         id: Uuid::new_v4().into(),
         name: request.name.clone(),
@@ -168,7 +180,8 @@ fn group_of(request: &api::CreateGroupRequest, start: StartOffset) -> Result<Gro
 }
 
 fn check_attempts(mode: Mode, failures_max: u32) -> Result<(), Error> {
-    if failures_max > if mode.is_queue() { ATTEMPTS_MAX } else { 0 } {
+    let limit = if mode.is_queue() { ATTEMPTS_MAX } else { 0 };
+    if failures_max > limit {
         let expected = format!("at most {ATTEMPTS_MAX} for a queue, and 0 for a consumer group");
         return Err(Error::field("max_attempts", expected));
     }
@@ -179,8 +192,9 @@ fn check_attempts(mode: Mode, failures_max: u32) -> Result<(), Error> {
 fn check_topics(state: &State, group: &Group) -> Result<(), Error> {
     for topic in &group.topics {
         // A wildcard may stand for a valid character.
-        let bad = convert::check_name(&topic.replace('*', "x"));
-        bad.map_err(|_| Error::InvalidName(topic.clone()))?;
+        if convert::check_name(&topic.replace('*', "x")).is_err() {
+            return Err(Error::InvalidName(topic.clone()));
+        }
         if !subscription::is_pattern(topic) && state.topic_named(topic).is_none() {
             return Err(Error::UnknownTopic(topic.clone()));
         }
@@ -253,7 +267,8 @@ pub(crate) async fn describe(
     Ok(api::DescribeGroupResponse { group: Some(described), next_page_token })
 }
 
-/// Adds the lags of the members, and the times since which they do not advance. Partitions without a leader do not count.
+/// Sets the lag of each member, and the time since which the member is stalled. Partitions without
+/// a leader do not count.
 async fn add_progress(
     context: &Context,
     state: &State,
@@ -326,20 +341,24 @@ pub(crate) async fn alter(
     }
     check_attempts(group.mode(), request.max_attempts.unwrap_or(0))?;
     let webhook = match request.webhook {
+        // An empty URL removes the webhook.
         Some(webhook) if webhook.url.as_deref() == Some("") => Some(Default::default()),
         Some(webhook) => Some(webhook::checked(context, webhook, group.webhook.as_ref()).await?),
         None => None,
     };
     let begins_to_push =
         group.webhook.is_none() && webhook.as_ref().is_some_and(|webhook| !webhook.url.is_empty());
-    let default_breaker =
-        (begins_to_push && group.breaker_failures == 0).then_some(webhook::BREAKER_FAILURES);
+    let mut breaker_failures = request.breaker_failures;
+    if begins_to_push && group.breaker_failures == 0 {
+        // A queue that gets a webhook also gets a circuit breaker, unless the request decides.
+        breaker_failures = breaker_failures.or(Some(webhook::BREAKER_FAILURES));
+    }
     let alter = AlterGroup {
         id: group.id,
         failures_max: request.max_attempts,
         is_paused: request.paused,
         ttl_ms: request.ttl_ms,
-        breaker_failures: request.breaker_failures.or(default_breaker),
+        breaker_failures,
         webhook,
         ..AlterGroup::default()
     };
@@ -370,7 +389,8 @@ pub(crate) async fn delete(
         if records > 0 {
             return Err(Error::QueueNotEmpty { group: request.group, records });
         }
-        // DURABILITY: the command is not repeated, because the queue can get records in the meantime.
+        // DURABILITY: the queue can get records before a retry of the command. With a deadline
+        // that has passed, `propose_until` makes only one attempt.
         deadline = Instant::now();
     }
     let delete = DeleteGroup { id: group.id, force: request.force, generation: None };

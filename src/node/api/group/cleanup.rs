@@ -12,8 +12,9 @@ use crate::tasks::Failures;
 
 /// Deletes the offsets of deleted groups from the partitions that this node leads.
 ///
-/// It reads the offsets first and follows the newest metadata after that. A group with offsets
-/// existed before. If the newest metadata does not contain it, it was deleted.
+/// DURABILITY: the offsets are read before the newest metadata. A group that has offsets was
+/// created earlier, so if the metadata lacks the group, the group was deleted. In the other order,
+/// a group that is created between the two reads would lose its offsets.
 ///
 /// # Errors
 /// The newest metadata is unavailable, or some partitions keep their offsets.
@@ -30,18 +31,30 @@ pub(crate) async fn delete_orphaned_offsets(context: &Context) -> Result<(), Fai
         return Err(Error::NoLeader.into());
     }
     let state = context.node().state();
-    // A restore creates the groups of its topics last. A topic that has moved to another cluster accepts no commands.
-    let is_left_alone = |log| {
-        topic_of(log).and_then(|(id, _)| state.topic(id)).is_some_and(|topic| {
-            topic.restore.is_some() || (!topic.accepts_records() && topic.origin().is_none())
-        })
-    };
-    seen.retain(|(log, group)| state.groups().get(*group).is_none() && !is_left_alone(*log));
-    let commands = seen.iter().map(|(log, group)| (*log, Command::DeleteGroup(*group)));
+    let mut orphans: Vec<(LogId, GroupId)> = Vec::new();
+    for (log, group) in seen {
+        if state.groups().get(group).is_some() {
+            continue;
+        }
+        if let Some((topic_id, _)) = topic_of(log)
+            && let Some(topic) = state.topic(topic_id)
+        {
+            if topic.restore.is_some() {
+                // A restore creates the groups of its topics last, so the group may still appear.
+                continue;
+            }
+            if !topic.accepts_records() && topic.origin().is_none() {
+                // The topic has moved to another cluster, and accepts no commands.
+                continue;
+            }
+        }
+        orphans.push((log, group));
+    }
+    let commands = orphans.iter().map(|(log, group)| (*log, Command::DeleteGroup(*group)));
     let call = RequestContext::for_stream_item(CallSource::LOCAL_ONLY);
     let outcomes = execute(context, commands.collect(), call).await;
     let mut failures = Failures::default();
-    for ((log, _), outcome) in seen.into_iter().zip(outcomes) {
+    for ((log, _), outcome) in orphans.into_iter().zip(outcomes) {
         if let Err(error) = outcome {
             failures.add(context.partition_name(log), error);
         }

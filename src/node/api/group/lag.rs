@@ -20,6 +20,7 @@ use crate::peer::RequestContext;
 enum Confirmation {
     /// A majority. The result includes all commands that were acknowledged before.
     Majority,
+    /// Only the leader. A former leader can return an older state.
     Leader,
 }
 
@@ -52,11 +53,11 @@ async fn inspect_with(
     logs: Vec<(LogId, u64)>,
     call: RequestContext,
 ) -> Vec<Result<GroupOffset, Error>> {
-    let here = |handle: Handle, start| async move {
+    let local = |handle: Handle, start| async move {
         inspect_local(context, &handle, group, start, confirmation).await
     };
-    let there = |node, logs| inspect_remote(context, node, group, logs, confirmation, call);
-    leaders::send_to_leaders(context, Kind::Query, logs, call, here, there).await
+    let remote = |node, logs| inspect_remote(context, node, group, logs, confirmation, call);
+    leaders::send_to_leaders(context, Kind::Query, logs, call, local, remote).await
 }
 
 /// Returns the number of records before the offset of a queue that are not finished.
@@ -154,12 +155,12 @@ async fn inspect_remote(
         unconfirmed: confirmation == Confirmation::Leader,
     };
     let response = context.forward(node, request, call).await?;
-    let progress = |response: GroupOffsetOutcome| match response.outcome {
+    let offsets = response.outcomes.into_iter().map(|found| match found.outcome {
         Some(Outcome::GroupOffset(progress)) => Ok(progress),
         Some(Outcome::Error(error)) => Err(decode_error(&error)),
         None => Err(Error::Unexpected("a response has no offset for a group")),
-    };
-    Ok(response.outcomes.into_iter().map(progress).collect())
+    });
+    Ok(offsets.collect())
 }
 
 /// Serves the request of another node, for partitions that this node leads.

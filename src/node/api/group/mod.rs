@@ -28,7 +28,11 @@ pub(crate) use self::cleanup::delete_orphaned_offsets;
 /// Maximum number of concurrent requests to leaders.
 const AT_ONCE_MAX: usize = 32;
 
-/// Runs those of some requests that are valid, all together. Returns the results in the order of the requests.
+/// Passes the valid requests to one call of `run`. Returns a result for each request, in order. An
+/// invalid request keeps its error.
+///
+/// # Panics
+/// If `run` returns fewer results than it got requests.
 pub(crate) async fn run_valid<Q, A, E, F: Future<Output = Vec<Result<A, E>>>>(
     requests: Vec<Result<Q, E>>,
     run: impl FnOnce(Vec<Q>) -> F,

@@ -6,7 +6,7 @@ use quipu_engine::cluster::State;
 use quipu_engine::cluster::command::Id;
 use quipu_engine::group::{Group, Mode, RaisedGeneration};
 use quipu_engine::partition::{Command, METADATA_BYTES_MAX, OffsetCommit, ResetOffsets};
-use quipu_protocol::proto::internal::{CommandApplied, GroupOffset};
+use quipu_protocol::proto::internal::GroupOffset;
 use quipu_protocol::proto::v1 as api;
 use quipu_protocol::types::{LogId, now_ms};
 use uuid::Uuid;
@@ -25,8 +25,10 @@ use crate::peer::RequestContext;
 
 /// Maximum number of partitions whose offsets one call resets.
 const RESETS_MAX: usize = 5_000;
-/// Number of generations that members with Kafka's classic protocol can begin during a reset. Only a commit tells the log
-/// of their generation, so the reset must fence all of them: they may have read the old offset.
+/// Number of future generations that a reset fences in a group with Kafka's classic protocol.
+///
+/// Members can begin new generations during the reset, and read the old offset. A partition learns
+/// of such a generation only from its first commit, so the reset fences them in advance.
 const JOINS_MAX: u64 = 1_000;
 /// The member id of commits by clients that are not members.
 const NO_MEMBER: Id = Id { high: u64::MAX, low: u64::MAX };
@@ -97,8 +99,10 @@ pub(crate) async fn commit_call(
     let outcomes = commit(context, &group, member, commits, call).await;
     let outcomes = request.offsets.into_iter().zip(outcomes).map(|(offset, outcome)| {
         use api::offset_commit_outcome::Outcome;
-        let failed = |error: Error| Outcome::Error(error.detail());
-        let outcome = outcome.map_or_else(failed, Outcome::NextOffset);
+        let outcome = match outcome {
+            Ok(next_offset) => Outcome::NextOffset(next_offset),
+            Err(error) => Outcome::Error(error.detail()),
+        };
         let topic = offset.topic;
         let partition = offset.partition;
         api::OffsetCommitOutcome { topic, partition, outcome: Some(outcome) }
@@ -106,7 +110,7 @@ pub(crate) async fn commit_call(
     Ok(api::CommitOffsetsResponse { outcomes: outcomes.collect() })
 }
 
-/// The offsets of a request, each checked for itself.
+/// The offset commits of a request. An invalid commit does not affect the others.
 pub(crate) struct CheckedCommits {
     pub(crate) group: Arc<Group>,
     pub(crate) member: Id,
@@ -140,22 +144,31 @@ pub(crate) async fn check_commits(
     Ok(CheckedCommits { group, member, commits })
 }
 
-/// Returns the group as this node knows it. If the request refers to newer metadata, follows that
-/// first.
+/// Returns the group of a commit. Uses the metadata of this node if the request shows that this
+/// metadata is recent enough, and otherwise the newest metadata.
 async fn known_or_new(
     context: &Context,
     request: &api::CommitOffsetsRequest,
 ) -> Result<(Arc<State>, Arc<Group>), Error> {
     let state = context.local_state()?;
     let newest = request.offsets.iter().map(|offset| offset.generation).max().unwrap_or(0);
-    let is_known = |topic: &str| state.topic_named(topic).is_some();
-    let are_topics_known = request.offsets.iter().all(|offset| is_known(&offset.topic));
-    match state.groups().named(&request.group).cloned() {
-        Some(group) if newest > 0 && newest <= group.generation && are_topics_known => {
-            Ok((state, group))
-        }
-        _ => find(context, &request.group).await,
+    let Some(group) = state.groups().named(&request.group).cloned() else {
+        // The group may be new.
+        return find(context, &request.group).await;
+    };
+    if newest == 0 {
+        // Without a generation, the request does not show how recent the metadata must be.
+        return find(context, &request.group).await;
     }
+    if newest > group.generation {
+        // The client may know a later generation than this node.
+        return find(context, &request.group).await;
+    }
+    if request.offsets.iter().any(|offset| state.topic_named(&offset.topic).is_none()) {
+        // The topic may be new.
+        return find(context, &request.group).await;
+    }
+    Ok((state, group))
 }
 
 /// Parses the optional id of a member.
@@ -163,10 +176,14 @@ pub(crate) fn member_of(text: &str) -> Result<Option<Id>, Error> {
     if text.is_empty() {
         return Ok(None);
     }
-    let id = uuid::Uuid::try_parse(text).map(Id::from);
-    id.map(Some).map_err(|_| Error::field("member_id", "a UUID that this group gave"))
+    let Ok(id) = uuid::Uuid::try_parse(text) else {
+        return Err(Error::field("member_id", "a UUID that this group gave"));
+    };
+    Ok(Some(Id::from(id)))
 }
 
+/// Checks the commit of one offset, and determines its generation. `member` is `None` for a client
+/// that is not a member of the group.
 fn checked(
     state: &State,
     group: &Group,
@@ -177,16 +194,19 @@ fn checked(
     let target = target_of(state, group, offset)?;
     let assigned = group.assignment(target.topic_id.into(), target.partition);
     let generation = match (member, offset.generation) {
-        (Some(member), 0) => {
-            let own = assigned.filter(|assigned| assigned.member == member);
-            own.ok_or(Error::NotOwner)?.generation
-        }
+        // A commit without a generation counts for the current assignment, which must be the
+        // member's own.
+        (Some(member), 0) => match assigned {
+            Some(assigned) if assigned.member == member => assigned.generation,
+            _ => return Err(Error::NotOwner),
+        },
         // No member has this generation yet. Only the log knows whether a generation is too old.
         (Some(_), given) if given > group.generation => {
             let expected = "the one in which the member got the partition";
             return Err(Error::field("generation", expected));
         }
         (Some(_), given) => given,
+        // A client that is not a member may commit only in a partition that no member reads.
         (None, 0) if assigned.is_none() => 0,
         (None, 0) => return Err(Error::NotOwner),
         (None, _) => return Err(Error::field("generation", "0 without a member")),
@@ -205,8 +225,9 @@ fn target_of(
     group: &Group,
     offset: &api::OffsetCommit,
 ) -> Result<PartitionRef, Error> {
-    let unknown = || Error::UnknownTopic(offset.topic.clone());
-    let topic = state.topic_named(&offset.topic).ok_or_else(unknown)?;
+    let Some(topic) = state.topic_named(&offset.topic) else {
+        return Err(Error::UnknownTopic(offset.topic.clone()));
+    };
     partitions::check_reads(group, topic)?;
     let requested = crate::api::convert::topic_id(&offset.topic_id)?;
     if requested.is_some_and(|requested| requested != topic.id.uuid()) {
@@ -232,16 +253,18 @@ async fn add_generations(
     // the current generation.
     let fences = commits.iter().map(|commit| fence(group, commit.log, 0)).collect();
     let fenced = execute(context, fences, call).await;
-    let complete = |(commit, fenced): (Commit, Result<CommandApplied, Error>)| {
+    let mut completed = Vec::with_capacity(commits.len());
+    for (commit, fenced) in commits.into_iter().zip(fenced) {
         let generation = match fenced {
             Ok(fenced) => fenced.generation,
             Err(error) => error.generation().unwrap_or(0),
         };
-        // DURABILITY: a later generation can belong to a member that this node does not know yet. Then the
-        // log rejects the commit, which could skip records that the member has not read.
-        Ok(Commit { generation: generation.min(group.generation), ..commit })
-    };
-    commits.into_iter().zip(fenced).map(complete).collect()
+        // DURABILITY: a later generation can belong to a member that this node does not know yet.
+        // The commit could skip records that this member has not read. So the commit gets at most
+        // the generation that this node knows, and the log then rejects it.
+        completed.push(Ok(Commit { generation: generation.min(group.generation), ..commit }));
+    }
+    completed
 }
 
 /// Returns a page of the offsets of a group.
@@ -271,7 +294,7 @@ pub(crate) async fn fetch(
         }
         offsets.push(offset);
     }
-    // The metadata of offsets can be long.
+    // The metadata of offsets can be long, so not all offsets may fit into the response.
     let mut response = api::FetchOffsetsResponse::default();
     let (offsets, next) = Page::beside(&response).take(offsets, usize::MAX);
     response.offsets = offsets;
@@ -376,29 +399,37 @@ pub(crate) async fn reset(
     let starts = partitions::starts(&group, &partitions);
     let before = lag::inspect(context, group.id, starts, call).await;
     let after = partitions::offsets(context, &to, &partitions, call).await?;
-    let change = |(before, after): (Result<_, Error>, Result<_, Error>)| Ok((before?, after?));
-    let mut changes = before.into_iter().zip(after).map(change).collect();
+    let mut changes: Vec<Result<Change, Error>> = Vec::with_capacity(partitions.len());
+    for (before, after) in before.into_iter().zip(after) {
+        changes.push(match (before, after) {
+            (Ok(before), Ok(after)) => Ok((before, after)),
+            (Err(error), _) | (_, Err(error)) => Err(error),
+        });
+    }
     if !request.validate_only {
         let keeps_dead_letters = request.keep_dead_letters;
         changes =
             move_positions(context, &group, &partitions, changes, keeps_dead_letters, call).await?;
     }
-    let resets = partitions.into_iter().zip(changes).map(|(partition, change)| {
-        let (before, after, error) = match change {
-            Ok((before, after)) => (before, after, None),
-            Err(error) => (GroupOffset::default(), 0, Some(error.detail())),
-        };
-        let GroupPartition { topic, target } = partition;
-        api::OffsetReset {
-            topic,
-            partition: target.partition,
-            old_offset: before.offset,
-            new_offset: after,
-            unfinished: group.mode().is_queue().then(|| lag::unfinished(&before)),
-            error,
+    let mut resets = Vec::with_capacity(partitions.len());
+    for (GroupPartition { topic, target }, change) in partitions.into_iter().zip(changes) {
+        let mut reset =
+            api::OffsetReset { topic, partition: target.partition, ..Default::default() };
+        let mut unfinished = 0;
+        match change {
+            Ok((before, after)) => {
+                reset.old_offset = before.offset;
+                reset.new_offset = after;
+                unfinished = lag::unfinished(&before);
+            }
+            Err(error) => reset.error = Some(error.detail()),
         }
-    });
-    Ok(api::ResetOffsetsResponse { resets: resets.collect(), next_page_token })
+        if group.mode().is_queue() {
+            reset.unfinished = Some(unfinished);
+        }
+        resets.push(reset);
+    }
+    Ok(api::ResetOffsetsResponse { resets, next_page_token })
 }
 
 /// The state of a group in a partition before a reset, and its new offset.
@@ -417,12 +448,15 @@ async fn move_positions(
     keeps_dead_letters: bool,
     call: RequestContext,
 ) -> Result<Vec<Result<Change, Error>>, Error> {
-    // DURABILITY: otherwise, the next commit of a Kafka member would undo the reset.
+    // DURABILITY: unless the reset fences its generation, a Kafka member would undo the reset with
+    // its next commit.
     let above = if group.mode() == Mode::Classic { group.generation + JOINS_MAX } else { 0 };
-    // A queue would deliver records again that were acknowledged since the first attempt.
+    // The id makes the command idempotent. If a retry reset a queue again, the queue would deliver
+    // the records again that workers have acknowledged since the first attempt.
     let id = Uuid::new_v4().as_u64_pair().0;
     let command = |(target, (before, offset)): &(PartitionRef, Change)| {
-        // If this node hangs now, the caller may reset the group through another one.
+        // If this node hangs now, the client may reset the group through another node. `after` lets
+        // the partition reject this command if it arrives after that other reset.
         let after = Some(before.reset_id);
         let reset =
             ResetOffsets { group: group.id, offset: *offset, above, id, after, keeps_dead_letters };

@@ -18,6 +18,7 @@ use crate::api::log::offsets::look_up;
 use crate::api::lookup::PartitionRef;
 use crate::peer::RequestContext;
 
+/// A partition that a group reads.
 #[derive(Debug, Clone)]
 pub(crate) struct GroupPartition {
     /// The name of its topic.
@@ -68,17 +69,20 @@ pub(crate) fn named(
     let mut named = BTreeMap::new();
     let mut complete = BTreeSet::new();
     for api::TopicPartitions { topic: name, partitions } in requested {
-        let unknown = || Error::UnknownTopic(name.clone());
-        let topic = state.topic_named(name).ok_or_else(unknown)?;
+        let Some(topic) = state.topic_named(name) else {
+            return Err(Error::UnknownTopic(name.clone()));
+        };
         check_reads(group, topic)?;
-        let there_are = topic.partitions.len();
-        if let Some(beyond) = partitions.iter().find(|number| **number as usize >= there_are) {
-            let topic = name.clone();
-            let partition = *beyond;
-            return Err(Error::UnknownPartition { topic, partition, partitions: there_are });
+        let existing = topic.partitions.len();
+        for &partition in partitions {
+            if partition as usize >= existing {
+                let topic = name.clone();
+                return Err(Error::UnknownPartition { topic, partition, partitions: existing });
+            }
         }
+        // An empty list means all partitions. They are added once, even if the topic is repeated.
         if partitions.is_empty() && complete.insert(name) {
-            named.extend((0..there_are as u32).map(|n| ((name, n), partition_of(topic, n))));
+            named.extend((0..existing as u32).map(|n| ((name, n), partition_of(topic, n))));
         }
         named.extend(partitions.iter().map(|n| ((name, *n), partition_of(topic, *n))));
     }
@@ -154,17 +158,19 @@ async fn positions(
     call: RequestContext,
 ) -> Result<Vec<Result<u64, Error>>, Error> {
     let state = context.node().state();
-    let unknown = || Error::from(Rejection::UnknownGroup(name.to_owned()));
-    let group = state.groups().named(name).ok_or_else(unknown)?;
+    let Some(group) = state.groups().named(name) else {
+        return Err(Rejection::UnknownGroup(name.to_owned()).into());
+    };
     let found = lag::inspect(context, group.id, starts(group, partitions), call).await.into_iter();
     Ok(found.map(|found| found.map(|p| p.offset.max(p.log_start_offset))).collect())
 }
 
 /// Returns the log of each partition with the group's start offset.
 pub(crate) fn starts(group: &Group, partitions: &[GroupPartition]) -> Vec<(LogId, u64)> {
-    let start = |found: &GroupPartition| {
+    let mut starts = Vec::with_capacity(partitions.len());
+    for found in partitions {
         let PartitionRef { topic_id, partition, log, .. } = found.target;
-        (log, group.start_offset(topic_id.into(), partition).unwrap_or(0))
-    };
-    partitions.iter().map(start).collect()
+        starts.push((log, group.start_offset(topic_id.into(), partition).unwrap_or(0)));
+    }
+    starts
 }

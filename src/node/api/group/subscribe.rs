@@ -25,7 +25,7 @@ use crate::api::topic::settings::SNS_PREFIX;
 use crate::api::{Context, Error, convert};
 use crate::peer::RequestContext;
 
-/// `caller` is `None` on a node without TLS.
+/// Serves a Subscribe call. `caller` is `None` on a node without TLS.
 pub(crate) async fn subscribe(
     context: &Context,
     caller: Option<&Caller>,
@@ -73,7 +73,8 @@ async fn try_subscribe(
         return Err(Error::UnknownTopic(topic.clone()));
     }
     let is_ending = subscription.ends.is_some();
-    // Otherwise, a user could let the cluster sign any body for the webhook, or send records that its filter holds back.
+    // Only an administrator may change the subscriptions of a webhook. Otherwise, a user could let
+    // the cluster sign any body for the webhook, or send records that the filter holds back.
     if group.webhook.is_some()
         && let Some(caller) = caller
     {
@@ -87,15 +88,18 @@ async fn try_subscribe(
              now, start at `latest` (--from latest)"
         )));
     }
-    // DURABILITY: for the users of SNS, published messages are in their queue already. A new filter must not drop them.
+    // DURABILITY: users of SNS expect that a published message is in their queue already, so a new
+    // filter must not drop it. The old filter stays in force for the records that are stored now.
     let is_of_sns =
         group.mode().is_queue() && !subscription.config.is_empty() && !is_pattern(topic);
     if is_of_sns && (subscription.filter != request.filter || is_ending) {
         let partitions = only_through(&state, &group, topic);
         let found =
             lag::inspect(context, group.id, partitions::starts(&group, &partitions), call).await;
-        let cursors =
-            found.into_iter().map(|found| Ok(found?.offset)).collect::<Result<Vec<_>, Error>>()?;
+        let mut cursors = Vec::with_capacity(found.len());
+        for progress in found {
+            cursors.push(progress?.offset);
+        }
         subscription.keep_until(log_ends(context, topic, &partitions, call).await?, &cursors);
     }
     if subscription.filter != request.filter {
@@ -133,14 +137,15 @@ async fn set_start(
     if newest.groups().get(queue.id).is_none_or(|now| now.generation != queue.generation) {
         return Err(Rejection::Stale.into());
     }
-    match execute(context, resets, call).await.into_iter().find_map(Result::err) {
-        // The reset of another call came first.
-        Some(error) if error.reason() == Some(api::ErrorReason::FailedPrecondition) => {
-            Err(Rejection::Stale.into())
+    for result in execute(context, resets, call).await {
+        let Err(error) = result else { continue };
+        if error.reason() == Some(api::ErrorReason::FailedPrecondition) {
+            // The reset of another call came first.
+            return Err(Rejection::Stale.into());
         }
-        Some(error) => Err(error),
-        None => Ok(()),
+        return Err(error);
     }
+    Ok(())
 }
 
 async fn try_unsubscribe(
@@ -171,6 +176,7 @@ async fn try_unsubscribe(
     propose(context, &group, Subscription { ends: Some(ends), ..subscription }, false).await
 }
 
+/// Returns the offset after the last acknowledged record of each partition.
 async fn log_ends(
     context: &Context,
     topic: &str,
@@ -196,10 +202,13 @@ pub(crate) async fn remove_if_finished(
     let found = lag::inspect(context, queue.id, partitions::starts(queue, &partitions), call).await;
     for (partition, found) in partitions.iter().zip(found) {
         let found = found?;
-        let has_unread =
-            found.offset.max(found.log_start_offset) < subscription.end(partition.target.partition);
-        // DURABILITY: dead letters count as unfinished. Only an operator may drop them.
-        if has_unread || lag::unfinished(&found) > 0 {
+        let next_offset = found.offset.max(found.log_start_offset);
+        if next_offset < subscription.end(partition.target.partition) {
+            // The queue has not read all records before the end of the subscription.
+            return Ok(());
+        }
+        if lag::unfinished(&found) > 0 {
+            // DURABILITY: dead letters count as unfinished. Only an operator may drop them.
             return Ok(());
         }
     }
@@ -277,6 +286,8 @@ async fn resets(
     Ok(commands)
 }
 
+/// Stores a subscription, or removes its topic from the group. Fails with [`Rejection::Stale`] if
+/// the generation of the group has changed since the caller read `group`.
 async fn propose(
     context: &Context,
     group: &Group,

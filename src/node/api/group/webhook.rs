@@ -36,9 +36,11 @@ pub(super) async fn checked(
         _ => return Err(Error::field("webhook.timeout_ms", "1 second to 5 minutes")),
     }
     if request.url.is_some() || webhook.url.is_empty() {
-        let missing =
-            || Error::field("webhook.url", "set (--webhook), because there is no webhook yet");
-        webhook.url = request.url.ok_or_else(missing)?;
+        let Some(url) = request.url else {
+            let expected = "set (--webhook), because there is no webhook yet";
+            return Err(Error::field("webhook.url", expected));
+        };
+        webhook.url = url;
         let endpoint = Endpoint::parse(&webhook.url)?;
         if let Err(error) = endpoint.resolve(&context.limits().webhook_allow).await {
             return Err(Error::Precondition(format!(
@@ -50,19 +52,21 @@ pub(super) async fn checked(
     if !request.secrets.is_empty() || webhook.secrets.is_empty() {
         let keys: Option<Vec<_>> = request.secrets.iter().map(|secret| key_of(secret)).collect();
         let expected = "one or two secrets, each `whsec_` and 24 to 64 bytes in base64";
-        webhook.secrets = keys
-            .filter(|keys| matches!(keys.len(), 1 | 2))
-            .ok_or_else(|| Error::field("webhook.secrets", expected))?;
+        webhook.secrets = match keys {
+            Some(keys) if matches!(keys.len(), 1 | 2) => keys,
+            _ => return Err(Error::field("webhook.secrets", expected)),
+        };
     }
     Ok(webhook)
 }
 
+/// Returns the signing key in a secret, or `None` if the secret is invalid.
 fn key_of(secret: &str) -> Option<Vec<u8>> {
     let key = STANDARD.decode(secret.strip_prefix("whsec_")?).ok()?;
     (24..=64).contains(&key.len()).then_some(key)
 }
 
-/// Describes a webhook for any user.
+/// Describes a webhook without its secrets. Of the URL, only the host and the port are shown.
 pub(super) fn summary(webhook: &Webhook) -> api::WebhookSummary {
     api::WebhookSummary {
         host: Endpoint::parse(&webhook.url).map(|endpoint| endpoint.authority).unwrap_or_default(),

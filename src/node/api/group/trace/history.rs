@@ -82,20 +82,25 @@ impl History {
                 events.extend(found.map(|(group, event)| (group, TraceEvent { time_ms, ..event })));
             }
         }
-        Ok((events, (self.next_index <= last_index).then_some(self)))
+        if self.next_index > last_index {
+            return Ok((events, None));
+        }
+        Ok((events, Some(self)))
     }
 
+    /// Returns the events that one command causes for the record at `offset`.
     fn on_command(&mut self, command: &Command, offset: u64) -> Events {
         let mut events = match command {
             Command::EndTransaction(end) => {
                 let ended = self.held.extract_if(.., |held| held.producer_id == end.producer_id);
-                let outcome = |Held { group, mut event, .. }| {
+                let mut events = Events::new();
+                for Held { group, mut event, .. } in ended {
                     if !end.is_committed {
                         event.set_kind(TraceKind::Aborted);
                     }
-                    (group, event)
-                };
-                ended.map(outcome).collect()
+                    events.push((group, event));
+                }
+                events
             }
             Command::HoldOffset(hold) => {
                 self.hold(hold.transaction.producer_id, self.of_commit(&hold.commit, offset))
@@ -132,13 +137,22 @@ impl History {
     }
 
     fn of_commit(&self, commit: &OffsetCommit, offset: u64) -> Option<(Id, TraceEvent)> {
-        let is_first = commit.offset > offset && self.passed.binary_search(&commit.group).is_err();
-        is_first.then(|| event(commit.group, TraceKind::Committed))
+        if commit.offset <= offset {
+            // The group has not passed the record yet.
+            return None;
+        }
+        if self.passed.binary_search(&commit.group).is_ok() {
+            // Only the first commit after the record is an event.
+            return None;
+        }
+        Some(event(commit.group, TraceKind::Committed))
     }
 
     /// Keeps an event until its transaction ends. There is no event to show yet.
     fn hold(&mut self, producer_id: u64, event: Option<(Id, TraceEvent)>) -> Events {
-        self.held.extend(event.map(|(group, event)| Held { producer_id, group, event }));
+        if let Some((group, event)) = event {
+            self.held.push(Held { producer_id, group, event });
+        }
         Events::new()
     }
 
@@ -159,15 +173,21 @@ impl History {
     }
 }
 
+/// Returns an event if a queue has passed the record at `offset` without taking it.
 fn of_upcoming(group: Id, upcoming: &Upcoming, offset: u64) -> Option<(Id, TraceEvent)> {
-    let is_listed = || upcoming.records.iter().any(|record| record.offset == offset);
-    let is_passed = (upcoming.start..upcoming.end).contains(&offset) && !is_listed();
+    if !(upcoming.start..upcoming.end).contains(&offset) {
+        return None;
+    }
+    if upcoming.records.iter().any(|record| record.offset == offset) {
+        // The queue has taken the record, so a later command settles it.
+        return None;
+    }
     let kind = if upcoming.expired.contains(&offset) {
         TraceKind::Expired
     } else {
         TraceKind::FilteredOut
     };
-    is_passed.then(|| event(group, kind))
+    Some(event(group, kind))
 }
 
 fn of_settlement(settle: &SettleRecords, offset: u64) -> Option<(Id, TraceEvent)> {

@@ -66,8 +66,9 @@ impl Trace<'_> {
         let Self { context, offset, .. } = *self;
         let history =
             URL_SAFE_NO_PAD.decode(token).ok().and_then(|token| History::decode(&*token).ok());
-        let history =
-            history.ok_or_else(|| Error::field("page_token", "that of the previous response"))?;
+        let Some(history) = history else {
+            return Err(Error::field("page_token", "that of the previous response"));
+        };
         let (append_time_ms, record) = self.read(call).await?;
         let mut response = api::TraceRecordResponse::default();
         if token.is_empty() {
@@ -95,15 +96,19 @@ impl Trace<'_> {
             return Ok(response);
         }
         for group in state.groups().named_from("") {
-            let is_here = group.mode() != Mode::Link && moved_topic(&state, group).is_none();
-            if is_here && reads_name(group, &self.partition.topic) {
-                let (state, error) = self.state_in(group, record.clone()).await?;
-                response.groups.push(api::RecordStatus {
-                    group: group.name.clone(),
-                    state: state.into(),
-                    error,
-                });
+            if group.mode() == Mode::Link || !reads_name(group, &self.partition.topic) {
+                continue;
             }
+            if moved_topic(&state, group).is_some() {
+                // Another cluster has taken over the group.
+                continue;
+            }
+            let (state, error) = self.state_in(group, record.clone()).await?;
+            response.groups.push(api::RecordStatus {
+                group: group.name.clone(),
+                state: state.into(),
+                error,
+            });
         }
         Ok(response)
     }
@@ -171,7 +176,9 @@ impl Trace<'_> {
                 ..Default::default()
             };
             let first = self.handle.open_records(group.id, request).await?.pop();
-            if let Some(open) = first.filter(|first| first.offset == self.offset) {
+            if let Some(open) = first
+                && open.offset == self.offset
+            {
                 return Ok((state_of(&open), open.error));
             }
         }
