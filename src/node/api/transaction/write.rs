@@ -348,8 +348,8 @@ async fn run(
 }
 
 impl Changes {
-    /// Prepares the transaction: stores the records, and lets the partitions hold the offset commits
-    /// and acknowledgements until the outcome. Returns the first offset of each batch.
+    /// Prepares the transaction: stores the records, and lets the partitions hold the offset
+    /// commits and acknowledgements until the outcome. Returns the first offset of each batch.
     async fn apply(
         &mut self,
         context: &Context,
