@@ -71,8 +71,9 @@ pub(crate) async fn read(
     Ok(None)
 }
 
-/// Lets a queue keep the content of its open records before an offset, in a partition that this node leads.
-/// Ends at the first record that is larger than the `free` space.
+/// Copies the content of a queue's open records before the offset `end` into the queue's state,
+/// so that the log can delete them. This node must lead the partition. Stops at the first record
+/// that does not fit into the remaining `free` bytes.
 ///
 /// # Errors
 /// A record cannot be read, or this node does not lead the partition any more.
@@ -125,7 +126,9 @@ pub(crate) async fn keep(
             let command = (partition.target.log, Command::SettleRecords(keep));
             let call = RequestContext::for_stream_item(CallSource::LOCAL_ONLY);
             let kept = execute(context, vec![command], call).await;
-            kept.into_iter().try_for_each(|kept| kept.map(drop))?;
+            for result in kept {
+                result?;
+            }
         }
         if is_full {
             return Ok(());

@@ -9,7 +9,7 @@ use prost::Message as _;
 use quipu_engine::cluster::Node;
 use quipu_engine::group::Group;
 use quipu_engine::partition::{
-    AddRecords, Command, DeliveryId, Handle, QueueRef, SETTLED_MAX, ScanStart, Settlement, Upcoming,
+    AddRecords, Command, Handle, QueueRef, SETTLED_MAX, ScanStart, Settlement, Upcoming,
 };
 use quipu_protocol::proto::internal::{ListOpenRequest, OpenRecord, OpenRecordKind};
 use quipu_protocol::proto::v1::LogRecord;
@@ -27,7 +27,8 @@ use crate::peer::{CallSource, RequestContext};
 pub(super) struct Expiry {
     node: Arc<Node>,
     ttl_ms: u64,
-    /// Most records cannot expire, so the clock is read at its first use.
+    /// Set at the first use, because most records cannot expire and need no clock. Holds `None` if
+    /// the nodes do not agree on the time.
     limits: OnceLock<Option<Limits>>,
 }
 
@@ -45,12 +46,18 @@ impl Expiry {
 
     /// Returns true if a record has expired. `expires_at_ms` is the time in its header.
     pub(super) fn has_expired(&self, append_time_ms: i64, expires_at_ms: Option<i64>) -> bool {
-        let limits = || *self.limits.get_or_init(|| self.read_clock());
-        let is_old = self.ttl_ms > 0
-            && limits().is_some_and(|limits| append_time_ms <= limits.append_time_ms);
-        is_old
-            || expires_at_ms
-                .is_some_and(|at_ms| limits().is_some_and(|limits| at_ms <= limits.expires_at_ms))
+        let has_ttl = self.ttl_ms > 0;
+        if !has_ttl && expires_at_ms.is_none() {
+            return false;
+        }
+        let Some(limits) = *self.limits.get_or_init(|| self.read_clock()) else {
+            // The time is uncertain, so the record stays.
+            return false;
+        };
+        if has_ttl && append_time_ms <= limits.append_time_ms {
+            return true;
+        }
+        expires_at_ms.is_some_and(|at_ms| at_ms <= limits.expires_at_ms)
     }
 
     /// DURABILITY: one wrong clock must not empty a queue. Unless a majority of the nodes agrees on the time, no
@@ -77,8 +84,11 @@ pub(crate) async fn drop_oldest(
     if first >= high_watermark {
         return Ok(false);
     }
-    let stored_ms = oldest_ms(context, handle, first).await?;
-    if !stored_ms.is_some_and(|stored_ms| Expiry::of(context, queue).has_expired(stored_ms, None)) {
+    let Some(stored_ms) = oldest_ms(context, handle, first).await? else {
+        // The age of the oldest record is unknown.
+        return Ok(false);
+    };
+    if !Expiry::of(context, queue).has_expired(stored_ms, None) {
         return Ok(false);
     }
     let call = RequestContext::for_stream_item(CallSource::LOCAL_ONLY);
@@ -86,14 +96,18 @@ pub(crate) async fn drop_oldest(
         return Ok(true);
     }
     let ScanStart { cursor, reset_id, .. } = handle.scan_start(queue_ref).await?;
-    // The scan of a filtered queue passes its unread records.
-    if queue.is_selective(&partition.topic) || cursor >= high_watermark {
+    if queue.is_selective(&partition.topic) {
+        // In a filtered queue, `control::scan` reads the new records and drops the expired ones.
+        return Ok(false);
+    }
+    if cursor >= high_watermark {
         return Ok(false);
     }
     let unread = cursor..high_watermark;
     let upcoming =
         upcoming::read(context, queue, partition, Listing::UntilDue, unread, call).await?;
-    // Only a lease knows whether a keyed queue may take a delayed record yet.
+    // The command ends before the first delayed record, because only a lease can decide whether a
+    // keyed queue may take that record yet.
     let end = upcoming.records.first().map_or(upcoming.end, |delayed| delayed.offset);
     if end <= cursor {
         return Ok(false);
@@ -170,17 +184,13 @@ pub(super) async fn drop_open(
             .await?;
     waiting.retain(|record| read.expired.binary_search(&record.offset).is_ok());
     // If a worker has got a record meanwhile, the number of its delivery differs, and the command leaves it alone.
-    let id = |&OpenRecord { epoch, offset, delivery, .. }: &OpenRecord| DeliveryId {
-        epoch,
-        offset,
-        delivery,
-    };
-    let command = |chunk: &[OpenRecord]| {
-        (log, settle::command(queue, chunk.iter().map(id), Settlement::DISCARD_EXPIRED, ""))
-    };
+    let mut commands = Vec::new();
+    for chunk in waiting.chunks(SETTLED_MAX) {
+        let ids = chunk.iter().map(open::delivery_id);
+        commands.push((log, settle::command(queue, ids, Settlement::DISCARD_EXPIRED, "")));
+    }
     let mut dropped = 0;
-    for applied in execute(context, waiting.chunks(SETTLED_MAX).map(command).collect(), call).await
-    {
+    for applied in execute(context, commands, call).await {
         let expired = applied?.settled.unwrap_or_default().expired;
         counters::add(&context.counters().queue_expired, expired);
         dropped += expired;

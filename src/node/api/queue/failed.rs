@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use prost::Message as _;
 use quipu_engine::group::Group;
-use quipu_engine::partition::{Content, DeliveryId, LeaseDead, SETTLED_MAX, Settlement};
+use quipu_engine::partition::{Content, LeaseDead, SETTLED_MAX, Settlement};
 use quipu_protocol::proto::internal::{ListOpenRequest, OpenRecord, OpenRecordKind};
 use quipu_protocol::proto::v1 as api;
 
@@ -51,12 +51,15 @@ impl Selection {
         let filter = filter.ok_or_else(|| Error::field("filter", "given"))?;
         let queue = queue_named(context, &filter.group).await?;
         let state = context.local_state()?;
-        let selected = api::TopicPartitions {
-            topic: filter.topic.clone(),
-            partitions: filter.partition.into_iter().collect(),
+        let partitions = if filter.topic.is_empty() {
+            partitions::all(&state, &queue)
+        } else {
+            let selected = api::TopicPartitions {
+                topic: filter.topic.clone(),
+                partitions: filter.partition.into_iter().collect(),
+            };
+            partitions::named(&state, &queue, &[selected])?
         };
-        let selected = Some(selected).filter(|selected| !selected.topic.is_empty());
-        let partitions = partitions::named(&state, &queue, selected.as_slice())?;
         Ok(Self { queue, partitions, filter })
     }
 
@@ -81,15 +84,18 @@ impl Selection {
         }
         let log = partition.target.log;
         let mut selected = Vec::new();
-        // The leader knows only a part of the filter, so a page can have fewer selected records than requested.
+        // The leader does not apply `offset` and `exact_error` exactly. This node does that, so it
+        // may need several pages from the leader.
         while selected.len() < count_max as usize {
             let mut found = open::list(context, self.queue.id, log, request.clone(), call).await?;
             let is_last = found.len() < request.count_max as usize || self.filter.offset.is_some();
             request.from_offset = found.last().map_or(u64::MAX, |last| last.offset + 1);
-            found.retain(|record| {
-                self.filter.offset.is_none_or(|offset| offset == record.offset)
-                    && (!self.filter.exact_error || record.error == self.filter.error)
-            });
+            if let Some(offset) = self.filter.offset {
+                found.retain(|record| record.offset == offset);
+            }
+            if self.filter.exact_error {
+                found.retain(|record| record.error == self.filter.error);
+            }
             selected.append(&mut found);
             if is_last {
                 break;
@@ -114,17 +120,15 @@ impl Selection {
             let mut from = 0;
             while changed.records < max_records {
                 let left = (max_records - changed.records).min(COUNT_MAX.into()) as u32;
-                let found = self.read(context, partition, from, left, call).await?;
+                let mut found = self.read(context, partition, from, left, call).await?;
                 let Some(last) = found.last() else { break };
                 from = last.offset + 1;
                 let failed_ms = found.iter().map(|record| record.failed_ms);
                 changed.last_failed_ms = failed_ms.fold(changed.last_failed_ms, i64::max);
-                // A deleted record cannot be delivered, only finished.
-                let is_lost = |record: &OpenRecord| {
-                    record.is_deleted && matches!(settlement, Settlement::Redrive(_))
-                };
-                let (deleted, mut found): (Vec<_>, Vec<_>) = found.into_iter().partition(is_lost);
+                let mut deleted: Vec<OpenRecord> = Vec::new();
                 if matches!(settlement, Settlement::Redrive(_)) {
+                    // A record that retention has deleted cannot be delivered, so it is finished.
+                    deleted.extend(found.extract_if(.., |record| record.is_deleted));
                     // DURABILITY: the queue would drop an expired record instead of delivering it.
                     let expired =
                         find_expired(context, &self.queue, partition, &found, call).await?;
@@ -134,14 +138,19 @@ impl Selection {
                 }
                 changed.records += found.len() as u64;
                 changed.deleted += deleted.len() as u64;
+                assert!(
+                    changed.records <= max_records,
+                    "{} records are selected, but the request allows only {max_records}",
+                    changed.records
+                );
                 if validate_only {
                     continue;
                 }
                 let finished = Settlement::FINISH;
                 self.settle_in(context, partition, &deleted, finished, call).await?;
-                // Another operator was faster.
-                changed.records -=
-                    self.settle_in(context, partition, &found, settlement, call).await?;
+                // Records that have changed since the read were not settled, and do not count.
+                let lost = self.settle_in(context, partition, &found, settlement, call).await?;
+                changed.records -= lost;
             }
         }
         Ok(changed)
@@ -156,15 +165,12 @@ impl Selection {
         settlement: Settlement,
         call: RequestContext,
     ) -> Result<u64, Error> {
-        let command = |chunk: &[OpenRecord]| {
-            let ids = chunk.iter().map(|record| DeliveryId {
-                epoch: record.epoch,
-                offset: record.offset,
-                delivery: record.delivery,
-            });
-            (partition.target.log, settle::command(&self.queue, ids, settlement, ""))
-        };
-        let commands = records.chunks(SETTLED_MAX).map(command).collect();
+        let mut commands = Vec::new();
+        for chunk in records.chunks(SETTLED_MAX) {
+            let ids = chunk.iter().map(open::delivery_id);
+            let command = settle::command(&self.queue, ids, settlement, "");
+            commands.push((partition.target.log, command));
+        }
         let mut lost = 0;
         for settled in execute(context, commands, call).await {
             lost += u64::from(settled?.settled.unwrap_or_default().lost.count_ones());
@@ -210,7 +216,7 @@ pub(crate) async fn list(
     Ok(response)
 }
 
-/// Parses the token of a page: the number of a partition, and an offset.
+/// Parses the token of a page: an index into the selected partitions, and an offset.
 fn parse_token(token: &str) -> Result<(usize, u64), Error> {
     if token.is_empty() {
         return Ok((0, 0));
@@ -238,7 +244,7 @@ fn shown(
     }
 }
 
-/// Leases dead letters to a worker. Others may be faster, so there can be fewer than requested.
+/// Leases dead letters to a worker. Returns fewer than requested if other workers lease them first.
 pub(super) async fn lease(
     context: &Context,
     queue: &Arc<Group>,
@@ -266,7 +272,8 @@ pub(super) async fn lease(
                 None => content::read(context, partition, letter.offset, call).await.ok().flatten(),
             };
             bytes += content.as_ref().map_or(0, |content| content.record.len());
-            if bytes > PAGE_BYTES && !(deliveries.is_empty() && contents.is_empty()) {
+            let is_first = deliveries.is_empty() && contents.is_empty();
+            if bytes > PAGE_BYTES && !is_first {
                 break;
             }
             contents.push(content);
@@ -275,20 +282,16 @@ pub(super) async fn lease(
         if letters.is_empty() {
             continue;
         }
-        let id = |letter: &OpenRecord| DeliveryId {
-            epoch: letter.epoch,
-            offset: letter.offset,
-            delivery: letter.delivery,
-        };
         let lease = Settlement::LeaseDead(LeaseDead { call: call_id, lease_ms });
-        let command = settle::command(queue, letters.iter().map(id), lease, "");
+        let command = settle::command(queue, letters.iter().map(open::delivery_id), lease, "");
         let settled =
             execute_one(context, target.log, command, call).await?.settled.unwrap_or_default();
         for (n, (letter, content)) in letters.into_iter().zip(contents).enumerate() {
             if settled.leased >> n & 1 == 0 {
                 continue;
             }
-            let mut id = id(&letter);
+            // The lease is a new delivery of the record.
+            let mut id = open::delivery_id(&letter);
             id.delivery += 1;
             let receipt =
                 Receipt { group: queue.id, topic: topic.clone(), partition: target.partition, id };

@@ -9,7 +9,8 @@
 //! * The leaders of the former partitions know which earlier records are not finished, and their keys. A queue learns the
 //!   key of a record when it reads it. So no later record is delivered before all earlier ones were read.
 //!
-//! Earlier records only get fewer, so outdated answers are safe. The exception is a reset of the queue.
+//! The set of unfinished earlier records only shrinks, so an outdated answer of a leader is safe:
+//! it only makes later records wait longer. The exception is a reset of the queue.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -82,7 +83,7 @@ impl KeyOrder {
         former.all(|(earlier, end)| earlier.is_over(*end))
     }
 
-    /// Returns the time until the leaders are queried again. Long answers are rare.
+    /// Returns the time until the leaders are queried again. Longer answers make it longer.
     fn interval(&self) -> Duration {
         let unfinished = self.partitions.iter().map(|earlier| earlier.unfinished.len());
         POLL * (1 + unfinished.sum::<usize>() / COUNT_MAX as usize) as u32
@@ -90,11 +91,13 @@ impl KeyOrder {
 
     /// Returns the offset in a partition from which on no record can be delivered yet, because earlier ones were not read.
     pub(crate) fn end(&self, partition: u32) -> u64 {
-        let is_read = |addition: &&PartitionAddition| {
-            self.partitions.iter().zip(&addition.log_ends).all(|(p, end)| p.read_end >= *end)
-        };
-        let first = self.additions.iter().find(|addition| !is_read(addition));
-        first.map_or(u64::MAX, |addition| addition.end(partition))
+        for addition in &self.additions {
+            let mut former = self.partitions.iter().zip(&addition.log_ends);
+            if former.any(|(earlier, end)| earlier.read_end < *end) {
+                return addition.end(partition);
+            }
+        }
+        u64::MAX
     }
 
     /// Returns the time before which a record must not be delivered, if it has to wait for an earlier one in another
@@ -102,15 +105,25 @@ impl KeyOrder {
     pub(super) fn held_until(&self, delivery: &api::Delivery, now_ms: i64) -> Option<i64> {
         let key = delivery.record.as_ref().and_then(|record| record.key.as_deref());
         let key = crc32fast::hash(key?);
-        let is_later =
-            |addition: &&PartitionAddition| delivery.offset >= addition.end(delivery.partition);
-        let addition = self.additions.iter().rfind(is_later)?;
-        let former = (0..).zip(&self.partitions).zip(&addition.log_ends);
-        let others = former.filter(|((number, _), _)| *number != delivery.partition);
-        let before = others.flat_map(|((_, earlier), end)| {
-            earlier.unfinished.iter().filter(move |other| other.key == key && other.offset < *end)
-        });
-        before.map(|other| other.deliver_at_ms.max(now_ms + HOLD_MS)).max()
+        // The last addition of partitions before the record was stored.
+        let addition = self
+            .additions
+            .iter()
+            .rfind(|addition| delivery.offset >= addition.end(delivery.partition))?;
+        let mut held_until = None;
+        for (number, (earlier, end)) in self.partitions.iter().zip(&addition.log_ends).enumerate() {
+            if number == delivery.partition as usize {
+                // A partition keeps the order of its own records.
+                continue;
+            }
+            for other in &earlier.unfinished {
+                if other.key == key && other.offset < *end {
+                    let until = other.deliver_at_ms.max(now_ms + HOLD_MS);
+                    held_until = Some(until).max(held_until);
+                }
+            }
+        }
+        held_until
     }
 }
 
@@ -184,7 +197,7 @@ async fn of_topic(
         asked: Instant::now(),
         partitions: before.clone(),
     };
-    // Other calls do not ask as well.
+    // With the new time in `asked`, concurrent calls use this state and do not query the leaders.
     orders.store(id, Arc::new(order.clone()));
     let former = before.into_iter().enumerate().map(|(n, before)| async move {
         if before.is_over(ends[n]) {
@@ -225,16 +238,21 @@ async fn ask(
     let mut earlier = Earlier { read_end: end, unfinished: Vec::new() };
     loop {
         let found = open::ask(context, queue.id, log, request.clone(), call).await.ok()?;
-        // Later answers only have later positions.
+        // The cursor may advance between pages. Only its first value is true for all pages.
         earlier.read_end = earlier.read_end.min(found.cursor);
         let before = found.records.iter().filter(|record| record.offset < end);
         earlier.unfinished.extend(before.filter_map(unfinished));
-        let is_complete = found.records.len() < COUNT_MAX as usize;
-        let last = found.records.last().filter(|last| !is_complete && last.offset + 1 < end);
-        let Some(last) = last else { return Some(earlier) };
-        request.from_offset = last.offset + 1;
+        if found.records.len() < COUNT_MAX as usize {
+            // This is the last page.
+            return Some(earlier);
+        }
+        request.from_offset = found.records.last()?.offset + 1;
+        if request.from_offset >= end {
+            // The next page would have only later records.
+            return Some(earlier);
+        }
         if earlier.unfinished.len() >= count_max {
-            // The others count as unread.
+            // The remaining records count as unread, so later records keep waiting for them.
             earlier.read_end = earlier.read_end.min(request.from_offset);
             return Some(earlier);
         }

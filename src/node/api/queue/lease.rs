@@ -49,7 +49,7 @@ pub(super) struct Demand {
     pub(super) call_id: u64,
     /// The number of earlier calls with this id that may have leased records.
     pub(super) repetition: u32,
-    /// True until the records of earlier calls were looked for.
+    /// True if this node still has to search for the records that those earlier calls have leased.
     pub(super) is_repeated: bool,
 }
 
@@ -115,8 +115,8 @@ async fn lease(
         let has_advanced = last_cursor.replace(cursor) != Some(cursor);
         let has_new = has_more && has_advanced && cursor < end;
         // Further open records can wait behind an expired record.
-        let is_over = !(has_new || has_expired) || Instant::now() >= until;
-        if !deliveries.is_empty() || is_over {
+        let may_find_more = has_new || has_expired;
+        if !deliveries.is_empty() || !may_find_more || Instant::now() >= until {
             return Ok((lease, deliveries));
         }
         if has_expired && lease.leased.is_on_time {
@@ -199,7 +199,12 @@ impl Lease {
         call: RequestContext,
     ) {
         let Leased { delivery, has_more, has_untried, cursor, .. } = self.leased;
-        if delivery <= 1 || has_untried || !has_more || cursor >= end {
+        if delivery <= 1 || has_untried {
+            // The queue still has records for a first delivery, so it is not stuck on retries.
+            return;
+        }
+        if !has_more || cursor >= end {
+            // The log has no new records that the queue may take.
             return;
         }
         let Self { group, partition, .. } = &*self;
@@ -229,7 +234,10 @@ impl Lease {
             return Some(Verdict::Expire);
         }
         let held_until = order.and_then(|order| order.held_until(delivery, now_ms()));
-        let deliver_at_ms = deliver_at_ms.filter(|_| !self.leased.is_on_time).max(held_until)?;
+        // With `is_on_time`, the partition has found that the delivery time has come.
+        let delayed_until = if self.leased.is_on_time { None } else { deliver_at_ms };
+        // The later time counts. If there is neither, the record is due.
+        let deliver_at_ms = delayed_until.max(held_until)?;
         Some(Verdict::Delay { deliver_at_ms })
     }
 
@@ -300,7 +308,10 @@ impl Lease {
         let log = self.partition.target.log;
         let mut deliveries = Vec::new();
         for open in open::list(context, self.group.id, log, request, call).await? {
-            if let Some(record) = open.record.filter(|_| open.offset < end) {
+            if open.offset >= end {
+                continue;
+            }
+            if let Some(record) = open.record {
                 let record = api::LogRecord::decode(record);
                 let record = record.map_err(|_| Error::Unexpected("a record is invalid"))?;
                 deliveries.push(self.delivery(open.offset, open.append_time_ms, record));
@@ -339,25 +350,28 @@ impl Lease {
     /// at the end of their lease.
     async fn settle(&self, context: &Context, mut verdicts: Verdicts, call: RequestContext) {
         verdicts.sort_by_key(|(_, verdict)| *verdict);
-        let alike = verdicts.chunk_by(|a, b| a.1 == b.1).flat_map(|all| all.chunks(SETTLED_MAX));
-        let commands = alike.filter_map(|alike| {
-            let ids = alike.iter().map(|(offset, _)| self.id(*offset));
-            let command =
-                settle::command(&self.group, ids, self.settlement(alike[0].1)?, UNREADABLE);
-            Some((self.partition.target.log, command))
-        });
-        let commands = commands.collect();
+        let mut commands = Vec::new();
+        for alike in verdicts.chunk_by(|a, b| a.1 == b.1) {
+            let Some(settlement) = self.settlement(alike[0].1) else { continue };
+            for chunk in alike.chunks(SETTLED_MAX) {
+                let ids = chunk.iter().map(|(offset, _)| self.id(*offset));
+                let command = settle::command(&self.group, ids, settlement, UNREADABLE);
+                commands.push((self.partition.target.log, command));
+            }
+        }
         for applied in execute(context, commands, call).await.into_iter().flatten() {
             add(&context.counters().queue_expired, applied.settled.unwrap_or_default().expired);
         }
     }
 
+    /// Returns the settlement for a verdict, or `None` if the record stays leased to the worker.
     fn settlement(&self, verdict: Verdict) -> Option<Settlement> {
         let undelivered = Return { repetition: Some(self.leased.repetition), ..Return::default() };
         let at_once = Return { delay_ms: Some(0), ..undelivered };
         Some(match verdict {
             Verdict::Deliver => return None,
             Verdict::Expire => Settlement::DISCARD_EXPIRED,
+            // No worker has processed the record, so an open circuit breaker must stay open.
             Verdict::Finish if self.group.breaker_failures > 0 => Settlement::DISCARD_MISSING,
             Verdict::Finish => Settlement::FINISH,
             Verdict::Fail => Settlement::Return(Return { has_failed: true, ..undelivered }),

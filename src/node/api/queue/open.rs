@@ -1,7 +1,7 @@
 //! Open records: those that a queue has passed and that are not finished. The leader of their partition
 //! lists them.
 
-use quipu_engine::partition::{GroupId, Handle, QueueRef};
+use quipu_engine::partition::{DeliveryId, GroupId, Handle, QueueRef};
 use quipu_protocol::proto::internal::{ListOpenRequest, ListOpenResponse, OpenRecord};
 use quipu_protocol::types::LogId;
 
@@ -12,6 +12,11 @@ use crate::peer::{RequestContext, forward};
 
 /// Maximum number of records that are listed at once.
 pub(super) const COUNT_MAX: u32 = 1_000;
+
+/// Returns the id of the last delivery of a record, with which a command can settle the record.
+pub(super) fn delivery_id(record: &OpenRecord) -> DeliveryId {
+    DeliveryId { epoch: record.epoch, offset: record.offset, delivery: record.delivery }
+}
 
 /// Returns open records of a queue in a partition. Sets the ids in the request.
 pub(super) async fn list(

@@ -17,7 +17,7 @@ use uuid::Uuid;
 
 use super::key_order::{self, KeyOrders, KeyOrdersByTopic, POLL};
 use super::lease::{Demand, deliver, end_of_new};
-use super::search::{PAUSE, Search, Searched};
+use super::search::{FirstFound, PAUSE, Search, Searched};
 use super::session::Session;
 use super::{failed, full};
 use crate::api::counters::add;
@@ -119,15 +119,20 @@ impl Attempt<'_> {
         self.session.keep_own(&mut partitions);
         partitions.sort_by_key(|partition| self.priority(partition));
         let orders = key_order::of_topics(context, orders, &state, group, call).await;
-        if let Some(n) = self.partition_in_turn(&partitions).filter(|_| orders.is_empty()) {
+        if orders.is_empty()
+            && let Some(n) = self.partition_in_turn(&partitions)
+        {
             let deliveries = self.lease(&partitions, n, &orders).await?;
             if !deliveries.is_empty() {
                 return Ok(deliveries);
             }
         }
         let found = self.find_record(&partitions, &orders).await;
-        let is_current = self.is_current(&context.node().state());
-        let Some(n) = found.filter(|_| is_current) else { return Ok(Vec::new()) };
+        if !self.is_current(&context.node().state()) {
+            // The queue has changed during the wait. The caller starts again with the new version.
+            return Ok(Vec::new());
+        }
+        let Some(n) = found else { return Ok(Vec::new()) };
         let log = partitions[n].target.log;
         self.session.begin_turn(group.id, log, partitions.len() as u32, Instant::now());
         self.lease(&partitions, n, &orders).await
@@ -148,16 +153,25 @@ impl Attempt<'_> {
 
     /// Returns the index of the partition that needs no search: see [`super::session`].
     fn partition_in_turn(&self, partitions: &[GroupPartition]) -> Option<usize> {
-        // A repeated call can have its records in any partition.
-        let turn = self.session.turn(self.group.id, Instant::now());
-        let turn = turn.filter(|_| !self.demand.is_repeated)?;
+        if self.demand.is_repeated {
+            // A repeated call can have its records in any partition.
+            return None;
+        }
+        let turn = self.session.turn(self.group.id, Instant::now())?;
         let n = partitions.iter().position(|partition| partition.target.log == turn.log)?;
-        let is_most_urgent = self.priority(&partitions[n]) == self.priority(&partitions[0]);
+        if self.priority(&partitions[n]) != self.priority(&partitions[0]) {
+            // A topic with a higher priority may have records.
+            return None;
+        }
         let node = self.context.node();
-        let has_more = node.replica(turn.log)?.status().high_watermark > turn.next_offset?;
-        // A lease would wait for the next leader, while other partitions have records.
-        let has_leader = node.live_leader_of(turn.log).is_some();
-        (is_most_urgent && has_more && has_leader).then_some(n)
+        let high_watermark = node.replica(turn.log)?.status().high_watermark;
+        if high_watermark <= turn.next_offset? {
+            // The partition has no records after those of the last lease.
+            return None;
+        }
+        // Without a leader, a lease would wait for an election while other partitions have records.
+        node.live_leader_of(turn.log)?;
+        Some(n)
     }
 
     /// Leases records of the partition with index `n`.
@@ -207,9 +221,9 @@ impl Attempt<'_> {
         // Even with `wait_ms = 0`, a retry must find the records that an earlier attempt has leased.
         let repeated_until = last_start_of_lease(call).min(Instant::now() + ELECTION_TIME);
         while search.is_repeated {
-            let (found, is_complete) = search.first().await;
-            if found.is_some() {
-                return found;
+            let FirstFound { partition, is_complete } = search.first().await;
+            if partition.is_some() {
+                return partition;
             }
             search.is_repeated = !is_complete && Instant::now() < repeated_until;
             if search.is_repeated {
@@ -218,7 +232,7 @@ impl Attempt<'_> {
         }
         let priority = |partition| self.priority(partition);
         let has_priorities = partitions.first().map(priority) != partitions.last().map(priority);
-        if has_priorities && let (Some(n), _) = search.first().await {
+        if has_priorities && let Some(n) = search.first().await.partition {
             return Some(n);
         }
         let until = if orders.is_empty() { until } else { until.min(Instant::now() + POLL) };
@@ -226,7 +240,7 @@ impl Attempt<'_> {
             found = search.any(until) => found,
             () = self.changed() => None,
             // A client like grpcurl closes its side at once, and expects the records that are there.
-            () = session.ending.cancelled() => search.first().await.0,
+            () = session.ending.cancelled() => search.first().await.partition,
         }
     }
 }
@@ -256,23 +270,27 @@ fn own_partitions(state: &State, group: &Group) -> Vec<GroupPartition> {
         !topic.is_some_and(|topic| group.has_moved_topics && topic.successor().is_some())
     });
     // Workers of the other cluster process the topics that this one only copies.
-    let is_copy = |partition: &GroupPartition| {
-        let topic = state.topic_named(&partition.topic);
-        topic.is_some_and(|topic| {
-            let link = state.link_of(topic);
-            let is_theirs =
-                link.is_none_or(|link| link.groups.iter().any(|other| other.id == group.id));
-            topic.origin().is_some() && is_theirs
-        })
-    };
-    if !partitions.iter().all(is_copy) {
-        partitions.retain(|partition| !is_copy(partition));
+    if !partitions.iter().all(|partition| is_processed_in_origin(state, group, partition)) {
+        partitions.retain(|partition| !is_processed_in_origin(state, group, partition));
     }
     let first = Uuid::new_v4().as_u128() % (partitions.len().max(1) as u128);
     partitions.rotate_left(first as usize);
     partitions
 }
 
+/// Returns true if a partition is a copy, and the workers of its origin cluster process the queue.
+fn is_processed_in_origin(state: &State, group: &Group, partition: &GroupPartition) -> bool {
+    let Some(topic) = state.topic_named(&partition.topic) else { return false };
+    if topic.origin().is_none() {
+        return false;
+    }
+    match state.link_of(topic) {
+        Some(link) => link.groups.iter().any(|other| other.id == group.id),
+        None => true,
+    }
+}
+
+/// Validates a request, and fills in its defaults.
 fn demand(request: &api::ReceiveRequest) -> Result<Demand, Error> {
     if request.max_records > RECORDS_MAX {
         return Err(Error::field("max_records", format!("at most {RECORDS_MAX}")));

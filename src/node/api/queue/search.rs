@@ -17,7 +17,7 @@ use crate::peer::{RequestContext, forward};
 
 /// Time after which the leaders are looked up again.
 const ROUND: Duration = Duration::from_secs(5);
-/// The same time if a leader is unknown or does not answer.
+/// Replaces [`ROUND`] if a leader is unknown or does not answer.
 pub(super) const PAUSE: Duration = Duration::from_millis(100);
 /// One of this number of calls begins with a partition of another node, all others with the partitions that this node
 /// leads. So most calls need no other node, and all partitions still progress.
@@ -48,13 +48,21 @@ pub(super) struct Search<'a> {
     pub(super) queue: Id,
     /// Identifies the call. Records that it has leased before count as records to deliver.
     pub(super) call_id: u64,
-    /// Only these records count.
+    /// If true, only the records that the call has leased before count.
     pub(super) is_repeated: bool,
     pub(super) partitions: &'a [Searched],
     pub(super) call: RequestContext,
 }
 
-/// The leaders of some partitions, which have numbers.
+/// The result of [`Search::first`].
+pub(super) struct FirstFound {
+    /// The index in [`Search::partitions`] of the first partition with a record to deliver.
+    pub(super) partition: Option<usize>,
+    /// True if the leaders of all partitions have answered.
+    pub(super) is_complete: bool,
+}
+
+/// The leaders of the partitions of a search. The numbers are indexes in [`Search::partitions`].
 struct Leaders {
     here: Vec<(usize, Handle)>,
     there: BTreeMap<NodeId, Vec<usize>>,
@@ -63,11 +71,10 @@ struct Leaders {
 }
 
 impl Search<'_> {
-    /// Returns the number of the first partition, in their order, that has a record to deliver now. Also returns
-    /// true if the leaders of all partitions have answered.
+    /// Finds the first partition, in their order, that has a record to deliver now.
     ///
     /// Cancel safe: changes nothing.
-    pub(super) async fn first(&self) -> (Option<usize>, bool) {
+    pub(super) async fn first(&self) -> FirstFound {
         let now = Instant::now();
         let leaders = self.leaders();
         let end = if leaders.there.is_empty() { self.call.deadline } else { now + ANSWER_TIME };
@@ -81,7 +88,7 @@ impl Search<'_> {
             }
         };
         let is_in_time = timeout_at(end, all).await.is_ok();
-        (first, is_in_time && have_answered)
+        FirstFound { partition: first, is_complete: is_in_time && have_answered }
     }
 
     /// Waits until any partition has a record to deliver, and returns its number.
@@ -188,11 +195,17 @@ impl Search<'_> {
             .get(self.queue)
             .is_some_and(|queue| queue.has_filter());
         let high_watermark = handle.status().high_watermark;
-        while has_filter
-            && let Ok(ScanStart { cursor, has_enough: false, .. }) = handle.scan_start(queue).await
-            && cursor + self.context.scanned().after(handle.group(), self.queue, cursor)
-                < high_watermark
-        {
+        if !has_filter {
+            return;
+        }
+        while let Ok(ScanStart { cursor, has_enough, .. }) = handle.scan_start(queue).await {
+            if has_enough {
+                return;
+            }
+            let without_match = self.context.scanned().after(handle.group(), self.queue, cursor);
+            if cursor + without_match >= high_watermark {
+                return;
+            }
             sleep(SCAN_POLL).await;
         }
     }
@@ -261,11 +274,12 @@ pub(crate) async fn serve(
     let queue = group_id.unwrap_or_default();
     let search = Search { context, queue, call_id, is_repeated, partitions: &partitions, call };
     let found = if wait.is_zero() {
-        match search.first().await {
+        let FirstFound { partition, is_complete } = search.first().await;
+        if partition.is_none() && !is_complete {
             // The caller must not conclude that the partitions have no records.
-            (None, false) => return Err(Error::NoLeader),
-            (found, _) => found,
+            return Err(Error::NoLeader);
         }
+        partition
     } else {
         search.any(Instant::now() + wait).await
     };

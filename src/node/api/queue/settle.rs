@@ -24,6 +24,9 @@ use crate::peer::RequestContext;
 /// Maximum number of receipts in a request.
 pub(crate) const RECEIPTS_MAX: usize = 1_000;
 
+// A partition reports the result of each delivery of a command in one bit of a `u64`.
+const _: () = assert!(SETTLED_MAX <= u64::BITS as usize);
+
 /// Deliveries of a queue, with their receipts.
 type Deliveries = (Arc<Group>, Vec<(String, DeliveryId)>);
 
@@ -79,10 +82,11 @@ pub(crate) async fn nack(
     Ok(api::NackResponse { lost: outcome.lost })
 }
 
-/// Extends leases, and names the records that the worker does not have any more.
+/// Extends leases, and returns the receipts of the records that the worker has lost.
 ///
-/// A repetition has the same effect. Unless the worker requests it, a lease never becomes shorter: a node that hung can
-/// execute an earlier call after a later one, and another worker would get the record.
+/// The call is idempotent. A node that hung can execute an earlier call after a later one. If the
+/// earlier call shortened the lease, another worker would get the record. So a lease becomes
+/// shorter only with `may_shorten`.
 pub(crate) async fn extend(
     context: &Context,
     request: api::ExtendRequest,
@@ -121,18 +125,20 @@ async fn settle(
     let mut outcome = Outcome::default();
     let by_log;
     (by_log, outcome.lost) = locate(context, receipts).await?;
-    let parts = by_log.iter().flat_map(|((_, log), (queue, deliveries))| {
-        deliveries.chunks(SETTLED_MAX).map(move |chunk| (queue, *log, chunk))
-    });
-    let parts: Vec<_> = parts.collect();
-    let command = |(queue, log, chunk): &(&Arc<Group>, LogId, &[(String, DeliveryId)])| {
-        (*log, command(queue, chunk.iter().map(|(_, id)| *id), settlement, error))
-    };
-    let settled = execute(context, parts.iter().map(command).collect(), call).await;
-    for ((_, _, chunk), settled) in parts.into_iter().zip(settled) {
+    let mut chunks = Vec::new();
+    let mut commands = Vec::new();
+    for ((_, log), (queue, deliveries)) in &by_log {
+        for chunk in deliveries.chunks(SETTLED_MAX) {
+            let ids = chunk.iter().map(|(_, id)| *id);
+            commands.push((*log, command(queue, ids, settlement, error)));
+            chunks.push(chunk);
+        }
+    }
+    let settled = execute(context, commands, call).await;
+    for (chunk, settled) in chunks.into_iter().zip(settled) {
         let Settled { lost, leased, .. } = match settled {
             Ok(applied) => applied.settled.unwrap_or_default(),
-            // The queue was deleted.
+            // The queue was deleted, so all deliveries of the command are lost.
             Err(error) if error.reason() == Some(ErrorReason::PartitionNotAssigned) => {
                 Settled { lost: u64::MAX, ..Settled::default() }
             }
@@ -142,6 +148,7 @@ async fn settle(
             }
             Err(error) => return Err(error),
         };
+        // Bit `n` of `lost` and of `leased` belongs to delivery `n` of the command.
         for (n, (text, _)) in chunk.iter().enumerate() {
             if lost >> n & 1 == 1 {
                 outcome.lost.push(text.clone());
@@ -161,7 +168,8 @@ async fn locate(
     let parsed = parse(&receipts)?;
     let are_known = || parsed.iter().all(|receipt| find(context, receipt).is_some());
     if !are_known() && !context.refresh().await && !are_known() {
-        // The queue may be new. If the receipts were lost, the workers would end their work.
+        // The queue may be newer than the metadata of this node. If the response reported the
+        // receipts as lost, the workers would give up records that they still hold.
         return Err(Error::NoLeader);
     }
     let mut lost = Vec::new();
@@ -173,14 +181,17 @@ async fn locate(
                 let (_, deliveries) = deliveries.or_insert_with(|| (queue, Vec::new()));
                 deliveries.push((text, receipt.id));
             }
-            // The queue follows its topic from the other cluster soon.
+            // The topic is read-only here. Its queue may still arrive from the other cluster, so
+            // the receipt does not count as lost.
             None if is_copied(context, &receipt.topic) => {
                 return Err(context.read_only_error(&receipt.topic));
             }
             None => lost.push(text),
         }
     }
-    by_log.values().try_for_each(|(queue, _)| check_cluster(context, queue))?;
+    for (queue, _) in by_log.values() {
+        check_cluster(context, queue)?;
+    }
     Ok((by_log, lost))
 }
 
@@ -198,10 +209,10 @@ pub(crate) async fn finishing(
     }
     let mut commands = Vec::new();
     for ((_, log), (queue, deliveries)) in by_log {
-        commands.extend(deliveries.chunks(SETTLED_MAX).map(|chunk| {
+        for chunk in deliveries.chunks(SETTLED_MAX) {
             let ids = chunk.iter().map(|(_, id)| *id);
-            (log, settlement_of(&queue, ids, Settlement::FINISH, ""))
-        }));
+            commands.push((log, settlement_of(&queue, ids, Settlement::FINISH, "")));
+        }
     }
     Ok(commands)
 }
@@ -218,9 +229,14 @@ fn find(context: &Context, receipt: &Receipt) -> Option<(Arc<Group>, LogId)> {
     let state = context.node().state();
     let queue = state.groups().get(receipt.group)?;
     let topic = state.topic_named(&receipt.topic)?;
-    let is_there =
-        (receipt.partition as usize) < topic.partitions.len() && subscription::reads(queue, topic);
-    is_there.then(|| (queue.clone(), topic.log_id(receipt.partition)))
+    if receipt.partition as usize >= topic.partitions.len() {
+        return None;
+    }
+    if !subscription::reads(queue, topic) {
+        // The receipt comes from the client, which must not write to the logs of other topics.
+        return None;
+    }
+    Some((queue.clone(), topic.log_id(receipt.partition)))
 }
 
 /// Returns the command that settles up to [`SETTLED_MAX`] deliveries.

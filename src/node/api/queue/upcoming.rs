@@ -23,7 +23,7 @@ use crate::peer::RequestContext;
 
 /// Time after which a read ends early, so that a slow filter does not keep its thread from other queues.
 const TIME_SLICE: Duration = Duration::from_millis(50);
-/// Size of the records between two looks at the clock.
+/// Number of bytes of records after which a read checks its [`TIME_SLICE`] again.
 const TIMED_BYTES: usize = 16 << 10;
 
 /// The times in the headers of a record, in milliseconds since 1970.
@@ -148,6 +148,7 @@ struct Reader {
     slice: TimeSlice,
 }
 
+/// Limits the time that a read spends in its filter.
 #[derive(Default)]
 struct TimeSlice {
     began: Option<Instant>,
@@ -158,9 +159,12 @@ impl TimeSlice {
     /// Returns true if there is time for another record of this size. The first record always gets its time.
     fn admits(&mut self, bytes: usize) -> bool {
         let began = *self.began.get_or_insert_with(Instant::now);
-        let is_timed = self.untimed_bytes >= TIMED_BYTES;
-        self.untimed_bytes = bytes + if is_timed { 0 } else { self.untimed_bytes };
-        !is_timed || began.elapsed() < TIME_SLICE
+        if self.untimed_bytes < TIMED_BYTES {
+            self.untimed_bytes += bytes;
+            return true;
+        }
+        self.untimed_bytes = bytes;
+        began.elapsed() < TIME_SLICE
     }
 }
 
@@ -191,7 +195,7 @@ impl Reader {
                 return Ok(ControlFlow::Break(()));
             } else {
                 let deliver_at_ms = deliver_at_ms.unwrap_or(0);
-                let key = record.key.filter(|_| self.is_keyed).map(crc32fast::hash);
+                let key = if self.is_keyed { record.key.map(crc32fast::hash) } else { None };
                 upcoming.records.push(UpcomingRecord { offset, deliver_at_ms, key });
             }
             if upcoming.count() == UPCOMING_MAX {

@@ -56,37 +56,42 @@ pub(super) fn decide(
     accepted_bytes: usize,
     withhold: impl Fn(&Delivery) -> Option<Verdict>,
 ) -> (Verdicts, Result<Vec<Delivery>, Error>) {
-    let damaged = error.as_ref().is_some_and(Error::is_damage).then_some(end);
+    let damaged = if error.as_ref().is_some_and(Error::is_damage) { Some(end) } else { None };
     let mut records: BTreeMap<_, _> =
         records.into_iter().map(|record| (record.offset, record)).collect();
     let mut deliveries = Vec::new();
     let mut bytes = 0;
-    let mut verdict_of = |offset| {
-        // DURABILITY: an offset that was not read can have a record, so it is never finished.
-        if offset >= end {
-            return if damaged == Some(offset) { Verdict::Fail } else { Verdict::Return };
-        }
-        let Some(record) = records.remove(&offset) else {
-            return Verdict::Finish;
+    let mut verdicts = Vec::with_capacity(leased.size_hint().0);
+    for offset in leased {
+        let verdict = if damaged == Some(offset) {
+            Verdict::Fail
+        } else if offset >= end {
+            // DURABILITY: an offset that was not read can have a record, so it is never finished.
+            Verdict::Return
+        } else if let Some(record) = records.remove(&offset) {
+            let len = record.encoded_len();
+            if let Some(verdict) = withhold(&record) {
+                verdict
+            } else if len + RESPONSE_HEAD_BYTES > accepted_bytes {
+                // The worker cannot accept this record. The later records return to the queue.
+                error = Some(Error::MessageTooLarge { offset, max: accepted_bytes as u64 });
+                end = offset;
+                Verdict::Fail
+            } else if bytes + len > BYTES_MAX && !deliveries.is_empty() {
+                // The response is full. This record and the later ones return to the queue.
+                end = offset;
+                Verdict::Return
+            } else {
+                bytes += len;
+                deliveries.push(record);
+                Verdict::Deliver
+            }
+        } else {
+            // The offset was read, and has no record.
+            Verdict::Finish
         };
-        if let Some(verdict) = withhold(&record) {
-            return verdict;
-        }
-        let len = record.encoded_len();
-        if len + RESPONSE_HEAD_BYTES > accepted_bytes {
-            error = Some(Error::MessageTooLarge { offset, max: accepted_bytes as u64 });
-            end = offset;
-            return Verdict::Fail;
-        }
-        bytes += len;
-        if bytes > BYTES_MAX && !deliveries.is_empty() {
-            end = offset;
-            return Verdict::Return;
-        }
-        deliveries.push(record);
-        Verdict::Deliver
-    };
-    let verdicts = leased.map(|offset| (offset, verdict_of(offset))).collect();
+        verdicts.push((offset, verdict));
+    }
     match error {
         Some(error) if deliveries.is_empty() => (verdicts, Err(error)),
         _ => (verdicts, Ok(deliveries)),
