@@ -23,7 +23,8 @@ pub(crate) async fn get(
     if names.len() > NAMES_MAX {
         return Err(Error::field("names", format!("at most {NAMES_MAX} names")));
     }
-    if ![0, context.node().id().0].contains(node_id) {
+    // The id 0 means the node that gets the call.
+    if *node_id != 0 && *node_id != context.node().id().0 {
         let node = NodeId(*node_id);
         if !call.may_forward || context.latest_state().await?.node(node).is_none() {
             return Err(Error::UnknownNode(*node_id));

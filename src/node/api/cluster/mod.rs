@@ -62,14 +62,7 @@ pub(crate) async fn describe(
 
 fn nodes(context: &Context, state: &State, health: &HealthTotals) -> Vec<api::Node> {
     let node = context.node();
-    let replicas_on = |id: u64| {
-        let all = state.topics().flat_map(|topic| &topic.partitions);
-        let there = |partition: &&command::Partition| {
-            partition.all_replicas().any(|replica| replica.node().0 == id)
-        };
-        all.filter(there).count() as u32
-    };
-    let described = |registered: &command::Node| api::Node {
+    let described = state.nodes().map(|registered| api::Node {
         id: registered.id,
         address: registered.address.clone(),
         peer_address: registered.peer_address.clone(),
@@ -77,14 +70,20 @@ fn nodes(context: &Context, state: &State, health: &HealthTotals) -> Vec<api::No
         version: registered.version.clone(),
         state: state_number(registered.state()).into(),
         alive: is_alive(context, registered.node_id()),
-        replica_count: replicas_on(registered.id),
+        replica_count: partitions_on(state, registered.id).count() as u32,
         leader_count: health.leaders.get(&registered.node_id()).map_or(0, |count| *count as u32),
         incarnation: registered.incarnation,
         clock_ahead_ms: node.clock_deviation_ms(registered.node_id()).unwrap_or(0),
         last_seen_ms: last_seen_ms(context, registered.node_id()),
         silence: silence(context, registered.node_id()),
-    };
-    state.nodes().map(described).collect()
+    });
+    described.collect()
+}
+
+/// Returns the partitions that have a replica on a node, or are moving there.
+fn partitions_on(state: &State, node: u64) -> impl Iterator<Item = &command::Partition> {
+    let all = state.topics().flat_map(|topic| &topic.partitions);
+    all.filter(move |partition| partition.all_replicas().any(|replica| replica.node().0 == node))
 }
 
 pub(crate) fn is_alive(context: &Context, id: NodeId) -> bool {
@@ -93,19 +92,26 @@ pub(crate) fn is_alive(context: &Context, id: NodeId) -> bool {
 
 /// Returns the time at which a node last answered, or 0 if it is alive.
 fn last_seen_ms(context: &Context, id: NodeId) -> i64 {
-    let unseen_for = context.node().liveness().unseen_for(id).filter(|_| !is_alive(context, id));
+    let unseen_for = context.node().liveness().unseen_for(id);
+    if is_alive(context, id) {
+        return 0;
+    }
     unseen_for.map_or(0, |time| now_ms() - time.as_millis() as i64)
 }
 
 /// Returns the reason why a node does not answer, if it does not.
 fn silence(context: &Context, id: NodeId) -> Option<api::Silence> {
     let silence = context.node().liveness().last_silence(id);
-    silence.filter(|_| !is_alive(context, id))
+    if is_alive(context, id) {
+        return None;
+    }
+    silence
 }
 
 /// Fails if one of `nodes` runs with other TLS settings than this one.
 ///
-/// DURABILITY: an operator continues without the data of these nodes, and it may be newer.
+/// DURABILITY: the operator is about to continue without the data of these nodes. A node with other
+/// TLS settings looks dead, but it runs, and its data may be the newest.
 pub(crate) fn check_tls_settings(
     context: &Context,
     nodes: impl IntoIterator<Item = NodeId>,
@@ -122,7 +128,7 @@ pub(crate) fn check_tls_settings(
     Ok(())
 }
 
-/// Returns the reason why the server of one of `nodes` must run. `None` if no node finds a sign of them.
+/// Returns evidence that the server of one of `nodes` still runs, or `None` if no node has any.
 ///
 /// DURABILITY: an operator gives up the data of these nodes. A server with other settings never answers, and a broken
 /// connection can hide it from some nodes, so every node is queried.
@@ -132,7 +138,7 @@ async fn find_running(context: &Context, nodes: &[NodeId], call: RequestContext)
         return Some(format!("node {own} serves this call"));
     }
     let since = Instant::now();
-    // The server may have started since the last call.
+    // A server may have started since this node last called it, so wait for a new call to each.
     let liveness = context.node().liveness();
     let is_called = || nodes.iter().all(|id| liveness.was_called_since(*id, since.into_std()));
     while !is_called() && since.elapsed() < ALIVE_WITHIN {
@@ -143,7 +149,8 @@ async fn find_running(context: &Context, nodes: &[NodeId], call: RequestContext)
         let others = state.nodes().map(command::Node::node_id).filter(|id| !nodes.contains(id));
         let asked = others.map(async |other| find_running_from(context, other, nodes, call).await);
         let found = join_all(asked).await.into_iter().flatten().next()?;
-        // A node that has just ended still counts as alive for a moment.
+        // A node that has just stopped still counts as alive for `ALIVE_WITHIN`. So an answer is
+        // evidence only after that time.
         if !found.is_answer || since.elapsed() >= ALIVE_WITHIN {
             return Some(found.reason);
         }
@@ -154,10 +161,12 @@ async fn find_running(context: &Context, nodes: &[NodeId], call: RequestContext)
 /// A sign that the server of a node runs.
 struct Sign {
     reason: String,
-    /// True if it has answered. Otherwise, it refuses its calls.
+    /// True if the server answers calls. False if it refuses them.
     is_answer: bool,
 }
 
+/// Asks the node `other` for a sign that one of `nodes` runs. Returns `None` if it has no sign, or
+/// does not answer.
 async fn find_running_from(
     context: &Context,
     other: NodeId,
@@ -171,14 +180,17 @@ async fn find_running_from(
         timeout(ALIVE_WITHIN, context.forward(other, request, call)).await.ok()?
     };
     let silent = described.ok()?.silent_nodes;
-    nodes.iter().find_map(|id| match silent.get(&id.0) {
-        None => Some(Sign { reason: format!("node {id} answers node {other}"), is_answer: true }),
-        Some(silence) if silence.is_running() => {
+    for id in nodes {
+        let Some(silence) = silent.get(&id.0) else {
+            let reason = format!("node {id} answers node {other}");
+            return Some(Sign { reason, is_answer: true });
+        };
+        if silence.is_running() {
             let reason = format!("node {id} runs, but refuses node {other}: {}", silence.error);
-            Some(Sign { reason, is_answer: false })
+            return Some(Sign { reason, is_answer: false });
         }
-        Some(_) => None,
-    })
+    }
+    None
 }
 
 fn describe_one(context: &Context, id: u64) -> Result<api::Node, Error> {
@@ -298,16 +310,16 @@ pub(crate) async fn transfer(
         .ok_or_else(|| Error::UnknownTopic(request.topic.clone()))?;
     let partition = &topic.partitions[target.partition as usize];
     let mut replicas = partition.replicas.iter().copied().map(ReplicaId);
-    let to = replicas.find(|replica| replica.node().0 == request.target_node_id);
-    let to = to.ok_or_else(|| {
-        Error::Precondition(format!(
+    let Some(to) = replicas.find(|replica| replica.node().0 == request.target_node_id) else {
+        return Err(Error::Precondition(format!(
             "node {} has no replica of this partition; move it there first",
             request.target_node_id
-        ))
-    })?;
+        )));
+    };
     loop {
-        let current = context.node().leader_of(target.log);
-        if let Some(leader) = current.filter(|leader| leader.node == to.node()) {
+        if let Some(leader) = context.node().leader_of(target.log)
+            && leader.node == to.node()
+        {
             return Ok(api::TransferLeadershipResponse { leader_epoch: leader.term });
         }
         request_transfer(context, target.log, to).await;
@@ -346,26 +358,26 @@ pub(crate) async fn remove(
 ) -> Result<api::RemoveNodeResponse, Error> {
     let api::RemoveNodeRequest { node_id: node, permanently_lost } = request;
     let state = context.newest_state().await?;
-    state.node(NodeId(node)).ok_or(Error::UnknownNode(node))?;
+    if state.node(NodeId(node)).is_none() {
+        return Err(Error::UnknownNode(node));
+    }
     // An operator who removes a node as dead will erase its disk next.
     if permanently_lost && let Some(proof) = find_running(context, &[NodeId(node)], call).await {
         let expected = format!("false: stop the node first, because {proof}");
         return Err(Error::field("permanently_lost", expected));
     }
-    let is_there = |partition: &&command::Partition| {
-        partition.all_replicas().any(|replica| replica.node().0 == node)
-    };
     let slots = context.node().all_replica_slots();
-    let partitions = || state.topics().flat_map(|topic| &topic.partitions).filter(is_there);
     let departure = Departure::new(&state, &slots, node);
-    let can_move = |partition| departure.nodes(&Counts::default(), partition).map(drop);
-    partitions().try_for_each(can_move)?;
+    for partition in partitions_on(&state, node) {
+        // Fails if the other nodes cannot take over the replica.
+        departure.nodes(&Counts::default(), partition)?;
+    }
     if !permanently_lost && !is_alive(context, NodeId(node)) {
         return Err(Error::Precondition(format!(
             "node {node} does not answer: start it first; if it never returns, use --dead, or `permanently_lost` in the API"
         )));
     }
-    let replicas_remaining = partitions().count() as u32;
+    let replicas_remaining = partitions_on(&state, node).count() as u32;
     set_state(context, node, NodeState::Removing).await?;
     Ok(api::RemoveNodeResponse { replicas_remaining })
 }

@@ -73,9 +73,14 @@ pub(crate) async fn describe(
 /// Returns the error that the next topics would get, if this node has almost no room for replicas.
 fn replica_limit(context: &Context) -> Option<String> {
     let ReplicaSlots { free, limited_by: resource } = context.node().replica_slots();
-    // A full disk has a field of its own.
-    let is_near = free < FREE_REPLICAS_MIN && resource != Resource::DiskSpace;
-    is_near.then(|| PlacementError::NodeFull { node: context.node().id().0, resource }.to_string())
+    if free >= FREE_REPLICAS_MIN {
+        return None;
+    }
+    if resource == Resource::DiskSpace {
+        // The response reports a full disk in other fields.
+        return None;
+    }
+    Some(PlacementError::NodeFull { node: context.node().id().0, resource }.to_string())
 }
 
 /// Returns the failures of the background tasks of this node, except those that have only just begun.

@@ -26,7 +26,8 @@ pub(super) async fn describe(context: &Context) -> Vec<api::QuarantinedLog> {
 fn describe_all(node: &Node) -> storage::Result<Vec<api::QuarantinedLog>> {
     let until = Instant::now() + COMPARISON_MAX;
     let state = node.state();
-    let describe = |name: String| {
+    let mut described = Vec::new();
+    for name in node.dir().quarantined_logs()? {
         let id = name.split('.').next().and_then(LogId::parse);
         let target = id.and_then(topic_of).and_then(|(id, n)| Some((state.topic(id)?, n)));
         let live = id.and_then(|id| node.replica(id));
@@ -36,13 +37,13 @@ fn describe_all(node: &Node) -> storage::Result<Vec<api::QuarantinedLog>> {
             }
             _ => None,
         };
-        api::QuarantinedLog {
+        described.push(api::QuarantinedLog {
             topic: target.map_or(String::new(), |(topic, _): (&Topic, u32)| topic.name.clone()),
             partition: target.map_or(0, |(_, partition)| partition),
             missing_records: missing
                 .map(|range| api::OffsetRange { start: range.start, end: range.end }),
             name,
-        }
-    };
-    Ok(node.dir().quarantined_logs()?.into_iter().map(describe).collect())
+        });
+    }
+    Ok(described)
 }

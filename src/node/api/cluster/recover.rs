@@ -15,10 +15,10 @@ use crate::api::context::Context;
 use crate::api::error::Error;
 use crate::peer::RequestContext;
 
-/// Time that the metadata has to elect a leader.
+/// Time for which a recovery waits to see whether the metadata elects a leader.
 const ELECTION: Duration = Duration::from_secs(3);
 
-/// Makes the metadata of one node the only valid one. The node starts again.
+/// Makes the metadata of one node the only valid one. That node restarts.
 ///
 /// # Errors
 /// [`Error::Precondition`] if the metadata has a leader or can elect one, or if another node has
@@ -74,39 +74,58 @@ fn report_of(node: &Node, id: NodeId) -> Option<MetadataReport> {
 
 /// Returns false if the node of a voter reports that this replica will never vote again.
 fn may_vote(voter: ReplicaId, report: Option<MetadataReport>) -> bool {
-    report.is_none_or(|report| {
-        report.incarnation < voter.incarnation()
-            || (report.incarnation == voter.incarnation() && !report.has_diverged)
-    })
+    let Some(report) = report else { return true };
+    if report.incarnation < voter.incarnation() {
+        // The report is older than the voter, and says nothing about it.
+        return true;
+    }
+    if report.incarnation > voter.incarnation() {
+        // A later incarnation of the node has replaced the voter.
+        return false;
+    }
+    !report.has_diverged
 }
 
 fn metadata_copies(context: &Context) -> Vec<api::MetadataCopy> {
     let node = context.node();
-    let copy = |id: NodeId| {
+    let state = node.state();
+    let mut copies = Vec::new();
+    for known in state.nodes() {
+        let id = known.node_id();
         let alive = is_alive(context, id);
-        // DURABILITY: the others have acknowledged changes that diverged metadata lacks, however long its log is.
-        let report = report_of(node, id).filter(|report| alive && !report.has_diverged);
-        let applied_index = report.map_or(0, |report| report.applied_index);
-        api::MetadataCopy { node_id: id.0, alive, applied_index }
-    };
-    node.state().nodes().map(|known| copy(known.node_id())).collect()
+        let applied_index = match report_of(node, id) {
+            // DURABILITY: diverged metadata lacks changes that the other nodes have acknowledged,
+            // however long its log is. So it must never count as the newest.
+            Some(report) if report.has_diverged => 0,
+            Some(report) if alive => report.applied_index,
+            _ => 0,
+        };
+        copies.push(api::MetadataCopy { node_id: id.0, alive, applied_index });
+    }
+    copies
 }
 
 /// Fails while a majority of the voters runs: they will elect a leader, or can be repaired.
 async fn check_majority_is_lost(context: &Context) -> Result<(), Error> {
-    let group = context.node().inspect_metadata().await;
-    let group = group.ok_or_else(|| {
-        Error::Precondition("the metadata on this node is damaged; use another node".to_owned())
-    })?;
+    let Some(group) = context.node().inspect_metadata().await else {
+        let text = "the metadata on this node is damaged; use another node";
+        return Err(Error::Precondition(text.to_owned()));
+    };
     let node = context.node();
     let voters = &group.membership.voters;
-    let able = voters.iter().filter(|id| may_vote(**id, report_of(node, id.node())));
-    let alive = able.map(|id| id.node()).filter(|id| is_alive(context, *id));
-    // A node whose own data is outdated does not count.
-    let alive: Vec<String> = alive
-        .filter(|id| *id != node.id() || node.outdated().is_none())
-        .map(|id| id.to_string())
-        .collect();
+    // The ids of the running nodes that can vote.
+    let mut alive: Vec<String> = Vec::new();
+    for voter in voters {
+        let id = voter.node();
+        if !may_vote(*voter, report_of(node, id)) || !is_alive(context, id) {
+            continue;
+        }
+        if id == node.id() && node.outdated().is_some() {
+            // This node does not count if its own data is outdated.
+            continue;
+        }
+        alive.push(id.to_string());
+    }
     if node.outdated().is_some() && !alive.is_empty() {
         return Err(Error::Precondition(format!(
             "the data of node {} is older than other nodes know; use node {}",
@@ -114,29 +133,30 @@ async fn check_majority_is_lost(context: &Context) -> Result<(), Error> {
             alive[0]
         )));
     }
-    if let Some(other) = alive.first().filter(|_| node.has_diverged_metadata()) {
-        return Err(has_newer_metadata(other, node.id().0));
+    if node.has_diverged_metadata() && !alive.is_empty() {
+        // The metadata of this node lacks changes that the running voters have acknowledged.
+        return Err(has_newer_metadata(&alive[0], node.id().0));
     }
-    if alive.len() <= voters.len() / 2 {
-        let silent = voters.iter().map(|id| ReplicaId::node(*id));
-        check_tls_settings(context, silent)?;
-        return Ok(());
+    if alive.len() > voters.len() / 2 {
+        return Err(Error::Precondition(format!(
+            "nodes {} run and are a majority; see `quipu doctor` for the reason why they elect no \
+             leader",
+            alive.join(", ")
+        )));
     }
-    Err(Error::Precondition(format!(
-        "nodes {} run and are a majority; see `quipu doctor` for the reason why they elect no \
-         leader",
-        alive.join(", ")
-    )))
+    check_tls_settings(context, voters.iter().map(|id| ReplicaId::node(*id)))
 }
 
 /// Fails if a running node has newer metadata.
 fn check_is_newest(node: u64, copies: &[api::MetadataCopy]) -> Result<(), Error> {
     let own = copies.iter().find(|copy| copy.node_id == node).map_or(0, |copy| copy.applied_index);
     let newest = copies.iter().max_by_key(|copy| copy.applied_index);
-    match newest.filter(|newest| newest.applied_index > own) {
-        Some(newest) => Err(has_newer_metadata(newest.node_id, node)),
-        None => Ok(()),
+    if let Some(newest) = newest
+        && newest.applied_index > own
+    {
+        return Err(has_newer_metadata(newest.node_id, node));
     }
+    Ok(())
 }
 
 fn has_newer_metadata(other: impl Display, node: u64) -> Error {

@@ -19,8 +19,11 @@ pub(super) fn describe(state: &State) -> Option<api::Upgrade> {
     let newest = next_level(state)?;
     let outdated = state.nodes().filter(|node| node.supported_level() < newest);
     let outdated_node_ids: Vec<_> = outdated.map(|node| node.id).collect();
-    let planned = state.upgrade().filter(|_| outdated_node_ids.is_empty());
-    let finalized_at_ms = planned.and_then(|planned| planned.at_ms).unwrap_or(0);
+    let finalized_at_ms = match state.upgrade() {
+        // The planned time does not apply while a node runs the earlier version.
+        Some(planned) if outdated_node_ids.is_empty() => planned.at_ms.unwrap_or(0),
+        _ => 0,
+    };
     Some(api::Upgrade { outdated_node_ids, finalized_at_ms })
 }
 
