@@ -28,8 +28,15 @@ struct SplitBatch {
     batches: Vec<(u32, Batches)>,
 }
 
-/// The outcome of one partition: the offsets of the records that are stored, then the first error.
-type Stored = (VecDeque<u64>, Option<ProduceResponse>, Option<Error>);
+/// The outcome of the batches of one partition.
+struct Stored {
+    /// The offsets of the records that were stored, in order.
+    offsets: VecDeque<u64>,
+    /// The response for the last batch that was stored.
+    last: Option<ProduceResponse>,
+    /// The error of the batch that failed. Later batches were not sent.
+    error: Option<Error>,
+}
 
 /// Stores a batch whose request names no partition.
 pub(super) async fn produce_by_key(
@@ -74,7 +81,7 @@ async fn split_request(
     let needs_keys = found.topic().is_compacted();
     let split = move |scratch: &mut Scratch| {
         let verified = batch::verify(&batch, crc, &limits, scratch)?;
-        // Later, the other records would be stored.
+        // After the split, a missing key would fail only one part, and the others would be stored.
         if needs_keys {
             produce::check_keys(&verified)?;
         }
@@ -157,10 +164,10 @@ async fn store(
                 offsets.extend(response.base_offset..end);
                 last = Some(response);
             }
-            Err(error) => return (offsets, last, Some(error)),
+            Err(error) => return Stored { offsets, last, error: Some(error) },
         }
     }
-    (offsets, last, None)
+    Stored { offsets, last, error: None }
 }
 
 /// Combines the results of all partitions into one response.
@@ -171,17 +178,18 @@ fn respond(
     let mut offsets = BTreeMap::new();
     let mut response = None;
     let mut failed = None;
-    for (partition, (stored, last, error)) in stored {
-        offsets.insert(partition, stored);
-        response = response.or(last);
-        failed = failed.or(error);
+    for (partition, outcome) in stored {
+        offsets.insert(partition, outcome.offsets);
+        response = response.or(outcome.last);
+        failed = failed.or(outcome.error);
     }
     let record_count = record_partitions.len() as u32;
-    let position = |partition: u32| {
+    let mut positions = Vec::with_capacity(record_partitions.len());
+    for partition in record_partitions {
+        // A record that was not stored has no offset.
         let offset = offsets.get_mut(&partition).and_then(VecDeque::pop_front);
-        RecordPosition { partition, offset }
-    };
-    let positions = record_partitions.into_iter().map(position).collect();
+        positions.push(RecordPosition { partition, offset });
+    }
     let response = response.map(|response| ProduceResponse {
         base_offset: 0,
         record_count,
@@ -250,8 +258,8 @@ mod tests {
     fn an_error_lists_the_stored_records() {
         let response = ProduceResponse { base_offset: 9, ..ProduceResponse::default() };
         let stored = vec![
-            (1, ([9].into(), Some(response), None)),
-            (2, (VecDeque::new(), None, Some(Error::NoLeader))),
+            (1, Stored { offsets: [9].into(), last: Some(response), error: None }),
+            (2, Stored { offsets: VecDeque::new(), last: None, error: Some(Error::NoLeader) }),
         ];
         let Err(Error::PartlyStored { stored, .. }) = respond(vec![2, 1], stored) else {
             panic!("expected a partial failure")

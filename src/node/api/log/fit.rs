@@ -111,9 +111,11 @@ pub(super) async fn fit(
 /// Returns the number of batches that fit into `bytes_max` bytes together.
 fn count_up_to(batches: &[StoredBatch], bytes_max: usize) -> usize {
     let mut bytes = 0;
-    let fits = |batch: &&StoredBatch| {
+    for (count, batch) in batches.iter().enumerate() {
         bytes += encoded_bytes(batch);
-        bytes <= bytes_max
-    };
-    batches.iter().take_while(fits).count()
+        if bytes > bytes_max {
+            return count;
+        }
+    }
+    batches.len()
 }

@@ -70,14 +70,18 @@ async fn init_local(
     known: u64,
 ) -> Result<InitProducerResponse, Error> {
     let fenced = match register(context, handle, target, known).await {
-        // An earlier attempt has fenced it.
+        // An earlier attempt has fenced the producer with its last epoch.
         Err(Error::Partition(RequestError::Rejected(Rejection::ProducerEpochExhausted))) => {
             InitProducerResponse::default()
         }
         registered => {
             let registered = registered?;
-            let is_last = registered.producer_epoch == u32::from(u16::MAX);
-            if known == 0 || context.node().cluster().has_created(known) && !is_last {
+            if known == 0 {
+                // The producer is new, so its id is from this cluster.
+                return Ok(registered);
+            }
+            let is_last_epoch = registered.producer_epoch == u32::from(u16::MAX);
+            if context.node().cluster().has_created(known) && !is_last_epoch {
                 return Ok(registered);
             }
             registered
@@ -87,6 +91,7 @@ async fn init_local(
     Ok(InitProducerResponse { fenced_end_sequence: fenced.fenced_end_sequence, ..new })
 }
 
+/// Gives the producer `known` its next epoch in a partition. If `known` is 0, registers a new id.
 async fn register(
     context: &Context,
     handle: &Handle,

@@ -112,12 +112,13 @@ async fn earliest_from_any_replica(
         let call = call.for_node();
         let found = match fetch::fetch(context, fetch.clone(), call, &Disconnect::new()).await {
             Ok(found) => found,
-            Err(error) => match error.log_start().filter(|start| *start > fetch.offset) {
-                Some(log_start) => {
+            Err(error) => match error.log_start() {
+                // The replica has deleted the offset, and the error has its log start.
+                Some(log_start) if log_start > fetch.offset => {
                     fetch.offset = log_start;
                     continue;
                 }
-                None => return Err(error),
+                _ => return Err(error),
             },
         };
         let log_start_offset = found.log_start_offset.max(fetch.offset);
@@ -194,6 +195,7 @@ async fn look_up_local(
         OffsetSpec::Time(time_ms) => {
             let mut found = offset_for_time(context, handle, time_ms).await?;
             let local_start = handle.committed().local_start();
+            // If the first record on the disk is late enough, the bucket may have an earlier match.
             if log_start < local_start && found.unwrap_or(high_watermark) <= local_start {
                 found = context.archived_offset_for_time(handle, time_ms).await?.or(found);
             }

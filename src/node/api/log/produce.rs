@@ -91,12 +91,15 @@ async fn append(
     timeout_at(call.deadline, outcome).await.unwrap_or(Err(Error::OutcomeUnknown))
 }
 
+/// Submits a batch to the local replica. Waits for space in its queue, but not for the outcome.
 pub(super) async fn submit_to(
     handle: &Handle,
     checked: &ValidatedRequest,
     call: RequestContext,
 ) -> Result<PendingAppend, Error> {
-    if let Some(begin) = checked.transaction.filter(|transaction| transaction.number > 0) {
+    if let Some(begin) = checked.transaction
+        && begin.number > 0
+    {
         // If the partition rejects this command, it also rejects the batch.
         handle.submit_command(Command::BeginTransaction(begin))?;
     }
@@ -154,7 +157,7 @@ fn validate(
 ) -> Result<ValidatedRequest, Error> {
     let mut limits = batch_limits(&target.config);
     if request.kafka != KafkaBatch::Unspecified as i32 {
-        // The node of the client has compared the size that the batch had before it was converted.
+        // The node that converted this Kafka batch has checked its original size already.
         limits = converted_limits(&target.config, decompressed_bytes(&request.batch).is_some());
     }
     let verified = batch::verify(&request.batch, request.crc, &limits, scratch)?;
@@ -171,8 +174,10 @@ fn validate(
 /// # Errors
 /// [`Error::KeyRequired`].
 pub(super) fn check_keys(batch: &Verified<'_>) -> Result<(), Error> {
-    let record_index = batch.records().position(|record| record.key.is_none());
-    record_index.map_or(Ok(()), |index| Err(Error::KeyRequired { record_index: index as u32 }))
+    if let Some(index) = batch.records().position(|record| record.key.is_none()) {
+        return Err(Error::KeyRequired { record_index: index as u32 });
+    }
+    Ok(())
 }
 
 fn acks_of(number: i32) -> Result<Acks, Error> {
@@ -202,10 +207,10 @@ pub(super) fn check_message_id(request: &ProduceRequest, records: u32) -> Result
     if request.producer.is_some() {
         return Err(Error::field("message_id", "missing, because `producer` is given"));
     }
-    match records {
-        1 => Ok(()),
-        _ => Err(Error::field("batch", "a single record, because `message_id` is given")),
+    if records != 1 {
+        return Err(Error::field("batch", "a single record, because `message_id` is given"));
     }
+    Ok(())
 }
 
 /// Returns the limits for the batches of a topic.
@@ -220,7 +225,8 @@ pub(super) fn batch_limits(config: &TopicConfig) -> batch::Limits {
     }
 }
 
-/// Returns the limits for the batch of a Kafka client in Quipu's format. It can be larger than the client has sent it.
+/// Returns the limits for a Kafka batch after its conversion to Quipu's format. They can exceed
+/// the limits of the topic, because the conversion can make a batch larger.
 pub(super) fn converted_limits(config: &TopicConfig, is_compressed: bool) -> batch::Limits {
     let mut limits = batch_limits(config);
     limits.batch_bytes_max = match limits.batch_bytes_max {
@@ -241,7 +247,8 @@ pub(in crate::api) struct ValidatedRequest {
     pub(in crate::api) target: PartitionRef,
     pub(in crate::api) batch: storage::Entry,
     pub(super) acks: Acks,
-    /// The transaction of the batch. It begins with the batch if it has a number.
+    /// The transaction of the batch. If its `number` is not 0, [`submit_to`] first begins the
+    /// transaction in the partition.
     transaction: Option<TransactionRef>,
     /// The request for other nodes.
     request: ProduceRequest,
@@ -319,7 +326,8 @@ impl ValidatedRequest {
         self.request.kafka = KafkaBatch::Continues.into();
     }
 
-    /// Returns the request for another node. Its topic id excludes a new topic with the same name.
+    /// Returns the request for another node. It names the id of the topic, so that the batch
+    /// cannot get into a new topic of the same name.
     pub(super) fn to_forward(&self) -> ProduceRequest {
         let topic_id = self.target.topic_id.to_string();
         let crc = Some(self.batch.header.payload_crc);

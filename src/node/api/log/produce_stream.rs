@@ -154,10 +154,12 @@ struct ProduceStream {
     /// False once the client has closed its side, or the stream ends.
     is_open: bool,
     queues: HashMap<LogId, VecDeque<InFlightRequest>>,
+    /// Waits for the outcome of the oldest unanswered request of each partition.
     heads: FuturesUnordered<BoxFuture<'static, (LogId, RequestInfo, Produced)>>,
     responses: VecDeque<ProduceStreamResponse>,
-    /// Unanswered requests, and the bytes of their batches.
+    /// The number of unanswered requests.
     in_flight: usize,
+    /// Counts the batches of the unanswered requests for the memory budget of the node.
     share: Share,
     /// A request that cannot be sent at once.
     delayed: Option<BoxFuture<'static, Delayed>>,
@@ -235,11 +237,17 @@ impl ProduceStream {
         }
     }
 
+    /// Returns true if the stream may read another request.
     fn has_space(&self) -> bool {
         let limits = self.context.limits();
-        self.in_flight < limits.produce_requests_max
-            && self.share.bytes() < limits.produce_bytes_max
-            && (self.in_flight == 0 || !self.share.is_crowded())
+        if self.in_flight >= limits.produce_requests_max {
+            return false;
+        }
+        if self.share.bytes() >= limits.produce_bytes_max {
+            return false;
+        }
+        // Even if memory is scarce, a stream may have one request, so that it makes progress.
+        self.in_flight == 0 || !self.share.is_crowded()
     }
 
     /// Reads no more requests. The stream then ends after its last response, and the client sends the other requests
@@ -485,12 +493,18 @@ impl InFlightRequest {
 /// DURABILITY: without an outcome, the other node may have stored the batch. This node is stopping, for example
 /// because its disk has failed.
 pub(super) fn of_remote(received: Option<Result<ProduceResponse, CallError>>) -> Produced {
-    let produced = received.ok_or(Error::OutcomeUnknown)?;
-    produced.map_err(Error::from).map_err(|error| match (error.reason(), error.effect()) {
-        (Some(_), _) => error,
-        (None, Effect::NotApplied) => Error::NoLeader,
-        (None, Effect::Unknown | Effect::Final) => Error::OutcomeUnknown,
-    })
+    let error = match received {
+        Some(Ok(response)) => return Ok(response),
+        Some(Err(error)) => Error::from(error),
+        None => return Err(Error::OutcomeUnknown),
+    };
+    if error.reason().is_some() {
+        return Err(error);
+    }
+    match error.effect() {
+        Effect::NotApplied => Err(Error::NoLeader),
+        Effect::Unknown | Effect::Final => Err(Error::OutcomeUnknown),
+    }
 }
 
 async fn resume(delayed: &mut Option<BoxFuture<'static, Delayed>>) -> Delayed {

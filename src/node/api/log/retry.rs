@@ -57,6 +57,7 @@ fn read_batch(handle: &Handle, offset: u64) -> Result<Option<Entry>, FetchError>
     Ok(entries.pop())
 }
 
+/// Fails if the stored batch has other records than the request.
 async fn compare(
     context: &Context,
     checked: &ValidatedRequest,
@@ -64,9 +65,10 @@ async fn compare(
     stored: Option<StoredBatch>,
 ) -> Result<(), Error> {
     // A batch that is deleted or compacted passes, because a refusal would fail correct retries.
-    let is_whole =
-        |stored: &StoredBatch| stored.base_offset == base_offset && stored.compacted.is_empty();
-    let Some(stored) = stored.filter(is_whole) else { return Ok(()) };
+    let Some(stored) = stored else { return Ok(()) };
+    if stored.base_offset != base_offset || !stored.compacted.is_empty() {
+        return Ok(());
+    }
     let payload = checked.batch.payload.clone();
     let bytes = plain_bytes(&stored.batch) + plain_bytes(&payload);
     let is_same = move |_: &mut Scratch| Ok(kafka::have_same_records(&stored.batch, &payload));

@@ -71,7 +71,7 @@ enum Appending {
     There(ResponseReceiver),
 }
 
-/// The way from one connection to the leaders of partitions.
+/// The streams over which one Kafka connection sends batches to the leaders on other nodes.
 #[derive(Debug, Default)]
 pub(crate) struct Leaders(Mutex<LeaderStreams>);
 
@@ -125,7 +125,8 @@ pub(crate) async fn submit(
         producer,
         kafka: KafkaBatch::Next.into(),
         transaction: match (records.is_transactional, records.producer) {
-            // The client has begun it in this partition already.
+            // The reference has no number, because the client has begun the transaction in this
+            // partition already.
             (true, Some(producer)) => {
                 let begun =
                     TransactionRef { producer_id: producer.id, ..TransactionRef::default() };
@@ -170,9 +171,11 @@ impl Submitted {
         let mut stored = outcome_of(context, appending, &checked, call).await;
         let reason = stored.as_ref().err().and_then(Error::reason);
         if let Some(ErrorReason::UnknownProducerId | ErrorReason::OutOfOrderSequence) = reason {
-            // The batch may have been submitted before the one that comes first was accepted.
-            // DURABILITY: a transaction must not commit without one of its batches. But a partition that has forgotten
-            // the producer expects the number 0, and cannot know.
+            // The batch may have overtaken an earlier batch of its producer, so it is sent again.
+            //
+            // DURABILITY: a transaction must not commit with a missing batch, so it may not skip a
+            // gap. The exception is a partition that expects the sequence number 0: it may have
+            // forgotten the producer, and cannot know whether a batch is missing.
             let missing = stored.as_ref().err().and_then(Error::missing_sequence);
             let breaks_transaction =
                 checked.batch.header.is_transactional() && missing.is_some_and(|number| number > 0);
