@@ -80,19 +80,21 @@ impl Assignments {
     /// Returns an assignment if the member can commit to it.
     pub(super) fn committable(&self, number: u64) -> Option<&AssignmentState> {
         let assigned = self.by_number.get(&number)?;
-        matches!(assigned.phase, AssignmentPhase::Active | AssignmentPhase::Revoked(_))
-            .then_some(assigned)
+        match assigned.phase {
+            AssignmentPhase::Active | AssignmentPhase::Revoked(_) => Some(assigned),
+            AssignmentPhase::Fencing | AssignmentPhase::Releasing => None,
+        }
     }
 
     /// Activates an assignment after its fence. Returns false if it is no longer assigned.
     ///
     /// A member that continues from its own position may have records that it has not `committed`.
     pub(super) fn activate(&mut self, number: u64, next_offset: u64, committed: u64) -> bool {
-        let assigned = self
-            .by_number
-            .get_mut(&number)
-            .filter(|assigned| assigned.phase == AssignmentPhase::Fencing);
-        let Some(assigned) = assigned else { return false };
+        let Some(assigned) = self.by_number.get_mut(&number) else { return false };
+        if assigned.phase != AssignmentPhase::Fencing {
+            // The assignment was revoked while its fence was written.
+            return false;
+        }
         assigned.phase = AssignmentPhase::Active;
         assigned.delivered = next_offset;
         assigned.committed = committed;
@@ -160,10 +162,8 @@ impl Assignments {
     pub(super) fn release(&mut self, numbers: &[u64]) -> Vec<Action> {
         let mut actions = Vec::new();
         for number in numbers {
-            let assigned = self.by_number.get_mut(number);
-            if let Some(assigned) =
-                assigned.filter(|assigned| matches!(assigned.phase, AssignmentPhase::Revoked(_)))
-            {
+            let Some(assigned) = self.by_number.get_mut(number) else { continue };
+            if matches!(assigned.phase, AssignmentPhase::Revoked(_)) {
                 assigned.phase = AssignmentPhase::Releasing;
                 actions.push(Action::Release(assigned.released()));
             }
@@ -202,8 +202,10 @@ impl Assignments {
         }
         let current: BTreeSet<_> =
             self.by_number.values().map(AssignmentState::partition_id).collect();
-        for new in group.assignments_of(member).filter(|new| !current.contains(&new.partition_id()))
-        {
+        for new in group.assignments_of(member) {
+            if current.contains(&new.partition_id()) {
+                continue;
+            }
             let Some(topic) = state.topic(new.topic) else { continue };
             self.last_number += 1;
             let number = self.last_number;
@@ -233,14 +235,15 @@ impl Assignments {
         let mut actions = Vec::new();
         self.by_number.retain(|number, assigned| {
             let (topic, partition) = assigned.partition_id();
-            let now = group.assignment(topic, partition).filter(|now| now.member == member);
-            if now.is_some_and(|now| now.generation == assigned.generation) {
-                return true;
-            }
-            let reason = match now {
-                Some(_) => LostReason::Reset,
-                None if state.topic(topic).is_none() => LostReason::TopicDeleted,
-                None => LostReason::Reassigned,
+            let reason = match group.assignment(topic, partition) {
+                Some(now) if now.member == member => {
+                    if now.generation == assigned.generation {
+                        return true;
+                    }
+                    LostReason::Reset
+                }
+                _ if state.topic(topic).is_none() => LostReason::TopicDeleted,
+                _ => LostReason::Reassigned,
             };
             if matches!(assigned.phase, AssignmentPhase::Active | AssignmentPhase::Revoked(_)) {
                 actions.push(Action::Lose(*number, reason));

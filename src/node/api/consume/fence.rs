@@ -53,11 +53,16 @@ pub(super) async fn fence_and_load(
 ) -> Result<FencedPartition, Error> {
     let (previous, progress) = fence_partition(&context, &group, target, generation).await?;
     let GroupOffset { offset, high_watermark, .. } = progress;
-    let was_there = |resume: &ResumePosition| {
-        resume.generation == previous
-            && (offset..=high_watermark.max(offset)).contains(&resume.next_offset)
+    let resumed = match resume {
+        None => None,
+        // Another member has had the partition since, or the offsets were reset.
+        Some(resume) if resume.generation != previous => None,
+        // The group has committed a later offset.
+        Some(resume) if resume.next_offset < offset => None,
+        // The member cannot have read records that the log does not have.
+        Some(resume) if resume.next_offset > high_watermark.max(offset) => None,
+        Some(resume) => Some(resume.next_offset),
     };
-    let resumed = resume.filter(was_there).map(|resume| resume.next_offset);
     let next_offset = resumed.unwrap_or(offset);
     Ok(FencedPartition { next_offset, is_resumed: resumed.is_some(), progress })
 }
@@ -83,7 +88,8 @@ async fn fence_partition(
             return Ok((fenced.previous, progress));
         }
         if let Some(transaction) = &progress.held_by {
-            // The former owner can still commit an offset that it has sent before. It comes now, or never.
+            // An open transaction holds an offset commit, so the offset can still change. If the
+            // transaction belongs to a former owner and is undecided, the coordinator aborts it.
             let is_urgent = progress.held_generation < generation;
             let resolved = ask_outcome(context, target.log, transaction, Duration::ZERO, is_urgent);
             if !resolved.await.unwrap_or(false) {
@@ -104,7 +110,7 @@ async fn repeat<T, F: Future<Output = Vec<Result<T, Error>>>>(
 ) -> Result<T, Error> {
     loop {
         match request().await.pop().expect("the request has a result") {
-            // Until this cluster copies the topic back, or the member continues in the other one.
+            // Retries until the topic moves back, or the member continues in the other cluster.
             Err(error) if error.reason() == Some(ErrorReason::TopicMoved) => {}
             Err(error) if error.effect() != Effect::Final => {}
             done => return done,

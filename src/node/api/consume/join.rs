@@ -31,6 +31,7 @@ pub(super) struct Joined {
     pub(super) join: ConsumeJoin,
     pub(super) group: Arc<Group>,
     pub(super) member: Id,
+    /// The generation in which the member joined. It identifies this stream in the metadata.
     pub(super) number: u64,
     pub(super) session: Session,
     pub(super) group_updates: watch::Receiver<Option<Arc<Group>>>,
@@ -82,12 +83,14 @@ pub(super) async fn join(
     };
     let session = context.sessions().begin(group.id, id, number);
     let mut group_updates = context.sessions().watch(group.id, &context.node().state());
+    // Waits until the metadata of this node has the join, or no longer has the group.
     let is_in = |group: &Option<Arc<Group>>| group.as_ref().is_none_or(|g| g.generation >= number);
     let joined =
         timeout(JOIN_TIMEOUT, group_updates.wait_for(is_in)).await.map_err(|_| Error::Starting)?;
     let group = joined.ok().and_then(|group| group.clone());
-    let unknown = || Rejection::UnknownGroup(join.group.clone());
-    let group = group.ok_or_else(unknown)?;
+    let Some(group) = group else {
+        return Err(Rejection::UnknownGroup(join.group).into());
+    };
     Ok(Joined { join, group, member: id, number, session, group_updates })
 }
 
@@ -100,7 +103,13 @@ async fn has_taken_over(context: &Context, group: &Group, id: &str) -> bool {
     let state = context.node().state();
     let hand_overs = state.links().flat_map(|link| &link.hand_overs);
     let moving: Vec<_> = hand_overs.flat_map(|hand_over| &hand_over.topics).collect();
-    !topics(&state, group).any(|topic| moving.iter().any(|moving| moving.id == topic.id))
+    for topic in topics(&state, group) {
+        if moving.iter().any(|moving| moving.id == topic.id) {
+            // The hand-over of this topic has not ended yet.
+            return false;
+        }
+    }
+    true
 }
 
 fn check(join: &ConsumeJoin) -> Result<(), Error> {

@@ -122,8 +122,8 @@ impl Member {
             disconnect_timeout_ms: grace.unwrap_or_default().as_millis() as u32,
         };
         let is_paced = join.credit_bytes == 0;
-        // A simple member does not know of revocations. It processes all records that it has got, so an earlier end would
-        // let two members process the same partition.
+        // A member without credit may ignore revocations, and process all records that it has got.
+        // If it lost the partition before that, two members would process the same partition.
         let revocation_timeout =
             if is_paced { processing_timeout } else { session_timeout(&group) };
         let mut member = Self {
@@ -163,8 +163,10 @@ impl Member {
 
     /// Returns false while the member has too many unanswered commits, or leaves.
     pub(super) fn accepts_requests(&self) -> bool {
-        let has_space = self.queue.len() < COMMITS_MAX && self.queued_bytes < COMMITS_BYTES_MAX;
-        !self.is_leaving && has_space
+        if self.is_leaving {
+            return false;
+        }
+        self.queue.len() < COMMITS_MAX && self.queued_bytes < COMMITS_BYTES_MAX
     }
 
     pub(super) fn is_leaving(&self) -> bool {
@@ -215,7 +217,7 @@ impl Member {
         }
         self.active_at = Instant::now();
         self.commits_on_stream = true;
-        // The next look-up is planned from now on.
+        // Cancels the pending look-up of `poll_offsets`. The next one begins with a new pause.
         self.polling = None;
         for offset in &commit.offsets {
             if commit.request_id == 0 && !self.assignments.has_existed(offset.assignment_id) {
@@ -319,8 +321,9 @@ impl Member {
     /// Compares the assignments with the newest metadata of the group.
     fn follow(&mut self) -> Result<(), Error> {
         let group = self.groups.borrow_and_update().clone();
-        let unknown = || Rejection::UnknownGroup(self.group.name.clone());
-        let group = group.ok_or_else(unknown)?;
+        let Some(group) = group else {
+            return Err(Rejection::UnknownGroup(self.group.name.clone()).into());
+        };
         check_cluster(&self.context, &group)?;
         match group.member(self.id) {
             Some(member) if member.session == self.number => {}
@@ -401,9 +404,12 @@ impl Member {
         let target = assignment.target;
         let generation = assignment.generation;
         let topic_id = target.topic_id.to_string();
-        let is_same =
-            |at: &api::ResumePosition| at.topic_id == topic_id && at.partition == target.partition;
-        let resume = self.resume.iter().position(is_same).map(|at| self.resume.swap_remove(at));
+        // A position from the join request is used only once, for the first assignment.
+        let index = self
+            .resume
+            .iter()
+            .position(|at| at.topic_id == topic_id && at.partition == target.partition);
+        let resume = index.map(|index| self.resume.swap_remove(index));
         let context = self.context.clone();
         let group = self.group.clone();
         self.fencings.push(Box::pin(async move {

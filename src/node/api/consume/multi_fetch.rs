@@ -134,8 +134,8 @@ type Found = (FetchResponse, Option<Filter>);
 
 /// A running read: the partition's key, its part of the credit, and the result.
 type Read = BoxFuture<'static, (u64, u32, Result<Found, Error>)>;
-/// A running wait for new records. The partition may have some when it ends. The last value is the new
-/// one of `reads_leader`.
+/// A running wait for new records. When it ends, the partition may have new records. The output is
+/// the partition's key, and the new value of [`PartitionReader::reads_leader`].
 type Wait = BoxFuture<'static, (u64, bool)>;
 
 /// Reads partitions. Each has a key that the owner chose and never uses again.
@@ -292,8 +292,8 @@ impl MultiFetcher {
     }
 
     fn enqueue(&mut self, key: u64) {
-        let Some(part) = self.parts.get_mut(&key).filter(|part| !part.is_paused) else { return };
-        if part.at == ReadState::Ready {
+        let Some(part) = self.parts.get(&key) else { return };
+        if !part.is_paused && part.at == ReadState::Ready {
             self.ready.push_back(key);
         }
     }
@@ -303,9 +303,11 @@ impl MultiFetcher {
             let Some(key) = self.ready.pop_front() else { return };
             let left = u32::try_from(self.credit - self.reserved).unwrap_or(u32::MAX);
             let bytes = left.min(MESSAGE_BYTES).min(self.throttle.read_bytes_max());
-            let Some(part) = self.parts.get_mut(&key).filter(|part| !part.is_paused) else {
+            let Some(part) = self.parts.get_mut(&key) else { continue };
+            if part.is_paused {
+                // `pause` enqueues the partition again when the client resumes it.
                 continue;
-            };
+            }
             part.at = ReadState::Read;
             self.reserved += i64::from(bytes);
             let request = request(part, bytes, Duration::ZERO);
@@ -316,10 +318,13 @@ impl MultiFetcher {
             let read = async move {
                 let topic = request.topic.clone();
                 let found = fetch::fetch(&context, request, call, &client).await?;
-                match group.filter(|_| !found.batches.is_empty()) {
-                    Some(group) => Ok((found, current_filter(&context, group, &topic).await?)),
-                    None => Ok((found, None)),
+                if let Some(group) = group
+                    && !found.batches.is_empty()
+                {
+                    let filter = current_filter(&context, group, &topic).await?;
+                    return Ok((found, filter));
                 }
+                Ok::<Found, Error>((found, None))
             };
             self.reading.push(Box::pin(read.map(move |found| (key, bytes, found))));
         }
@@ -332,7 +337,10 @@ impl MultiFetcher {
             Ok(found) => self.deliver(key, found),
             Err(error) => {
                 let from_offset = part.position.next_offset;
-                if let Some(to_offset) = error.log_start().filter(|start| *start > from_offset) {
+                if let Some(to_offset) = error.log_start()
+                    && to_offset > from_offset
+                {
+                    // The next records were deleted, so the reader continues at the log start.
                     part.position.advance_to(to_offset);
                     part.position.log_start_offset = to_offset;
                     part.at = ReadState::Ready;
@@ -389,9 +397,9 @@ impl MultiFetcher {
             self.wait(key, sleep(BUCKET_POLL).map(move |()| reads_leader));
             return None;
         }
-        let is_passing = error.effect() != Effect::Final;
+        let is_permanent = error.effect() == Effect::Final;
         let since = *part.failing_since.get_or_insert_with(Instant::now);
-        if !is_passing || since.elapsed() > READ_TIMEOUT {
+        if is_permanent || since.elapsed() > READ_TIMEOUT {
             part.at = ReadState::Failed;
             return Some(FetchEvent::Failed(error));
         }
@@ -407,8 +415,11 @@ impl MultiFetcher {
         let origin = self.origin;
         let reads_leader = part.reads_leader;
         let local = self.context.node().replica(part.target.log);
-        let has_caught_up = |handle: &Handle| handle.status().high_watermark >= offset;
-        if let Some(handle) = local.filter(|handle| !reads_leader || has_caught_up(handle)) {
+        // A reader that has switched to the leader returns to the local replica once that replica
+        // has caught up.
+        if let Some(handle) = local
+            && (!reads_leader || handle.status().high_watermark >= offset)
+        {
             let request = FetchRequest { leader_only: true, ..request(part, 1, Duration::ZERO) };
             return self.wait(key, wait_for_replica(context, handle, request, origin));
         }
@@ -488,7 +499,12 @@ async fn wait_for_replica(
         let is_stalled = node.partition_shards().is_full(handle.group())
             || node.is_disk_hanging(node.id())
             || handle.is_blocked();
-        if handle.is_leader() || !(is_stalled || check % CHECKS_MAX == 0) {
+        if handle.is_leader() {
+            // No other replica has more records.
+            continue;
+        }
+        if !is_stalled && check % CHECKS_MAX != 0 {
+            // A replica that seems to work is compared with its leader only now and then.
             continue;
         }
         let call = RequestContext::for_stream_item(origin).for_node();

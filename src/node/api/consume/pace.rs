@@ -20,12 +20,13 @@ use tokio::time::Instant;
 
 use super::records::MESSAGE_RECORDS_MAX;
 
-/// The work that a member gets ahead.
+/// The processing time for which a member gets records in advance.
 const WORK_AHEAD: Duration = Duration::from_secs(1);
 /// Number of messages in a window. The member processes one message while the commit of another is on its way.
 const MESSAGES_PER_WINDOW: usize = 4;
-/// The time that a message may take, as a multiple of the time of a single record, and at most.
+/// The time that a message may take, as a multiple of the time of a single record.
 const MESSAGE_TIME_FACTOR: f64 = 2.5;
+/// The upper limit for the time that [`MESSAGE_TIME_FACTOR`] allows.
 const MESSAGE_TIME_MAX: Duration = Duration::from_secs(5);
 /// The largest window, in records. It limits the backlog of a member that was fast and suddenly becomes slow.
 const WINDOW_MAX: usize = 4_000;

@@ -224,7 +224,9 @@ fn convert(
         }
         message.push(batch);
     }
-    messages.extend(Some(message).filter(|message| !message.is_empty()));
+    if !message.is_empty() {
+        messages.push(message);
+    }
     Ok(messages)
 }
 

@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep_until};
 use super::assign::Assigned;
 use super::join::join;
 use super::member::{Member, Output};
-use super::multi_fetch::{FetchEvent, MultiFetcher, Position};
+use super::multi_fetch::{FetchEvent, MultiFetcher};
 use super::records::{Form, MESSAGE_RECORDS_MAX};
 use super::unsent::Unsent;
 use super::{CREDIT_BYTES_MAX, assign, credit};
@@ -229,12 +229,17 @@ impl Running {
             self.fill_outbox(room)?;
         }
         let is_idle = self.outbox.is_empty();
-        let may_prepare =
-            self.unsent.as_ref().is_some_and(|unsent| unsent.takes_memory() || is_idle && may_send);
+        // `prepare` converts batches that can be sent now. It also continues a conversion, and
+        // frees converted records that the client does not read.
+        let may_prepare = match &self.unsent {
+            Some(unsent) => unsent.takes_memory() || (is_idle && may_send),
+            None => false,
+        };
         let may_fetch = is_idle && room > 0 && self.unsent.is_none();
         let may_read = self.stream.is_open
             && self.outbox.len() < OUTBOX_MAX
             && self.member.as_ref().is_none_or(Member::accepts_requests);
+        // The client is too slow if the stream waits too long for a commit, or for a read.
         let waits_since = match &self.member {
             Some(member) if member.has_uncommitted() => Some(member.active_at()),
             _ if !is_idle => Some(self.sent_at),
@@ -324,10 +329,14 @@ impl Running {
                 self.feed.add_credit(bytes);
             }
             (Request::Pause(pause), _) => {
-                pause.assignment_ids.iter().for_each(|id| self.feed.pause(*id, true));
+                for id in pause.assignment_ids {
+                    self.feed.pause(id, true);
+                }
             }
             (Request::Resume(resume), _) => {
-                resume.assignment_ids.iter().for_each(|id| self.feed.pause(*id, false));
+                for id in resume.assignment_ids {
+                    self.feed.pause(id, false);
+                }
             }
             (Request::Commit(commit), Some(member)) => member.on_commit(commit)?,
             (Request::RevokeAck(ack), Some(member)) => member.on_revoke_ack(ack.assignment_ids),
@@ -421,17 +430,20 @@ impl Running {
     fn send_heartbeat(&mut self) {
         let unsent =
             self.unsent.as_ref().map(|unsent| (unsent.assignment_id(), unsent.next_offset()));
-        let position = |(assignment_id, at): (u64, Position)| api::AssignmentPosition {
-            assignment_id,
+        let mut positions = Vec::new();
+        for (assignment_id, at) in self.feed.positions() {
             // The fetcher is ahead of the client by the unsent batches.
-            next_offset: match unsent {
+            let next_offset = match unsent {
                 Some((id, next_offset)) if id == assignment_id => next_offset,
                 _ => at.next_offset,
-            },
-            high_watermark: at.high_watermark,
-            log_start_offset: at.log_start_offset,
-        };
-        let positions = self.feed.positions().map(position).collect();
+            };
+            positions.push(api::AssignmentPosition {
+                assignment_id,
+                next_offset,
+                high_watermark: at.high_watermark,
+                log_start_offset: at.log_start_offset,
+            });
+        }
         self.outbox.push_back(Response::Heartbeat(api::ConsumeHeartbeat { positions }));
     }
 

@@ -224,16 +224,17 @@ async fn convert(
     let bytes = stored.iter().map(|batch| plain_bytes(batch.payload())).sum();
     let mut reserved = context.read_buffer().reserve(bytes).await;
     let share_message = stored.len() > 1;
-    let mut messages = Vec::new();
+    let mut messages: Vec<Vec<api::StoredBatch>> = Vec::new();
     for batch in stored {
         messages.extend(to_plain(&context, batch, offsets.clone(), filter.clone()).await?);
     }
     if share_message && !messages.is_empty() {
         messages = vec![messages.concat()];
     }
-    let part = |batches: Vec<api::StoredBatch>| {
+    let mut parts = VecDeque::with_capacity(messages.len());
+    for batches in messages {
         let bytes = batches.iter().map(|batch| batch.batch.len()).sum();
-        Part { space: Some(reserved.split(bytes)), batches: batches.into() }
-    };
-    Ok(messages.into_iter().map(part).collect())
+        parts.push_back(Part { space: Some(reserved.split(bytes)), batches: batches.into() });
+    }
+    Ok(parts)
 }
