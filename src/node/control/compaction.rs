@@ -43,7 +43,8 @@ pub(crate) struct Compaction {
     context: Context,
     config: CompactionConfig,
     ticks: Interval,
-    /// False if the next step only follows the end of a pass.
+    /// True if the timer has caused the step, which then visits all partitions. False if the end of
+    /// a pass has caused the step, which then only starts the next pass.
     is_round_due: bool,
     /// The partitions that wait for a pass, and since when.
     due: HashMap<LogId, Instant>,
@@ -51,9 +52,9 @@ pub(crate) struct Compaction {
     delayed: HashMap<LogId, Instant>,
     /// The running pass, if any. Only one at a time uses memory and the disk.
     pass: JoinSet<PassResult>,
-    /// Why partitions wait.
+    /// The reasons for which the last round could not decide or start a compaction.
     obstacles: Problems,
-    /// Why the last pass over a partition was not complete.
+    /// The reasons for which the last pass over a partition failed or was not complete.
     failures: Problems,
 }
 
@@ -64,12 +65,13 @@ struct Problems(HashMap<LogId, Problem>);
 #[derive(Debug)]
 struct Problem {
     obstacle: Obstacle,
-    /// Since when the partition has had any problem.
+    /// The start of the first problem. It stays the same when the obstacle changes.
     since: Instant,
     is_logged: bool,
 }
 
 impl Problems {
+    /// Sets the current obstacle of a partition. `None` ends its problem.
     fn note(&mut self, log: LogId, obstacle: Option<Obstacle>) {
         let before = self.0.remove(&log);
         let Some(obstacle) = obstacle else { return };
@@ -132,16 +134,17 @@ impl Compaction {
         }
     }
 
-    /// Looks at all partitions, while a pass may be running.
+    /// Visits all compacted partitions: decides as their leader, and notes which need a pass.
+    /// A pass may be running meanwhile.
     async fn run_round(&mut self) {
         let time = clock::read(self.context.node()).ok();
         let state = self.context.node().state();
-        let is_compacted = |handle: &Handle| {
+        let handles = self.context.node().registry().select(|handle: &Handle| {
             let topic = topic_of(handle.group()).and_then(|(topic, _)| state.topic(topic));
+            // A topic that is no longer compacted can still have compacted files, which expire.
             topic.is_some_and(|topic| topic.compaction().is_some())
                 || handle.reader().compacted_end() > 0
-        };
-        let handles = self.context.node().registry().select(is_compacted);
+        });
         let logs: HashSet<_> = handles.iter().map(Handle::group).collect();
         self.due.retain(|log, _| logs.contains(log));
         self.obstacles.0.retain(|log, _| logs.contains(log));
@@ -149,8 +152,8 @@ impl Compaction {
         for handle in handles {
             let log = handle.group();
             let state = self.context.node().state();
-            let found = topic_of(log);
-            let Some(topic) = found.and_then(|(topic, _)| state.topic(topic)) else { continue };
+            let Some((topic_id, _)) = topic_of(log) else { continue };
+            let Some(topic) = state.topic(topic_id) else { continue };
             let decided = self.decide(&handle, &state, topic, time.as_ref()).await;
             let followed = follow(&handle, topic).await;
             if let Ok(true) = followed {
@@ -172,10 +175,11 @@ impl Compaction {
             if !self.pass.is_empty() {
                 return;
             }
-            if self.has_follower_before_start(log).await
-                && self.delayed.entry(log).or_insert_with(Instant::now).elapsed() < CATCH_UP_TIME
-            {
-                continue;
+            if self.has_follower_before_start(log).await {
+                let delayed_since = *self.delayed.entry(log).or_insert_with(Instant::now);
+                if delayed_since.elapsed() < CATCH_UP_TIME {
+                    continue;
+                }
             }
             self.delayed.remove(&log);
             self.due.remove(&log);
@@ -202,7 +206,10 @@ impl Compaction {
     /// follower would never catch up.
     async fn has_follower_before_start(&self, log: LogId) -> bool {
         let node = self.context.node();
-        let Some(handle) = node.replica(log).filter(Handle::is_leader) else { return false };
+        let Some(handle) = node.replica(log) else { return false };
+        if !handle.is_leader() {
+            return false;
+        }
         let Some(group) = node.inspect(log).await else { return false };
         group.followers.iter().any(|follower| {
             follower.matched + 1 < handle.reader().first_index()
@@ -219,8 +226,13 @@ impl Compaction {
                 if report.records > 0 {
                     tracing::info!(%log, ?report, "compacted a partition");
                 }
-                let reason = "its keys need several passes; increase `storage.compaction_memory`";
-                (!report.is_complete).then(|| Cause::Memory.with(reason))
+                if report.is_complete {
+                    None
+                } else {
+                    let reason =
+                        "its keys need several passes; increase `storage.compaction_memory`";
+                    Some(Cause::Memory.with(reason))
+                }
             }
             Err(CompactError::Changed) => None,
             Err(error) => Some(cause_of(&error).with(error)),
@@ -228,7 +240,8 @@ impl Compaction {
         self.failures.note(log, problem);
     }
 
-    /// Writes a new decision if this node leads the partition, and there is one.
+    /// Decides, as the leader, up to which offsets the replicas compact and remove tombstones.
+    /// Writes the decision to the log of the partition if it has changed.
     ///
     /// # Errors
     /// The reason why records or tombstones stay longer than configured.
@@ -239,28 +252,38 @@ impl Compaction {
         topic: &Topic,
         time: Option<&ReliableTime>,
     ) -> Result<(), Obstacle> {
-        let is_decided_here = handle.is_leader() && !topic.config.is_memory;
-        let Some(rules) = topic.compaction().filter(|_| is_decided_here) else { return Ok(()) };
+        let Some(rules) = topic.compaction() else { return Ok(()) };
+        if !handle.is_leader() {
+            return Ok(());
+        }
+        if topic.config.is_memory {
+            // A majority can lose the record that has replaced another. `follow` reports this.
+            return Ok(());
+        }
         let wrong_clock =
             "the clock of its leader differs from those of the other nodes; correct it";
         let time = time.ok_or_else(|| Cause::Clock.with(wrong_clock))?;
         let copied_before = copied_before(handle, metadata, topic).await;
         let Ok(state) = handle.compaction().await else { return Ok(()) };
         let lag_ms = rules.lag_min_ms.max(self.config.delay.as_millis() as u64);
-        let end = |age_ms| offset_before(handle, time.before(age_ms), time.now_ms);
+        let end_of_older = |age_ms| offset_before(handle, time.before(age_ms), time.now_ms);
         let unreadable =
             |error| Cause::Disk.with(format!("cannot read the age of records: {error}"));
-        let before = end(lag_ms).await.map_err(unreadable)?;
-        // The last record of a log stays, so that Kafka clients reach its end.
+        let before = end_of_older(lag_ms).await.map_err(unreadable)?;
+        // Tombstones from `last_record` on stay. The last record of a log stays, so that Kafka
+        // clients reach its end. So do the tombstones that a linked cluster has not copied.
         let mut last_record = handle.status().high_watermark.saturating_sub(1).min(copied_before);
         if self.context.bucket().keeps_tombstones(handle.group()) {
+            // An upload is running. If it missed a tombstone, a restore would bring the key back.
             last_record = 0;
         }
         let facts = CompactFacts {
             before,
             is_quiet: before >= handle.status().high_watermark,
-            overdue_before: end(rules.lag_max_ms.max(lag_ms)).await.map_err(unreadable)?,
-            late_before: end(CompactFacts::DIRTY_MS.max(lag_ms)).await.map_err(unreadable)?,
+            overdue_before: end_of_older(rules.lag_max_ms.max(lag_ms)).await.map_err(unreadable)?,
+            late_before: end_of_older(CompactFacts::DIRTY_MS.max(lag_ms))
+                .await
+                .map_err(unreadable)?,
             bytes: bytes(handle.reader()),
             last_record,
             now_ms: time.now_ms,
@@ -268,6 +291,19 @@ impl Compaction {
         };
         let asked = if state.may_ask() { self.lowest_boundary(handle).await } else { Ok(0) };
         let next = facts.next(&state, rules.dirty_ratio, asked.ok());
+        if next.deleted_before > state.deleted_before {
+            assert!(
+                next.deleted_before <= state.finished_before,
+                "tombstones before {} would go, but all replicas have compacted only up to {}",
+                next.deleted_before,
+                state.finished_before
+            );
+            assert!(
+                next.deleted_before <= copied_before,
+                "tombstones before {} would go, but links have copied only up to {copied_before}",
+                next.deleted_before
+            );
+        }
         if next != state {
             let written = handle.command(Command::Compact(next)).await;
             written.map_err(|error| {
@@ -276,10 +312,10 @@ impl Compaction {
             tracing::debug!(log = %handle.group(), ?next, "compacting a partition");
         }
         let stay = "records that delete their keys stay until";
-        asked.map_err(|node| {
-            Cause::Replica
-                .with(format!("{stay} the replica on node {node} works again or is replaced"))
-        })?;
+        if let Err(node) = asked {
+            return Err(Cause::Replica
+                .with(format!("{stay} the replica on node {node} works again or is replaced")));
+        }
         if next.finished_ms <= facts.deletable_ms && copied_before < next.finished_before {
             return Err(Cause::Link.with(format!(
                 "{stay} a linked cluster has copied them; see `quipu link status` there"
@@ -300,21 +336,31 @@ impl Compaction {
         let others: Vec<_> = group.membership.all().filter(|id| *id != group.replica).collect();
         for replica in others {
             let other = replica.node();
-            // A call to a node that is down takes long.
             let is_alive = node.liveness().is_alive(other, SILENT);
-            let channel = self.context.channel(other).ok().filter(|_| is_alive).ok_or(other)?;
-            let status = peer::inspect_replica(channel, node.cluster(), log)
-                .await
-                .ok()
-                .flatten()
-                .filter(|status| status.replica == replica && !status.waits_for_repair);
-            lowest = lowest.min(status.ok_or(other)?.compacted_before);
+            let Ok(channel) = self.context.channel(other) else { return Err(other) };
+            if !is_alive {
+                // A call to a node that is down takes long.
+                return Err(other);
+            }
+            let Ok(Some(status)) = peer::inspect_replica(channel, node.cluster(), log).await else {
+                return Err(other);
+            };
+            if status.replica != replica {
+                // The node has another replica of the partition than the member of the Raft group.
+                return Err(other);
+            }
+            if status.waits_for_repair {
+                // A repair can bring back records that the replica has not compacted.
+                return Err(other);
+            }
+            lowest = lowest.min(status.compacted_before);
         }
         Ok(lowest)
     }
 }
 
-/// Deletes what retention does not keep. Returns true if the replica of this node needs a pass.
+/// Deletes the compacted files that retention does not keep. Returns true if the replica of this
+/// node needs a pass.
 ///
 /// # Errors
 /// The reason why the replica cannot be compacted.
@@ -359,7 +405,10 @@ fn cause_of(error: &CompactError) -> Cause {
 /// delete a key, because they may have the key.
 async fn copied_before(handle: &Handle, state: &State, topic: &Topic) -> u64 {
     let partition = topic_of(handle.group()).map_or(0, |(_, partition)| partition);
-    let Some(offsets) = group_offsets(state, topic, partition, handle).await else { return 0 };
+    let Some(offsets) = group_offsets(state, topic, partition, handle).await else {
+        // The progress of the other clusters is unknown, so all tombstones stay.
+        return 0;
+    };
     let copies = offsets.iter().filter(|found| found.group.mode() == Mode::Link);
     copies.map(|found| found.offset).min().unwrap_or(u64::MAX)
 }
@@ -380,6 +429,7 @@ fn retain(reader: &LogReader, log_start: u64, kept_bytes: Option<u64>) -> storag
         let clean: u64 = files.iter().map(|file| file.bytes()).sum();
         let clean_end = files.last().map_or(0, |file| file.offsets().end);
         let mut left = clean + reader.bytes_from(clean_end.max(reader.compacted_end()));
+        // The oldest files go as long as the rest of the log has at least `kept_bytes`.
         for file in files {
             left -= file.bytes();
             if left < kept_bytes {

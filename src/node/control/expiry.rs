@@ -16,7 +16,7 @@ const INTERVAL: Duration = Duration::from_secs(10);
 /// The time after which the other partitions get their turn.
 const TURN: Duration = Duration::from_secs(2);
 
-/// Acts in the partitions that this node leads.
+/// Drops expired records in the partitions that this node leads.
 pub(crate) struct QueueExpiry {
     context: Context,
 }

@@ -109,11 +109,19 @@ impl Retention {
         time: Option<&ReliableTime>,
     ) -> Result<(), Error> {
         let state = self.context.node().state();
-        let Some(topic) = topic_of(handle.group()).and_then(|(id, _)| state.topic(id)) else {
+        let Some((topic_id, _)) = topic_of(handle.group()) else { return Ok(()) };
+        let Some(topic) = state.topic(topic_id) else { return Ok(()) };
+        if !handle.is_leader() {
+            // The leadership has moved while the step worked on other partitions.
             return Ok(());
-        };
-        // A mirror deletes the records that its origin deletes.
-        if !handle.is_leader() || !topic.accepts_records() || topic.restore.is_some() {
+        }
+        if !topic.accepts_records() {
+            // The topic is sealed, has moved, or is a copy. A copy deletes the records that its
+            // origin deletes.
+            return Ok(());
+        }
+        if topic.restore.is_some() {
+            // The topic is still being restored from a backup.
             return Ok(());
         }
         let retention = topic.retention();
@@ -121,6 +129,8 @@ impl Retention {
         let has_limit = retention.ms.is_some() || retention.bytes.is_some();
         let listed = if has_limit { self.catalog(handle).await } else { Ok(None) };
         let catalog = listed.as_ref().ok().and_then(Option::as_deref);
+
+        // The offset before which records are old enough to be deleted.
         let expired = match (retention.ms, time) {
             (Some(age_ms), Some(time)) => {
                 correct_clock(handle, time.now_ms).await?;
@@ -129,9 +139,15 @@ impl Retention {
                     catalog.and_then(|catalog| catalog.offset_after(limit_ms, time.now_ms));
                 expired_offset(handle, topic, age_ms, time).await?.max(archived)
             }
+            // Without a reliable clock, the age of the records is unknown.
+            (Some(_), None) => None,
+            // Without an age, only the groups decide how long a record stays.
             (None, _) if retention.is_until_consumed => Some(u64::MAX),
-            _ => None,
+            (None, _) => None,
         };
+
+        // Records before `log_start` are deleted even if a group has not read them. Records before
+        // `consumed_end` are deleted only if no group needs them.
         let mut log_start = self.start_on_disk(handle).await?;
         if let (Some(kept_bytes), Some(catalog)) = (retention.bytes, catalog) {
             // Only the leader applies the size limit to the bucket.
@@ -144,6 +160,9 @@ impl Retention {
             log_start = log_start.max(expired.unwrap_or(0));
         }
         self.delete_before(handle, log_start, None).await?;
+
+        // Commands, such as offset commits, do not count for the size limit of the records. If they
+        // exceed their own limit, they are deleted together with the consumed records around them.
         // The commands of an uploaded log leave the disk with their segments.
         let is_local = handle.status().archived.is_none_or(|archived| archived.end_offset == 0);
         if let Some(kept_bytes) = retention.bytes
@@ -160,7 +179,8 @@ impl Retention {
     /// Returns the objects from which readers get records, or `None` if the bucket has no readable record.
     async fn catalog(&self, handle: &Handle) -> Result<Option<Arc<Catalog>>, BucketError> {
         let status = handle.status();
-        if status.archived.is_none_or(|archived| archived.end_offset <= status.log_start) {
+        let Some(archived) = status.archived else { return Ok(None) };
+        if archived.end_offset <= status.log_start {
             return Ok(None);
         }
         // After the deadline, the listing continues in the background for the next step.
@@ -173,6 +193,8 @@ impl Retention {
     async fn start_on_disk(&self, handle: &Handle) -> Result<u64, Error> {
         let on_disk = handle.log_start();
         if on_disk > handle.status().log_start && self.context.node().state().bucket().is_some() {
+            // The records may have left the disk only because they are in the bucket. They must not
+            // count as deleted.
             return Ok(handle.confirmed_log_start().await?);
         }
         Ok(on_disk)
@@ -180,10 +202,14 @@ impl Retention {
 
     /// Deletes the records before `end` that no group needs.
     ///
-    /// DURABILITY: the positions are read first, and the newest groups after them. So a group whose entry is in the log
-    /// already is known. The partition refuses the deletion if another one follows: see `hold_records`.
+    /// DURABILITY: a group that is created during the deletion must not lose records. Each new
+    /// group writes an entry to the partition before it begins: see `hold_records`. This function
+    /// reads the positions in the partition first, and the newest groups after them, so it knows
+    /// every group whose entry came earlier. If the entry comes later, the partition refuses the
+    /// deletion.
     async fn delete_consumed(&mut self, handle: &Handle, end: u64) -> Result<(), Error> {
         if self.deleted.contains_key(&handle.group()) {
+            // Each deletion is an entry in the log, so the next one waits for `DELAY_MS_MIN`.
             return Ok(());
         }
         let Some((topic, partition)) = topic_of(handle.group()) else { return Ok(()) };
@@ -192,7 +218,9 @@ impl Retention {
         let positions = handle.group_positions().await?;
         let log_start = handle.status().log_start;
         let mut kept = Ok(());
-        // Without newer groups, fewer records are needed. So most rounds need not ask for them.
+        // The first iteration uses the local metadata, and deletes nothing. Groups that this node
+        // does not know yet can only need more records. So if the known groups leave nothing to
+        // delete, the second iteration, which asks for the newest metadata, is skipped.
         for is_newest in [false, true] {
             if is_newest && !self.context.refresh().await {
                 return Err(Error::NoLeader);
@@ -206,9 +234,21 @@ impl Retention {
                 let partition = GroupPartition { topic: topic.name.clone(), target: partition };
                 kept = self.keep_open_records(&partition, handle, &offsets).await;
             } else {
-                let counts = |id: &GroupId| offsets.iter().any(|found| found.group.id == *id);
-                let ids = positions.iter().map(|position| position.group);
-                let ignored = ids.filter(|id| !counts(id)).collect();
+                for found in &offsets {
+                    assert!(
+                        offset <= found.offset,
+                        "the deletion before {offset} includes offset {}, which a group needs",
+                        found.offset
+                    );
+                }
+                // The partition also has the positions of groups that no longer read it here, such
+                // as deleted groups. These positions must not prevent the deletion.
+                let mut ignored = Vec::new();
+                for position in &positions {
+                    if !offsets.iter().any(|found| found.group.id == position.group) {
+                        ignored.push(position.group);
+                    }
+                }
                 self.delete_before(handle, offset, Some(ignored)).await?;
             }
             if offset <= log_start {
@@ -218,8 +258,10 @@ impl Retention {
         kept
     }
 
-    /// Lets queues keep the content of records that are not finished, if only these prevent the deletion of
-    /// a segment. The next round deletes it.
+    /// Copies the content of unfinished records into the state of their queues.
+    ///
+    /// Otherwise, a few unfinished records would keep whole segments that all groups have read. The
+    /// next round deletes these segments.
     async fn keep_open_records(
         &self,
         partition: &GroupPartition,
@@ -233,7 +275,11 @@ impl Retention {
         let mut starts = segments.iter().rev().map(|segment| segment.base_offset());
         let Some(end) = starts.find(|start| *start <= read_by_all) else { return Ok(()) };
         let mut result = Ok(());
-        for found in offsets.iter().filter(|found| found.offset < end) {
+        for found in offsets {
+            if found.offset >= end {
+                continue;
+            }
+            // Only a queue can keep records in its state.
             let Some(free_bytes) = found.free_bytes() else { continue };
             let keep =
                 content::keep(&self.context, found.group, partition, handle, end, free_bytes);
@@ -246,16 +292,21 @@ impl Retention {
     fn read_clock(&mut self) -> Option<ReliableTime> {
         let read = clock::read(self.context.node());
         let error = read.as_ref().err().copied();
-        match error.filter(|_| error != self.clock_error) {
-            // Normal for a moment after a start.
-            None | Some(ClockError::Unrecorded) => {}
-            Some(error) => tracing::warn!(%error, "not deleting records by age"),
+        if error != self.clock_error {
+            match error {
+                // `Unrecorded` is normal for a moment after a start.
+                None | Some(ClockError::Unrecorded) => {}
+                Some(error) => tracing::warn!(%error, "not deleting records by age"),
+            }
         }
         self.clock_error = error;
         read.ok()
     }
 
-    /// Deletes the records before `offset`. With `ignored`, only if no other group needs them.
+    /// Deletes the committed records before `offset`.
+    ///
+    /// If `ignored` is `None`, the records are deleted even if groups need them. Otherwise, the
+    /// partition deletes nothing if a group that is not in `ignored` needs one of the records.
     async fn delete_before(
         &mut self,
         handle: &Handle,
@@ -285,8 +336,10 @@ impl Retention {
 /// `needs_subscribers`. Clusters that copy the topic also need records, but do not replace a group of this cluster.
 fn first_needed(offsets: &[GroupOffset<'_>], needs_subscribers: bool) -> u64 {
     let has_groups = offsets.iter().any(|found| found.group.mode() != Mode::Link);
-    let first_needed = offsets.iter().map(|found| found.offset).min().unwrap_or(u64::MAX);
-    if has_groups || needs_subscribers { first_needed } else { 0 }
+    if !has_groups && !needs_subscribers {
+        return 0;
+    }
+    offsets.iter().map(|found| found.offset).min().unwrap_or(u64::MAX)
 }
 
 /// Returns the offset after the last record older than `age_ms`, once some records have been

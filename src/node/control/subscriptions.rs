@@ -46,15 +46,18 @@ impl Task for Removals {
     }
 }
 
+/// Removes each subscription that has an end, once its queue has finished the records before it.
 async fn remove_subscriptions(context: &Context, state: &State) -> Failures {
     let mut removals = Vec::new();
     for queue in state.groups().iter() {
-        for ending in queue.subscriptions.iter().filter(|subscription| subscription.ends.is_some())
-        {
-            if state
-                .topic_named(&ending.topic)
-                .is_some_and(|topic| is_elsewhere(state, queue, topic))
+        for ending in &queue.subscriptions {
+            if ending.ends.is_none() {
+                continue;
+            }
+            if let Some(topic) = state.topic_named(&ending.topic)
+                && is_elsewhere(state, queue, topic)
             {
+                // The workers read this topic in the other cluster, which owns the topic.
                 continue;
             }
             removals.push(async move {
@@ -71,6 +74,7 @@ async fn remove_subscriptions(context: &Context, state: &State) -> Failures {
     failures
 }
 
+/// Deletes the retired SNS topics that no group reads and no other cluster needs.
 async fn delete_topics(context: &Context, state: &State) -> Result<(), Failures> {
     let mut failures = Failures::default();
     let of_sns =
@@ -96,14 +100,14 @@ async fn is_needed_by_copies(context: &Context, state: &State, topic: &Topic) ->
     for link in state.groups().iter().filter(|group| reads(group, topic)) {
         let call = RequestContext::for_stream_item(CallSource::INTERNAL);
         let starts = partitions::starts(link, &partitions);
-        let is_at_end =
-            lag::inspect(context, link.id, starts, call).await.into_iter().all(|found| {
-                found.is_ok_and(|found| {
-                    found.offset.max(found.log_start_offset) >= found.high_watermark
-                })
-            });
-        if !is_at_end {
-            return true;
+        for found in lag::inspect(context, link.id, starts, call).await {
+            let Ok(found) = found else {
+                // The progress of the other cluster in this partition is unknown.
+                return true;
+            };
+            if found.offset.max(found.log_start_offset) < found.high_watermark {
+                return true;
+            }
         }
     }
     false
