@@ -34,7 +34,7 @@ const BALANCED_AT_ONCE_MAX: usize = 4;
 /// A node that has not answered for this long counts as down.
 const ALIVE_WITHIN: Duration = Duration::from_secs(3);
 
-/// Acts while this node leads the metadata.
+/// Changes the nodes of the cluster and moves partitions while this node leads the metadata.
 pub(crate) struct Controller {
     context: Context,
 }
@@ -77,9 +77,11 @@ impl Task for Controller {
         for dead in state.nodes().filter(|other| !is_alive(node, other.node_id())) {
             slots.entry(dead.id).or_default().free = 0;
         }
-        let next =
-            next_command(&state, &slots, &group).or_else(|| next_of_coordinators(&state, &slots));
-        if let Some(kind) = next.or_else(|| next_of_rebalance(node, &state, &slots)) {
+        // Each step proposes at most one command, the most urgent one.
+        let next = next_command(&state, &slots, &group)
+            .or_else(|| next_of_coordinators(&state, &slots))
+            .or_else(|| next_of_rebalance(node, &state, &slots));
+        if let Some(kind) = next {
             failures.merge(self.context.propose(kind).await.map(drop));
         }
         failures.into_result()
@@ -125,18 +127,17 @@ fn next_operations(
     if membership.is_joint() {
         return None;
     }
-    let stays = |node: &&quipu_engine::cluster::command::Node| {
-        node.state() != NodeState::Removing || has_replicas(state, node.id)
-    };
-    let target: BTreeSet<_> = state
-        .nodes()
-        .filter(stays)
-        .map(quipu_engine::cluster::command::Node::metadata_replica)
-        .collect();
+    let mut target = BTreeSet::new();
+    for node in state.nodes() {
+        // A node that is being removed keeps the metadata until its partitions have moved away.
+        if node.state() != NodeState::Removing || has_replicas(state, node.id) {
+            target.insert(node.metadata_replica());
+        }
+    }
     if let Some(new) = target.iter().find(|id| !membership.contains(**id)) {
         return Some(vec![Operation::Learner(*new)]);
     }
-    // A first node that has not registered yet is expected.
+    // An initial node of the cluster is a member of the Raft group before it has registered.
     let is_expected = |id: &ReplicaId| {
         let is_initial = *id == ReplicaId::new(id.node(), INITIAL_INCARNATION);
         target.contains(id) || (is_initial && state.node(id.node()).is_none())
@@ -146,18 +147,33 @@ fn next_operations(
     }
     // Dead voters leave first, because the group may need the others for its majority.
     let leaving = membership.voters.iter().copied().filter(|id| !is_expected(id));
-    let gone = leaving.min_by_key(|id| is_alive(*id));
-    let stay = membership.voters.iter().filter(|id| is_expected(id)).count();
+    let next_leaving = leaving.min_by_key(|id| is_alive(*id));
+    let staying_voters = membership.voters.iter().filter(|id| is_expected(id)).count();
     let ready = membership.learners.iter().find(|id| group.has_caught_up(**id) && is_alive(**id));
     // An even number of voters tolerates no more failures than the odd number below it.
     let voters_wanted = match target.len().min(VOTERS_MAX) {
         even if even > 0 && even % 2 == 0 => even - 1,
         odd => odd,
     };
-    let come = ready.filter(|_| stay < voters_wanted).map(|id| Operation::Voter(*id));
-    let go = gone.filter(|_| stay > 0 || come.is_some()).map(Operation::Remove);
-    let operations: Vec<_> = come.into_iter().chain(go).collect();
-    (!operations.is_empty() && group.keeps_majority(&operations, is_alive)).then_some(operations)
+    let mut operations = Vec::new();
+    if staying_voters < voters_wanted
+        && let Some(learner) = ready
+    {
+        operations.push(Operation::Voter(*learner));
+    }
+    // The last voter leaves only in the change that adds another voter.
+    let keeps_a_voter = staying_voters > 0 || !operations.is_empty();
+    if keeps_a_voter && let Some(voter) = next_leaving {
+        operations.push(Operation::Remove(voter));
+    }
+    if operations.is_empty() {
+        return None;
+    }
+    if !group.keeps_majority(&operations, is_alive) {
+        // The metadata would stop, and could not take the change back.
+        return None;
+    }
+    Some(operations)
 }
 
 fn has_replicas(state: &State, node: u64) -> bool {
@@ -167,9 +183,10 @@ fn has_replicas(state: &State, node: u64) -> bool {
 
 /// Returns the next command for a node that is being removed.
 fn next_command(state: &State, slots: &Slots, group: &ReplicaStats) -> Option<CommandKind> {
-    let is_leaving =
-        |node: &&quipu_engine::cluster::command::Node| node.state() == NodeState::Removing;
-    for node in state.nodes().filter(is_leaving) {
+    for node in state.nodes() {
+        if node.state() != NodeState::Removing {
+            continue;
+        }
         if let Some(kind) = next_move(state, slots, node.id) {
             return Some(kind);
         }
@@ -187,9 +204,13 @@ fn next_command(state: &State, slots: &Slots, group: &ReplicaStats) -> Option<Co
 /// DURABILITY: the outcome of a transaction must be as safe as its records.
 fn next_of_coordinators(state: &State, slots: &Slots) -> Option<CommandKind> {
     let replicas = REPLICAS_DEFAULT as usize;
-    // An operator who shrinks the cluster drains a node, and then removes its replicas.
+    let topic = state.topic_named(TRANSACTIONS_TOPIC)?;
+    // Drained nodes do not count. An operator who shrinks the cluster drains a node, and then
+    // removes its replicas, which must not come back.
     let active = state.nodes().filter(|node| node.state() == NodeState::Active);
-    let topic = state.topic_named(TRANSACTIONS_TOPIC).filter(|_| active.count() >= replicas)?;
+    if active.count() < replicas {
+        return None;
+    }
     let mut partitions = topic.partitions.iter().zip(0..);
     let (partition, n) = partitions.find(|(found, _)| found.desired_replicas().len() < replicas)?;
     let counts = Counts::of(&topic.partitions);
@@ -203,8 +224,10 @@ fn next_of_coordinators(state: &State, slots: &Slots) -> Option<CommandKind> {
 fn next_of_rebalance(node: &Node, state: &State, slots: &Slots) -> Option<CommandKind> {
     let rebalance = state.rebalance()?;
     let moving = state.moving_partitions();
-    if moving >= BALANCED_AT_ONCE_MAX || !state.nodes().all(|other| is_alive(node, other.node_id()))
-    {
+    if moving >= BALANCED_AT_ONCE_MAX {
+        return None;
+    }
+    if !state.nodes().all(|other| is_alive(node, other.node_id())) {
         return None;
     }
     match balance(state, slots, 1).pop() {
@@ -220,7 +243,9 @@ fn next_of_rebalance(node: &Node, state: &State, slots: &Slots) -> Option<Comman
     }
 }
 
-/// Returns the next partition that moves away from a node. It may be on its way to this node, which is dead now.
+/// Returns the command that moves the next partition away from `node`.
+///
+/// A partition that is still moving to `node` gets another target, because `node` may be dead.
 fn next_move(state: &State, slots: &Slots, node: u64) -> Option<CommandKind> {
     let may_begin = state.moving_partitions() < MOVES_AT_ONCE_MAX;
     let departure = Departure::new(state, slots, node);
@@ -228,7 +253,11 @@ fn next_move(state: &State, slots: &Slots, node: u64) -> Option<CommandKind> {
         let mut counts = None;
         for (partition, n) in topic.partitions.iter().zip(0..) {
             let is_moving = !partition.target_replicas.is_empty();
-            if !partition.stays_on(NodeId(node)) || !(is_moving || may_begin) {
+            if !partition.stays_on(NodeId(node)) {
+                continue;
+            }
+            if !is_moving && !may_begin {
+                // Too many partitions are moving. A new target for one of them adds no move.
                 continue;
             }
             let counts = counts.get_or_insert_with(|| Counts::of(&topic.partitions));

@@ -48,6 +48,13 @@ struct Leadership {
     has_metadata: bool,
 }
 
+/// A partition in the metadata.
+struct FoundPartition<'a> {
+    topic_id: Id,
+    number: u32,
+    partition: &'a Partition,
+}
+
 /// Unfinished work of a node that leads partitions.
 #[derive(Debug, Default)]
 struct Ongoing {
@@ -65,7 +72,8 @@ pub(crate) struct Reassignments {
     task: ReassignmentTask,
     ongoing: Ongoing,
     changed: ChangedLogs,
-    /// False while this node must not lead.
+    /// The result of [`may_lead`] for this node in the last step. If it is false, the node
+    /// transfers its leaderships.
     may_keep: bool,
 }
 
@@ -120,7 +128,8 @@ impl ReassignmentTask {
         Self { node: context.node().clone(), context }
     }
 
-    /// Moves the partitions that this node leads a step further: those of `logs`, or all.
+    /// Takes the next step in each partition of `logs` that this node leads. `None` stands for all
+    /// partitions. `may_keep` is false if this node must transfer its leaderships.
     async fn step_all(
         &self,
         logs: Option<&BTreeSet<LogId>>,
@@ -153,27 +162,43 @@ impl ReassignmentTask {
                 continue;
             }
             ongoing.unfinished.insert(log);
-            needs_metadata |= !leadership.has_metadata
-                && partition_of(state, log)
-                    .is_some_and(|(partition, ..)| !partition.target_replicas.is_empty());
+            // A new leader changes no replicas before it has the newest metadata: see `next_step`.
+            if !leadership.has_metadata
+                && let Some(found) = partition_of(state, log)
+                && !found.partition.target_replicas.is_empty()
+            {
+                needs_metadata = true;
+            }
             let may_balance =
                 leadership.since.elapsed() >= BALANCE_DELAY && balanced < BALANCED_AT_ONCE_MAX;
-            balanced += usize::from(self.step(log, may_balance, ongoing).await);
+            let is_transferred = self.step(log, may_balance, ongoing).await;
+            if is_transferred {
+                balanced += 1;
+            }
         }
         ongoing.transfers.follow_up(|log| self.node.leader_of(log), Instant::now());
         ongoing.transfers.retain(|log| self.node.replica(log).is_some());
         ongoing.verifications.retain(|log| ongoing.leaderships.contains_key(&log));
         if needs_metadata && self.context.refresh().await {
-            ongoing.leaderships.values_mut().for_each(|leadership| leadership.has_metadata = true);
+            for leadership in ongoing.leaderships.values_mut() {
+                leadership.has_metadata = true;
+            }
         }
     }
 
     /// Returns true if a partition that this node leads matches the metadata. `may_keep` is false
-    /// if this node must not lead.
+    /// if this node must not lead. Without `may_balance`, the preferred leader does not matter.
     fn is_reconciled(&self, state: &State, log: LogId, may_keep: bool, may_balance: bool) -> bool {
-        let Some((partition, ..)) = partition_of(state, log) else { return true };
+        let Some(FoundPartition { partition, .. }) = partition_of(state, log) else { return true };
+        if !partition.target_replicas.is_empty() {
+            // The partition is moving to other replicas.
+            return false;
+        }
+        if !may_keep {
+            return false;
+        }
         let is_preferred = preferred(partition).is_some_and(|id| id.node() == self.node.id());
-        partition.target_replicas.is_empty() && may_keep && (is_preferred || !may_balance)
+        is_preferred || !may_balance
     }
 
     /// Moves one partition a step further. Returns true if its leadership was transferred.
@@ -184,9 +209,15 @@ impl ReassignmentTask {
         if self.is_reconciled(&state, log, may_keep, may_balance) {
             return false;
         }
-        let Some((partition, id, n)) = partition_of(&state, log) else { return false };
+        let Some(FoundPartition { topic_id, number, partition }) = partition_of(&state, log) else {
+            return false;
+        };
         let Some(group) = self.node.inspect(log).await else { return false };
-        if group.role != Role::Leader || group.membership.is_joint() {
+        if group.role != Role::Leader {
+            return false;
+        }
+        if group.membership.is_joint() {
+            // Raft has not finished the last change of the replicas.
             return false;
         }
         if !partition.target_replicas.is_empty() {
@@ -195,31 +226,43 @@ impl ReassignmentTask {
             let is_alive = |id: ReplicaId| self.node.liveness().is_alive(id.node(), SILENT);
             match next_step(&group, ongoing.leaderships[&log], &target, is_alive) {
                 Step::Change(operations) if loses_copies(&group, &operations) => {
-                    // Only the leader knows whether a log is complete.
+                    // The removed voters may have the only intact copy of an entry. So a replica
+                    // that stays must verify its log first, and only the leader knows whether a log
+                    // is complete.
                     if !target.contains(&group.replica) {
-                        let to = target.iter().find(|to| self.is_able(&group, **to));
-                        let transfers = &mut ongoing.transfers;
-                        return to.is_some_and(|to| self.transfer(log, &group, *to, transfers));
+                        let Some(to) = target.iter().find(|to| self.is_able(&group, **to)) else {
+                            return false;
+                        };
+                        return self.transfer(log, &group, *to, &mut ongoing.transfers);
                     }
-                    let handle = self.node.replica(log);
-                    let verifications = &mut ongoing.verifications;
-                    let Some(handle) = handle else { return false };
-                    if verifications.is_verified(&self.context, &handle, group.term) {
+                    let Some(handle) = self.node.replica(log) else { return false };
+                    if ongoing.verifications.is_verified(&self.context, &handle, group.term) {
                         ongoing.failures.merge(self.change(log, group.term, operations).await);
                     }
                 }
                 Step::Change(operations) => {
                     ongoing.failures.merge(self.change(log, group.term, operations).await);
                 }
-                Step::Complete if self.is_on_disks(log, &group).await => {
+                Step::Complete => {
+                    let voters: BTreeSet<_> = group.membership.voters.iter().copied().collect();
+                    assert!(
+                        voters == target,
+                        "the move ends with the voters {voters:?} instead of {target:?}"
+                    );
+                    // The command lets the former nodes delete their replicas. Until a majority has
+                    // the membership on disk, only these replicas may know about their removal.
+                    if !self.is_on_disks(log, &group).await {
+                        return false;
+                    }
                     let partition_epoch = partition.epoch;
-                    let finish = CompleteReassignment { id, partition: n, partition_epoch };
+                    let finish =
+                        CompleteReassignment { id: topic_id, partition: number, partition_epoch };
                     let kind = CommandKind::CompleteReassignment(finish);
                     if let Err(error) = self.context.propose(kind).await {
                         ongoing.failures.add(self.context.partition_name(log), error);
                     }
                 }
-                Step::Complete | Step::Wait => {}
+                Step::Wait => {}
             }
             return false;
         }
@@ -228,9 +271,11 @@ impl ReassignmentTask {
         } else {
             self.best_follower(&group)
         };
-        to.is_some_and(|to| self.transfer(log, &group, to, &mut ongoing.transfers))
+        let Some(to) = to else { return false };
+        self.transfer(log, &group, to, &mut ongoing.transfers)
     }
 
+    /// Begins to transfer the leadership of a partition. Returns false if it has not begun.
     fn transfer(
         &self,
         log: LogId,
@@ -239,7 +284,12 @@ impl ReassignmentTask {
         transfers: &mut Transfers,
     ) -> bool {
         let now = Instant::now();
-        if group.successor.is_some() || !transfers.may_begin(log, group.term, to.node(), now) {
+        if group.successor.is_some() {
+            // Another transfer is in progress.
+            return false;
+        }
+        if !transfers.may_begin(log, group.term, to.node(), now) {
+            // A recent transfer to that node has failed.
             return false;
         }
         tracing::info!(%log, %to, "transferring the leadership");
@@ -263,12 +313,11 @@ impl ReassignmentTask {
         let mut have = BTreeSet::new();
         for voter in &group.membership.voters {
             let Ok(channel) = self.context.channel(voter.node()) else { continue };
-            let status = peer::inspect_replica(channel, self.node.cluster(), log).await;
-            if status
-                .ok()
-                .flatten()
-                .is_some_and(|status| confirms(&status, *voter, group.term, group.membership.index))
-            {
+            let Ok(Some(status)) = peer::inspect_replica(channel, self.node.cluster(), log).await
+            else {
+                continue;
+            };
+            if confirms(&status, *voter, group.term, group.membership.index) {
                 have.insert(*voter);
             }
         }
@@ -281,6 +330,7 @@ impl ReassignmentTask {
         able.max_by_key(|follower| follower.matched).map(|follower| follower.replica)
     }
 
+    /// Returns true if a replica can take over the leadership now.
     fn is_able(&self, group: &ReplicaStats, replica: ReplicaId) -> bool {
         let is_voter = group.membership.voters.contains(&replica);
         is_voter && group.has_caught_up(replica) && may_lead(&self.node, replica.node())
@@ -331,13 +381,14 @@ pub(super) async fn change_replicas<
     }
 }
 
-/// Returns a partition by its log, with the id of its topic and its number.
-fn partition_of(state: &State, log: LogId) -> Option<(&Partition, Id, u32)> {
-    let (id, n) = topic_of(log)?;
-    let topic = state.topic(id)?;
-    Some((topic.partitions.get(n as usize)?, id, n))
+/// Returns the partition that has this log, unless it was deleted.
+fn partition_of(state: &State, log: LogId) -> Option<FoundPartition<'_>> {
+    let (topic_id, number) = topic_of(log)?;
+    let partition = state.topic(topic_id)?.partitions.get(number as usize)?;
+    Some(FoundPartition { topic_id, number, partition })
 }
 
+/// Returns the preferred leader of a partition, which is its first replica.
 fn preferred(partition: &Partition) -> Option<ReplicaId> {
     partition.replicas.first().copied().map(ReplicaId)
 }
@@ -347,10 +398,18 @@ fn preferred(partition: &Partition) -> Option<ReplicaId> {
 /// DURABILITY: a voter in a later term does not count. The next leader may have moved the partition to the replicas that
 /// the end of this reassignment would delete.
 fn confirms(status: &ReplicaStatus, voter: ReplicaId, term: u64, index: u64) -> bool {
-    status.replica == voter
-        && !status.waits_for_repair
-        && status.term <= term
-        && status.membership_index >= index
+    if status.replica != voter {
+        // The node has another replica of the partition than the voter.
+        return false;
+    }
+    if status.waits_for_repair {
+        return false;
+    }
+    if status.term > term {
+        // The voter knows a later leader.
+        return false;
+    }
+    status.membership_index >= index
 }
 
 /// Returns the next step of a leader towards `target`.
@@ -369,9 +428,13 @@ fn next_step(
 
 /// Returns true if a change removes voters and adds none.
 fn loses_copies(group: &ReplicaStats, operations: &[Operation]) -> bool {
-    let removes = |operation: &Operation| matches!(operation, Operation::Remove(id) if group.membership.voters.contains(id));
-    let adds = |operation: &Operation| matches!(operation, Operation::Voter(_));
-    operations.iter().any(removes) && !operations.iter().any(adds)
+    if operations.iter().any(|operation| matches!(operation, Operation::Voter(_))) {
+        return false;
+    }
+    let voters = &group.membership.voters;
+    operations
+        .iter()
+        .any(|operation| matches!(operation, Operation::Remove(id) if voters.contains(id)))
 }
 
 /// Returns true if a node may lead groups: it is active and answers, its disk neither hangs nor is

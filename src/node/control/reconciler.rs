@@ -52,7 +52,8 @@ pub(crate) struct Reconciler {
     /// True if the last step has opened all replicas.
     is_whole: bool,
     /// True if the next step needs to visit only the replicas that have changed since `state`.
-    has_only_news: bool,
+    may_visit_changes_only: bool,
+    /// The time from which a step visits all replicas again, even if few have changed.
     visit_all_at: Instant,
 }
 
@@ -118,15 +119,16 @@ impl Reconciler {
             knew_index: false,
             is_matched: false,
             is_whole: false,
-            has_only_news: false,
+            may_visit_changes_only: false,
             visit_all_at: Instant::now(),
         }
     }
 
     /// Returns the metadata to which all replicas correspond, or `None` if this step has to visit all replicas.
     fn matched_state(&mut self, state: &State) -> Option<Arc<State>> {
-        let has_only_news = std::mem::take(&mut self.has_only_news);
-        if has_only_news && self.diverged.is_empty() && Instant::now() < self.visit_all_at {
+        let may_visit_changes_only = std::mem::take(&mut self.may_visit_changes_only);
+        if may_visit_changes_only && self.diverged.is_empty() && Instant::now() < self.visit_all_at
+        {
             return Some(self.state.clone());
         }
         self.visit_all_at = Instant::now() + IDLE_PAUSE_MAX;
@@ -179,7 +181,10 @@ impl Task for Reconciler {
             self.readiness.wait_for(format!("cannot open the replica of log {log}: {reason}"));
         }
         let mut failures = Failures::default();
-        for replica in stopped.iter().filter(|replica| replica.is_lost && is_current) {
+        for replica in &stopped {
+            if !replica.is_lost || !is_current {
+                continue;
+            }
             if let Err(error) = replace(&node, self.context.proposer(), replica).await {
                 let error = format!("cannot replace a lost replica: {error}");
                 failures.add(self.context.partition_name(replica.log), error);
@@ -192,8 +197,8 @@ impl Task for Reconciler {
     }
 
     async fn wait(&mut self) {
-        // Most commands are about groups.
-        let is_news = |now: &Arc<State>| {
+        // Most commands change only groups. They need no step if all replicas match already.
+        let needs_step = |now: &Arc<State>| {
             if self.is_matched {
                 !now.has_same_replicas(&self.state)
             } else {
@@ -202,7 +207,7 @@ impl Task for Reconciler {
         };
         let limit = if self.is_whole && self.diverged.is_empty() { IDLE_PAUSE_MAX } else { RETRY };
         tokio::select! {
-            _ = self.states.wait_for(is_news) => self.has_only_news = self.is_matched,
+            _ = self.states.wait_for(needs_step) => self.may_visit_changes_only = self.is_matched,
             _ = self.current_index.changed(), if !self.knew_index => {}
             () = wait_for_diverged(self.context.node(), &self.diverged) => {}
             () = sleep(limit) => {}
@@ -230,6 +235,7 @@ async fn replace(
     let state = node.state();
     let found = state.topic(id).and_then(|topic| topic.partitions.get(partition as usize));
     if found.is_some_and(|found| !found.stays_on(node.id())) {
+        // The partition is moving away from this node, so it needs no new replica here.
         return Ok(());
     }
     if found.is_none_or(|found| node.health_of(lost.log, found).is_offline()) {
@@ -258,21 +264,22 @@ async fn register(
     let cluster = node.identity().cluster.as_ref();
     let is_initial = cluster
         .is_some_and(|cluster| cluster.has_initial_node(node.id(), node.identity().directory));
-    let is_known = state.node(node.id()).is_some_and(|registered| {
+    let incarnation = node.identity().incarnation;
+    if let Some(registered) = state.node(node.id()) {
+        // The state of the node may differ. The incarnation is compared with that of the identity.
         let expected = command::Node {
             incarnation: registered.incarnation,
             state: registered.state,
             ..registration.clone()
         };
-        *registered == expected && registered.incarnation == node.identity().incarnation
-    });
-    if is_known {
-        return Ok(());
+        if *registered == expected && registered.incarnation == incarnation {
+            return Ok(());
+        }
     }
-    let incarnation = node.identity().incarnation;
     let registered = state.node(node.id()).map_or(0, |registered| registered.incarnation);
     if registered > incarnation {
-        // The streams to other nodes fail for the same reason, and the node joins again.
+        // The cluster knows a later incarnation of this node. The streams to other nodes fail for
+        // the same reason, and the node then joins the cluster again.
         return Ok(());
     }
     if registered > 0 && registered < incarnation {

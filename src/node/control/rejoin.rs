@@ -17,7 +17,8 @@ use crate::tasks::{Failures, Task};
 const PAUSE: Duration = Duration::from_secs(1);
 /// Time after which the former metadata has lost its majority. With slow disks, an election takes several seconds.
 const LEADERLESS: Duration = Duration::from_secs(15);
-/// The same if it had a majority after the recovery. Another node may only start again.
+/// Replaces [`LEADERLESS`] once the former metadata has had a leader after the recovery. A missing
+/// node may then only be restarting.
 const LEADERLESS_LATER: Duration = Duration::from_secs(600);
 
 /// Waits until other nodes reject the data of this one, or until its metadata contradicts theirs. Then prepares the node
@@ -156,8 +157,11 @@ async fn is_accepted(context: &Context, kind: &CommandKind) -> bool {
 }
 
 /// Waits until the former metadata has no leader. As long as it has one, its majority is intact, and
-/// the other node was recovered by mistake. Returns `None` if that node does not reject this one any more, or if more
-/// is outdated.
+/// the other node was recovered by mistake.
+///
+/// Returns the identity for the next start. Returns `None` if the recovered node no longer rejects
+/// this node, or if the whole data directory turns out to be outdated. `limit` is the time without
+/// a leader to wait for. It grows to [`LEADERLESS_LATER`] once a leader was seen.
 async fn leave_metadata(node: &Node, limit: &mut Duration) -> Option<Identity> {
     let mut leaderless_since = Instant::now();
     let mut has_warned = false;

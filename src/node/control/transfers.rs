@@ -53,11 +53,15 @@ impl Transfers {
 
     /// Checks which transfers have ended with a new leader. Only the chosen node is a success.
     pub(crate) fn follow_up(&mut self, leader: impl Fn(LogId) -> Option<Leader>, now: Instant) {
-        let next = |(log, transfer): (&LogId, &Transfer)| {
-            let leader = leader(*log).filter(|leader| leader.term > transfer.term)?;
-            Some((*log, leader.node))
-        };
-        for (log, leader) in self.begun.iter().filter_map(next).collect::<Vec<_>>() {
+        let mut ended = Vec::new();
+        for (log, transfer) in &self.begun {
+            if let Some(leader) = leader(*log)
+                && leader.term > transfer.term
+            {
+                ended.push((*log, leader.node));
+            }
+        }
+        for (log, leader) in ended {
             match self.begun.remove(&log) {
                 Some(transfer) if transfer.to != leader => self.note_failure(log, transfer, now),
                 _ => drop(self.failed.remove(&leader)),

@@ -35,10 +35,12 @@ impl Verifications {
         if verification.term != term {
             *verification = start();
         }
+        if !verification.reading.is_finished() {
+            return false;
+        }
+        // The reader remembers the corruption that the verification has found.
         let reader = handle.reader();
-        verification.reading.is_finished()
-            && reader.is_whole()
-            && reader.missing_records().is_empty()
+        reader.is_whole() && reader.missing_records().is_empty()
     }
 
     /// Forgets the logs for which `is_led` is false.
