@@ -76,7 +76,7 @@ impl Reading {
     /// Returns the jump since the last recorded time, or `None` if the time need not be recorded yet.
     /// `last` is the last time that this node has recorded.
     ///
-    /// Without it, the time since the last record is unknown. It then counts as a jump, which deletes
+    /// Without `last`, the time since the last record is unknown. It then counts as a jump, which deletes
     /// records later than necessary but never too early.
     fn to_record(self, timeline: &Timeline, last: Option<Self>) -> Option<i64> {
         let Some(last_ms) = timeline.last_ms else { return Some(0) };
@@ -85,7 +85,11 @@ impl Reading {
         let jumped_ms = self.now_ms.saturating_sub(last_ms).saturating_sub(elapsed_ms);
         let has_jumped = jumped_ms.saturating_abs() > CLOCK_TOLERANCE_MS;
         let is_due = own.is_none() || has_jumped || elapsed_ms >= RECORD_INTERVAL_MS;
-        is_due.then(|| if has_jumped { jumped_ms.max(0) } else { 0 })
+        if !is_due {
+            return None;
+        }
+        // A jump backwards is recorded as no jump.
+        Some(if has_jumped { jumped_ms.max(0) } else { 0 })
     }
 }
 

@@ -13,9 +13,7 @@ use std::time::Duration;
 
 use quipu_engine::cluster::command::{self, CommandKind, Id};
 use quipu_engine::cluster::{IDLE_PAUSE_MAX, Node, Rejection, Rounds, State, next_tick, tick};
-use quipu_engine::group::{
-    DeleteGroup, Group, LeaveGroups, LeavingMember, Member, Mode, subscription,
-};
+use quipu_engine::group::{DeleteGroup, Group, LeaveGroups, LeavingMember, Mode, subscription};
 use quipu_engine::group::{disconnect_grace, plan};
 use quipu_engine::wait;
 use quipu_protocol::types::NodeId;
@@ -38,7 +36,7 @@ const DEADLINE: Duration = Duration::from_secs(5);
 /// more commands.
 const ASSIGN_INTERVAL: Duration = Duration::from_secs(1);
 /// Time in which several changes are collected for one assignment.
-const BREATH: Duration = Duration::from_millis(20);
+const DEBOUNCE: Duration = Duration::from_millis(20);
 
 /// Publishes changes of groups to the streams of members. Runs forever.
 pub(crate) async fn publish_groups(context: Context) {
@@ -129,12 +127,12 @@ async fn changed(states: &mut watch::Receiver<Arc<State>>) {
 pub(crate) struct Coordinator {
     context: Context,
     states: watch::Receiver<Arc<State>>,
-    /// The time at which the next group can be assigned that has to wait.
+    /// The earliest time at which a group that waits for [`ASSIGN_INTERVAL`] can be assigned.
     next_plan: Instant,
     /// The time of the last search for expired members and groups, and its result.
     expired_at: Instant,
     expired: Result<(), Failures>,
-    /// The state of each group for which partitions were last assigned.
+    /// The generation and the [`digest_of_topics`] with which each group was last planned.
     seen: HashMap<Id, (u64, u64)>,
     /// The metadata of the last call of [`Self::plan`].
     planned_with: Option<Arc<State>>,
@@ -168,7 +166,7 @@ impl Task for Coordinator {
         if !self.context.node().leads_metadata() {
             return tick(WATCH_EVERY).await;
         }
-        let earliest = Instant::now() + BREATH;
+        let earliest = Instant::now() + DEBOUNCE;
         // The groups are checked after this time even without changes.
         let next_check = self.next_plan.min(next_tick(WATCH_EVERY));
         wait::until(next_check, changed(&mut self.states)).await;
@@ -202,9 +200,11 @@ impl Coordinator {
         // Queues and idle groups have no members.
         for group in state.groups().iter().filter(|group| !group.members.is_empty()) {
             let digest = LazyLock::new(|| digest_of_topics(state, group));
-            if self.seen.get(&group.id).is_some_and(|(generation, topics)| {
-                *generation == group.generation && (has_same_topics || *topics == *digest)
-            }) {
+            if let Some((generation, topics)) = self.seen.get(&group.id)
+                && *generation == group.generation
+                && (has_same_topics || *topics == *digest)
+            {
+                // Neither the group nor its topics have changed.
                 continue;
             }
             self.seen.remove(&group.id);
@@ -258,30 +258,37 @@ impl Coordinator {
 
     /// Returns the members of a group whose nodes were removed from the cluster or have failed.
     fn members_of_lost_nodes(&self, state: &State, group: &Group) -> Vec<LeavingMember> {
-        // The coordinator of Kafka clients knows their sessions.
-        let is_classic = group.mode() == Mode::Classic;
-        let is_orphan = |member: &&Member| {
-            let has_left = state.node(NodeId(member.node)).is_none();
+        if group.mode() == Mode::Classic {
+            // The coordinator of Kafka clients knows their sessions.
+            return Vec::new();
+        }
+        let mut leaving = Vec::new();
+        for member in &group.members {
+            let is_removed = state.node(NodeId(member.node)).is_none();
             let since = self.gone.get(&member.node);
-            !is_classic
-                && (has_left
-                    || since.is_some_and(|since| since.elapsed() > disconnect_grace(group, member)))
-        };
-        let leaving = |member: &Member| LeavingMember {
-            group: group.id,
-            member: member.id,
-            session: member.session,
-        };
-        group.members.iter().filter(is_orphan).map(leaving).collect()
+            let has_failed =
+                since.is_some_and(|since| since.elapsed() > disconnect_grace(group, member));
+            if is_removed || has_failed {
+                leaving.push(LeavingMember {
+                    group: group.id,
+                    member: member.id,
+                    session: member.session,
+                });
+            }
+        }
+        leaving
     }
 
     /// Deletes groups after their idle timeout, if the clock is reliable.
     async fn delete_expired(&self, state: &State) -> Result<(), Failures> {
         let Ok(time) = clock::read(self.context.node()) else { return Ok(()) };
         let mut failures = Failures::default();
-        for group in state.groups().iter().filter(|group| is_expired(group, |age| time.before(age)))
-        {
+        for group in state.groups().iter() {
+            if !is_expired(group, |age| time.before(age)) {
+                continue;
+            }
             tracing::info!(group = %group.name, "deleting an idle group");
+            // With the generation, the metadata rejects the command if the group has changed since.
             let generation = Some(group.generation);
             let delete = DeleteGroup { id: group.id, force: false, generation };
             let delete = CommandKind::DeleteGroup(delete);
@@ -320,9 +327,18 @@ fn digest_of_topics(state: &State, group: &Group) -> u64 {
 /// Returns true if a group was idle for too long. `before` returns the time that lies so many milliseconds back.
 fn is_expired(group: &Group, before: impl FnOnce(u64) -> i64) -> bool {
     let idle_ms_max = group.expire_after_idle_ms;
-    let is_idle = idle_ms_max > 0 && group.idle_since_ms < before(idle_ms_max);
-    // A group that has moved tells its members where it is.
-    group.members.is_empty() && !group.has_moved_topics && is_idle
+    if idle_ms_max == 0 {
+        // The group has no idle timeout.
+        return false;
+    }
+    if !group.members.is_empty() {
+        return false;
+    }
+    if group.has_moved_topics {
+        // The group stays, so that it can tell its members to which cluster it has moved.
+        return false;
+    }
+    group.idle_since_ms < before(idle_ms_max)
 }
 
 #[cfg(test)]

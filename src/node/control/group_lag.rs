@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use quipu_engine::cluster::State;
-use quipu_engine::cluster::command::{Link, Topic, topic_of};
+use quipu_engine::cluster::command::{Topic, topic_of};
 use quipu_engine::group::subscription::{may_need, moved_topic, reads};
 use quipu_engine::group::{Group, link_group_name};
 use quipu_engine::partition::{Handle, Position, QueueCounts};
@@ -53,8 +53,11 @@ pub(crate) async fn measure(
     let mut readers_by_topic: HashMap<Id, Vec<&Arc<Group>>> = HashMap::new();
     for handle in node.registry().handles() {
         let log = handle.group();
-        let found = topic_of(log).and_then(|(topic, n)| Some((state.topic(topic)?, n)));
-        let Some((topic, partition)) = found.filter(|_| handle.is_leader()) else { continue };
+        let Some((topic_id, partition)) = topic_of(log) else { continue };
+        let Some(topic) = state.topic(topic_id) else { continue };
+        if !handle.is_leader() {
+            continue;
+        }
         let known = readers_by_topic.entry(topic.id);
         let readers = known.or_insert_with(|| readers(&state, topic).collect());
         if readers.is_empty() {
@@ -78,8 +81,11 @@ pub(crate) async fn measure(
             if let Some(counts) = position.queue {
                 lag.queue.get_or_insert_default().add(&totals(group, &counts));
             }
-            let assigned = group.assignment(topic.id, partition).filter(|_| records > 0);
-            let Some(assigned) = assigned else { continue };
+            if records == 0 {
+                // A member without unread records is not stalled.
+                continue;
+            }
+            let Some(assigned) = group.assignment(topic.id, partition) else { continue };
             let since = progress.note(&former, (log, group.id), offset, Instant::now());
             if since.elapsed() >= STALLED_MIN {
                 stalls.push(Stall {
@@ -148,20 +154,19 @@ pub(crate) async fn group_offsets<'a>(
 fn readers<'a>(state: &'a State, topic: &Topic) -> impl Iterator<Item = &'a Arc<Group>> {
     let groups = state.groups().iter();
     let origin = topic.origin().map(|origin| link_group_name(origin.remote.cluster.uuid(), false));
-    let is_origin = move |group: &Arc<Group>| {
-        origin.as_ref().is_some_and(|origin| group.name.starts_with(origin))
-    };
     let link = state.link_of(topic);
-    // The members of these groups read the topic in the other cluster.
-    let is_elsewhere = move |group: &Arc<Group>| {
-        let is_of_origin = |link: &Link| link.groups.iter().any(|other| other.id == group.id);
-        link.is_some_and(is_of_origin) || moved_topic(state, group).is_some()
-    };
     groups.filter(move |group| {
         if reads(group, topic) {
-            !is_elsewhere(group)
+            // The members of the origin's groups, and of groups whose topics have moved away, read
+            // the topic in the other cluster.
+            let is_of_origin =
+                link.is_some_and(|link| link.groups.iter().any(|other| other.id == group.id));
+            !is_of_origin && moved_topic(state, group).is_none()
         } else {
-            may_need(group, topic) && !is_origin(group)
+            // A group can stand for a cluster that copies the topic. The origin needs no records
+            // from the copy of its own topic.
+            let is_origin = origin.as_ref().is_some_and(|origin| group.name.starts_with(origin));
+            may_need(group, topic) && !is_origin
         }
     })
 }
@@ -198,7 +203,7 @@ async fn age_seconds(context: &Context, handle: &Handle, mut offset: u64) -> u64
     let reader = handle.reader();
     let local_start = handle.committed().local_start();
     let archived =
-        (offset < local_start).then(|| context.archived_time_near(handle, offset)).flatten();
+        if offset < local_start { context.archived_time_near(handle, offset) } else { None };
     // Until the bucket has answered, the oldest record on the disk gives a lower bound.
     offset = offset.max(local_start);
     let found =

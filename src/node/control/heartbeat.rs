@@ -45,15 +45,18 @@ impl<'a> Reporter<'a> {
         let mut reports = self.node.report(logs.as_ref());
         let logs =
             logs.unwrap_or_else(|| reports.keys().chain(self.sent.keys()).copied().collect());
-        let change = |log| {
+        let mut changes = Vec::new();
+        for log in logs {
             let report = reports.remove(&log);
             let before = match &report {
                 Some(report) => self.sent.insert(log, report.clone()),
                 None => self.sent.remove(&log),
             };
-            (report != before).then(|| (log, report.unwrap_or_default()))
-        };
-        logs.into_iter().filter_map(change).collect()
+            if report != before {
+                changes.push((log, report.unwrap_or_default()));
+            }
+        }
+        changes
     }
 }
 
@@ -62,15 +65,15 @@ pub(crate) async fn announce(context: Context) {
     let node = context.node().clone();
     let mut changes = node.partition_shards().counters().watch_changes();
     let mut own = Reporter::new(&node);
-    let mut listeners: HashSet<NodeId> = HashSet::new();
-    let mut speakers = tokio::task::JoinSet::new();
+    let mut receivers: HashSet<NodeId> = HashSet::new();
+    let mut senders = tokio::task::JoinSet::new();
     loop {
         changes.mark_unchanged();
         node.reports().update(node.id(), own.changes(), false);
         for to in node.state().nodes().map(quipu_engine::cluster::command::Node::node_id) {
-            if to != node.id() && listeners.insert(to) {
+            if to != node.id() && receivers.insert(to) {
                 let context = context.clone();
-                speakers.spawn(async move {
+                senders.spawn(async move {
                     send_heartbeat(&context, to).await;
                     to
                 });
@@ -80,8 +83,8 @@ pub(crate) async fn announce(context: Context) {
         tokio::select! {
             // New nodes count as changes, too.
             _ = changes.changed() => {}
-            Some(ended) = speakers.join_next() => {
-                listeners.remove(&ended.expect("sending heartbeats does not panic"));
+            Some(ended) = senders.join_next() => {
+                receivers.remove(&ended.expect("sending heartbeats does not panic"));
             }
         }
     }
@@ -110,6 +113,7 @@ async fn send_heartbeat(context: &Context, to: NodeId) {
     let mut changes = node.partition_shards().counters().watch_changes();
     let mut reporter = Reporter::new(node);
     let mut due = Instant::now();
+    // The time of the last heartbeat with all reports. `None` if the receiver needs them all now.
     let mut all_at: Option<Instant> = None;
     while node.state().node(to).is_some() {
         if all_at.is_some() {
@@ -142,8 +146,11 @@ async fn send_heartbeat(context: &Context, to: NodeId) {
         match peer::announce(channel, node, message).await {
             Ok(needs_full) => {
                 node.liveness().on_response(to);
-                let last_full = if is_full { Some(called_at) } else { all_at };
-                all_at = last_full.filter(|_| !needs_full);
+                if needs_full {
+                    all_at = None;
+                } else if is_full {
+                    all_at = Some(called_at);
+                }
             }
             Err(silence) => {
                 node.liveness().note_silence(to, silence, called_at.into_std());

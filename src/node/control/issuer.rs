@@ -136,8 +136,12 @@ async fn get(connector: &Connector, url: &str, bearer: Option<&str>) -> Result<V
 
 /// Parses a URL from which a node may take keys. Without TLS, anyone on the way could add a key and log in as any user.
 pub(crate) fn secure_endpoint(url: &str) -> Option<Endpoint> {
-    let is_local = |host: &str| matches!(host, "localhost" | "127.0.0.1" | "::1");
-    Endpoint::try_parse(url).filter(|endpoint| endpoint.is_https || is_local(&endpoint.host))
+    let endpoint = Endpoint::try_parse(url)?;
+    let is_local = matches!(&*endpoint.host, "localhost" | "127.0.0.1" | "::1");
+    if !endpoint.is_https && !is_local {
+        return None;
+    }
+    Some(endpoint)
 }
 
 async fn save(path: &Path, keys: &Value) -> std::io::Result<()> {

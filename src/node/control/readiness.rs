@@ -73,6 +73,7 @@ impl Readiness {
             sleep(REPORTS_DELAY).await;
         }
         let mut ready_at: Option<Instant> = None;
+        // Visiting all partitions is repeated only if the inputs of the last visit have changed.
         let mut judged = None;
         let mut in_partitions = None;
         loop {
@@ -146,8 +147,10 @@ fn obstacle(node: &Node) -> Option<String> {
     }
     let leader = node.metadata_leader();
     let is_reachable = leader.is_some_and(|leader| node.liveness().is_heard(leader));
-    let reason = "the cluster metadata has no leader that this node can reach";
-    (!is_reachable).then(|| reason.to_owned())
+    if !is_reachable {
+        return Some("the cluster metadata has no leader that this node can reach".to_owned());
+    }
+    None
 }
 
 /// Returns a partition because of which the node is not ready, with the reason. Partitions without a leader only count if
@@ -156,6 +159,7 @@ fn obstacle_in_partitions(node: &Node, needs_leaders: bool) -> Option<String> {
     let state = node.state();
     own_partitions(node, &state).find_map(|(topic, n, health)| {
         let what = match health.unavailable(node.id()) {
+            // This node cannot repair a partition that has lost its majority on other nodes.
             _ if !health.has_majority() => return None,
             Some(Unavailable::Behind) => "the replica on this node has to catch up",
             Some(Unavailable::Stopped | Unavailable::NodeDown) => {

@@ -97,6 +97,7 @@ struct Scan {
     context: Context,
     orders: Arc<KeyOrders>,
     key: ScanKey,
+    /// The progress that is only in memory, because no record has matched.
     unstored: Option<Progress>,
     /// The replica of this node, and the changes of its status.
     replica: Option<(Handle, watch::Receiver<ReplicaStatus>)>,
@@ -247,8 +248,12 @@ impl Scan {
             .await?;
             return Ok(None);
         }
-        self.set_progress(has_advanced.then_some(progress));
-        Ok(new.is_empty().then_some(match order {
+        self.set_progress(if has_advanced { Some(progress) } else { None });
+        if !new.is_empty() {
+            // Further records may be there already.
+            return Ok(None);
+        }
+        Ok(Some(match order {
             Some(_) => key_order::POLL,
             None if has_advanced => store_in,
             None => Duration::MAX,

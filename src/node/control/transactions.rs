@@ -19,11 +19,12 @@ use crate::api::Context;
 use crate::api::transaction::coordinator::{ask_outcome, coordinators, finish_old};
 use crate::tasks::{Failures, Task, join_limited};
 
-/// Interval between two questions. The first one follows in the round after a transaction was found.
+/// Interval at which a leader asks the coordinator for the outcome of an open transaction. The
+/// leader first asks in the round after it has found the transaction.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// Interval between two looks at the unfinished transactions of the coordinators.
+/// Interval at which the coordinators are searched for unfinished transactions.
 const LOOK_INTERVAL: Duration = Duration::from_secs(10);
-/// Maximum number of questions at a time.
+/// Maximum number of concurrent requests for outcomes.
 const AT_ONCE_MAX: usize = 100;
 
 /// The time since which this node knows each transaction, by its log, its producer and its number.
@@ -62,9 +63,11 @@ impl Task for UnfinishedTransactions {
                 let since = *before.get(&key).unwrap_or(&now);
                 self.known.insert(key, since);
                 let age = now.duration_since(since);
-                if !age.is_zero()
-                    && let Err(error) = finish_old(context, log, &id, age).await
-                {
+                if age.is_zero() {
+                    // This step is the first to see the transaction.
+                    continue;
+                }
+                if let Err(error) = finish_old(context, log, &id, age).await {
                     failures.add(context.partition_name(log), error);
                 }
             }
@@ -84,6 +87,14 @@ pub(crate) struct OpenTransactions {
     known: KnownSince,
 }
 
+/// A transaction that was already open in a partition in an earlier round.
+struct OldTransaction {
+    log: LogId,
+    id: TransactionRef,
+    /// The time since this node has found the transaction.
+    age: Duration,
+}
+
 impl OpenTransactions {
     pub(crate) fn new(context: &Context) -> Self {
         Self {
@@ -100,26 +111,26 @@ impl Task for OpenTransactions {
 
     async fn step(&mut self) -> Result<(), Failures> {
         let context = &self.context;
-        // DURABILITY: a restore ends the transactions of its topics itself. The coordinators here would abort them.
         let state = context.node().state();
-        let is_visible = |log| {
-            topic_of(log)
-                .and_then(|(id, _)| state.topic(id))
-                .is_some_and(|topic| topic.restore.is_none())
-        };
-        let has_open = |handle: &Handle| {
-            handle.status().has_open_transactions
-                && handle.is_leader()
-                && is_visible(handle.group())
-        };
+        let handles = context.node().registry().select(|handle: &Handle| {
+            if !handle.status().has_open_transactions || !handle.is_leader() {
+                return false;
+            }
+            let Some((topic_id, _)) = topic_of(handle.group()) else { return false };
+            let Some(topic) = state.topic(topic_id) else { return false };
+            // DURABILITY: a restore ends the transactions of its topics itself. The coordinators
+            // here would abort them.
+            topic.restore.is_none()
+        });
         let mut failures = Failures::default();
         let mut open = HashMap::new();
-        for handle in context.node().registry().select(has_open) {
+        for handle in handles {
             let log = handle.group();
             match handle.open_transactions().await {
-                Ok(found) => {
-                    let key = |id: &TransactionRef| (log, id.producer_id, id.number);
-                    open.extend(found.into_iter().map(|found| (key(&found.id), found.id)));
+                Ok(transactions) => {
+                    for found in transactions {
+                        open.insert((log, found.id.producer_id, found.id.number), found.id);
+                    }
                 }
                 Err(error) => failures.add(context.partition_name(log), error),
             }
@@ -127,16 +138,17 @@ impl Task for OpenTransactions {
         self.known.retain(|key, _| open.contains_key(key));
         let now = Instant::now();
         let mut old = Vec::new();
-        for (key, transaction) in open {
+        for (key, id) in open {
             let age = now.duration_since(*self.known.entry(key).or_insert(now));
+            // The coordinator usually sends the outcome before the next round.
             if !age.is_zero() {
-                old.push((key.0, transaction, age));
+                old.push(OldTransaction { log: key.0, id, age });
             }
         }
-        let oldest = old.iter().map(|(.., age)| *age).max().unwrap_or_default();
+        let oldest = old.iter().map(|transaction| transaction.age).max().unwrap_or_default();
         context.counters().transaction_open_ms.store(oldest.as_millis() as u64, Ordering::Relaxed);
-        let questions = old.into_iter().map(|(log, transaction, age)| async move {
-            (log, ask_outcome(context, log, &transaction, age, false).await)
+        let questions = old.into_iter().map(|OldTransaction { log, id, age }| async move {
+            (log, ask_outcome(context, log, &id, age, false).await)
         });
         for (log, answer) in join_limited(AT_ONCE_MAX, questions).await {
             if let Err(error) = answer {

@@ -19,7 +19,7 @@ const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 const DELAY_MS_MIN: i64 = 60 * 1000;
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Acts while this node leads the metadata.
+/// Plans and finalizes upgrades while this node leads the metadata.
 pub(crate) struct Finalizer {
     context: Context,
 }
@@ -70,6 +70,8 @@ fn is_healthy(node: &Node) -> bool {
 }
 
 /// Returns the next command of an upgrade. Since `day_start_ms`, the cluster has run for a day.
+///
+/// A command with `at_ms` plans the end of the day. A command without it finalizes the upgrade.
 fn next_command(
     state: &State,
     is_healthy: impl Fn() -> bool,
@@ -85,8 +87,12 @@ fn next_command(
     let at_ms = match planned.and_then(|planned| planned.at_ms) {
         Some(at_ms) if is_healthy() => {
             let has_passed = at_ms.saturating_sub_unsigned(DAY_MS) <= day_start_ms;
-            return has_passed.then_some(SetLevel { level: level.0, at_ms: None });
+            if !has_passed {
+                return None;
+            }
+            None
         }
+        // While the cluster is unhealthy, the day begins again, but at most once in `DELAY_MS_MIN`.
         Some(at_ms) if later_ms < at_ms.saturating_add(DELAY_MS_MIN) => return None,
         _ => Some(later_ms),
     };
