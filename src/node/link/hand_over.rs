@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use quipu_client::{Client, ClientConfig, OffsetSpec};
-use quipu_engine::cluster::command::{HandOver, HandOverPhase, Id, Link, MovingTopic};
+use quipu_engine::cluster::command::{CommandKind, HandOver, HandOverPhase, Id, Link, MovingTopic};
 use quipu_engine::cluster::{Rejection, State};
 use quipu_protocol::proto::v1::{self as api, ErrorReason, MirroredPartition};
 use tokio::sync::watch;
@@ -40,7 +40,7 @@ use crate::tasks::{Failures, Task};
 
 /// Time after which the origin accepts records again if the other cluster has not taken over.
 const SEAL_TIMEOUT: Duration = Duration::from_secs(8);
-/// Time after which the other cluster gives up.
+/// Time after which the cluster that takes over gives up, unless it has all seals by then.
 const TIMEOUT: Duration = Duration::from_secs(6);
 /// Time limit for the answer of a cluster that an operator considers lost.
 const OWNER_TIMEOUT: Duration = Duration::from_secs(3);
@@ -145,6 +145,7 @@ async fn advance(
     let cluster = context.node().cluster().0;
     let request = request_of(hand_over, step_of(hand_over), cluster, &state);
     let response = client.hand_over(request).await;
+    // `None` if the origin has not answered, or has answered with an error.
     let accepted = response.as_ref().ok().copied();
     let is_sealed = hand_over.phase() == HandOverPhase::Sealing && accepted == Some(true);
     let is_late = started.elapsed() > TIMEOUT;
@@ -153,11 +154,25 @@ async fn advance(
     } else {
         Ok(Copies::Incomplete)
     };
-    let copies = if is_late { copies.unwrap_or(Copies::Incomplete) } else { copies? };
+    let copies = match copies {
+        Ok(copies) => copies,
+        // A lasting error must not keep a late hand-over from being aborted.
+        Err(_) if is_late => Copies::Incomplete,
+        Err(error) => return Err(error),
+    };
     // Waiting does not bring back deleted records.
     let is_over = is_late || copies == Copies::LackNeeded;
     match next_command(link, hand_over, accepted, copies == Copies::Complete, is_over) {
-        Some(command) => context.propose(command).await.map(drop),
+        Some(command) => {
+            if matches!(command, CommandKind::OpenMirrors(_)) {
+                let phase = hand_over.phase();
+                assert!(
+                    phase == HandOverPhase::Confirming && accepted == Some(true),
+                    "the copies would accept records in phase {phase:?}, answer {accepted:?}"
+                );
+            }
+            context.propose(command).await.map(drop)
+        }
         None => response.map(drop).map_err(|error| unreachable(&link.servers, &error)),
     }
 }
@@ -165,6 +180,7 @@ async fn advance(
 /// The state of copies whose origin is sealed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Copies {
+    /// A partition of the origin has no copy yet, or its copy lacks the seal.
     Incomplete,
     /// A group of the origin needs records that this cluster has deleted.
     LackNeeded,
@@ -172,6 +188,7 @@ enum Copies {
     Complete,
 }
 
+/// Checks whether this cluster can take over. Also stores the current groups of the origin.
 async fn state_of_copies(
     context: &Context,
     client: &Client,
@@ -191,11 +208,10 @@ async fn state_of_copies(
     {
         return Ok(Copies::LackNeeded);
     }
-    Ok(if has_all_partitions(state, hand_over, &origin.topics) {
-        Copies::Complete
-    } else {
-        Copies::Incomplete
-    })
+    if !has_all_partitions(state, hand_over, &origin.topics) {
+        return Ok(Copies::Incomplete);
+    }
+    Ok(Copies::Complete)
 }
 
 /// Describes the first records that a group needs in one of these topics, that the origin has, and that this cluster
@@ -206,18 +222,19 @@ pub(super) async fn find_lost(
     copies: &[MirroredPartition],
     topics: &[MovingTopic],
 ) -> Result<Option<String>, Error> {
-    let refused = |error| unreachable(&link.servers, &error);
-    let is_moving = |copy: &&MirroredPartition| {
-        let topic = state.topic_named(&copy.topic);
-        topic.is_some_and(|topic| topics.iter().any(|moving| moving.id == topic.id))
-    };
-    for copy in copies.iter().filter(is_moving) {
+    for copy in copies {
+        let Some(local) = state.topic_named(&copy.topic) else { continue };
+        if !topics.iter().any(|moving| moving.id == local.id) {
+            continue;
+        }
         let Some(skipped) = &copy.skipped else { continue };
+        // The move loses only those of the skipped records that the origin still has.
         let client = connect(link)?;
         let topic = link.original_name(&copy.topic);
         let partitions = vec![copy.partition];
         let starts = client.list_offsets(topic, partitions, OffsetSpec::Earliest).await;
-        let start = starts.map_err(refused)?.first().map_or(0, |start| start.offset);
+        let starts = starts.map_err(|error| unreachable(&link.servers, &error))?;
+        let start = starts.first().map_or(0, |start| start.offset);
         let lost = lost_by_move(skipped, start);
         if lost > 0 {
             return Ok(Some(format!(
@@ -235,11 +252,13 @@ pub(super) async fn find_lost(
 /// DURABILITY: the leaders return their applied state, so a majority has the seals on disk, and with
 /// them all records before.
 fn has_all_seals(copies: &[MirroredPartition], hand_over: &HandOver, state: &State) -> bool {
-    let seal = |copy: &MirroredPartition| {
-        let topic = state.topic_named(&copy.topic)?;
-        Some((topic.log_id(copy.partition), Uuid::try_parse(&copy.seal).ok()?))
-    };
-    let seals: HashMap<_, _> = copies.iter().filter_map(seal).collect();
+    let mut seals = HashMap::new();
+    for copy in copies {
+        let Some(topic) = state.topic_named(&copy.topic) else { continue };
+        // The text is empty while the copy has no seal.
+        let Ok(seal) = Uuid::try_parse(&copy.seal) else { continue };
+        seals.insert(topic.log_id(copy.partition), seal);
+    }
     rules::has_all_seals(state, hand_over, |log| seals.get(&log).copied())
 }
 
@@ -256,8 +275,10 @@ pub(crate) async fn respond(
     let accepted = match command_for(&state, &request)? {
         None => true,
         Some(command) => match context.propose(command).await {
+            Ok(_) => true,
+            // The request does not apply to the current role, for example because it is late.
             Err(Error::Metadata(Rejection::Stale)) => false,
-            done => done.map(|_| true)?,
+            Err(error) => return Err(error),
         },
     };
     Ok(api::HandOverResponse { accepted })
@@ -280,7 +301,7 @@ async fn check_owners_are_lost(state: &State, request: &api::HandOverRequest) ->
         let Ok(client) = Client::new(config) else { continue };
         let is_owner = match Origin::of(&client).await {
             Ok(other) => rules::owns(&other.topics, owner.topic),
-            // It answers, and can be the owner.
+            // A cluster that refuses the request is running, and can still be the owner.
             Err(error) => matches!(
                 error.reason(),
                 ErrorReason::TlsRequired

@@ -52,17 +52,18 @@ impl Partner {
 /// at its address could claim the topics.
 pub(super) fn partners(context: &Context) -> Vec<Partner> {
     let state = context.node().state();
-    let is_linked = |other: &RemoteCluster| state.links().any(|link| link.cluster == other.id);
-    let is_trusted =
-        |other: &&RemoteCluster| context.channels().tls().is_none() && !is_linked(other);
-    let others = state.clusters().filter(is_trusted);
-    let others = others.map(|other| Partner {
-        cluster: other.id,
-        servers: other.servers.clone(),
-        access: None,
-        link: None,
-    });
-    state.links().map(Partner::of).chain(others).collect()
+    let mut partners: Vec<_> = state.links().map(Partner::of).collect();
+    if context.channels().tls().is_some() {
+        return partners;
+    }
+    for other in state.clusters() {
+        if state.links().any(|link| link.cluster == other.id) {
+            continue;
+        }
+        let servers = other.servers.clone();
+        partners.push(Partner { cluster: other.id, servers, access: None, link: None });
+    }
+    partners
 }
 
 pub(super) fn own_cluster(context: &Context) -> RemoteCluster {
@@ -72,7 +73,7 @@ pub(super) fn own_cluster(context: &Context) -> RemoteCluster {
 
 /// Returns the configuration of a client of another cluster.
 pub(super) fn client_config(servers: &[String], access: Option<&LinkAccess>) -> ClientConfig {
-    // Both were checked when the link got them.
+    // Parsing cannot fail: `checked_access` has parsed both values before the link stored them.
     let tls = access.and_then(|access| Tls::with_authorities(access.ca.as_bytes()).ok());
     let token = access.and_then(|access| Token::parse(&access.token).ok());
     ClientConfig { tls, token, ..ClientConfig::new(servers) }

@@ -29,6 +29,9 @@ const LAG_MS_MAX: u64 = 10_000;
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Moves the topics of a link to this cluster.
+///
+/// If the origin answers, the call first tries a planned hand-over, which loses no record. Only if
+/// that fails, and the request has `force`, does this cluster take over without the origin.
 pub(crate) async fn promote(
     context: &Context,
     request: api::PromoteLinkRequest,
@@ -54,26 +57,34 @@ pub(crate) async fn promote(
         may_skip_records: request.force,
     };
     let planned = match &origin {
-        Ok(origin) if !(request.force && request.validate_only) => {
+        // The validation of a forced move only reports what would be missing.
+        Ok(_) if request.force && request.validate_only => return Ok(response),
+        Ok(origin) => {
             let is_forced = request.force;
             let planned =
                 Planned { state: &state, link: &link, hand_over: &hand_over, origin, is_forced };
             planned.run(context, &copies, request.validate_only, call.deadline).await
         }
-        Ok(_) => return Ok(response),
         Err(error) => Err(lost_origin(error)),
     };
+    if !request.force {
+        let is_confirmed = planned?;
+        response.unconfirmed = !is_confirmed;
+        return Ok(response);
+    }
     match planned {
-        Ok(true) if request.force => {
-            // The origin answers, so no record has to be missing.
-            (response.missing_records, response.missing_ms) = (Some(0), 0);
+        Ok(true) => {
+            // The planned hand-over has succeeded, so no record is lost.
+            response.missing_records = Some(0);
+            response.missing_ms = 0;
         }
-        planned if request.force => {
-            // Another call may be about to move the topics without a loss.
+        Ok(false) | Err(_) => {
             let latest = context.local_state()?;
-            let is_other = |other: &HandOver| other.token != hand_over.token;
-            let moves = latest.link(&link.name).is_some_and(|l| l.hand_overs.iter().any(is_other));
-            if origin.is_ok() && moves {
+            if origin.is_ok()
+                && let Some(current) = latest.link(&link.name)
+                && current.hand_overs.iter().any(|other| other.token != hand_over.token)
+            {
+                // Another call may be about to move the topics without a loss.
                 return Err(in_progress());
             }
             if !request.validate_only {
@@ -82,7 +93,6 @@ pub(crate) async fn promote(
                 open(context, &link, hand_over).await?;
             }
         }
-        planned => response.unconfirmed = !planned?,
     }
     Ok(response)
 }
@@ -108,17 +118,26 @@ impl Planned<'_> {
         deadline: Instant,
     ) -> Result<bool, Error> {
         let Self { state, link, hand_over, origin, is_forced } = self;
-        let is_deleted = |moving: &MovingTopic| rules::is_deleted(moving, &origin.topics);
-        let (deleted, topics): (Vec<_>, Vec<_>) =
-            hand_over.topics.iter().copied().partition(is_deleted);
-        let mut deleted_copies = deleted.iter().filter_map(|moving| state.topic(moving.id));
-        if let Some(copy) = deleted_copies.find(|copy| is_replaced(copy, &origin.topics)) {
-            return Err(Error::Precondition(format!(
-                "the other cluster has deleted {0}, and has another topic with this name; its former records \
-                 are only here; if nobody needs them, get the new topic with `quipu topic delete {0}` and \
-                 `quipu link alter {1} --copy-again {0}`",
-                copy.name, link.name
-            )));
+        // The origin cannot hand over topics that it has deleted. Their copies are opened directly.
+        let mut deleted = Vec::new();
+        let mut topics = Vec::new();
+        for moving in &hand_over.topics {
+            if rules::is_deleted(moving, &origin.topics) {
+                deleted.push(*moving);
+            } else {
+                topics.push(*moving);
+            }
+        }
+        for moving in &deleted {
+            let Some(copy) = state.topic(moving.id) else { continue };
+            if is_replaced(copy, &origin.topics) {
+                return Err(Error::Precondition(format!(
+                    "the other cluster has deleted {0}, and has another topic with this name; its former records \
+                     are only here; if nobody needs them, get the new topic with `quipu topic delete {0}` and \
+                     `quipu link alter {1} --copy-again {0}`",
+                    copy.name, link.name
+                )));
+            }
         }
         if !is_forced {
             copies_are_close(state, copies, &topics)?;
@@ -140,7 +159,8 @@ impl Planned<'_> {
         begin(context, link, &hand_over).await?;
         let moved = wait_for(context, &link.name, &hand_over, deadline).await;
         if moved.is_err() && !is_forced {
-            // The copy can have deleted more records since the first check.
+            // The copy can have deleted more records since the first check. If that has aborted the
+            // hand-over, the caller gets this reason.
             let copies = describe::copies_of_all_nodes(context, &link.name).await?;
             check_needed_records(state, link, &copies, &hand_over.topics).await?;
         }
@@ -152,8 +172,11 @@ impl Planned<'_> {
 ///
 /// DURABILITY: without its subscriber, such a topic deletes the records that the subscriber has not finished.
 fn check_subscribers(state: &State, link: &Link, topics: &[MovingTopic]) -> Result<(), Error> {
-    let topics = topics.iter().filter_map(|moving| state.topic(moving.id));
-    for topic in topics.filter(|topic| topic.config.needs_subscribers) {
+    for moving in topics {
+        let Some(topic) = state.topic(moving.id) else { continue };
+        if !topic.config.needs_subscribers {
+            continue;
+        }
         if let Some(group) = existing_groups(state, link).find(|group| reads(group, topic)) {
             return Err(Error::Precondition(format!(
                 "group {0:?} cannot move with {1}, because this cluster has another group of that name, so {1} \
@@ -173,53 +196,41 @@ async fn check_needed_records(
     copies: &[MirroredPartition],
     topics: &[MovingTopic],
 ) -> Result<(), Error> {
-    let lost = find_lost(state, link, copies, topics).await?;
-    lost.map_or(Ok(()), |text| Err(Error::Precondition(text)))
+    match find_lost(state, link, copies, topics).await? {
+        Some(text) => Err(Error::Precondition(text)),
+        None => Ok(()),
+    }
 }
 
 /// Checks that the origin allows the hand-over, and that the clients of the topics can continue here: their
 /// users need the same tokens in both clusters.
 async fn check_access(state: &State, link: &Link, topics: &[MovingTopic]) -> Result<(), Error> {
     if link.access.is_none() {
+        // The link has no token, so it cannot list the users of the origin.
         return Ok(());
     }
     let refused = |error| unreachable(&link.servers, &error);
     let client = connect(link)?;
-    let topic = |moving: &MovingTopic| api::MovingTopic {
-        topic_id: moving.origin.uuid().to_string(),
-        ..Default::default()
-    };
-    // Without a step, the request is invalid, and has no effect.
-    let topics = topics.iter().map(topic).collect();
+    let topics = topics
+        .iter()
+        .map(|moving| api::MovingTopic {
+            topic_id: moving.origin.uuid().to_string(),
+            ..Default::default()
+        })
+        .collect();
+    // This request only tests the permission. Without a step, it is invalid, and has no effect.
     let probe = client.hand_over(api::HandOverRequest { topics, ..Default::default() }).await;
     if let Err(error) = probe
         && matches!(error.reason(), ErrorReason::InvalidToken | ErrorReason::PermissionDenied)
     {
         return Err(refused(error));
     }
-    let is_known = |user: &api::User| {
-        let Some(known) = state.user(&user.name) else { return false };
-        let has_token =
-            |token: &api::Token| known.tokens.iter().any(|known| token_id(&known.hash) == token.id);
-        user.tokens.iter().any(has_token)
-            || user.identities.iter().any(|entry| known.identities.contains(entry))
-    };
-    let is_for_client = |grant: &api::Grant| match grant.permission() {
-        Permission::Write => true,
-        // The users of links are no clients.
-        Permission::Group => !grant.name.starts_with(LINK_GROUP_PREFIX),
-        _ => false,
-    };
-    let has_clients = |user: &api::User| {
-        !(user.tokens.is_empty() && user.identities.is_empty())
-            && user.grants.iter().any(is_for_client)
-    };
-    let users = client.list_users().await.map_err(refused)?;
-    let missing: Vec<_> = users
-        .into_iter()
-        .filter(|user| has_clients(user) && !is_known(user))
-        .map(|user| user.name)
-        .collect();
+    let mut missing = Vec::new();
+    for user in client.list_users().await.map_err(refused)? {
+        if has_clients(&user) && !can_log_in(state, &user) {
+            missing.push(user.name);
+        }
+    }
     if missing.is_empty() {
         return Ok(());
     }
@@ -230,6 +241,31 @@ async fn check_access(state: &State, link: &Link, topics: &[MovingTopic]) -> Res
     )))
 }
 
+/// Returns true if producers or consumers can log in to the origin as this user.
+fn has_clients(user: &api::User) -> bool {
+    if user.tokens.is_empty() && user.identities.is_empty() {
+        return false;
+    }
+    user.grants.iter().any(|grant| match grant.permission() {
+        Permission::Write => true,
+        // The users of links are no clients.
+        Permission::Group => !grant.name.starts_with(LINK_GROUP_PREFIX),
+        _ => false,
+    })
+}
+
+/// Returns true if a token or an identity of a user of the origin is also valid in this cluster.
+fn can_log_in(state: &State, user: &api::User) -> bool {
+    let Some(local) = state.user(&user.name) else { return false };
+    for token in &user.tokens {
+        if local.tokens.iter().any(|known| token_id(&known.hash) == token.id) {
+            return true;
+        }
+    }
+    user.identities.iter().any(|identity| local.identities.contains(identity))
+}
+
+/// Returns the response for a move of `topics`, with the records that a forced move would lose.
 fn response(
     state: &State,
     link: &Link,
@@ -253,6 +289,7 @@ fn response(
     }
 }
 
+/// Stores a hand-over in the metadata. From then on, the leader of the metadata takes its steps.
 async fn begin(context: &Context, link: &Link, hand_over: &HandOver) -> Result<(), Error> {
     let link = link.name.clone();
     let set = SetHandOver { link, before: None, after: Some(hand_over.clone()) };
@@ -292,8 +329,10 @@ async fn wait_for(
         let current = state
             .link(link)
             .and_then(|link| link.hand_overs.iter().find(|other| other.token == hand_over.token));
-        let is_open = |topic: &Topic| topic.accepts_records();
-        let has_moved = hand_over.topics.iter().all(|m| state.topic(m.id).is_some_and(is_open));
+        let has_moved = hand_over
+            .topics
+            .iter()
+            .all(|moving| state.topic(moving.id).is_some_and(Topic::accepts_records));
         match current {
             None if has_moved => return Ok(true),
             None => {
@@ -312,6 +351,7 @@ async fn wait_for(
     }
 }
 
+/// Returns the copies that a request names, or all copies of the link if it names none.
 fn selected<'a>(state: &'a State, link: &Link, names: &[String]) -> Result<Vec<&'a Topic>, Error> {
     if !link.rename.is_empty() {
         let text = "copies with another name cannot accept records; create a link without `rename`";
@@ -321,20 +361,25 @@ fn selected<'a>(state: &'a State, link: &Link, names: &[String]) -> Result<Vec<&
         |topic: &&Topic| state.link_of(topic).is_some_and(|other| other.name == link.name);
     if names.is_empty() {
         let all: Vec<_> = state.topics().filter(is_copied).collect();
-        let text = "the link copies no topics: none matches, or this cluster owns them already";
-        return if all.is_empty() { Err(Error::Precondition(text.to_owned())) } else { Ok(all) };
+        if all.is_empty() {
+            let text = "the link copies no topics: none matches, or this cluster owns them already";
+            return Err(Error::Precondition(text.to_owned()));
+        }
+        return Ok(all);
     }
-    let found = names.iter().map(|name| {
+    let mut topics = Vec::new();
+    for name in names {
         let topic = state.topic_named(name).ok_or_else(|| Error::UnknownTopic(name.clone()))?;
         if topic.accepts_records() {
-            Err(Error::Precondition(format!("this cluster already owns {name}")))
-        } else if is_copied(&topic) {
-            Ok(topic)
-        } else {
-            Err(Error::Precondition(format!("the link {} does not copy {name}", link.name)))
+            return Err(Error::Precondition(format!("this cluster already owns {name}")));
         }
-    });
-    found.collect()
+        if !is_copied(&topic) {
+            let text = format!("the link {} does not copy {name}", link.name);
+            return Err(Error::Precondition(text));
+        }
+        topics.push(topic);
+    }
+    Ok(topics)
 }
 
 fn lag_records(copy: &MirroredPartition) -> u64 {
@@ -352,13 +397,18 @@ fn existing_groups<'a>(state: &'a State, link: &'a Link) -> impl Iterator<Item =
 
 /// Returns the queues of these topics whose webhooks this cluster does not know.
 fn queues_without_webhook(state: &State, link: &Link, topics: &[&Topic]) -> Vec<String> {
-    let needs_url = |group: &&Group| {
-        // A queue that is in use here keeps its own webhook.
-        let local = state.groups().get(group.id).filter(|_| is_in_use(state, group.id, &[]));
-        local.map_or(group.lacks_webhook_url(), |local| local.lacks_webhook_url())
-            && topics.iter().any(|topic| reads(group, topic))
-    };
-    link.groups.iter().filter(needs_url).map(|group| group.name.clone()).collect()
+    let mut names = Vec::new();
+    for group in &link.groups {
+        let lacks_url = match state.groups().get(group.id) {
+            // A queue that is in use here keeps its own webhook.
+            Some(local) if is_in_use(state, group.id, &[]) => local.lacks_webhook_url(),
+            _ => group.lacks_webhook_url(),
+        };
+        if lacks_url && topics.iter().any(|topic| reads(group, topic)) {
+            names.push(group.name.clone());
+        }
+    }
+    names
 }
 
 /// Checks that a hand-over of these topics can succeed soon.
@@ -371,11 +421,13 @@ fn copies_are_close(
     let expected: usize = topics.iter().map(|topic| topic.partitions.len()).sum();
     let copies: Vec<_> =
         copies.iter().filter(|copy| topics.iter().any(|topic| topic.name == copy.topic)).collect();
-    let is_close = |copy: &&&MirroredPartition| {
+    let mut close = 0;
+    for copy in &copies {
         let is_running = matches!(copy.state(), MirrorState::Live | MirrorState::Copying);
-        is_running && copy.lag_ms <= LAG_MS_MAX
-    };
-    let close = copies.iter().filter(is_close).count();
+        if is_running && copy.lag_ms <= LAG_MS_MAX {
+            close += 1;
+        }
+    }
     if close == expected {
         return Ok(());
     }

@@ -18,7 +18,8 @@ use crate::tasks::{Failures, Task, join_limited};
 
 /// Maximum number of partitions that are changed at the same time.
 const CHANGES_MAX: usize = 64;
-/// Maximum number of attempts at a time to change a partition in which clients begin transactions.
+/// Maximum number of attempts in one step to change the role of a partition. Clients can begin new
+/// transactions between two attempts.
 const TRIES_MAX: usize = 10;
 
 /// Changes the roles of partitions that this node leads, as the metadata specifies.
@@ -27,6 +28,14 @@ pub(crate) struct Roles {
     states: watch::Receiver<Arc<State>>,
     /// The term and the role version of partitions that need no change.
     done: HashMap<LogId, (u64, u64)>,
+}
+
+/// A partition that may not have its role yet.
+struct DueChange {
+    handle: Handle,
+    /// The term and the role version, for [`Roles::done`].
+    key: (u64, u64),
+    set: SetRole,
 }
 
 impl Roles {
@@ -52,11 +61,11 @@ impl Task for Roles {
             for handle in topic.logs().filter_map(|(log, _)| context.node().replica(log)) {
                 let key = (handle.status().term, topic.role.version);
                 if handle.is_leader() && self.done.get(&handle.group()) != Some(&key) {
-                    due.push((handle, key, role_of(topic)));
+                    due.push(DueChange { handle, key, set: role_of(topic) });
                 }
             }
         }
-        let changes = due.into_iter().map(|(handle, key, set)| async move {
+        let changes = due.into_iter().map(|DueChange { handle, key, set }| async move {
             (handle.group(), key, set_role(context, &handle, set).await)
         });
         let mut failures = Failures::default();

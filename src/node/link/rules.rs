@@ -67,69 +67,83 @@ pub fn selected<'a>(
     })
 }
 
-/// Compares two owners of a topic. The greater one keeps it.
+/// Compares two clusters that claim a topic, each given by its owner epoch and its id. The greater
+/// cluster keeps the topic. The id decides if both have taken over in the same owner epoch.
 fn compare_owners(a: (u64, Id), b: (u64, Id)) -> Ordering {
     a.cmp(&b)
 }
 
-/// Returns the changes of topics that have another owner than this cluster knows. `remote` is the cluster
-/// that has described the `topics`, and `cluster` is this one.
+/// Returns the role changes with which this cluster gives up topics that another cluster has taken
+/// over. Without them, both clusters would accept records after a forced move.
+///
+/// `cluster` is this cluster, and `remote` is the cluster that has described the `topics`.
 pub fn yields(
     state: &State,
     cluster: Id,
     remote: Id,
     topics: &[api::OriginTopic],
 ) -> Vec<RoleChange> {
-    let change = |other: &api::OriginTopic| {
-        let local = state.topic_named(&other.name)?;
-        let known = match local.role.state {
+    let mut changes = Vec::new();
+    for other in topics {
+        let Some(local) = state.topic_named(&other.name) else { continue };
+        if local.root() != id_of(&other.root_id) {
+            // The two topics have only their name in common.
+            continue;
+        }
+        let known_owner = match local.role.state {
             None | Some(RoleState::Sealed(_)) => cluster,
             Some(RoleState::Moved(owner)) => owner.cluster,
-            // A link changes copies.
-            Some(RoleState::Copy(_)) => return None,
+            // A copy accepts no records. Its link changes its owner: see `counterpart`.
+            Some(RoleState::Copy(_)) => continue,
         };
-        let is_later = compare_owners((other.owner_epoch, remote), (local.role.owner_epoch, known))
-            == Ordering::Greater;
         let owner = match other.role() {
-            TopicRole::Owner if is_later => {
+            TopicRole::Owner => {
+                let known = (local.role.owner_epoch, known_owner);
+                if compare_owners((other.owner_epoch, remote), known) != Ordering::Greater {
+                    // The known owner has taken over later, or is the other cluster already.
+                    continue;
+                }
                 RemoteTopic { cluster: remote, topic: id_of(&other.id) }
             }
             // The other cluster was to take over, but has found a later owner before it did.
-            TopicRole::Moved | TopicRole::Copy
-                if known == remote && other.owner_epoch >= local.role.owner_epoch =>
-            {
-                let cluster = state.cluster(id_of(&other.owner_cluster_id))?.id;
-                RemoteTopic { cluster, topic: id_of(&other.owner_topic_id) }
+            TopicRole::Moved | TopicRole::Copy => {
+                if known_owner != remote {
+                    // Only the cluster to which the topic has moved can name the next owner.
+                    continue;
+                }
+                if other.owner_epoch < local.role.owner_epoch {
+                    // The other cluster can still take over.
+                    continue;
+                }
+                let Some(next) = state.cluster(id_of(&other.owner_cluster_id)) else { continue };
+                RemoteTopic { cluster: next.id, topic: id_of(&other.owner_topic_id) }
             }
-            _ => return None,
+            _ => continue,
         };
-        if local.root() != id_of(&other.root_id) {
-            return None;
-        }
         let event = RoleEvent::Yield(YieldTo {
             version: local.role.version,
             owner,
             owner_epoch: other.owner_epoch,
         });
-        Some(RoleChange { topic: local.id, event: Some(event) })
-    };
-    topics.iter().filter_map(change).collect()
+        changes.push(RoleChange { topic: local.id, event: Some(event) });
+    }
+    changes
 }
 
-/// The local topic with the name that the copy of a topic has.
+/// The relation between a topic of the origin and the local topic that has the name of its copy.
 #[derive(Debug, Clone, Copy)]
 pub enum Counterpart<'a> {
-    /// There is none.
+    /// No local topic has the name.
     None,
-    /// It is the copy of the other one.
+    /// The local topic is the copy of the origin's topic.
     Copy(&'a Topic),
-    /// It becomes a copy, because the other one is its owner.
+    /// The local topic must follow the origin's topic, which is its new owner.
     Follower(RoleChange),
-    /// It is another topic, or has another owner.
+    /// The local topic is unrelated, or has another owner. The link must not change it.
     Other,
 }
 
-/// Returns the local topic with the name that the copy of a topic has.
+/// Compares a topic of the origin with the local topic that has the name of its copy.
 pub fn counterpart<'a>(state: &'a State, link: &Link, topic: &api::OriginTopic) -> Counterpart<'a> {
     let Some(local) = state.topic_named(&link.copy_name(&topic.name)) else {
         return Counterpart::None;
@@ -137,24 +151,35 @@ pub fn counterpart<'a>(state: &'a State, link: &Link, topic: &api::OriginTopic) 
     let remote = RemoteTopic { cluster: link.cluster, topic: id_of(&topic.id) };
     let role = local.role;
     let is_owner = topic.role() == TopicRole::Owner;
-    let is_later = |owner| {
-        let known = (role.owner_epoch, owner);
-        compare_owners((topic.owner_epoch, link.cluster), known) != Ordering::Less
-    };
-    let follows = match role.state {
+    // The cluster that owns the local topic as far as this cluster knows, unless the local topic
+    // already copies `topic`.
+    let known_owner = match role.state {
+        // This cluster owns the local topic. It has to give the topic up first: see `yields`.
+        None | Some(RoleState::Sealed(_)) => return Counterpart::Other,
         Some(RoleState::Copy(origin)) if origin.remote == remote => {
             if !is_owner || topic.owner_epoch <= role.owner_epoch {
                 return Counterpart::Copy(local);
             }
-            true
+            // The origin has taken the topic over again, and the copy needs the new owner epoch.
+            None
         }
-        Some(RoleState::Copy(origin)) => {
-            !origin.is_renamed && is_owner && is_later(origin.remote.cluster)
-        }
-        Some(RoleState::Moved(owner)) => is_owner && is_later(owner.cluster),
-        None | Some(RoleState::Sealed(_)) => false,
+        // A copy with another name stays with its origin.
+        Some(RoleState::Copy(origin)) if origin.is_renamed => return Counterpart::Other,
+        Some(RoleState::Copy(origin)) => Some(origin.remote.cluster),
+        Some(RoleState::Moved(owner)) => Some(owner.cluster),
     };
-    if !follows || local.root() != id_of(&topic.root_id) {
+    if !is_owner {
+        return Counterpart::Other;
+    }
+    if let Some(known_owner) = known_owner {
+        let known = (role.owner_epoch, known_owner);
+        if compare_owners((topic.owner_epoch, link.cluster), known) == Ordering::Less {
+            // The known owner has taken over later than the origin.
+            return Counterpart::Other;
+        }
+    }
+    if local.root() != id_of(&topic.root_id) {
+        // The two topics have only their name in common.
         return Counterpart::Other;
     }
     let event = RoleEvent::Follow(Follow {
@@ -165,7 +190,7 @@ pub fn counterpart<'a>(state: &'a State, link: &Link, topic: &api::OriginTopic) 
     Counterpart::Follower(RoleChange { topic: local.id, event: Some(event) })
 }
 
-/// Returns the copied topic, for the role of its copy.
+/// Returns the reference to a topic of the origin that the role of its copy stores.
 pub fn origin_of(link: &Link, topic: &api::OriginTopic, config: TopicConfig) -> OriginTopic {
     let remote = RemoteTopic { cluster: link.cluster, topic: id_of(&topic.id) };
     OriginTopic { remote, config, is_renamed: !link.rename.is_empty(), was_owned: false }
@@ -192,36 +217,39 @@ fn find(origin: &[api::OriginTopic], id: Id) -> Option<&api::OriginTopic> {
     origin.iter().find(|topic| topic.id == id)
 }
 
-/// Returns the copied topics as they move to this cluster. `origin` has the topics of the other one, or
-/// is empty if it does not answer.
+/// Returns the entries of a hand-over for the copies among `topics`. Each gets an owner epoch after
+/// all that this cluster knows of, so that the former owner gives the topic up.
+///
+/// `origin` has the topics of the other cluster, or is empty if that cluster does not answer.
 pub fn moving_topics<'a>(
     link: &Link,
     topics: impl IntoIterator<Item = &'a Topic>,
     origin: &[api::OriginTopic],
 ) -> Vec<MovingTopic> {
-    let moving = |topic: &Topic| {
-        let copied = topic.origin()?.remote.topic;
-        let described = find(origin, copied);
-        let known_epoch = described.map_or(0, |described| described.owner_epoch);
-        // The origin can have confirmed an earlier hand-over, and accepted records again.
-        let earlier = link
-            .hand_overs
-            .iter()
-            .flat_map(|hand_over| &hand_over.topics)
-            .filter(|moving| moving.id == topic.id);
-        let reopened_epoch = earlier.map(|moving| moving.owner_epoch + 1).max().unwrap_or(0);
-        let known_epoch = known_epoch.max(reopened_epoch);
-        Some(MovingTopic {
+    let mut moving = Vec::new();
+    for topic in topics {
+        let Some(copied) = topic.origin() else { continue };
+        let described = find(origin, copied.remote.topic);
+        let origin_epoch = described.map_or(0, |described| described.owner_epoch);
+        let mut known_epoch = topic.role.owner_epoch.max(origin_epoch);
+        for earlier in link.hand_overs.iter().flat_map(|hand_over| &hand_over.topics) {
+            if earlier.id == topic.id {
+                // The origin can have confirmed this earlier hand-over, and then reopened the topic
+                // in the next owner epoch.
+                known_epoch = known_epoch.max(earlier.owner_epoch + 1);
+            }
+        }
+        moving.push(MovingTopic {
             id: topic.id,
-            origin: copied,
+            origin: copied.remote.topic,
             origin_version: described.map_or(0, |described| described.role_version),
-            owner_epoch: known_epoch.max(topic.role.owner_epoch) + 1,
-        })
-    };
-    topics.into_iter().filter_map(moving).collect()
+            owner_epoch: known_epoch + 1,
+        });
+    }
+    moving
 }
 
-/// Returns true if another cluster accepts the records of one of its topics.
+/// Returns true if the cluster that has described `topics` owns the topic with this id.
 pub fn owns(topics: &[api::OriginTopic], id: Id) -> bool {
     find(topics, id)
         .is_some_and(|topic| matches!(topic.role(), TopicRole::Owner | TopicRole::Sealed))
@@ -333,16 +361,23 @@ pub fn skipped_records(
 ) -> Option<api::SkippedRecords> {
     let name = link.original_name(&topic.name);
     let id = topic.origin()?.remote.topic;
-    let needed = |group: &Group| {
+    // The first offset that each group needs, with the name of the group.
+    let mut needed = Vec::new();
+    for group in &link.groups {
+        if !reads_name(group, name) {
+            continue;
+        }
         let found = positions.binary_search_by_key(&group.id, |position| position.group);
-        let offset = found.ok().and_then(|n| positions[n].offset);
-        Some((group.first_needed((id, name), partition, offset)?, group.name.clone()))
-    };
-    let readers = link.groups.iter().filter(|group| reads_name(group, name));
-    let (first_offset, group) = readers.filter_map(needed).min()?;
-    let end_offset = log_start;
-    let skipped = api::SkippedRecords { group, first_offset, end_offset };
-    (first_offset < end_offset).then_some(skipped)
+        let committed = found.ok().and_then(|n| positions[n].offset);
+        if let Some(offset) = group.first_needed((id, name), partition, committed) {
+            needed.push((offset, &group.name));
+        }
+    }
+    let (first_offset, group) = needed.into_iter().min()?;
+    if first_offset >= log_start {
+        return None;
+    }
+    Some(api::SkippedRecords { group: group.clone(), first_offset, end_offset: log_start })
 }
 
 /// Returns the number of records that a group would skip if the topic moved, and that the origin still has. The log of
@@ -359,8 +394,9 @@ pub fn has_all_partitions(
     origin: &[api::OriginTopic],
 ) -> bool {
     hand_over.topics.iter().all(|moving| {
-        let copied = state.topic(moving.id).map(|topic| topic.partitions.len() as u32);
-        copied.is_some() && copied == find(origin, moving.origin).map(|topic| topic.partition_count)
+        let Some(copy) = state.topic(moving.id) else { return false };
+        let Some(original) = find(origin, moving.origin) else { return false };
+        copy.partitions.len() as u32 == original.partition_count
     })
 }
 
@@ -374,26 +410,27 @@ pub fn command_for(
     request: &api::HandOverRequest,
 ) -> Result<Option<CommandKind>, Error> {
     let step = request.step();
-    let id = |text: &String, field| match Uuid::try_parse(text) {
-        Ok(id) => Ok(Id::from(id)),
-        Err(_) => Err(Error::field(field, "a UUID")),
-    };
     let mut changes = Vec::new();
     if step == api::HandOverStep::Reopen {
         for moving in &request.topics {
-            let topic = id(&moving.topic_id, "topic_id")?;
+            let topic = parse_id(&moving.topic_id, "topic_id")?;
             let known =
                 state.topic(topic).ok_or_else(|| Error::UnknownTopicId(moving.topic_id.clone()))?;
-            changes.extend(reopened(state, known)?);
+            if let Some(change) = reopened(state, known)? {
+                changes.push(change);
+            }
         }
-        let command = ChangeRoles { changes, cluster: None };
-        return Ok((!command.changes.is_empty()).then_some(CommandKind::ChangeRoles(command)));
+        if changes.is_empty() {
+            return Ok(None);
+        }
+        return Ok(Some(CommandKind::ChangeRoles(ChangeRoles { changes, cluster: None })));
     }
-    let token = id(&request.token, "token")?;
-    let cluster = id(&request.cluster_id, "cluster_id")?;
+    let token = parse_id(&request.token, "token")?;
+    let cluster = parse_id(&request.cluster_id, "cluster_id")?;
     for moving in &request.topics {
-        let topic = id(&moving.topic_id, "topic_id")?;
-        let successor = RemoteTopic { cluster, topic: id(&moving.successor_id, "successor_id")? };
+        let topic = parse_id(&moving.topic_id, "topic_id")?;
+        let successor =
+            RemoteTopic { cluster, topic: parse_id(&moving.successor_id, "successor_id")? };
         let seal = Seal { token, successor };
         let owner_epoch = moving.owner_epoch;
         let event = match step {
@@ -415,13 +452,23 @@ pub fn command_for(
             None => {}
         }
     }
+    if changes.is_empty() {
+        return Ok(None);
+    }
     let cluster = Some(RemoteCluster { id: cluster, servers: request.addresses.clone() });
-    let command = ChangeRoles { changes, cluster };
-    Ok((!command.changes.is_empty()).then_some(CommandKind::ChangeRoles(command)))
+    Ok(Some(CommandKind::ChangeRoles(ChangeRoles { changes, cluster })))
 }
 
-/// Returns the change after which a topic accepts records, because its owner is lost. `None` if it accepts
-/// them.
+/// Parses the id in a field of a request.
+fn parse_id(text: &str, field: &'static str) -> Result<Id, Error> {
+    match Uuid::try_parse(text) {
+        Ok(id) => Ok(Id::from(id)),
+        Err(_) => Err(Error::field(field, "a UUID")),
+    }
+}
+
+/// Returns the change after which a topic accepts records again, because its owner is lost. Returns
+/// `None` if the topic accepts records already.
 fn reopened(state: &State, topic: &Topic) -> Result<Option<RoleChange>, Error> {
     let event = match topic.role.state {
         None => return Ok(None),
