@@ -78,6 +78,7 @@ struct RunningCopy {
 }
 
 impl RunningCopy {
+    /// Returns true if the copy uses the current addresses and credentials of this link.
     fn is_for(&self, link: &Link) -> bool {
         Partner::of(&self.link) == Partner::of(link)
     }
@@ -113,12 +114,12 @@ impl CopyTasks {
         let jobs = self.jobs();
         let copies = self.context.copies();
         self.running.retain(|log, running| {
-            // The other cluster can have replaced the topic.
-            let is_same = |job: &Job| {
-                (job.topic_id, job.role_version) == (running.topic_id, running.role_version)
-            };
-            let is_wanted =
-                jobs.get(log).is_some_and(|job| running.is_for(&job.link) && is_same(job));
+            let is_wanted = jobs.get(log).is_some_and(|job| {
+                // The other cluster can have replaced the topic, which changes its id.
+                running.is_for(&job.link)
+                    && job.topic_id == running.topic_id
+                    && job.role_version == running.role_version
+            });
             if !is_wanted {
                 running.task.abort();
                 copies.end(*log);
@@ -156,38 +157,50 @@ impl CopyTasks {
         let state = self.context.node().state();
         self.limits.retain(|link, _| state.link(link).is_some());
         for link in state.links() {
-            let is_copied = |topic: &&Topic| state.link_of(topic) == Some(link);
-            let all: usize =
-                state.linked_topics().filter(is_copied).map(|t| t.partitions.len()).sum();
+            let all: usize = state
+                .linked_topics()
+                .filter(|topic| state.link_of(topic) == Some(link))
+                .map(|topic| topic.partitions.len())
+                .sum();
             let own = jobs.values().filter(|job| job.link.name == link.name).count();
             let share = link.rate_bytes.saturating_mul(own as u64) / all.max(1) as u64;
+            // A share of 0 would mean no limit.
             let share = share.max(u64::from(link.rate_bytes > 0));
             self.limits.entry(link.name.clone()).or_default().set(share);
         }
     }
 
+    /// Returns the partitions that this node has to copy: those that it leads, unless their link is
+    /// paused.
     fn jobs(&self) -> HashMap<LogId, Job> {
         let state = self.context.node().state();
         if state.links().len() == 0 {
             return HashMap::new();
         }
-        let logs = state.linked_topics().flat_map(Topic::logs);
-        let handles = logs.filter_map(|(log, _)| self.context.node().replica(log));
-        let job = |handle: Handle| {
-            let (id, partition) = topic_of(handle.group())?;
-            let topic = state.topic(id)?;
-            let link = state.link_of(topic).filter(|link| !link.is_paused)?.clone();
+        let mut jobs = HashMap::new();
+        for (log, _) in state.linked_topics().flat_map(Topic::logs) {
+            let Some(handle) = self.context.node().replica(log) else { continue };
+            if !handle.is_leader() {
+                continue;
+            }
+            let Some((id, partition)) = topic_of(log) else { continue };
+            let Some(topic) = state.topic(id) else { continue };
+            let Some(origin) = topic.origin() else { continue };
+            let Some(link) = state.link_of(topic) else { continue };
+            if link.is_paused {
+                continue;
+            }
             let job = Job {
+                link: link.clone(),
+                handle,
                 topic: link.original_name(&topic.name).to_owned(),
-                link,
-                topic_id: topic.origin()?.remote.topic.uuid(),
+                topic_id: origin.remote.topic.uuid(),
                 partition,
                 role_version: topic.role.version,
-                handle,
             };
-            Some((job.handle.group(), job))
-        };
-        handles.filter(Handle::is_leader).filter_map(job).collect()
+            jobs.insert(log, job);
+        }
+        jobs
     }
 
     /// Returns a client with a free stream.
@@ -196,8 +209,10 @@ impl CopyTasks {
         for running in self.running.values().filter(|running| running.is_for(link)) {
             used.entry(running.client.id()).or_insert((0, &running.client)).0 += 1;
         }
-        let free = used.into_values().find(|(copies, _)| *copies < COPIES_PER_CLIENT);
-        free.map_or_else(|| Partner::of(link).connect(), |(_, client)| Ok(client.clone()))
+        match used.into_values().find(|(copies, _)| *copies < COPIES_PER_CLIENT) {
+            Some((_, client)) => Ok(client.clone()),
+            None => Partner::of(link).connect(),
+        }
     }
 }
 
@@ -310,7 +325,8 @@ impl Copy {
         // The partition can have copied another log before.
         let position = position.filter(|position| position.log == origin);
         let end = match position {
-            // A partition without records has no history.
+            // The partition has records, but has not copied them from this log, for example as a
+            // former owner. The origin must confirm that its log continues these records.
             None if log_end > 0 => Some(self.end_at(log_end).await?),
             _ => None,
         };
@@ -407,9 +423,11 @@ impl Copy {
             common_end,
         };
         let start = start.check()?;
-        let end_offset = position.tip.end_offset;
-        let first_offset = before.map_or(end_offset, |before| before.tip.end_offset);
-        let end_offset = end_offset.min(piece.log_start_offset);
+        // A start in the middle of a copy skips the records that the origin has deleted before they
+        // were copied. The gap is recorded before the start, so that no consumer skips it silently.
+        let start_offset = position.tip.end_offset;
+        let first_offset = before.map_or(start_offset, |before| before.tip.end_offset);
+        let end_offset = start_offset.min(piece.log_start_offset);
         let missed = end_offset.saturating_sub(first_offset);
         if missed > 0 {
             let (topic, partition) = topic_of(self.job.handle.group()).expect("a copy has a topic");
@@ -457,6 +475,7 @@ impl Copy {
     /// Returns the first offset at which the local log, which ends at `log_end`, and that of the origin have
     /// different records.
     async fn first_difference(&self, log_end: u64) -> Result<u64, Failure> {
+        // Binary search: the origin refuses a request whose end is not part of its log.
         let mut same = self.job.handle.reader().log_start_offset();
         let mut different = log_end;
         while same < different {
@@ -479,7 +498,8 @@ impl Copy {
         });
     }
 
-    /// Returns the size of the response.
+    /// Notes in the status of the copy that the origin has answered. Returns the size of the
+    /// entries in the response.
     fn note_contact(
         &self,
         position: Option<OriginPosition>,

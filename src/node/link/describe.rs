@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use quipu_engine::cluster::State;
-use quipu_engine::cluster::command::{Link, Topic, topic_of};
+use quipu_engine::cluster::command::{Link, topic_of};
 use quipu_engine::partition::{Handle, Position};
 use quipu_protocol::proto::v1::{self as api, ErrorReason, MirrorState};
 use tokio::time::timeout;
@@ -202,9 +202,11 @@ fn damaged_here(link: &Link, topic: &str) -> api::ErrorDetail {
 async fn describe_own(context: &Context, state: &State, link: &Link) -> api::DescribeLinkResponse {
     let mut response = api::DescribeLinkResponse { link: Some(shown(link)), ..Default::default() };
     for (log, status) in context.copies().all() {
-        let found = topic_of(log).and_then(|(topic, n)| Some((state.topic(topic)?, n)));
-        let is_copied = |(topic, _): &(&Topic, u32)| state.link_of(topic) == Some(link);
-        let Some((topic, partition)) = found.filter(is_copied) else { continue };
+        let Some((topic_id, partition)) = topic_of(log) else { continue };
+        let Some(topic) = state.topic(topic_id) else { continue };
+        if state.link_of(topic) != Some(link) {
+            continue;
+        }
         let Some(handle) = context.node().replica(log).filter(Handle::is_leader) else {
             continue;
         };

@@ -1,7 +1,7 @@
 //! Follows the other clusters: gives up topics that they have taken over, and creates and changes the copies
 //! of their topics.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashSet};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -42,10 +42,12 @@ pub(crate) async fn follow_clusters(context: Context) {
     let mut tasks = TasksByKey::new();
     loop {
         let is_leader = context.node().leads_metadata();
-        if !is_leader {
+        let current = if is_leader {
+            partners(&context).into_iter().collect()
+        } else {
             context.copies().forget_not_copied();
-        }
-        let current = partners(&context).into_iter().filter(|_| is_leader).collect();
+            HashSet::new()
+        };
         // A cluster that does not answer must not delay the others.
         tasks.update(current, |partner, stop| {
             let follower =
@@ -105,6 +107,8 @@ impl Task for Follower {
     }
 }
 
+/// Applies the description of another cluster to this cluster. `link` is the name of the link to
+/// that cluster, if there is one.
 async fn compare(
     context: &Context,
     client: &Client,
@@ -188,29 +192,38 @@ async fn ask_partners(context: &Context) -> Vec<Origin> {
 
 /// Returns up to 1,000 selected topics that cannot be copied, because a local topic has the same name.
 pub(super) fn existing_topics(state: &State, link: &Link, origin: &Origin) -> Vec<String> {
-    let is_taken =
-        |topic: &&api::OriginTopic| matches!(counterpart(state, link, topic), Counterpart::Other);
-    let is_there = |topic: &&api::OriginTopic| topic.role() != api::TopicRole::Moved;
-    selected(link, &origin.topics)
-        .filter(is_there)
-        .filter(is_taken)
-        .take(EXISTING_TOPICS_MAX)
-        .map(|topic| topic.name.clone())
-        .collect()
+    let mut names = Vec::new();
+    for topic in selected(link, &origin.topics) {
+        if topic.role() == api::TopicRole::Moved {
+            // The origin has handed the topic over, possibly to this cluster.
+            continue;
+        }
+        if matches!(counterpart(state, link, topic), Counterpart::Other) {
+            names.push(topic.name.clone());
+        }
+        if names.len() == EXISTING_TOPICS_MAX {
+            break;
+        }
+    }
+    names
 }
 
 /// Returns the topics of the origin that match neither the copied nor the excluded topics.
 pub(super) fn other_topics(link: &Link, origin: &Origin) -> Vec<String> {
     let everything = ["*".to_owned()];
     let named = [&link.topics[..], &link.excluded_topics[..], &link.deleted_topics[..]].concat();
-    let is_other = |topic: &&api::OriginTopic| {
-        let is_here = matches!(topic.role(), api::TopicRole::Owner | api::TopicRole::Sealed);
-        is_here && is_linked(&everything, &named, &topic.name)
-    };
-    origin.topics.iter().filter(is_other).map(|topic| topic.name.clone()).collect()
+    let mut names = Vec::new();
+    for topic in &origin.topics {
+        let is_owned = matches!(topic.role(), api::TopicRole::Owner | api::TopicRole::Sealed);
+        if is_owned && is_linked(&everything, &named, &topic.name) {
+            names.push(topic.name.clone());
+        }
+    }
+    names
 }
 
-/// Gives up topics that another cluster has taken over. Afterwards, this node knows it.
+/// Gives up topics that another cluster has taken over. Refreshes the metadata of this node after
+/// each topic, so that the node stops accepting its records.
 ///
 /// # Errors
 /// The first error. The other topics are given up nevertheless.
@@ -236,12 +249,13 @@ pub(super) async fn follow_partners(context: &Context, origin: &Origin) -> Resul
     let state = context.local_state()?;
     let own = context.node().cluster().0;
     let current = RemoteCluster { id: origin.cluster.into(), servers: origin.servers.clone() };
-    let is_changed = state.cluster(current.id).is_some_and(|known| *known != current);
-    let is_new =
-        |partner: &&RemoteCluster| partner.id.uuid() != own && state.cluster(partner.id).is_none();
-    let new = origin.partners.iter().filter(is_new);
-    for cluster in new.chain(is_changed.then_some(&current)) {
-        context.propose(CommandKind::SetCluster(cluster.clone())).await?;
+    for partner in &origin.partners {
+        if partner.id.uuid() != own && state.cluster(partner.id).is_none() {
+            context.propose(CommandKind::SetCluster(partner.clone())).await?;
+        }
+    }
+    if state.cluster(current.id).is_some_and(|known| *known != current) {
+        context.propose(CommandKind::SetCluster(current)).await?;
     }
     Ok(())
 }
@@ -281,12 +295,17 @@ pub(super) async fn follow(
     result
 }
 
-/// Forgets deleted copies of topics that the origin has deleted, too.
+/// Removes topics that the origin no longer has from `link.deleted_topics`, the list of the topics
+/// whose copies were deleted here. The link then copies a new topic with the same name.
 async fn forget_deleted(context: &Context, link: &Link, origin: &Origin) -> Result<(), Error> {
+    if !origin.is_complete {
+        // A topic that is missing in the description may still exist.
+        return Ok(());
+    }
     let present: BTreeSet<_> = origin.topics.iter().map(|topic| &topic.name).collect();
     let forgotten: BTreeSet<_> =
         link.deleted_topics.iter().filter(|name| !present.contains(name)).collect();
-    if forgotten.is_empty() || !origin.is_complete {
+    if forgotten.is_empty() {
         return Ok(());
     }
     let changed = change(context, &link.name, |link| {
@@ -331,16 +350,15 @@ pub(super) async fn keep_records(
     if state.link(&link.name).is_none() {
         return Ok(());
     }
-    let is_other =
-        |topic: &&api::OriginTopic| matches!(counterpart(&state, link, topic), Counterpart::Other);
-    let is_matched = |topic: &&api::OriginTopic| is_linked(&link.topics, &[], &topic.name);
-    let not_copied: Vec<_> = origin
-        .topics
-        .iter()
-        .filter(is_matched)
-        .filter(is_other)
-        .map(|topic| topic.name.clone())
-        .collect();
+    // The origin must not keep records for topics that this cluster never copies.
+    let mut not_copied = Vec::new();
+    for topic in &origin.topics {
+        if is_linked(&link.topics, &[], &topic.name)
+            && matches!(counterpart(&state, link, topic), Counterpart::Other)
+        {
+            not_copied.push(topic.name.clone());
+        }
+    }
     let lists = [&link.excluded_topics, &link.deleted_topics, &not_copied];
     let mut excluded_topics: Vec<_> = lists.into_iter().flatten().cloned().collect();
     excluded_topics.sort();
@@ -351,10 +369,11 @@ pub(super) async fn keep_records(
         .iter()
         .find(|group| group.name == link_group_name(cluster, renamed))
         .and_then(|group| Group::decode(&group.definition[..]).ok());
-    let is_known = |known: Group| {
-        (known.topics, known.excluded_topics) == (link.topics.clone(), excluded_topics.clone())
-    };
-    if known.is_some_and(is_known) {
+    if let Some(known) = known
+        && known.topics == link.topics
+        && known.excluded_topics == excluded_topics
+    {
+        // The origin's group for this cluster has these topics already.
         return Ok(());
     }
     let cluster_id = cluster.to_string();
@@ -375,28 +394,43 @@ pub(super) async fn follow_groups(
     }
     let state = context.node().state();
     // Copies that the link does not select any more can also move.
-    let is_copy = |topic: &&Topic| state.link_of(topic).is_some_and(|its| its.name == link.name);
-    let copies = state.topics().filter(is_copy).map(|topic| &topic.name);
+    let copies = state
+        .topics()
+        .filter(|topic| state.link_of(topic).is_some_and(|its| its.name == link.name))
+        .map(|topic| &topic.name);
     let selected = selected(link, &origin.topics).map(|topic| &topic.name);
     let topics: BTreeSet<_> = selected.chain(copies).collect();
-    let is_reader = |group: &Group| topics.iter().any(|topic| reads_name(group, topic));
-    // Other clusters that copy the topics from the origin still do so after a hand-over.
-    let is_moving = |group: &Group| group.mode() != Mode::Link && is_reader(group);
-    let moving = |origin: &Origin| -> Result<Vec<Group>, Error> {
-        let groups =
-            origin.groups.iter().filter_map(|group| moving_group(group, is_moving).transpose());
-        // Unless the operator has asked for webhooks, the origin must not choose a URL that this cluster calls.
-        groups.map(|group| Ok(group?.definition(link.with_webhooks))).collect()
-    };
-    let mut groups = moving(origin)?;
+    let mut groups = moving_groups(link, origin, &topics)?;
     if link.with_webhooks && groups.iter().any(Group::lacks_webhook_url) {
-        groups = moving(&Origin::with_webhooks(link).await?)?;
+        // An ordinary description leaves out the URLs and secrets of webhooks.
+        groups = moving_groups(link, &Origin::with_webhooks(link).await?, &topics)?;
     }
     if groups == link.groups && state.groups().newly_moved(&groups).next().is_none() {
         return Ok(());
     }
     let set = SetOriginGroups { link: link.name.clone(), groups };
     context.propose(CommandKind::SetOriginGroups(set)).await.map(drop)
+}
+
+/// Returns the definitions of the origin's groups that move together with one of the `topics`.
+fn moving_groups(
+    link: &Link,
+    origin: &Origin,
+    topics: &BTreeSet<&String>,
+) -> Result<Vec<Group>, Error> {
+    let mut groups = Vec::new();
+    for described in &origin.groups {
+        let moving = moving_group(described, |group: &Group| {
+            // Other clusters that copy the topics from the origin still do so after a hand-over.
+            group.mode() != Mode::Link && topics.iter().any(|topic| reads_name(group, topic))
+        })?;
+        if let Some(group) = moving {
+            // Unless the operator has asked for webhooks, the origin must not choose a URL that
+            // this cluster calls.
+            groups.push(group.definition(link.with_webhooks));
+        }
+    }
+    Ok(groups)
 }
 
 /// Decodes a group of the origin, if it moves with its topics.
@@ -417,6 +451,7 @@ fn moving_group(
     })
 }
 
+/// Creates the copy of a topic of the origin.
 async fn create(
     context: &Context,
     state: &State,
@@ -445,7 +480,8 @@ async fn create(
     Ok(())
 }
 
-/// The copied partitions have the same offsets.
+/// Returns the log ends at which the origin has added partitions to a topic. They also apply to the
+/// copy, because its partitions have the same offsets.
 fn additions_of(topic: &api::OriginTopic) -> Vec<PartitionAddition> {
     let additions = topic
         .additions
@@ -455,6 +491,7 @@ fn additions_of(topic: &api::OriginTopic) -> Vec<PartitionAddition> {
     additions.take(ADDITIONS_MAX).collect()
 }
 
+/// Gives the copy `known` the partitions and the settings of the origin's `topic`.
 async fn adapt(
     context: &Context,
     state: &State,
@@ -473,8 +510,8 @@ async fn adapt(
         let add = AddPartitions { id: known.id, from: from as u32, partitions, additions };
         context.propose(CommandKind::AddPartitions(add)).await?;
     }
-    let is_adapted = known.origin_settings == settings;
-    if known.origin().is_some_and(|origin| origin.config != config || !is_adapted) {
+    let Some(origin) = known.origin() else { return Ok(()) };
+    if origin.config != config || known.origin_settings != settings {
         let alter = AlterMirror { id: known.id, config, settings };
         context.propose(CommandKind::AlterMirror(alter)).await?;
     }

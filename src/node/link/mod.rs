@@ -38,7 +38,7 @@ use quipu_engine::cluster::command::{CommandKind, Link, LinkAccess, RemoveLink, 
 use quipu_engine::cluster::{Rejection, State, next_tick};
 use quipu_engine::group::link_group_name;
 use quipu_engine::group::subscription::is_linked;
-use quipu_protocol::proto::v1::{self as api, ErrorReason, KeepRecordsRequest, OriginTopic};
+use quipu_protocol::proto::v1::{self as api, ErrorReason, KeepRecordsRequest};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 use uuid::Uuid;
@@ -96,9 +96,9 @@ pub(crate) async fn create(
     if link.with_webhooks {
         Origin::with_webhooks(&link).await?;
     }
-    let is_copied =
-        |topic: &&OriginTopic| !matches!(counterpart(&state, &link, topic), Counterpart::Other);
-    let copied: Vec<_> = selected(&link, &origin.topics).filter(is_copied).collect();
+    let copied: Vec<_> = selected(&link, &origin.topics)
+        .filter(|topic| !matches!(counterpart(&state, &link, topic), Counterpart::Other))
+        .collect();
     let response = api::CreateLinkResponse {
         topic_count: copied.len() as u32,
         partition_count: copied.iter().map(|topic| topic.partition_count).sum(),
@@ -132,10 +132,11 @@ pub(crate) async fn list(
 ) -> Result<api::ListLinksResponse, Error> {
     context.refresh().await;
     let state = context.latest_state().await?;
-    let links = state
-        .links()
-        .skip_while(|link| link.name < request.page_token)
-        .filter(|_| view.is_complete());
+    if !view.is_complete() {
+        // A user who may see only a part of the cluster sees no links.
+        return Ok(api::ListLinksResponse::default());
+    }
+    let links = state.links().skip_while(|link| link.name < request.page_token);
     let mut response = api::ListLinksResponse::default();
     let (links, next) = Page::beside(&response).take(links.map(shown), usize::MAX);
     response.links = links;
@@ -190,10 +191,11 @@ fn apply(
     if !request.excluded_topics.is_empty() || request.clear_excluded_topics {
         link.excluded_topics.clone_from(&request.excluded_topics);
     }
-    let is_other = |topic: &&String| !is_linked(&link.topics, &link.excluded_topics, topic);
-    if let Some(other) = request.copy_again.iter().find(is_other) {
-        let text = format!("the topics of link {} do not include {other}", link.name);
-        return Err(Error::Precondition(text));
+    for topic in &request.copy_again {
+        if !is_linked(&link.topics, &link.excluded_topics, topic) {
+            let text = format!("the topics of link {} do not include {topic}", link.name);
+            return Err(Error::Precondition(text));
+        }
     }
     link.deleted_topics.retain(|name| !request.copy_again.contains(name));
     link.is_paused = request.paused.unwrap_or(link.is_paused);
@@ -265,8 +267,13 @@ async fn forget(
     name: String,
 ) -> Result<api::DeleteLinkResponse, Error> {
     let link = state.link(&name);
-    let id = link.map(|link| link.cluster).or_else(|| Some(Uuid::try_parse(&name).ok()?.into()));
-    let lost = id.and_then(|id| state.cluster(id)).ok_or(Rejection::UnknownLink(name))?;
+    let id = match link {
+        Some(link) => Some(link.cluster),
+        None => Uuid::try_parse(&name).ok().map(Into::into),
+    };
+    let Some(lost) = id.and_then(|id| state.cluster(id)) else {
+        return Err(Rejection::UnknownLink(name).into());
+    };
     let access = link.and_then(|link| link.access.as_ref());
     if Origin::describe_within(RELEASE_TIMEOUT, &lost.servers, access).await.is_ok() {
         return Err(Error::Precondition(format!(
@@ -303,11 +310,14 @@ fn checked_access(access: Option<api::OriginAccess>) -> Result<Option<LinkAccess
     if Tls::with_authorities(ca.as_bytes()).is_err() {
         return Err(Error::field("access.ca", "certificates in PEM form, like ca.crt"));
     }
-    // A link stores its token, so a token of an issuer would expire soon.
-    let token = Token::parse(&token).ok().filter(|token| !token.user().is_empty());
-    let token = token.ok_or_else(|| {
-        Error::field("access.token", "a token of the other cluster, which begins with quipu_")
-    })?;
+    let token = match Token::parse(&token) {
+        // The token of an issuer names no user. It would expire soon, but a link stores its token.
+        Ok(token) if !token.user().is_empty() => token,
+        _ => {
+            let expected = "a token of the other cluster, which begins with quipu_";
+            return Err(Error::field("access.token", expected));
+        }
+    };
     Ok(Some(LinkAccess { ca, token: token.reveal().to_owned() }))
 }
 
@@ -335,12 +345,14 @@ fn check_patterns(topics: &[String], excluded_topics: &[String]) -> Result<(), E
 
 /// Checks that different topics get different names.
 fn check_rename(rename: &str) -> Result<(), Error> {
-    let is_valid = rename.matches('*').count() == 1 && rename != "*";
-    if rename.is_empty() || (is_valid && convert::check_name(&rename.replace('*', "x")).is_ok()) {
-        Ok(())
-    } else {
-        Err(Error::field("rename", "a name with one `*` for the topic, like east.*"))
+    if rename.is_empty() {
+        return Ok(());
     }
+    let is_pattern = rename.matches('*').count() == 1 && rename != "*";
+    if !is_pattern || convert::check_name(&rename.replace('*', "x")).is_err() {
+        return Err(Error::field("rename", "a name with one `*` for the topic, like east.*"));
+    }
+    Ok(())
 }
 
 fn shown(link: &Link) -> api::Link {

@@ -43,8 +43,10 @@ pub(crate) async fn describe(
 ) -> Result<api::DescribeOriginResponse, Error> {
     // DURABILITY: a client that may not see all topics gets an error, not a shorter list. A link would take the missing
     // topics for deleted ones.
-    if let Some(caller) = caller.filter(|_| !Caller::view(caller).is_complete()) {
-        caller.check(&&[Need::new(Permission::Group, Object::Name, "link.*")][..]).await?;
+    if let Some(client) = caller
+        && !Caller::view(caller).is_complete()
+    {
+        client.check(&&[Need::new(Permission::Group, Object::Name, "link.*")][..]).await?;
     }
     if request.with_webhooks && caller.is_none() {
         let expected =
@@ -160,7 +162,8 @@ async fn forward_pull(
             response = opened.message() => response.map_err(Error::from).transpose()?,
             end = &mut lifetime => Err(end.into()),
         };
-        let rest = response.is_ok().then_some((opened, lifetime, stream));
+        // An error ends the stream.
+        let rest = if response.is_ok() { Some((opened, lifetime, stream)) } else { None };
         Some((response, rest))
     });
     Ok(responses.boxed())
@@ -182,14 +185,14 @@ struct PullStream {
     lifetime: Lifetime,
 }
 
-/// The next things that the receiver of a log expects.
+/// The kind of data that the receiver of a log expects next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
-    /// A start.
+    /// A start: a checkpoint of the partition, and the position that the next entry follows.
     Start,
-    /// Compacted records, and then a start.
+    /// The records whose entries have left the log, and then a start.
     Records,
-    /// Entries, unless they were deleted.
+    /// The entries after the receiver's position, unless they were deleted.
     Entries,
 }
 
@@ -243,7 +246,11 @@ impl PullStream {
             (None, Some(end)) => stream.start_at(end, target.topic_id).await?,
             (None, None) => true,
         };
-        is_same.then_some(stream).ok_or(Error::Diverged { topic, partition })
+        if !is_same {
+            // The receiver has entries or records that this log lacks.
+            return Err(Error::Diverged { topic, partition });
+        }
+        Ok(stream)
     }
 
     /// Returns true if the log has the entry of this position, or has deleted it.
@@ -265,6 +272,7 @@ impl PullStream {
         let local_start = self.handle.committed().local_start();
         let handle = self.handle.clone();
         let part = if end.max(log_start) < local_start {
+            // The next records are only in the bucket.
             let offsets = end.max(log_start)..local_start;
             let fetched =
                 self.context.read_archived(&handle, offsets.clone(), ENTRIES_BYTES).await?;
@@ -287,8 +295,9 @@ impl PullStream {
             CompactError::Storage(error) => error.into(),
             _ => Error::Unexpected("a stored batch is invalid"),
         })?;
-        // DURABILITY: the receiver would keep keys that a missing record deletes. Compaction can have removed it during
-        // the read.
+        // DURABILITY: if compaction has removed a tombstone that the receiver lacks, the receiver
+        // would keep the deleted key forever. Compaction can have removed the tombstone during the
+        // read, so this check comes after the read.
         let deleted_before = self.handle.compaction().await?.deleted_before;
         if end > log_start && deleted_before > end.max(self.deleted_before) {
             let partition = topic_of(log).map_or(0, |(_, partition)| partition);
@@ -313,7 +322,7 @@ impl PullStream {
         Ok(Vec::new())
     }
 
-    /// Continues at the end of the receiver's log. Returns false if that one has other records.
+    /// Continues at the end of the receiver's log. Returns false if that log has other records.
     async fn start_at(&mut self, end: api::LogEnd, topic: Uuid) -> Result<bool, Error> {
         let state = self.context.node().state();
         let expected = state.topic(topic.into()).map_or(0, |topic| role_of(topic).version);
@@ -336,11 +345,14 @@ impl PullStream {
         let read =
             move || copy_start_at(handle.reader(), handle.group(), &end, last_index, has_continued);
         let start = self.context.read_cold(read).await??;
-        start.iter().for_each(|start| self.start_with(start));
+        if let Some(start) = &start {
+            self.start_with(start);
+        }
         self.phase = Phase::Entries;
         Ok(start.is_some())
     }
 
+    /// Splits a start into the pieces that the next responses send.
     fn start_with(&mut self, start: &CopyStart) {
         let CopyStart { position, state, .. } = start;
         self.position = *position;
@@ -396,11 +408,15 @@ impl PullStream {
     /// Returns the next entries from the bucket, if it has them. Unlike records alone, entries keep the transactions that are open
     /// at the position of the receiver.
     async fn archived_entries(&mut self) -> Result<Option<Vec<Entry>>, Error> {
-        let is_needed =
-            self.phase == Phase::Entries && self.position.tip.end_offset >= self.handle.log_start();
-        if !is_needed
-            || self.handle.status().archived.is_none_or(|archived| archived.end_offset == 0)
-        {
+        if self.phase != Phase::Entries {
+            return Ok(None);
+        }
+        if self.position.tip.end_offset < self.handle.log_start() {
+            // The next records of the receiver are deleted.
+            return Ok(None);
+        }
+        if self.handle.status().archived.is_none_or(|archived| archived.end_offset == 0) {
+            // No record of the partition is in the bucket.
             return Ok(None);
         }
         let Some(mut entries) = self.context.archived_entries(&self.handle, self.position).await?
@@ -408,11 +424,16 @@ impl PullStream {
             return Ok(None);
         };
         let mut bytes = 0;
-        let fits = |entry: &&Entry| {
+        let mut count: usize = 0;
+        for entry in &entries {
             bytes += entry.header.frame_bytes() as usize;
-            bytes <= ENTRIES_BYTES
-        };
-        entries.truncate(entries.iter().take_while(fits).count().max(1));
+            if bytes > ENTRIES_BYTES {
+                break;
+            }
+            count += 1;
+        }
+        // The first entry is sent even if it is too large.
+        entries.truncate(count.max(1));
         self.position.tip = entries.last().map_or(self.position.tip, |last| last.header.tip());
         Ok(Some(entries))
     }

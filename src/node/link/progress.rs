@@ -26,7 +26,18 @@ use crate::peer::RequestContext;
 /// Maximum number of topics and patterns in each list of a request.
 const TOPICS_MAX: usize = 10_000;
 
-/// Keeps the records that another cluster needs, or ends this.
+/// The first offset that another cluster needs in a partition.
+struct NeededOffset {
+    /// The index of the partition in the report.
+    number: usize,
+    log: LogId,
+    /// The offset at which the group of the other cluster starts if it has no stored offset.
+    start: u64,
+    offset: u64,
+}
+
+/// Creates or changes the group that keeps records for another cluster. A request without topics
+/// deletes the group.
 pub(crate) async fn keep_records(
     context: &Context,
     request: api::KeepRecordsRequest,
@@ -96,13 +107,18 @@ pub(crate) async fn report(
         });
     }
     if let Some(group) = state.groups().named(&name) {
-        let needed = copies.iter().zip(&request.copies).enumerate();
-        let needed = needed.filter_map(|(n, (found, copy))| {
-            let (topic, log) = found.as_ref().ok().filter(|(topic, _)| may_need(group, topic))?;
+        let mut needed = Vec::new();
+        for (number, (found, copy)) in copies.iter().zip(&request.copies).enumerate() {
+            let Ok((topic, log)) = found else { continue };
+            if !may_need(group, topic) {
+                // The topic keeps no records for the other cluster.
+                continue;
+            }
+            let Some(offset) = copy.needed_offset else { continue };
             let start = group.start_offset(topic.id, copy.partition).unwrap_or(0);
-            Some((n, *log, start, copy.needed_offset?))
-        });
-        for (n, error) in store_needed(context, group, needed.collect(), call).await {
+            needed.push(NeededOffset { number, log: *log, start, offset });
+        }
+        for (n, error) in store_needed(context, group, needed, call).await {
             lags[n].error = Some(error.detail());
         }
     }
@@ -132,30 +148,30 @@ fn lag_of(measured: Result<GroupOffset, Error>) -> api::CopyLag {
     }
 }
 
-/// Stores the first offsets that another cluster needs, where they have changed. Each is given with
-/// its number, the log and the start offset of the group. Returns the errors by number.
+/// Stores the first offsets that another cluster needs, where they have changed. Returns the
+/// errors, each with the [`NeededOffset::number`] of its partition.
 ///
 /// DURABILITY: the offsets are entries in the logs of the partitions. So no restart and no new leader
 /// deletes records that the other cluster needs, also while it does not answer.
 async fn store_needed(
     context: &Context,
     group: &Group,
-    needed: Vec<(usize, LogId, u64, u64)>,
+    needed: Vec<NeededOffset>,
     call: RequestContext,
 ) -> Vec<(usize, Error)> {
     if needed.is_empty() {
         return Vec::new();
     }
     let id = group.id;
-    let logs = needed.iter().map(|(_, log, start, _)| (*log, *start)).collect();
+    let logs = needed.iter().map(|needed| (needed.log, needed.start)).collect();
     let stored = lag::measure(context, id, logs, call).await;
     let mut numbers = Vec::new();
     let mut resets = Vec::new();
-    for ((n, log, _, offset), stored) in needed.into_iter().zip(stored) {
+    for (NeededOffset { number, log, offset, .. }, stored) in needed.into_iter().zip(stored) {
         if stored.is_ok_and(|stored| stored.offset == offset) {
             continue;
         }
-        numbers.push(n);
+        numbers.push(number);
         resets.push((
             log,
             Command::ResetOffsets(ResetOffsets { group: id, offset, ..ResetOffsets::default() }),

@@ -136,7 +136,7 @@ impl Reporter {
         // A group that this node does not know yet may need records that all others have read.
         let is_any_kept = copies.iter().any(|copy| copy.topic.config.is_kept_until_consumed);
         let knows_all_groups = is_any_kept && self.context.refresh().await;
-        let groups = knows_all_groups.then(|| self.context.node().state());
+        let groups = if knows_all_groups { Some(self.context.node().state()) } else { None };
         for copies in copies.chunks(COPIES_MAX) {
             let mut progress = Vec::with_capacity(copies.len());
             for copy in copies {
@@ -147,8 +147,9 @@ impl Reporter {
             let request = ReportCopiesRequest { cluster_id, copies: progress.clone(), renamed };
             match self.client.report_copies(request).await {
                 Ok(lags) => {
-                    let answers = copies.iter().zip(&progress).zip(&lags);
-                    answers.for_each(|((copy, sent), lag)| self.note(copy, sent, lag));
+                    for ((copy, sent), lag) in copies.iter().zip(&progress).zip(&lags) {
+                        self.note(copy, sent, lag);
+                    }
                 }
                 Err(error) => {
                     // Without answers, the lag of the link grows, and `quipu doctor` reports that.
@@ -159,13 +160,15 @@ impl Reporter {
     }
 
     fn copies<'a>(&self, state: &'a State, link: &Link) -> Vec<Copy<'a>> {
-        let handles = self.context.node().registry().select(Handle::is_leader).into_iter();
-        let copy = |handle: Handle| {
-            let (topic, partition) = topic_of(handle.group())?;
-            let topic = state.topic(topic).filter(|topic| state.link_of(topic) == Some(link))?;
-            Some(Copy { topic, partition, handle })
-        };
-        handles.filter_map(copy).collect()
+        let mut copies = Vec::new();
+        for handle in self.context.node().registry().select(Handle::is_leader) {
+            let Some((topic_id, partition)) = topic_of(handle.group()) else { continue };
+            let Some(topic) = state.topic(topic_id) else { continue };
+            if state.link_of(topic) == Some(link) {
+                copies.push(Copy { topic, partition, handle });
+            }
+        }
+        copies
     }
 
     /// Returns the progress of a copy. `groups` is the newest metadata, if it is known.
@@ -177,20 +180,26 @@ impl Reporter {
             self.context.copies().note_stored(log, tip.end_offset, tip.append_time_ms);
         }
         let end_offset = copy.handle.status().high_watermark;
-        let needed = match groups {
-            Some(state) if copy.topic.config.is_kept_until_consumed => {
-                needed_offset(state, copy, end_offset).await
+        let mut needed = if copy.topic.config.is_kept_until_consumed {
+            match groups {
+                Some(state) => needed_offset(state, copy, end_offset).await,
+                // An unknown group may need any record. The origin keeps its stored offset.
+                None => None,
             }
+        } else if copy.topic.is_compacted() {
             // Compaction has to keep the records that delete their keys until they are copied.
-            _ if copy.topic.is_compacted() && !copy.topic.config.is_kept_until_consumed => {
-                Some(end_offset)
-            }
-            _ => None,
+            Some(end_offset)
+        } else {
+            None
         };
-        let is_due = |needed: &u64| match self.reported.get(&log) {
-            Some((known, at)) => needed < known || at.elapsed() >= NEEDED_INTERVAL,
-            None => true,
-        };
+        if let Some(offset) = needed
+            && let Some((reported, at)) = self.reported.get(&log)
+            && offset >= *reported
+            && at.elapsed() < NEEDED_INTERVAL
+        {
+            // Each change is an entry in the log of the origin. Only a lower offset is urgent.
+            needed = None;
+        }
         CopyProgress {
             topic_id: copy
                 .topic
@@ -198,10 +207,11 @@ impl Reporter {
                 .map_or_else(String::new, |origin| origin.remote.topic.uuid().to_string()),
             partition: copy.partition,
             end_offset,
-            needed_offset: needed.filter(is_due),
+            needed_offset: needed,
         }
     }
 
+    /// Notes the answer of the origin to the progress that was `sent` for a copy.
     fn note(&mut self, copy: &Copy<'_>, sent: &CopyProgress, lag: &CopyLag) {
         let log = copy.handle.group();
         if let Some(error) = &lag.error {
