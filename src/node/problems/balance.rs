@@ -6,15 +6,17 @@ use quipu_protocol::types::text::node_names;
 /// Returns the nodes with less than half as many replicas as another one.
 pub(super) fn few_replicas(nodes: &[Node]) -> Vec<u64> {
     let most = nodes.iter().map(|node| node.replica_count).max().unwrap_or(0);
-    let has_few = |node: &&Node| node.replica_count * 2 < most;
-    nodes.iter().filter(has_few).map(|node| node.id).collect()
+    nodes.iter().filter(|node| node.replica_count * 2 < most).map(|node| node.id).collect()
 }
 
 /// Returns a finding if replicas should move to these nodes. Racks or full nodes can be the reason for a difference. Then
 /// the plan has no moves.
 pub(super) fn check(few: &[u64], plan: &RebalanceResponse) -> Option<Finding> {
+    if plan.moves.is_empty() {
+        return None;
+    }
     let what = format!("far fewer replicas on {} than on others", node_names(few));
     let remedy =
         if plan.running { "wait until the rebalance is done" } else { "quipu cluster rebalance" };
-    (!plan.moves.is_empty()).then(|| Finding::note("cluster", what, remedy))
+    Some(Finding::note("cluster", what, remedy))
 }

@@ -58,19 +58,25 @@ fn of_versions(nodes: &[Node]) -> Option<Finding> {
     let mut versions: Vec<&str> = nodes.iter().map(|node| node.version.as_str()).collect();
     versions.sort();
     versions.dedup();
+    if versions.len() <= 1 {
+        return None;
+    }
     let what = format!("different versions: {}", versions.join(", "));
-    (versions.len() > 1).then(|| Finding::note("cluster", what, "finish the upgrade"))
+    Some(Finding::note("cluster", what, "finish the upgrade"))
 }
 
 /// Returns a finding if records are kept much longer than configured.
 fn of_retention(delay_ms: u64) -> Option<Finding> {
+    if delay_ms < RETENTION_DELAY_MS_MIN {
+        return None;
+    }
     let delay = humantime::format_duration(Duration::from_secs(delay_ms / 60_000 * 60));
     let what = format!(
         "old records are kept up to {delay} longer than configured: the clocks have jumped, or the cluster was off \
          for so long"
     );
     let remedy = "compare the nodes' clocks with the real time, and set them if they are wrong";
-    (delay_ms >= RETENTION_DELAY_MS_MIN).then(|| Finding::note("cluster", what, remedy))
+    Some(Finding::note("cluster", what, remedy))
 }
 
 fn of_membership(node: &Node) -> Vec<Finding> {
@@ -143,11 +149,14 @@ fn of_clocks(nodes: &[Node], reports: &[NodeReport]) -> Option<Finding> {
     let last = compared().max_by_key(|report| report.ahead_ms)?;
     let apart_ms = last.ahead_ms - first.ahead_ms;
     let unsure_ms = (last.within_ms + first.within_ms) / 2;
+    if apart_ms - unsure_ms <= CLOCK_DIFFERENCE_MAX_MS {
+        // The difference is small, or the duration of the calls can explain it.
+        return None;
+    }
     let names = node_names(&[first.id(), last.id()]);
     let what = format!("the clocks of {names} differ by {apart_ms} ms");
     let remedy = "run NTP on all machines; else the times of records jump when leaders change";
-    (apart_ms - unsure_ms > CLOCK_DIFFERENCE_MAX_MS)
-        .then(|| Finding::problem("cluster", what, remedy))
+    Some(Finding::problem("cluster", what, remedy))
 }
 
 #[cfg(test)]

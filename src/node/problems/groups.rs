@@ -20,18 +20,23 @@ pub(super) fn check(groups: &Groups) -> impl Iterator<Item = Finding> {
 
 /// Returns a finding if the cluster can soon have no new groups.
 fn of_number(groups: usize) -> Option<Finding> {
+    if groups < GROUPS_MAX / 5 * 4 {
+        return None;
+    }
     let what = format!("{} of at most {GROUPS_MAX}", count(groups as u64, "consumer group"));
     let remedy = "delete those that are not used any more with `quipu group delete`, and give all processes of \
                   a service the same group id; further groups cannot commit offsets";
-    (groups >= GROUPS_MAX / 5 * 4).then(|| Finding::problem("cluster", what, remedy))
+    Some(Finding::problem("cluster", what, remedy))
 }
 
 /// Returns a finding if Kafka consumers of a group can read no further topics.
 fn of_group(group: &Group) -> Option<Finding> {
-    let is_full = group.mode() == Mode::Ordered && group.topics.len() >= KAFKA_TOPICS_MAX;
+    if group.mode() != Mode::Ordered || group.topics.len() < KAFKA_TOPICS_MAX {
+        return None;
+    }
     let what = format!("reads {KAFKA_TOPICS_MAX} topics, and none of those that are created later");
     let remedy = "let several groups read the topics, each with its own pattern";
-    is_full.then(|| Finding::problem(&format!("group {}", group.name), what, remedy))
+    Some(Finding::problem(&format!("group {}", group.name), what, remedy))
 }
 
 /// Returns the finding of a group that has continued after records which it had not read.
@@ -52,7 +57,10 @@ pub(super) fn of_stall(state: &State, stall: &Stall, now_ms: i64) -> Option<Find
     let member = group.member(stall.member_id?)?;
     let (topic, partition) = topic_of(LogId::of(stall.log_id))?;
     let about = format!("{}/{partition}", state.topic(topic)?.name);
-    is_late(stall.since_ms, now_ms).then(|| stalled(group, member, &about, stall.since_ms))
+    if !is_late(stall.since_ms, now_ms) {
+        return None;
+    }
+    Some(stalled(group, member, &about, stall.since_ms))
 }
 
 fn is_late(since_ms: i64, now_ms: i64) -> bool {

@@ -69,17 +69,19 @@ fn of_link(status: &DescribeLinkResponse) -> Vec<Finding> {
     }
     findings.extend(missed(&about, status));
     findings.extend(not_copied(link, &about, status));
-    let is_renewed = |topic: &String| status.existing_topics.contains(topic);
-    let broken = status.partitions.iter().filter(|partition| {
+    for partition in &status.partitions {
         use MirrorState::{Damaged, Diverged, Incompatible, OriginDeleted, TargetFull};
         let state = partition.state();
-        matches!(state, Damaged | Diverged | Incompatible | OriginDeleted | TargetFull)
-            && !is_renewed(&partition.topic)
-    });
-    findings.extend(broken.map(|partition| {
+        if !matches!(state, Damaged | Diverged | Incompatible | OriginDeleted | TargetFull) {
+            continue;
+        }
+        if status.existing_topics.contains(&partition.topic) {
+            // The origin has created the topic again, which `not_copied` has reported.
+            continue;
+        }
         let message = partition.error.as_ref().map(|error| error.message.as_str());
         let what = format!("{} is not copied: {}", partition.topic, message.unwrap_or("unknown"));
-        let remedy = match partition.state() {
+        let remedy = match state {
             MirrorState::OriginDeleted => format!(
                 "its records are only here: keep it with `quipu link promote {name} --topics {topic}`, or, \
                  if nobody needs them, run `quipu topic delete {topic}`",
@@ -87,8 +89,8 @@ fn of_link(status: &DescribeLinkResponse) -> Vec<Finding> {
             ),
             _ => format!("see `quipu link status {name} --partitions`"),
         };
-        Finding::problem(&about, what, remedy)
-    }));
+        findings.push(Finding::problem(&about, what, remedy));
+    }
     findings
 }
 
@@ -133,7 +135,7 @@ fn not_copied(link: &Link, about: &str, status: &DescribeLinkResponse) -> Vec<Fi
     let mut findings: Vec<Finding> = Vec::new();
     for topic in &status.existing_topics {
         findings.push(if is_old_copy(topic) {
-Finding::problem(
+            Finding::problem(
                 about,
                 format!("topic {topic} was deleted and created again there; only the old one is here"),
                 format!(
@@ -142,7 +144,7 @@ Finding::problem(
                 ),
             )
         } else {
-Finding::problem(
+            Finding::problem(
                 about,
                 format!("topic {topic} is not copied: this cluster has its own topic of that name"),
                 format!(

@@ -62,14 +62,23 @@ pub(crate) struct Found {
     findings: Vec<api::Finding>,
 }
 
-/// The state for which a result is valid: the index of the metadata, the health of the partitions, and the nodes that
-/// answer.
-type Inputs = (u64, HealthInputs, Vec<u64>);
+/// The state on which the result of a search depends. The result is valid until this changes.
+#[derive(Debug, PartialEq)]
+struct Inputs {
+    metadata_index: u64,
+    partition_health: HealthInputs,
+    /// The ids of the nodes that answer.
+    alive_nodes: Vec<u64>,
+}
 
 fn inputs(context: &Context) -> Inputs {
     let state = context.node().state();
     let alive = state.nodes().filter(|node| is_alive(context, node.node_id()));
-    (state.applied_index(), context.node().health_inputs(), alive.map(|node| node.id).collect())
+    Inputs {
+        metadata_index: state.applied_index(),
+        partition_health: context.node().health_inputs(),
+        alive_nodes: alive.map(|node| node.id).collect(),
+    }
 }
 
 /// The description that a node has returned.
@@ -132,7 +141,7 @@ async fn search(context: &Context, call: RequestContext) -> Result<Found, Error>
     let all = View::default();
     let open =
         transaction::list::list(context, &all, api::ListTransactionsRequest::default(), call);
-    // Without an answer, their partitions have findings of their own.
+    // If the transactions cannot be listed, the partitions that fail have findings of their own.
     let open = timeout(OFFSETS_TIMEOUT, open).await.ok().and_then(Result::ok).unwrap_or_default();
     findings.extend(transactions::check(&open.transactions));
     let few = balance::few_replicas(&cluster.nodes);
@@ -215,7 +224,8 @@ async fn silences(cluster: &DescribeClusterResponse, reports: &[NodeReport]) -> 
             silences.add(*node, report.id(), silence);
         }
     }
-    // Only its address for nodes may be wrong. Then its data must not be given up.
+    // A silent node may be running with a wrong address for other nodes. If it accepts clients, no
+    // finding may advise to give up its data.
     let silent = cluster.nodes.iter().filter(|node| !node.alive);
     let connecting = silent.map(async |node| {
         let connected = timeout(CONNECT_TIMEOUT, TcpStream::connect(&node.address)).await;
@@ -232,9 +242,11 @@ fn is_replaceable(cluster: &DescribeClusterResponse, state: &State) -> bool {
     let alive = cluster.nodes.iter().filter(|node| node.alive).count();
     let partitions = state.topics().flat_map(|topic| &topic.partitions);
     let replicas = partitions.map(|partition| partition.desired_replicas().len()).max();
-    cluster.metadata_leader_id != 0
-        && cluster.offline_partitions == 0
-        && alive >= replicas.unwrap_or(0)
+    if cluster.metadata_leader_id == 0 || cluster.offline_partitions > 0 {
+        // Without a leader, the nodes that are down may have the only copy of some entries.
+        return false;
+    }
+    alive >= replicas.unwrap_or(0)
 }
 
 /// Returns the findings of all partitions, by the reports that this node has.
@@ -300,12 +312,14 @@ async fn of_offsets(
             lag(group).queue.unwrap_or_default().dead_letters,
         ));
     }
-    let is_full =
-        |group: &&Arc<Group>| lag(group).queue.is_some_and(|queue| queue.full_partitions > 0);
-    let full = others.iter().copied().filter(is_full);
-    let topics: BTreeSet<Id> =
-        full.flat_map(|group| subscription::topics(state, group)).map(|topic| topic.id).collect();
-    // All queues of a partition share a limit, so another one can be the reason.
+    // The topics in which a queue is full.
+    let mut topics: BTreeSet<Id> = BTreeSet::new();
+    for group in &others {
+        if lag(group).queue.is_some_and(|queue| queue.full_partitions > 0) {
+            topics.extend(subscription::topics(state, group).map(|topic| topic.id));
+        }
+    }
+    // All queues of a partition share a limit, so another queue of these topics can be the reason.
     let reads_them = |group: &&Arc<Group>| {
         !topics.is_empty()
             && group.mode().is_queue()

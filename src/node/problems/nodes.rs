@@ -147,9 +147,12 @@ fn of_uncompacted(partition: &UncompactedPartition) -> Finding {
 }
 
 fn of_corruption(about: &str, described: &DescribeNodeResponse) -> Option<Finding> {
+    if described.corrupt_logs == 0 {
+        return None;
+    }
     let logs = count(described.corrupt_logs.into(), "corrupt log");
     let remedy = "start the nodes with the other replicas, which repair them";
-    (described.corrupt_logs > 0).then(|| Finding::problem(about, logs, remedy))
+    Some(Finding::problem(about, logs, remedy))
 }
 
 fn of_limits(about: &str, described: &DescribeNodeResponse) -> Vec<Finding> {

@@ -38,13 +38,14 @@ fn of_offline(about: &str, partition: &Partition, silences: &Silences) -> Findin
     let names = node_names(&lost);
     let what = format!("offline: it accepts no records without its replicas on {names}");
     let running = silences.running(&lost);
-    let remedy = match lost.len() < partition.replicas.len() {
-        _ if !running.is_empty() => {
-            format!("let {} take part again: see its own findings", node_names(&running))
-        }
+    let remedy = if !running.is_empty() {
+        // A node that still runs has its data, so no advice may give that data up.
+        format!("let {} take part again: see its own findings", node_names(&running))
+    } else if lost.len() < partition.replicas.len() {
         // The command shows its plan, and asks before it changes anything.
-        true => format!("start {names}; if they are lost for good: quipu recover --all"),
-        false => format!("start {names}"),
+        format!("start {names}; if they are lost for good: quipu recover --all")
+    } else {
+        format!("start {names}")
     };
     Finding::problem(about, what, remedy)
 }

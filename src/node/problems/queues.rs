@@ -11,7 +11,8 @@ pub(super) struct Queue {
     pub(super) offsets: Vec<GroupOffset>,
 }
 
-/// The state of the records that fill a queue. The first one needs an operator, the last one ends by itself.
+/// The state of the records that fill a queue, in the order of urgency: dead letters need an
+/// operator, and delayed records become due by themselves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Unfinished {
     Dead,
@@ -40,11 +41,14 @@ pub(super) fn check(queues: &[Queue]) -> Vec<Finding> {
 
 /// Returns a note if a queue has dead letters, which wait for an operator.
 pub(super) fn of_dead_letters(queue: &str, letters: u64) -> Option<Finding> {
+    if letters == 0 {
+        return None;
+    }
     let what = format!("has {}", count(letters, "dead letter"));
     let remedy = format!(
         "see `quipu queue dead-letters {queue}`; then `quipu queue redrive {queue}`, or `quipu queue drop {queue}`"
     );
-    (letters > 0).then(|| Finding::note(&format!("group {queue}"), what, remedy))
+    Some(Finding::note(&format!("group {queue}"), what, remedy))
 }
 
 /// Returns the queue with the most unfinished records in a partition, their most frequent state, and their number in this

@@ -40,7 +40,8 @@ impl Silences {
     /// Returns the most precise reason, with the nodes that have found it.
     fn of(&self, node: u64) -> (Silence, Vec<u64>) {
         let known = self.known(node);
-        // The causes are numbered by how much they tell. Any other one disproves that no server runs.
+        // A cause with a higher number is more precise. Each cause above `Refused` disproves that
+        // no server runs.
         let Some((_, best)) = known.iter().max_by_key(|(_, silence)| silence.cause) else {
             return (Silence::default(), Vec::new());
         };
@@ -61,6 +62,7 @@ impl Silences {
         let (Silence { cause, error }, reporters) = self.of(*id);
         let others = node_names(&reporters);
         let cause = SilenceCause::try_from(cause).unwrap_or_default();
+        // Advice that gives up data needs the same cause from every node that reports one.
         let is_certain = reporters.len() == self.known(*id).len();
         let (what, remedy) = match cause {
             SilenceCause::Unspecified | SilenceCause::Refused | SilenceCause::Timeout
