@@ -104,10 +104,14 @@ pub(super) async fn discover_cluster(
         if let Some(cluster) = common(&identities)? {
             return Ok(bootstrap.join_cluster(&cluster)?);
         }
-        let is_first = identities.iter().all(|seed| identity.node_id() < seed.node);
+        // Exactly one node may create the cluster: the seed with the lowest id. All other seeds
+        // must have answered, because a silent seed may belong to a cluster already.
+        let has_lowest_id = identities.iter().all(|seed| identity.node_id() < seed.node);
         let is_seed = seeds.iter().any(|(node, _)| *node == identity.node_id());
-        if silent.is_empty() && is_first && is_seed && !config.join {
-            // No other seed could know the cluster of a node that has lost its disk.
+        let is_creator = is_seed && has_lowest_id && !config.join;
+        if is_creator && silent.is_empty() {
+            // If the only seed has lost its disk, no other seed can tell it about its cluster. So
+            // it first waits for a call from a node of that cluster.
             if identities.is_empty()
                 && let Some(cluster) = find_former_cluster(bootstrap, config.discovery_time).await
             {
@@ -177,8 +181,12 @@ pub(super) async fn expect_alone(
                 None => break None,
             }
         };
-        if !answer.as_ref().is_some_and(|answer| answer.runs_already) {
-            return Ok(answer.is_some_and(|answer| answer.is_removed));
+        let Some(answer) = answer else {
+            // No node knows of another process, or of a removal.
+            return Ok(false);
+        };
+        if !answer.runs_already {
+            return Ok(answer.is_removed);
         }
         if started.elapsed() > LAST_PROCESS_TIMEOUT {
             return Err(BootstrapError::RunsAlready(own));
@@ -188,6 +196,7 @@ pub(super) async fn expect_alone(
     }
 }
 
+/// Checks that the node at the address of a seed has the id that the list of seeds names.
 fn check(
     identity: NodeIdentity,
     expected: NodeId,
@@ -205,8 +214,9 @@ fn check(
 fn common(identities: &[NodeIdentity]) -> Result<Option<ClusterBootstrap>, BootstrapError> {
     let mut found: Option<&ClusterBootstrap> = None;
     for cluster in identities.iter().filter_map(|seed| seed.cluster.as_ref()) {
-        let other = found.filter(|found| found.id != cluster.id);
-        if let Some(other) = other {
+        if let Some(other) = found
+            && other.id != cluster.id
+        {
             let one = other.id.uuid();
             let two = cluster.id.uuid();
             return Err(BootstrapError::TwoClusters(one, two));
@@ -216,25 +226,23 @@ fn common(identities: &[NodeIdentity]) -> Result<Option<ClusterBootstrap>, Boots
     Ok(found.cloned())
 }
 
+/// Creates a cluster whose initial nodes are the seeds, and tells the other seeds.
 async fn create_cluster(
     bootstrap: &Arc<Bootstrap>,
     identity: &Identity,
     seeds: &[Seed],
     identities: &[NodeIdentity],
 ) -> Result<ClusterBootstrap, BootstrapError> {
-    let directory_of = |node: NodeId| {
-        if node == identity.node_id() {
-            Some(identity.directory)
+    let mut initial_nodes: Vec<InitialNode> = Vec::new();
+    for (node, address) in seeds {
+        let directory = if *node == identity.node_id() {
+            identity.directory
         } else {
-            identities.iter().find(|seed| seed.node == node).map(|seed| seed.directory)
-        }
-    };
-    let initial_node = |(node, address): &Seed| {
-        let node = *node;
-        let peer_address = address.clone();
-        directory_of(node).map(|directory| InitialNode { node: node.0, directory, peer_address })
-    };
-    let mut initial_nodes: Vec<InitialNode> = seeds.iter().filter_map(initial_node).collect();
+            let Some(seed) = identities.iter().find(|seed| seed.node == *node) else { continue };
+            seed.directory
+        };
+        initial_nodes.push(InitialNode { node: node.0, directory, peer_address: address.clone() });
+    }
     initial_nodes.sort_by_key(|node| node.node);
     let cluster = ClusterBootstrap { id: Uuid::new_v4().into(), initial_nodes };
     let cluster = bootstrap.join_cluster(&cluster)?;
@@ -342,7 +350,7 @@ async fn join(joining: &Joining<'_>, readiness: &Readiness) -> Result<u64, Boots
     let node = registration.clone();
     let kind = CommandKind::RegisterNode(RegisterNode { node, is_initial: false, replaces: None });
     let started = Instant::now();
-    let mut has_said = false;
+    let mut has_logged = false;
     loop {
         let mut addresses: BTreeSet<_> = known.iter().cloned().chain(bootstrap.member()).collect();
         addresses.remove(&registration.peer_address);
@@ -361,9 +369,9 @@ async fn join(joining: &Joining<'_>, readiness: &Readiness) -> Result<u64, Boots
                     if !is_waiting || started.elapsed() > PREDECESSOR_TIMEOUT {
                         return Err(BootstrapError::Rejected(rejection));
                     }
-                    if !has_said {
+                    if !has_logged {
                         tracing::info!(%rejection, "waiting until the old node is gone");
-                        has_said = true;
+                        has_logged = true;
                     }
                     readiness.wait_for(format!("waiting for the registration: {rejection}"));
                 }

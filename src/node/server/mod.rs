@@ -357,17 +357,20 @@ async fn join_or_bootstrap(
     readiness: &Readiness,
 ) -> Result<cluster::command::Node, BootstrapError> {
     let mut registration = registration(config, addresses, &opened.bootstrap.identity());
-    let own = (config.node_id, registration.peer_address.clone());
-    let is_own = |seed: &&Seed| seed.0 == config.node_id;
-    let others = config.seeds.iter().filter(|seed| !is_own(seed)).cloned();
-    let is_seed = config.seeds.is_empty() || config.seeds.iter().any(|seed| is_own(&seed));
-    // The node's own entry in the seed list may have port 0, so its real address is used.
-    let seeds: Vec<_> = is_seed.then_some(own).into_iter().chain(others).collect();
+    let mut seeds: Vec<Seed> = Vec::new();
+    // A node without seeds is its own seed.
+    if config.seeds.is_empty() || config.seeds.iter().any(|(node, _)| *node == config.node_id) {
+        // The node's own entry in the seed list may have port 0, so its real address is used.
+        seeds.push((config.node_id, registration.peer_address.clone()));
+    }
+    seeds.extend(config.seeds.iter().filter(|(node, _)| *node != config.node_id).cloned());
     let bootstrap = &opened.bootstrap;
     let cluster = bootstrap::discover_cluster(bootstrap, &seeds, config, readiness).await?;
     // A node with a new directory waits for the end of its predecessor when it registers.
     let has_run = bootstrap.identity().incarnation != 0;
-    if has_run && bootstrap::expect_alone(bootstrap, &seeds, config, readiness).await? {
+    let is_removed =
+        has_run && bootstrap::expect_alone(bootstrap, &seeds, config, readiness).await?;
+    if is_removed {
         if !config.rejoin {
             return Err(BootstrapError::Removed);
         }
