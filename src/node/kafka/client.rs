@@ -37,7 +37,7 @@ pub(super) struct Client {
     pub(super) connection: ClientConnection,
     /// True if another node has the connection of the client.
     pub(super) is_forwarded: bool,
-    /// Missing on a node without TLS.
+    /// Checks the permissions of the client. `None` on a node without TLS, which allows everything.
     pub(super) caller: Option<Arc<Caller>>,
 }
 
@@ -52,6 +52,7 @@ impl Client {
         match caller.check(request).await {
             Err(Error::Access(AccessError::InvalidToken(_))) => {
                 self.account.disconnect().cancel();
+                // The request gets no response, because the connection ends.
                 std::future::pending().await
             }
             checked => checked,
@@ -85,17 +86,21 @@ impl Client {
         serve: impl Future<Output = R>,
     ) -> R {
         let node = self.server.context.node();
-        let exists = || node.state().groups().named(&group).is_some();
-        let is_missing = node.leads_metadata() && !exists();
+        let may_create = node.leads_metadata() && node.state().groups().named(&group).is_none();
         let response = serve.await;
-        if is_missing && exists() && self.has(Permission::Group, &group) {
-            let actor = Caller::actor(self.caller.as_deref(), self.address);
-            let request = CreateGroupRequest { name: group.clone(), ..Default::default() };
-            if let Some(change) =
-                Change::begin(&self.server.context, actor, self.api.name(), &request)
-            {
-                change.end(None);
-            }
+        let is_created = may_create && node.state().groups().named(&group).is_some();
+        if !is_created {
+            return response;
+        }
+        if !self.has(Permission::Group, &group) {
+            // This client may not create the group, so a concurrent request has created it.
+            return response;
+        }
+        let actor = Caller::actor(self.caller.as_deref(), self.address);
+        let request = CreateGroupRequest { name: group, ..Default::default() };
+        if let Some(change) = Change::begin(&self.server.context, actor, self.api.name(), &request)
+        {
+            change.end(None);
         }
         response
     }
@@ -150,10 +155,14 @@ impl Client {
 
     /// Returns the throttle of the client's user. Only the node with the client's connection applies the quota.
     pub(super) fn throttle(&self) -> Throttle {
-        Caller::throttle(self.caller.as_deref().filter(|_| !self.is_forwarded))
+        if self.is_forwarded {
+            return Caller::throttle(None);
+        }
+        Caller::throttle(self.caller.as_deref())
     }
 
-    /// Returns true if the client cannot choose the node that serves its requests.
+    /// Returns true if the client cannot choose the node that serves its requests, because several
+    /// nodes share one address. This node must then forward what it cannot serve itself.
     pub(super) fn is_anywhere(&self) -> bool {
         !self.is_forwarded && self.server.context.node().shares_address()
     }
@@ -163,7 +172,7 @@ impl Client {
         RequestContext { may_forward: self.is_anywhere(), ..call(timeout_ms) }
     }
 
-    /// Waits until the client may no longer do what it needs these permissions for.
+    /// Waits until the client loses one of these permissions. Never ends on a node without TLS.
     pub(super) async fn loses(&self, needs: &[Need<'_>]) {
         match &self.caller {
             Some(caller) => {

@@ -77,10 +77,12 @@ pub(super) type Answering = BoxFuture<'static, io::Result<Response>>;
 /// A request whose result is awaited.
 struct Unanswered {
     response: Answering,
+    /// The user or IP address whose call limit applies.
     holder: Holder,
     throttle: Throttle,
+    /// Counts the request for [`UNANSWERED_BYTES_MAX`].
     _permit: OwnedSemaphorePermit,
-    /// Counts the request, and then the response.
+    /// Counts the memory of the request, and then that of the response.
     share: Share,
 }
 
@@ -89,6 +91,7 @@ struct Unanswered {
 pub(super) struct Head {
     pub(super) api: Api,
     pub(super) version: i16,
+    /// Kafka's correlation id, which the response repeats.
     pub(super) number: i32,
 }
 
@@ -100,7 +103,7 @@ struct Connection {
     software: Option<KafkaClient>,
     /// The account for the memory of requests and responses.
     account: proto::stream::Client,
-    /// Each unanswered EndTxn and TxnOffsetCommit has a clone.
+    /// Counts the unanswered EndTxn and TxnOffsetCommit requests: each of them holds a clone.
     deciding: Arc<()>,
 }
 
@@ -168,7 +171,8 @@ impl Connection {
                 len = timeout_at(end, input.read_u32()) => len?? as usize,
                 () = &mut stopping => return Ok(()),
             };
-            if len > if needs_login { LOGIN_BYTES_MAX } else { PRODUCE_BYTES_MAX } {
+            let len_max = if needs_login { LOGIN_BYTES_MAX } else { PRODUCE_BYTES_MAX };
+            if len > len_max {
                 return Err(invalid("a request is too large"));
             }
             let mut share = self.account.share();
@@ -268,19 +272,25 @@ impl Connection {
                 .await
                 .map_err(io::Error::other)?;
         }
-        let deciding =
-            matches!(api, Api::EndTxn | Api::TxnOffsetCommit).then(|| self.deciding.clone());
-        if deciding.is_some() && Arc::strong_count(&self.deciding) > 2 {
-            // The client has not waited for a response, so this request must not count as a repetition: see `late`.
-            admitted.connection = self.server.bindings.next_connection();
+        let mut deciding = None;
+        if matches!(api, Api::EndTxn | Api::TxnOffsetCommit) {
+            deciding = Some(self.deciding.clone());
+            // The connection and this request hold two references. Earlier requests hold the rest.
+            if Arc::strong_count(&self.deciding) > 2 {
+                // The client has not waited for the earlier response, so this request must not
+                // count as a repetition: see `late`. A new connection id has no binding.
+                admitted.connection = self.server.bindings.next_connection();
+            }
         }
-        let elsewhere = ((api.is_for_coordinator() || api.is_for_session())
-            && admitted.is_anywhere())
-        .then(|| (admitted.clone(), request));
-        let here = dispatch(head, admitted, client_id, content).await.map_err(malformed)?;
-        let answering = match elsewhere {
-            Some((client, request)) => forward::to_coordinator(client, request, here),
-            None => here,
+        let needs_coordinator = api.is_for_coordinator() || api.is_for_session();
+        let answering = if needs_coordinator && admitted.is_anywhere() {
+            // The client cannot choose a node, so this node may have to forward the request.
+            let client = admitted.clone();
+            let here = dispatch(head, admitted, client_id, content).await.map_err(malformed)?;
+            forward::to_coordinator(client, request, here)
+        } else {
+            drop(request);
+            dispatch(head, admitted, client_id, content).await.map_err(malformed)?
         };
         Ok(match deciding {
             Some(deciding) => answering.inspect(|_| drop(deciding)).boxed(),
@@ -318,8 +328,10 @@ impl Connection {
         invalid("the request is unknown")
     }
 
-    /// Refuses a request of a client without a valid token. Only the response about topics has a place for an error that
-    /// stops all clients. Otherwise, the end of the connection tells them.
+    /// Refuses a request of a client without a valid token.
+    ///
+    /// Only a Metadata response has a place for an error at which all clients stop trying. For
+    /// other requests, this returns an error, which closes the connection.
     fn refuse(
         &self,
         head: Head,
@@ -509,8 +521,10 @@ pub(super) async fn dispatch(
     })
 }
 
-/// Returns the answer to a request, which is counted. Only the next request is read, because its form in memory can be
-/// much larger than what the client has sent.
+/// Returns a future that decodes a request, serves it, and counts it in the metrics.
+///
+/// A decoded request can need much more memory than its bytes. So the future decodes the request
+/// only when it is polled, after all earlier requests of the connection are answered.
 fn answer<
     Q: Value + Send,
     R: Value + Send + Sync + 'static,

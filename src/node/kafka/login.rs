@@ -41,7 +41,7 @@ const SESSION_MAX: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 /// Lets the client of a connection log in, and admits its requests.
 #[derive(Debug)]
 pub(super) struct Admission {
-    /// Missing on a node without TLS.
+    /// Checks credentials. `None` on a node without TLS, which has no users.
     access: Option<Access>,
     pub(super) address: IpAddr,
     connection: ClientConnection,
@@ -49,11 +49,13 @@ pub(super) struct Admission {
     certificate: Option<Arc<ClientCertificate>>,
     /// The last successful login.
     login: watch::Sender<Option<Arc<Caller>>>,
+    /// The SASL exchange that SaslHandshake has begun, until the login succeeds or fails.
     exchange: Option<Exchange>,
     /// True if the messages of the exchange have no header, as after version 0 of SaslHandshake.
     is_bare: bool,
     /// Shows the connection in the list of clients.
     pub(super) entry: ClientEntry,
+    /// Counts the connection for the connection quota of its user.
     slots: ConnectionSlots,
     failed_batches: Arc<FailedBatches>,
     leaders: Arc<Leaders>,
@@ -94,7 +96,7 @@ impl Admission {
         }
     }
 
-    /// Returns true if no other request than a login is served.
+    /// Returns true if the client must log in before the node serves its other requests.
     pub(super) fn needs_login(&self) -> bool {
         self.access.as_ref().is_some_and(Access::is_required) && self.login.borrow().is_none()
     }
@@ -122,9 +124,8 @@ impl Admission {
     /// # Errors
     /// The node cannot check the certificate now, or the user has too many connections. The client connects again.
     pub(super) async fn try_certificate(&mut self) -> Result<(), Error> {
-        let Some((access, certificate)) = self.access.as_ref().zip(self.certificate.clone()) else {
-            return Ok(());
-        };
+        let Some(access) = &self.access else { return Ok(()) };
+        let Some(certificate) = self.certificate.clone() else { return Ok(()) };
         match access.identify(Credential::Certificate(certificate)).await {
             Ok(user) => self.accept(Ok(Credential::Principal(user))).await,
             Err(Error::Access(_)) => Ok(()),
@@ -142,12 +143,15 @@ impl Admission {
         server: &Server,
         account: &stream::Client,
     ) -> Result<Client, Error> {
-        // Without a login, the certificate gives the error that says what is wrong with it.
-        let certificate = || self.certificate.clone().map(Credential::Certificate);
-        let credential = self.user().map(Credential::Principal).or_else(certificate);
+        let credential = match self.user() {
+            Some(user) => Some(Credential::Principal(user)),
+            // Check the certificate again, so that the error says why it is not accepted.
+            None => self.certificate.clone().map(Credential::Certificate),
+        };
         let caller = self.caller(api, Ok(credential)).await?;
         if self.needs_login() {
-            // The certificate has got a user meanwhile. A new connection counts for that user from its start.
+            // The certificate was assigned to a user after the client had connected. The client
+            // must connect again, so that its connection counts for the quota of that user.
             return Err(Error::ConnectionExpired);
         }
         Ok(Client {
@@ -186,24 +190,40 @@ impl Admission {
         Ok(())
     }
 
-    /// Serves a SaslHandshake request. A client that would send its token without TLS learns that there is no
-    /// login.
+    /// Returns true if the node offers SASL mechanisms on this connection.
+    fn offers_sasl(&self) -> bool {
+        let Some(access) = &self.access else {
+            // A node without TLS has no users.
+            return false;
+        };
+        if self.is_encrypted {
+            return true;
+        }
+        // The client would send its token as plain text. The node offers that only during the
+        // migration to TLS, in which logins are optional.
+        !access.is_required()
+    }
+
+    /// Serves a SaslHandshake request: begins an exchange with the mechanism that the client names.
+    /// Abandons an earlier exchange, even if the mechanism is refused.
     pub(super) fn choose(
         &mut self,
         request: &SaslHandshakeRequest,
         version: i16,
     ) -> SaslHandshakeResponse {
-        let is_served =
-            self.access.as_ref().is_some_and(|access| self.is_encrypted || !access.is_required());
-        let served = || MECHANISMS.into_iter().filter(|_| is_served);
-        self.exchange =
-            served().find(|(name, _)| *name == request.mechanism).map(|(_, first)| first);
+        self.exchange = None;
         self.is_bare = version == 0;
-        let error_code = if self.exchange.is_some() { NONE } else { UNSUPPORTED_SASL_MECHANISM };
-        SaslHandshakeResponse {
-            error_code,
-            mechanisms: served().map(|(name, _)| name.to_owned()).collect(),
+        let mut mechanisms = Vec::new();
+        if self.offers_sasl() {
+            for (name, first_state) in MECHANISMS {
+                mechanisms.push(name.to_owned());
+                if name == request.mechanism {
+                    self.exchange = Some(first_state);
+                }
+            }
         }
+        let error_code = if self.exchange.is_some() { NONE } else { UNSUPPORTED_SASL_MECHANISM };
+        SaslHandshakeResponse { error_code, mechanisms }
     }
 
     /// Serves a SaslAuthenticate request.
@@ -215,11 +235,6 @@ impl Admission {
         &mut self,
         message: &[u8],
     ) -> Result<SaslAuthenticateResponse, Error> {
-        let refused = |error_code, text: String| SaslAuthenticateResponse {
-            error_code,
-            error_message: Some(text),
-            ..SaslAuthenticateResponse::default()
-        };
         let (Some(exchange), Some(access)) = (self.exchange.take(), &self.access) else {
             return Ok(refused(ILLEGAL_SASL_STATE, "SaslHandshake must come first".to_owned()));
         };
@@ -245,6 +260,7 @@ impl Admission {
                 })
             }
             Err(error @ (Error::Access(_) | Error::TlsRequired)) => {
+                // A failed login also ends an earlier login of the connection.
                 self.login.send_replace(None);
                 Ok(refused(SASL_AUTHENTICATION_FAILED, error.detail().message))
             }
@@ -264,5 +280,14 @@ impl Admission {
                 refused.error_message.unwrap_or_default(),
             )),
         }
+    }
+}
+
+/// Returns the response that refuses a SaslAuthenticate request.
+fn refused(error_code: i16, text: String) -> SaslAuthenticateResponse {
+    SaslAuthenticateResponse {
+        error_code,
+        error_message: Some(text),
+        ..SaslAuthenticateResponse::default()
     }
 }

@@ -30,15 +30,17 @@ pub(super) enum Exchange {
     ScramProof(Challenge),
 }
 
-/// What both sides of a SCRAM login have sent before the proof.
+/// The first two messages of a SCRAM login, against which the server checks the client's proof.
 #[derive(Debug)]
 pub(super) struct Challenge {
     scram: Scram,
     name: String,
     /// The beginning of the client's first message, which its second message repeats in base64.
     header: String,
+    /// The nonce of the client, followed by the random nonce of the server.
     nonce: String,
-    /// The first two parts of the AuthMessage.
+    /// The beginning of the AuthMessage of RFC 5802, which the proof signs: the client's first
+    /// message without its header, and the server's reply.
     transcript: String,
 }
 
@@ -91,7 +93,8 @@ impl Exchange {
 }
 
 impl Challenge {
-    /// Reads a first message like `n,,n=shop,r=NONCE`. Also returns the reply.
+    /// Parses the client's first message, like `n,,n=shop,r=NONCE`. Returns the challenge and the
+    /// reply to the client, or `None` if the message is refused.
     fn new(scram: Scram, message: &str, salt: &[u8], iterations: u32) -> Option<(Self, String)> {
         // Kafka has no channel binding, which would begin with `p=`.
         let (acts_as, bare) =
@@ -99,6 +102,7 @@ impl Challenge {
         let mut attributes = bare.split(',');
         let name = attributes.next()?.strip_prefix("n=")?;
         if !acts_as.is_empty() && acts_as.strip_prefix("a=") != Some(name) {
+            // The authorization identity names another user. No user may act as another one.
             return None;
         }
         let nonce =
@@ -121,20 +125,31 @@ impl Challenge {
     fn proof_in(&self, message: &str) -> Option<(String, Vec<u8>)> {
         let (rest, proof) = message.rsplit_once(",p=")?;
         let mut attributes = rest.split(',');
-        let has_header = attributes.next()?.strip_prefix("c=")? == self.header;
-        // Before version 2.6.1, librdkafka repeats its own part of the nonce in front. Kafka accepts that, too.
-        let has_nonce = attributes.next()?.strip_prefix("r=")?.ends_with(&self.nonce);
-        (has_header && has_nonce)
-            .then_some((format!("{},{rest}", self.transcript), BASE64_STANDARD.decode(proof).ok()?))
+        let header = attributes.next()?.strip_prefix("c=")?;
+        if header != self.header {
+            // The proof does not sign the header of the first message, only this copy of it.
+            return None;
+        }
+        let nonce = attributes.next()?.strip_prefix("r=")?;
+        // Only the end is compared: before version 2.6.1, librdkafka repeats its own part of the
+        // nonce in front. Kafka accepts that, too.
+        if !nonce.ends_with(&self.nonce) {
+            // The message belongs to another exchange.
+            return None;
+        }
+        let proof = BASE64_STANDARD.decode(proof).ok()?;
+        Some((format!("{},{rest}", self.transcript), proof))
     }
 }
 
 /// Reads the message of PLAIN. No error depends on the users of the cluster, which a stranger must not learn.
 fn plain(message: &str) -> Result<Credential<'_>, AccessError> {
-    let (name, token) = match message.split('\0').collect::<Vec<_>>()[..] {
-        [acts_as, name, token] if acts_as.is_empty() || acts_as == name => (name, token),
-        _ => return Err(malformed()),
-    };
+    let parts: Vec<&str> = message.split('\0').collect();
+    let [acts_as, name, token] = parts[..] else { return Err(malformed()) };
+    if !acts_as.is_empty() && acts_as != name {
+        // The authorization identity names another user. No user may act as another one.
+        return Err(malformed());
+    }
     match tls::user_of(token) {
         Some(owner) if owner == name => Ok(Credential::Token(token)),
         Some(owner) => {
@@ -152,7 +167,10 @@ fn plain(message: &str) -> Result<Credential<'_>, AccessError> {
 fn bearer(message: &str) -> Option<&str> {
     let value = message.split('\x01').find_map(|pair| pair.strip_prefix("auth="))?;
     let (scheme, token) = value.split_once(' ')?;
-    scheme.eq_ignore_ascii_case("bearer").then(|| token.trim())
+    if !scheme.eq_ignore_ascii_case("bearer") {
+        return None;
+    }
+    Some(token.trim())
 }
 
 fn malformed() -> AccessError {
