@@ -64,7 +64,8 @@ fn permissions_of(resource_type: i8, operation: i8) -> &'static [Permission] {
         (TRANSACTIONAL_ID, ALL | WRITE) => &[Permission::TransactionalId],
         (CLUSTER, ALL | ALTER) => &[Permission::Admin],
         (CLUSTER, DESCRIBE | DESCRIBE_CONFIGS) => &[Permission::Monitor],
-        // Every user may write idempotently. The permission to describe a cluster only keeps that ACL.
+        // Every user may write idempotently. For IDEMPOTENT_WRITE, the permission only stores the
+        // ACL, so that tools find it again.
         (TOPIC | GROUP, DESCRIBE | DESCRIBE_CONFIGS)
         | (TRANSACTIONAL_ID, DESCRIBE)
         | (CLUSTER, IDEMPOTENT_WRITE) => &[Permission::Describe],
@@ -116,15 +117,23 @@ pub(super) async fn describe(client: Client, filter: DescribeAclsRequest) -> Des
     context.refresh().await;
     let state = context.node().state();
     let view = client.view();
-    for user in state.users().filter(|user| checked.is_ok() && view.has_user(&user.name)) {
-        let first = response.resources.len();
+    if checked.is_err() {
+        return response;
+    }
+    for user in state.users() {
+        if !view.has_user(&user.name) {
+            // The client may not see the permissions of this user.
+            continue;
+        }
+        let first_of_user = response.resources.len();
         for grant in &user.grants {
             let mut resource = resource_of(user, grant);
             resource.acls.retain(|acl| is_wanted(&filter, acl));
-            if is_named(&filter, &resource)
-                && !resource.acls.is_empty()
-                && !response.resources[first..].contains(&resource)
-            {
+            if !is_named(&filter, &resource) || resource.acls.is_empty() {
+                continue;
+            }
+            // An ACL like `ALL` creates several permissions, but must be listed only once.
+            if !response.resources[first_of_user..].contains(&resource) {
                 response.resources.push(resource);
             }
         }
@@ -132,7 +141,8 @@ pub(super) async fn describe(client: Client, filter: DescribeAclsRequest) -> Des
     response
 }
 
-/// Shows a permission of a user.
+/// Translates a permission of a user to a resource with ACLs: the ACL that has created the
+/// permission, or otherwise the ACLs that allow the same operations.
 fn resource_of(user: &User, grant: &Grant) -> AclResource {
     let (resource_type, operations) = match (whole_acl(user, grant), grant.permission()) {
         (Some(acl), _) => (acl.resource_type as i8, vec![acl.operation as i8]),
@@ -182,24 +192,36 @@ fn whole_acl(user: &User, grant: &Grant) -> Option<KafkaAcl> {
 /// Returns true if a filter selects a resource.
 fn is_named(filter: &AclFilter, resource: &AclResource) -> bool {
     let AclResource { resource_type, resource_name, pattern_type, .. } = resource;
-    let is_type = [ANY, *resource_type].contains(&filter.resource_type);
-    let is_pattern = [ANY, MATCH, *pattern_type].contains(&filter.pattern_type);
-    let is_name = filter.resource_name.as_ref().is_none_or(|wanted| {
-        let is_matched = match *pattern_type {
-            PREFIXED => wanted.starts_with(resource_name.as_str()),
-            _ => subscription::matches(resource_name, wanted),
-        };
-        wanted == resource_name || (filter.pattern_type == MATCH && is_matched)
-    });
-    is_type && is_pattern && is_name
+    if ![ANY, *resource_type].contains(&filter.resource_type) {
+        return false;
+    }
+    if ![ANY, MATCH, *pattern_type].contains(&filter.pattern_type) {
+        return false;
+    }
+    // A filter without a name selects all names.
+    let Some(wanted) = &filter.resource_name else { return true };
+    if wanted == resource_name {
+        return true;
+    }
+    if filter.pattern_type != MATCH {
+        return false;
+    }
+    // MATCH also selects the prefixes and wildcards that apply to the wanted name.
+    match *pattern_type {
+        PREFIXED => wanted.starts_with(resource_name.as_str()),
+        _ => subscription::matches(resource_name, wanted),
+    }
 }
 
 /// Returns true if a filter selects an operation of a user.
 fn is_wanted(filter: &AclFilter, acl: &Acl) -> bool {
-    let is_text = |wanted: &Option<String>, text| wanted.as_ref().is_none_or(|one| one == text);
-    is_text(&filter.principal, &acl.principal)
-        && is_text(&filter.host, &acl.host)
-        && [ANY, acl.operation].contains(&filter.operation)
+    if filter.principal.as_ref().is_some_and(|principal| *principal != acl.principal) {
+        return false;
+    }
+    if filter.host.as_ref().is_some_and(|host| *host != acl.host) {
+        return false;
+    }
+    [ANY, acl.operation].contains(&filter.operation)
         && [ANY, acl.permission_type].contains(&filter.permission_type)
 }
 
@@ -221,6 +243,15 @@ async fn create_one(client: &Client, creation: &AclCreation) -> Result<(), Refus
         operation: creation.operation.into(),
     });
     let grants = user::grants(grant.clone()).map_err(|error| client.refusal(&error))?;
+    for granted in &grants {
+        // Only an ACL for the cluster may make an administrator.
+        assert!(
+            granted.permission() != Permission::Admin || creation.resource_type == CLUSTER,
+            "an ACL for the resource type {} grants the permission {:?}",
+            creation.resource_type,
+            granted.permission()
+        );
+    }
     let add = |user: &mut User| {
         for grant in &grants {
             let grant = Grant { acl, ..grant.clone() };
@@ -241,27 +272,33 @@ fn translate(acl: &AclCreation) -> Result<(String, Vec<api::Grant>), &'static st
     if acl.host != ANY_HOST {
         return Err("Quipu has no ACLs for a host: use *");
     }
-    let Some(user) = acl.principal.strip_prefix(USER_PREFIX).filter(|user| *user != "*") else {
-        return Err("the principal must be one user, like User:shop");
+    let user = match acl.principal.strip_prefix(USER_PREFIX) {
+        None | Some("*") => return Err("the principal must be one user, like User:shop"),
+        Some(user) => user,
     };
     let permissions = permissions_of(acl.resource_type, acl.operation);
     if permissions.is_empty() {
         return Err("Quipu has no permission for this operation on this type of resource");
     }
     let name = &acl.resource_name;
-    let pattern = match acl.pattern_type {
-        LITERAL if acl.resource_type == CLUSTER && name == CLUSTER_NAME => "*".to_owned(),
-        _ if acl.resource_type == CLUSTER => {
+    let pattern = if acl.resource_type == CLUSTER {
+        if acl.pattern_type != LITERAL || name != CLUSTER_NAME {
             return Err("the cluster has the literal name kafka-cluster");
         }
-        LITERAL if name == "*" => name.clone(),
-        // For Kafka, any other star is an ordinary character.
-        _ if name.is_empty() || name.contains('*') => {
+        "*".to_owned()
+    } else if acl.pattern_type == LITERAL && name == "*" {
+        name.clone()
+    } else {
+        // For Kafka, any other star is an ordinary character. For Quipu it would be a wildcard,
+        // and would grant more than the ACL says.
+        if name.is_empty() || name.contains('*') {
             return Err("a name must not be empty, and can have a * only as the literal name *");
         }
-        LITERAL => name.clone(),
-        PREFIXED => format!("{name}*"),
-        _ => return Err("the type of a name must be literal or prefixed"),
+        match acl.pattern_type {
+            LITERAL => name.clone(),
+            PREFIXED => format!("{name}*"),
+            _ => return Err("the type of a name must be literal or prefixed"),
+        }
     };
     let grants = permissions.iter().map(|permission| {
         let has_name = !matches!(permission, Permission::Admin | Permission::Monitor);
@@ -299,12 +336,16 @@ async fn delete_selected(
         let mut resources = Vec::new();
         for grant in &user.grants {
             let resource = resource_of(user, grant);
-            if is_named(filter, &resource) && resource.acls.iter().any(|acl| is_wanted(filter, acl))
-            {
-                selected.push(grant.clone());
-                if !resources.contains(&resource) {
-                    resources.push(resource);
-                }
+            if !is_named(filter, &resource) {
+                continue;
+            }
+            if !resource.acls.iter().any(|acl| is_wanted(filter, acl)) {
+                continue;
+            }
+            selected.push(grant.clone());
+            // An ACL like `ALL` creates several permissions, but must be listed only once.
+            if !resources.contains(&resource) {
+                resources.push(resource);
             }
         }
         if selected.is_empty() {
@@ -325,8 +366,8 @@ async fn delete_selected(
         )
         .await?;
         for AclResource { resource_type, resource_name, pattern_type, acls } in resources {
-            deleted.extend(acls.into_iter().map(
-                |Acl { principal, host, operation, permission_type }| DeletedAcl {
+            for Acl { principal, host, operation, permission_type } in acls {
+                deleted.push(DeletedAcl {
                     error_code: NONE,
                     error_message: None,
                     resource_type,
@@ -336,8 +377,8 @@ async fn delete_selected(
                     host,
                     operation,
                     permission_type,
-                },
-            ));
+                });
+            }
         }
     }
     Ok(())
@@ -353,19 +394,20 @@ pub(super) fn topic_operations(client: &Client, name: &str) -> i32 {
         | bits(may_manage, &[DELETE, ALTER, ALTER_CONFIGS])
 }
 
-/// The same for a group.
+/// Returns the field `authorized_operations` for a group that the client may describe.
 pub(super) fn group_operations(client: &Client, name: &str) -> i32 {
     bits(true, &[DESCRIBE, DESCRIBE_CONFIGS])
         | bits(client.has(Permission::Group, name), &[READ, DELETE, ALTER_CONFIGS])
 }
 
-/// The same for the cluster.
+/// Returns the field `authorized_operations` for the cluster.
 pub(super) fn cluster_operations(client: &Client) -> i32 {
     bits(true, &[IDEMPOTENT_WRITE])
         | bits(client.has(Permission::Monitor, ""), &[DESCRIBE, DESCRIBE_CONFIGS])
         | bits(client.has(Permission::Admin, ""), &[CREATE, ALTER, CLUSTER_ACTION, ALTER_CONFIGS])
 }
 
+/// Returns a mask with bit `n` set for each operation `n`, or 0 if the operations are not allowed.
 fn bits(is_allowed: bool, operations: &[i8]) -> i32 {
     if is_allowed { operations.iter().map(|operation| 1 << operation).sum() } else { 0 }
 }

@@ -39,6 +39,14 @@ const SALT_BYTES_MAX: usize = 256;
 const WRITE_RATE: &str = "producer_byte_rate";
 const READ_RATE: &str = "consumer_byte_rate";
 
+/// The changes of one user in an AlterUserScramCredentials request.
+#[derive(Default)]
+struct PasswordChanges<'a> {
+    /// Kafka's numbers of the mechanisms whose passwords are deleted.
+    deleted: Vec<i8>,
+    set: Vec<&'a ScramUpsertion>,
+}
+
 /// Serves a DescribeClientQuotas request. Kafka has no names for the limits of connections and calls of a user.
 pub(super) async fn describe_quotas(
     client: Client,
@@ -47,33 +55,50 @@ pub(super) async fn describe_quotas(
     let context = &client.server.context;
     context.refresh().await;
     let view = client.view();
-    let selects = |filter: &QuotaFilter, user: &User| {
-        let is_named = filter.match_type == EXACT && filter.r#match.as_ref() == Some(&user.name);
-        filter.entity_type == USER && (is_named || filter.match_type == ANY_NAME)
-    };
-    let entry = |user: &User| {
-        let quota = user.quota?;
-        let rates =
-            [(WRITE_RATE, quota.write_bytes_per_second), (READ_RATE, quota.read_bytes_per_second)];
-        let values = rates.into_iter().filter(|(_, rate)| *rate > 0);
-        let values: Vec<_> = values
-            .map(|(key, rate)| QuotaValue { key: key.to_owned(), value: rate as f64 })
-            .collect();
-        let entity = vec![QuotaEntity {
-            entity_type: USER.to_owned(),
-            entity_name: Some(user.name.clone()),
-        }];
-        (!values.is_empty()).then_some(QuotaEntry { entity, values })
-    };
-    // A strict filter excludes the kinds of entities that it does not name.
-    let has_users = !(request.strict && request.components.is_empty());
-    let is_selected = |user: &&User| {
-        has_users
-            && view.has_user(&user.name)
-            && request.components.iter().all(|filter| selects(filter, user))
-    };
-    let entries = context.node().state().users().filter(is_selected).filter_map(entry).collect();
+    let mut entries = Vec::new();
+    if request.strict && request.components.is_empty() {
+        // A strict filter excludes the kinds of entities that it does not name, so also users.
+        return DescribeClientQuotasResponse { entries: Some(entries), ..Default::default() };
+    }
+    let state = context.node().state();
+    for user in state.users() {
+        if !view.has_user(&user.name) {
+            // The client may not see the quota of this user.
+            continue;
+        }
+        if !request.components.iter().all(|filter| selects(filter, user)) {
+            continue;
+        }
+        let Some(quota) = user.quota else { continue };
+        let mut values = Vec::new();
+        for (key, rate) in
+            [(WRITE_RATE, quota.write_bytes_per_second), (READ_RATE, quota.read_bytes_per_second)]
+        {
+            // A rate of 0 means no limit.
+            if rate > 0 {
+                values.push(QuotaValue { key: key.to_owned(), value: rate as f64 });
+            }
+        }
+        if values.is_empty() {
+            continue;
+        }
+        let entity =
+            QuotaEntity { entity_type: USER.to_owned(), entity_name: Some(user.name.clone()) };
+        entries.push(QuotaEntry { entity: vec![entity], values });
+    }
     DescribeClientQuotasResponse { entries: Some(entries), ..Default::default() }
+}
+
+/// Returns true if a filter of a DescribeClientQuotas request selects a user.
+fn selects(filter: &QuotaFilter, user: &User) -> bool {
+    if filter.entity_type != USER {
+        return false;
+    }
+    match filter.match_type {
+        EXACT => filter.r#match.as_ref() == Some(&user.name),
+        ANY_NAME => true,
+        _ => false,
+    }
 }
 
 /// Serves a DescribeUserScramCredentials request.
@@ -85,24 +110,33 @@ pub(super) async fn describe_scram(
     context.refresh().await;
     let state = context.node().state();
     let view = client.view();
-    let has_keys = |user: &User| view.has_user(&user.name) && !credentials_of(user).is_empty();
     let mut names: Vec<_> = request.users.into_iter().flatten().map(|user| user.name).collect();
     remove_repeated(&mut names, String::clone);
     if names.is_empty() {
-        names = state.users().filter(|user| has_keys(user)).map(|user| user.name.clone()).collect();
-    }
-    let result = |user: String| match state.user(&user).filter(|user| has_keys(user)) {
-        Some(known) => {
-            ScramCredentials { user, credential_infos: credentials_of(known), ..Default::default() }
+        // A request without names asks for all users with credentials.
+        for user in state.users() {
+            if view.has_user(&user.name) && !credentials_of(user).is_empty() {
+                names.push(user.name.clone());
+            }
         }
-        None => ScramCredentials { user, error_code: RESOURCE_NOT_FOUND, ..Default::default() },
-    };
-    DescribeUserScramCredentialsResponse {
-        results: names.into_iter().map(result).collect(),
-        ..Default::default()
     }
+    let mut results = Vec::with_capacity(names.len());
+    for user in names {
+        let credential_infos = match state.user(&user) {
+            Some(known) if view.has_user(&known.name) => credentials_of(known),
+            // A user that the client may not see looks like a user that does not exist.
+            _ => Vec::new(),
+        };
+        results.push(if credential_infos.is_empty() {
+            ScramCredentials { user, error_code: RESOURCE_NOT_FOUND, ..Default::default() }
+        } else {
+            ScramCredentials { user, credential_infos, ..Default::default() }
+        });
+    }
+    DescribeUserScramCredentialsResponse { results, ..Default::default() }
 }
 
+/// Returns the SCRAM mechanisms for which a user has a token or a password.
 fn credentials_of(user: &User) -> Vec<ScramCredential> {
     let mut credentials = Vec::new();
     for (mechanism, scram) in MECHANISMS {
@@ -184,15 +218,15 @@ pub(super) async fn alter_scram(
     client: Client,
     request: AlterUserScramCredentialsRequest,
 ) -> AlterUserScramCredentialsResponse {
-    let mut by_user: BTreeMap<&str, (Vec<i8>, Vec<&ScramUpsertion>)> = BTreeMap::new();
+    let mut by_user: BTreeMap<&str, PasswordChanges<'_>> = BTreeMap::new();
     for deletion in &request.deletions {
-        by_user.entry(&deletion.name).or_default().0.push(deletion.mechanism);
+        by_user.entry(&deletion.name).or_default().deleted.push(deletion.mechanism);
     }
     for upsertion in &request.upsertions {
-        by_user.entry(&upsertion.name).or_default().1.push(upsertion);
+        by_user.entry(&upsertion.name).or_default().set.push(upsertion);
     }
     let mut results = Vec::new();
-    for (user, (deleted, set)) in by_user {
+    for (user, PasswordChanges { deleted, set }) in by_user {
         let (error_code, error_message) =
             Refusal::fields(&alter_passwords(&client, user, &deleted, &set).await);
         results.push(ScramResult { user: user.to_owned(), error_code, error_message });
@@ -200,6 +234,7 @@ pub(super) async fn alter_scram(
     AlterUserScramCredentialsResponse { throttle_time_ms: 0, results }
 }
 
+/// Deletes and sets the SCRAM passwords of one user, in one change of the metadata.
 async fn alter_passwords(
     client: &Client,
     name: &str,
@@ -229,9 +264,13 @@ async fn alter_passwords(
     }
     let change = |user: &mut User| {
         for (scram, password) in &changes {
-            let former = user.password(*scram).cloned();
-            user.tokens.retain(|token| Some(token) != former.as_ref());
-            user.tokens.extend(password.clone());
+            // A user has at most one password for each mechanism.
+            if let Some(former) = user.password(*scram).cloned() {
+                user.tokens.retain(|token| *token != former);
+            }
+            if let Some(password) = password {
+                user.tokens.push(password.clone());
+            }
         }
         Ok(())
     };
@@ -239,15 +278,18 @@ async fn alter_passwords(
 }
 
 fn scram_of(mechanism: i8) -> Result<Scram, Refusal> {
-    let found = MECHANISMS.into_iter().find(|(number, _)| *number == mechanism);
-    found.map(|(_, scram)| scram).ok_or_else(|| {
-        Refusal::new(
-            UNSUPPORTED_SASL_MECHANISM,
-            "the mechanism must be SCRAM-SHA-256 or SCRAM-SHA-512",
-        )
-    })
+    for (number, scram) in MECHANISMS {
+        if number == mechanism {
+            return Ok(scram);
+        }
+    }
+    Err(Refusal::new(
+        UNSUPPORTED_SASL_MECHANISM,
+        "the mechanism must be SCRAM-SHA-256 or SCRAM-SHA-512",
+    ))
 }
 
+/// Checks a salted password from a client, and converts it to a token that has only SCRAM keys.
 fn password_of(scram: Scram, upsertion: &ScramUpsertion) -> Result<UserToken, Refusal> {
     let iterations = u32::try_from(upsertion.iterations).unwrap_or(0);
     if !(Scram::ITERATIONS.get()..=ITERATIONS_MAX).contains(&iterations) {
@@ -256,6 +298,7 @@ fn password_of(scram: Scram, upsertion: &ScramUpsertion) -> Result<UserToken, Re
             format!("the iterations must be {} to {ITERATIONS_MAX}", Scram::ITERATIONS),
         ));
     }
+    // The salted password is one hash. The stored keys are two: StoredKey and ServerKey.
     if !(1..=SALT_BYTES_MAX).contains(&upsertion.salt.len())
         || 2 * upsertion.salted_password.len() != scram.key_bytes()
     {
