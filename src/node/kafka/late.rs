@@ -32,6 +32,7 @@ use super::messages::apis::Api;
 
 /// Maximum number of transactional ids whose bindings are remembered.
 const REMEMBERED_MAX: usize = 100_000;
+/// Maximum number of connections with a refused InitProducerId that are remembered for one id.
 const REFUSED_STARTS_MAX: usize = 4;
 
 /// A request of a transactional client.
@@ -51,21 +52,25 @@ pub(super) struct Bindings {
     by_sender: Mutex<HashMap<(String, String), Connections>>,
     /// A random number for this run of the node.
     process: u64,
+    /// The number of connection ids that this run of the node has given out.
     connections: AtomicU64,
 }
 
 /// The connections that have used a transactional id last.
 #[derive(Debug, Default)]
 struct Connections {
+    /// The connection for all requests except TxnOffsetCommit.
     main: Option<Binding>,
     /// The connection for TxnOffsetCommit, if the client has used it in `term`.
     offsets: Option<Binding>,
+    /// The term of the metadata in which this node has served the last request.
     term: u64,
     /// The connections that must repeat their InitProducerId, the newest first. They are kept apart from `main`, because the
     /// client that they replace can be busy.
     refused_starts: Vec<ClientConnection>,
 }
 
+/// The transaction on which the requests of a connection may act.
 #[derive(Debug, Clone)]
 struct Binding {
     connection: ClientConnection,
@@ -97,18 +102,29 @@ impl Bindings {
     /// Returns true if a request may act on the transaction with this number. Otherwise, the client must repeat it.
     pub(super) fn admit(&self, request: &Request, number: u64) -> bool {
         self.change(request, |connections| {
-            let is_for_offsets = request.api == Api::TxnOffsetCommit;
-            let candidates = connections.offsets.iter().filter(|_| is_for_offsets);
-            let mut candidates = candidates.chain(&connections.main);
-            let is_admitted = candidates.any(|binding| binding.admits(request) == Some(number));
+            let mut is_admitted = false;
+            if let Some(main) = &connections.main {
+                is_admitted |= main.admits(request) == Some(number);
+            }
+            // Only TxnOffsetCommit may also come on the second connection of a client.
+            if request.api == Api::TxnOffsetCommit
+                && let Some(offsets) = &connections.offsets
+            {
+                is_admitted |= offsets.admits(request) == Some(number);
+            }
             let slot = connections.slot(request);
             if is_admitted {
                 *slot = Some(Binding::new(request, number));
                 return true;
             }
-            let is_same =
-                |known: &Binding| (known.connection, known.number) == (request.connection, number);
-            let mut binding = slot.take().filter(is_same).unwrap_or(Binding::new(request, number));
+            // Remember the refusal, so that the repetition of the request is admitted. Earlier
+            // refusals stay only if they were for the same connection and transaction.
+            let mut binding = match slot.take() {
+                Some(known) if known.connection == request.connection && known.number == number => {
+                    known
+                }
+                _ => Binding::new(request, number),
+            };
             binding.refused.push(request.api);
             *slot = Some(binding);
             false
@@ -119,8 +135,16 @@ impl Bindings {
     /// be repeated if this node knows of another connection.
     pub(super) fn admit_start(&self, request: &Request) -> bool {
         self.change(request, |Connections { main, refused_starts, .. }| {
-            let is_alone = main.as_ref().is_none_or(|main| main.admits(request).is_some());
-            if is_alone || refused_starts.contains(&request.connection) {
+            let Some(main) = main.as_ref() else {
+                // This node knows no running client that the request could fence.
+                return true;
+            };
+            if main.admits(request).is_some() {
+                // The running client itself sends the request.
+                return true;
+            }
+            if refused_starts.contains(&request.connection) {
+                // The client has repeated the request, so it still uses this connection.
                 return true;
             }
             refused_starts.truncate(REFUSED_STARTS_MAX - 1);
@@ -129,26 +153,37 @@ impl Bindings {
         })
     }
 
-    /// Notes that the response to a request tells of the end of the transaction with this number.
+    /// Binds the connection of a request to the next transaction. The caller's response tells the
+    /// client that the transaction with this number has ended.
     pub(super) fn note_end(&self, request: &Request, number: u64, is_committed: bool) {
         self.change(request, |connections| {
             connections.main = Some(Binding::new(request, number + 1));
             connections.refused_starts.retain(|refused| *refused != request.connection);
-            let passes_on = |offsets: &Binding| {
-                is_committed && offsets.number == number && offsets.refused.is_empty()
-            };
-            let offsets = connections.offsets.take().filter(passes_on);
-            connections.offsets = offsets.map(|offsets| Binding { number: number + 1, ..offsets });
+            // The connection for offsets loses its binding, unless it passes all checks below.
+            let Some(offsets) = connections.offsets.take() else { return };
+            if !is_committed {
+                // A client can abort without a response for its offsets, so a request can be late.
+                return;
+            }
+            if offsets.number != number || !offsets.refused.is_empty() {
+                // The connection was not bound to the transaction that has ended.
+                return;
+            }
+            connections.offsets = Some(Binding { number: number + 1, ..offsets });
         });
     }
 
+    /// Calls `change` with the connections of the request's transactional id, under the lock.
     fn change<T>(&self, request: &Request, change: impl FnOnce(&mut Connections) -> T) -> T {
         let mut by_sender = self.lock();
         if by_sender.len() >= REMEMBERED_MAX && !by_sender.contains_key(&request.sender) {
+            // A missing binding costs its client only one repetition.
             by_sender.clear();
         }
         let connections = by_sender.entry(request.sender.clone()).or_default();
         if connections.term != request.term {
+            // Another node may have been the coordinator in between, and the client may have sent
+            // offsets on a connection that this node does not know.
             connections.term = request.term;
             connections.offsets = None;
         }
@@ -161,6 +196,7 @@ impl Bindings {
 }
 
 impl Connections {
+    /// Returns the place for the binding of a request's connection.
     fn slot(&mut self, request: &Request) -> &mut Option<Binding> {
         if request.api == Api::TxnOffsetCommit { &mut self.offsets } else { &mut self.main }
     }
@@ -173,8 +209,14 @@ impl Binding {
 
     /// Returns the number of the transaction, if the binding applies to a request.
     fn admits(&self, request: &Request) -> Option<u64> {
-        let is_bound = self.refused.is_empty() || self.refused.contains(&request.api);
-        (self.connection == request.connection && is_bound).then_some(self.number)
+        if self.connection != request.connection {
+            return None;
+        }
+        if !self.refused.is_empty() && !self.refused.contains(&request.api) {
+            // The request repeats none of the refused requests, so it can be late like them.
+            return None;
+        }
+        Some(self.number)
     }
 }
 

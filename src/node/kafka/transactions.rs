@@ -67,12 +67,17 @@ const ATTEMPTS: usize = 5;
 const REPEAT: i16 = COORDINATOR_LOAD_IN_PROGRESS;
 
 impl Client {
-    /// Admits a request for a transactional id.
+    /// Checks that a transactional id is valid, that the client may use it, and that this node is
+    /// the coordinator. Returns the request in the form that [`super::late`] needs.
     ///
     /// # Errors
     /// An error code.
     async fn admit_transaction(&self, id: &str, api: Api) -> Result<Request, i16> {
-        if id.is_empty() || id.len() > ID_BYTES_MAX || id.starts_with("__quipu") {
+        if id.is_empty() || id.len() > ID_BYTES_MAX {
+            return Err(INVALID_REQUEST);
+        }
+        if id.starts_with("__quipu") {
+            // The prefix is reserved.
             return Err(INVALID_REQUEST);
         }
         let allowed = self.may(Permission::TransactionalId, id).await;
@@ -93,7 +98,7 @@ impl Client {
             Some(ErrorReason::ProducerFenced) => self.fenced_code(),
             // The transaction took too long. The client aborts it, and continues.
             Some(ErrorReason::TransactionAborted) => UNKNOWN_PRODUCER_ID,
-            // The second one means that another user has taken the id over.
+            // `FailedPrecondition` means that another user has taken the id over.
             Some(ErrorReason::PermissionDenied | ErrorReason::FailedPrecondition) => {
                 TRANSACTIONAL_ID_AUTHORIZATION_FAILED
             }
@@ -101,7 +106,8 @@ impl Client {
         }
     }
 
-    /// Returns the code for a producer whose id another producer has taken. Clients with old versions know only the first code.
+    /// Returns the code for a producer whose transactional id another producer has taken. Old
+    /// versions of the requests do not have PRODUCER_FENCED.
     fn fenced_code(&self) -> i16 {
         let first_version = match self.api {
             Api::InitProducerId => 4,
@@ -111,8 +117,8 @@ impl Client {
         if self.version < first_version { INVALID_PRODUCER_EPOCH } else { PRODUCER_FENCED }
     }
 
-    /// Adds partitions to the transaction of a client, and returns it. Begins one if none is open, unless the request has
-    /// offsets.
+    /// Adds partitions to the transaction of a client, and returns the transaction. Begins a
+    /// transaction if none is open, except for TxnOffsetCommit.
     ///
     /// The coordinator also notes the partitions of a late request. That does no harm: the caller does not begin the
     /// transaction in them, so they only get its outcome.
@@ -136,17 +142,20 @@ impl Client {
             let joined = coordinate(context, coordinator, Step::Join(join.clone()), own_call())
                 .await
                 .map_err(|error| self.transaction_code(&error))?;
-            if joined.number != 0 {
-                if !self.server.bindings.admit(request, joined.number) {
-                    return Err(REPEAT);
-                }
-                let ProducerEpoch { producer_id, producer_epoch } = producer;
-                let coordinator_id = Some(coordinator.into());
-                let number = joined.number;
-                return Ok(TransactionRef { producer_id, producer_epoch, number, coordinator_id });
+            let number = joined.number;
+            if number == 0 {
+                // No transaction begins before all partitions know the outcome of the last one.
+                let ended = joined.ended.unwrap_or_default();
+                deliver(context, coordinator, ended, own_call()).await;
+                continue;
             }
-            let ended = joined.ended.unwrap_or_default();
-            deliver(context, coordinator, ended, own_call()).await;
+            if !self.server.bindings.admit(request, number) {
+                // The request can be a late one that belongs to an earlier transaction.
+                return Err(REPEAT);
+            }
+            let ProducerEpoch { producer_id, producer_epoch } = producer;
+            let coordinator_id = Some(coordinator.into());
+            return Ok(TransactionRef { producer_id, producer_epoch, number, coordinator_id });
         }
         Err(CONCURRENT_TRANSACTIONS)
     }
@@ -178,6 +187,8 @@ pub(super) async fn init(
     }
 }
 
+/// Begins a new epoch of a transactional id, which fences its former producer and ends the
+/// transaction of that producer. Fails with an error code.
 async fn start(
     client: &Client,
     id: String,
@@ -197,6 +208,7 @@ async fn start(
         .await
         .map_err(|error| client.transaction_code(&error))?;
     if !client.server.bindings.admit_start(&admitted) {
+        // The request can be a late one, which would fence the running producer.
         return Err(REPEAT);
     }
     let user = client.user_name();
@@ -223,17 +235,17 @@ pub(super) async fn add_partitions(
         let context = &client.server.context;
         let allowed = allowed.map_err(|error| error::code(context, &error));
         for partition in &topic.partitions {
-            let number = partition_of(*partition);
-            let target = match allowed {
-                Ok(()) => context.target(&topic.name, "", number).await,
-                Err(code) => {
-                    codes.push(code);
-                    continue;
+            if let Err(code) = allowed {
+                codes.push(code);
+                continue;
+            }
+            match context.target(&topic.name, "", partition_of(*partition)).await {
+                Ok(target) => {
+                    codes.push(NONE);
+                    logs.push(target.log);
                 }
-            };
-            let target = target.map_err(|error| error::group_code(context, &error));
-            codes.push(target.as_ref().err().copied().unwrap_or(NONE));
-            logs.extend(target.map(|target| target.log));
+                Err(error) => codes.push(error::group_code(context, &error)),
+            }
         }
     }
     if codes.iter().all(|code| *code == NONE) {
@@ -242,9 +254,12 @@ pub(super) async fn add_partitions(
         let begun = begin(&client, &request, logs).await;
         codes.fill(begun.err().unwrap_or(NONE));
     } else {
-        // Nothing was added.
-        let others = codes.iter_mut().filter(|code| **code == NONE);
-        others.for_each(|code| *code = OPERATION_NOT_ATTEMPTED);
+        // If one partition is refused, the request adds no partition.
+        for code in &mut codes {
+            if *code == NONE {
+                *code = OPERATION_NOT_ATTEMPTED;
+            }
+        }
     }
     let mut codes = codes.into_iter();
     let results = request.topics.into_iter().map(|topic| {
@@ -272,10 +287,12 @@ async fn begin(
     let begin = logs.into_iter().map(|log| (log, Command::BeginTransaction(transaction)));
     let begun = execute(&client.server.context, begin.collect(), own_call()).await;
     for begun in begun {
-        begun.map_err(|error| match client.transaction_code(&error) {
-            COORDINATOR_LOAD_IN_PROGRESS => CONCURRENT_TRANSACTIONS,
-            code => code,
-        })?;
+        if let Err(error) = begun {
+            return Err(match client.transaction_code(&error) {
+                COORDINATOR_LOAD_IN_PROGRESS => CONCURRENT_TRANSACTIONS,
+                code => code,
+            });
+        }
     }
     Ok(())
 }
@@ -337,8 +354,7 @@ async fn hold(client: &Client, request: &TxnOffsetCommitRequest) -> Result<Vec<i
         client.admit_transaction(&request.transactional_id, Api::TxnOffsetCommit).await?;
     let producer = producer_of(request.producer_id, request.producer_epoch)?;
     let (group, commits) = offsets_to_hold(client, request).await?;
-    let valid = commits.iter().flatten();
-    let log_ids = valid.clone().map(|(log, _)| (*log).into()).collect();
+    let log_ids = commits.iter().flatten().map(|(log, _)| (*log).into()).collect();
     let context = &client.server.context;
     // DURABILITY: the binding of the connection counts only if no other node has been the coordinator in the meantime.
     let (joined, is_newest) =
@@ -347,23 +363,31 @@ async fn hold(client: &Client, request: &TxnOffsetCommitRequest) -> Result<Vec<i
     if !is_newest || context.node().metadata_term() != Some(admitted.term) {
         return Err(NOT_COORDINATOR);
     }
-    let hold = |(log, commit): &(LogId, _)| {
-        let commit = Clone::clone(commit);
+    let mut commands = Vec::new();
+    for (log, commit) in commits.iter().flatten() {
+        let commit = commit.clone();
         let hold = HoldOffset { transaction, commit, creates_group: true, may_rewind: true };
-        (*log, Command::HoldOffset(hold))
-    };
-    let held = execute_in_generation(context, group, valid.map(hold).collect(), own_call()).await;
-    let mut held = held.into_iter().map(|held| match held {
-        Ok(_) => NONE,
-        // The client can abort the transaction at this code.
-        Err(error) if error.reason() == Some(ErrorReason::OffsetRegressed) => ILLEGAL_GENERATION,
-        Err(error) => error::group_code(context, &error),
-    });
-    let code = |commit: Result<_, i16>| match commit {
-        Ok(_) => held.next().unwrap_or(COORDINATOR_LOAD_IN_PROGRESS),
-        Err(code) => code,
-    };
-    Ok(commits.into_iter().map(code).collect())
+        commands.push((*log, Command::HoldOffset(hold)));
+    }
+    // Only the valid offsets have a result, in the order of the request.
+    let mut results = execute_in_generation(context, group, commands, own_call()).await.into_iter();
+    let mut codes = Vec::with_capacity(commits.len());
+    for commit in commits {
+        if let Err(code) = commit {
+            codes.push(code);
+            continue;
+        }
+        codes.push(match results.next() {
+            Some(Ok(_)) => NONE,
+            // The client can abort the transaction at this code.
+            Some(Err(error)) if error.reason() == Some(ErrorReason::OffsetRegressed) => {
+                ILLEGAL_GENERATION
+            }
+            Some(Err(error)) => error::group_code(context, &error),
+            None => COORDINATOR_LOAD_IN_PROGRESS,
+        });
+    }
+    Ok(codes)
 }
 
 /// Serves an EndTxn request.
@@ -372,6 +396,12 @@ pub(super) async fn end(client: Client, request: EndTxnRequest) -> EndTxnRespons
     EndTxnResponse { error_code, throttle_time_ms: 0 }
 }
 
+/// Commits or aborts the transaction to which the client's connection is bound. Fails with an
+/// error code.
+///
+/// EndTxn does not name its transaction, so a late request could end the next one. If the
+/// connection has no binding, or an outdated one, this ends nothing and returns [`REPEAT`]. Only
+/// the repetition of the request then ends the last transaction.
 async fn finish(client: &Client, request: &EndTxnRequest) -> Result<(), i16> {
     let EndTxnRequest { transactional_id: id, committed: is_committed, .. } = request;
     let is_committed = *is_committed;
@@ -386,7 +416,8 @@ async fn finish(client: &Client, request: &EndTxnRequest) -> Result<(), i16> {
         let finish = Finish { producer, number, is_committed, sender, ..Finish::default() };
         let finished = coordinate(context, coordinator, Step::Finish(finish), own_call()).await;
         finished.map_err(|error| match client.transaction_code(&error) {
-            // The transaction is committed. At the other code, the client would try to abort it again and again.
+            // The client wants to abort a committed transaction. At UNKNOWN_PRODUCER_ID, it would
+            // try that again and again.
             UNKNOWN_PRODUCER_ID if !is_committed => INVALID_TXN_STATE,
             code => code,
         })
@@ -397,6 +428,7 @@ async fn finish(client: &Client, request: &EndTxnRequest) -> Result<(), i16> {
     let finished = finish(number).await;
     let last = match &finished {
         Ok(found) if number == 0 => found.number,
+        // The coordinator may have refused only because the binding is outdated.
         Err(UNKNOWN_PRODUCER_ID | INVALID_TXN_STATE) => finish(0).await?.number,
         _ => number,
     };
@@ -443,20 +475,33 @@ pub(super) async fn list(
     };
     let now_ms = now_ms();
     let view = client.view();
-    let is_selected = |id: &TransactionalId| {
-        let states = &request.state_filters;
-        let producers = &request.producer_id_filters;
-        view.has_user(&id.user)
-            && (states.is_empty() || states.contains(&state_of(id)))
-            && (producers.is_empty() || producers.contains(&(id.producer_id as i64)))
-            && now_ms.saturating_sub(id.begin_time_ms) >= request.duration_filter
-    };
-    let shown = found.into_iter().filter(is_selected).map(|id| ListedTransaction {
-        transaction_state: state_of(&id),
-        producer_id: id.producer_id as i64,
-        transactional_id: id.name,
-    });
-    ListTransactionsResponse { transaction_states: shown.collect(), ..Default::default() }
+    let states = &request.state_filters;
+    let producers = &request.producer_id_filters;
+    let mut transaction_states = Vec::new();
+    for id in found {
+        if !view.has_user(&id.user) {
+            // The client may not see the transactions of this user.
+            continue;
+        }
+        // An empty filter selects all transactions.
+        let transaction_state = state_of(&id);
+        if !states.is_empty() && !states.contains(&transaction_state) {
+            continue;
+        }
+        let producer_id = id.producer_id as i64;
+        if !producers.is_empty() && !producers.contains(&producer_id) {
+            continue;
+        }
+        if now_ms.saturating_sub(id.begin_time_ms) < request.duration_filter {
+            continue;
+        }
+        transaction_states.push(ListedTransaction {
+            transaction_state,
+            producer_id,
+            transactional_id: id.name,
+        });
+    }
+    ListTransactionsResponse { transaction_states, ..Default::default() }
 }
 
 /// Serves a DescribeTransactions request.
@@ -468,31 +513,40 @@ pub(super) async fn describe(
     let found =
         unfinished(context, own_call()).await.map_err(|error| error::group_code(context, &error));
     let sees_all = client.view().is_complete();
-    let describe = |transactional_id: String| {
-        if !sees_all
-            && (transactional_id.is_empty()
-                || !client.has(Permission::TransactionalId, &transactional_id))
-        {
-            let error_code = TRANSACTIONAL_ID_AUTHORIZATION_FAILED;
-            return DescribedTransaction { error_code, transactional_id, ..Default::default() };
-        }
-        let id = match &found {
-            Ok(found) => found.iter().find(|id| id.name == transactional_id),
-            Err(error_code) => {
-                let error_code = *error_code;
-                return DescribedTransaction { error_code, transactional_id, ..Default::default() };
+    let mut transaction_states = Vec::with_capacity(request.transactional_ids.len());
+    for transactional_id in request.transactional_ids {
+        // For `has`, an empty name stands for any id, so it proves no permission.
+        let may_describe = sees_all
+            || (!transactional_id.is_empty()
+                && client.has(Permission::TransactionalId, &transactional_id));
+        let id = if may_describe {
+            match &found {
+                Ok(found) => found
+                    .iter()
+                    .find(|id| id.name == transactional_id)
+                    .ok_or(TRANSACTIONAL_ID_NOT_FOUND),
+                Err(error_code) => Err(*error_code),
             }
+        } else {
+            Err(TRANSACTIONAL_ID_AUTHORIZATION_FAILED)
         };
-        let Some(id) = id else {
-            let error_code = TRANSACTIONAL_ID_NOT_FOUND;
-            return DescribedTransaction { error_code, transactional_id, ..Default::default() };
+        let id = match id {
+            Ok(id) => id,
+            Err(error_code) => {
+                transaction_states.push(DescribedTransaction {
+                    error_code,
+                    transactional_id,
+                    ..Default::default()
+                });
+                continue;
+            }
         };
         let topics =
             partitions_of(context, id).into_iter().map(|TopicPartitions { topic, partitions }| {
                 let partitions = partitions.into_iter().map(|partition| partition as i32).collect();
                 DescribedTransactionTopic { topic, partitions }
             });
-        DescribedTransaction {
+        transaction_states.push(DescribedTransaction {
             error_code: NONE,
             transactional_id,
             transaction_state: state_of(id),
@@ -501,8 +555,7 @@ pub(super) async fn describe(
             producer_id: id.producer_id as i64,
             producer_epoch: id.producer_epoch as i16,
             topics: topics.collect(),
-        }
-    };
-    let transaction_states = request.transactional_ids.into_iter().map(describe).collect();
+        });
+    }
     DescribeTransactionsResponse { throttle_time_ms: 0, transaction_states }
 }
