@@ -150,10 +150,15 @@ pub(super) fn group_code(context: &Context, error: &Error) -> i16 {
 /// Replaces the codes of topics that could not be changed because the metadata has no leader. Clients then repeat the
 /// whole request, so this must not happen if one of the topics was changed, or may have been.
 pub(super) fn ask_again<'a>(codes: impl Iterator<Item = &'a mut i16>) {
-    let mut codes: Vec<_> = codes.collect();
-    if codes.iter().all(|code| ![NONE, REQUEST_TIMED_OUT].contains(code)) {
-        let without_leader = codes.iter_mut().filter(|code| ***code == NOT_LEADER_OR_FOLLOWER);
-        without_leader.for_each(|code| **code = NOT_CONTROLLER);
+    let codes: Vec<_> = codes.collect();
+    if codes.iter().any(|code| [NONE, REQUEST_TIMED_OUT].contains(code)) {
+        // A topic was changed, or may have been.
+        return;
+    }
+    for code in codes {
+        if *code == NOT_LEADER_OR_FOLLOWER {
+            *code = NOT_CONTROLLER;
+        }
     }
 }
 

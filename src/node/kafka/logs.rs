@@ -40,12 +40,12 @@ pub(super) async fn delete_records(
     for topic in request.topics {
         let name = topic.name;
         let access = ApiRequest { name: name.clone(), ..ApiRequest::default() };
-        let refused = client.check(&access).await.err().map(|error| error::code(context, &error));
+        let allowed = client.check(&access).await.map_err(|error| error::code(context, &error));
         let one = async |partition: DeleteRecordsPartition| {
             let partition_index = partition.partition_index;
-            let deleted = match refused {
-                Some(code) => Err(code),
-                None => {
+            let deleted = match allowed {
+                Err(code) => Err(code),
+                Ok(()) => {
                     let deleted = delete_before(&client, &name, partition, timeout_ms).await;
                     deleted.map_err(|error| error::code(context, &error))
                 }
@@ -84,11 +84,18 @@ async fn delete_before(
     let ends = look_up(context, topic, ends, client.call(timeout_ms)).await?;
     let end = ends.first().ok_or(Error::Unexpected("a look-up found nothing"))?;
     request.before_offset = match u64::try_from(offset) {
+        // The offset is after the end of the log. The leader refuses it, unless the log has grown.
         Ok(offset) if offset > end.acknowledged_end => offset,
-        // Clients can name the end after an open transaction. Its records stay.
+        // Clients can name the end after an open transaction. The records of that transaction stay.
         Ok(offset) => offset.min(end.high_watermark),
+        // The offset is `ALL`.
         Err(_) => end.high_watermark,
     };
+    assert!(
+        offset == ALL || request.before_offset <= offset.unsigned_abs(),
+        "records before {} would be deleted, but the client has named the offset {offset}",
+        request.before_offset
+    );
     let delete = |request| describe::delete_records(context, request, client.call(timeout_ms));
     let deleted = client.change(request, delete).await?;
     Ok(deleted.log_start_offset)
@@ -129,19 +136,24 @@ fn describe_dir(client: &Client, request: &DescribeLogDirsRequest) -> DescribeLo
     let mut topics: BTreeMap<String, Vec<DescribeLogDirsPartition>> = BTreeMap::new();
     for handle in node.registry().handles() {
         let Some((topic, partition)) = topic_of(handle.group()) else { continue };
-        let Some(topic) = state.topic(topic).filter(|topic| view.has_topic(&topic.name)) else {
+        let Some(topic) = state.topic(topic) else { continue };
+        if !view.has_topic(&topic.name) {
+            // The client may not see this topic.
             continue;
-        };
-        let partition_index = partition as i32;
-        if wanted.as_ref().is_none_or(|wanted| wanted.contains(&(&*topic.name, partition_index))) {
-            let partition_size = size_of(&handle) as i64;
-            let found = DescribeLogDirsPartition {
-                partition_index,
-                partition_size,
-                ..DescribeLogDirsPartition::default()
-            };
-            topics.entry(topic.name.clone()).or_default().push(found);
         }
+        let partition_index = partition as i32;
+        if let Some(wanted) = &wanted
+            && !wanted.contains(&(&*topic.name, partition_index))
+        {
+            continue;
+        }
+        let partition_size = size_of(&handle) as i64;
+        let found = DescribeLogDirsPartition {
+            partition_index,
+            partition_size,
+            ..DescribeLogDirsPartition::default()
+        };
+        topics.entry(topic.name.clone()).or_default().push(found);
     }
     let topics = topics.into_iter();
     let dir = node.dir();

@@ -30,7 +30,9 @@ pub(super) async fn create(client: Client, request: CreateTopicsRequest) -> Crea
     let validate_only = request.validate_only;
     let mut topics = request.topics;
     let mut counts = HashMap::new();
-    topics.iter().for_each(|topic| *counts.entry(topic.name.clone()).or_insert(0) += 1);
+    for topic in &topics {
+        *counts.entry(topic.name.clone()).or_insert(0) += 1;
+    }
     remove_repeated(&mut topics, |topic| topic.name.clone());
     let create = async |topic: CreatableTopic| {
         let name = topic.name.clone();
@@ -60,16 +62,10 @@ async fn create_one(
     call: RequestContext,
 ) -> Result<CreatableTopicResult, Error> {
     let context = &client.server.context;
-    // -1 stands for the default, which is 0 here.
-    let count = |field, given: i32| match given {
-        -1 => Ok(0),
-        1.. => Ok(given.unsigned_abs()),
-        _ => Err(Error::field(field, "at least 1, or -1 for the default")),
-    };
     let mut create = CreateTopicRequest {
         name: topic.name,
-        partition_count: count(topic::PARTITIONS, topic.num_partitions)?,
-        replication_factor: count(topic::REPLICAS, topic.replication_factor.into())?,
+        partition_count: count_of(topic::PARTITIONS, topic.num_partitions)?,
+        replication_factor: count_of(topic::REPLICAS, topic.replication_factor.into())?,
         config: translate(topic.configs.into_iter().map(|config| (config.name, config.value)))?,
         validate_only,
     };
@@ -82,15 +78,13 @@ async fn create_one(
                 "-1 like replication_factor, because the request has assignments",
             ));
         }
-        if assignments
-            .iter()
-            .zip(0..)
-            .any(|(assignment, number)| assignment.partition_index != number)
-        {
-            return Err(Error::field(
-                topic::ASSIGNMENTS,
-                "for the partitions from 0 on, without a gap",
-            ));
+        for (assignment, number) in assignments.iter().zip(0..) {
+            if assignment.partition_index != number {
+                return Err(Error::field(
+                    topic::ASSIGNMENTS,
+                    "for the partitions from 0 on, without a gap",
+                ));
+            }
         }
         create.partition_count = assignments.len() as u32;
         create.replication_factor = first.broker_ids.len().max(1) as u32;
@@ -125,6 +119,15 @@ async fn create_one(
     })
 }
 
+/// Converts a number of partitions or replicas. The default is -1 for Kafka, and 0 for Quipu.
+fn count_of(field: &'static str, given: i32) -> Result<u32, Error> {
+    match given {
+        -1 => Ok(0),
+        1.. => Ok(given.unsigned_abs()),
+        _ => Err(Error::field(field, "at least 1, or -1 for the default")),
+    }
+}
+
 /// Converts the ids of brokers. A negative id becomes an id that no node has.
 pub(super) fn placement_of(broker_ids: &[i32]) -> Placement {
     Placement { nodes: broker_ids.iter().map(|id| u64::try_from(*id).unwrap_or(0)).collect() }
@@ -144,7 +147,7 @@ pub(super) async fn add_partitions(
             CreatePartitionsTopicResult { name: topic.name.clone(), ..Default::default() };
         if let Err(error) = add_to_topic(&client, topic, validate_only, call).await {
             result.error_code = match error {
-                // With the code of other requests, clients would repeat this one.
+                // The usual code is NOT_LEADER_OR_FOLLOWER, at which clients would try again.
                 Error::TopicMoved { .. } => error::INVALID_REQUEST,
                 _ => error::code(context, &error),
             };
@@ -196,6 +199,7 @@ pub(super) async fn delete(client: Client, request: DeleteTopicsRequest) -> Dele
     for DeleteTopicState { name, topic_id } in named.chain(request.topics) {
         let deleted = match name_of(context, name.clone().unwrap_or_default(), topic_id).await {
             Ok(name) => {
+                // The id protects a new topic that gets the same name in the meantime.
                 let id = if topic_id.is_nil() { String::new() } else { topic_id.to_string() };
                 let delete = DeleteTopicRequest { name, id };
                 client.change(delete, |delete| topic::delete(context, delete, call)).await
