@@ -33,11 +33,11 @@ use crate::kafka::error::{
 use crate::kafka::messages::groups::{
     OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic,
     OffsetCommitResponse, OffsetCommitResponsePartition, OffsetCommitResponseTopic,
-    OffsetDeleteRequest, OffsetDeleteRequestPartition, OffsetDeleteResponse,
-    OffsetDeleteResponsePartition, OffsetDeleteResponseTopic, OffsetFetchRequest,
-    OffsetFetchRequestGroup, OffsetFetchRequestTopics, OffsetFetchResponse,
-    OffsetFetchResponseGroup, OffsetFetchResponsePartition, OffsetFetchResponsePartitions,
-    OffsetFetchResponseTopic, OffsetFetchResponseTopics,
+    OffsetDeleteRequest, OffsetDeleteResponse, OffsetDeleteResponsePartition,
+    OffsetDeleteResponseTopic, OffsetFetchRequest, OffsetFetchRequestGroup,
+    OffsetFetchRequestTopics, OffsetFetchResponse, OffsetFetchResponseGroup,
+    OffsetFetchResponsePartition, OffsetFetchResponsePartitions, OffsetFetchResponseTopic,
+    OffsetFetchResponseTopics,
 };
 use crate::kafka::messages::transactions::{
     TxnOffsetCommitRequest, TxnOffsetCommitRequestPartition, TxnOffsetCommitRequestTopic,
@@ -57,7 +57,7 @@ pub(super) fn call_to_leaders() -> RequestContext {
     RequestContext { may_forward: true, ..call(TIMEOUT_MS) }
 }
 
-/// Access of a commit to a group.
+/// The right of a client to commit offsets of a group: the generations that its commits carry.
 #[derive(Debug, Clone)]
 pub(super) struct Access {
     pub(super) group: Id,
@@ -112,13 +112,15 @@ async fn access(client: &Client, request: &OffsetCommitRequest) -> Result<Access
         return access;
     }
     let generation = request.generation_id_or_member_epoch;
-    // Clients with the new protocol have an id even if they have not joined.
+    // The generation tells whether the client claims to be a member. The member id does not:
+    // clients with the new protocol have an id even if they have not joined.
     if generation >= 0 {
         let instance = request.group_instance_id.as_ref();
         return server.groups.member_access(group, &request.member_id, instance, generation).await;
     }
-    let is_known = |topic: &String| state.topic_named(topic).is_some();
-    server.groups.free_access(group, topics.into_iter().filter(is_known).collect()).await
+    let mut known_topics = topics;
+    known_topics.retain(|topic| state.topic_named(topic).is_some());
+    server.groups.free_access(group, known_topics).await
 }
 
 /// The offsets of a request, each with the log of its partition or an error code.
@@ -154,11 +156,11 @@ pub(in crate::kafka) async fn offsets_to_hold(
         Err(UNKNOWN_MEMBER_ID) if request.member_id.is_empty() => {
             // Some clients do not name their member here. Only the transactional id keeps their former processes out.
             let state = client.server.context.node().state();
-            let group = state
-                .groups()
-                .named(&request.group_id)
-                .filter(|group| group.mode() == Mode::Classic)
-                .ok_or(UNKNOWN_MEMBER_ID)?;
+            let group = state.groups().named(&request.group_id).ok_or(UNKNOWN_MEMBER_ID)?;
+            if group.mode() != Mode::Classic {
+                // Only in a classic group do all partitions have the generation of the group.
+                return Err(UNKNOWN_MEMBER_ID);
+            }
             Access::new(group.id, group.generation)
         }
         access => access?,
@@ -167,17 +169,21 @@ pub(in crate::kafka) async fn offsets_to_hold(
     Ok((access.group, commits))
 }
 
+/// Checks each offset of a request, and converts it for the log of its partition.
 fn commits_of(context: &Context, request: &OffsetCommitRequest, access: &Access) -> Commits {
     let member = uuid_of(&request.member_id).unwrap_or(NO_MEMBER);
     let mut commits = Vec::new();
     for topic in &request.topics {
-        commits.extend(topic.partitions.iter().map(|partition| {
-            let number = u32::try_from(partition.partition_index).map_err(|_| INVALID_REQUEST)?;
-            let target = context
-                .find_target(&topic.name, "", number)
-                .map_err(|_| UNKNOWN_TOPIC_OR_PARTITION)?;
-            commit_of(target, partition, access, member)
-        }));
+        for partition in &topic.partitions {
+            let Ok(number) = u32::try_from(partition.partition_index) else {
+                commits.push(Err(INVALID_REQUEST));
+                continue;
+            };
+            commits.push(match context.find_target(&topic.name, "", number) {
+                Ok(target) => commit_of(target, partition, access, member),
+                Err(_) => Err(UNKNOWN_TOPIC_OR_PARTITION),
+            });
+        }
     }
     commits
 }
@@ -289,7 +295,8 @@ async fn resolve(context: &Context, request: &mut OffsetCommitRequest) {
     }
 }
 
-/// Serves an OffsetDelete request. Members would commit the offsets of the topics that they read again.
+/// Serves an OffsetDelete request. Refuses the topics that members of the group read, because these
+/// members would commit the offsets again.
 pub(in crate::kafka) async fn delete_offsets(
     client: Client,
     request: OffsetDeleteRequest,
@@ -318,18 +325,21 @@ pub(in crate::kafka) async fn delete_offsets(
     }
     let names: Vec<_> = request.topics.iter().map(|topic| &topic.name).collect();
     let read = read_topics(&group, &names);
-    let log_of = |topic: &str, partition: &OffsetDeleteRequestPartition| {
-        if read.contains(topic) {
-            return Err(GROUP_SUBSCRIBED_TO_TOPIC);
-        }
-        let topic = state.topic_named(topic).ok_or(UNKNOWN_TOPIC_OR_PARTITION)?;
-        let number = partition_of(partition.partition_index);
-        let is_known = (number as usize) < topic.partitions.len();
-        is_known.then(|| topic.log_id(number)).ok_or(UNKNOWN_TOPIC_OR_PARTITION)
-    };
     let mut logs = Vec::new();
     for topic in &request.topics {
-        logs.extend(topic.partitions.iter().map(|partition| log_of(&topic.name, partition)));
+        for partition in &topic.partitions {
+            if read.contains(&topic.name) {
+                logs.push(Err(GROUP_SUBSCRIBED_TO_TOPIC));
+                continue;
+            }
+            let number = partition_of(partition.partition_index);
+            logs.push(match state.topic_named(&topic.name) {
+                Some(known) if (number as usize) < known.partitions.len() => {
+                    Ok(known.log_id(number))
+                }
+                _ => Err(UNKNOWN_TOPIC_OR_PARTITION),
+            });
+        }
     }
     let delete = |logs| async {
         let deleted = delete_from(context, &state, &group, logs).await.into_iter();
@@ -357,24 +367,36 @@ pub(in crate::kafka) async fn delete_offsets(
     OffsetDeleteResponse { topics: topics.collect(), ..OffsetDeleteResponse::default() }
 }
 
-/// Deletes the offsets of a group from the logs of partitions, which need not keep records for it any more.
+/// Deletes the offsets of a group from the logs of partitions. Then notes in the metadata that
+/// these partitions need not keep records for the group any more. Returns a result for each log.
 async fn delete_from(
     context: &Context,
     state: &State,
     group: &Group,
     logs: Vec<LogId>,
 ) -> Vec<Result<(), Error>> {
+    assert!(
+        !group.mode().is_queue(),
+        "group {:?} has the mode {:?}, and would deliver finished records again without offsets",
+        group.name,
+        group.mode()
+    );
     let commands = logs.iter().map(|log| (*log, Command::DeleteGroup(group.id))).collect();
-    let done = execute(context, commands, call_to_leaders()).await.into_iter().map(|done| {
-        match done {
+    let mut done = Vec::with_capacity(logs.len());
+    for result in execute(context, commands, call_to_leaders()).await {
+        done.push(match result {
+            Ok(_) => Ok(()),
             // The group had no offset there, or an earlier attempt has deleted it.
             Err(error) if error.reason() == Some(ErrorReason::UnknownGroup) => Ok(()),
-            done => done.map(drop),
-        }
-    });
-    let done: Vec<_> = done.collect();
+            Err(error) => Err(error),
+        });
+    }
     let mut left: BTreeMap<&String, Vec<u32>> = BTreeMap::new();
-    for (log, _) in logs.iter().zip(&done).filter(|(_, done)| done.is_ok()) {
+    for (log, result) in logs.iter().zip(&done) {
+        if result.is_err() {
+            // The partition may still have the offset, so it must keep the records for the group.
+            continue;
+        }
         if let Some((topic, partition)) = topic_of(*log)
             && let Some(topic) = state.topic(topic)
         {
@@ -398,7 +420,11 @@ async fn leave(context: &Context, group: Id, left: Vec<TopicPartitions>) -> Resu
     loop {
         let state = context.node().state();
         let Some(group) = state.groups().get(group) else { return Ok(()) };
-        if names.is_empty() || !read_topics(group, &names).is_empty() {
+        if names.is_empty() {
+            return Ok(());
+        }
+        if !read_topics(group, &names).is_empty() {
+            // A member has subscribed in the meantime, and needs the records.
             return Ok(());
         }
         let generation = group.generation;
@@ -418,11 +444,17 @@ fn read_topics(group: &Group, names: &[&String]) -> HashSet<String> {
     let classic = group.members.iter().filter_map(|member| member.classic.as_ref());
     let subscribed: HashSet<_> =
         classic.flat_map(|member| subscribed_topics(&member.subscription)).collect();
-    let has_reader = |topic: &str| match group.mode() {
-        Mode::Classic => subscribed.contains(topic),
-        _ => reads_name(group, topic) && group.members.iter().any(|member| member.reads(topic)),
-    };
-    names.iter().filter(|name| has_reader(name)).map(|name| (*name).clone()).collect()
+    let mut read = HashSet::new();
+    for &name in names {
+        let has_reader = match group.mode() {
+            Mode::Classic => subscribed.contains(name),
+            _ => reads_name(group, name) && group.members.iter().any(|member| member.reads(name)),
+        };
+        if has_reader {
+            read.insert(name.clone());
+        }
+    }
+    read
 }
 
 /// Serves an OffsetFetch request. Old versions name one group, later ones several.
@@ -478,6 +510,7 @@ pub(in crate::kafka) async fn fetch(
     OffsetFetchResponse { topics: topics.collect(), error_code, ..OffsetFetchResponse::default() }
 }
 
+/// Returns the offsets of one group. See [`fill_in`] for `must_be_stable`.
 async fn fetch_group(
     context: &Context,
     request: OffsetFetchRequestGroup,
@@ -504,10 +537,12 @@ async fn fetch_group(
         fill_in(context, &state, &group, must_be_stable, &mut topics).await;
     }
     if !are_named {
-        let has_answer = |found: &OffsetFetchResponsePartitions| {
-            found.committed_offset >= 0 || found.error_code != NONE
-        };
-        topics.iter_mut().for_each(|topic| topic.partitions.retain(has_answer));
+        // The client has asked for all offsets, so partitions without an offset are left out.
+        for topic in &mut topics {
+            topic
+                .partitions
+                .retain(|found| found.committed_offset >= 0 || found.error_code != NONE);
+        }
         topics.retain(|topic| !topic.partitions.is_empty());
     }
     OffsetFetchResponseGroup { group_id: request.group_id, topics, error_code: NONE }
@@ -555,7 +590,9 @@ fn without_offset(partition_index: i32) -> OffsetFetchResponsePartitions {
 /// Adds the committed offsets of a group, or its start offsets if it was created with some. Asks for all partitions at
 /// once: the heartbeats of the client wait for the response.
 ///
-/// With `must_be_stable`, a transaction of a former member can no longer change them.
+/// With `must_be_stable`, no transaction of a former member can change a returned offset later. The
+/// partitions first fence earlier generations, and an offset that an open transaction holds gets
+/// the error UNSTABLE_OFFSET_COMMIT.
 async fn fill_in(
     context: &Context,
     state: &State,

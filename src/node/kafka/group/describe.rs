@@ -6,7 +6,7 @@ use quipu_engine::cluster::State;
 use quipu_engine::group::{Assignment, Group, Member, Mode};
 use quipu_protocol::proto::access::Permission;
 use quipu_protocol::proto::v1::DeleteGroupRequest;
-use quipu_protocol::types::NodeId;
+use quipu_protocol::types::{Id, NodeId};
 use tokio::time::{Instant, sleep};
 
 use super::classic::CONSUMER;
@@ -109,36 +109,44 @@ pub(in crate::kafka) async fn list(
     context.refresh().await;
     let state = context.node().state();
     let view = client.view();
-    let listed = state
-        .groups()
-        .named_from("")
-        .filter(|group| group.mode() != Mode::Link && view.has_group(group));
-    let listed = listed.map(|group| {
-        if group.mode().is_queue() {
-            return ListedGroup {
+    let mut groups = Vec::new();
+    for group in state.groups().named_from("") {
+        if group.mode() == Mode::Link {
+            continue;
+        }
+        if !view.has_group(group) {
+            // The client may not see this group.
+            continue;
+        }
+        let listed = if group.mode().is_queue() {
+            ListedGroup {
                 group_id: group.name.clone(),
                 protocol_type: SHARE.to_owned(),
                 group_state: client.server.shares.members.state_of(&group.name).to_owned(),
                 group_type: SHARE.to_owned(),
-            };
+            }
+        } else {
+            let (protocol_type, group_state) = kind_of(group);
+            let group_type = if is_assigned_by_server(group) { "consumer" } else { "classic" };
+            ListedGroup {
+                group_id: group.name.clone(),
+                protocol_type,
+                group_state: group_state.to_owned(),
+                group_type: group_type.to_owned(),
+            }
+        };
+        if is_selected(&request.states_filter, &listed.group_state)
+            && is_selected(&request.types_filter, &listed.group_type)
+        {
+            groups.push(listed);
         }
-        let (protocol_type, group_state) = kind_of(group);
-        ListedGroup {
-            group_id: group.name.clone(),
-            protocol_type,
-            group_state: group_state.to_owned(),
-            group_type: if is_assigned_by_server(group) { "consumer" } else { "classic" }
-                .to_owned(),
-        }
-    });
-    let is_selected = |filter: &[String], value: &str| {
-        filter.is_empty() || filter.iter().any(|wanted| wanted.eq_ignore_ascii_case(value))
-    };
-    let listed = listed.filter(|group| {
-        is_selected(&request.states_filter, &group.group_state)
-            && is_selected(&request.types_filter, &group.group_type)
-    });
-    ListGroupsResponse { groups: listed.collect(), ..ListGroupsResponse::default() }
+    }
+    ListGroupsResponse { groups, ..ListGroupsResponse::default() }
+}
+
+/// Returns true if a filter of a ListGroups request selects a value. An empty filter selects all.
+fn is_selected(filter: &[String], value: &str) -> bool {
+    filter.is_empty() || filter.iter().any(|wanted| wanted.eq_ignore_ascii_case(value))
 }
 
 /// Serves a DescribeGroups request.
@@ -204,7 +212,8 @@ fn described(state: &State, group: &Group) -> DescribedGroup {
     }
 }
 
-/// Describes a member. That of a gRPC client looks like a Kafka consumer.
+/// Describes a member for DescribeGroups. A member whose partitions the server assigns, like a gRPC
+/// client, gets an assignment in the format of classic consumers.
 fn described_member(state: &State, group: &Group, member: &Member) -> DescribedGroupMember {
     let described = DescribedGroupMember {
         group_instance_id: Some(member.instance.clone()).filter(|instance| !instance.is_empty()),
@@ -275,9 +284,8 @@ pub(in crate::kafka) async fn describe_consumers(
 fn consumer_group(state: &State, group: &Group, shows_addresses: bool) -> ConsumerGroup {
     let text = |text: &String| Some(text.clone()).filter(|text| !text.is_empty());
     let member = |member: &Member| {
-        let will_have = |assigned: &&Assignment| {
-            assigned.next.or((!assigned.revoking).then_some(assigned.member)) == Some(member.id)
-        };
+        let target =
+            group.assignments.iter().filter(|assigned| final_owner(assigned) == Some(member.id));
         ConsumerGroupMember {
             member_id: shown_id(member),
             instance_id: text(&member.instance),
@@ -296,7 +304,7 @@ fn consumer_group(state: &State, group: &Group, shows_addresses: bool) -> Consum
                 .clone(),
             subscribed_topic_regex: member.kafka.as_ref().and_then(|kafka| text(&kafka.pattern)),
             assignment: by_topic(state, group.assignments_of(member.id)),
-            target_assignment: by_topic(state, group.assignments.iter().filter(will_have)),
+            target_assignment: by_topic(state, target),
             member_type: CONSUMER_MEMBER,
         }
     };
@@ -309,6 +317,11 @@ fn consumer_group(state: &State, group: &Group, shows_addresses: bool) -> Consum
         members: group.members.iter().map(member).collect(),
         ..ConsumerGroup::default()
     }
+}
+
+/// Returns the member that has a partition after the current rebalance, if any member does.
+fn final_owner(assigned: &Assignment) -> Option<Id> {
+    if assigned.is_revoked() { assigned.next } else { Some(assigned.member) }
 }
 
 /// Lists the partitions of assignments, which are sorted by topic.
@@ -337,6 +350,8 @@ pub(in crate::kafka) async fn delete(
     let context = &client.server.context;
     let mut results = Vec::with_capacity(request.groups_names.len());
     for group_id in request.groups_names {
+        // The members of a share group are not in the metadata, so `admin::delete` cannot see
+        // them. A client without the permission gets its refusal from `change` below.
         if client.has(Permission::Group, &group_id)
             && let Err(refusal) = client.server.shares.members.check_empty(&group_id)
         {
@@ -346,7 +361,10 @@ pub(in crate::kafka) async fn delete(
         let delete = DeleteGroupRequest { group: group_id.clone(), force: false };
         let deleted =
             client.change(delete, |delete| admin::delete(context, delete, call(TIMEOUT_MS))).await;
-        let error_code = deleted.map_or_else(|error| error::code(context, &error), |_| NONE);
+        let error_code = match deleted {
+            Ok(_) => NONE,
+            Err(error) => error::code(context, &error),
+        };
         results.push(DeletableGroupResult { group_id, error_code });
     }
     DeleteGroupsResponse { results, ..DeleteGroupsResponse::default() }

@@ -47,15 +47,25 @@ fn new_group(name: &str, expire_after_idle_ms: u64) -> Group {
     }
 }
 
-/// Returns true if the group continues in another cluster. One with a member that reads a topic of this cluster stays.
+/// Returns true if the group continues in another cluster, because all its topics have moved there.
+/// `new_topics` are the topics that a request adds to the group.
 fn has_moved<'a>(
     state: &State,
     group: &Group,
     new_topics: impl IntoIterator<Item = &'a String>,
 ) -> bool {
-    let is_own =
-        |name: &String| state.topic_named(name).is_some_and(|topic| topic.successor().is_none());
-    moved_topic(state, group).is_some() && !new_topics.into_iter().any(is_own)
+    if moved_topic(state, group).is_none() {
+        return false;
+    }
+    for name in new_topics {
+        if let Some(topic) = state.topic_named(name)
+            && topic.successor().is_none()
+        {
+            // The group will read a topic that has not moved, so the group stays in this cluster.
+            return false;
+        }
+    }
+    true
 }
 
 /// Returns the generation for Kafka clients, who have 31 bits for it.
