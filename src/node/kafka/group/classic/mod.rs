@@ -19,9 +19,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use quipu_engine::cluster::command::{CommandKind, Id};
 use quipu_engine::cluster::{State, next_tick};
 use quipu_engine::group::subscription::reads_name;
-use quipu_engine::group::{
-    Assignment, ClassicProtocol, CreateGroup, Group, Mode, SetClassicMembers,
-};
+use quipu_engine::group::{Assignment, ClassicProtocol, CreateGroup, Mode, SetClassicMembers};
 use quipu_engine::wait;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep_until};
@@ -103,22 +101,25 @@ impl Coordinator {
         let expired = groups.values_mut().map(|group| group.tick(now)).sum();
         self.context.counters().count_expired(expired);
         groups.retain(|_, group| !group.is_idle());
-        let outcomes = groups.iter_mut().filter_map(|(name, group)| {
-            let outcome = group.start_storing()?;
-            Some((name.clone(), outcome))
-        });
-        let outcomes = outcomes.collect();
+        let mut outcomes = Vec::new();
+        for (name, group) in &mut *groups {
+            if let Some(outcome) = group.start_storing() {
+                outcomes.push((name.clone(), outcome));
+            }
+        }
         let next = groups.values().filter_map(Classic::next_tick).min();
         let check = next_tick(CHECK_INTERVAL);
         (outcomes, next.map_or(check, |next| next.min(check)))
     }
 
-    /// Loads the groups with members. These may have ended while the cluster had no coordinator.
+    /// Loads all classic groups that have members. A member may have stopped while the cluster had
+    /// no coordinator, and only a loaded group ends the session of such a member.
     fn load_all(&self, groups: &mut HashMap<String, Classic>, now: Instant) {
         let state = self.context.node().state();
-        let has_members =
-            |group: &&Arc<Group>| group.mode() == Mode::Classic && !group.members.is_empty();
-        for group in state.groups().iter().filter(has_members) {
+        for group in state.groups().iter() {
+            if group.mode() != Mode::Classic || group.members.is_empty() {
+                continue;
+            }
             if !groups.contains_key(&group.name) {
                 groups.insert(group.name.clone(), Classic::load(group, now));
             }
@@ -128,22 +129,20 @@ impl Coordinator {
     /// Stores the result of a rebalance in the metadata.
     async fn store(&self, name: String, outcome: Outcome) -> (String, Result<u64, Error>) {
         let state = self.context.node().state();
-        let stored = match state.groups().named(&name) {
-            Some(group) => {
-                let command = command_of(&state, group.id, outcome);
-                let is_new = |topic: &&String| {
-                    let has_left = group.left.iter().any(|left| left.topic == **topic);
-                    has_left || !reads_name(group, topic)
-                };
-                let new: BTreeSet<_> = command.topics.iter().filter(is_new).cloned().collect();
-                let stored = self.context.propose(CommandKind::SetClassicMembers(command)).await;
-                if stored.is_ok() && !new.is_empty() {
-                    self.hold_records(&name, &new).await;
-                }
-                stored
+        let Some(group) = state.groups().named(&name) else { return (name, Err(Error::NoLeader)) };
+        let command = command_of(&state, group.id, outcome);
+        let mut new_topics = BTreeSet::new();
+        for topic in &command.topics {
+            // After OffsetDelete, partitions keep no records for the group, as in a new topic.
+            let has_left = group.left.iter().any(|left| left.topic == *topic);
+            if has_left || !reads_name(group, topic) {
+                new_topics.insert(topic.clone());
             }
-            None => Err(Error::NoLeader),
-        };
+        }
+        let stored = self.context.propose(CommandKind::SetClassicMembers(command)).await;
+        if stored.is_ok() && !new_topics.is_empty() {
+            self.hold_records(&name, &new_topics).await;
+        }
         (name, stored)
     }
 
@@ -162,6 +161,7 @@ impl Coordinator {
         }
     }
 
+    /// Handles the result of [`Self::store`]: the stored generation, or an error.
     fn finish(&self, name: &str, stored: Result<u64, Error>) {
         let mut groups = self.groups();
         match stored {
@@ -186,9 +186,7 @@ impl Coordinator {
         if !self.context.node().leads_metadata() {
             return Err(NOT_COORDINATOR);
         }
-        let generation_of =
-            |state: &State| state.groups().named(name).map(|group| group.generation);
-        let known = generation_of(&self.context.node().state());
+        let known = self.context.node().state().groups().named(name).map(|group| group.generation);
         if let Some(group) = self.groups().get(name)
             && known.is_some_and(|known| group.is_current(known))
         {
@@ -203,7 +201,8 @@ impl Coordinator {
             self.groups().remove(name);
             return Err(GROUP_ID_NOT_FOUND);
         };
-        // Its members try to join until they are started with the addresses of that cluster.
+        // The group continues in another cluster. Its members try to join again and again, until
+        // they are restarted with the addresses of that cluster.
         if has_moved(&state, group, new_topics) {
             return Err(UNKNOWN_MEMBER_ID);
         }
@@ -254,7 +253,8 @@ impl Coordinator {
         changed
     }
 
-    /// Calls `start` with a loaded group, and waits for the response that it promises.
+    /// Calls `start` with a loaded group and a channel, and waits for the response on that channel.
+    /// Fails with NOT_COORDINATOR if the channel is dropped, for example with its group.
     async fn answer<T>(
         &self,
         name: &str,
@@ -334,13 +334,13 @@ impl Coordinator {
             return LeaveGroupResponse { error_code, ..LeaveGroupResponse::default() };
         }
         let left = self.with(&group_id, |group| {
-            let leave = |leaving: MemberIdentity| {
-                let MemberIdentity { member_id, group_instance_id, .. } = leaving;
+            let mut members = Vec::with_capacity(leaving.len());
+            for MemberIdentity { member_id, group_instance_id, .. } in leaving {
                 let instance = group_instance_id.as_ref();
                 let error_code = group.leave(&member_id, instance, Instant::now());
-                MemberResponse { member_id, group_instance_id, error_code }
-            };
-            (leaving.into_iter().map(leave).collect::<Vec<_>>(), group.unstored_empty_generation())
+                members.push(MemberResponse { member_id, group_instance_id, error_code });
+            }
+            (members, group.unstored_empty_generation())
         });
         let Some((members, emptied)) = left else {
             return LeaveGroupResponse { error_code: NOT_COORDINATOR, ..Default::default() };
@@ -349,7 +349,11 @@ impl Coordinator {
         if let Some(generation) = emptied {
             self.wait_until_stored(&group_id, generation).await;
         }
-        let error_code = members.first().filter(|_| is_single).map_or(NONE, |left| left.error_code);
+        let error_code = match members.first() {
+            // Old versions name one member, and have only the error code of the whole response.
+            Some(left) if is_single => left.error_code,
+            _ => NONE,
+        };
         LeaveGroupResponse { error_code, members, ..LeaveGroupResponse::default() }
     }
 
@@ -379,9 +383,10 @@ impl Coordinator {
         generation: i32,
     ) -> Result<Access, i16> {
         self.load(name, &[]).await.map_err(member_error)?;
-        let commit =
-            |group: &mut Classic| group.commit(member, instance, generation, Instant::now());
-        let generation = self.groups().get_mut(name).map_or(Err(NOT_COORDINATOR), commit)?;
+        let generation = match self.groups().get_mut(name) {
+            Some(group) => group.commit(member, instance, generation, Instant::now())?,
+            None => return Err(NOT_COORDINATOR),
+        };
         let state = self.context.node().state();
         let group = state.groups().named(name).ok_or(NOT_COORDINATOR)?.id;
         Ok(Access::new(group, generation))
@@ -399,12 +404,16 @@ impl Coordinator {
     ) -> Result<Access, i16> {
         check_group_name(name).map_err(|_| INVALID_GROUP_ID)?;
         let state = self.context.node().state();
-        let known = state.groups().named(name);
-        if known.is_some_and(|group| group.mode() == Mode::Ordered && !group.members.is_empty()) {
+        if let Some(group) = state.groups().named(name)
+            && group.mode() == Mode::Ordered
+            && !group.members.is_empty()
+        {
+            // The group has members whose partitions the server assigns.
             return Err(UNKNOWN_MEMBER_ID);
         }
         self.load_or_create(name, &topics.iter().cloned().collect::<Vec<_>>(), 0).await?;
         if self.groups().get(name).ok_or(NOT_COORDINATOR)?.has_members() {
+            // The group has classic members.
             return Err(UNKNOWN_MEMBER_ID);
         }
         let state = self.context.node().state();
@@ -413,6 +422,7 @@ impl Coordinator {
         if topics.iter().all(|topic| reads_name(group, topic)) {
             return Ok(access);
         }
+        // The group does not read all these topics yet. Add them in a generation without members.
         let command = SetClassicMembers {
             group: group.id,
             previous: group.generation,
@@ -513,12 +523,15 @@ pub(super) fn uuid_of(member: &str) -> Option<Id> {
     Uuid::try_parse(uuid).ok().map(Id::from)
 }
 
-/// Creates the command for a result. The partitions of consumers are shown like those of other groups.
+/// Creates the metadata command for the result of a rebalance. Decodes the assignments of
+/// consumers, so that tools can show their partitions like those of other groups.
 fn command_of(state: &State, group: Id, outcome: Outcome) -> SetClassicMembers {
     let Outcome { previous, generation, classic, members } = outcome;
     let mut topics = BTreeSet::new();
     let mut assignments = Vec::new();
-    for member in members.iter().filter(|_| classic.protocol_type == CONSUMER) {
+    // Only the subscriptions and assignments of consumers have a format that the server knows.
+    let consumers = if classic.protocol_type == CONSUMER { members.as_slice() } else { &[] };
+    for member in consumers {
         let Some(client) = &member.classic else { continue };
         topics.extend(subscribed_topics(&client.subscription));
         let mut assignment = Reader::new(client.assignment.clone(), 0, false);

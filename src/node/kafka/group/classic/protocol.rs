@@ -48,7 +48,7 @@ enum Phase {
     /// The members join, at the latest until this time.
     Joining {
         until: Instant,
-        /// The end of extensions, if the group had no members.
+        /// If the group had no members, each new member postpones `until`, up to this time.
         latest: Option<Instant>,
     },
     /// The leader assigns the partitions, at the latest until this time.
@@ -88,10 +88,12 @@ struct Member {
     protocols: Vec<(String, Bytes)>,
     assignment: Bytes,
     expires_at: Instant,
-    /// False if only the metadata knows the member. A static member that has started again since the last rebalance has
-    /// another id now.
+    /// False if the member was loaded from the metadata, and has sent no request since. Its id can
+    /// then be outdated: a static member gets a new id at each restart, without a rebalance.
     is_heard: bool,
+    /// The JoinGroup request of the member, while it waits for its response.
     join: Option<Reply<JoinGroupResponse>>,
+    /// The SyncGroup request of the member, while it waits for its response.
     sync: Option<Reply<SyncGroupResponse>>,
 }
 
@@ -117,6 +119,11 @@ impl Member {
     fn is_waiting(&self) -> bool {
         let joins = self.join.as_ref().is_some_and(|reply| !reply.is_closed());
         joins || self.sync.as_ref().is_some_and(|reply| !reply.is_closed())
+    }
+
+    /// Returns true if the client has named this assignor.
+    fn knows(&self, protocol: &str) -> bool {
+        self.protocols.iter().any(|(name, _)| name == protocol)
     }
 
     fn subscription(&self, protocol: &str) -> Bytes {
@@ -147,7 +154,7 @@ impl Member {
     }
 }
 
-/// A result for the metadata.
+/// The result of a rebalance, which has to be stored in the metadata.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Outcome {
     /// The generation in the metadata.
@@ -217,10 +224,10 @@ impl Classic {
         let mut members: BTreeMap<_, _> = group.members.iter().filter_map(member).collect();
         let mut ended = BTreeMap::new();
         // Only a reset of offsets changes the generations of assignments without a rebalance.
-        let was_reset = |assigned: &Assignment| {
+        let was_reset = group.assignments.iter().any(|assigned: &Assignment| {
             group.member(assigned.member).is_some_and(|member| member.session < assigned.generation)
-        };
-        if group.assignments.iter().any(was_reset) {
+        });
+        if was_reset {
             let ids = std::mem::take(&mut members).into_iter();
             ended = ids.map(|(id, member)| (id, member.expires_at)).collect();
         }
@@ -254,7 +261,11 @@ impl Classic {
 
     /// Returns the generation in which the group has become empty, until the metadata has it.
     pub(super) fn unstored_empty_generation(&self) -> Option<u64> {
-        (self.members.is_empty() && self.generation > self.stored).then_some(self.generation)
+        if self.members.is_empty() && self.generation > self.stored {
+            Some(self.generation)
+        } else {
+            None
+        }
     }
 
     pub(super) fn has_members(&self) -> bool {
@@ -274,6 +285,7 @@ impl Classic {
             wait::answer(reply, refused);
         };
         if self.ended.remove(&id).is_some() {
+            // The offsets were reset. With a new id, the client forgets its old positions.
             return refuse(reply, UNKNOWN_MEMBER_ID);
         }
         if let Err(error_code) = self.check_join(&joining) {
@@ -283,20 +295,20 @@ impl Classic {
         let is_replacement = previous.is_some();
         if let Some(previous) = previous {
             if !joining.is_new && self.members[&previous].is_heard {
+                // The client has not restarted, and another client has its instance id by now.
                 return refuse(reply, FENCED_INSTANCE_ID);
             }
             self.rename(&previous, &id, now);
         }
         let known = self.members.get(&id);
-        let is_same = known.is_some_and(|known| {
-            if is_replacement {
-                self.has_same_topics(known, &joining)
-            } else {
-                known.protocols == joining.protocols
-            }
-        });
+        let is_same = match known {
+            None => false,
+            Some(known) if is_replacement => self.has_same_topics(known, &joining),
+            Some(known) => known.protocols == joining.protocols,
+        };
         let is_first = self.members.is_empty();
         let leads = self.leader == id;
+        // True if the member can continue in the current generation, without a rebalance.
         let can_keep = match self.phase {
             Phase::Stable => is_same && (is_replacement || !leads),
             // The leader assigns partitions to the id of the client that was replaced.
@@ -316,6 +328,7 @@ impl Classic {
             let mut joined = self.joined(&id);
             joined.skip_assignment = leads && self.phase == Phase::Stable;
             if joined.skip_assignment && !can_skip {
+                // An old client assigns partitions whenever it leads, so it is told of no leader.
                 joined.leader = String::new();
                 joined.members = Vec::new();
             }
@@ -330,15 +343,24 @@ impl Classic {
     /// Returns true if a static member that has started again reads the same topics as before. The rest of its
     /// subscription describes the partitions that it had.
     fn has_same_topics(&self, known: &Member, joining: &Joining) -> bool {
-        let mut joined = joining.protocols.iter();
-        let joined = joined.find(|(name, _)| *name == self.protocol);
-        joined.is_some_and(|(_, joined)| {
-            let known = known.subscription(&self.protocol);
-            let topics = |of: &Bytes| subscribed_topics(of).collect::<BTreeSet<_>>();
-            known == *joined || self.protocol_type == CONSUMER && topics(&known) == topics(joined)
-        })
+        let Some((_, joined)) = joining.protocols.iter().find(|(name, _)| *name == self.protocol)
+        else {
+            return false;
+        };
+        let known = known.subscription(&self.protocol);
+        if known == *joined {
+            return true;
+        }
+        if self.protocol_type != CONSUMER {
+            // The server can decode only the subscriptions of consumers.
+            return false;
+        }
+        let known_topics: BTreeSet<_> = subscribed_topics(&known).collect();
+        let joined_topics: BTreeSet<_> = subscribed_topics(joined).collect();
+        known_topics == joined_topics
     }
 
+    /// Fails with an error code if the group is full, or if the client does not fit its members.
     fn check_join(&self, joining: &Joining) -> Result<(), i16> {
         let others = || self.members.iter().filter(|(id, _)| **id != joining.id);
         let texts = joining.id.len() + joining.client_id.len();
@@ -347,15 +369,16 @@ impl Classic {
         if others().count() >= quipu_engine::group::MEMBERS_MAX || bytes > SUBSCRIPTIONS_BYTES_MAX {
             return Err(GROUP_MAX_SIZE_REACHED);
         }
-        let is_common = |name: &String| {
-            others().all(|(_, other)| other.protocols.iter().any(|(known, _)| known == name))
-        };
-        let is_same_type = self.members.is_empty() || self.protocol_type == joining.protocol_type;
-        if is_same_type && joining.protocols.iter().any(|(name, _)| is_common(name)) {
-            Ok(())
-        } else {
-            Err(INCONSISTENT_GROUP_PROTOCOL)
+        if !self.members.is_empty() && self.protocol_type != joining.protocol_type {
+            return Err(INCONSISTENT_GROUP_PROTOCOL);
         }
+        // The group needs an assignor that all members know.
+        for (name, _) in &joining.protocols {
+            if others().all(|(_, other)| other.knows(name)) {
+                return Ok(());
+            }
+        }
+        Err(INCONSISTENT_GROUP_PROTOCOL)
     }
 
     /// Returns the id of the member with an instance id.
@@ -425,16 +448,19 @@ impl Classic {
             }
             return;
         };
-        let leads = |leader: &Member| leader.join.is_some();
-        if !self.members.get(&self.leader).is_some_and(leads) {
+        // The leader stays, unless it has left or has not joined again.
+        if self.members.get(&self.leader).is_none_or(|leader| leader.join.is_none()) {
             self.leader = first.0.clone();
         }
-        let preferred = self.members[&self.leader].protocols.iter().map(|(name, _)| name);
-        let is_common = |name: &&String| {
-            let mut members = self.members.values();
-            members.all(|member| member.protocols.iter().any(|(known, _)| known == *name))
-        };
-        self.protocol = preferred.into_iter().find(is_common).cloned().unwrap_or_default();
+        // Use the leader's first assignor that all members know.
+        let mut protocol = String::new();
+        for (name, _) in &self.members[&self.leader].protocols {
+            if self.members.values().all(|member| member.knows(name)) {
+                protocol.clone_from(name);
+                break;
+            }
+        }
+        self.protocol = protocol;
         self.generation = self.generation.max(self.stored) + 1;
         self.phase = Phase::Assigning { until: now + self.rebalance_timeout() };
         let ids: Vec<String> = self.members.keys().cloned().collect();
@@ -450,19 +476,23 @@ impl Classic {
 
     /// Returns the response to a member of the current generation. The leader gets all subscriptions.
     fn joined(&self, id: &str) -> JoinGroupResponse {
-        let member = |(id, member): (&String, &Member)| JoinGroupResponseMember {
-            member_id: id.clone(),
-            group_instance_id: member.instance.clone(),
-            metadata: member.subscription(&self.protocol),
-        };
-        let members = self.members.iter().filter(|_| self.leader == id).map(member);
+        let mut members = Vec::new();
+        if self.leader == id {
+            for (member_id, member) in &self.members {
+                members.push(JoinGroupResponseMember {
+                    member_id: member_id.clone(),
+                    group_instance_id: member.instance.clone(),
+                    metadata: member.subscription(&self.protocol),
+                });
+            }
+        }
         JoinGroupResponse {
             generation_id: shown(self.generation),
             protocol_type: Some(self.protocol_type.clone()),
             protocol_name: Some(self.protocol.clone()),
             leader: self.leader.clone(),
             member_id: id.to_owned(),
-            members: members.collect(),
+            members,
             ..JoinGroupResponse::default()
         }
     }
@@ -478,10 +508,14 @@ impl Classic {
         generation: i32,
         now: Instant,
     ) -> Result<&mut Member, i16> {
-        if let Some(known) = self.static_member(instance).filter(|known| known != id) {
+        if let Some(known) = self.static_member(instance)
+            && known != id
+        {
             if self.members[&known].is_heard {
+                // Another client uses the instance id.
                 return Err(FENCED_INSTANCE_ID);
             }
+            // The metadata has the id from before the last restart of this static member.
             self.rename(&known, id, now);
         }
         let current = shown(self.generation);
@@ -500,11 +534,9 @@ impl Classic {
         let phase = self.phase;
         let protocol_type = self.protocol_type.clone();
         let protocol = self.protocol.clone();
-        let is_expected = |given: &Option<String>, expected: &String| {
-            given.as_ref().is_none_or(|given| given == expected)
-        };
-        let has_protocol = is_expected(&request.protocol_type, &protocol_type)
-            && is_expected(&request.protocol_name, &protocol);
+        let has_protocol =
+            request.protocol_type.as_ref().is_none_or(|given| *given == protocol_type)
+                && request.protocol_name.as_ref().is_none_or(|given| *given == protocol);
         let id = &request.member_id;
         let instance = request.group_instance_id.as_ref();
         let error_code = match self.member(id, instance, request.generation_id, now) {
@@ -525,8 +557,11 @@ impl Classic {
         wait::answer(reply, SyncGroupResponse { error_code, ..SyncGroupResponse::default() });
     }
 
+    /// Takes the assignments from the leader's request. Members that it omits get nothing.
     fn assign(&mut self, request: SyncGroupRequest) {
-        self.members.values_mut().for_each(|member| member.assignment = Bytes::new());
+        for member in self.members.values_mut() {
+            member.assignment = Bytes::new();
+        }
         for assigned in request.assignments {
             if let Some(member) = self.members.get_mut(&assigned.member_id) {
                 member.assignment = own(&assigned.assignment);
@@ -607,8 +642,11 @@ impl Classic {
         let before = self.members.len();
         let is_late = matches!(self.phase, Phase::Assigning { until } if until <= now);
         self.members.retain(|_, member| {
-            let is_alive = member.is_waiting() || member.expires_at > now;
-            is_alive && !(is_late && member.sync.is_none())
+            if is_late && member.sync.is_none() {
+                // The time for the assignment is over, and the member has not sent SyncGroup.
+                return false;
+            }
+            member.is_waiting() || member.expires_at > now
         });
         let removed = before - self.members.len();
         if removed > 0 || is_late {
@@ -630,8 +668,11 @@ impl Classic {
 
     /// Returns the result that has to be stored next, unless another one is being stored.
     pub(super) fn start_storing(&mut self) -> Option<Outcome> {
-        let is_final = matches!(self.phase, Phase::Storing { .. }) || self.members.is_empty();
-        if self.is_storing || !self.is_changed || !is_final {
+        if self.is_storing || !self.is_changed {
+            return None;
+        }
+        if !matches!(self.phase, Phase::Storing { .. }) && !self.members.is_empty() {
+            // A rebalance is running, and its members have no assignments yet.
             return None;
         }
         self.is_storing = true;
