@@ -95,7 +95,7 @@ impl Held {
         self.given.extend(new);
         let is_changed = self.told.as_ref() != Some(&told);
         let told = self.told.insert(told);
-        (is_changed || is_requested).then_some(told)
+        if is_changed || is_requested { Some(&*told) } else { None }
     }
 }
 
@@ -106,7 +106,7 @@ pub(super) struct Returning<'a> {
     pub(super) owned: Option<&'a BTreeSet<PartitionId>>,
     /// The partitions that this coordinator has given to the client. `None` if it was another one.
     pub(super) former: Option<&'a Held>,
-    /// The assignments of the member before.
+    /// The assignments that the member had before its new session.
     pub(super) assigned: Generations,
 }
 
@@ -130,13 +130,20 @@ impl Returning<'_> {
     pub(super) fn resume(&self, assigned: Generations, logged: &Generations) -> Option<Held> {
         let mut given = assigned;
         for (id, generation) in &mut given {
-            let known = self.former.map_or(&self.assigned, |former| &former.given).get(id);
+            // The generation in which the client got the partition.
+            let known = match self.former {
+                Some(former) => former.given.get(id),
+                None => self.assigned.get(id),
+            };
             if known.is_some() && logged.get(id) == known {
+                // The offset was not reset, so the client keeps the partition.
                 continue;
             }
             if self.owned.is_none() && self.former.is_none() {
+                // This coordinator cannot know whether the client has the partition.
                 return None;
             }
+            // With the old generation, `Held::compare` makes the client give the partition back.
             *generation = known.copied().unwrap_or(0);
         }
         Some(Held { given, told: self.former.and_then(|former| former.told.clone()) })

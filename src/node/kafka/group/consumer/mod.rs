@@ -71,7 +71,8 @@ pub(in crate::kafka) struct Consumers {
 struct Served {
     /// The member's session in the metadata. The client knows it as its epoch.
     session: u64,
-    /// The one before, if the client has continued. It still has its number until the next response arrives.
+    /// The session before, if the client has continued in a new session. The client still sends
+    /// that epoch until the response with the new epoch arrives.
     previous_session: u64,
     /// Tells this node that the member is connected.
     _connected: Session,
@@ -183,21 +184,23 @@ impl Consumers {
         let group = state.groups().named(&request.group_id)?;
         let member = member_named(group, &request.member_id)?;
         if moved_topic(state, group).is_some() {
+            // The group continues in another cluster.
             return Some(Err(UNKNOWN_MEMBER_ID));
         }
         let clients = self.clients();
         let served = client_of(&clients, group.id, member);
-        Some(match served {
-            _ if !is_current(member, served, request.generation_id_or_member_epoch) => {
-                Err(STALE_MEMBER_EPOCH)
-            }
-            Some(served) => {
-                let assigned = Some(served.held.given().clone());
-                Ok(Access { assigned, ..Access::new(group.id, group.generation) })
-            }
-            None if self.context.node().leads_metadata() => Err(COORDINATOR_LOAD_IN_PROGRESS),
-            None => Err(NOT_COORDINATOR),
-        })
+        if !is_current(member, served, request.generation_id_or_member_epoch) {
+            return Some(Err(STALE_MEMBER_EPOCH));
+        }
+        let Some(served) = served else {
+            // This node does not know which partitions the client was given. A new coordinator
+            // learns that from the next heartbeat.
+            let is_coordinator = self.context.node().leads_metadata();
+            let code = if is_coordinator { COORDINATOR_LOAD_IN_PROGRESS } else { NOT_COORDINATOR };
+            return Some(Err(code));
+        };
+        let assigned = Some(served.held.given().clone());
+        Some(Ok(Access { assigned, ..Access::new(group.id, group.generation) }))
     }
 
     /// Removes members that do not respond in time. Runs forever.
@@ -216,13 +219,16 @@ impl Consumers {
             });
             // Members that continue with another coordinator have a new session.
             let state = self.context.node().state();
-            let is_member = |leaving: &&LeavingMember| {
-                let group = state.groups().get(leaving.group);
-                let member = group.and_then(|group| group.member(leaving.member));
-                member.is_some_and(|member| member.session == leaving.session)
-            };
-            let expired = leaving.iter().filter(is_member).count();
-            self.context.counters().count_expired(expired as u64);
+            let mut expired = 0;
+            for candidate in &leaving {
+                if let Some(group) = state.groups().get(candidate.group)
+                    && let Some(member) = group.member(candidate.member)
+                    && member.session == candidate.session
+                {
+                    expired += 1;
+                }
+            }
+            self.context.counters().count_expired(expired);
             self.leave(leaving).await;
         }
     }
@@ -242,24 +248,25 @@ impl Consumers {
     /// Removes members for a tool. Returns `None` if the group has no members whose partitions the server assigns.
     pub(super) async fn remove(&self, request: &LeaveGroupRequest) -> Option<LeaveGroupResponse> {
         let state = self.context.node().state();
-        let group = state
-            .groups()
-            .named(&request.group_id)
-            .filter(|group| group.mode() == Mode::Ordered && !group.members.is_empty())?;
+        let group = state.groups().named(&request.group_id)?;
+        if group.mode() != Mode::Ordered || group.members.is_empty() {
+            return None;
+        }
         let mut leaving = Vec::new();
         let mut members = Vec::new();
         for MemberIdentity { member_id, group_instance_id, .. } in request.members.clone() {
-            let is_wanted = |member: &&Member| match &group_instance_id {
+            let found = group.members.iter().find(|member| match &group_instance_id {
                 Some(instance) => member.instance == *instance,
                 None => shown_id(member) == member_id,
+            });
+            let error_code = match found {
+                Some(member) => {
+                    let session = member.session;
+                    leaving.push(LeavingMember { group: group.id, member: member.id, session });
+                    NONE
+                }
+                None => UNKNOWN_MEMBER_ID,
             };
-            let found = group.members.iter().find(is_wanted);
-            leaving.extend(found.map(|member| LeavingMember {
-                group: group.id,
-                member: member.id,
-                session: member.session,
-            }));
-            let error_code = if found.is_some() { NONE } else { UNKNOWN_MEMBER_ID };
             members.push(MemberResponse { member_id, group_instance_id, error_code });
         }
         let leave = CommandKind::LeaveGroups(LeaveGroups { leaving });
@@ -308,34 +315,49 @@ impl Consumers {
             .filter(|topic| client.has(Permission::Read, topic));
         let former = known.as_ref().and_then(|member| member.kafka.as_ref());
         let kafka = subscription(request, former, readable)?;
-        let is_unchanged = |member: &&Member| {
-            request.member_epoch != 0
-                && member.kafka.as_ref() == Some(&kafka)
-                && member.address == address
-                && client_of(&self.clients(), group.id, member).is_some()
-        };
         let owned = owned_partitions(request);
-        let member = match known.as_ref().filter(is_unchanged) {
-            Some(member) => member.id,
-            None => {
+        // Epoch 0 begins a new membership. With any other epoch, the client continues.
+        let is_returning = request.member_epoch != 0;
+        let member = match &known {
+            // The metadata needs no change, and this node already serves the member's session.
+            Some(member)
+                if is_returning
+                    && member.kafka.as_ref() == Some(&kafka)
+                    && member.address == address
+                    && self.serves(group.id, member) =>
+            {
+                member.id
+            }
+            _ => {
                 let member = self.member_of(request, known.as_ref(), client_id, address, kafka);
-                self.join(&group, member, request.member_epoch != 0, owned.as_ref()).await?
+                self.join(&group, member, is_returning, owned.as_ref()).await?
             }
         };
         self.reconcile(group.id, member, request, owned).await
     }
 
+    /// Returns true if this node serves the present session of a member.
+    fn serves(&self, group: Id, member: &Member) -> bool {
+        client_of(&self.clients(), group, member).is_some()
+    }
+
     /// Returns true if another client uses the same instance id.
     fn has_other_client(&self, group: &Group, request: &ConsumerGroupHeartbeatRequest) -> bool {
         let Some(instance) = &request.instance_id else { return false };
-        let is_other = |kafka: &KafkaMember| kafka.member_id != request.member_id;
         let clients = self.clients();
-        group.members.iter().any(|member| {
-            let served = clients.get(&(group.id, member.id));
-            member.instance == *instance
-                && member.kafka.as_ref().is_some_and(is_other)
-                && served.is_some_and(|served| !served.is_released)
-        })
+        for member in &group.members {
+            let Some(kafka) = &member.kafka else { continue };
+            if member.instance != *instance || kafka.member_id == request.member_id {
+                continue;
+            }
+            // A client that has stopped has released its instance id for its successor.
+            if let Some(served) = clients.get(&(group.id, member.id))
+                && !served.is_released
+            {
+                return true;
+            }
+        }
+        false
     }
 
     /// Returns the member of a request. `known` is the same one in the metadata, if it is there. A returning client sends
@@ -348,7 +370,8 @@ impl Consumers {
         address: String,
         kafka: KafkaMember,
     ) -> Member {
-        let former = known.filter(|_| request.member_epoch != 0);
+        // A client that joins with epoch 0 inherits no texts from an earlier membership.
+        let former = if request.member_epoch == 0 { None } else { known };
         let text = |given: &Option<String>, former: Option<&String>| {
             given.as_ref().or(former).cloned().unwrap_or_default()
         };
@@ -394,7 +417,8 @@ impl Consumers {
                 }
             }
         };
-        // Its members lose their partitions, and try to join until they are started with the addresses of that cluster.
+        // If the group continues in another cluster, its members lose their partitions. They try to
+        // join again and again, until they are restarted with the addresses of that cluster.
         let topics = request.subscribed_topic_names.iter().flatten();
         if has_moved(&self.context.node().state(), &group, topics) {
             return Err(match request.member_epoch {
@@ -429,7 +453,7 @@ impl Consumers {
         let id = member.id;
         let rebalance_timeout_ms =
             member.kafka.as_ref().map_or(0, |kafka| kafka.rebalance_timeout_ms);
-        let known = group.member(id).filter(|_| is_returning);
+        let known = if is_returning { group.member(id) } else { None };
         let former = known.and_then(|known| {
             let clients = self.clients();
             let served = client_of(&clients, group.id, known)?;
@@ -473,7 +497,8 @@ impl Consumers {
         Ok(id)
     }
 
-    /// Returns the partitions of a client whose member has a new session.
+    /// Returns the partitions of a client whose member has a new session. Fences the logs of these
+    /// partitions, which also shows whether their offsets were reset: see [`Returning::resume`].
     async fn resume(
         &self,
         group: &Group,
@@ -513,8 +538,11 @@ impl Consumers {
                 served.held.confirm(owned);
             }
             let difference = served.held.compare(group.assignments_of(member), reads);
-            let is_revoking = difference.is_revoking;
-            served.revokes_since = is_revoking.then(|| served.revokes_since.unwrap_or(now));
+            if !difference.is_revoking {
+                served.revokes_since = None;
+            } else if served.revokes_since.is_none() {
+                served.revokes_since = Some(now);
+            }
             difference
         })?;
         if !released.is_empty() {
@@ -546,9 +574,14 @@ impl Consumers {
         let fences = partitions.iter().map(fence).collect();
         let call = RequestContext { may_forward: true, ..crate::kafka::call(FENCE_TIMEOUT_MS) };
         let fenced = commands::execute_in_generation(&self.context, group.id, fences, call).await;
-        // The next heartbeat tries again.
-        let ready = partitions.into_keys().zip(fenced);
-        ready.filter_map(|(partition, fenced)| Some((partition, fenced.ok()?))).collect()
+        let mut ready = BTreeMap::new();
+        for (partition, fenced) in partitions.into_keys().zip(fenced) {
+            // After an error, the next heartbeat tries again.
+            if let Ok(applied) = fenced {
+                ready.insert(partition, applied);
+            }
+        }
+        ready
     }
 
     /// Serves the last heartbeat of a member.

@@ -21,16 +21,13 @@ const EXPRESSION_BYTES_MAX: usize = 1 << 20;
 /// Returns true if a member with these texts fits into the metadata.
 pub(super) fn is_valid(request: &ConsumerGroupHeartbeatRequest, client_id: &str) -> bool {
     let ConsumerGroupHeartbeatRequest { member_id, instance_id, rack_id, .. } = request;
-    let mut texts = [instance_id, rack_id, &request.subscribed_topic_regex]
-        .into_iter()
-        .flatten()
-        .map(String::as_str)
-        .chain([member_id.as_str(), client_id]);
     let topics = request.subscribed_topic_names.as_deref().unwrap_or_default();
-    !member_id.is_empty()
-        && texts.all(|text| text.len() <= TEXT_BYTES_MAX)
-        && topics.len() <= KAFKA_TOPICS_MAX
-        && topics.iter().all(|topic| topic.len() <= TEXT_BYTES_MAX)
+    if member_id.is_empty() || topics.len() > KAFKA_TOPICS_MAX {
+        return false;
+    }
+    let optional = [instance_id, rack_id, &request.subscribed_topic_regex].into_iter().flatten();
+    let mut texts = optional.chain(topics).chain([member_id]);
+    client_id.len() <= TEXT_BYTES_MAX && texts.all(|text| text.len() <= TEXT_BYTES_MAX)
 }
 
 /// Returns the partitions that the client has, if it names them.
@@ -65,8 +62,8 @@ pub(super) fn subscription<'a>(
         .or(former.map(|former| former.pattern.clone()))
         .unwrap_or_default();
     // Kafka accepts names that no topic can have.
-    let is_possible = |topic: &&String| check_name(topic).is_ok();
-    let mut topics: Vec<_> = named_topics.iter().filter(is_possible).cloned().collect();
+    let mut topics: Vec<_> =
+        named_topics.iter().filter(|topic| check_name(topic).is_ok()).cloned().collect();
     if !pattern.is_empty() {
         let expression = RegexBuilder::new(&format!("^(?:{pattern})$"))
             .size_limit(EXPRESSION_BYTES_MAX)
@@ -74,7 +71,8 @@ pub(super) fn subscription<'a>(
             .map_err(|_| INVALID_REGULAR_EXPRESSION)?;
         topics.extend(readable.filter(|topic| expression.is_match(topic)).cloned());
     }
-    let running = former.filter(|_| request.member_epoch != 0);
+    // With epoch 0, the client joins as a new member, even if the metadata knows its id.
+    let running = if request.member_epoch == 0 { None } else { former };
     let topics = limit(topics, running.map(|former| &former.topics[..]))?;
     let rebalance_timeout_ms = match u32::try_from(request.rebalance_timeout_ms) {
         Ok(ms @ 1..) => ms.min(REBALANCE_TIMEOUT_MS_MAX),
@@ -96,7 +94,8 @@ pub(super) fn subscription<'a>(
     })
 }
 
-/// Sorts the topics of a member. `known` are those of a member that runs.
+/// Sorts the topics of a member, and limits their number. `known` are the sorted topics that a
+/// running member has so far, or `None` for a member that joins.
 ///
 /// DURABILITY: a member with too many topics would never read some of them, and not notice it. So it cannot join. If it
 /// runs already, it keeps its topics, and `quipu doctor` reports it.
@@ -105,6 +104,7 @@ fn limit(mut topics: Vec<String>, known: Option<&[String]>) -> Result<Vec<String
     topics.dedup();
     if topics.len() > KAFKA_TOPICS_MAX {
         let known = known.ok_or(INVALID_REQUEST)?;
+        // The known topics come first, so that only new topics are cut off.
         topics.sort_by_key(|topic| known.binary_search(topic).is_err());
         topics.truncate(KAFKA_TOPICS_MAX);
         topics.sort();
