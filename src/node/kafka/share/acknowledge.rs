@@ -118,7 +118,8 @@ pub(super) fn decide_all(
         .collect()
 }
 
-/// Fails unless all acknowledgements for a partition are valid, and the client has all their records.
+/// Finds the receipts for the acknowledgements in one partition. Fails unless all acknowledgements
+/// are valid, and the session holds all their records.
 fn decide(
     held: &BTreeMap<(PartitionId, i64), Held>,
     partition: PartitionId,
@@ -195,6 +196,7 @@ pub(super) async fn release_all(client: &Client, session: &Session) {
     settle_all(client, session, decided.collect()).await;
 }
 
+/// Stores the decisions for one partition in the queue, and updates the records of the session.
 async fn settle_partition(
     client: &Client,
     session: &Session,
@@ -223,11 +225,11 @@ async fn settle_partition(
             let mut state = session.state();
             for (offset, receipt) in records {
                 let key = (partition, *offset);
-                // The client can have got the record again in the meantime, with another receipt.
-                let Some(held) = state.held.get_mut(&key).filter(|held| held.receipt == *receipt)
-                else {
+                let Some(held) = state.held.get_mut(&key) else { continue };
+                if held.receipt != *receipt {
+                    // The client has got the record again meanwhile, and must still settle it.
                     continue;
-                };
+                }
                 if decision == Decision::Renew && !lost.contains(receipt) {
                     held.lease_end = Instant::now() + Duration::from_millis(lease_ms);
                 } else {
@@ -268,7 +270,8 @@ async fn store(
         error: error.to_owned(),
         dead_letter: decision == Decision::Reject,
         postpone: is_undelivered,
-        retry_after_ms: is_undelivered.then_some(0),
+        // A record that no worker has seen needs no backoff.
+        retry_after_ms: if is_undelivered { Some(0) } else { None },
     };
     Ok(settle::nack(context, request, call).await?.lost)
 }

@@ -146,6 +146,7 @@ fn change_partitions(session: &Session, request: &ShareFetchRequest) -> Result<(
     Ok(())
 }
 
+/// Leases records from the partitions of a session. A failure becomes an error of each partition.
 async fn fetch_records(
     client: &Client,
     session: &Session,
@@ -207,31 +208,31 @@ async fn find_partitions(
             Err(code) => Err(Refusal::new(code, "no topic has this id")),
         };
         for id in of_topic.iter().copied() {
-            let target = topic.clone().and_then(|topic| {
-                match context.find_target(&topic, "", partition_of(id.1)) {
-                    Ok(target) => Ok(Served { id, topic, log: target.log }),
-                    Err(error) => Err(client.refusal(&error)),
+            let name = match &topic {
+                Ok(name) => name,
+                Err(refusal) => {
+                    response.fail(id, refusal.clone());
+                    continue;
                 }
-            });
-            match target {
-                Ok(target)
-                    if serves_all || matches!(context.route(target.log, None), Route::Local(_)) =>
-                {
-                    served.push(target);
+            };
+            let log = match context.find_target(name, "", partition_of(id.1)) {
+                Ok(target) => target.log,
+                Err(error) => {
+                    response.fail(id, client.refusal(&error));
+                    continue;
                 }
-                Ok(target) => {
-                    response.fail(
-                        id,
-                        Refusal::new(NOT_LEADER_OR_FOLLOWER, "another node leads the partition"),
-                    );
-                    if let Some((leader, endpoint)) = current_leader(context, target.log) {
-                        response.partitions.entry(id).or_default().current_leader = leader;
-                        if !response.endpoints.contains(&endpoint) {
-                            response.endpoints.push(endpoint);
-                        }
-                    }
+            };
+            if serves_all || matches!(context.route(log, None), Route::Local(_)) {
+                served.push(Served { id, topic: name.clone(), log });
+                continue;
+            }
+            response
+                .fail(id, Refusal::new(NOT_LEADER_OR_FOLLOWER, "another node leads the partition"));
+            if let Some((leader, endpoint)) = current_leader(context, log) {
+                response.partitions.entry(id).or_default().current_leader = leader;
+                if !response.endpoints.contains(&endpoint) {
+                    response.endpoints.push(endpoint);
                 }
-                Err(refusal) => response.fail(id, refusal),
             }
         }
     }
@@ -279,17 +280,15 @@ async fn deliver(
     response: &mut Response,
 ) -> Result<(), Error> {
     let Some(first) = deliveries.first() else { return Ok(()) };
-    let is_source = |partition: &&Served| {
-        partition.topic == first.topic && partition_of(partition.id.1) == first.partition
-    };
     let source = served
         .iter()
-        .find(is_source)
+        .find(|one| one.topic == first.topic && partition_of(one.id.1) == first.partition)
         .ok_or(Error::Unexpected("a record is from another partition"))?;
     let receipts =
         deliveries.iter().map(|delivery| (delivery.offset as i64, delivery.receipt.clone()));
     let receipts: Vec<_> = receipts.collect();
     if session.receiving.ending.is_cancelled() {
+        // The session has ended during the wait, so the records go back to the queue at once.
         let decided = [(source.id, Ok([(Decision::Undelivered, receipts)].into()))];
         settle_all(client, session, decided.into()).await;
         return Ok(());

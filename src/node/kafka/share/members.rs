@@ -65,6 +65,7 @@ impl Members {
         if self.check_empty(group).is_ok() { "Empty" } else { "Stable" }
     }
 
+    /// Fails if this node knows a member of the share group.
     pub(in crate::kafka) fn check_empty(&self, group: &str) -> Result<(), Refusal> {
         if self.lock().get(group).is_some_and(|members| !members.is_empty()) {
             return Err(Refusal::new(NON_EMPTY_GROUP, "stop the consumers of the group first"));
@@ -96,7 +97,7 @@ impl Members {
     }
 }
 
-/// Fails unless this node knows the members of share groups.
+/// Fails unless this node is the coordinator. No other node knows the members of share groups.
 pub(super) fn check_coordinator(client: &Client) -> Result<(), Refusal> {
     if !client.server.context.node().leads_metadata() {
         return Err(Refusal::new(NOT_COORDINATOR, "another node coordinates the groups"));
@@ -182,22 +183,26 @@ async fn serve_heartbeat(
 
 fn check_request(request: &ShareGroupHeartbeatRequest, client_id: &str) -> Result<(), Refusal> {
     let topics = request.subscribed_topic_names.as_deref().unwrap_or_default();
+    if request.member_id.is_empty() {
+        return Err(Refusal::new(INVALID_REQUEST, "a member needs an id"));
+    }
+    if request.member_epoch == JOIN && topics.is_empty() {
+        return Err(Refusal::new(INVALID_REQUEST, "a new member needs a topic"));
+    }
+    if topics.len() > TOPICS_MAX {
+        let text = format!("a share group reads at most {TOPICS_MAX} topics");
+        return Err(Refusal::new(INVALID_REQUEST, text));
+    }
     let mut texts = topics.iter().chain(&request.rack_id).chain([&request.member_id]);
-    let text = if request.member_id.is_empty() {
-        "a member needs an id".to_owned()
-    } else if request.member_epoch == JOIN && topics.is_empty() {
-        "a new member needs a topic".to_owned()
-    } else if topics.len() > TOPICS_MAX {
-        format!("a share group reads at most {TOPICS_MAX} topics")
-    } else if client_id.len() > TEXT_BYTES_MAX || texts.any(|text| text.len() > TEXT_BYTES_MAX) {
-        format!("the texts of a member have at most {TEXT_BYTES_MAX} bytes")
-    } else {
-        return Ok(());
-    };
-    Err(Refusal::new(INVALID_REQUEST, text))
+    if client_id.len() > TEXT_BYTES_MAX || texts.any(|text| text.len() > TEXT_BYTES_MAX) {
+        let text = format!("the texts of a member have at most {TEXT_BYTES_MAX} bytes");
+        return Err(Refusal::new(INVALID_REQUEST, text));
+    }
+    Ok(())
 }
 
-/// Returns the member after a heartbeat, which has only what has changed.
+/// Checks the epoch of a heartbeat, and returns the new or updated member. A heartbeat names its
+/// topics only if they have changed.
 fn member_of(
     client: &Client,
     request: &ShareGroupHeartbeatRequest,

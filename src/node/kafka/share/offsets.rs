@@ -88,11 +88,10 @@ async fn offsets_of_topic(
         topic_id: Uuid::nil(),
         partitions: partitions.collect(),
     };
-    let Some(topic) =
-        state.topic_named(&response.topic_name).filter(|topic| subscription::reads(queue, topic))
-    else {
+    let Some(topic) = state.topic_named(&response.topic_name) else { return response };
+    if !subscription::reads(queue, topic) {
         return response;
-    };
+    }
     response.topic_id = topic.id.uuid();
     let mut known = Vec::new();
     let mut starts = Vec::new();
@@ -185,6 +184,7 @@ pub(in crate::kafka) async fn alter_offsets(
     response
 }
 
+/// Moves a queue to a new offset in one partition.
 async fn reset(
     client: &Client,
     group: &str,
@@ -243,6 +243,7 @@ pub(in crate::kafka) async fn delete_offsets(
     response
 }
 
+/// Removes a topic from a queue, even if records are unfinished. Returns the id of the topic.
 async fn leave_topic(client: &Client, queue: &Group, topic: &str) -> Result<Uuid, Refusal> {
     let id = readable_id(client, topic).await?;
     if queue.entry_for(topic).is_none() {
@@ -253,5 +254,6 @@ async fn leave_topic(client: &Client, queue: &Group, topic: &str) -> Result<Uuid
     let left = client.change(request, |request| {
         subscribe::unsubscribe(&client.server.context, request, call_to_leaders(0))
     });
-    left.await.map(|_| id).map_err(|error| client.group_refusal(&error))
+    left.await.map_err(|error| client.group_refusal(&error))?;
+    Ok(id)
 }

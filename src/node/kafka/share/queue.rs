@@ -40,6 +40,7 @@ pub(super) struct Number {
 }
 
 impl Number {
+    /// Returns the value of the setting for a queue, or the default.
     pub(super) fn of(&self, queue: &Group) -> u64 {
         let stored = queue.kafka_settings.get(self.name);
         stored.and_then(|value| value.parse().ok()).unwrap_or(self.default)
@@ -109,7 +110,7 @@ pub(super) async fn add_topic(client: &Client, queue: &Group, topic: &str) -> Re
     client.change(request, add).await.map(drop).map_err(|error| client.group_refusal(&error))
 }
 
-/// Returns the time for which a client has its records, in milliseconds.
+/// Returns the duration of a lease in the share group `name`, in milliseconds.
 pub(super) fn lease_ms(client: &Client, name: &str) -> u64 {
     let state = client.server.context.node().state();
     let stored = state.groups().named(name).and_then(|queue| queue.kafka_settings.get(LEASE));
@@ -186,7 +187,7 @@ pub(in crate::kafka) async fn alter_settings(
     altered.map(drop).map_err(|error| client.refusal(&error))
 }
 
-/// Fails unless a setting has its effect.
+/// Fails unless Quipu supports a setting with this value. `None` stands for the default.
 fn check_setting(key: &str, value: Option<&str>) -> Result<(), Refusal> {
     let refuse =
         |expected: &str| Err(Refusal::new(INVALID_CONFIG, format!("{key} must be {expected}")));
@@ -208,10 +209,11 @@ fn check_setting(key: &str, value: Option<&str>) -> Result<(), Refusal> {
             );
         }
     };
-    if value.is_some_and(|value| !value.parse().is_ok_and(|number| allowed.contains(&number))) {
-        return refuse(&format!("{} to {}", allowed.start(), allowed.end()));
+    let Some(value) = value else { return Ok(()) };
+    match value.parse::<u64>() {
+        Ok(number) if allowed.contains(&number) => Ok(()),
+        _ => refuse(&format!("{} to {}", allowed.start(), allowed.end())),
     }
-    Ok(())
 }
 
 /// Parses a value of [`OFFSET_RESET`].

@@ -25,7 +25,7 @@ pub(super) const CLOSE: i32 = -1;
 const SESSIONS_MAX: usize = 10_000;
 /// Maximum number of partitions in a session, and of records that its client has not acknowledged.
 pub(super) const ENTRIES_MAX: usize = 10_000;
-/// The memory of such an entry, in bytes.
+/// The memory that a session needs for one partition or one record, in bytes.
 const ENTRY_BYTES: usize = 200;
 /// Time for which a node remembers a record after its lease, and a session after its last request and its last record.
 const MEMORY: Duration = Duration::from_secs(10 * 60);
@@ -49,6 +49,7 @@ pub(super) struct Session {
 
 #[derive(Debug)]
 pub(super) struct State {
+    /// The epoch that the next request of the client must have.
     next_epoch: i32,
     used_at: Instant,
     /// The partitions from which the client wants records.
@@ -58,8 +59,10 @@ pub(super) struct State {
     memory: Share,
 }
 
+/// A record that a client has got, and not settled yet.
 #[derive(Debug, Clone)]
 pub(super) struct Held {
+    /// The receipt of the delivery, which the queue needs to settle the record.
     pub(super) receipt: String,
     pub(super) lease_end: Instant,
 }
