@@ -17,7 +17,6 @@ use quipu_protocol::batch::kafka::{
 use quipu_protocol::batch::{self, Scratch, plain_bytes, verify_stored};
 use quipu_protocol::proto::access::{Need, Object, Permission};
 use quipu_protocol::proto::v1::ErrorReason;
-use quipu_protocol::types::LogId;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::client::Client;
@@ -155,15 +154,23 @@ impl Wanted {
                     }
                     Err(code) => Err(*code),
                 };
-                let log =
-                    target.ok().map(|target| target.log).filter(|_| !request.rack_id.is_empty());
-                // A follower cannot serve an offset that even the leader lacks.
-                let is_led = |log: &LogId| matches!(context.route(*log, None), Route::Local(leader) if followers::has_offset(&leader, partition.fetch_offset));
+                let rack = &request.rack_id;
+                let mut follower = None;
+                let mut preferred = None;
+                if !rack.is_empty()
+                    && let Ok(PartitionRef { log, .. }) = target
+                {
+                    follower = followers::local(client, log, rack);
+                    // A follower cannot serve an offset that even the leader lacks.
+                    if let Route::Local(leader) = context.route(log, None)
+                        && followers::has_offset(&leader, partition.fetch_offset)
+                    {
+                        preferred = followers::preferred(client, log, rack);
+                    }
+                }
                 found.partitions.push(WantedPartition {
-                    follower: log.and_then(|log| followers::local(client, log, &request.rack_id)),
-                    preferred: log
-                        .filter(is_led)
-                        .and_then(|log| followers::preferred(client, log, &request.rack_id)),
+                    follower,
+                    preferred,
                     topic: position,
                     partition: partition.partition,
                     offset: partition.fetch_offset,
@@ -171,11 +178,13 @@ impl Wanted {
                     target,
                 });
             }
-            found.needs.extend(name.ok().map(|name| Need {
-                permission: Permission::Read,
-                object: Object::Name,
-                name: name.into(),
-            }));
+            if let Ok(name) = name {
+                found.needs.push(Need {
+                    permission: Permission::Read,
+                    object: Object::Name,
+                    name: name.into(),
+                });
+            }
         }
         found
     }
@@ -190,20 +199,8 @@ async fn read_enough(
     loop {
         let mut found = read_all(context, wanted, limits.bytes_max).await;
         let bytes: usize = found.iter().flatten().map(stored_bytes).sum();
-        // A read also ends at the limit of its partition, or at the end of a segment.
-        let has_more =
-            |found: &Fetched| !found.batches.is_empty() && found.next_offset < found.high_watermark;
         let is_over = Instant::now() >= limits.wait_until || context.is_draining();
-        // The client continues after records that are not shown.
-        let skips = |(wanted, found): (&WantedPartition, &Result<Fetched, i16>)| {
-            let found = found.as_ref().ok().filter(|found| found.batches.is_empty());
-            found.is_some_and(|found| found.next_offset > wanted.offset.unsigned_abs())
-        };
-        let is_enough = bytes >= limits.bytes_min
-            || found.iter().flatten().any(has_more)
-            || wanted.iter().zip(&found).any(skips)
-            || wanted.iter().any(|wanted| wanted.preferred.is_some());
-        if is_enough || found.iter().any(Result::is_err) || is_over {
+        if is_over || bytes >= limits.bytes_min || !is_worth_waiting(wanted, &found) {
             return found;
         }
         if let Err((n, error)) = wait_for_records(context, wanted, &found, limits.wait_until).await
@@ -212,6 +209,26 @@ async fn read_enough(
             return found;
         }
     }
+}
+
+/// Returns false if the result of a partition must reach the client now, even with too few bytes.
+fn is_worth_waiting(wanted: &[WantedPartition], found: &[Result<Fetched, i16>]) -> bool {
+    for (wanted, found) in wanted.iter().zip(found) {
+        let Ok(found) = found else { return false };
+        if wanted.preferred.is_some() {
+            // The client is sent to a follower.
+            return false;
+        }
+        if !found.batches.is_empty() && found.next_offset < found.high_watermark {
+            // More records exist. The read has ended at a size limit, or at the end of a segment.
+            return false;
+        }
+        if found.batches.is_empty() && found.next_offset > wanted.offset.unsigned_abs() {
+            // The client must continue after records that are not shown.
+            return false;
+        }
+    }
+    true
 }
 
 fn stored_bytes(fetched: &Fetched) -> usize {
@@ -487,7 +504,7 @@ struct Converted {
     record_count: u64,
 }
 
-/// What a client accepts for one partition.
+/// The limits and the format of the records that a client gets from one partition.
 #[derive(Clone, Copy, Default)]
 struct Shape {
     bytes_max: usize,

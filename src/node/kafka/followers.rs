@@ -33,16 +33,31 @@ pub(super) fn preferred(client: &Client, log: LogId, rack: &str) -> Option<i32> 
     }
     let node = client.server.context.node();
     let state = node.state();
-    let own = state.node(node.id()).filter(|own| own.rack != rack)?;
+    let own = state.node(node.id())?;
+    if own.rack == rack {
+        // The leader itself is in the rack of the client.
+        return None;
+    }
     let (partition, health) = health(client, &state, log)?;
-    let others =
-        partition.replicas.iter().filter_map(|replica| state.node(ReplicaId(*replica).node()));
-    let mut near =
-        others.filter(|other| other.rack == rack && other.address != own.address).filter(|other| {
-            let id = other.node_id();
-            partition.stays_on(id) && health.unavailable(id).is_none() && may_lead(node, id)
-        });
-    near.next().map(|follower| BrokerIds::of(&state).get(follower.node_id()))
+    for replica in &partition.replicas {
+        let Some(other) = state.node(ReplicaId(*replica).node()) else { continue };
+        if other.rack != rack {
+            continue;
+        }
+        if other.address == own.address {
+            // For the client, nodes with the same address are one broker.
+            continue;
+        }
+        let id = other.node_id();
+        if !partition.stays_on(id) {
+            // The replica is moving to another node.
+            continue;
+        }
+        if health.unavailable(id).is_none() && may_lead(node, id) {
+            return Some(BrokerIds::of(&state).get(id));
+        }
+    }
+    None
 }
 
 /// Returns the follower of a partition on this node, if that follower may serve a client in `rack`.
@@ -54,17 +69,28 @@ pub(super) fn local(client: &Client, log: LogId, rack: &str) -> Option<Handle> {
     let node = context.node();
     let state = node.state();
     // Behind one address, a client cannot choose its node, and any local replica saves a hop.
-    let is_near = client.is_anywhere() || state.node(node.id())?.rack == rack;
+    if !client.is_anywhere() && state.node(node.id())?.rack != rack {
+        return None;
+    }
     let (partition, health) = health(client, &state, log)?;
-    let is_in_sync =
-        partition.replica_on(node.id()).is_some() && health.unavailable(node.id()).is_none();
-    let hears_leader = health.leader.is_some_and(|leader| leader.node != node.id());
-    let serves = |handle: &Handle| {
-        handle.status().leader.is_some() && handle.committed().has_latest_records()
-    };
-    node.replica(log)
-        .filter(|_| is_near && is_in_sync && hears_leader && !context.is_draining())
-        .filter(serves)
+    if partition.replica_on(node.id()).is_none() || health.unavailable(node.id()).is_some() {
+        // This node has no replica that is in sync.
+        return None;
+    }
+    if health.leader.is_none_or(|leader| leader.node == node.id()) {
+        // No other node is known to lead the partition.
+        return None;
+    }
+    if context.is_draining() {
+        return None;
+    }
+    let handle = node.replica(log)?;
+    // A follower that does not hear a leader would let its clients wait for records forever.
+    let hears_leader = handle.status().leader.is_some();
+    if !hears_leader || !handle.committed().has_latest_records() {
+        return None;
+    }
+    Some(handle)
 }
 
 /// Returns true if a follower can serve a read from `offset`. Waits until `deadline` if the follower lags.
@@ -79,9 +105,8 @@ pub(super) async fn reaches(follower: &Handle, offset: i64, deadline: Instant) -
 /// Returns true if a replica can serve a read from `offset` now.
 pub(super) fn has_offset(replica: &Handle, offset: i64) -> bool {
     let is_running = replica.watch().has_changed().is_ok();
-    u64::try_from(offset).is_ok_and(|offset| {
-        is_running && (replica.log_start()..=replica.status().high_watermark).contains(&offset)
-    })
+    let Ok(offset) = u64::try_from(offset) else { return false };
+    is_running && (replica.log_start()..=replica.status().high_watermark).contains(&offset)
 }
 
 fn health<'a>(

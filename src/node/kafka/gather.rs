@@ -127,9 +127,11 @@ async fn read(client: &Client, head: Head, part: &Part, limits: Limits) -> Fetch
         ..part.request.clone()
     };
     if let Some(leader) = part.leader {
-        let found = client.ask(leader, head, &request, wait + TIMEOUT).await;
-        let is_complete = |found: &FetchResponse| found.responses.len() == part.topics.len();
-        if let Some(found) = found.ok().filter(is_complete) {
+        let found = client.ask::<FetchResponse>(leader, head, &request, wait + TIMEOUT).await;
+        // `merge` matches the topics by their positions, so no topic may be missing.
+        if let Ok(found) = found
+            && found.responses.len() == part.topics.len()
+        {
             return found;
         }
     }
@@ -220,12 +222,15 @@ async fn remote_leader(
     deadline: Instant,
 ) -> Option<NodeId> {
     let Route::Remote(leader) = client.server.context.route(log, None) else { return None };
-    match followers::local(client, log, rack) {
-        Some(follower) => {
-            (!followers::reaches(&follower, offset, deadline).await).then_some(leader)
+    if let Some(follower) = followers::local(client, log, rack) {
+        if followers::reaches(&follower, offset, deadline).await {
+            return None;
         }
-        None => client.is_anywhere().then_some(leader),
+        // The follower lacks the offset. Only the leader may say that an offset is out of range.
+        return Some(leader);
     }
+    // A client that can choose its node gets an error, and asks the leader itself.
+    if client.is_anywhere() { Some(leader) } else { None }
 }
 
 impl Part {

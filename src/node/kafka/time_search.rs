@@ -60,7 +60,7 @@ impl TimeIndex {
     fn range_at(&self, log: LogKey, offset: u64) -> Option<ReadRange> {
         let ranges = self.lock();
         let (_, range) = ranges.by_log.get(&log)?.range(..=offset).next_back()?;
-        (offset < range.end).then_some(*range)
+        if offset < range.end { Some(*range) } else { None }
     }
 
     fn add(&self, log: LogKey, offsets: Range<u64>, latest_ms: i64) {
@@ -141,7 +141,10 @@ impl Search<'_> {
         let mut offset = self.offsets.start;
         while offset < self.offsets.end {
             let known = index.range_at(self.key(), offset);
-            if let Some(range) = known.filter(|range| range.latest_ms < time_ms) {
+            if let Some(range) = known
+                && range.latest_ms < time_ms
+            {
+                // An earlier search has read this range, and all its records are too old.
                 latest = latest.max(Some(range.latest_ms));
                 offset = range.end;
                 continue;
@@ -178,13 +181,14 @@ impl Search<'_> {
         let fetched =
             match serve(context, request, self.call, self.client.account.disconnect()).await {
                 Ok(fetched) => fetched,
-                // Retention has overtaken the search.
                 Err(error) => {
-                    return error
-                        .log_start()
-                        .filter(|start| *start > offset)
-                        .map(|start| (Scanned::Earlier(None), start))
-                        .ok_or(error);
+                    if let Some(log_start) = error.log_start()
+                        && log_start > offset
+                    {
+                        // Retention has overtaken the search, which continues at the log start.
+                        return Ok((Scanned::Earlier(None), log_start));
+                    }
+                    return Err(error);
                 }
             };
         let FetchResponse { batches, next_offset, .. } = fetched;
