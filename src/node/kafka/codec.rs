@@ -110,8 +110,10 @@ impl Reader {
     }
 
     fn take(&mut self, len: usize) -> Result<Bytes, Malformed> {
-        let is_present = len <= self.bytes.len();
-        is_present.then(|| self.bytes.split_to(len)).ok_or(Malformed)
+        if len > self.bytes.len() {
+            return Err(Malformed);
+        }
+        Ok(self.bytes.split_to(len))
     }
 
     fn varint(&mut self) -> Result<u32, Malformed> {

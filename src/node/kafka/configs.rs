@@ -185,12 +185,12 @@ pub(super) async fn describe(
             DescribeConfigsResult { resource_type, resource_name, ..Default::default() };
         match configs {
             Ok(mut configs) => {
-                let is_wanted = |name: &String| {
-                    configuration_keys
-                        .as_ref()
-                        .is_none_or(|wanted| wanted.is_empty() || wanted.contains(name))
-                };
-                configs.retain(|config| is_wanted(&config.name));
+                // A request without keys asks for all of them.
+                if let Some(wanted) = &configuration_keys
+                    && !wanted.is_empty()
+                {
+                    configs.retain(|config| wanted.contains(&config.name));
+                }
                 if request.include_synonyms {
                     for config in &mut configs {
                         let (name, value) = (config.name.clone(), config.value.clone());
@@ -435,8 +435,11 @@ fn changes(topic: &Topic, configs: Vec<AlterableConfig>) -> Result<AlterTopicReq
 fn changed_list(known: &str, elements: &str, operation: i8) -> String {
     let elements = || elements.split(',').filter(|element| !element.is_empty());
     let kept = known.split(',').filter(|known| elements().all(|element| element != *known));
-    let added = elements().filter(|_| operation == APPEND);
-    kept.chain(added).collect::<Vec<_>>().join(",")
+    let mut list: Vec<&str> = kept.collect();
+    if operation == APPEND {
+        list.extend(elements());
+    }
+    list.join(",")
 }
 
 #[cfg(test)]

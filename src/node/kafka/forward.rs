@@ -23,14 +23,18 @@ use crate::peer::{CallSource, RequestContext};
 /// Time limit for an answer of the coordinator. Members wait for the others of their group, usually up to five minutes.
 const COORDINATOR_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
-/// Lets the coordinator of all groups answer a request. If it is this node, or does not answer, `here` has the answer: in
-/// the second case, the client has to look for the coordinator again.
+/// Forwards a request to the coordinator of all groups, and returns its response.
+///
+/// `here` serves the request on this node. It runs if this node is the coordinator, or if the
+/// coordinator is unknown or does not answer. In the last two cases, its response tells the client
+/// to look for the coordinator again.
 pub(super) fn to_coordinator(client: Client, request: Bytes, here: Answering) -> Answering {
     Box::pin(async move {
         let node = client.server.context.node();
-        let Some(coordinator) = node.metadata_leader().filter(|leader| *leader != node.id()) else {
+        let Some(coordinator) = node.metadata_leader() else { return here.await };
+        if coordinator == node.id() {
             return here.await;
-        };
+        }
         match client.forward(coordinator, request, COORDINATOR_TIMEOUT).await {
             Ok(response) => Ok(Some(vec![response])),
             Err(error) => {
@@ -122,8 +126,15 @@ impl Server {
         let malformed = || Error::field("request", "a request that Kafka clients send");
         let address = address.parse().map_err(|_| Error::field("address", "an IP address"))?;
         let (key, version, number) = numbers(&mut request).map_err(|_| malformed())?;
-        let api = Api::of(key).filter(|api| api.is_served(version) && api.needs_login());
-        let head = Head { api: api.ok_or_else(malformed)?, version, number };
+        let api = Api::of(key).ok_or_else(malformed)?;
+        if !api.is_served(version) {
+            return Err(malformed());
+        }
+        if !api.needs_login() {
+            // The connection itself serves these requests. `dispatch` would panic.
+            return Err(malformed());
+        }
+        let head = Head { api, version, number };
         let (client_id, content) = head.split(request).map_err(|_| malformed())?;
         let caller = match self.access.clone() {
             Some(access) => {

@@ -321,6 +321,8 @@ fn find<'a>(state: &'a State, wanted: &MetadataRequestTopic) -> Option<&'a Topic
     }
 }
 
+/// Returns the response for a topic that is not shown. `refused` has the error codes of certain
+/// topics, and `unknown` is the code for any other valid name.
 fn missing(
     wanted: MetadataRequestTopic,
     refused: &HashMap<String, i16>,
@@ -419,16 +421,18 @@ fn brokers(
     ids: &BrokerIds,
 ) -> (Vec<MetadataResponseBroker>, HashSet<NodeId>) {
     let liveness = context.node().liveness();
-    let was_seen = |id| liveness.unseen_for(id).is_some_and(|time| time < KNOWN_FOR);
-    let is_heard = |leader| liveness.is_heard(leader);
     let live_count = state.nodes().filter(|node| is_live(context, node.node_id())).count();
     let is_cut_off = 2 * live_count <= state.nodes().count()
-        && !context.node().metadata_leader().is_some_and(is_heard);
+        && !context.node().metadata_leader().is_some_and(|leader| liveness.is_heard(leader));
     let live: HashSet<_> =
         state.nodes().map(Node::node_id).filter(|id| is_cut_off || is_live(context, *id)).collect();
-    let is_known = |node: &&Node| live.contains(&node.node_id()) || was_seen(node.node_id());
-    let known: BTreeMap<_, _> =
-        state.nodes().filter(is_known).map(|node| (ids.get(node.node_id()), node)).collect();
+    let mut known = BTreeMap::new();
+    for node in state.nodes() {
+        let id = node.node_id();
+        if live.contains(&id) || liveness.unseen_for(id).is_some_and(|time| time < KNOWN_FOR) {
+            known.insert(ids.get(id), node);
+        }
+    }
     let brokers = known.into_iter().map(|(node_id, node)| {
         let (host, port) = host_and_port(&node.address);
         let rack = Some(node.rack.clone()).filter(|rack| !rack.is_empty());
@@ -443,8 +447,11 @@ pub(super) fn current_leader(
     log: LogId,
 ) -> Option<(LeaderIdAndEpoch, NodeEndpoint)> {
     let leader = context.node().leader_of(log)?;
-    let is_here = leader.node == context.node().id();
-    let address = context.node().client_address(leader.node).filter(|_| !is_here)?;
+    if leader.node == context.node().id() {
+        // The client has just been refused here, and must not be sent to this node again.
+        return None;
+    }
+    let address = context.node().client_address(leader.node)?;
     let (host, port) = host_and_port(&address);
     let leader_id = BrokerIds::of(&context.node().state()).get(leader.node);
     let leader_epoch = epoch(leader.term);

@@ -128,16 +128,16 @@ pub(super) async fn submit(client: &Client, request: ProduceRequest, bytes: usiz
     let admitted = client.throttle().write(bytes, wait_max).await;
     let acks = match request.acks {
         -1 => Ok(Acks::Quorum),
+        // Transactions need `acks=all`.
+        _ if request.transactional_id.is_some() => Err(INVALID_REQUIRED_ACKS),
         0 => Ok(Acks::None),
         1 => Ok(Acks::Leader),
         _ => Err(INVALID_REQUIRED_ACKS),
     };
-    let acks = match request.transactional_id {
-        Some(_) if request.acks != -1 => Err(INVALID_REQUIRED_ACKS),
-        _ => acks,
+    let acks = match admitted {
+        Ok(_) => acks.map_err(Failure::from),
+        Err(error) => Err(Failure::of(context, &error)),
     };
-    let acks =
-        admitted.map_err(|error| Failure::of(context, &error)).and(acks.map_err(Failure::from));
     let call = client.call(request.timeout_ms);
     let mut topics = Vec::with_capacity(request.topic_data.len());
     for topic in request.topic_data {
@@ -216,15 +216,15 @@ impl Submissions {
             }
             responses.push(TopicProduceResponse { name, partition_responses });
         }
-        match (self.is_answered, is_stored) {
-            (true, _) => {
-                // The client sends nothing for this time, so its requests do not time out while they wait here.
-                let throttle_time_ms = throttle_ms(client.throttle().write_delay());
-                Ok(Some(ProduceResponse { responses, throttle_time_ms, node_endpoints }))
+        if !self.is_answered {
+            if !is_stored {
+                return Err(io::Error::other("a batch without acknowledgement was rejected"));
             }
-            (false, true) => Ok(None),
-            (false, false) => Err(io::Error::other("a batch without acknowledgement was rejected")),
+            return Ok(None);
         }
+        // The client sends nothing for this time, so its requests do not time out while they wait.
+        let throttle_time_ms = throttle_ms(client.throttle().write_delay());
+        Ok(Some(ProduceResponse { responses, throttle_time_ms, node_endpoints }))
     }
 }
 

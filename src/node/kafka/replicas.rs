@@ -3,7 +3,7 @@
 use std::collections::{BTreeSet, HashSet};
 use std::time::Duration;
 
-use quipu_engine::cluster::command::{Partition, Topic};
+use quipu_engine::cluster::command::Partition;
 use quipu_engine::partition::ProducerSummary;
 use quipu_engine::raft::{ReplicaStats, Role};
 use quipu_protocol::proto::access::Permission;
@@ -128,20 +128,26 @@ pub(super) async fn list_moves(
             .flat_map(|topic| topic.partition_indexes.iter().map(|index| (&*topic.name, *index)))
             .collect()
     });
-    let moves_of = |topic: &Topic| {
-        let is_wanted =
-            |index| wanted.as_ref().is_none_or(|wanted| wanted.contains(&(&*topic.name, index)));
-        let moving = topic.partitions.iter().zip(0..).filter(|(partition, index)| {
-            !partition.target_replicas.is_empty() && is_wanted(*index)
-        });
-        let partitions: Vec<_> =
-            moving.map(|(partition, index)| shown_move(partition, index)).collect();
-        (!partitions.is_empty())
-            .then(|| TopicReassignments { name: topic.name.clone(), partitions })
-    };
     let state = context.node().state();
-    let topics =
-        state.topics().filter(|topic| view.has_topic(&topic.name)).filter_map(moves_of).collect();
+    let mut topics = Vec::new();
+    for topic in state.topics() {
+        if !view.has_topic(&topic.name) {
+            // The client may not see this topic.
+            continue;
+        }
+        let mut partitions = Vec::new();
+        for (partition, index) in topic.partitions.iter().zip(0..) {
+            let is_moving = !partition.target_replicas.is_empty();
+            if is_moving
+                && wanted.as_ref().is_none_or(|wanted| wanted.contains(&(&*topic.name, index)))
+            {
+                partitions.push(shown_move(partition, index));
+            }
+        }
+        if !partitions.is_empty() {
+            topics.push(TopicReassignments { name: topic.name.clone(), partitions });
+        }
+    }
     ListPartitionReassignmentsResponse { topics, ..Default::default() }
 }
 
