@@ -47,18 +47,21 @@ pub(crate) struct Principal {
 
 #[derive(Debug, Clone)]
 enum Proof {
+    /// The hash of a token of Quipu. [`Access::user`] compares it with the tokens of the user.
     Token(TokenHash),
-    /// An external identity like `oidc:alice@example.org`. No other user may fit the client better.
+    /// An external identity like `oidc:alice@example.org`. The login ends if the client's
+    /// identities later select another user.
     Identity {
         identity: String,
-        /// The claim `sub` of a token, which names the person although the identity names a group. Otherwise empty.
+        /// The claim `sub` of a JSON Web Token, for the audit log. It names the person even if
+        /// `identity` names a group. Empty for a certificate.
         subject: String,
         expires_ms: i64,
         witness: Witness,
     },
 }
 
-/// The reason why a node believes an external identity.
+/// The evidence for an external identity. [`Access::user`] checks it again for each request.
 #[derive(Debug, Clone)]
 enum Witness {
     Token(Arc<Verified>),
@@ -143,9 +146,11 @@ impl Access {
         match credential {
             Credential::Principal(principal) => Ok(principal),
             Credential::Token(token) if is_jwt(token) => {
-                let no_issuer =
-                    || invalid("this node accepts no tokens of OpenID Connect: set oidc.issuer");
-                let verified = self.state.issuer().ok_or_else(no_issuer)?.verify(token).await?;
+                let Some(issuer) = self.state.issuer() else {
+                    let text = "this node accepts no tokens of OpenID Connect: set oidc.issuer";
+                    return Err(invalid(text).into());
+                };
+                let verified = issuer.verify(token).await?;
                 check_expiry("token", verified.expires_ms, 0)?;
                 self.find_identity(
                     verified.expires_ms,
@@ -183,6 +188,7 @@ impl Access {
         }
     }
 
+    /// Returns the principal of the user that has one of the identities which `witness` proves.
     async fn find_identity(
         &self,
         expires_ms: i64,
@@ -219,6 +225,7 @@ impl Access {
         };
         // The built-in administrator can log in without the metadata.
         let found = if name == ADMIN { None } else { self.find_newest(of_password).await? };
+        // An unknown user gets a salt, too, so that a stranger cannot learn which users exist.
         Ok(found.unwrap_or_else(|| (Scram::salt(name).into_bytes(), Scram::ITERATIONS.get())))
     }
 
@@ -234,11 +241,8 @@ impl Access {
         proof: &[u8],
     ) -> Result<(Principal, Vec<u8>), Error> {
         let verify = |hash: &[u8], sha256: &[u8], sha512: &[u8]| {
-            let signature = scram.verify(
-                if scram == Scram::Sha256 { sha256 } else { sha512 },
-                message,
-                proof,
-            )?;
+            let keys = if scram == Scram::Sha256 { sha256 } else { sha512 };
+            let signature = scram.verify(keys, message, proof)?;
             let proof = Proof::Token(TokenHash::from_bytes(hash)?);
             Some((Principal { name: name.to_owned(), proof }, signature))
         };
@@ -246,7 +250,9 @@ impl Access {
             let mut tokens = state.user(name)?.tokens.iter();
             tokens.find_map(|token| verify(&token.hash, &token.scram_sha256, &token.scram_sha512))
         };
-        let found = match self.tls.admin_hashes().filter(|_| name == ADMIN) {
+        // The token of the built-in administrator is in `admin.token`, and not in the metadata.
+        let admin = if name == ADMIN { self.tls.admin_hashes() } else { None };
+        let found = match admin {
             Some(admin) => verify(&admin.sha256, &admin.scram_sha256, &admin.scram_sha512),
             None => self.find_newest(of_user).await?,
         };
@@ -275,9 +281,11 @@ impl Access {
                 (identity, *expires_ms, witness)
             }
             Proof::Token(hash) => {
-                let token =
-                    user.and_then(|user| user.tokens.iter().find(|token| hash.is(&token.hash)));
-                let (user, token) = user.zip(token).ok_or_else(|| invalid(UNKNOWN_TOKEN))?;
+                let Some(user) = user else { return Err(invalid(UNKNOWN_TOKEN)) };
+                let Some(token) = user.tokens.iter().find(|token| hash.is(&token.hash)) else {
+                    return Err(invalid(UNKNOWN_TOKEN));
+                };
+                // A token with the time 0 never expires.
                 if token.expires_ms > 0 {
                     check_expiry("token", token.expires_ms, 0)?;
                 }
@@ -287,6 +295,7 @@ impl Access {
         check_expiry("login", expires_ms, EXPIRY_GRACE_MS)?;
         // The same search as for a new login, because an administrator can have given the client to another user.
         let proven = self.identities_of(witness)?;
+        // A forwarded login has only the identity that the client's own node has selected.
         let identities =
             if matches!(witness, Witness::Node) { std::slice::from_ref(identity) } else { &proven };
         match state.user_with_identity(identities) {
@@ -300,6 +309,7 @@ impl Access {
     }
 }
 
+/// Fails if `expires_ms` has passed by `grace_ms` or more. `what` names the credential.
 fn check_expiry(what: &str, expires_ms: i64, grace_ms: i64) -> Result<(), AccessError> {
     if expires_ms.saturating_add(grace_ms) <= now_ms() {
         return Err(invalid(format!("the {what} has expired at {}", time(expires_ms))));

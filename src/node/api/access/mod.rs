@@ -39,7 +39,7 @@ use super::{Context, Error};
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The maximum number of permissions that one call watches.
 const NEEDS_MAX: usize = 10_000;
-/// The permissions for calls that every user may make.
+/// A request that needs no permission. Authorizing this request checks only the credential.
 const NO_NEEDS: &[Need<'_>] = &[];
 
 /// An error about a user.
@@ -77,7 +77,7 @@ pub struct Access {
 }
 
 impl Access {
-    /// Creates the access to the node of `state`.
+    /// Creates the access control for the node of `state`.
     pub fn new(state: Context, tls: Arc<NodeTls>) -> Self {
         Self { state, tls }
     }
@@ -97,6 +97,7 @@ impl Access {
         user: &Principal,
         request: &dyn Guarded,
     ) -> Result<(), Error> {
+        // The token in `admin.token` may do everything, and is valid without the metadata.
         if user.is_built_in_admin(&self.tls) {
             return Ok(());
         }
@@ -110,6 +111,8 @@ impl Access {
     }
 
     /// Fails unless the credential of a principal is valid, and its user may send a request.
+    ///
+    /// `is_newest` is true if a topic or group that `state` lacks can be treated as not existing.
     fn check(
         &self,
         state: &State,
@@ -127,12 +130,15 @@ pub(crate) struct Caller {
     access: Access,
     /// The name of the call, like `LogService/Produce` or `Kafka/Produce`.
     method: &'static str,
+    /// True for the calls that manage users. These need a valid token even while TLS is optional.
     is_about_users: bool,
     address: IpAddr,
-    /// Missing for clients without a valid token, while the cluster changes to TLS.
+    /// `None` for a client without a valid token, which is admitted only while the cluster changes
+    /// to TLS. Such a client passes all permission checks.
     user: Option<Principal>,
     throttle: Throttle,
-    /// The permissions to read that the requests have needed. The call ends when the user loses one. `None` for a request of
+    /// The `Read` and `Group` permissions that the requests of this call have needed so far. The
+    /// call ends when the user loses one of them: see [`Self::refused`]. `None` for a request of
     /// Kafka's protocol.
     needs: Option<Arc<Mutex<Vec<Need<'static>>>>>,
 }
@@ -166,6 +172,8 @@ impl Caller {
         Self::new(access, request, false, address, credential).await.map(Arc::new)
     }
 
+    /// Authenticates a client. While the cluster changes to TLS, a client without a valid
+    /// credential becomes a caller without a user: see [`Self::refuse_as`].
     async fn new(
         access: Access,
         method: &'static str,
@@ -194,11 +202,20 @@ impl Caller {
                     caller.user = Some(user);
                 }
                 Err(error) => {
-                    caller
-                        .refuse_as(Actor { user: String::new(), ..user.actor(address) }, error)?;
+                    // The client has not proven the name, so the audit log must not show the
+                    // client as that user.
+                    let actor = Actor { user: String::new(), ..user.actor(address) };
+                    caller.refuse_as(actor, error)?;
                 }
             },
             Err(error) => caller.refuse(error)?,
+        }
+        if caller.user.is_none() {
+            // INVARIANT: a caller without a user passes all later checks.
+            assert!(
+                caller.access.tls.is_optional() && !is_about_users,
+                "{method} from {address} was admitted without a user, although it needs one"
+            );
         }
         Ok(caller)
     }
@@ -211,6 +228,7 @@ impl Caller {
     /// Returns the part of the cluster that a client sees in lists.
     pub(crate) fn view(caller: Option<&Self>) -> View {
         let Some(Self { access, user: Some(user), .. }) = caller else { return View::default() };
+        // While TLS is optional, the client could see everything by sending no token.
         if user.is_built_in_admin(&access.tls) || access.tls.is_optional() {
             return View::default();
         }
@@ -237,10 +255,10 @@ impl Caller {
         self.user.as_ref().map_or(Holder::Address(self.address), Principal::holder)
     }
 
-    /// Checks the permissions for a request.
+    /// Checks the permissions for a request, and remembers those that [`Self::refused`] watches.
     ///
     /// # Errors
-    /// Those of [`Access::authorize`].
+    /// Those of [`Access::authorize`]; [`Error::LimitReached`] if there are too many to watch.
     pub(crate) async fn check(&self, request: &dyn Guarded) -> Result<(), Error> {
         let Some(user) = &self.user else { return Ok(()) };
         if let Err(error) = self.access.authorize(user, request).await {
@@ -249,10 +267,15 @@ impl Caller {
         let Some(needs) = &self.needs else { return Ok(()) };
         let mut needs = needs.lock().expect("no thread panics with the lock");
         request.needs(&mut |need| {
-            // Requests with other needs end without a wait, and the next request is checked again.
+            // Only reads and group memberships last. Other requests end without a wait, and the
+            // next request is checked again.
             let lasts = matches!(need.permission, Permission::Read | Permission::Group)
                 && matches!(need.object, Object::Name | Object::TopicsOfGroup);
-            if lasts && needs.len() <= NEEDS_MAX && needs.iter().all(|known| *known != need) {
+            if !lasts {
+                return;
+            }
+            // The list stops one entry above the limit, which makes the call fail below.
+            if needs.len() <= NEEDS_MAX && needs.iter().all(|known| *known != need) {
                 needs.push(need.into_owned());
             }
         });
@@ -265,15 +288,20 @@ impl Caller {
         Ok(())
     }
 
-    /// Returns true if the client has a permission, as far as this node knows. Notes no refusal.
+    /// Returns true if the client has a permission, according to the metadata on this node.
+    /// Unlike [`Self::check`], writes no refusal to the audit log.
     pub(crate) fn may(&self, need: &Need<'_>) -> bool {
         let Some(user) = &self.user else { return true };
         let state = self.access.state.node().state();
-        let is_admin = user.is_built_in_admin(&self.access.tls);
+        if user.is_built_in_admin(&self.access.tls) {
+            return true;
+        }
+        if self.access.tls.is_optional() {
+            // During the migration to TLS, a missing permission does not fail a request.
+            return true;
+        }
         let needs = std::slice::from_ref(need);
-        is_admin
-            || self.access.tls.is_optional()
-            || self.access.check(&state, user, &needs, true).is_ok()
+        self.access.check(&state, user, &needs, true).is_ok()
     }
 
     /// Waits until the client may no longer make the call.
@@ -302,12 +330,15 @@ impl Caller {
         }
     }
 
+    /// Like [`Self::refuse_as`], with this caller as the actor in the audit log.
     fn refuse(&self, error: Error) -> Result<(), Error> {
         self.refuse_as(Self::actor(Some(self), self.address), error)
     }
 
-    /// Returns the error with which the call fails. While the cluster changes to TLS, only calls about users
-    /// fail: otherwise any client could make itself an administrator.
+    /// Records a failed check, and returns `error` if the call must fail.
+    ///
+    /// While the cluster changes to TLS, the call continues and this function returns `Ok`. Calls
+    /// about users fail even then: otherwise any client could make itself an administrator.
     fn refuse_as(&self, actor: Actor, error: Error) -> Result<(), Error> {
         let is_accepted = self.access.tls.is_optional() && !self.is_about_users;
         // A starting node refuses calls, too. No permission is missing then, so nothing is noted.

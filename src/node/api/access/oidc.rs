@@ -26,7 +26,8 @@ use crate::api::Error;
 const VERIFIED_MAX: usize = 10_000;
 /// Time for which a token with an unknown key waits for the issuer's current keys.
 const FETCH_WAIT_MAX: Duration = Duration::from_secs(5);
-/// Maximum number of such tokens. No other limit covers calls without a valid login.
+/// Maximum number of logins that wait for the issuer's keys at the same time. No other limit covers
+/// calls without a valid login.
 const WAITING_MAX: usize = 1_000;
 
 /// The settings `oidc.*`.
@@ -53,15 +54,17 @@ pub(crate) struct Issuer {
     keys: Mutex<Keys>,
     /// Asks for a fetch of the keys before the next regular one.
     pub(crate) has_unknown_key: Notify,
-    /// The error of the last fetch. Each fetch counts as a change.
+    /// The error of the last fetch of the keys. The end of each fetch wakes the receivers, even if
+    /// the value stays the same.
     fetch_error: watch::Sender<Option<String>>,
+    /// One permit for each login that waits for a fetch: see [`WAITING_MAX`].
     waiting: Semaphore,
 }
 
 #[derive(Debug, Default)]
 struct Keys {
     all: Vec<Arc<Key>>,
-    /// By the hash of the token.
+    /// A cache of verified tokens, by the hash of the token. Emptied when the keys are replaced.
     verified: HashMap<Vec<u8>, Arc<Verified>>,
 }
 
@@ -79,7 +82,8 @@ pub(super) struct Verified {
     /// The claim `sub`. Empty if the token has none.
     pub(super) subject: String,
     pub(super) expires_ms: i64,
-    /// Dangles once the issuer has withdrawn the key.
+    /// The key that has signed the token. When the issuer withdraws the key, [`Issuer::set_keys`]
+    /// drops the key, and the logins with this token become invalid.
     pub(super) key: Weak<Key>,
 }
 
@@ -105,20 +109,25 @@ impl Issuer {
     /// The set has no usable key. The former keys stay, because an issuer in trouble may send an empty set.
     pub(crate) fn set_keys(&self, set: &Value) -> Result<(), String> {
         let mut keys = self.keys();
-        let parse = |jwk: &Value| {
-            let jwk: Jwk = serde_json::from_value(jwk.clone()).ok()?;
-            // A key that stays must keep its allocation: the logins with that key refer to it.
+        let mut all: Vec<Arc<Key>> = Vec::new();
+        for entry in set["keys"].as_array().into_iter().flatten() {
+            let Ok(jwk) = serde_json::from_value::<Jwk>(entry.clone()) else { continue };
             if let Some(known) = keys.all.iter().find(|known| known.jwk == jwk) {
-                return Some(known.clone());
+                // Logins hold a `Weak` to their key. A new `Arc` would end those logins.
+                all.push(known.clone());
+                continue;
             }
-            // A published secret would let anyone sign tokens.
-            let decoding = DecodingKey::from_jwk(&jwk)
-                .ok()
-                .filter(|key| key.family() != AlgorithmFamily::Hmac)?;
-            let signs = matches!(jwk.common.public_key_use, None | Some(PublicKeyUse::Signature));
-            signs.then(|| Arc::new(Key { jwk, decoding }))
-        };
-        let all: Vec<_> = set["keys"].as_array().into_iter().flatten().filter_map(parse).collect();
+            let Ok(decoding) = DecodingKey::from_jwk(&jwk) else { continue };
+            if decoding.family() == AlgorithmFamily::Hmac {
+                // An HMAC key is a shared secret. A published secret would let anyone sign tokens.
+                continue;
+            }
+            if !matches!(jwk.common.public_key_use, None | Some(PublicKeyUse::Signature)) {
+                // The issuer has published the key for another purpose, such as encryption.
+                continue;
+            }
+            all.push(Arc::new(Key { jwk, decoding }));
+        }
         if all.is_empty() {
             return Err("the key set has no public key for signatures".to_owned());
         }
@@ -148,12 +157,15 @@ impl Issuer {
         let header = self.header_of(token)?;
         let key = match self.key_of(token, &header) {
             Some(key) => key,
-            // An issuer can also replace a key and keep its id.
+            // No known key has signed the token. Fetch the keys even if the id of the key is known,
+            // because an issuer can replace a key and keep its id.
             None => {
                 let fetched = self.wait_for_fetch().await;
                 match (self.key_of(token, &header), self.keys_for(&header).pop()) {
-                    // The verification with the wrong key says why it is the wrong one.
-                    (Some(key), _) | (None, Some(key)) => key,
+                    (Some(signer), _) => signer,
+                    // This key has not signed the token. `verify_with` refuses the token below,
+                    // with a precise error.
+                    (None, Some(named)) => named,
                     (None, None) => {
                         fetched?;
                         return Err(invalid(
@@ -212,18 +224,27 @@ impl Issuer {
     /// Returns the known key that has signed a token.
     fn key_of(&self, token: &str, header: &Header) -> Option<Arc<Key>> {
         let (message, signature) = token.rsplit_once('.')?;
-        let has_signed = |key: &Arc<Key>| {
-            key.decoding.family() == header.alg.family()
-                && crypto::verify(signature, message.as_bytes(), &key.decoding, header.alg)
-                    .unwrap_or(false)
-        };
-        self.keys_for(header).into_iter().find(has_signed)
+        for key in self.keys_for(header) {
+            if key.decoding.family() != header.alg.family() {
+                continue;
+            }
+            let verified = crypto::verify(signature, message.as_bytes(), &key.decoding, header.alg);
+            if matches!(verified, Ok(true)) {
+                return Some(key);
+            }
+        }
+        None
     }
 
+    /// Returns the known keys with the key id in a token's header, or all keys if it has no id.
     fn keys_for(&self, header: &Header) -> Vec<Arc<Key>> {
-        let is_named =
-            |key: &&Arc<Key>| header.kid.is_none() || key.jwk.common.key_id == header.kid;
-        self.keys().all.iter().filter(is_named).cloned().collect()
+        let mut named = Vec::new();
+        for key in &self.keys().all {
+            if header.kid.is_none() || key.jwk.common.key_id == header.kid {
+                named.push(key.clone());
+            }
+        }
+        named
     }
 
     /// Asks for the issuer's current keys, and waits for them. Issuers sign with a new key soon after they publish it.
@@ -239,6 +260,8 @@ impl Issuer {
         }
     }
 
+    /// Checks the signature of a token with `key`, and then its claims. [`Self::header_of`] has
+    /// checked the issuer, and the caller checks the expiry.
     fn verify_with(
         &self,
         token: &str,
@@ -246,10 +269,14 @@ impl Issuer {
         key: &Arc<Key>,
     ) -> Result<Verified, AccessError> {
         let OidcConfig { audience, claim, .. } = &self.config;
-        let is_other = |algorithm| json!(algorithm) != json!(header.alg);
-        if key.decoding.family() != header.alg.family()
-            || key.jwk.common.key_algorithm.is_some_and(is_other)
-        {
+        // The client chooses the algorithm in the header, so the algorithm must fit the key.
+        let is_other_family = key.decoding.family() != header.alg.family();
+        let is_other_algorithm = match key.jwk.common.key_algorithm {
+            // The two enums have different types, but the same names in JSON.
+            Some(algorithm) => json!(algorithm) != json!(header.alg),
+            None => false,
+        };
+        if is_other_family || is_other_algorithm {
             return Err(invalid(format!(
                 "the token is signed with the algorithm {:?}, which its key does not use",
                 header.alg
@@ -280,12 +307,13 @@ impl Issuer {
                 }
             });
         let claims = decoded?.claims;
-        // Some issuers let people enter any address.
+        // Some issuers let people enter any email address, including that of another person.
         if claim == "email"
             && (claims["email_verified"] == false || claims["email_verified"] == "false")
         {
             return Err(invalid("the issuer has not verified the email address in the token"));
         }
+        // The claim is one string, or a list of strings such as the groups of a person.
         let values =
             claims[claim].as_array().map_or(std::slice::from_ref(&claims[claim]), Vec::as_slice);
         let identities: Arc<[_]> =

@@ -44,15 +44,20 @@ fn find_denied(state: &State, user: &User, need: &Need<'_>, is_newest: bool) -> 
                 Permission::Group => may_describe_group(state, user, &need.name),
                 _ => may_describe_topic(state, user, &need.name),
             };
-            (!is_allowed).then(|| need.name.to_string())
+            if is_allowed { None } else { Some(need.name.to_string()) }
         }
+        // Without the permission `Create`, the last arm checks the permission of `need`.
         Object::NewTopic if user.may(Permission::Create, &need.name) => None,
         Object::TopicsOfGroup => match state.groups().named(&need.name) {
             Some(group) => {
                 group.topics.iter().find(|topic| !user.may(need.permission, topic)).cloned()
             }
-            None if is_newest || user.may(Permission::Admin, "") => None,
-            // Another node can know the group, and its topics.
+            // The group does not exist, so it gives access to no topic.
+            None if is_newest => None,
+            // An administrator may use the topics, whichever they are.
+            None if user.may(Permission::Admin, "") => None,
+            // The metadata on this node may be stale. Another node could know the group, and
+            // serve its topics.
             None => Some(String::new()),
         },
         _ => match name_of(state, need) {
@@ -60,6 +65,7 @@ fn find_denied(state: &State, user: &User, need: &Need<'_>, is_newest: bool) -> 
             Some(name) => Some(name.into_owned()),
             // A request that names something deleted has no effect.
             None if is_newest && user.may(need.permission, "") => None,
+            // The object may exist on another node, or the user has this permission for nothing.
             None => Some(String::new()),
         },
     }
@@ -67,9 +73,13 @@ fn find_denied(state: &State, user: &User, need: &Need<'_>, is_newest: bool) -> 
 
 /// Returns true if a user has any permission for a topic.
 pub(super) fn may_use_topic(user: &User, name: &str) -> bool {
+    if name.is_empty() {
+        // `User::may` would take the empty name for "any topic".
+        return false;
+    }
     let permissions = [Permission::Read, Permission::Write, Permission::Manage, Permission::Create];
     let has_any = permissions.into_iter().any(|permission| user.may(permission, name));
-    !name.is_empty() && (has_any || user.has_describe(KafkaAcl::TOPIC, name))
+    has_any || user.has_describe(KafkaAcl::TOPIC, name)
 }
 
 /// Returns true for the topics that a user sees in lists, whether they exist or not.
@@ -77,14 +87,22 @@ fn may_describe_topic(state: &State, user: &User, name: &str) -> bool {
     if user.sees_all() || may_use_topic(user, name) {
         return true;
     }
+    if name.len() > NAME_BYTES_MAX {
+        // No topic has such a name, and matching it against patterns could take seconds.
+        return false;
+    }
+    // A user also sees the topics that the user's groups read.
     let mut groups = state.groups().iter().filter(|group| user.may(Permission::Group, &group.name));
-    name.len() <= NAME_BYTES_MAX
-        && groups.any(|group| group.topics.iter().any(|entry| matches(entry, name)))
+    groups.any(|group| group.topics.iter().any(|entry| matches(entry, name)))
 }
 
 /// Returns true if a user may see the filters of a group and the metadata of its commits, which can contain customer data.
 fn may_describe_group(state: &State, user: &User, name: &str) -> bool {
-    if user.sees_all() || (!name.is_empty() && user.may(Permission::Group, name)) {
+    if user.sees_all() {
+        return true;
+    }
+    // `User::may` would take the empty name for "any group".
+    if !name.is_empty() && user.may(Permission::Group, name) {
         return true;
     }
     if user.has_describe(KafkaAcl::GROUP, name) {
@@ -132,19 +150,31 @@ pub(super) fn explain_denial(user: &str, permission: Permission, name: &str) -> 
     )
 }
 
-/// Returns the name of the topic or group. `None` if it does not exist.
+/// Returns the name of the topic or group that the user's grants must match. Returns `None` if the
+/// request has an id, a receipt or a policy that is malformed or refers to nothing in `state`.
 fn name_of<'a>(state: &'a State, need: &'a Need<'_>) -> Option<Cow<'a, str>> {
-    let id = || Uuid::try_parse(&need.name).ok();
-    Some(match need.object {
+    match need.object {
         Object::Name | Object::NewTopic | Object::Described | Object::TopicsOfGroup => {
-            (&*need.name).into()
+            Some((&*need.name).into())
         }
-        Object::TopicId => (&*state.topic(id()?.into())?.name).into(),
-        Object::Receipt => (&*state.groups().get(Receipt::parse(&need.name)?.group)?.name).into(),
-        // Otherwise, any user could let this cluster delete records that a link still needs.
-        Object::Cluster => link_group_name(id()?, false).into(),
-        Object::RedrivePolicy => dead_letter_queue_in(&need.name)?.into(),
-    })
+        Object::TopicId => {
+            let id = Uuid::try_parse(&need.name).ok()?;
+            let topic = state.topic(id.into())?;
+            Some((&*topic.name).into())
+        }
+        Object::Receipt => {
+            let receipt = Receipt::parse(&need.name)?;
+            let group = state.groups().get(receipt.group)?;
+            Some((&*group.name).into())
+        }
+        Object::Cluster => {
+            // The user needs the permission for the group that stands for the other cluster.
+            // Otherwise, any user could let this cluster delete records that a link still needs.
+            let id = Uuid::try_parse(&need.name).ok()?;
+            Some(link_group_name(id, false).into())
+        }
+        Object::RedrivePolicy => Some(dead_letter_queue_in(&need.name)?.into()),
+    }
 }
 
 /// Returns the name of the queue that a `RedrivePolicy` of SQS names.

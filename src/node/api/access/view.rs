@@ -16,6 +16,7 @@ use super::permission::{is_sqs_queue, may_use_topic};
 #[derive(Debug, Default)]
 pub(crate) struct View(Option<Limited>);
 
+/// The view of a user that does not see everything.
 #[derive(Debug)]
 struct Limited {
     state: Arc<State>,
@@ -24,6 +25,31 @@ struct Limited {
     topics: BTreeSet<String>,
     /// The patterns by which the user's groups read further topics.
     patterns: BTreeSet<String>,
+}
+
+impl Limited {
+    /// Returns true if the user manages a topic that `entry` selects. `entry` is a topic name or a
+    /// pattern from the definition of a group.
+    fn manages_topic_of(&self, entry: &str) -> bool {
+        for grant in &self.user.grants {
+            if grant.permission() != Manage {
+                continue;
+            }
+            if matches(&grant.name, entry) {
+                return true;
+            }
+            // Two patterns like `orders-*` and `*-eu` overlap, although neither matches the other.
+            // So look for an existing topic that matches both.
+            if is_pattern(entry) {
+                for topic in self.state.topics() {
+                    if matches(entry, &topic.name) && matches(&grant.name, &topic.name) {
+                        return true;
+                    }
+                }
+            }
+        }
+        false
+    }
 }
 
 impl View {
@@ -39,55 +65,58 @@ impl View {
         Self(Some(Limited { state, user, topics, patterns }))
     }
 
+    /// Returns true if the client sees everything.
     pub(crate) fn is_complete(&self) -> bool {
         self.0.is_none()
     }
 
     /// Returns true if the user has a permission for a topic, or reads the topic through a group.
     pub(crate) fn has_topic(&self, name: &str) -> bool {
-        self.0.as_ref().is_none_or(|view| {
-            may_use_topic(&view.user, name)
-                || view.topics.contains(name)
-                || view.patterns.iter().any(|pattern| matches(pattern, name))
-        })
+        let Some(view) = &self.0 else { return true };
+        may_use_topic(&view.user, name)
+            || view.topics.contains(name)
+            || view.patterns.iter().any(|pattern| matches(pattern, name))
     }
 
     /// Returns true if the user may use a group, or manages one of the group's topics: deleting the topic affects the group.
     pub(crate) fn has_group(&self, group: &Group) -> bool {
-        self.0.as_ref().is_none_or(|view| {
-            let managed = || view.user.grants.iter().filter(|grant| grant.permission() == Manage);
-            let is_managed = |entry: &String| {
-                // Two patterns like `orders-*` and `*-eu` overlap, although neither matches the other.
-                let read = || view.state.topics().filter(|topic| matches(entry, &topic.name));
-                managed().any(|grant| {
-                    matches(&grant.name, entry)
-                        || (is_pattern(entry)
-                            && read().any(|topic| matches(&grant.name, &topic.name)))
-                })
-            };
-            view.user.may(Permission::Group, &group.name)
-                || view.user.has_describe(KafkaAcl::GROUP, &group.name)
-                || group.topics.iter().any(is_managed)
-                || (is_sqs_queue(group) && may_use_topic(&view.user, &group.name))
-        })
+        let Some(view) = &self.0 else { return true };
+        if view.user.may(Permission::Group, &group.name)
+            || view.user.has_describe(KafkaAcl::GROUP, &group.name)
+        {
+            return true;
+        }
+        if group.topics.iter().any(|entry| view.manages_topic_of(entry)) {
+            return true;
+        }
+        // The senders of an SQS queue have permissions only for its topic, but see the queue.
+        is_sqs_queue(group) && may_use_topic(&view.user, &group.name)
     }
 
+    /// Returns true if the client sees a user. With a limited view, a user sees only itself.
     pub(crate) fn has_user(&self, name: &str) -> bool {
         self.0.as_ref().is_none_or(|view| view.user.name == name)
     }
 
     /// Removes the samples of other teams from metrics in the OpenMetrics format.
     pub(crate) fn limit_metrics(&self, text: &mut String) {
-        let is_shown = |line: &&str| {
-            // The first label names the object of a sample.
-            let label = line.split_once('{').and_then(|(_, labels)| labels.split_once("=\""));
-            label.is_none_or(|(kind, rest)| {
-                self.has(kind, rest.split('"').next().unwrap_or_default())
-            })
-        };
-        if !self.is_complete() {
-            *text = text.split_inclusive('\n').filter(is_shown).collect();
+        if self.is_complete() {
+            return;
         }
+        let mut shown = String::new();
+        for line in text.split_inclusive('\n') {
+            // The first label names the object of a sample, as in `metric{topic="orders"} 1`.
+            if let Some((_, labels)) = line.split_once('{')
+                && let Some((kind, rest)) = labels.split_once("=\"")
+            {
+                let name = rest.split('"').next().unwrap_or_default();
+                if !self.has(kind, name) {
+                    continue;
+                }
+            }
+            shown.push_str(line);
+        }
+        *text = shown;
     }
 
     /// Removes the findings about the objects of other teams.
