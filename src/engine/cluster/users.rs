@@ -139,34 +139,58 @@ const INTERNAL_PREFIX: &str = "__quipu";
 impl User {
     /// Returns true if the user has a permission for the topics or groups with a name, or for all that
     /// match a pattern. An empty name stands for any topic or group.
-    ///
-    /// Groups that stand for other clusters only match patterns for them. So the user of a service cannot pretend
-    /// to be another cluster.
-    ///
-    /// A name that is too long matches no pattern, because the search could take seconds.
     pub fn may(&self, permission: Permission, name: &str) -> bool {
-        self.grants.iter().any(|grant| {
-            let is_cluster = permission == Permission::Group && name.starts_with(LINK_PREFIX);
-            let is_open = !is_cluster || grant.name.starts_with(LINK_PREFIX);
-            let is_short = name.len() <= NAME_BYTES_MAX;
-            let is_named = name.is_empty() || (is_open && is_short && matches(&grant.name, name));
-            let is_included = grant.permission() == permission
-                || (grant.permission(), permission)
-                    == (Permission::Write, Permission::TransactionalId);
-            grant.permission() == Permission::Admin || (is_included && is_named)
-        })
+        let is_link_group = permission == Permission::Group && name.starts_with(LINK_PREFIX);
+        for grant in &self.grants {
+            let granted = grant.permission();
+            if granted == Permission::Admin {
+                return true;
+            }
+            // The permission to write to a topic includes the transactional ids of the same name.
+            let is_implied =
+                granted == Permission::Write && permission == Permission::TransactionalId;
+            if granted != permission && !is_implied {
+                continue;
+            }
+            if name.is_empty() {
+                return true;
+            }
+            if is_link_group && !grant.name.starts_with(LINK_PREFIX) {
+                // The group stands for another cluster. If `*` covered the group, the user of a
+                // service could pretend to be that cluster.
+                continue;
+            }
+            if name.len() > NAME_BYTES_MAX {
+                // A name that is too long matches no pattern, because matching could take seconds.
+                continue;
+            }
+            if matches(&grant.name, name) {
+                return true;
+            }
+        }
+        false
     }
 
-    /// Returns true if the user has the permission to describe an object of a type in [`KafkaAcl`], and nothing else counts.
+    /// Returns true if the user has an explicit `Describe` grant for an object. Other permissions,
+    /// even `Admin`, do not count. `resource_type` is one of the constants of [`KafkaAcl`].
     pub fn has_describe(&self, resource_type: i8, name: &str) -> bool {
-        name.len() <= NAME_BYTES_MAX
-            && self.grants.iter().any(|grant| {
-                let is_for_type =
-                    grant.acl.is_none_or(|acl| acl.resource_type == i32::from(resource_type));
-                grant.permission() == Permission::Describe
-                    && is_for_type
-                    && matches(&grant.name, name)
-            })
+        if name.len() > NAME_BYTES_MAX {
+            // A name that is too long matches no pattern, because matching could take seconds.
+            return false;
+        }
+        for grant in &self.grants {
+            if grant.permission() != Permission::Describe {
+                continue;
+            }
+            // An ACL of Kafka is for one type of resource. Other grants are for all types.
+            if grant.acl.is_some_and(|acl| acl.resource_type != i32::from(resource_type)) {
+                continue;
+            }
+            if matches(&grant.name, name) {
+                return true;
+            }
+        }
+        false
     }
 
     /// Returns the password for a SCRAM mechanism, if a tool of Kafka has set one.
@@ -180,12 +204,18 @@ impl User {
     ///
     /// The name decides, and not the creator. So no protocol, and no second user of a team, gets around a quota.
     pub fn owns(&self, permission: Permission, name: &str) -> bool {
-        let counts = |granted| {
-            granted == permission
-                || (granted, permission) == (Permission::Create, Permission::Manage)
-        };
-        self.grants.iter().any(|grant| counts(grant.permission()) && matches(&grant.name, name))
-            && !name.starts_with(INTERNAL_PREFIX)
+        if name.starts_with(INTERNAL_PREFIX) {
+            return false;
+        }
+        for grant in &self.grants {
+            let granted = grant.permission();
+            // The topics that a user may create count like those that the user may manage.
+            let is_implied = granted == Permission::Create && permission == Permission::Manage;
+            if (granted == permission || is_implied) && matches(&grant.name, name) {
+                return true;
+            }
+        }
+        false
     }
 
     /// Returns true if the user may see everything in lists. A link copies the definitions of all topics and groups, so the
@@ -214,14 +244,24 @@ impl State {
     /// If several users match, a name wins over a pattern, a longer pattern over a shorter one, and then the client's
     /// first identity.
     pub fn user_with_identity<'a>(&self, identities: &'a [String]) -> Option<(&User, &'a str)> {
-        let entries =
-            || self.users().flat_map(|user| user.identities.iter().map(move |entry| (user, entry)));
-        let pairs =
-            identities.iter().flat_map(|identity| entries().map(move |entry| (identity, entry)));
-        let matching = pairs.filter(|(identity, (_, entry))| covers(entry, identity));
-        let rank = |entry: &str| if is_pattern(entry) { usize::MAX - entry.len() } else { 0 };
-        let (identity, (user, _)) = matching.min_by_key(|(_, (_, entry))| rank(entry))?;
-        Some((user, identity))
+        let mut best: Option<(&User, &'a str)> = None;
+        let mut best_rank = 0;
+        for identity in identities {
+            for user in self.users() {
+                for entry in &user.identities {
+                    if !covers(entry, identity) {
+                        continue;
+                    }
+                    // The lowest rank wins. Among equal ranks, the first match stays.
+                    let rank = if is_pattern(entry) { usize::MAX - entry.len() } else { 0 };
+                    if best.is_none() || rank < best_rank {
+                        best = Some((user, identity.as_str()));
+                        best_rank = rank;
+                    }
+                }
+            }
+        }
+        best
     }
 
     /// Fails if `added` further partitions of a topic would exceed the quota of a user.
@@ -231,12 +271,13 @@ impl State {
     pub fn check_partition_quotas(&self, topic: &str, added: usize) -> Result<(), Rejection> {
         for user in self.users() {
             let max = user.quota.unwrap_or_default().partitions;
-            if max > 0 && user.owns(Permission::Manage, topic) {
-                let owned =
-                    self.topics().filter(|topic| user.owns(Permission::Manage, &topic.name));
-                if owned.map(|topic| topic.partitions.len()).sum::<usize>() + added > max as usize {
-                    return Err(above_quota(user, max, "partitions"));
-                }
+            if max == 0 || !user.owns(Permission::Manage, topic) {
+                continue;
+            }
+            let owned = self.topics().filter(|topic| user.owns(Permission::Manage, &topic.name));
+            let partitions: usize = owned.map(|topic| topic.partitions.len()).sum();
+            if partitions + added > max as usize {
+                return Err(above_quota(user, max, "partitions"));
             }
         }
         Ok(())
@@ -247,14 +288,19 @@ impl State {
     /// # Errors
     /// [`Rejection::AboveQuota`].
     pub fn check_group_quotas(&self, name: &str) -> Result<(), Rejection> {
+        if self.groups.named(name).is_some() {
+            // The group exists, so the number of groups does not grow.
+            return Ok(());
+        }
         for user in self.users() {
             let max = user.quota.unwrap_or_default().groups;
-            if max > 0 && user.owns(Permission::Group, name) && self.groups.named(name).is_none() {
-                let owned =
-                    self.groups.iter().filter(|group| user.owns(Permission::Group, &group.name));
-                if owned.count() >= max as usize {
-                    return Err(above_quota(user, max, "groups"));
-                }
+            if max == 0 || !user.owns(Permission::Group, name) {
+                continue;
+            }
+            let owned =
+                self.groups.iter().filter(|group| user.owns(Permission::Group, &group.name));
+            if owned.count() >= max as usize {
+                return Err(above_quota(user, max, "groups"));
             }
         }
         Ok(())
@@ -284,6 +330,8 @@ impl State {
     pub(super) fn set_user(&mut self, set: &SetUser) -> Result<CommandResult, Rejection> {
         let SetUser { name, before, after } = set;
         if self.users.get(name) != before.as_ref() {
+            // Another command has changed the user since the proposer has read it. Applying this
+            // command would undo that change, and could bring back a revoked token.
             return Err(Rejection::Stale);
         }
         if before.is_none() && self.users.len() >= USERS_MAX {
@@ -311,12 +359,18 @@ fn above_quota(user: &User, max: u32, things: &str) -> Rejection {
 /// A pattern for DNS names covers no URI and no email address, although `https://evil.example/a.example.org` ends like a
 /// DNS name.
 fn covers(entry: &str, identity: &str) -> bool {
-    if let (Some(pattern), Some(name)) =
-        (entry.strip_prefix("certificate:"), identity.strip_prefix("certificate:"))
+    if let Some(pattern) = entry.strip_prefix("certificate:")
+        && let Some(name) = identity.strip_prefix("certificate:")
         && pattern != "*"
-        && [':', '@'].into_iter().any(|sign| name.contains(sign) && !pattern.contains(sign))
     {
-        return false;
+        if name.contains(':') && !pattern.contains(':') {
+            // The name is a URI, but the pattern is not for URIs.
+            return false;
+        }
+        if name.contains('@') && !pattern.contains('@') {
+            // The name is an email address, but the pattern is not for email addresses.
+            return false;
+        }
     }
     matches(entry, identity)
 }

@@ -22,21 +22,22 @@ impl fmt::Display for Receipt {
         let Self { group, topic, partition, id } = self;
         let DeliveryId { epoch, offset, delivery } = id;
         let group = group.uuid();
-        // The name of a topic can contain dots.
+        // The topic comes last, because its name can contain dots.
         write!(f, "{group}.{partition}.{epoch}.{offset}.{delivery}.{topic}")
     }
 }
 
 impl Receipt {
-    /// Decodes the text form. Returns `None` if this node cannot have created it.
+    /// Decodes the text form. Returns `None` if the text is malformed.
+    ///
+    /// A receipt has no signature, so a client can make one up.
     pub(crate) fn parse(text: &str) -> Option<Self> {
         let mut parts = text.splitn(6, '.');
         let group = Uuid::try_parse(parts.next()?).ok()?.into();
         let partition = parts.next()?.parse().ok()?;
-        let mut number = || parts.next()?.parse::<u64>().ok();
-        let epoch = number()?;
-        let offset = number()?;
-        let delivery = u32::try_from(number()?).ok()?;
+        let epoch: u64 = parts.next()?.parse().ok()?;
+        let offset: u64 = parts.next()?.parse().ok()?;
+        let delivery: u32 = parts.next()?.parse().ok()?;
         let topic = parts.next()?.to_owned();
         let id = DeliveryId { epoch, offset, delivery };
         Some(Self { group, topic, partition, id })

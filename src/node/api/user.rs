@@ -87,15 +87,18 @@ pub(crate) async fn alter(
     let added = tokens(add_tokens)?;
     let alter = |known: Option<User>| {
         let mut user = known.ok_or_else(|| AccessError::UnknownUser(name.clone()))?;
-        let unknown = revoke_tokens.iter().find(|id| !user.tokens.iter().any(|t| is_named(t, id)));
-        if let Some(id) = unknown {
-            return Err(Error::field(
-                "revoke_tokens",
-                format!("ids of tokens of {name}, not {id}"),
-            ));
+        for id in &revoke_tokens {
+            if !user.tokens.iter().any(|token| is_named(token, id)) {
+                let expected = format!("ids of tokens of {name}, not {id}");
+                return Err(Error::field("revoke_tokens", expected));
+            }
         }
+        // Each list first loses the revoked entries, and the entries that the request adds again.
+        // So an entry that the request both revokes and adds stays.
         user.grants.retain(|grant| {
-            !revoked.contains(&Grant { acl: None, ..grant.clone() }) && !granted.contains(grant)
+            // A revocation also removes the same permission if a tool of Kafka has granted it.
+            let is_revoked = revoked.contains(&Grant { acl: None, ..grant.clone() });
+            !is_revoked && !granted.contains(grant)
         });
         user.grants.extend(granted.iter().cloned());
         user.tokens.retain(|token| {
@@ -103,13 +106,11 @@ pub(crate) async fn alter(
             !is_revoked && !added.iter().any(|new| new.hash == token.hash)
         });
         user.tokens.extend(added.iter().cloned());
-        if let Some(unknown) =
-            revoke_identities.iter().find(|entry| !user.identities.contains(entry))
-        {
-            return Err(Error::field(
-                "revoke_identities",
-                format!("identities of {name}, not {unknown:?}"),
-            ));
+        for identity in &revoke_identities {
+            if !user.identities.contains(identity) {
+                let expected = format!("identities of {name}, not {identity:?}");
+                return Err(Error::field("revoke_identities", expected));
+            }
         }
         user.identities
             .retain(|entry| !revoke_identities.contains(entry) && !add_identities.contains(entry));
@@ -136,8 +137,8 @@ pub(crate) async fn delete(
     Ok(api::DeleteUserResponse {})
 }
 
-/// Changes a user for a tool of Kafka, for which every user exists. So this creates a missing user, and deletes a user that
-/// has nothing left.
+/// Changes a user for an admin tool of Kafka. Kafka has no requests that create or delete users. So
+/// this function creates a missing user, and deletes a user without grants, logins and quota.
 pub(crate) async fn edit(
     context: &Context,
     name: &str,
@@ -153,12 +154,15 @@ pub(crate) async fn edit(
         let mut user = known.unwrap_or_else(|| empty.clone());
         edit(&mut user)?;
         check_counts(&user)?;
-        Ok(Some(user).filter(|user| *user != empty))
+        if user == empty { Ok(None) } else { Ok(Some(user)) }
     };
     change(context, name, call, edited).await.map(drop)
 }
 
 /// Changes a user, and returns it. Begins again if another request has changed it in the meantime.
+///
+/// `change` gets the current user, or `None` if there is none. It returns the new user, or `None`
+/// to delete the user.
 async fn change(
     context: &Context,
     name: &str,
@@ -180,16 +184,20 @@ async fn change(
     }
 }
 
+/// Validates the identities in a request. Returns them sorted and without duplicates.
 fn identities(mut identities: Vec<String>) -> Result<Vec<String>, Error> {
-    let is_valid = |identity: &String| {
-        let has_kind = matches!(identity.split_once(':'), Some(("oidc" | "certificate", name)) if !name.is_empty());
-        has_kind && identity.len() <= IDENTITY_BYTES_MAX && !identity.contains(char::is_control)
-    };
-    if !identities.iter().all(is_valid) {
-        let expected = format!(
-            "like oidc:alice@example.org or certificate:shop, with at most {IDENTITY_BYTES_MAX} bytes"
-        );
-        return Err(Error::field("identities", expected));
+    for identity in &identities {
+        let has_kind = match identity.split_once(':') {
+            Some(("oidc" | "certificate", name)) => !name.is_empty(),
+            _ => false,
+        };
+        if !has_kind || identity.len() > IDENTITY_BYTES_MAX || identity.contains(char::is_control) {
+            let expected = format!(
+                "like oidc:alice@example.org or certificate:shop, with at most \
+                 {IDENTITY_BYTES_MAX} bytes"
+            );
+            return Err(Error::field("identities", expected));
+        }
     }
     identities.sort();
     identities.dedup();
@@ -198,10 +206,12 @@ fn identities(mut identities: Vec<String>) -> Result<Vec<String>, Error> {
 
 /// Fails if another user has one of the identities of `user`. A client with that identity could log in as only one of them.
 fn check_identities(state: &State, user: &User) -> Result<(), Error> {
-    let added = user.identities.iter().filter(|entry| {
-        state.user(&user.name).is_none_or(|before| !before.identities.contains(entry))
-    });
-    for entry in added {
+    let before = state.user(&user.name);
+    for entry in &user.identities {
+        if before.is_some_and(|before| before.identities.contains(entry)) {
+            // Only new identities are checked. The search below would find this user itself.
+            continue;
+        }
         if let Some(other) = state.users().find(|other| other.identities.contains(entry)) {
             return Err(Error::Precondition(format!(
                 "the user {} has the identity {entry:?}; revoke it there first",
@@ -232,40 +242,42 @@ pub(crate) fn changed_quota(
         groups: changes.groups.unwrap_or(before.groups),
         stored_bytes: changes.stored_bytes.unwrap_or(before.stored_bytes),
     };
-    if [after.write_bytes_per_second, after.read_bytes_per_second]
-        .iter()
-        .any(|rate| (1..RATE_MIN).contains(rate))
-    {
-        return Err(Error::field("quota", "at least 64KiB per second, or 0 for no limit"));
+    for rate in [after.write_bytes_per_second, after.read_bytes_per_second] {
+        if (1..RATE_MIN).contains(&rate) {
+            return Err(Error::field("quota", "at least 64KiB per second, or 0 for no limit"));
+        }
     }
-    Ok(Some(after).filter(|after| *after != Quota::default()))
+    if after == Quota::default() { Ok(None) } else { Ok(Some(after)) }
 }
 
-pub(crate) fn grants(grants: Vec<api::Grant>) -> Result<Vec<Grant>, Error> {
-    let grant = |grant: api::Grant| {
+/// Validates the grants in a request. Returns them sorted and without duplicates.
+pub(crate) fn grants(requested: Vec<api::Grant>) -> Result<Vec<Grant>, Error> {
+    let mut grants = Vec::new();
+    for grant in requested {
         let is_valid = match grant.permission() {
             Permission::Unspecified => false,
             Permission::Admin | Permission::Monitor => grant.name.is_empty(),
             Permission::Group | Permission::Describe | Permission::TransactionalId => {
                 check_group_name(&grant.name).is_ok()
             }
+            // A pattern for topics is valid if it is a topic name apart from its wildcards.
             _ => check_name(&grant.name.replace('*', "x")).is_ok(),
         };
-        if is_valid {
-            Ok(Grant { permission: grant.permission, name: grant.name, acl: None })
-        } else {
-            Err(Error::field("grants", "permissions with a name or pattern like orders*"))
+        if !is_valid {
+            return Err(Error::field("grants", "permissions with a name or pattern like orders*"));
         }
-    };
-    let mut grants = grants.into_iter().map(grant).collect::<Result<Vec<_>, _>>()?;
+        grants.push(Grant { permission: grant.permission, name: grant.name, acl: None });
+    }
     grants.sort_by(|a, b| (a.permission, &a.name).cmp(&(b.permission, &b.name)));
     grants.dedup();
     Ok(grants)
 }
 
-fn tokens(tokens: Vec<api::NewToken>) -> Result<Vec<UserToken>, Error> {
+/// Validates the new tokens in a request, which contains only their hashes and SCRAM keys.
+fn tokens(requested: Vec<api::NewToken>) -> Result<Vec<UserToken>, Error> {
     let created_ms = now_ms();
-    let token = |token: api::NewToken| {
+    let mut tokens = Vec::new();
+    for token in requested {
         if token.sha256.len() != HASH_BYTES || token.expires_ms < 0 {
             return Err(Error::field("tokens", "the SHA-256 of a token, and a time or 0"));
         }
@@ -273,39 +285,42 @@ fn tokens(tokens: Vec<api::NewToken>) -> Result<Vec<UserToken>, Error> {
         if lengths != [0, 0] && lengths != [Scram::Sha256, Scram::Sha512].map(Scram::key_bytes) {
             return Err(Error::field("tokens", "the keys of both SCRAM mechanisms, or of none"));
         }
-        Ok(UserToken {
+        tokens.push(UserToken {
             hash: token.sha256.to_vec(),
             created_ms,
             expires_ms: token.expires_ms,
             scram_sha256: token.scram_sha256.to_vec(),
             scram_sha512: token.scram_sha512.to_vec(),
             ..UserToken::default()
-        })
-    };
-    tokens.into_iter().map(token).collect()
+        });
+    }
+    Ok(tokens)
 }
 
 fn check_counts(user: &User) -> Result<(), Error> {
-    let limits = [
-        ("permissions of a user", user.grants.len(), GRANTS_MAX),
-        ("tokens of a user", user.tokens.len(), TOKENS_MAX),
-        ("identities of a user", user.identities.len(), IDENTITIES_MAX),
-    ];
-    match limits.into_iter().find(|(_, count, max)| count > max) {
-        Some((limit, _, max)) => Err(Error::LimitReached { limit, max: max as u64 }),
-        None => Ok(()),
+    if user.grants.len() > GRANTS_MAX {
+        return Err(Error::LimitReached { limit: "permissions of a user", max: GRANTS_MAX as u64 });
     }
+    if user.tokens.len() > TOKENS_MAX {
+        return Err(Error::LimitReached { limit: "tokens of a user", max: TOKENS_MAX as u64 });
+    }
+    if user.identities.len() > IDENTITIES_MAX {
+        let max = IDENTITIES_MAX as u64;
+        return Err(Error::LimitReached { limit: "identities of a user", max });
+    }
+    Ok(())
 }
 
+/// Returns true if the existing user `a` is the result of an earlier attempt to create `b`.
 fn is_same(a: &User, b: &User) -> bool {
-    let hashes =
-        |user: &User| user.tokens.iter().map(|token| token.hash.clone()).collect::<Vec<_>>();
-    let has_login = !a.tokens.is_empty() || !a.identities.is_empty();
-    has_login
-        && a.grants == b.grants
-        && hashes(a) == hashes(b)
-        && a.identities == b.identities
-        && a.quota == b.quota
+    if a.tokens.is_empty() && a.identities.is_empty() {
+        // Without a login, nothing shows that the same client has created the user.
+        return false;
+    }
+    // Only the hashes are compared, because each attempt has its own `created_ms`.
+    let has_same_tokens =
+        a.tokens.iter().map(|token| &token.hash).eq(b.tokens.iter().map(|token| &token.hash));
+    has_same_tokens && a.grants == b.grants && a.identities == b.identities && a.quota == b.quota
 }
 
 fn is_named(token: &UserToken, id: &str) -> bool {
@@ -314,15 +329,13 @@ fn is_named(token: &UserToken, id: &str) -> bool {
 
 /// Returns a user without the hashes of the tokens.
 fn shown(user: &User) -> api::User {
-    let grant =
-        |grant: &Grant| api::Grant { permission: grant.permission, name: grant.name.clone() };
-    let token = |token: &UserToken| api::Token {
+    let tokens = user.tokens.iter().map(|token| api::Token {
         id: token_id(&token.hash),
         created_ms: token.created_ms,
         expires_ms: token.expires_ms,
         has_scram_keys: !token.scram_sha256.is_empty() || !token.scram_sha512.is_empty(),
-    };
-    let quota = |quota: Quota| api::Quota {
+    });
+    let quota = user.quota.map(|quota| api::Quota {
         write_bytes_per_second: Some(quota.write_bytes_per_second),
         read_bytes_per_second: Some(quota.read_bytes_per_second),
         connections: Some(quota.connections),
@@ -330,10 +343,11 @@ fn shown(user: &User) -> api::User {
         partitions: Some(quota.partitions),
         groups: Some(quota.groups),
         stored_bytes: Some(quota.stored_bytes),
-    };
+    });
     let mut grants = Vec::new();
     // Several ACLs of Kafka can stand for the same permission.
-    for grant in user.grants.iter().map(grant) {
+    for grant in &user.grants {
+        let grant = api::Grant { permission: grant.permission, name: grant.name.clone() };
         if !grants.contains(&grant) {
             grants.push(grant);
         }
@@ -341,8 +355,8 @@ fn shown(user: &User) -> api::User {
     api::User {
         name: user.name.clone(),
         grants,
-        tokens: user.tokens.iter().map(token).collect(),
+        tokens: tokens.collect(),
         identities: user.identities.clone(),
-        quota: user.quota.map(quota),
+        quota,
     }
 }
