@@ -96,7 +96,7 @@ impl Admitted {
     }
 }
 
-/// Decides how a call is admitted.
+/// The origin of a call, which decides whether this node checks the client.
 enum Gate {
     /// The call comes from a client. `None` on a node without TLS.
     Client(Option<Access>),
@@ -124,7 +124,15 @@ impl ApiService {
     }
 
     /// Serves a call.
+    ///
+    /// # Panics
+    /// If a call between nodes comes from the port for clients.
     pub(crate) fn call(&self, port: Listener, method: Method, request: Request<Body>) -> Answering {
+        // INVARIANT: calls between nodes have no permissions, so clients must not reach them.
+        assert!(
+            method.is_public() || port == Listener::Peers,
+            "the internal call {method:?} has arrived on the port for {port:?}"
+        );
         let context = RequestContext::of(request.headers());
         let gate = match port {
             Listener::Clients => Gate::Client(self.access.clone()),
@@ -207,7 +215,8 @@ fn dispatch(call: Call) -> Answering {
         Method::RecoverPartition => unary!(call, topic::recover::recover),
         Method::Produce => unary!(call, produce::produce),
         Method::ProduceStream => call.stream(async |state, request, stream| {
-            // A client that sends to several topics may be refused for one of them.
+            // A client may send to several topics, and lack the permission for one of them. So a
+            // refused request gets an error as its response, and the stream continues.
             let reject = produce_stream::StreamRequest::reject;
             let caller = caller(&request);
             let requests =
@@ -348,10 +357,14 @@ impl Call {
                     }
                     context = context.after_wait(arrived.elapsed());
                 }
-                let actor = is_audited.then(|| Caller::actor(caller.as_deref(), address));
-                let change =
-                    actor.and_then(|actor| Change::begin(&state, actor, method.name(), &request));
-                let watched = caller.clone().filter(|_| waits(method));
+                let change = if is_audited {
+                    let actor = Caller::actor(caller.as_deref(), address);
+                    Change::begin(&state, actor, method.name(), &request)
+                } else {
+                    None
+                };
+                // A call that waits for records ends as soon as its user loses the permission.
+                let watched = if waits(method) { caller.clone() } else { None };
                 let admitted = Admitted {
                     state: state.clone(),
                     features,
@@ -420,11 +433,13 @@ impl Call {
             };
             match opening.await {
                 Ok((caller, messages)) => {
-                    // Each request of a produce stream is checked and answered. If the stream ended before,
-                    // the client would not know which of its batches are stored.
-                    let is_checked = method == Method::ProduceStream;
-                    let refused =
-                        caller.filter(|_| !is_checked).map(|caller| caller.refused().boxed());
+                    let refused = if method == Method::ProduceStream {
+                        // Each request of a produce stream is checked and answered. If the stream
+                        // ended earlier, the client would not know which batches are stored.
+                        None
+                    } else {
+                        caller.map(|caller| caller.refused().boxed())
+                    };
                     let span = Span::current();
                     let responses = Responses { messages, refused, span, method, counters };
                     stream::response(responses, Some(client))
@@ -524,13 +539,16 @@ async fn admit(
         permit.slot = Caller::throttle(caller.as_deref()).begin_call(wait_max).await?;
     }
     if caller.is_none() && method.is_about_users() {
-        // Otherwise, they would be the administrators of the cluster when it begins to use TLS.
+        // Without TLS, any client could create a user for itself, and would be an administrator
+        // once the cluster begins to use TLS.
         let text = "without tls.dir, the cluster has no users: see `quipu keygen --help`";
         return Err(Error::Precondition(text.to_owned()));
     }
     Ok((caller, permit))
 }
 
+/// Logs in the client of a call, with its token or else with its client certificate. Stores the
+/// caller in the extensions of the request, where [`caller`] finds it.
 async fn authenticate(
     access: Access,
     method: Method,
@@ -539,11 +557,13 @@ async fn authenticate(
 ) -> Result<Arc<Caller>, Error> {
     let connection = connection(request);
     let token = token(request.headers());
-    let certificate = || connection?.certificate.clone().map(Credential::Certificate);
-    let credential = if connection.is_none_or(|from| from.is_encrypted) {
-        Ok(token.as_deref().map(Credential::Token).or_else(certificate))
-    } else {
+    let credential = if connection.is_some_and(|from| !from.is_encrypted) {
         Err(Error::TlsRequired)
+    } else if let Some(token) = token.as_deref() {
+        Ok(Some(Credential::Token(token)))
+    } else {
+        let certificate = connection.and_then(|from| from.certificate.clone());
+        Ok(certificate.map(Credential::Certificate))
     };
     let caller = Caller::admit(access, method, address, credential).await?;
     if let Some(connection) = connection {
@@ -557,20 +577,32 @@ async fn authenticate(
     Ok(caller)
 }
 
-/// Returns the token in a header: a bearer token, or the password of HTTP Basic authentication. An empty one stands for
-/// anything that is no single token.
+/// Returns the token in the `Authorization` header: a bearer token, or the password of HTTP Basic
+/// authentication. Returns `None` if the header is missing or is not ASCII.
+///
+/// Any other header gives the empty token, which is invalid. So such a call is refused, and does
+/// not fall back to the client certificate.
 fn token(header: &HeaderMap) -> Option<Cow<'_, str>> {
     let mut values = header.get_all(AUTHORIZATION).iter();
     let (scheme, value) = values.next()?.to_str().ok()?.split_once(' ').unwrap_or_default();
-    let password = || {
-        let pair = String::from_utf8(BASE64_STANDARD.decode(value).ok()?).ok()?;
-        Some(pair.split_once(':')?.1.to_owned())
-    };
-    Some(match values.next() {
-        None if scheme.eq_ignore_ascii_case("bearer") => value.into(),
-        None if scheme.eq_ignore_ascii_case("basic") => password().unwrap_or_default().into(),
-        _ => "".into(),
-    })
+    if values.next().is_some() {
+        // With several headers, it is unclear which token counts.
+        return Some("".into());
+    }
+    if scheme.eq_ignore_ascii_case("bearer") {
+        return Some(value.into());
+    }
+    if scheme.eq_ignore_ascii_case("basic") {
+        return Some(basic_password(value).unwrap_or_default().into());
+    }
+    Some("".into())
+}
+
+/// Returns the password in the value of HTTP Basic authentication: `USER:PASSWORD` in base64.
+fn basic_password(value: &str) -> Option<String> {
+    let pair = String::from_utf8(BASE64_STANDARD.decode(value).ok()?).ok()?;
+    let (_user, password) = pair.split_once(':')?;
+    Some(password.to_owned())
 }
 
 /// Returns the address of the client that makes a call.
@@ -578,7 +610,8 @@ fn address(request: &Request<Body>) -> IpAddr {
     connection(request).map_or(Ipv4Addr::UNSPECIFIED.into(), |from| from.address)
 }
 
-/// Returns the client that makes a call, if it is checked.
+/// Returns the caller that [`authenticate`] has stored. `None` on a node without TLS, and for the
+/// calls of other nodes.
 fn caller(request: &Request<Body>) -> Option<Arc<Caller>> {
     request.extensions().get().cloned()
 }
@@ -601,14 +634,15 @@ where
     let caller = caller(&request);
     let mut items = account(&request).share();
     let throttle = Caller::throttle(caller.as_deref());
-    // These streams carry commits and acknowledgements.
+    // These streams carry commits and acknowledgements, which count for the quota of changes.
     let wait = move |message: BytesList| {
         let throttle = throttle.clone();
         async move { throttle.change(message.remaining(), Duration::MAX).await.map(|()| message) }
     };
     let decode = move |message: Result<BytesList, Error>| {
         let message = message?;
-        // The stream can keep what it has made of its largest request.
+        // The handler of the stream can keep decoded data. So the largest request so far counts
+        // for the client's memory until the stream ends.
         items.set_roughly(item_bytes(method, &message)?.max(items.bytes()));
         Ok(decode(message)?)
     };
@@ -655,8 +689,10 @@ async fn receive(
     let share = Some(account(&request).share());
     let mut messages = stream::requests(request, bytes_max, share)?.into_inner();
     let received = timeout(state.limits().body_timeout, messages.message()).await;
-    let late = |_| Status::deadline_exceeded("the request did not arrive in time");
-    match received.map_err(late)? {
+    let Ok(received) = received else {
+        return Err(Status::deadline_exceeded("the request did not arrive in time").into());
+    };
+    match received {
         Ok(message) => {
             let message = message.ok_or_else(|| Status::invalid_argument("there is no request"))?;
             Ok((message, messages))

@@ -23,8 +23,16 @@ const BATCH: &str = "quipu.v1.RecordBatch";
 
 /// The request of each call, by the number of the call. `None` if it has no list, or does not come from a client.
 static WITH_LISTS: LazyLock<Vec<Option<MessageDescriptor>>> = LazyLock::new(|| {
-    let request = |method: &Method| method.is_public().then(|| method.descriptor().input());
-    Method::ALL.iter().map(|method| request(method).filter(has_list)).collect()
+    Method::ALL
+        .iter()
+        .map(|method| {
+            if !method.is_public() {
+                return None;
+            }
+            let request = method.descriptor().input();
+            if has_list(&request) { Some(request) } else { None }
+        })
+        .collect()
 });
 
 /// Decodes a request. Unlike an invalid response, an invalid request is the mistake of the client.
@@ -57,8 +65,8 @@ fn add_items(
     while rest.remaining() > end && *bytes <= ITEM_BYTES_MAX {
         let (number, wire_type) = decode_key(rest).ok()?;
         *bytes += FIELD_BYTES;
-        let field = kind.get_field(number).filter(|_| wire_type == WireType::LengthDelimited);
-        let Some(field) = field else {
+        // Only a length-delimited field can contain a message or a packed list.
+        let (WireType::LengthDelimited, Some(field)) = (wire_type, kind.get_field(number)) else {
             skip_field(wire_type, number, rest, DecodeContext::default()).ok()?;
             continue;
         };

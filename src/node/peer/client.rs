@@ -254,7 +254,10 @@ pub async fn inspect_replica(
     let request =
         DescribeReplicaRequest { cluster_id: Some(cluster.into()), log_id: Some(log.into()) };
     let found = call(channel, request, CALL_TIMEOUT).await?;
-    Ok(found.exists.then_some(ReplicaStatus {
+    if !found.exists {
+        return Ok(None);
+    }
+    Ok(Some(ReplicaStatus {
         replica: ReplicaId(found.replica),
         term: found.term,
         membership_index: found.membership_index,
@@ -298,11 +301,12 @@ pub(super) fn copied_entry(entry: Entry) -> CopiedEntry {
     CopiedEntry { header, payload: entry.payload }
 }
 
+/// Decodes an entry from another replica. Returns `None` if the entry is damaged.
 fn entry_of(copied: CopiedEntry) -> Option<Entry> {
     let header: &[u8; HEADER_BYTES] = copied.header.as_ref().try_into().ok()?;
     let header = EntryHeader::decode(header, HEADER_SEED).ok()?;
     let entry = Entry { header, payload: copied.payload };
-    entry.is_intact().then_some(entry)
+    if entry.is_intact() { Some(entry) } else { None }
 }
 
 /// Requests a leadership transfer from the leader of a log. Returns false if it does not lead, or

@@ -167,7 +167,10 @@ fn timeout_of(header: &HeaderMap) -> Option<Duration> {
     let text = header.get(TIMEOUT_HEADER)?.to_str().ok()?;
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
     let is_number = (1..=8).contains(&digits.len()) && digits.bytes().all(|b| b.is_ascii_digit());
-    let number: u64 = is_number.then(|| digits.parse().ok())??;
+    if !is_number {
+        return None;
+    }
+    let number: u64 = digits.parse().ok()?;
     Some(match unit {
         "H" => Duration::from_secs(number * 3600),
         "M" => Duration::from_secs(number * 60),

@@ -127,8 +127,9 @@ impl PeerServer {
         Ok(node)
     }
 
-    /// Checks a message without TLS from another node. While a cluster changes to TLS, it is valid only if the sender
-    /// has none yet. Otherwise, anyone could have sent it.
+    /// Checks a message that has arrived without TLS from the node `from`. While a cluster changes
+    /// to TLS, such a message is valid only if the sender is not registered with TLS. Otherwise,
+    /// any client could pretend to be that node.
     fn check_unencrypted(&self, node: &Node, from: NodeId) -> Result<(), Status> {
         let has_tls = node.state().node(from).is_some_and(|known| known.has_tls);
         if has_tls && self.bootstrap.channels().tls().is_some() {
@@ -143,14 +144,15 @@ impl PeerServer {
     /// Checks a command that has arrived without TLS.
     fn check_unencrypted_command(&self, node: &Node, command: &CommandKind) -> Result<(), Status> {
         match command {
-            // While the cluster changes to TLS, anyone could make himself an administrator for good.
+            // While the cluster changes to TLS, any client could make itself an administrator.
             CommandKind::SetUser(_) => Err(tls_required("users can only be changed with TLS")),
             CommandKind::RegisterNode(RegisterNode { node: new, .. }) => {
                 let id = new.node_id();
                 let cluster = node.identity().cluster.as_ref();
-                let is_first =
+                let is_initial =
                     cluster.is_some_and(|first| first.has_initial_node(id, new.directory));
-                let is_new = node.state().node(id).is_none() && !is_first;
+                // A node from the bootstrap record is a member even before it has registered.
+                let is_new = node.state().node(id).is_none() && !is_initial;
                 if is_new && self.bootstrap.channels().tls().is_some() {
                     return Err(tls_required("new nodes can only join with TLS: set `tls.dir`"));
                 }
@@ -235,6 +237,8 @@ impl PeerServer {
         Ok(())
     }
 
+    /// Proposes a command that another node has sent: here if this node leads the metadata, and
+    /// otherwise at the leader. `hops` counts how often the command was forwarded.
     async fn follow(
         &self,
         node: &Arc<Node>,
@@ -515,14 +519,14 @@ fn check_incarnation(
     directory: Option<Id>,
 ) -> Result<(), Status> {
     let state = node.state();
-    let Some(later) = state.node(id).filter(|known| known.incarnation > incarnation) else {
+    let Some(known) = state.node(id) else { return Ok(()) };
+    if known.incarnation <= incarnation {
         return Ok(());
-    };
-    Err(if Some(later.directory) == directory {
-        Status::new(OUTDATED_METADATA, "the metadata was recovered on another node")
-    } else {
-        Status::new(OUTDATED_DIRECTORY, "another data directory has replaced this one")
-    })
+    }
+    if Some(known.directory) == directory {
+        return Err(Status::new(OUTDATED_METADATA, "the metadata was recovered on another node"));
+    }
+    Err(Status::new(OUTDATED_DIRECTORY, "another data directory has replaced this one"))
 }
 
 /// Checks that another node has all data that its replicas have acknowledged. Otherwise it must not

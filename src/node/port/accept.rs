@@ -126,12 +126,16 @@ pub(super) fn incoming(
 ) -> ReceiverStream<io::Result<TcpConnection>> {
     let (ready, connections) = mpsc::channel(READY_MAX);
     let needs_token = kind == Listener::Clients && is_required(tls.as_deref());
+    let age_max = match kind {
+        Listener::Clients => limits.connection_age_max,
+        Listener::Peers => None,
+    };
     let acceptor = Acceptor {
         kind,
         tls,
         limiter: Arc::new(ConnectionLimiter::new(kind, limits, needs_token, counters.clone())),
         handshake_timeout: limits.handshake_timeout,
-        age_max: limits.connection_age_max.filter(|_| kind == Listener::Clients),
+        age_max,
         counters,
         ready,
         others,
@@ -152,7 +156,7 @@ pub(super) fn incoming(
 #[derive(Debug)]
 pub(super) struct TcpConnection {
     stream: Stream,
-    /// The first bytes, as far as they are still to be read again.
+    /// The bytes that were read to detect the protocol. `poll_read` returns these bytes first.
     received: Bytes,
     /// `None` for HTTP/1.1.
     authorities: Option<AuthorityFilter>,
@@ -170,7 +174,8 @@ pub(super) struct TcpConnection {
     open_responses: Arc<Semaphore>,
     /// The number of HTTP/2 requests that have begun.
     requests: usize,
-    /// Set by a request, until the next write.
+    /// Set by [`Connection::set_long_distance`]. The next vectored write switches the socket to BBR
+    /// and clears the flag.
     is_long_distance: Arc<AtomicBool>,
 }
 
@@ -228,7 +233,8 @@ impl TcpConnection {
         Poll::Ready(Ok(authorities.apply(&mut buffer.filled_mut()[before..])))
     }
 
-    /// Fails instead of a wait if the connection has to end. A client that reads nothing would keep it open.
+    /// Turns a blocked write into an error if the connection has to end. Otherwise, a client that
+    /// reads nothing would keep the connection open.
     fn unless_closed<T>(
         &mut self,
         cx: &mut Context<'_>,
@@ -363,6 +369,8 @@ impl Acceptor {
         }
     }
 
+    /// Admits or refuses an accepted connection. Then a new task makes the TLS handshake, detects
+    /// the protocol, and passes the connection to the HTTP server or to the Kafka server.
     fn take(&self, stream: TcpStream, from: SocketAddr) {
         let client = self.limiter.open_account();
         let taken = ConnectionLimiter::take(&self.limiter, from.ip(), &client);
@@ -405,8 +413,10 @@ impl Acceptor {
                     let expires_at = acceptor.age_max.and_then(|age| now.checked_add(age));
                     let is_http2 = *received == *PREFACE;
                     let is_long_distance = Arc::default();
-                    let unread = (acceptor.kind == Listener::Clients)
-                        .then(|| Arc::new(Unread::new(client.clone(), is_http2)));
+                    let unread = match acceptor.kind {
+                        Listener::Clients => Some(Arc::new(Unread::new(client.clone(), is_http2))),
+                        Listener::Peers => None,
+                    };
                     let conn = TcpConnection {
                         certificate: ClientCertificate::of(&stream).map(Arc::new),
                         entry: Arc::new(acceptor.counters.clients.add(from)),
@@ -629,11 +639,20 @@ impl OpenConnections {
     /// Closes the oldest connection whose client has not shown a valid token, from `address` if there is one. Returns
     /// false if all have shown one.
     fn make_room(&mut self, address: IpAddr) -> bool {
-        let mut unknown = self.by_number.iter().filter(|(_, (_, client))| !client.is_known());
-        let Some(oldest) = unknown.next() else { return false };
-        let is_own = |(_, (from, _)): &(&u64, &(Option<IpAddr>, Client))| *from == Some(address);
-        let own = if is_own(&oldest) { Some(oldest) } else { unknown.find(is_own) };
-        let number = *own.unwrap_or(oldest).0;
+        let mut chosen: Option<u64> = None;
+        for (number, (from, client)) in &self.by_number {
+            if client.is_known() {
+                continue;
+            }
+            if *from == Some(address) {
+                chosen = Some(*number);
+                break;
+            }
+            if chosen.is_none() {
+                chosen = Some(*number);
+            }
+        }
+        let Some(number) = chosen else { return false };
         if let Some(client) = self.remove(number) {
             client.disconnect().cancel();
         }

@@ -104,7 +104,7 @@ impl Ports {
             let descriptors = descriptors.clone();
             let waits = is_restarted && port == Listener::Clients;
             let start_time = if waits { RESTART_TIME } else { Duration::ZERO };
-            let web = web.clone().filter(|_| port == Listener::Clients);
+            let web = if port == Listener::Clients { web.clone() } else { None };
             PortService {
                 port,
                 node,
@@ -261,6 +261,7 @@ struct PortService {
 }
 
 impl PortService {
+    /// Routes a request to gRPC, to the APIs of AWS, or to plain HTTP.
     fn answer(&self, mut request: Request<Body>) -> Answering {
         if let Some(connection) = request.extensions().get::<Connection>()
             && !connection.entry.has_request()
@@ -269,9 +270,11 @@ impl PortService {
             let agent = request.headers().get(USER_AGENT).and_then(|agent| agent.to_str().ok());
             connection.entry.note_request(protocol, agent.unwrap_or_default());
         }
-        let Some(web) = self.web.as_ref().filter(|_| !is_grpc(&request)) else {
+        if is_grpc(&request) {
             return self.call_grpc(request);
-        };
+        }
+        // A port without plain HTTP treats every request as a gRPC call.
+        let Some(web) = &self.web else { return self.call_grpc(request) };
         let source = self.source_of(&request);
         let Some(signature) = Signature::take(request.headers_mut()) else {
             return web.clone().answer(BoxCloneService::new(self.clone()), source, request).boxed();
@@ -287,26 +290,31 @@ impl PortService {
 
     /// Passes a gRPC call to its service.
     fn call_grpc(&self, mut request: Request<Body>) -> Answering {
-        let fail = |error: Error| -> Answering { Box::pin(ready(Status::from(error).into_http())) };
         if let Some(Connection { admission: Err(error), .. }) = request.extensions().get() {
+            // The connection is above a limit, or lacks the required TLS.
             return fail((*error).into());
         }
         if request.extensions().get::<Connection>().is_some_and(|from| !from.is_encrypted) {
             request.extensions_mut().insert(Unencrypted);
         }
-        let expected = addressee(request.uri()).filter(|node| *node != self.node);
-        if let Some(NodeId(expected)) = expected {
-            return fail(Error::OtherNode { expected, found: self.node.0 });
+        if let Some(expected) = addressee(request.uri())
+            && expected != self.node
+        {
+            return fail(Error::OtherNode { expected: expected.0, found: self.node.0 });
         }
-        let method = Method::of(request.uri().path())
-            .filter(|method| method.is_public() || self.port == Listener::Peers);
-        match (method, self.api.get()) {
-            (Some(method), Some(api)) => api.call(self.port, method, request),
-            (Some(method), None) => self.call_later(method, request),
-            (None, _) => match self.port {
+        let Some(method) = Method::of(request.uri().path()) else {
+            return match self.port {
                 Listener::Clients => self.call_open(request),
                 Listener::Peers => self.peers.clone().answer(request).boxed(),
-            },
+            };
+        };
+        if !method.is_public() && self.port == Listener::Clients {
+            // Calls between nodes have no permissions. For a client, they are unknown calls.
+            return self.call_open(request);
+        }
+        match self.api.get() {
+            Some(api) => api.call(self.port, method, request),
+            None => self.call_later(method, request),
         }
     }
 
@@ -419,15 +427,23 @@ fn admit_open(
     permits: u32,
 ) -> Result<Option<OwnedSemaphorePermit>, Answering> {
     let connection: Option<&Connection> = request.extensions().get();
-    let limited = connection.filter(|from| !from.client.is_known());
-    let acquire = |from: &Connection| from.open_calls.clone().try_acquire_many_owned(permits);
-    let permit = limited.map(acquire).transpose();
-    let overloaded =
-        |_| -> Answering { Box::pin(ready(Status::from(Error::Overloaded).into_http())) };
-    permit.map_err(overloaded)
+    let Some(connection) = connection else { return Ok(None) };
+    if connection.client.is_known() {
+        return Ok(None);
+    }
+    match connection.open_calls.clone().try_acquire_many_owned(permits) {
+        Ok(permit) => Ok(Some(permit)),
+        Err(_) => Err(fail(Error::Overloaded)),
+    }
 }
 
-/// Returns true for a gRPC call. With HTTP/1.1, another website could make a browser send one.
+/// Returns the response to a gRPC call that fails at once.
+fn fail(error: Error) -> Answering {
+    Box::pin(ready(Status::from(error).into_http()))
+}
+
+/// Returns true for a gRPC call. A request over HTTP/1.1 never counts as gRPC, because another
+/// website could make a browser send such a request.
 fn is_grpc(request: &Request<Body>) -> bool {
     let media_type = request.headers().get(CONTENT_TYPE);
     request.version() == Version::HTTP_2

@@ -39,15 +39,21 @@ pub(super) fn count(response: Response<Body>, connection: &Connection) -> Respon
     if response.body().is_end_stream() {
         return response;
     }
-    let is_stranger = !connection.client.is_known();
-    let permit = is_stranger.then(|| connection.open_responses.clone().try_acquire_owned());
-    let Ok(permit) = permit.transpose() else { return refusal() };
+    let permit = if connection.client.is_known() {
+        None
+    } else {
+        let Ok(permit) = connection.open_responses.clone().try_acquire_owned() else {
+            return refusal();
+        };
+        Some(permit)
+    };
     let is_shared = response.extensions().get::<SharedContent>().is_some();
     let content_bytes = if is_shared { 0 } else { response.body().size_hint().lower() as usize };
     let mut share = connection.client.share();
     share.set(RESPONSE_BYTES + content_bytes);
     if connection.client.disconnect().is_cancelled() {
-        // The budget counts on the memory of this client, but its other calls can finish before the connection ends.
+        // The node is disconnecting this client to free its memory. Calls can still finish before
+        // the connection ends, and their responses must not take new memory.
         return refusal();
     }
     let cost = Some(Cost { _share: share, _permit: permit });
