@@ -38,6 +38,8 @@ impl Cleaner {
         Self { context: context.clone(), permit: permit.clone(), is_unfinished: false }
     }
 
+    /// Moves the earliest time for a restore forward to `oldest_ms`, and then deletes what only
+    /// restores to earlier times would need.
     async fn run(&self, store: Store, oldest_ms: i64) -> Result<(), Failures> {
         // DURABILITY: first, the metadata and the object `owner` refuse restores to earlier times. A restore that begins
         // afterwards needs no garbage. A restore that is running already may need it.
@@ -48,8 +50,14 @@ impl Cleaner {
         };
         let Some(bucket) = change_bucket(&self.context, advance).await? else { return Ok(()) };
         if bucket.restore.is_some() {
+            // The running restore may read objects from before `oldest_ms`.
             return Ok(());
         }
+        assert!(
+            bucket.oldest_ms >= oldest_ms,
+            "the metadata allows restores from {} on, which is before {oldest_ms}",
+            bucket.oldest_ms
+        );
         self.permit.write_owner(&store, &bucket).await?;
 
         let history = History::list(store).await?;
@@ -60,6 +68,7 @@ impl Cleaner {
         let Some(newest) = history.before(i64::MAX).await? else { return Ok(()) };
         let claim = newest.metadata.state.bucket().map(|then| then.lease.claim);
         if claim != Some(bucket.lease.claim) {
+            // The newest rows are from an earlier owner, and do not say what this cluster needs.
             return Err(Failures::of(
                 "this cluster has uploaded no tail since it has got the bucket",
             ));
@@ -72,6 +81,8 @@ impl Cleaner {
         Ok(self.delete_garbage(&history, &bucket, &horizon, &newest).await?)
     }
 
+    /// Deletes the objects and tails that neither a restore to `horizon` or later, nor a reader
+    /// needs. The rows of `newest` say what readers need.
     async fn delete_garbage(
         &self,
         history: &History,
@@ -88,6 +99,8 @@ impl Cleaner {
             .map(|tail| history.earliest_time_of(tail))
             .min()
             .expect("there is the metadata's tail");
+        // An object is uploaded before a command adds it to its archive, and so before a row names
+        // it. All objects from `recent_ms` on stay.
         let recent_ms =
             rows_ms.saturating_sub_unsigned(CONFIRMATION_MS_MIN.max(bucket.history_ms / 24));
 
@@ -113,6 +126,7 @@ impl Cleaner {
         Ok(())
     }
 
+    /// Deletes objects through the permit, and returns their number.
     async fn delete(&self, paths: Vec<String>) -> Result<usize, Error> {
         let count = paths.len();
         if count > 0 {
@@ -134,7 +148,8 @@ impl Task for Cleaner {
             self.is_unfinished = false;
             return Ok(());
         }
-        // The tasks `bucket_owner` and `clock` report why these two can be missing.
+        // Without the permit or a reliable clock, nothing may be deleted. The tasks `bucket_owner`
+        // and `clock` report the reason.
         let (Some(store), Ok(time)) = (self.permit.store(), clock::read(node)) else {
             return Ok(());
         };

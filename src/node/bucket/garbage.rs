@@ -71,6 +71,8 @@ pub(super) fn roots<'a>(rows: impl Iterator<Item = &'a Row>) -> BTreeMap<Id, Vec
         let of_directory = roots.entry(archive.directory).or_default();
         let mut log_start = row.log_start;
         if let Some(base) = archive.base {
+            // `base` is the last object with compacted records. Its whole chain stays, and the
+            // other objects are needed only for the records after it.
             of_directory.push(Root { last: base, log_start: 0 });
             log_start = log_start.max(base.end_offset);
         }
@@ -100,22 +102,34 @@ pub(super) fn unreachable_objects(
     let mut passed = HashSet::new();
     let mut kept = HashSet::new();
     for root in roots {
-        let mut oldest = Some(root.last);
+        // The object at which the chain has ended, if the root may need earlier records.
+        let mut chain_end = Some(root.last);
         for name in names.back_from(root.last) {
-            // The first object that is not needed for its records stays, too. A restored log names it as its predecessor.
             kept.insert(name);
-            oldest = Some(name);
-            if (name != root.last && name.end_offset <= root.log_start) || !passed.insert(name) {
-                oldest = None;
+            if name != root.last && name.end_offset <= root.log_start {
+                // The root needs no records of this object or of earlier ones. This object stays
+                // all the same, because a restored log names it as its predecessor.
+                chain_end = None;
                 break;
             }
+            if !passed.insert(name) {
+                // An earlier walk has continued from here, for a root that needs at least as much.
+                chain_end = None;
+                break;
+            }
+            chain_end = Some(name);
+        }
+        let Some(oldest) = chain_end else { continue };
+        if oldest.previous_writer == 0 {
+            // This object has no predecessor, so the chain is complete.
+            continue;
         }
         // DURABILITY: a missing object can cut a chain in two. The older part is needed again when an operator puts the
         // object back, so each object stays that can belong to that part.
-        if let Some(oldest) = oldest.filter(|oldest| oldest.previous_writer != 0) {
-            let may_precede =
-                |name: &ObjectName| name.end_offset > root.log_start && name.number < oldest.number;
-            kept.extend(objects.iter().map(|object| object.name).filter(may_precede));
+        for object in objects {
+            if object.name.end_offset > root.log_start && object.name.number < oldest.number {
+                kept.insert(object.name);
+            }
         }
     }
     let mut garbage = Vec::new();
@@ -149,7 +163,8 @@ pub(super) fn expired_tails(tails: &Tails, horizon: &Before) -> Vec<TailName> {
     let first_ms = since.fold(horizon.metadata.tail.time_ms, i64::min);
     let (mut expired, kept): (Vec<_>, Vec<_>) =
         tails.valid.iter().partition(|tail| tail.time_ms < first_ms);
-    // The times of these tails say nothing.
+    // The time of an ignored tail is not credible. So such a tail expires by its generation: when
+    // all valid tails that stay have a later generation.
     let first_generation = kept.iter().map(|tail: &TailName| tail.generation).min().unwrap_or(0);
     expired.extend(tails.ignored.iter().filter(|tail| tail.generation < first_generation));
 

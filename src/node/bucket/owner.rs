@@ -51,6 +51,7 @@ pub(super) struct Owner {
 #[derive(Debug)]
 pub(super) struct Permit {
     context: Context,
+    /// The end of the permit. `None` before the first successful check, and after a revocation.
     valid_until: watch::Sender<Option<Instant>>,
     /// The next value of [`Bucket::metadata_index`]. The next renewal of the lease stores it, which saves a command.
     pub(super) saved_metadata_index: AtomicU64,
@@ -119,7 +120,16 @@ impl Permit {
     }
 
     /// Deletes objects, if this cluster is still the owner.
+    ///
+    /// # Panics
+    /// If a path is not that of a log's object or of a tail.
     pub(super) async fn delete(&self, paths: Vec<String>) -> Result<(), Error> {
+        for path in &paths {
+            assert!(
+                path.starts_with("logs/") || path.starts_with("tails/"),
+                "{path} is to be deleted, but is neither an object of a log nor a tail"
+            );
+        }
         let store = self.store_or_error()?;
         self.confirm(&store).await?;
         Ok(store.delete(paths).await?)
@@ -137,7 +147,8 @@ impl Permit {
         self.store().ok_or_else(|| Error::Precondition(reason.to_owned()))
     }
 
-    /// Fails unless the bucket has the claim of this cluster, and then ends the permit.
+    /// Reads the object `owner`, and fails unless it has the claim of this cluster. Another claim
+    /// or a missing object also ends the permit.
     async fn confirm(&self, store: &Store) -> Result<(), Error> {
         let owner = Owner::read(store).await?;
         let state = self.context.node().state();
@@ -253,7 +264,12 @@ impl Owner {
     pub(super) fn check_is_gone(&self, is_forced: bool, advice: &str) -> Result<(), Error> {
         let silent_ms = self.written_ms.saturating_add(self.silence_ms);
         let is_from_future = self.written_ms > now_ms() + CLOCK_JUMP_MS;
-        if now_ms() >= silent_ms || (is_from_future && is_forced) {
+        if now_ms() >= silent_ms {
+            // A running owner would have renewed its lease by now.
+            return Ok(());
+        }
+        if is_from_future && is_forced {
+            // The owner's clock was wrong, so waiting for `silent_ms` could take arbitrarily long.
             return Ok(());
         }
         let remedy = if is_from_future {
@@ -284,23 +300,34 @@ impl OwnerCheck {
     /// other nodes of its cluster have renewed the lease, or until an original would have done that.
     async fn watch_after_start(&self) -> Result<Option<Phase>, Error> {
         let state = self.context.newest_state().await?;
-        let Some(bucket) = state.bucket().filter(|bucket| is_own(bucket)) else { return Ok(None) };
-        let owner = Owner::read(&self.context.store()?).await?;
-        // With another owner, the regular check fails anyway.
-        let Some(owner) = owner.filter(|owner| owner.is(bucket)) else { return Ok(None) };
+        let Some(bucket) = state.bucket() else { return Ok(None) };
+        if !is_own(bucket) {
+            return Ok(None);
+        }
+        // With a missing or another owner, the regular check fails anyway.
+        let Some(owner) = Owner::read(&self.context.store()?).await? else { return Ok(None) };
+        if !owner.is(bucket) {
+            return Ok(None);
+        }
         let silent =
             Duration::from_millis(now_ms().saturating_sub(owner.written_ms).max(0).unsigned_abs());
         let until = Instant::now() + (2 * self.interval()).saturating_sub(silent);
         Ok(Some(Phase::Watching { lease: bucket.lease, until }))
     }
 
+    /// Compares the object `owner` with the lease in the metadata. Extends the permit of this node
+    /// if the two match, and revokes the permit otherwise.
     async fn check(&self) -> Result<(), Error> {
         let store = self.context.store()?;
         let checked_at = Instant::now();
         let owner = Owner::read(&store).await?;
         // The metadata is read after the bucket, because a renewal changes the metadata first.
         let state = self.context.newest_state().await?;
-        let Some(bucket) = state.bucket().filter(|bucket| is_own(bucket)) else { return Ok(()) };
+        let Some(bucket) = state.bucket() else { return Ok(()) };
+        if !is_own(bucket) {
+            // A cluster that only reads the bucket gets no permit.
+            return Ok(());
+        }
         if !owner.as_ref().is_some_and(|owner| owner.is(bucket)) {
             return Err(self.permit.revoke(&bucket.url, owner));
         }
@@ -311,6 +338,8 @@ impl OwnerCheck {
         Ok(())
     }
 
+    /// Replaces the lease `checked` by its next generation: first in the metadata, and then in the
+    /// object `owner`.
     async fn renew(&self, store: &Store, checked: Lease) -> Result<(), Error> {
         let lease = Lease { generation: checked.generation + 1, token: random(), ..checked };
         let saved_index = self.permit.saved_metadata_index.load(Ordering::Relaxed);
@@ -380,11 +409,14 @@ impl Task for OwnerCheck {
     }
 }
 
+/// Returns true if this cluster holds a lease on the bucket.
+///
 /// A cluster keeps its lease while the uploads are off, because it still reads the bucket.
 fn is_own(bucket: &Bucket) -> bool {
     bucket.mode() != BucketMode::ReadOnly
 }
 
+/// Returns the time without a renewal after which an owner counts as gone.
 pub(super) fn silence_ms(context: &Context) -> i64 {
     (context.limits().bucket.tail_interval * SILENT_INTERVALS).as_millis() as i64
 }

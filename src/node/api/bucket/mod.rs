@@ -292,13 +292,16 @@ impl BucketAccess {
     /// It would be too early to free a block when its last record is read: a response can be cut short after the read, and the
     /// client then asks for the rest of the block again.
     fn forget_block_before(&self, object: &Opened, n: usize) {
-        let last_of_previous_object = || {
-            let name = object.catalog.objects[object.number.checked_sub(1)?];
-            Some((name, self.summaries.peek(&name)?.blocks.len().checked_sub(1)?))
-        };
-        let previous = n.checked_sub(1).map(|previous| (object.name(), previous));
-        if let Some(key) = previous.or_else(last_of_previous_object) {
-            self.blocks.update(&key, |_| None);
+        if n > 0 {
+            self.blocks.update(&(object.name(), n - 1), |_| None);
+            return;
+        }
+        // The block before the first one is the last block of the previous object.
+        let Some(previous) = object.number.checked_sub(1) else { return };
+        let name = object.catalog.objects[previous];
+        let Some(summary) = self.summaries.peek(&name) else { return };
+        if let Some(last) = summary.blocks.len().checked_sub(1) {
+            self.blocks.update(&(name, last), |_| None);
         }
     }
 }
@@ -320,12 +323,15 @@ impl Catalog {
     /// Returns the offset after the last object that is older than `time_ms`. Follows the rules of
     /// `LogReader::offset_after` for wrong clocks.
     pub(crate) fn offset_after(&self, time_ms: i64, now_ms: i64) -> Option<u64> {
-        let is_newer = |name: &ObjectName| {
-            (time_ms..=now_ms.max(time_ms) + CLOCK_TOLERANCE_MS).contains(&name.end_ms)
-        };
         let mut latest_ms = EARLIEST_TIME_MS;
         let mut found = None;
-        for name in self.objects.iter().take_while(|name| !is_newer(name)) {
+        for name in &self.objects {
+            // The search ends at the first object that is not older than `time_ms`. A time far in
+            // the future is from a wrong clock, and does not end the search.
+            if (time_ms..=now_ms.max(time_ms) + CLOCK_TOLERANCE_MS).contains(&name.end_ms) {
+                break;
+            }
+            // An object whose time goes backwards does not count either.
             if (latest_ms..time_ms).contains(&name.end_ms) {
                 latest_ms = name.end_ms;
                 found = Some(name.end_offset);
@@ -337,14 +343,17 @@ impl Catalog {
     /// Returns the offset after the objects that the partition does not need for its last `kept_bytes` of records.
     pub(crate) fn offset_within(&self, kept_bytes: u64) -> Option<u64> {
         let mut later_bytes = 0;
-        let is_excess = |name: &&ObjectName| {
-            let is_excess = later_bytes >= kept_bytes.max(1);
+        for name in self.objects.iter().rev() {
+            // With `max(1)`, the newest object with records stays even if `kept_bytes` is 0.
+            if later_bytes >= kept_bytes.max(1) {
+                return Some(name.end_offset);
+            }
             later_bytes += name.record_bytes;
-            is_excess
-        };
-        self.objects.iter().rev().find(is_excess).map(|name| name.end_offset)
+        }
+        None
     }
 
+    /// Returns the index in `objects` of the first object that ends after `offset`.
     fn position_of(&self, offset: u64) -> usize {
         self.objects.partition_point(|name| name.end_offset <= offset)
     }
@@ -371,10 +380,13 @@ impl Context {
 
     /// Returns the time for which the bucket lacks the entries of this node's partitions.
     pub(crate) fn unsaved_seconds(&self) -> u64 {
-        let uploads =
-            self.node().state().bucket().is_some_and(|bucket| bucket.mode() == BucketMode::Active);
+        let state = self.node().state();
+        if !state.bucket().is_some_and(|bucket| bucket.mode() == BucketMode::Active) {
+            // Without uploads, no upload is late.
+            return 0;
+        }
         let age_ms = now_ms().saturating_sub(self.bucket().saved_until_ms.load(Ordering::Relaxed));
-        u64::try_from(age_ms / 1000).ok().filter(|_| uploads).unwrap_or(0)
+        u64::try_from(age_ms / 1000).unwrap_or(0)
     }
 
     /// Returns the objects of a partition, at least up to `end_offset` if the archive reaches that far.
@@ -407,8 +419,15 @@ impl Context {
         if is_current(&known) {
             return Ok(known);
         }
-        self.bucket().catalogs.update(&log, |known| is_current(known).then(|| known.clone()));
-        Some(load().await?).filter(|loaded| is_current(loaded)).ok_or(BucketError::Loading)
+        // Remove the outdated catalog from the cache, unless another reader has replaced it.
+        self.bucket()
+            .catalogs
+            .update(&log, |known| if is_current(known) { Some(known.clone()) } else { None });
+        let loaded = load().await?;
+        if !is_current(&loaded) {
+            return Err(BucketError::Loading);
+        }
+        Ok(loaded)
     }
 
     /// Returns a time that is at most one object later than a record in the bucket, if that is known without waiting.
@@ -452,6 +471,7 @@ impl Context {
         }
     }
 
+    /// Reads record batches from the one block that contains the start of `offsets`.
     async fn read_in(
         &self,
         handle: &Handle,
@@ -484,10 +504,10 @@ impl Context {
         let is_inherited = object.summary.position().log != handle.group();
         let mut bytes = 0;
         let rest = &entries[entries.partition_point(|entry| entry.header.end_offset() <= offset)..];
-        for entry in rest
-            .iter()
-            .filter(|entry| entry.header.kind == Kind::Records && !object.summary.is_aborted(entry))
-        {
+        for entry in rest {
+            if entry.header.kind != Kind::Records || object.summary.is_aborted(entry) {
+                continue;
+            }
             bytes += entry.payload.len();
             if entry.header.base_offset >= end || (bytes > bytes_max && !fetched.batches.is_empty())
             {

@@ -321,6 +321,7 @@ impl Store {
             .collect())
     }
 
+    /// Deletes objects. A missing object is no error. After an error, some objects may be deleted.
     pub(crate) async fn delete(&self, paths: Vec<String>) -> Result<(), BucketError> {
         let paths = stream::iter(paths).map(|path| Ok(path.into())).boxed();
         let mut results = self.objects.delete_stream(paths);
@@ -437,10 +438,11 @@ fn unavailable(error: &object_store::Error) -> BucketError {
         std::iter::successors(Some(error as &dyn std::error::Error), |error| error.source());
     let cause = causes.last().expect("the error itself is the first").to_string();
     // S3 sends its error as XML, with an id of the request.
-    let between = |start: &str, end: &str| {
-        cause.split_once(start)?.1.split_once(end).map(|(text, _)| text.to_owned())
-    };
-    let cause = between("<Message>", "</Message>").unwrap_or(cause.clone());
+    if let Some((_, rest)) = cause.split_once("<Message>")
+        && let Some((message, _)) = rest.split_once("</Message>")
+    {
+        return BucketError::Unavailable(message.to_owned());
+    }
     BucketError::Unavailable(cause)
 }
 
