@@ -69,11 +69,13 @@ pub(crate) async fn execute_in_generation(
     });
     if let Err(error) = raise_generations(context, group.id, missed.collect()).await {
         tracing::info!(%error, group = group.name, "cannot complete a reset of offsets now");
-        let is_rejected = |outcome: &&mut Result<_, Error>| {
-            outcome.as_ref().is_err_and(|error| error.generation().is_some())
-        };
-        // The caller tries again.
-        outcomes.iter_mut().filter(is_rejected).for_each(|outcome| *outcome = Err(Error::NoLeader));
+        for outcome in &mut outcomes {
+            // The metadata does not have the later generation yet, so the caller must not get the
+            // rejection. With `NoLeader`, the caller tries again.
+            if outcome.as_ref().is_err_and(|error| error.generation().is_some()) {
+                *outcome = Err(Error::NoLeader);
+            }
+        }
     }
     outcomes
 }
@@ -83,7 +85,10 @@ fn missed_reset(group: &Group, log: LogId, log_generation: u64) -> Option<Raised
     let (topic, partition) = topic_of(log)?;
     let assigned = group.assignment(topic, partition);
     let known = assigned.map_or(group.generation, |assigned| assigned.generation);
-    (known < log_generation).then_some(RaisedGeneration { topic, partition, log_generation })
+    if log_generation <= known {
+        return None;
+    }
+    Some(RaisedGeneration { topic, partition, log_generation })
 }
 
 /// Raises the generations of partitions in the metadata above those in their logs. Their members start again.

@@ -167,9 +167,15 @@ pub fn parse_offset_spec(
 
 /// Parses a filter. Returns `None` for the empty text, which selects all records.
 pub(crate) fn parse_filter(text: &str) -> Result<Option<Filter>, Error> {
-    let parsed = (!text.is_empty()).then(|| text.parse()).transpose();
-    parsed
-        .map_err(|error| Error::field("filter", format!("a condition like region = 'eu'; {error}")))
+    if text.is_empty() {
+        return Ok(None);
+    }
+    match text.parse::<Filter>() {
+        Ok(filter) => Ok(Some(filter)),
+        Err(error) => {
+            Err(Error::field("filter", format!("a condition like region = 'eu'; {error}")))
+        }
+    }
 }
 
 #[cfg(test)]

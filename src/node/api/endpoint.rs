@@ -71,15 +71,25 @@ impl AllowList {
         }
     }
 
+    /// Returns true if the list allows the address itself, without regard to tunnels.
     fn allows_plain(&self, address: IpAddr) -> bool {
-        let has_address = |network: &&IpNet| network.contains(&address);
-        let mut entries = self.networks.iter().filter(has_address);
-        if let Some(sensitive) = SENSITIVE.iter().find(has_address) {
-            return entries.any(|entry| sensitive.contains(entry));
+        if let Some(sensitive) = SENSITIVE.iter().find(|network| network.contains(&address)) {
+            // A wide entry like 0.0.0.0/0 must not expose the credentials of a cloud. So only an
+            // entry within the sensitive network counts.
+            return self
+                .networks
+                .iter()
+                .any(|entry| entry.contains(&address) && sensitive.contains(entry));
+        }
+        if address.is_unspecified() {
+            // Linux takes 0.0.0.0 for the loopback address.
+            return false;
+        }
+        if self.networks.iter().any(|entry| entry.contains(&address)) {
+            return true;
         }
         let is_public = !NOT_PUBLIC.iter().any(|network| network.contains(&address));
-        // Linux takes 0.0.0.0 for the loopback address.
-        !address.is_unspecified() && (entries.next().is_some() || (self.has_public && is_public))
+        self.has_public && is_public
     }
 }
 
@@ -114,10 +124,20 @@ impl Endpoint {
     }
 
     pub(crate) fn try_parse(url: &str) -> Option<Self> {
-        let uri: Uri = url.parse().ok().filter(|_| url.len() <= URL_BYTES_MAX)?;
-        let is_https =
-            uri.scheme_str().filter(|scheme| matches!(*scheme, "http" | "https"))? == "https";
-        let authority = uri.authority().filter(|authority| !authority.as_str().contains('@'))?;
+        if url.len() > URL_BYTES_MAX {
+            return None;
+        }
+        let uri: Uri = url.parse().ok()?;
+        let is_https = match uri.scheme_str()? {
+            "https" => true,
+            "http" => false,
+            _ => return None,
+        };
+        let authority = uri.authority()?;
+        if authority.as_str().contains('@') {
+            // The URL has credentials, as in `https://user:password@host`.
+            return None;
+        }
         let default_port = if is_https { 443 } else { 80 };
         let query = uri.query().map(|query| format!("?{query}")).unwrap_or_default();
         Some(Self {

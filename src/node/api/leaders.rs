@@ -67,6 +67,7 @@ fn is_overloaded(error: &Error) -> bool {
 struct PendingQuery<Q, A> {
     question: Q,
     log: LogId,
+    /// The leader that the last error has named, unless the last attempt has used that hint.
     hint: Option<NodeId>,
     result: Option<Result<A, Error>>,
     kind: Kind,
@@ -77,12 +78,14 @@ struct PendingQuery<Q, A> {
 impl<Q, A> PendingQuery<Q, A> {
     /// Returns true if there is no response yet, or if another attempt may help.
     fn is_open(&self) -> bool {
-        let is_over = |result: &Result<A, Error>| {
-            result.as_ref().map_or_else(|error| error.effect() == Effect::Final, |_| true)
-        };
-        !self.result.as_ref().is_some_and(is_over)
+        match &self.result {
+            None => true,
+            Some(Ok(_)) => false,
+            Some(Err(error)) => error.effect() != Effect::Final,
+        }
     }
 
+    /// Stores the result of an attempt.
     fn take(&mut self, result: Result<A, Error>) {
         let effect = result.as_ref().err().map(Error::effect);
         self.may_be_done |= self.kind == Kind::Command && effect == Some(Effect::Unknown);
@@ -132,6 +135,7 @@ where
     all.into_iter().map(|open| open.result.expect("each request had an attempt")).collect()
 }
 
+/// Sends each open request once, concurrently, and stores the results in `all`.
 async fn attempt<Q, A, H, T>(
     context: &Context,
     all: &mut [PendingQuery<Q, A>],

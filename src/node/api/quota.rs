@@ -143,10 +143,13 @@ impl Meter {
     /// Waits until the earlier requests have passed, and until `delay` returns zero.
     async fn wait_for_turn(&self, delay: impl Fn() -> Duration) -> MutexGuard<'_, ()> {
         let turn = self.turn.lock().await;
-        while let Some(delay) = Some(delay()).filter(|delay| !delay.is_zero()) {
+        loop {
+            let delay = delay();
+            if delay.is_zero() {
+                return turn;
+            }
             sleep(delay.min(RECHECK_INTERVAL)).await;
         }
-        turn
     }
 }
 
@@ -205,10 +208,8 @@ impl Throttle {
     }
 
     fn delay(&self, meter: fn(&Usage) -> &Meter) -> Duration {
-        let delay = |(usage, quota): (&Arc<Usage>, Quota)| {
-            meter(usage).add(0, quota.write_bytes_per_second)
-        };
-        self.current().map(delay).unwrap_or_default()
+        let Some((usage, quota)) = self.current() else { return Duration::ZERO };
+        meter(usage).add(0, quota.write_bytes_per_second)
     }
 
     /// Waits until the user may read again.
@@ -216,8 +217,10 @@ impl Throttle {
     /// # Errors
     /// [`Error::AboveQuota`] after `wait_max`.
     pub(crate) async fn wait_to_read(&self, wait_max: Duration) -> Result<(), Error> {
-        let limited = self.current().filter(|(_, quota)| quota.read_bytes_per_second > 0);
-        let Some((usage, quota)) = limited else { return Ok(()) };
+        let Some((usage, quota)) = self.current() else { return Ok(()) };
+        if quota.read_bytes_per_second == 0 {
+            return Ok(());
+        }
         let turn = self.counted(wait_max, usage.read.wait_for_turn(|| self.count_read(0))).await;
         turn.map(drop)
             .ok_or_else(|| usage.above("read bytes per second", quota.read_bytes_per_second))
@@ -225,17 +228,17 @@ impl Throttle {
 
     /// Counts bytes that the user has read. Returns the time for which the next read must wait.
     pub(crate) fn count_read(&self, bytes: usize) -> Duration {
-        let count = |(usage, quota): (&Arc<Usage>, Quota)| {
-            usage.read.add(bytes, quota.read_bytes_per_second)
-        };
-        self.current().map(count).unwrap_or_default()
+        let Some((usage, quota)) = self.current() else { return Duration::ZERO };
+        usage.read.add(bytes, quota.read_bytes_per_second)
     }
 
     /// Returns the largest size of a read that keeps the following wait short: the quota for one second.
     pub(crate) fn read_bytes_max(&self) -> u32 {
-        let rate =
-            self.current().map(|(_, quota)| quota.read_bytes_per_second).filter(|rate| *rate > 0);
-        rate.and_then(|rate| u32::try_from(rate).ok()).unwrap_or(u32::MAX)
+        let Some((_, quota)) = self.current() else { return u32::MAX };
+        match quota.read_bytes_per_second {
+            0 => u32::MAX,
+            rate => u32::try_from(rate).unwrap_or(u32::MAX),
+        }
     }
 
     /// Counts the time for which the quota has delayed a request.
@@ -284,7 +287,7 @@ impl Throttle {
             return Ok(());
         }
         let max = u64::from(quota.connections);
-        let increment = |open| (max == 0 || open < max).then_some(open + 1);
+        let increment = |open: u64| if max == 0 || open < max { Some(open + 1) } else { None };
         let counted =
             usage.connections.fetch_update(Ordering::Relaxed, Ordering::Relaxed, increment);
         counted.map_err(|_| usage.above("connections", max))?;
@@ -322,10 +325,15 @@ pub(crate) fn find_full_topics(state: &State, replicas: &[ReplicaSize]) -> FullT
         }
         let owned = state.topics().filter(|topic| user.owns(Permission::Manage, &topic.name));
         let owned: HashSet<Id> = owned.map(|topic| topic.id).collect();
-        let is_owned = |replica: &&ReplicaSize| {
-            topic_of(LogId::of(replica.log_id)).is_some_and(|(topic, _)| owned.contains(&topic))
-        };
-        if replicas.iter().filter(is_owned).map(|replica| replica.bytes).sum::<u64>() >= bytes_max {
+        let mut bytes = 0;
+        for replica in replicas {
+            if let Some((topic, _)) = topic_of(LogId::of(replica.log_id))
+                && owned.contains(&topic)
+            {
+                bytes += replica.bytes;
+            }
+        }
+        if bytes >= bytes_max {
             full.extend(owned.into_iter().map(|topic| (topic, user.name.clone())));
         }
     }
