@@ -1,7 +1,7 @@
 //! The Connect protocol: a call is a POST of its request, in JSON or binary, to `/quipu.v1.SERVICE/METHOD`.
 //!
-//! Calls that change nothing can also be a GET, with the request in the parameter `message`. Other websites can make a
-//! browser send a GET.
+//! Calls that change nothing can also be a GET, with the request in the parameter `message`. Other calls need a
+//! POST, because other websites can make a browser send a GET.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
@@ -90,9 +90,11 @@ async fn serve(
     body: Body,
 ) -> Result<Response<Body>, Status> {
     let path = head.uri.path();
-    let method = proto::Method::of(path)
-        .filter(|method| method.is_public())
-        .ok_or_else(|| Status::unimplemented(format!("there is no call {path:?}")))?;
+    let method = match proto::Method::of(path) {
+        Some(method) if method.is_public() => method,
+        // For a client, the calls between nodes do not exist.
+        _ => return Err(Status::unimplemented(format!("there is no call {path:?}"))),
+    };
     let kind = method.descriptor();
     if kind.is_client_streaming() || kind.is_server_streaming() {
         let text = "this call is a stream, which needs gRPC; GET /topics/NAME also reads records";

@@ -43,8 +43,11 @@ pub(super) fn answer(path: &str) -> Response<Body> {
 
 fn read(name: &str) -> Option<Bytes> {
     if cfg!(debug_assertions) {
-        let is_name = !name.contains('/') && !name.starts_with('.');
-        return is_name.then(|| std::fs::read(Path::new(FOLDER).join(name)).ok())?.map(Bytes::from);
+        if name.contains('/') || name.starts_with('.') {
+            // The client chooses the name, and must not read files outside the folder.
+            return None;
+        }
+        return std::fs::read(Path::new(FOLDER).join(name)).ok().map(Bytes::from);
     }
     let (_, content) = EMBEDDED.iter().find(|(file, _)| *file == name)?;
     Some(Bytes::from_static(content))

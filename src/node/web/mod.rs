@@ -109,9 +109,12 @@ impl Source {
     /// Returns true for the host in the address of a node.
     fn is_node(&self, name: &str) -> bool {
         let Some(state) = &self.node else { return false };
-        let has_name =
-            |address: &str| address.rsplit_once(':').is_some_and(|(host, _)| host == name);
-        state.node().state().nodes().any(|node| has_name(&node.address))
+        for node in state.node().state().nodes() {
+            if node.address.rsplit_once(':').is_some_and(|(host, _)| host == name) {
+                return true;
+            }
+        }
+        false
     }
 }
 
@@ -124,9 +127,14 @@ impl Web {
     /// Returns the reason why a request is refused that another website may have made a browser send.
     pub(crate) fn refusal(&self, from: &Source, request: &Request<Body>) -> Option<String> {
         // A browser shows its client certificate without a script's help, as if the cluster needed no token.
-        let is_ambient = from.has_certificate && request.headers().contains_key(origin::SITE);
-        let is_node = (!self.needs_token || is_ambient).then_some(|name: &str| from.is_node(name));
-        origin::refusal(request, is_node)
+        let is_browser_with_certificate =
+            from.has_certificate && request.headers().contains_key(origin::SITE);
+        if self.needs_token && !is_browser_with_certificate {
+            // Another website has no token. So it gains nothing if it points a host name of its own
+            // at this node (DNS rebinding), and any host name is accepted.
+            return origin::refusal(request, None::<fn(&str) -> bool>);
+        }
+        origin::refusal(request, Some(|name: &str| from.is_node(name)))
     }
 
     /// Answers a request. `port` serves the gRPC calls that this needs.

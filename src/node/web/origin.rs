@@ -18,8 +18,10 @@ pub(super) const SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 /// The use of the response: `document` is a page of its own.
 const USE: HeaderName = HeaderName::from_static("sec-fetch-dest");
 
-/// Returns the reason why a request is refused. `is_node` returns true for the names of nodes. It is `None` if clients need
-/// a token.
+/// Returns the reason why a request is refused, or `None` if the request is accepted.
+///
+/// `is_node` returns true for the host names of nodes. Without it, any host name is accepted, which
+/// is safe only if clients need a token.
 pub(super) fn refusal<B>(
     request: &Request<B>,
     is_node: Option<impl Fn(&str) -> bool>,
@@ -36,6 +38,7 @@ pub(super) fn refusal<B>(
     if is_foreign && header(USE) != Some("document") {
         return Some("another website may not use this node".to_owned());
     }
+    // The remaining check is against DNS rebinding, and applies only with `is_node`.
     let is_node = is_node?;
     let name = host.parse::<Authority>().ok();
     let name = name.as_ref().map_or(host, Authority::host);

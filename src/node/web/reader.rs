@@ -50,11 +50,14 @@ impl FromStr for Position {
     type Err = ();
 
     fn from_str(text: &str) -> Result<Self, ()> {
-        let next = |part: &str| {
-            let (partition, offset) = part.split_once(':')?;
-            Some((partition.parse().ok()?, offset.parse().ok()?))
-        };
-        text.split(',').map(next).collect::<Option<_>>().map(Self).ok_or(())
+        let mut offsets = BTreeMap::new();
+        for part in text.split(',') {
+            let (partition, offset) = part.split_once(':').ok_or(())?;
+            let partition = partition.parse::<u32>().map_err(|_| ())?;
+            let offset = offset.parse::<u64>().map_err(|_| ())?;
+            offsets.insert(partition, offset);
+        }
+        Ok(Self(offsets))
     }
 }
 
@@ -253,7 +256,10 @@ impl Reader {
             }
         }
         let out = std::mem::take(&mut self.out);
-        (!out.is_empty()).then(|| (self.client.hold(out.into()), self))
+        if out.is_empty() {
+            return None;
+        }
+        Some((self.client.hold(out.into()), self))
     }
 
     /// Waits for the next message, or for the time of the next position.

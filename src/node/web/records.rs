@@ -86,12 +86,13 @@ async fn produce(
         .to_owned();
     let partition = query.number("partition")?;
     let key = query.get("key").map(str::to_owned);
-    let pairs = query
-        .all("header")
-        .map(|header| header.split_once('='))
-        .map(|pair| pair.map(|(name, value)| (name.to_owned(), value.to_owned())));
-    let headers: Option<Vec<_>> = pairs.collect();
-    let mut headers = headers.ok_or_else(|| Error::field("header", "NAME=VALUE"))?;
+    let mut headers: Vec<(String, String)> = Vec::new();
+    for header in query.all("header") {
+        let Some((name, value)) = header.split_once('=') else {
+            return Err(Error::field("header", "NAME=VALUE").into());
+        };
+        headers.push((name.to_owned(), value.to_owned()));
+    }
     for name in STORED_HEADERS {
         let value = head.headers.get(name).and_then(|value| value.to_str().ok());
         if let Some(value) = value.filter(|value| !DEFAULT_TYPES.contains(value))
@@ -108,7 +109,7 @@ async fn produce(
         if is_tombstone && !value.is_empty() {
             return Err(Error::field("tombstone", "left out, because there is a body").into());
         }
-        let value = (!is_tombstone).then_some(&*value);
+        let value = if is_tombstone { None } else { Some(&*value) };
         let record = Record { key, value, headers: &headers, event_time_ms: None };
         let mut batch = BatchBuilder::new(Limits::LARGEST);
         batch.append(&record).map_err(Error::from)?;
@@ -155,22 +156,24 @@ impl Start {
         if newest.is_some() {
             return Err(Error::field("last", "left out, because there is `from`"));
         }
-        let boundary = |boundary: LogBoundary| Self::At(Spec::Boundary(boundary.into()));
-        let start = match from {
-            "earliest" => Some(boundary(LogBoundary::Earliest)),
-            "latest" => Some(boundary(LogBoundary::Latest)),
-            _ => {
-                let position = from.parse().ok().map(Self::Next);
-                let offset = || from.parse().ok().map(|offset| Self::At(Spec::Offset(offset)));
-                let time = || parse_time(from).map(|time_ms| Self::At(Spec::TimeMs(time_ms)));
-                position.or_else(offset).or_else(time)
-            }
-        };
-        start.ok_or_else(|| {
-            let expected = "earliest, latest, an offset (42), an age (15m), a time (2026-12-01T10:00:00Z) \
-                            or a position (0:42,1:7)";
-            Error::field("from", expected)
-        })
+        if from == "earliest" {
+            return Ok(Self::At(Spec::Boundary(LogBoundary::Earliest.into())));
+        }
+        if from == "latest" {
+            return Ok(Self::At(Spec::Boundary(LogBoundary::Latest.into())));
+        }
+        if let Ok(position) = from.parse::<Position>() {
+            return Ok(Self::Next(position));
+        }
+        if let Ok(offset) = from.parse::<u64>() {
+            return Ok(Self::At(Spec::Offset(offset)));
+        }
+        if let Some(time_ms) = parse_time(from) {
+            return Ok(Self::At(Spec::TimeMs(time_ms)));
+        }
+        let expected = "earliest, latest, an offset (42), an age (15m), a time \
+                        (2026-12-01T10:00:00Z) or a position (0:42,1:7)";
+        Err(Error::field("from", expected))
     }
 }
 
