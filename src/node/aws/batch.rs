@@ -51,31 +51,27 @@ impl<T> Batch<T> {
     /// # Errors
     /// There are none or too many, or their ids are not different.
     pub(super) fn check(self) -> Result<(Vec<String>, Vec<T>), Fault> {
-        let (ids, contents): (Vec<_>, Vec<_>) =
+        let (ids, contents): (Vec<String>, Vec<T>) =
             self.entries.into_iter().map(|entry| (entry.id, entry.content)).unzip();
-        let is_valid = |id: &String| {
-            let is_plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '-');
-            (1..=80).contains(&id.len()) && id.chars().all(is_plain)
-        };
-        let fault = if ids.is_empty() {
-            Some((FaultKind::EmptyBatchRequest, "the batch has no entries".to_owned()))
-        } else if ids.len() > ENTRIES_MAX {
-            let message = format!("the batch has {} entries: use at most {ENTRIES_MAX}", ids.len());
-            Some((FaultKind::TooManyEntriesInBatchRequest, message))
-        } else if ids.iter().collect::<BTreeSet<_>>().len() < ids.len() {
-            let message = "two entries of the batch have the same id".to_owned();
-            Some((FaultKind::BatchEntryIdsNotDistinct, message))
-        } else {
-            let invalid = ids.iter().find(|id| !is_valid(id));
-            invalid.map(|id| {
-                let message = format!("the id {id:?} is invalid: use 1 to 80 of A-Z a-z 0-9 _ -");
-                (FaultKind::InvalidBatchEntryId, message)
-            })
-        };
-        match fault {
-            Some((kind, message)) => Err(Fault::new(kind, message)),
-            None => Ok((ids, contents)),
+        if ids.is_empty() {
+            return Err(Fault::new(FaultKind::EmptyBatchRequest, "the batch has no entries"));
         }
+        if ids.len() > ENTRIES_MAX {
+            let message = format!("the batch has {} entries: use at most {ENTRIES_MAX}", ids.len());
+            return Err(Fault::new(FaultKind::TooManyEntriesInBatchRequest, message));
+        }
+        if ids.iter().collect::<BTreeSet<_>>().len() < ids.len() {
+            let message = "two entries of the batch have the same id";
+            return Err(Fault::new(FaultKind::BatchEntryIdsNotDistinct, message));
+        }
+        for id in &ids {
+            let is_plain = id.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '_' | '-'));
+            if !is_plain || !(1..=80).contains(&id.len()) {
+                let message = format!("the id {id:?} is invalid: use 1 to 80 of A-Z a-z 0-9 _ -");
+                return Err(Fault::new(FaultKind::InvalidBatchEntryId, message));
+            }
+        }
+        Ok((ids, contents))
     }
 }
 

@@ -73,15 +73,15 @@ impl Attribute {
     fn of(value: &[u8], data_type: Option<&str>) -> Self {
         let text = std::str::from_utf8(value).ok();
         let data_type = data_type.unwrap_or(if text.is_some() { STRING } else { BINARY });
-        let string_value = text.filter(|_| !data_type.starts_with(BINARY)).map(str::to_owned);
-        let binary_value = string_value.is_none().then(|| STANDARD.encode(value));
-        // Another client can give text a type and then store other bytes.
-        let data_type = if string_value.is_some() || data_type.starts_with(BINARY) {
-            data_type
-        } else {
-            BINARY
-        };
-        Self { data_type: data_type.to_owned(), string_value, binary_value }
+        let is_binary = data_type.starts_with(BINARY);
+        if !is_binary && let Some(text) = text {
+            let string_value = Some(text.to_owned());
+            return Self { data_type: data_type.to_owned(), string_value, binary_value: None };
+        }
+        // A client of another protocol can name a type for text, but store bytes that are no UTF-8.
+        let data_type = if is_binary { data_type } else { BINARY };
+        let binary_value = Some(STANDARD.encode(value));
+        Self { data_type: data_type.to_owned(), string_value: None, binary_value }
     }
 
     /// Returns the value, or `None` if it does not fit the type.
@@ -336,6 +336,9 @@ pub(super) fn md5_of(body: &str) -> String {
 
 /// Returns the checksum of attributes, which SDKs compare. `None` if there are none.
 pub(super) fn md5_of_attributes(attributes: &Attributes) -> Option<String> {
+    if attributes.is_empty() {
+        return None;
+    }
     let mut encoded = Vec::new();
     for (name, attribute) in attributes {
         let value = attribute.value().unwrap_or_default();
@@ -347,7 +350,7 @@ pub(super) fn md5_of_attributes(attributes: &Attributes) -> Option<String> {
             encoded.extend(part);
         }
     }
-    (!attributes.is_empty()).then(|| format!("{:x}", md5::compute(encoded)))
+    Some(format!("{:x}", md5::compute(encoded)))
 }
 
 #[cfg(test)]

@@ -139,8 +139,9 @@ impl Aws {
         let Admitted { signature, request, port, context, client, is_encrypted, permit } = admitted;
         let (head, body) = request.into_parts();
         let receiving = web::receive(body, &client, REQUEST_BYTES_MAX);
-        let late = |_| Status::deadline_exceeded("the request did not arrive in time");
-        let received = timeout(context.limits().body_timeout, receiving).await.map_err(late)?;
+        let Ok(received) = timeout(context.limits().body_timeout, receiving).await else {
+            return Err(Status::deadline_exceeded("the request did not arrive in time").into());
+        };
         let (body, _held) = received.map_err(Status::from)?;
         drop(permit);
         let (operation, request) = envelope.parse(&head, &body)?;
@@ -200,10 +201,13 @@ impl Caller {
     /// Fails unless the user may make a call. A request that makes several changes checks the later calls before the
     /// first one, so that a refused request changes nothing.
     async fn check(&self, request: &dyn Guarded) -> Result<(), Status> {
-        match self.user() {
-            Some(user) if !self.may(request) => Ok(user.check(request).await?),
-            _ => Ok(()),
+        let Some(user) = self.user() else { return Ok(()) };
+        if self.may(request) {
+            return Ok(());
         }
+        // The metadata on this node may be stale. The full check asks for newer metadata before it
+        // refuses, and writes the refusal to the audit log.
+        Ok(user.check(request).await?)
     }
 
     /// Returns the user, unless the cluster has no users.
@@ -266,13 +270,16 @@ fn name_in_arn(arn: &str) -> &str {
 /// Accepts an access policy that only allows something. Tools set such a policy for each subscription. It has no
 /// effect, because Quipu has its own permissions. Ignoring a policy that denies something would be unsafe.
 fn check_policy(text: &str) -> Result<(), Fault> {
+    if text.is_empty() {
+        return Ok(());
+    }
+    // Invalid JSON becomes `null`, which has no effect `Allow` and is refused below.
     let policy: Value = serde_json::from_str(text).unwrap_or_default();
-    let allows = |statement: &Value| statement["Effect"] == "Allow";
-    let statements = &policy["Statement"];
-    if text.is_empty()
-        || allows(statements)
-        || statements.as_array().is_some_and(|all| all.iter().all(allows))
-    {
+    let only_allows = match &policy["Statement"] {
+        Value::Array(statements) => statements.iter().all(|one| one["Effect"] == "Allow"),
+        statement => statement["Effect"] == "Allow",
+    };
+    if only_allows {
         return Ok(());
     }
     let message = "a Policy can only have statements with the effect Allow; to limit access, use `quipu user grant`";

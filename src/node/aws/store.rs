@@ -66,8 +66,9 @@ pub(super) async fn store(
     }
     let is_fifo = name.ends_with(FIFO);
     let mut records = Vec::new();
-    let mut outcomes = Vec::new();
-    // Clients that send a whole batch without ids would not look at the single entries.
+    let mut outcomes: Vec<Result<Sent, Fault>> = Vec::new();
+    // A missing or invalid id fails the whole request, because a client that sends a batch without
+    // ids would not look at the outcomes of its entries.
     let ids: Vec<String> = messages
         .iter()
         .map(|message| deduplication_id(message, rules, is_fifo))
@@ -86,23 +87,25 @@ pub(super) async fn store(
         }));
     }
     let (stored, fault) = produce(caller, name, records).await;
-    if let Some(fault) = fault.clone().filter(|_| stored.iter().all(Option::is_none)) {
-        return Err(fault);
+    if let Some(fault) = &fault
+        && stored.iter().all(Option::is_none)
+    {
+        // No message is known to be stored, so the request fails as a whole.
+        return Err(fault.clone());
     }
     let mut stored = stored.into_iter();
-    for outcome in outcomes.iter_mut().filter(|outcome| outcome.is_ok()) {
-        match (stored.next().flatten(), &fault) {
-            (Some((message_id, offset)), _) => {
-                if let Ok(sent) = outcome {
-                    sent.message_id = message_id;
-                    sent.sequence_number = is_fifo.then(|| sequence_number(offset));
-                }
+    for outcome in &mut outcomes {
+        // An invalid message was not sent, so `stored` has no entry for it.
+        let Ok(sent) = outcome else { continue };
+        if let Some((message_id, offset)) = stored.next().flatten() {
+            sent.message_id = message_id;
+            if is_fifo {
+                sent.sequence_number = Some(sequence_number(offset));
             }
-            (None, fault) => {
-                let unknown =
-                    || Fault::new(FaultKind::ServiceUnavailable, "the message may be stored");
-                *outcome = Err(fault.clone().unwrap_or_else(unknown));
-            }
+        } else {
+            *outcome = Err(fault.clone().unwrap_or_else(|| {
+                Fault::new(FaultKind::ServiceUnavailable, "the message may be stored")
+            }));
         }
     }
     Ok(outcomes)

@@ -141,7 +141,10 @@ pub(in crate::aws) fn wrap(state: &State, queue: &str, mut delivery: Delivery) -
     let subscription =
         state.groups().named(queue).and_then(|queue| queue.subscription(&delivery.topic));
     let is_raw = subscription.and_then(|found| attribute(found, RAW)) == Some("true");
-    let arn = subscription.filter(|_| !is_raw).and_then(|found| attribute(found, TOPIC_ARN));
+    if is_raw {
+        return delivery;
+    }
+    let arn = subscription.and_then(|found| attribute(found, TOPIC_ARN));
     let (Some(arn), Some(topic), Some(record)) =
         (arn, state.topic_named(&delivery.topic), &mut delivery.record)
     else {

@@ -143,24 +143,19 @@ pub(super) async fn delete(caller: &Caller, request: Named) -> Result<Nothing, F
         hidden => hidden?,
     };
     let state = newest(caller).await?;
-    // Another client can have taken the topic back.
-    let is_retired = state.topic_named(&topic).is_some_and(Topic::is_retired);
-    let queues = subscribers(&state, "")
-        .filter(|(_, subscription)| is_retired && subscription.topic == topic);
+    if !state.topic_named(&topic).is_some_and(Topic::is_retired) {
+        // The topic is gone, or another client has created it again and needs its subscriptions.
+        return Ok(Nothing {});
+    }
+    let queues = subscribers(&state, "").filter(|(_, subscription)| subscription.topic == topic);
     for group in queues.map(|(queue, _)| queue.name.clone()).collect::<Vec<_>>() {
         let request = api::UnsubscribeRequest { group, topic: topic.clone(), force: false };
         let call = RequestContext::for_stream_item(CallSource::INTERNAL);
-        match unsubscribe(&caller.context, request, call).await {
-            // A queue that was deleted, or that has no other topic, must not keep the others subscribed.
-            Err(error)
-                if !matches!(
-                    error.reason(),
-                    Some(ErrorReason::UnknownGroup | ErrorReason::InvalidField)
-                ) =>
-            {
-                return Err(Status::from(error).into());
-            }
-            _ => {}
+        let Err(error) = unsubscribe(&caller.context, request, call).await else { continue };
+        // A queue that was deleted, or that has no other topic, must not keep the other queues
+        // subscribed.
+        if !matches!(error.reason(), Some(ErrorReason::UnknownGroup | ErrorReason::InvalidField)) {
+            return Err(Status::from(error).into());
         }
     }
     Ok(Nothing {})
@@ -199,14 +194,20 @@ fn shown(topic: &Topic) -> Attributes {
         ("SubscriptionsDeleted", "0"),
         ("SubscriptionsPending", "0"),
     ];
-    let of_fifo = topic.name.ends_with(FIFO).then_some(("ContentBasedDeduplication", "false"));
-    let defaults = defaults
-        .into_iter()
-        .chain(of_fifo)
-        .map(|(name, value)| (name.to_owned(), value.to_owned()));
-    // The names of attributes have no dot.
-    let stored = below(PREFIX, &topic.settings).into_iter().filter(|(name, _)| !name.contains('.'));
-    defaults.chain(stored).collect()
+    let mut attributes = Attributes::new();
+    for (name, value) in defaults {
+        attributes.insert(name.to_owned(), value.to_owned());
+    }
+    if topic.name.ends_with(FIFO) {
+        attributes.insert("ContentBasedDeduplication".to_owned(), "false".to_owned());
+    }
+    for (name, value) in below(PREFIX, &topic.settings) {
+        // The names of attributes have no dot, unlike the keys of tags and of the salt.
+        if !name.contains('.') {
+            attributes.insert(name, value);
+        }
+    }
+    attributes
 }
 
 pub(super) async fn set_attribute(

@@ -94,7 +94,7 @@ pub(super) async fn move_messages(
     let selected: Vec<&String> =
         sources.iter().filter(|source| target.is_none_or(|target| target == *source)).collect();
     if selected.is_empty() {
-        // The error names the sources.
+        // The error below names the source queues, so the user must be allowed to see this queue.
         caller
             .check(&DescribeGroupRequest { group: name.to_owned(), ..Default::default() })
             .await?;
@@ -125,8 +125,10 @@ pub(super) async fn move_messages(
     }
     let task = FinishedTask {
         status: if expired == 0 { "COMPLETED" } else { "FAILED" }.to_owned(),
-        failure_reason: (expired > 0)
-            .then(|| "expired messages stay in the dead-letter queue".to_owned()),
+        failure_reason: match expired {
+            0 => None,
+            _ => Some("expired messages stay in the dead-letter queue".to_owned()),
+        },
         source_arn: caller.arn(name),
         destination_arn: target.map(|target| caller.arn(target)),
         approximate_number_of_messages_moved: moved,
@@ -199,12 +201,18 @@ pub(super) async fn list_tasks(
 /// before it is dropped. If the request fails in between, its repetition copies some messages a second time.
 pub(super) async fn hand_over(caller: &Caller, name: &str) -> Result<(), Fault> {
     let state = caller.metadata();
-    let target = Settings(state.topic_named(name)).dead_letter_queue();
-    let exists = |queue: &str| is_queue(&state, queue) && state.topic_named(queue).is_some();
-    let Some(target) = target.filter(|target| target != name && exists(name) && exists(target))
-    else {
+    let Some(target) = Settings(state.topic_named(name)).dead_letter_queue() else {
         return Ok(());
     };
+    if target == name {
+        // The queue is its own dead-letter queue, so the dead letters have nowhere to move.
+        return Ok(());
+    }
+    for queue in [name, target.as_str()] {
+        if !is_queue(&state, queue) || state.topic_named(queue).is_none() {
+            return Ok(());
+        }
+    }
     let filter = Some(FailedRecordFilter { group: name.to_owned(), ..Default::default() });
     let mut request = ListFailedRecordsRequest { filter, with_records: true, ..Default::default() };
     loop {

@@ -93,8 +93,10 @@ pub(super) async fn receive(caller: &Caller, request: ReceiveMessage) -> Result<
     let settings = Settings(state.topic_named(name));
     let count = request.max_number_of_messages.unwrap_or(1);
     let lease = request.visibility_timeout.unwrap_or_else(|| settings.number("VisibilityTimeout"));
-    let default_wait = || settings.number("ReceiveMessageWaitTimeSeconds") as u32;
-    let wait = request.wait_time_seconds.unwrap_or_else(default_wait);
+    let wait = match request.wait_time_seconds {
+        Some(seconds) => seconds,
+        None => settings.number("ReceiveMessageWaitTimeSeconds") as u32,
+    };
     for (name, value, allowed) in [
         ("MaxNumberOfMessages", u64::from(count), 1..=ENTRIES_MAX as u64),
         ("VisibilityTimeout", lease, 0..=VISIBILITY_SECONDS_MAX),
@@ -109,12 +111,14 @@ pub(super) async fn receive(caller: &Caller, request: ReceiveMessage) -> Result<
         Demand { count, lease_ms: (lease * 1_000).max(LEASE_MS_MIN), wait_ms: wait * 1_000 };
     let received = wait_for_messages(caller, name, demand).await?;
     if lease == 0 && !received.is_empty() {
+        // A VisibilityTimeout of 0 leaves the messages visible. A lease has a minimum length, so
+        // the node returns the messages to the queue at once.
         let receipts = received.iter().map(|(_, delivery)| delivery.receipt.clone()).collect();
         let retry_after_ms = Some(0);
         // A delivery counts towards `maxReceiveCount`, unless the message is a dead letter already.
         let postpone = received.iter().any(|(source, _)| source.is_some());
         let look = api::NackRequest { receipts, retry_after_ms, postpone, ..Default::default() };
-        // Otherwise, the shortest lease ends.
+        // If this call fails, the messages return when their short lease ends.
         drop(caller.call(look).await);
     }
     let now_ms = now_ms();
@@ -179,7 +183,7 @@ async fn wait_for_messages(
             return Ok(letters);
         }
         let left = until.saturating_duration_since(Instant::now()).as_millis() as u32;
-        // No event tells of a new dead letter.
+        // A new dead letter does not wake a waiting call, so a dead-letter queue polls.
         let wait_ms = if sources.is_empty() { left } else { left.min(LETTERS_POLL_MS) };
         let own = receive_own(caller, name, Demand { wait_ms, ..demand }).await?;
         if !own.is_empty() || wait_ms == left {
@@ -269,12 +273,11 @@ async fn finish(
 
 impl Handle {
     fn check(&self) -> Result<(), Fault> {
-        let message = || format!("the receipt handle {:?} is invalid", self.receipt_handle);
-        if Receipt::parse(&self.receipt_handle).is_some() {
-            Ok(())
-        } else {
-            Err(Fault::new(FaultKind::ReceiptHandleIsInvalid, message()))
+        if Receipt::parse(&self.receipt_handle).is_none() {
+            let message = format!("the receipt handle {:?} is invalid", self.receipt_handle);
+            return Err(Fault::new(FaultKind::ReceiptHandleIsInvalid, message));
         }
+        Ok(())
     }
 }
 
@@ -303,8 +306,9 @@ pub(super) async fn change_visibility(
 ) -> Result<Nothing, Fault> {
     let Visibility { handle, visibility_timeout } = change;
     handle.check()?;
-    let missing = || Fault::new(FaultKind::MissingParameter, "the VisibilityTimeout is missing");
-    let seconds = visibility_timeout.ok_or_else(missing)?;
+    let Some(seconds) = visibility_timeout else {
+        return Err(Fault::new(FaultKind::MissingParameter, "the VisibilityTimeout is missing"));
+    };
     if seconds > VISIBILITY_SECONDS_MAX {
         let expected = format!("0 to {VISIBILITY_SECONDS_MAX}");
         return Err(Fault::value("VisibilityTimeout", &seconds.to_string(), &expected));

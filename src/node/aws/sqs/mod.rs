@@ -73,7 +73,9 @@ pub(super) async fn execute(
     mut request: Value,
 ) -> Result<Value, Fault> {
     // Some clients of the AWS Query protocol name the queue only in the path.
-    if let Some(request) = request.as_object_mut().filter(|_| caller.envelope.is_query) {
+    if caller.envelope.is_query
+        && let Some(request) = request.as_object_mut()
+    {
         request.entry("QueueUrl").or_insert_with(|| caller.head.uri.path().into());
     }
     match operation {

@@ -392,15 +392,21 @@ pub(super) async fn delete(caller: &Caller, request: OfQueue) -> Result<Nothing,
     let group = api::DeleteGroupRequest { group: name.to_owned(), force: true };
     caller.check(&group).await?;
     super::dead_letters::hand_over(caller, name).await?;
-    match caller.call(group).await {
-        Err(status) if topic.is_none() || reason_of(&status) != Some(ErrorReason::UnknownGroup) => {
+    if let Err(status) = caller.call(group).await {
+        // An earlier attempt can have deleted the queue, and failed before it deleted the topic.
+        let is_half_deleted =
+            topic.is_some() && reason_of(&status) == Some(ErrorReason::UnknownGroup);
+        if !is_half_deleted {
             return Err(missing(status, name));
         }
-        _ if topic.is_none() => return Ok(Nothing {}),
-        _ => {}
+    }
+    if topic.is_none() {
+        // There is no topic of this name that a client of SQS has created.
+        return Ok(Nothing {});
     }
     let newest = caller.metadata();
     if newest.groups().iter().any(|group| group.name != name && reads_name(group, name)) {
+        // Another group still needs the records.
         return alter(caller, name, HashMap::new(), Settings(topic).keys()).await;
     }
     caller.call(delete_topic).await?;

@@ -142,7 +142,7 @@ impl Changes {
         Ok(changes)
     }
 
-    /// Returns the changes for a new queue.
+    /// Returns the number of failures that make a message a dead letter in a new queue.
     pub(super) fn max_attempts_or_default(&self) -> u32 {
         self.max_attempts.unwrap_or(ATTEMPTS_DEFAULT)
     }
@@ -151,9 +151,11 @@ impl Changes {
 fn check(name: &str, value: &str, is_fifo: bool) -> Result<(), Fault> {
     if let Some(number) = NUMBERS.iter().find(|number| number.name == name) {
         let allowed = &number.allowed;
-        let is_valid = value.parse().is_ok_and(|value| allowed.contains(&value));
-        let expected = || format!("{} to {}", allowed.start(), allowed.end());
-        return if is_valid { Ok(()) } else { Err(Fault::attribute(name, value, &expected())) };
+        if value.parse::<u64>().is_ok_and(|value| allowed.contains(&value)) {
+            return Ok(());
+        }
+        let expected = format!("{} to {}", allowed.start(), allowed.end());
+        return Err(Fault::attribute(name, value, &expected));
     }
     if name == POLICY {
         return check_policy(value);
@@ -181,11 +183,12 @@ pub(super) fn check_names(names: &[String], others: &[&str]) -> Result<(), Fault
     let numbers = NUMBERS.iter().map(|number| number.name);
     let lists = FIFO.iter().map(|(name, _)| *name).chain(UNSUPPORTED.iter().map(|(name, _)| *name));
     let known: Vec<_> = numbers.chain(lists).chain([REDRIVE_POLICY, ENCRYPTION, POLICY]).collect();
-    let is_known = |name: &str| known.contains(&name) || others.contains(&name);
-    match names.iter().find(|name| !is_known(name)) {
-        Some(name) => Err(unknown(name)),
-        None => Ok(()),
+    for name in names {
+        if !known.contains(&name.as_str()) && !others.contains(&name.as_str()) {
+            return Err(unknown(name));
+        }
     }
+    Ok(())
 }
 
 /// Returns the keys and values of tags. `before` has the current tags of the queue.
@@ -193,11 +196,11 @@ pub(super) fn tags(
     tags: BTreeMap<String, String>,
     before: &BTreeMap<String, String>,
 ) -> Result<HashMap<String, String>, Fault> {
-    let is_long = |(name, value): (&String, &String)| {
+    let has_invalid_tag = tags.iter().any(|(name, value)| {
         name.is_empty() || name.len() > TAG_BYTES_MAX || value.len() > TAG_BYTES_MAX
-    };
+    });
     let kept = before.keys().filter(|name| !tags.contains_key(*name)).count();
-    if tags.len() + kept > TAGS_MAX || tags.iter().any(is_long) {
+    if tags.len() + kept > TAGS_MAX || has_invalid_tag {
         let message = format!(
             "a queue can have {TAGS_MAX} tags, whose names and values have at most {TAG_BYTES_MAX} bytes"
         );
