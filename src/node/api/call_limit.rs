@@ -10,7 +10,8 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use super::quota::Slot;
 
-/// A holder may have fewer than this number of calls for each free one.
+/// A holder gets another call only while it has fewer than this many times the number of free
+/// calls. The value 9 gives the share of nine tenths.
 const CALLS_PER_FREE_CALL: usize = 9;
 
 /// The party for which a call counts.
@@ -32,7 +33,7 @@ pub(super) struct CallLimit(Arc<Mutex<Calls>>);
 #[derive(Debug)]
 struct Calls {
     free: usize,
-    /// Has no holder without a call.
+    /// The number of running calls of each holder. An entry is removed when its number reaches 0.
     by_holder: HashMap<Holder, usize>,
 }
 

@@ -30,7 +30,8 @@ struct Refused {
 }
 
 impl RefusedCalls {
-    /// Notes a call. `is_accepted` is true if it is made all the same.
+    /// Notes a call. `is_accepted` is true if the node serves the call despite the error, because
+    /// TLS is still optional.
     pub(super) fn note(
         &self,
         client: String,
@@ -44,7 +45,9 @@ impl RefusedCalls {
         let key = (client, method, error.message.clone());
         if !calls.contains_key(&key) && calls.len() >= CALLS_MAX {
             let oldest = calls.iter().min_by_key(|(_, call)| call.last).map(|(key, _)| key.clone());
-            oldest.and_then(|oldest| calls.remove(&oldest));
+            if let Some(oldest) = oldest {
+                calls.remove(&oldest);
+            }
         }
         let last = Instant::now();
         let call = calls.entry(key).or_insert(Refused { error, is_accepted, count: 0, last });

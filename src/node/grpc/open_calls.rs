@@ -104,8 +104,10 @@ pub(crate) async fn answer(
     if request.uri().path() == REFLECTION {
         return descriptors.reflect(request).unwrap_or_else(Status::into_http);
     }
-    let late = |_| Err(Status::deadline_exceeded("the request did not arrive in time"));
-    match timeout(time_max, receive(request)).await.unwrap_or_else(late) {
+    let Ok(received) = timeout(time_max, receive(request)).await else {
+        return Status::deadline_exceeded("the request did not arrive in time").into_http();
+    };
+    match received {
         Ok(request) => {
             let Ok(response) = health.call(request).await;
             response
@@ -179,8 +181,11 @@ impl Descriptors {
 
     /// Returns the file with a symbol. Methods, fields and values are in the file of their parent.
     fn file_with(&self, symbol: &str) -> Option<&Bytes> {
-        let parent = || self.symbols.get(symbol.rsplit_once('.')?.0);
-        self.symbols.get(symbol).or_else(parent)
+        if let Some(file) = self.symbols.get(symbol) {
+            return Some(file);
+        }
+        let (parent, _) = symbol.rsplit_once('.')?;
+        self.symbols.get(parent)
     }
 
     /// Serves a reflection call.

@@ -98,8 +98,11 @@ fn add_headers(request: &mut HeaderMap, record: &LogRecord) {
 
 /// Converts a header of a record. Most names get a prefix, so that a producer cannot set `host` or `authorization`.
 fn convert(header: &Header) -> Option<(HeaderName, HeaderValue)> {
-    let name = Some(header.name.as_bytes()).filter(|name| name.len() <= HEADER_BYTES_MAX)?;
-    let name = percent_encode(name, ENCODED_IN_NAMES).to_string().to_ascii_lowercase();
+    if header.name.len() > HEADER_BYTES_MAX {
+        return None;
+    }
+    let name =
+        percent_encode(header.name.as_bytes(), ENCODED_IN_NAMES).to_string().to_ascii_lowercase();
     // The attributes of a CloudEvent have the prefix `ce_` in Kafka, and `ce-` in HTTP.
     let name = name.strip_prefix("ce_").map(|attribute| format!("ce-{attribute}")).unwrap_or(name);
     let is_standard =
@@ -110,8 +113,11 @@ fn convert(header: &Header) -> Option<(HeaderName, HeaderValue)> {
     Some((format!("quipu-header-{name}").parse().ok()?, encode(header.value())?))
 }
 
+/// Percent-encodes the value of a header. Returns `None` if the value is too long for a request.
 fn encode(value: &[u8]) -> Option<HeaderValue> {
-    let value = Some(value).filter(|value| value.len() <= HEADER_BYTES_MAX)?;
+    if value.len() > HEADER_BYTES_MAX {
+        return None;
+    }
     percent_encode(value, ENCODED_IN_VALUES).to_string().try_into().ok()
 }
 

@@ -109,6 +109,7 @@ impl Sender {
         let mut connection = None;
         let mut memory = account.share();
         let is_over = || self.is_stopping() || account.disconnect().is_cancelled();
+        // True if the last call of `receive` has returned a record.
         let mut is_busy = false;
         while !is_over() {
             let waiting = if is_busy { None } else { Some(self.waiting.lock().await) };
@@ -124,7 +125,9 @@ impl Sender {
                 sleep(RETRY_PAUSE).await;
                 continue;
             }
-            let delivery = self.receive(is_busy.then_some(0)).await;
+            // A busy slot does not hold `waiting`, so it must not wait on an empty queue.
+            let wait_ms = if is_busy { Some(0) } else { None };
+            let delivery = self.receive(wait_ms).await;
             drop(waiting);
             is_busy = delivery.is_some();
             let Some(delivery) = delivery else { continue };
@@ -168,7 +171,8 @@ impl Sender {
     }
 
     async fn deliver(&self, delivery: Delivery, connection: &mut Option<Connection>) -> Outcome {
-        // Both can have happened while the slot waited for this record.
+        // While the slot waited for this record, the queue can have been paused or changed, or the
+        // endpoint can have requested a pause.
         let unsent = Outcome::Postponed(String::new(), Duration::ZERO);
         if !self.is_current() || !self.pause_left().is_zero() {
             return unsent;
@@ -319,15 +323,12 @@ impl Sender {
 /// Returns the pause that a response requests, as seconds or as a date.
 fn retry_after(response: &Parts) -> Option<Duration> {
     let text = response.headers.get(RETRY_AFTER)?.to_str().ok()?;
-    let until_date = || {
-        Some(
-            httpdate::parse_http_date(text)
-                .ok()?
-                .duration_since(SystemTime::now())
-                .unwrap_or_default(),
-        )
-    };
-    text.parse().ok().map(Duration::from_secs).or_else(until_date)
+    if let Ok(seconds) = text.parse::<u64>() {
+        return Some(Duration::from_secs(seconds));
+    }
+    let date = httpdate::parse_http_date(text).ok()?;
+    // A date in the past means no pause.
+    Some(date.duration_since(SystemTime::now()).unwrap_or_default())
 }
 
 fn call() -> RequestContext {
