@@ -412,7 +412,6 @@ impl Acceptor {
                     let now = tokio::time::Instant::now();
                     let expires_at = acceptor.age_max.and_then(|age| now.checked_add(age));
                     let is_http2 = *received == *PREFACE;
-                    let is_long_distance = Arc::default();
                     let unread = match acceptor.kind {
                         Listener::Clients => Some(Arc::new(Unread::new(client.clone(), is_http2))),
                         Listener::Peers => None,
@@ -433,7 +432,7 @@ impl Acceptor {
                         open_calls: Arc::new(Semaphore::new(OPEN_CALLS_MAX)),
                         open_responses: Arc::new(Semaphore::new(OPEN_RESPONSES_MAX)),
                         requests: 0,
-                        is_long_distance,
+                        is_long_distance: Arc::default(),
                         silence: Silence::default(),
                     };
                     #[expect(clippy::let_underscore_must_use, reason = "the server shuts down")]

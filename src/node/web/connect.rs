@@ -1,7 +1,7 @@
 //! The Connect protocol: a call is a POST of its request, in JSON or binary, to `/quipu.v1.SERVICE/METHOD`.
 //!
-//! Calls that change nothing can also be a GET, with the request in the parameter `message`. Other calls need a
-//! POST, because other websites can make a browser send a GET.
+//! Calls that change nothing can also be a GET, with the request in the parameter `message`.
+//! Other calls need a POST, because other websites can make a browser send a GET.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
