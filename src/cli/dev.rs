@@ -244,7 +244,7 @@ fn node_configs(
             kafka: kafka::Config { creates_topics: true, ..kafka::Config::default() },
             limits: api::Limits {
                 connections_max: CONNECTIONS_MAX,
-                webhook_allow: api::endpoint::AllowList::parse("loopback,private,public")
+                webhook_allow: api::outbound::endpoint::AllowList::parse("loopback,private,public")
                     .expect("the list is valid"),
                 ..api::Limits::default()
             },

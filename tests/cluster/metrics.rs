@@ -149,7 +149,8 @@ async fn start() -> Servers {
         settings.http_listen = Some("127.0.0.1:0".parse().unwrap());
         // The Kafka client has no token.
         settings.tls = optional();
-        settings.limits.webhook_allow = quipu::api::endpoint::AllowList::parse("loopback").unwrap();
+        settings.limits.webhook_allow =
+            quipu::api::outbound::endpoint::AllowList::parse("loopback").unwrap();
     });
     start.await
 }

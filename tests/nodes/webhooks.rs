@@ -103,7 +103,8 @@ impl Endpoint {
 }
 
 pub fn configure(config: &mut ServerConfig) {
-    config.limits.webhook_allow = quipu::api::endpoint::AllowList::parse("loopback").unwrap();
+    config.limits.webhook_allow =
+        quipu::api::outbound::endpoint::AllowList::parse("loopback").unwrap();
 }
 
 /// Returns a queue that sends to the endpoint.

@@ -15,13 +15,13 @@ use quipu_protocol::proto::v1::ErrorReason;
 use quipu_protocol::types::{Id, LogId, now_ms};
 use uuid::Uuid;
 
-use super::audit::AuditLog;
-use super::call_limit::CallPermit;
+use super::access::audit::AuditLog;
+use super::access::refused::RefusedCalls;
 use super::cluster::clients::ConnectedClients;
 use super::error::Error;
+use super::limits::calls::CallPermit;
+use super::limits::quota::Usages;
 use super::missed::Missed;
-use super::quota::Usages;
-use super::refused::RefusedCalls;
 
 /// Returns the name of a code as the gRPC specification writes it.
 pub fn code_name(code: Code) -> &'static str {

@@ -9,12 +9,12 @@ use quipu_protocol::proto::stream::Share;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until};
 
-use super::call_limit::Holder;
 use super::context::Context;
 use super::counters::OpenStream;
 use super::error::Error;
-use super::quota::Throttle;
-use super::read_buffer::Disconnect;
+use super::limits::calls::Holder;
+use super::limits::quota::Throttle;
+use super::limits::read_buffer::Disconnect;
 use super::silence::Silence;
 use crate::peer::CallSource;
 

@@ -44,7 +44,7 @@ use uuid::Uuid;
 use self::envelope::Envelope;
 use self::error::{Fault, FaultKind};
 use crate::api::access::View;
-use crate::api::call_limit::CallPermit;
+use crate::api::limits::calls::CallPermit;
 use crate::api::{Context, access};
 use crate::web::{self, Port};
 

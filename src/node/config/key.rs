@@ -9,7 +9,7 @@ use quipu_protocol::types::{NodeId, Unit};
 use serde::Serialize;
 
 use super::server::ServerConfig;
-use crate::api::endpoint::AllowList;
+use crate::api::outbound::endpoint::AllowList;
 
 /// A configuration key.
 #[derive(Debug)]

@@ -16,7 +16,7 @@ use tokio::sync::Semaphore;
 use self::unread::Unread;
 use crate::api::cluster::clients::ClientEntry;
 use crate::api::limits::Refusal;
-use crate::api::quota::ConnectionSlots;
+use crate::api::limits::quota::ConnectionSlots;
 use crate::api::silence::Silence;
 
 /// The port that accepted a connection.

@@ -12,8 +12,8 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::api::Context;
 use crate::api::access::Issuer;
-use crate::api::endpoint::Endpoint;
-use crate::api::http_client::Connector;
+use crate::api::outbound::endpoint::Endpoint;
+use crate::api::outbound::http_client::Connector;
 use crate::tasks::{Failures, Task};
 
 /// Time between two fetches. A key that the issuer withdraws works for this long.

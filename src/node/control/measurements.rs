@@ -12,7 +12,7 @@ use tokio::task::spawn_blocking;
 
 use super::group_lag::{self, Progress};
 use crate::api::Context;
-use crate::api::quota::find_full_topics;
+use crate::api::limits::quota::find_full_topics;
 use crate::tasks::{Failures, Task};
 
 const INTERVAL: Duration = Duration::from_secs(5);

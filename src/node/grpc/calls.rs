@@ -29,19 +29,20 @@ use tonic::{Code, Status, Streaming};
 use tracing::{Instrument as _, Span};
 
 use super::decode::{decode, item_bytes};
+use crate::api::access::audit::Change;
+use crate::api::access::user;
 use crate::api::access::{Access, Caller, Credential, Principal, View};
-use crate::api::audit::Change;
-use crate::api::call_limit::{CallPermit, Holder};
 use crate::api::lifetime::{Messages, StreamContext};
 use crate::api::limits::PRODUCE_MESSAGE_BYTES_MAX;
+use crate::api::limits::calls::{CallPermit, Holder};
+use crate::api::limits::quota::{Throttle, WAIT_MAX};
 use crate::api::log::{fetch, init_producer, offsets, produce, produce_stream};
 use crate::api::queue::session::Session;
 use crate::api::queue::work::WorkStream;
-use crate::api::quota::{Throttle, WAIT_MAX};
 use crate::api::shared::Shared;
 use crate::api::{
     Context, Counters, Error, cluster, commands, consume, group, measurements, queue, topic,
-    transaction, user,
+    transaction,
 };
 use crate::connection::{Connection, Listener};
 use crate::peer::RequestContext;

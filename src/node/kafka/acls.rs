@@ -18,7 +18,8 @@ use super::messages::acls::{
     CreateAclsResult, DeleteAclsRequest, DeleteAclsResponse, DeleteAclsResult, DeletedAcl,
     DescribeAclsRequest, DescribeAclsResponse,
 };
-use crate::api::{Error, user};
+use crate::api::Error;
+use crate::api::access::user;
 
 const TOPIC: i8 = KafkaAcl::TOPIC;
 const GROUP: i8 = KafkaAcl::GROUP;

@@ -16,10 +16,10 @@ use super::failed::FailedBatches;
 use super::messages::apis::Api;
 use super::{Server, call};
 use crate::api::Error;
+use crate::api::access::audit::Change;
 use crate::api::access::{AccessError, Caller, View};
-use crate::api::audit::Change;
+use crate::api::limits::quota::Throttle;
 use crate::api::log::submit::Leaders;
-use crate::api::quota::Throttle;
 use crate::peer::RequestContext;
 
 /// A client that sends a request, for the function that serves it. A cheap clone.

@@ -39,9 +39,9 @@ use super::{
     replicas, share, topics, transactions, users,
 };
 use crate::api::Context;
-use crate::api::call_limit::Holder;
 use crate::api::counters::KafkaClient;
-use crate::api::quota::Throttle;
+use crate::api::limits::calls::Holder;
+use crate::api::limits::quota::Throttle;
 
 /// Maximum size of a produce request, as in Kafka.
 const PRODUCE_BYTES_MAX: usize = 100 << 20;

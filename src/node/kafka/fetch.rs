@@ -33,8 +33,8 @@ use super::messages::records::{
 use super::metadata::{current_leader, name_of};
 use super::{followers, partition_of, remove_repeated_partitions};
 use crate::api::counters::add;
+use crate::api::limits::read_buffer::Disconnect;
 use crate::api::log::fetch::{count_read, read, waits_for_bucket};
-use crate::api::read_buffer::Disconnect;
 use crate::api::{Context, Error, PartitionRef, Route};
 
 pub(super) const WAIT_MAX: Duration = Duration::from_secs(30);

@@ -23,7 +23,7 @@ use super::messages::records::{
 use super::metadata::name_of;
 use super::{followers, partition_of, throttle_ms};
 use crate::api::Route;
-use crate::api::read_buffer::Space;
+use crate::api::limits::read_buffer::Space;
 
 /// Maximum size of a response that was waited for. Many clients wait, and only what arrives is counted.
 const AWAITED_BYTES_MAX: usize = 64 << 10;

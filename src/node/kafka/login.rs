@@ -30,10 +30,10 @@ use super::messages::apis::{
 use super::sasl::{Exchange, MECHANISMS, Step};
 use crate::api::Error;
 use crate::api::access::{Access, Caller, Credential, Principal};
-use crate::api::call_limit::Holder;
 use crate::api::cluster::clients::ClientEntry;
+use crate::api::limits::calls::Holder;
+use crate::api::limits::quota::{ConnectionSlots, Throttle};
 use crate::api::log::submit::Leaders;
-use crate::api::quota::{ConnectionSlots, Throttle};
 
 /// Longest lifetime of a login that a response names. Java converts it to nanoseconds, which can overflow.
 const SESSION_MAX: Duration = Duration::from_secs(365 * 24 * 60 * 60);

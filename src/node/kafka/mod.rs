@@ -84,7 +84,7 @@ use self::share::Shares;
 use self::time_search::TimeIndex;
 use crate::api::Context;
 use crate::api::access::Access;
-use crate::api::quota::WAIT_MAX;
+use crate::api::limits::quota::WAIT_MAX;
 use crate::peer::{CallSource, RequestContext};
 
 /// Longest time that a client can wait for the result of a request.

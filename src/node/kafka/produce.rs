@@ -22,9 +22,9 @@ use super::messages::records::{
 };
 use super::metadata::current_leader;
 use super::{partition_of, throttle_ms, transactions};
+use crate::api::limits::quota::WAIT_MAX;
 use crate::api::log::retry;
 use crate::api::log::submit::{Submitted, convert, submit as submit_to_leader};
-use crate::api::quota::WAIT_MAX;
 use crate::api::{Context, Error};
 use crate::peer::RequestContext;
 

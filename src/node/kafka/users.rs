@@ -24,7 +24,7 @@ use super::messages::describe::{
     ScramCredential, ScramCredentials,
 };
 use super::remove_repeated;
-use crate::api::user::changed_quota;
+use crate::api::access::user::changed_quota;
 
 /// The only kind of entity with quotas. Kafka also has quotas for client ids and IP addresses.
 const USER: &str = "user";

@@ -28,7 +28,7 @@ use uuid::Uuid;
 
 use super::partner::Partner;
 use super::wait_for_change;
-use crate::api::rate_limit::RateLimit;
+use crate::api::limits::rate::RateLimit;
 use crate::api::{Context, Error};
 use crate::peer::Backoff;
 use crate::tasks::{Failures, Task};

@@ -37,11 +37,11 @@ use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tonic::transport::server::Connected;
 
 use super::authority::{AuthorityFilter, Found};
-use crate::api::audit::Actor;
+use crate::api::access::audit::Actor;
 use crate::api::cluster::clients::ClientEntry;
 use crate::api::counters::{Counters, add};
+use crate::api::limits::quota::ConnectionSlots;
 use crate::api::limits::{Limits, Refusal, Scope, TooManyConnections};
-use crate::api::quota::ConnectionSlots;
 use crate::api::silence::Silence;
 use crate::connection::unread::Unread;
 use crate::connection::{Connection, Listener};

@@ -19,7 +19,7 @@ use quipu_protocol::tls::NodeTls;
 use quipu_protocol::types::{Id, LogId, NodeId, now_ms};
 
 use crate::api::counters::TopicCounters;
-use crate::api::quota::Usage;
+use crate::api::limits::quota::Usage;
 use crate::api::{Context, Counters, code_name};
 use crate::control::IsReady;
 

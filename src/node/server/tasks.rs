@@ -8,7 +8,8 @@ use tokio::task::JoinSet;
 
 use super::Connectors;
 use super::capacity::Capacity;
-use crate::api::{Context, audit};
+use crate::api::Context;
+use crate::api::access::audit;
 use crate::config::ServerConfig;
 use crate::control::{
     Readiness, clock, compaction, coordinator, disk, expiry, heartbeat, issuer, measurements,

@@ -42,7 +42,7 @@ use tonic::Status;
 use tonic::body::Body;
 
 pub(crate) use self::call::{Port, unary};
-use crate::api::compute::ThreadBudget;
+use crate::api::limits::compute::ThreadBudget;
 use crate::api::{Context, Error};
 
 /// The header that names the websites that may use a response.

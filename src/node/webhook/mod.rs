@@ -29,7 +29,7 @@ use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout_at};
 
 use crate::api::Context;
-use crate::api::http_client::Connector;
+use crate::api::outbound::http_client::Connector;
 use crate::api::queue::receive::served_partitions;
 use crate::tasks::TasksByKey;
 

@@ -13,7 +13,7 @@ use quipu_protocol::proto::v1::{Delivery, Header, LogRecord};
 use quipu_protocol::types::Id;
 use serde::de::IgnoredAny;
 
-use crate::api::endpoint::Endpoint;
+use crate::api::outbound::endpoint::Endpoint;
 
 /// Limits for the key and the headers of a record in a request. Many HTTP servers refuse more.
 const HEADER_BYTES_MAX: usize = 7 << 10;

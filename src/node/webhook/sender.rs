@@ -20,8 +20,8 @@ use uuid::Uuid;
 
 use super::{Assignment, Slot, request};
 use crate::api::counters::add;
-use crate::api::endpoint::Endpoint;
-use crate::api::http_client::{Connection, Connector};
+use crate::api::outbound::endpoint::Endpoint;
+use crate::api::outbound::http_client::{Connection, Connector};
 use crate::api::queue::key_order::KeyOrders;
 use crate::api::queue::session::Session;
 use crate::api::queue::{receive, settle};

@@ -17,11 +17,11 @@ use quipu_protocol::tls::{
 use quipu_protocol::types::now_ms;
 use quipu_protocol::types::text::time;
 
+use super::audit::Actor;
 use super::oidc::Verified;
 use super::{Access, AccessError, invalid};
 use crate::api::Error;
-use crate::api::audit::Actor;
-use crate::api::call_limit::Holder;
+use crate::api::limits::calls::Holder;
 
 // A stranger must not learn which users exist, so an unknown user and an unknown token have the same error.
 const UNKNOWN_TOKEN: &str = "the token is not valid: it was revoked, or is not from this cluster";

@@ -5,12 +5,17 @@
 //! for each request, so the functions that serve gRPC calls check nothing themselves.
 //!
 //! `oidc` verifies the tokens of an OpenID Connect issuer, and `view` decides what lists show.
+//! `user` creates and changes users. `audit` logs changes and refusals, and `refused` keeps the
+//! latest refusals for `quipu doctor`.
 //!
 //! A node does not check the gRPC calls of other nodes: the client's own node has checked them.
 
+pub(crate) mod audit;
 mod login;
 mod oidc;
 mod permission;
+pub mod refused;
+pub(crate) mod user;
 mod view;
 
 use std::net::IpAddr;
@@ -23,15 +28,15 @@ use quipu_protocol::proto::Method;
 use quipu_protocol::proto::access::{Guarded, Need, Object, Permission};
 use quipu_protocol::tls::NodeTls;
 
+use self::audit::Actor;
 pub(crate) use self::login::{Credential, Principal};
 pub(crate) use self::oidc::Issuer;
 pub use self::oidc::OidcConfig;
 pub(crate) use self::permission::dead_letter_queue_in;
 use self::permission::explain_denial;
 pub(crate) use self::view::View;
-use super::audit::Actor;
-use super::call_limit::Holder;
-use super::quota::Throttle;
+use super::limits::calls::Holder;
+use super::limits::quota::Throttle;
 use super::{Context, Error};
 
 /// Interval at which open streams are checked if the metadata does not change: tokens expire, and

@@ -24,10 +24,10 @@ use crate::api::Error;
 use crate::api::context::Context;
 use crate::api::convert::parse_filter;
 use crate::api::counters::add;
+use crate::api::limits::quota::Throttle;
+use crate::api::limits::read_buffer::Disconnect;
 use crate::api::log::fetch;
 use crate::api::lookup::PartitionRef;
-use crate::api::quota::Throttle;
-use crate::api::read_buffer::Disconnect;
 use crate::peer::{CallSource, RequestContext};
 
 /// Approximate size of a message with records, in bytes.

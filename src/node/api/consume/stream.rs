@@ -22,8 +22,8 @@ use super::{CREDIT_BYTES_MAX, assign, credit};
 use crate::api::context::Context;
 use crate::api::error::Error;
 use crate::api::lifetime::{End, Lifetime, Messages, StreamContext};
-use crate::api::quota::{RECHECK_INTERVAL, Throttle};
-use crate::api::read_buffer::Disconnect;
+use crate::api::limits::quota::{RECHECK_INTERVAL, Throttle};
+use crate::api::limits::read_buffer::Disconnect;
 use crate::api::silence::Silence;
 use crate::peer::{CallSource, RequestContext};
 

@@ -19,7 +19,7 @@ use super::records::{Form, MESSAGE_BYTES, PLAIN_BYTES, Records, is_to_convert, t
 use crate::api::context::Context;
 use crate::api::convert::encoded_bytes;
 use crate::api::error::Error;
-use crate::api::read_buffer::{Disconnect, Space};
+use crate::api::limits::read_buffer::{Disconnect, Space};
 
 /// Time without a sent part after which the other parts are dropped. They are converted again when the
 /// client reads on.

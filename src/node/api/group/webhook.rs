@@ -5,7 +5,7 @@ use base64::engine::general_purpose::STANDARD;
 use quipu_engine::group::Webhook;
 use quipu_protocol::proto::v1 as api;
 
-use crate::api::endpoint::Endpoint;
+use crate::api::outbound::endpoint::Endpoint;
 use crate::api::{Context, Error};
 
 /// The default limit of the circuit breaker, for a queue with a webhook.

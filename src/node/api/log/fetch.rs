@@ -25,8 +25,8 @@ use crate::api::context::{Context, Route};
 use crate::api::convert::{encoded_bytes, stored_batch};
 use crate::api::counters::add;
 use crate::api::limits::RESPONSE_BYTES_MAX;
+use crate::api::limits::read_buffer::{Disconnect, Space};
 use crate::api::lookup::PartitionRef;
-use crate::api::read_buffer::{Disconnect, Space};
 use crate::peer::RequestContext;
 
 const BYTES_DEFAULT: u32 = 1 << 20;

@@ -12,7 +12,7 @@ use crate::api::consume::records::{Form, HEAD_BYTES, Records, is_to_convert, to_
 use crate::api::context::Context;
 use crate::api::convert::encoded_bytes;
 use crate::api::limits::RESPONSE_BYTES_MAX;
-use crate::api::read_buffer::Disconnect;
+use crate::api::limits::read_buffer::Disconnect;
 use crate::peer::RequestContext;
 
 /// Replaces the batches of a response by their records at `offsets`, up to about `bytes_max` bytes.

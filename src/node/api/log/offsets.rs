@@ -22,8 +22,8 @@ use crate::api::context::{Context, Route};
 use crate::api::convert::{self, OffsetSpec};
 use crate::api::leaders::{Kind, send_to_leader};
 use crate::api::limits::NAMED_PARTITIONS_MAX;
+use crate::api::limits::read_buffer::Disconnect;
 use crate::api::lookup::PartitionRef;
-use crate::api::read_buffer::Disconnect;
 use crate::peer::RequestContext;
 
 /// Maximum number of partitions that are looked up concurrently.

@@ -21,13 +21,13 @@ use tokio::time::timeout_at;
 
 use super::by_key::produce_by_key;
 use super::retry;
-use crate::api::compute::Computation;
 use crate::api::context::{Context, Route};
 use crate::api::counters::{Counters, add};
 use crate::api::leaders::{Kind, send_to_leader};
+use crate::api::limits::compute::Computation;
+use crate::api::limits::quota::check_space;
 use crate::api::limits::{BATCH_BYTES, BATCH_BYTES_MAX, record_bytes_max};
 use crate::api::lookup::PartitionRef;
-use crate::api::quota::check_space;
 use crate::api::{Error, convert};
 use crate::peer::RequestContext;
 

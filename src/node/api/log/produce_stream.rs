@@ -39,8 +39,8 @@ use crate::api::Error;
 use crate::api::access::{AccessError, Caller};
 use crate::api::context::{Context, Route};
 use crate::api::lifetime::{Messages, StreamContext};
+use crate::api::limits::quota::Throttle;
 use crate::api::lookup::is_missing;
-use crate::api::quota::Throttle;
 use crate::peer::{CallError, CallSource, RequestContext, ResponseReceiver};
 
 /// The longest wait of a request for the quota. Clients give up a stream that has not responded for 15 seconds.

@@ -16,8 +16,8 @@ use super::produce::{ValidatedRequest, batch_limits, converted_limits, submit_to
 use super::produce_stream::{Produced, of_remote};
 use crate::api::Error;
 use crate::api::context::{Context, Route};
+use crate::api::limits::quota::check_space;
 use crate::api::lookup::PartitionRef;
-use crate::api::quota::check_space;
 use crate::peer::{RequestContext, ResponseReceiver};
 
 /// A batch of a Kafka client in this server's format, for its partition.

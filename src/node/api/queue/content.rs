@@ -18,9 +18,9 @@ use crate::api::consume::records::select;
 use crate::api::context::Context;
 use crate::api::error::Error;
 use crate::api::group::partitions::GroupPartition;
+use crate::api::limits::read_buffer::Disconnect;
 use crate::api::log::fetch::fetch;
 use crate::api::lookup::PartitionRef;
-use crate::api::read_buffer::Disconnect;
 use crate::peer::{CallSource, RequestContext};
 
 /// Fetches the records with these offsets. If a replica has deleted them, asks the leader: replicas delete their files

@@ -23,7 +23,7 @@ use super::session::Session;
 use super::{receive, settle};
 use crate::api::access::Caller;
 use crate::api::lifetime::{Messages, StreamContext, error_of};
-use crate::api::quota::WAIT_MAX;
+use crate::api::limits::quota::WAIT_MAX;
 use crate::api::{Context, Error};
 use crate::peer::RequestContext;
 

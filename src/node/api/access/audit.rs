@@ -17,10 +17,10 @@ use quipu_protocol::proto::{DESCRIPTORS, UnaryRequest};
 use serde_json::{Map, Value as Json, json};
 use tokio::time::sleep;
 
-use super::endpoint::Endpoint;
-use super::error_detail::{VALUE_BYTES_MAX, shorten};
-use super::topic::settings::Setting;
-use super::{Context, Counters, Error};
+use crate::api::error_detail::{VALUE_BYTES_MAX, shorten};
+use crate::api::outbound::endpoint::Endpoint;
+use crate::api::topic::settings::Setting;
+use crate::api::{Context, Counters, Error};
 
 /// The time for which equal events are counted.
 const WINDOW: Duration = Duration::from_secs(60);

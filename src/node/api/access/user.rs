@@ -8,12 +8,12 @@ use quipu_protocol::tls::{ADMIN, Scram, token_id};
 use quipu_protocol::types::now_ms;
 use tokio::time::Instant;
 
-use super::access::{AccessError, View};
-use super::context::Context;
-use super::convert::{check_group_name, check_name};
-use super::error::Error;
-use super::page::Page;
-use super::quota::RATE_MIN;
+use super::{AccessError, View};
+use crate::api::Context;
+use crate::api::Error;
+use crate::api::convert::{check_group_name, check_name};
+use crate::api::limits::quota::RATE_MIN;
+use crate::api::page::Page;
 use crate::peer::RequestContext;
 
 const GRANTS_MAX: usize = 100;

@@ -1,5 +1,11 @@
 //! Limits on the connections, streams, bytes and time that clients and peers can use.
 
+pub(crate) mod calls;
+pub(crate) mod compute;
+pub(crate) mod quota;
+pub(crate) mod rate;
+pub mod read_buffer;
+
 use std::time::Duration;
 
 use quipu_engine::cluster::command::TopicConfig;
@@ -7,7 +13,7 @@ use quipu_engine::storage::PAYLOAD_BYTES_MAX;
 use quipu_protocol::batch;
 
 use super::bucket::BucketConfig;
-use super::endpoint::AllowList;
+use super::outbound::endpoint::AllowList;
 
 /// Maximum size of a response with more than one batch, in bytes.
 pub const RESPONSE_BYTES_MAX: usize = 3_670_016;

@@ -28,9 +28,9 @@ use quipu_protocol::types::{Id, LogId};
 use tokio::sync::{MutexGuard, OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::counters::add;
-use super::rate_limit::RateLimit;
-use super::{Context, Error};
+use super::rate::RateLimit;
+use crate::api::counters::add;
+use crate::api::{Context, Error};
 
 /// The lowest rate of a quota, in bytes per second. With less, clients would time out while they wait after one batch.
 pub(crate) const RATE_MIN: u64 = 64 << 10;
@@ -154,7 +154,7 @@ impl Meter {
 }
 
 impl Throttle {
-    pub(super) fn new(context: &Context, user: &str) -> Self {
+    pub(in crate::api) fn new(context: &Context, user: &str) -> Self {
         Self(Some((context.clone(), context.counters().users.of(user))))
     }
 

@@ -12,8 +12,8 @@ use std::sync::LazyLock;
 use http::Uri;
 use ipnet::IpNet;
 
-use super::compute::ThreadBudget;
-use super::error::Error;
+use crate::api::Error;
+use crate::api::limits::compute::ThreadBudget;
 
 const URL_BYTES_MAX: usize = 2_048;
 

@@ -9,7 +9,7 @@ use quipu_protocol::batch::Scratch;
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 
-use super::Error;
+use crate::api::Error;
 
 /// Computations that decompress or copy more bytes run on other threads. That many take less than a millisecond.
 const COMPUTED_HERE_MAX: usize = 256 << 10;
@@ -37,7 +37,7 @@ impl ThreadBudget {
     /// the time, so they do not count.
     ///
     /// The computation gets a buffer for decompressed records.
-    pub(super) fn compute<T: Send + 'static>(
+    pub(in crate::api) fn compute<T: Send + 'static>(
         &self,
         bytes: usize,
         computation: impl FnOnce(&mut Scratch) -> Result<T, Error> + Send + 'static,

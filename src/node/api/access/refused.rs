@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use quipu_protocol::proto::v1 as api;
 
-use super::error::Error;
-use super::error_detail::{VALUE_BYTES_MAX, shorten};
+use crate::api::Error;
+use crate::api::error_detail::{VALUE_BYTES_MAX, shorten};
 
 /// Maximum number of different calls.
 const CALLS_MAX: usize = 1_000;
@@ -32,7 +32,7 @@ struct Refused {
 impl RefusedCalls {
     /// Notes a call. `is_accepted` is true if the node serves the call despite the error, because
     /// TLS is still optional.
-    pub(super) fn note(
+    pub(in crate::api) fn note(
         &self,
         client: String,
         method: &'static str,

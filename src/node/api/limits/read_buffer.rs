@@ -2,7 +2,7 @@
 //!
 //! Most records are sent from the page cache. Decompressed records and records from other nodes need
 //! memory of their own until the client has read them. Their bytes are counted here. They get half of the memory for
-//! clients, see [`super::limits::Limits::client_memory_bytes`].
+//! clients, see [`crate::api::limits::Limits::client_memory_bytes`].
 //!
 //! * If the buffer is full, calls wait before they get further records.
 //! * Then the node also closes the connection whose records have waited longest, if that is more than
@@ -62,7 +62,7 @@ struct HeldBytes {
 
 impl ReadBuffer {
     /// Creates a buffer for up to `bytes_max` bytes.
-    pub(super) fn new(bytes_max: usize) -> Self {
+    pub(in crate::api) fn new(bytes_max: usize) -> Self {
         let bytes_max = u32::try_from(bytes_max).unwrap_or(u32::MAX);
         let free = Arc::new(Semaphore::new(bytes_max as usize));
         Self { free, bytes_max, unread: Arc::default() }

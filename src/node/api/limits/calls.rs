@@ -28,7 +28,7 @@ pub(crate) enum Holder {
 
 /// The calls of a node. Clones share them.
 #[derive(Debug, Clone)]
-pub(super) struct CallLimit(Arc<Mutex<Calls>>);
+pub(in crate::api) struct CallLimit(Arc<Mutex<Calls>>);
 
 #[derive(Debug)]
 struct Calls {
@@ -47,12 +47,12 @@ pub(crate) struct CallPermit {
 }
 
 impl CallLimit {
-    pub(super) fn new(calls_max: usize) -> Self {
+    pub(in crate::api) fn new(calls_max: usize) -> Self {
         Self(Arc::new(Mutex::new(Calls { free: calls_max, by_holder: HashMap::new() })))
     }
 
     /// Returns a permit, unless the holder has its part of the calls already.
-    pub(super) fn try_take(&self, holder: &Holder) -> Option<CallPermit> {
+    pub(in crate::api) fn try_take(&self, holder: &Holder) -> Option<CallPermit> {
         let mut calls = self.lock();
         let held = calls.by_holder.get(holder).copied().unwrap_or(0);
         if held >= calls.free * CALLS_PER_FREE_CALL {
@@ -64,7 +64,7 @@ impl CallLimit {
     }
 
     /// Returns true if no call is in progress.
-    pub(super) fn is_unused(&self) -> bool {
+    pub(in crate::api) fn is_unused(&self) -> bool {
         self.lock().by_holder.is_empty()
     }
 
