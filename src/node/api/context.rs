@@ -16,13 +16,14 @@ use quipu_protocol::filter::Filter;
 use quipu_protocol::proto::UnaryRequest;
 use quipu_protocol::proto::internal::GetMeasurementsResponse;
 use quipu_protocol::types::{LogId, NodeId, now_ms};
-use tokio::sync::{Mutex, MutexGuard, RwLock, RwLockReadGuard, Semaphore};
+use tokio::sync::{Mutex, MutexGuard, RwLock, RwLockReadGuard};
 use tokio::time::{Instant, sleep};
 
 use super::access::{Issuer, OidcConfig};
 use super::bucket::BucketAccess;
 use super::counters::Counters;
 use super::error::Error;
+use super::freshness::Confirmations;
 use super::history::History;
 use super::limits::Limits;
 use super::limits::calls::{CallLimit, CallPermit, Holder};
@@ -39,14 +40,6 @@ use crate::tasks::Runner;
 const PRODUCER_IDS: u64 = 100;
 /// Maximum number of concurrent searches through the files of logs.
 const COPY_CHECKS_MAX: usize = 2;
-/// Time limit for following the newest metadata before a look-up.
-const REFRESH_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time for which a node trusts its metadata after a quorum has confirmed it: see [`Context::recent_state`].
-pub(super) const METADATA_LEASE: Duration = Duration::from_secs(1);
-/// Time after a failed refresh in which calls are refused without another one.
-const REFRESH_PAUSE: Duration = Duration::from_secs(5);
-/// Maximum number of calls that wait for a refresh before they are refused. No other limit covers calls without a valid token.
-const REFUSALS_WAITING_MAX: usize = 1_000;
 /// Time limit for finding the leader of the metadata for a command.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time after the end of a node for which responses wait for the new leaders of its partitions.
@@ -81,12 +74,8 @@ struct Inner {
     copy_checks: ThreadBudget,
     filter_runs: ThreadBudget,
     scanned: Scanned,
-    /// The start of the last successful refresh for [`Context::newest_state`].
-    confirmed_at: Mutex<Option<Instant>>,
+    confirmations: Confirmations,
     refilling: Mutex<()>,
-    /// The start of the last refresh that a refused call has caused, and true if it succeeded.
-    refreshed: Mutex<Option<(Instant, bool)>>,
-    waiting_refusals: Semaphore,
     /// Locked while a call places new replicas.
     placing: Mutex<()>,
     /// Each sender of a webhook holds a read lock until its last request has ended.
@@ -95,8 +84,6 @@ struct Inner {
     full_topics: ArcSwap<FullTopics>,
     sessions: Arc<Sessions>,
     copies: Arc<Copies>,
-    /// True once the node has applied the metadata up to an index that a quorum confirmed.
-    has_caught_up: AtomicBool,
     /// True once the node has asked the other clusters whether they have taken over topics.
     has_checked_owners: AtomicBool,
 }
@@ -145,14 +132,11 @@ impl Context {
             copy_checks: ThreadBudget::new(COPY_CHECKS_MAX),
             filter_runs: ThreadBudget::new(limits.batch_checks_max),
             scanned: Scanned::default(),
-            confirmed_at: Mutex::default(),
+            confirmations: Confirmations::default(),
             refilling: Mutex::default(),
-            refreshed: Mutex::default(),
-            waiting_refusals: Semaphore::new(REFUSALS_WAITING_MAX),
             placing: Mutex::default(),
             sessions: Arc::default(),
             copies: Arc::default(),
-            has_caught_up: AtomicBool::new(false),
             has_checked_owners: AtomicBool::new(false),
             limits,
         }))
@@ -199,6 +183,10 @@ impl Context {
 
     pub fn counters(&self) -> &Arc<Counters> {
         &self.0.counters
+    }
+
+    pub(super) fn confirmations(&self) -> &Confirmations {
+        &self.0.confirmations
     }
 
     pub(crate) fn scanned(&self) -> &Scanned {
@@ -362,85 +350,6 @@ impl Context {
         threads.compute(bytes, move |scratch| computation(scratch, filter.as_deref()))
     }
 
-    /// Returns metadata that has all changes from before the call. Concurrent callers share one request.
-    ///
-    /// # Errors
-    /// [`Error::NoLeader`].
-    pub(crate) async fn newest_state(&self) -> Result<Arc<State>, Error> {
-        self.state_younger_than(Duration::ZERO).await
-    }
-
-    /// Returns metadata that has all changes from more than [`METADATA_LEASE`] before the call. Unlike
-    /// [`Self::newest_state`], this is cheap enough for each batch, because a node asks at most once in that time.
-    ///
-    /// # Errors
-    /// [`Error::NoLeader`].
-    pub(crate) async fn recent_state(&self) -> Result<Arc<State>, Error> {
-        self.state_younger_than(METADATA_LEASE).await
-    }
-
-    async fn state_younger_than(&self, age_max: Duration) -> Result<Arc<State>, Error> {
-        let arrived = Instant::now();
-        let mut confirmed_at = self.0.confirmed_at.lock().await;
-        if confirmed_at.is_none_or(|at| at + age_max <= arrived) {
-            let began = Instant::now();
-            if began - arrived > REFRESH_TIMEOUT || !self.refresh().await {
-                return Err(Error::NoLeader);
-            }
-            *confirmed_at = Some(began);
-        }
-        Ok(self.node().state())
-    }
-
-    /// Applies the metadata up to the newest committed index. Returns false if that takes too long.
-    pub async fn refresh(&self) -> bool {
-        self.0.proposer.refresh(Instant::now() + REFRESH_TIMEOUT).await == Ok(true)
-    }
-
-    /// Like [`Self::refresh`], for a call that would be refused. Calls that wait at the same time share one request.
-    /// After a failure, further calls do not wait for a while, so that they cannot hold up others while the metadata
-    /// has no leader.
-    pub(crate) async fn refresh_before_refusal(&self) -> bool {
-        let Ok(_waiting) = self.0.waiting_refusals.try_acquire() else { return false };
-        let arrived = Instant::now();
-        let mut refreshed = self.0.refreshed.lock().await;
-        if let Some((began, is_newest)) = *refreshed
-            && (began >= arrived || (!is_newest && began.elapsed() < REFRESH_PAUSE))
-        {
-            return is_newest;
-        }
-        let began = Instant::now();
-        let is_newest = self.refresh().await;
-        *refreshed = Some((began, is_newest));
-        is_newest
-    }
-
-    /// Returns the metadata, no older than the start of this node. If no leader of the metadata
-    /// answers, returns the state that this node has.
-    ///
-    /// # Errors
-    /// [`Error::Starting`].
-    pub async fn latest_state(&self) -> Result<Arc<State>, Error> {
-        if !self.0.has_caught_up.load(Ordering::Relaxed) {
-            match self.0.proposer.refresh(Instant::now() + REFRESH_TIMEOUT).await {
-                Ok(true) => self.0.has_caught_up.store(true, Ordering::Relaxed),
-                Ok(false) => return Err(Error::Starting),
-                Err(_) => {}
-            }
-        }
-        self.local_state()
-    }
-
-    /// Returns the metadata of this node, once it is part of the cluster.
-    ///
-    /// # Errors
-    /// [`Error::Starting`].
-    pub fn local_state(&self) -> Result<Arc<State>, Error> {
-        let state = self.node().state();
-        let is_registered = state.node(self.node().id()).is_some();
-        is_registered.then_some(state).ok_or(Error::Starting)
-    }
-
     /// Notes that this node knows which topics other clusters have taken over.
     pub(crate) fn confirm_ownership(&self) {
         self.0.has_checked_owners.store(true, Ordering::Relaxed);
@@ -488,7 +397,7 @@ impl Context {
             };
             may_be_done |= error == ProposeError::Unknown;
             if matches!(error, ProposeError::Rejected(_)) {
-                self.refresh().await;
+                self.try_catch_up().await;
             } else if may_be_done && pauses.wait(deadline).await {
                 end = deadline.min(Instant::now() + PROPOSE_TIMEOUT);
                 continue;

@@ -11,7 +11,7 @@ use quipu_protocol::proto::v1 as api;
 use quipu_protocol::types::LogId;
 use uuid::Uuid;
 
-use super::{Context, Error, convert};
+use super::{Context, Error, Freshness, convert};
 
 /// A topic, and the metadata in which it was found.
 #[derive(Debug, Clone)]
@@ -180,7 +180,7 @@ impl Context {
     /// node cannot get the newest metadata, the error lets the client try another node.
     pub async fn confirmed_read_only_error(&self, topic: &str) -> Error {
         let is_mirror = matches!(self.read_only_error(topic), Error::ReadOnlyMirror { .. });
-        if is_mirror && let Err(error) = self.newest_state().await {
+        if is_mirror && let Err(error) = self.state(Freshness::Linearizable).await {
             return error;
         }
         self.read_only_error(topic)
@@ -204,7 +204,7 @@ impl Context {
         &self,
         find: impl FnOnce() -> Result<T, Error>,
     ) -> Result<T, Error> {
-        let is_newest = self.refresh().await;
+        let is_newest = self.state(Freshness::Linearizable).await.is_ok();
         match find() {
             Err(error) if is_missing(&error) && !is_newest => {
                 Err(self.local_state().err().unwrap_or(Error::NoLeader))

@@ -24,6 +24,7 @@
 //! | `access` | users, logins, permissions and the audit log |
 //! | `limits` | quotas, rates, memory and threads, with a table of all budgets |
 //! | `outbound` | requests to webhooks and to the issuer of tokens |
+//! | `freshness` | reads the metadata, as new as a decision needs it |
 //! | `lookup` | finds the topic or partition that a request names |
 //! | `commands` | applies commands in the logs of partitions |
 //! | `leaders` | repeats requests until the leaders of partitions have answered |
@@ -61,6 +62,7 @@ pub mod convert;
 pub mod counters;
 mod error;
 mod error_detail;
+mod freshness;
 pub(crate) mod group;
 mod history;
 mod leaders;
@@ -83,6 +85,7 @@ pub(crate) mod transaction;
 pub use self::context::{Context, Route};
 pub use self::counters::{Counters, code_name};
 pub use self::error::Error;
+pub use self::freshness::Freshness;
 pub use self::limits::Limits;
 pub use self::lookup::{PartitionRef, TopicRef};
 pub use self::topic::settings as topic_settings;

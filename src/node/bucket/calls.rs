@@ -20,7 +20,7 @@ use crate::api::access::View;
 use crate::api::bucket::BucketError;
 use crate::api::bucket::store::Store;
 use crate::api::cluster::{is_alive, node};
-use crate::api::{Context, Error};
+use crate::api::{Context, Error, Freshness};
 use crate::peer::RequestContext;
 use crate::tasks::join_limited;
 
@@ -51,7 +51,7 @@ pub(crate) async fn set(
     if (1..HISTORY_MIN.as_millis() as u64).contains(&request.history_ms) {
         return Err(Error::field("the history", "at least one minute"));
     }
-    let state = context.newest_state().await?;
+    let state = context.state(Freshness::Linearizable).await?;
     let url = check_settings(&state, &request)?;
     // Pausing must work while the bucket does not.
     let store = if request.is_paused { None } else { Some(open(context, &url)?) };
@@ -322,7 +322,7 @@ pub(crate) async fn describe(
     request: api::DescribeBucketRequest,
     call: RequestContext,
 ) -> Result<api::DescribeBucketResponse, Error> {
-    let state = context.newest_state().await?;
+    let state = context.state(Freshness::Linearizable).await?;
     let Some(bucket) = state.bucket() else { return Ok(api::DescribeBucketResponse::default()) };
     let mut shown = show(&state, bucket);
     if !view.is_complete() {

@@ -14,7 +14,7 @@ use super::history::{Before, History};
 use super::owner::Permit;
 use super::{change_bucket, is_active, wait_for_bucket};
 use crate::api::bucket::store::{Store, directory_path, object_path, parse_object_path};
-use crate::api::{Context, Error, clock};
+use crate::api::{Context, Error, Freshness, clock};
 use crate::tasks::{Failures, Task};
 
 /// The longest time between two runs. A run lists the whole bucket.
@@ -73,7 +73,7 @@ impl Cleaner {
                 "this cluster has uploaded no tail since it has got the bucket",
             ));
         }
-        let state = self.context.newest_state().await?;
+        let state = self.context.state(Freshness::Linearizable).await?;
         if let Some(log) = garbage::log_without_root(&state, &newest) {
             let reason = "no tail says which objects the partition needs, because it has no leader or cannot upload";
             return Err(Failures::about(self.context.partition_name(log), reason));

@@ -59,7 +59,7 @@ use uuid::Uuid;
 
 use self::owner::Permit;
 use crate::api::topic::settings::REMOTE_STORAGE;
-use crate::api::{Context, Error};
+use crate::api::{Context, Error, Freshness};
 
 /// The size of a full object, unless segments are smaller. A node builds its objects in memory.
 const OBJECT_BYTES_MAX: u64 = 32 << 20;
@@ -110,7 +110,7 @@ async fn replace_bucket(
     change: impl Fn(&State) -> Result<Option<Bucket>, Error>,
 ) -> Result<Option<Bucket>, Error> {
     loop {
-        let state = context.newest_state().await?;
+        let state = context.state(Freshness::Linearizable).await?;
         let set = SetBucket { before: state.bucket().cloned(), after: change(&state)? };
         if set.before == set.after {
             return Ok(set.after);

@@ -23,7 +23,7 @@ use super::history::History;
 use super::{change_bucket, is_active, random, wait_for_bucket};
 use crate::api::bucket::BucketError;
 use crate::api::bucket::store::{OWNER, Store, damaged};
-use crate::api::{Context, Error};
+use crate::api::{Context, Error, Freshness};
 use crate::tasks::{Failures, Task};
 
 /// The number of intervals after which the object of a running cluster has been written again.
@@ -299,7 +299,7 @@ impl OwnerCheck {
     /// DURABILITY: a copy whose snapshots are a few seconds old still has the current lease. So after a start, a node waits until
     /// other nodes of its cluster have renewed the lease, or until an original would have done that.
     async fn watch_after_start(&self) -> Result<Option<Phase>, Error> {
-        let state = self.context.newest_state().await?;
+        let state = self.context.state(Freshness::Linearizable).await?;
         let Some(bucket) = state.bucket() else { return Ok(None) };
         if !is_own(bucket) {
             return Ok(None);
@@ -322,7 +322,7 @@ impl OwnerCheck {
         let checked_at = Instant::now();
         let owner = Owner::read(&store).await?;
         // The metadata is read after the bucket, because a renewal changes the metadata first.
-        let state = self.context.newest_state().await?;
+        let state = self.context.state(Freshness::Linearizable).await?;
         let Some(bucket) = state.bucket() else { return Ok(()) };
         if !is_own(bucket) {
             // A cluster that only reads the bucket gets no permit.

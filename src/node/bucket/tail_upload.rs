@@ -22,7 +22,7 @@ use super::tail::{Index, LEADERSHIP_DELAY_MS, Row, TailName};
 use super::{is_active, is_uploaded, random, wait_for_bucket};
 use crate::api::bucket::flush;
 use crate::api::bucket::store::Store;
-use crate::api::{Context, Error, clock};
+use crate::api::{Context, Error, Freshness, clock};
 use crate::tasks::{Failures, Task};
 
 /// The pause while the node may not upload yet.
@@ -119,7 +119,7 @@ impl Tails {
         // DURABILITY: a restore takes the metadata and the generation in a tail for those of the tail's time. So both are
         // confirmed just before the clock is read.
         let began = Instant::now();
-        let state = self.context.newest_state().await?;
+        let state = self.context.state(Freshness::Linearizable).await?;
         let time_ms = clock::read_confirmed(self.context.node())?;
         if began.elapsed().as_millis() > LEADERSHIP_DELAY_MS as u128 {
             return Err(Error::NoLeader.into());

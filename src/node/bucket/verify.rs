@@ -33,7 +33,7 @@ use super::tail::{self, TailName};
 use super::{change_bucket, cleaner, is_active, wait_for_bucket};
 use crate::api::bucket::BucketError;
 use crate::api::bucket::store::{Store, damaged, directory_path, parse_object_path};
-use crate::api::{Context, Error};
+use crate::api::{Context, Error, Freshness};
 use crate::peer::RequestContext;
 use crate::tasks::{Failures, Task};
 
@@ -163,7 +163,7 @@ pub(crate) async fn verify(
     request: api::VerifyBucketRequest,
     _: RequestContext,
 ) -> Result<api::VerifyBucketResponse, Error> {
-    let state = context.newest_state().await?;
+    let state = context.state(Freshness::Linearizable).await?;
     let url = if request.url.is_empty() {
         url_of(&state, "")?
     } else {

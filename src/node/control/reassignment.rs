@@ -27,7 +27,7 @@ use tokio::time::Instant;
 
 use super::transfers::Transfers;
 use super::verification::Verifications;
-use crate::api::Context;
+use crate::api::{Context, Freshness};
 use crate::peer::{self, ReplicaStatus};
 use crate::tasks::{Failures, Task};
 
@@ -179,7 +179,7 @@ impl ReassignmentTask {
         ongoing.transfers.follow_up(|log| self.node.leader_of(log), Instant::now());
         ongoing.transfers.retain(|log| self.node.replica(log).is_some());
         ongoing.verifications.retain(|log| ongoing.leaderships.contains_key(&log));
-        if needs_metadata && self.context.refresh().await {
+        if needs_metadata && self.context.state(Freshness::Linearizable).await.is_ok() {
             for leadership in ongoing.leaderships.values_mut() {
                 leadership.has_metadata = true;
             }

@@ -22,7 +22,7 @@ use crate::api::bucket::{BucketError, Catalog};
 use crate::api::clock::{self, ClockError, ReliableTime};
 use crate::api::group::partitions::{GroupPartition, target};
 use crate::api::queue::content;
-use crate::api::{Context, Error};
+use crate::api::{Context, Error, Freshness};
 use crate::tasks::{Failures, Task};
 
 /// Number of logs to which the shards apply retention at once. Each call wakes them, but appends must not wait for long.
@@ -222,8 +222,8 @@ impl Retention {
         // does not know yet can only need more records. So if the known groups leave nothing to
         // delete, the second iteration, which asks for the newest metadata, is skipped.
         for is_newest in [false, true] {
-            if is_newest && !self.context.refresh().await {
-                return Err(Error::NoLeader);
+            if is_newest {
+                self.context.state(Freshness::Linearizable).await?;
             }
             let state = self.context.node().state();
             let Some(topic) = state.topic(topic) else { return Ok(()) };

@@ -28,7 +28,7 @@ use crate::api::group::partitions::{GroupPartition, target};
 use crate::api::queue::key_order::{self, KeyOrders};
 use crate::api::queue::receive::served_partitions;
 use crate::api::queue::upcoming::{self, Listing};
-use crate::api::{Context, Error};
+use crate::api::{Context, Error, Freshness};
 use crate::peer::{CallSource, RequestContext};
 use crate::tasks::{Failures, Task, TasksByKey};
 
@@ -265,7 +265,7 @@ impl Scan {
         self.set_progress(None);
         // DURABILITY: the metadata of this node can lag. A replaced filter would skip records that were stored after its
         // replacement. So the newest metadata, requested after the records were read, must still have the filter.
-        let newest = self.context.newest_state().await?;
+        let newest = self.context.state(Freshness::Linearizable).await?;
         if self.key.find(&newest).is_none_or(|(.., current)| current != used) {
             return Ok(());
         }

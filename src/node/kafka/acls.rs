@@ -18,8 +18,8 @@ use super::messages::acls::{
     CreateAclsResult, DeleteAclsRequest, DeleteAclsResponse, DeleteAclsResult, DeletedAcl,
     DescribeAclsRequest, DescribeAclsResponse,
 };
-use crate::api::Error;
 use crate::api::access::user;
+use crate::api::{Error, Freshness};
 
 const TOPIC: i8 = KafkaAcl::TOPIC;
 const GROUP: i8 = KafkaAcl::GROUP;
@@ -115,7 +115,7 @@ pub(super) async fn describe(client: Client, filter: DescribeAclsRequest) -> Des
     let mut response =
         DescribeAclsResponse { error_code, error_message, ..DescribeAclsResponse::default() };
     let context = &client.server.context;
-    context.refresh().await;
+    context.try_catch_up().await;
     let state = context.node().state();
     let view = client.view();
     if checked.is_err() {
@@ -330,8 +330,12 @@ async fn delete_selected(
     deleted: &mut Vec<DeletedAcl>,
 ) -> Result<(), Refusal> {
     check_admin(client).await?;
-    let state =
-        client.server.context.newest_state().await.map_err(|error| client.refusal(&error))?;
+    let state = client
+        .server
+        .context
+        .state(Freshness::Linearizable)
+        .await
+        .map_err(|error| client.refusal(&error))?;
     for user in state.users() {
         let mut selected = Vec::new();
         let mut resources = Vec::new();

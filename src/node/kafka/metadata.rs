@@ -28,7 +28,7 @@ use super::messages::records::{
 };
 use super::{acls, call, remove_repeated};
 use crate::api::convert::{self, check_name};
-use crate::api::{Context, Error, topic};
+use crate::api::{Context, Error, Freshness, topic};
 
 /// A node that did not answer for this time counts as down.
 const ALIVE_WITHIN: Duration = Duration::from_millis(2_500);
@@ -48,7 +48,9 @@ pub(super) async fn describe(
     version: i16,
 ) -> MetadataResponse {
     let context = &client.server.context;
-    let Ok(mut state) = context.latest_state().await else { return MetadataResponse::default() };
+    let Ok(mut state) = context.state(Freshness::SinceStart).await else {
+        return MetadataResponse::default();
+    };
     // In the first version, an empty list stands for all topics.
     let mut named = request.topics.filter(|topics| version > 0 || !topics.is_empty());
     if let Some(named) = &mut named {
@@ -65,7 +67,7 @@ pub(super) async fn describe(
         && named.iter().any(|name| find(&state, name).is_none())
     {
         // Clients give up the records of topics that do not exist. So the node has to be sure.
-        if !context.refresh().await {
+        if context.state(Freshness::Linearizable).await.is_err() {
             unknown = LEADER_NOT_AVAILABLE;
         }
         if request.allow_auto_topic_creation && client.server.config.creates_topics {
@@ -152,7 +154,7 @@ pub(super) async fn describe_page(
 ) -> DescribeTopicPartitionsResponse {
     let context = &client.server.context;
     // Tools describe a topic right after they have added partitions through another node.
-    context.refresh().await;
+    context.try_catch_up().await;
     let state = context.node().state();
     let start = request.cursor.unwrap_or_default();
     let mut names: BTreeSet<_> = request.topics.into_iter().map(|topic| topic.name).collect();

@@ -44,7 +44,7 @@ pub(super) async fn elect_leaders(
             ..Default::default()
         };
     }
-    context.refresh().await;
+    context.try_catch_up().await;
     let are_named = request.topics.is_some();
     let mut wanted = Vec::new();
     match request.topics {
@@ -135,7 +135,7 @@ pub(super) async fn move_partitions(
     if allowed.is_err() {
         return response;
     }
-    client.server.context.refresh().await;
+    client.server.context.try_catch_up().await;
     for topic in request.topics {
         let mut partitions = Vec::new();
         for wanted in topic.partitions {

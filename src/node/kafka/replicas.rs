@@ -120,7 +120,7 @@ pub(super) async fn list_moves(
     request: ListPartitionReassignmentsRequest,
 ) -> ListPartitionReassignmentsResponse {
     let context = &client.server.context;
-    context.refresh().await;
+    context.try_catch_up().await;
     let view = client.view();
     let wanted: Option<HashSet<(&str, i32)>> = request.topics.as_ref().map(|topics| {
         topics

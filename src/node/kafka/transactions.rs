@@ -48,13 +48,13 @@ use super::messages::transactions::{
     TxnOffsetCommitResponsePartition, TxnOffsetCommitResponseTopic,
 };
 use super::partition_of;
-use crate::api::Error;
 use crate::api::commands::{execute, execute_in_generation};
 use crate::api::counters::add;
 use crate::api::transaction::coordinator::{
     coordinate, coordinator_of, deliver, deliver_soon, own_call,
 };
 use crate::api::transaction::list::{partitions_of, unfinished};
+use crate::api::{Error, Freshness};
 
 /// Longest timeout of a transaction: one hour, the default of Flink.
 const TIMEOUT_MS_MAX: u64 = 60 * 60 * 1000;
@@ -357,10 +357,11 @@ async fn hold(client: &Client, request: &TxnOffsetCommitRequest) -> Result<Vec<i
     let log_ids = commits.iter().flatten().map(|(log, _)| (*log).into()).collect();
     let context = &client.server.context;
     // DURABILITY: the binding of the connection counts only if no other node has been the coordinator in the meantime.
-    let (joined, is_newest) =
-        join(client.join(&admitted, producer, log_ids), context.refresh()).await;
+    let (joined, confirmed) =
+        join(client.join(&admitted, producer, log_ids), context.state(Freshness::Linearizable))
+            .await;
     let transaction = joined?;
-    if !is_newest || context.node().metadata_term() != Some(admitted.term) {
+    if confirmed.is_err() || context.node().metadata_term() != Some(admitted.term) {
         return Err(NOT_COORDINATOR);
     }
     let mut commands = Vec::new();

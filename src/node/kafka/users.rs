@@ -24,6 +24,7 @@ use super::messages::describe::{
     ScramCredential, ScramCredentials,
 };
 use super::remove_repeated;
+use crate::api::Freshness;
 use crate::api::access::user::changed_quota;
 
 /// The only kind of entity with quotas. Kafka also has quotas for client ids and IP addresses.
@@ -53,7 +54,7 @@ pub(super) async fn describe_quotas(
     request: DescribeClientQuotasRequest,
 ) -> DescribeClientQuotasResponse {
     let context = &client.server.context;
-    context.refresh().await;
+    context.try_catch_up().await;
     let view = client.view();
     let mut entries = Vec::new();
     if request.strict && request.components.is_empty() {
@@ -107,7 +108,7 @@ pub(super) async fn describe_scram(
     request: DescribeUserScramCredentialsRequest,
 ) -> DescribeUserScramCredentialsResponse {
     let context = &client.server.context;
-    context.refresh().await;
+    context.try_catch_up().await;
     let state = context.node().state();
     let view = client.view();
     let mut names: Vec<_> = request.users.into_iter().flatten().map(|user| user.name).collect();
@@ -242,8 +243,12 @@ async fn alter_passwords(
     set: &[&ScramUpsertion],
 ) -> Result<(), Refusal> {
     check_admin(client).await?;
-    let state =
-        client.server.context.newest_state().await.map_err(|error| client.refusal(&error))?;
+    let state = client
+        .server
+        .context
+        .state(Freshness::Linearizable)
+        .await
+        .map_err(|error| client.refusal(&error))?;
     let mut logged = AlterUserRequest { name: name.to_owned(), ..Default::default() };
     let mut changes = Vec::new();
     for mechanism in deleted {

@@ -15,7 +15,7 @@ use super::partner::{Origin, RESPONSE_TIMEOUT};
 use super::rules::skipped_records;
 use super::{find, shown};
 use crate::api::page::{Page, parse_partition_token, partition_token};
-use crate::api::{Context, Error};
+use crate::api::{Context, Error, Freshness};
 use crate::peer::{CallSource, RequestContext};
 
 /// Time limit for the response of another node.
@@ -68,9 +68,9 @@ pub(super) async fn describe_all(
     request: api::DescribeLinkRequest,
     call: RequestContext,
 ) -> Result<api::DescribeLinkResponse, Error> {
-    if context.latest_state().await?.link(&request.name).is_none() {
+    if context.state(Freshness::SinceStart).await?.link(&request.name).is_none() {
         // It may have been created a moment ago.
-        context.newest_state().await?;
+        context.state(Freshness::Linearizable).await?;
     }
     let state = context.local_state()?;
     let link = find(&state, &request.name)?;

@@ -23,7 +23,7 @@ use super::rules::{Counterpart, counterpart, origin_of, selected, yields};
 use super::{CHECK_INTERVAL, change};
 use crate::api::topic::settings::Settings;
 use crate::api::topic::{self};
-use crate::api::{Context, Error, convert};
+use crate::api::{Context, Error, Freshness, convert};
 use crate::tasks::{Failures, Task, TasksByKey};
 
 /// Interval at which the topics of an origin are compared with the local ones.
@@ -168,7 +168,9 @@ impl Task for OwnerCheck {
 async fn ask_partners(context: &Context) -> Vec<Origin> {
     let started = Instant::now();
     // Without a quorum of the metadata, this node uses the clusters that it knows.
-    while !context.refresh().await && started.elapsed() < METADATA_TIMEOUT {
+    while context.state(Freshness::Linearizable).await.is_err()
+        && started.elapsed() < METADATA_TIMEOUT
+    {
         sleep(REFRESH_PAUSE).await;
     }
     let questions = partners(context).into_iter().map(|partner| async move {
@@ -235,7 +237,7 @@ pub(super) async fn yield_topics(context: &Context, origin: &Origin) -> Result<(
         let topic = state.topic(change.topic).map(|topic| &topic.name);
         tracing::warn!(topic, from = %origin.cluster, "another cluster has taken over a topic");
         result = result.and(change_role(context, change, origin).await);
-        context.refresh().await;
+        context.try_catch_up().await;
     }
     result
 }

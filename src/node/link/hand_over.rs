@@ -34,7 +34,7 @@ use super::rules::{
     sealed_topics, step_of,
 };
 use super::{describe, wait_for_change};
-use crate::api::{Context, Error};
+use crate::api::{Context, Error, Freshness};
 use crate::peer::RequestContext;
 use crate::tasks::{Failures, Task};
 
@@ -268,7 +268,7 @@ pub(crate) async fn respond(
     request: api::HandOverRequest,
     _: RequestContext,
 ) -> Result<api::HandOverResponse, Error> {
-    let state = context.latest_state().await?;
+    let state = context.state(Freshness::SinceStart).await?;
     if request.step() == api::HandOverStep::Reopen {
         check_owners_are_lost(&state, &request).await?;
     }

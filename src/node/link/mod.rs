@@ -48,7 +48,7 @@ use self::partner::{Origin, client_config, connect, unreachable};
 use self::rules::{Counterpart, counterpart, selected};
 use crate::api::access::View;
 use crate::api::page::Page;
-use crate::api::{Context, Error, convert};
+use crate::api::{Context, Error, Freshness, convert};
 use crate::peer::RequestContext;
 
 /// Interval at which the background tasks compare the desired state with the actual one.
@@ -68,7 +68,7 @@ pub(crate) async fn create(
     check_patterns(&request.topics, &request.excluded_topics)?;
     check_rename(&request.rename)?;
     let access = checked_access(request.access)?;
-    let state = context.newest_state().await?;
+    let state = context.state(Freshness::Linearizable).await?;
     if state.link(&request.name).is_some() {
         return Err(Rejection::LinkExists(request.name).into());
     }
@@ -117,7 +117,7 @@ pub(crate) async fn create(
 /// Lets the origin of a new link keep the records that this cluster needs. After a failure,
 /// [`follow::follow`] tries again.
 async fn keep_records(context: &Context, link: &Link, origin: &Origin) {
-    context.refresh().await;
+    context.try_catch_up().await;
     let Ok(client) = connect(link) else { return };
     if let Err(error) = follow::keep_records(context, &client, link, origin).await {
         tracing::warn!(link = link.name, %error, "the origin keeps no records for this cluster yet");
@@ -130,8 +130,8 @@ pub(crate) async fn list(
     view: &View,
     request: api::ListLinksRequest,
 ) -> Result<api::ListLinksResponse, Error> {
-    context.refresh().await;
-    let state = context.latest_state().await?;
+    context.try_catch_up().await;
+    let state = context.state(Freshness::SinceStart).await?;
     if !view.is_complete() {
         // A user who may see only a part of the cluster sees no links.
         return Ok(api::ListLinksResponse::default());
@@ -156,7 +156,7 @@ pub(crate) async fn alter(
     let other = if request.servers.is_empty() && access.is_none() {
         None
     } else {
-        let known = find(&*context.newest_state().await?, &name)?;
+        let known = find(&*context.state(Freshness::Linearizable).await?, &name)?;
         let servers = if request.servers.is_empty() { &known.servers } else { &request.servers };
         let origin = Origin::describe(servers, access.as_ref().or(known.access.as_ref()));
         Some(other_cluster(context, &origin.await?)?)
@@ -212,7 +212,7 @@ async fn change(
 ) -> Result<Link, Error> {
     let deadline = Instant::now() + CHANGE_TIMEOUT;
     loop {
-        let state = context.newest_state().await?;
+        let state = context.state(Freshness::Linearizable).await?;
         let known = find(&state, name)?;
         let mut link = known.clone();
         change(&mut link)?;
@@ -233,7 +233,7 @@ pub(crate) async fn delete(
     request: api::DeleteLinkRequest,
     _: RequestContext,
 ) -> Result<api::DeleteLinkResponse, Error> {
-    let state = context.newest_state().await?;
+    let state = context.state(Freshness::Linearizable).await?;
     if request.forget {
         return forget(context, &state, request.name).await;
     }

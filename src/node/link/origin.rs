@@ -13,8 +13,7 @@ use quipu_engine::partition::{
 };
 use quipu_engine::raft::ReplicaStatus;
 use quipu_engine::storage::{self, Access, Entry, LogReader, Tip};
-use quipu_protocol::proto::Method;
-use quipu_protocol::proto::v1 as api;
+use quipu_protocol::proto::{Method, v1 as api};
 use quipu_protocol::types::{LogId, NodeId, now_ms};
 use tokio::sync::watch;
 use uuid::Uuid;
@@ -23,7 +22,7 @@ use super::rules::{addresses, describe_topic, is_own_group, role_of};
 use crate::api::access::Caller;
 use crate::api::lifetime::{Lifetime, Messages, StreamContext};
 use crate::api::page::Page;
-use crate::api::{Context, Error, Route};
+use crate::api::{Context, Error, Freshness, Route};
 use crate::peer;
 use quipu_protocol::proto::access::{Need, Object, Permission};
 
@@ -53,8 +52,8 @@ pub(crate) async fn describe(
             "false, because a cluster without TLS gives the secrets of its webhooks to no client";
         return Err(Error::field("with_webhooks", expected));
     }
-    let complete = context.refresh().await;
-    let state = context.latest_state().await?;
+    let complete = context.state(Freshness::Linearizable).await.is_ok();
+    let state = context.state(Freshness::SinceStart).await?;
     if request.page_token.is_empty()
         && !request.cluster_id.is_empty()
         && let Err(error) = note_cluster(context, &state, &request).await

@@ -20,7 +20,7 @@ use crate::api::commands::execute;
 use crate::api::group::admin::hold_records;
 use crate::api::group::lag;
 use crate::api::limits::NAMED_PARTITIONS_MAX;
-use crate::api::{Context, Error};
+use crate::api::{Context, Error, Freshness};
 use crate::peer::RequestContext;
 
 /// Maximum number of topics and patterns in each list of a request.
@@ -50,8 +50,8 @@ pub(crate) async fn keep_records(
         return Err(Error::field("topics", format!("at most {TOPICS_MAX} topics and patterns")));
     }
     if topics.is_empty() {
-        context.refresh().await;
-        if let Some(group) = context.local_state()?.groups().named(&name) {
+        let state = context.state(Freshness::Linearizable).await?;
+        if let Some(group) = state.groups().named(&name) {
             let delete = DeleteGroup { id: group.id, force: true, generation: None };
             context.propose(CommandKind::DeleteGroup(delete)).await?;
         }
@@ -90,7 +90,7 @@ pub(crate) async fn report(
         return Err(Error::field("copies", format!("at most {NAMED_PARTITIONS_MAX} partitions")));
     }
     let name = link_group_name(parse_cluster(&request.cluster_id)?, request.renamed);
-    let state = context.latest_state().await?;
+    let state = context.state(Freshness::SinceStart).await?;
     let copies: Vec<_> = request.copies.iter().map(|copy| find(&state, copy)).collect();
     let logs = copies
         .iter()

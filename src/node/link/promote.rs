@@ -19,7 +19,7 @@ use super::hand_over::find_lost;
 use super::partner::{Origin, connect, unreachable};
 use super::rules::{self, is_replaced, moving_topics};
 use super::{describe, find};
-use crate::api::{Context, Error};
+use crate::api::{Context, Error, Freshness};
 use crate::peer::RequestContext;
 
 /// Time for which a call waits for the confirmation of the origin.
@@ -37,7 +37,7 @@ pub(crate) async fn promote(
     request: api::PromoteLinkRequest,
     call: RequestContext,
 ) -> Result<api::PromoteLinkResponse, Error> {
-    let state = context.newest_state().await?;
+    let state = context.state(Freshness::Linearizable).await?;
     let link = find(&state, &request.name)?;
     let topics = selected(&state, &link, &request.topics)?;
     let described = api::DescribeLinkRequest { name: request.name.clone(), ..Default::default() };

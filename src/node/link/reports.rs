@@ -23,7 +23,7 @@ use tokio::time::{Instant, sleep};
 
 use super::partner::Partner;
 use super::wait_for_change;
-use crate::api::Context;
+use crate::api::{Context, Freshness};
 use crate::control::group_lag::group_offsets;
 use crate::tasks::{Failures, Task};
 
@@ -135,8 +135,10 @@ impl Reporter {
         self.reported.retain(|log, _| logs.contains(log));
         // A group that this node does not know yet may need records that all others have read.
         let is_any_kept = copies.iter().any(|copy| copy.topic.config.is_kept_until_consumed);
-        let knows_all_groups = is_any_kept && self.context.refresh().await;
-        let groups = if knows_all_groups { Some(self.context.node().state()) } else { None };
+        let mut groups = None;
+        if is_any_kept && let Ok(state) = self.context.state(Freshness::Linearizable).await {
+            groups = Some(state);
+        }
         for copies in copies.chunks(COPIES_MAX) {
             let mut progress = Vec::with_capacity(copies.len());
             for copy in copies {

@@ -70,7 +70,7 @@ impl Proposer {
     ) -> Result<Proposed, ProposeError> {
         let command = Command::from(kind);
         let proposed = self.retry_until_leader(deadline, Some(&command)).await?;
-        self.catch_up(proposed.index, deadline).await;
+        self.wait_until_applied(proposed.index, deadline).await;
         Ok(proposed)
     }
 
@@ -81,9 +81,9 @@ impl Proposer {
     ///
     /// # Errors
     /// [`ProposeError::NoLeader`].
-    pub async fn refresh(&self, deadline: Instant) -> Result<bool, ProposeError> {
+    pub async fn catch_up(&self, deadline: Instant) -> Result<bool, ProposeError> {
         let proposed = self.retry_until_leader(deadline, None).await?;
-        Ok(self.catch_up(proposed.index, deadline).await)
+        Ok(self.wait_until_applied(proposed.index, deadline).await)
     }
 
     /// Returns the index up to which the metadata is committed.
@@ -96,7 +96,7 @@ impl Proposer {
         Ok(self.retry_until_leader(deadline, None).await?.index)
     }
 
-    async fn catch_up(&self, index: u64, deadline: Instant) -> bool {
+    async fn wait_until_applied(&self, index: u64, deadline: Instant) -> bool {
         // A caller that needs newer metadata calls this again.
         timeout_at(deadline, self.node.wait_for_state(index)).await.is_ok()
     }

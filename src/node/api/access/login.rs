@@ -20,8 +20,8 @@ use quipu_protocol::types::text::time;
 use super::audit::Actor;
 use super::oidc::Verified;
 use super::{Access, AccessError, invalid};
-use crate::api::Error;
 use crate::api::limits::calls::Holder;
+use crate::api::{Error, Freshness};
 
 // A stranger must not learn which users exist, so an unknown user and an unknown token have the same error.
 const UNKNOWN_TOKEN: &str = "the token is not valid: it was revoked, or is not from this cluster";
@@ -262,10 +262,11 @@ impl Access {
 
     /// Searches the metadata. This node may not know a new user yet, so it asks the leader before it gives up.
     async fn find_newest<T>(&self, find: impl Fn(&State) -> Option<T>) -> Result<Option<T>, Error> {
-        if let Some(found) = find(&*self.state.latest_state().await?) {
+        if let Some(found) = find(&*self.state.state(Freshness::SinceStart).await?) {
             return Ok(Some(found));
         }
-        self.state.refresh_before_refusal().await;
+        // After a failure, the login is refused, and the client tries again.
+        self.state.catch_up_before_refusal().await;
         Ok(find(&*self.state.local_state()?))
     }
 

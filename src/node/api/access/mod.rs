@@ -38,6 +38,7 @@ pub(crate) use self::view::View;
 use super::limits::calls::Holder;
 use super::limits::quota::Throttle;
 use super::{Context, Error};
+use crate::api::Freshness;
 
 /// Interval at which open streams are checked if the metadata does not change: tokens expire, and
 /// `admin.token` can be deleted.
@@ -106,12 +107,12 @@ impl Access {
         if user.is_built_in_admin(&self.tls) {
             return Ok(());
         }
-        let state = self.state.latest_state().await?;
+        let state = self.state.state(Freshness::SinceStart).await?;
         if self.check(&state, user, request, false).is_ok() {
             return Ok(());
         }
         // This node may not know a new user, token, permission or topic yet.
-        let is_newest = self.state.refresh_before_refusal().await;
+        let is_newest = self.state.catch_up_before_refusal().await;
         Ok(self.check(&*self.state.local_state()?, user, request, is_newest)?)
     }
 

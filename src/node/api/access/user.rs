@@ -9,11 +9,10 @@ use quipu_protocol::types::now_ms;
 use tokio::time::Instant;
 
 use super::{AccessError, View};
-use crate::api::Context;
-use crate::api::Error;
 use crate::api::convert::{check_group_name, check_name};
 use crate::api::limits::quota::RATE_MIN;
 use crate::api::page::Page;
+use crate::api::{Context, Error, Freshness};
 use crate::peer::RequestContext;
 
 const GRANTS_MAX: usize = 100;
@@ -55,8 +54,8 @@ pub(crate) async fn list(
     view: &View,
     request: api::ListUsersRequest,
 ) -> Result<api::ListUsersResponse, Error> {
-    context.refresh().await;
-    let state = context.latest_state().await?;
+    context.try_catch_up().await;
+    let state = context.state(Freshness::SinceStart).await?;
     let users = state.users().skip_while(|user| user.name < request.page_token);
     let users = users.filter(|user| view.has_user(&user.name));
     let mut response = api::ListUsersResponse::default();
@@ -170,7 +169,7 @@ async fn change(
     change: impl Fn(Option<User>) -> Result<Option<User>, Error>,
 ) -> Result<Option<User>, Error> {
     loop {
-        let state = context.newest_state().await?;
+        let state = context.state(Freshness::Linearizable).await?;
         let before = state.user(name).cloned();
         let after = change(before.clone())?;
         if let Some(user) = &after {

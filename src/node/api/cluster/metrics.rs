@@ -5,6 +5,7 @@ use quipu_protocol::types::NodeId;
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 
+use crate::api::Freshness;
 use crate::api::context::Context;
 use crate::api::error::Error;
 use crate::api::group::admin::find;
@@ -26,7 +27,7 @@ pub(crate) async fn get(
     // The id 0 means the node that gets the call.
     if *node_id != 0 && *node_id != context.node().id().0 {
         let node = NodeId(*node_id);
-        if !call.may_forward || context.latest_state().await?.node(node).is_none() {
+        if !call.may_forward || context.state(Freshness::SinceStart).await?.node(node).is_none() {
             return Err(Error::UnknownNode(*node_id));
         }
         return context.forward(node, request, call).await;

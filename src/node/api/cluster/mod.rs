@@ -19,6 +19,7 @@ use quipu_protocol::proto::v1::{self as api, SilenceCause};
 use quipu_protocol::types::{LogId, NodeId, ReplicaId, now_ms};
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::api::Freshness;
 use crate::api::context::{Context, Route};
 use crate::api::error::Error;
 use crate::api::limits::NAMED_PARTITIONS_MAX;
@@ -34,7 +35,7 @@ pub(crate) async fn describe(
     _: api::DescribeClusterRequest,
     _: RequestContext,
 ) -> Result<api::DescribeClusterResponse, Error> {
-    let state = context.latest_state().await?;
+    let state = context.state(Freshness::SinceStart).await?;
     let node = context.node();
     let health = node.health();
     let metadata = node.inspect_metadata().await;
@@ -210,11 +211,11 @@ pub(crate) async fn topology(
         let expected = format!("at most {NAMED_PARTITIONS_MAX} names");
         return Err(Error::field("topics", expected));
     }
-    context.latest_state().await?;
+    context.state(Freshness::SinceStart).await?;
     let node = context.node();
     if names.iter().any(|name| node.state().topic_named(name).is_none()) {
         // The client concludes that a topic does not exist if the response lacks it.
-        context.newest_state().await?;
+        context.state(Freshness::Linearizable).await?;
     }
     let state = node.state();
     let names = names.range(request.page_token..);
@@ -275,7 +276,7 @@ pub(crate) async fn move_partition(
     request: api::MovePartitionRequest,
     _: RequestContext,
 ) -> Result<api::MovePartitionResponse, Error> {
-    context.newest_state().await?;
+    context.state(Freshness::Linearizable).await?;
     let target = context.any_target(&request.topic, request.partition).await?;
     let state = context.node().state();
     let unknown = request.replicas.iter().find(|id| state.node(NodeId(**id)).is_none());
@@ -357,7 +358,7 @@ pub(crate) async fn remove(
     call: RequestContext,
 ) -> Result<api::RemoveNodeResponse, Error> {
     let api::RemoveNodeRequest { node_id: node, permanently_lost } = request;
-    let state = context.newest_state().await?;
+    let state = context.state(Freshness::Linearizable).await?;
     if state.node(NodeId(node)).is_none() {
         return Err(Error::UnknownNode(node));
     }

@@ -8,6 +8,7 @@ use quipu_protocol::proto::v1::{self as api, RebalanceAction};
 use tokio::task::spawn_blocking;
 
 use super::is_alive;
+use crate::api::Freshness;
 use crate::api::context::Context;
 use crate::api::error::Error;
 use crate::peer::RequestContext;
@@ -20,7 +21,7 @@ pub(crate) async fn rebalance(
     request: api::RebalanceRequest,
     _: RequestContext,
 ) -> Result<api::RebalanceResponse, Error> {
-    let state = context.latest_state().await?;
+    let state = context.state(Freshness::SinceStart).await?;
     match request.action() {
         RebalanceAction::Unspecified => {
             return Err(Error::field("action", "DESCRIBE, START or STOP"));
@@ -45,7 +46,7 @@ async fn set_rebalance(context: &Context, rate_bytes: Option<u64>) -> Result<(),
 }
 
 pub(crate) async fn describe_rebalance(context: &Context) -> Result<api::RebalanceResponse, Error> {
-    let state = context.latest_state().await?;
+    let state = context.state(Freshness::SinceStart).await?;
     let slots = context.node().all_replica_slots();
     let planned = state.clone();
     let plan = move || balance(&planned, &slots, MOVES_MAX);

@@ -5,6 +5,7 @@ use quipu_engine::cluster::command::{CommandKind, Node, SetLevel};
 use quipu_protocol::proto::v1 as api;
 use quipu_protocol::types::Level;
 
+use crate::api::Freshness;
 use crate::api::context::Context;
 use crate::api::error::Error;
 use crate::peer::{RequestContext, supported_level};
@@ -32,7 +33,7 @@ pub(crate) async fn finalize(
     _: api::FinalizeUpgradeRequest,
     _: RequestContext,
 ) -> Result<api::FinalizeUpgradeResponse, Error> {
-    let state = context.newest_state().await?;
+    let state = context.state(Freshness::Linearizable).await?;
     let Some(level) = next_level(&state) else { return Ok(api::FinalizeUpgradeResponse {}) };
     confirm_level(context, level).await?;
     context.propose(CommandKind::SetLevel(SetLevel { level: level.0, at_ms: None })).await?;

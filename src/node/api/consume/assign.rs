@@ -4,6 +4,7 @@ use futures_util::stream::{self, BoxStream, StreamExt as _};
 use quipu_protocol::proto::v1::{self as api, Assignment, ConsumeAssign, PartitionStart};
 
 use super::multi_fetch::Position;
+use crate::api::Freshness;
 use crate::api::context::Context;
 use crate::api::convert::{OffsetSpec, parse_offset_spec};
 use crate::api::error::Error;
@@ -134,7 +135,7 @@ async fn wanted(context: &Context, request: &ConsumeAssign) -> Result<Vec<Wanted
         parse_offset_spec("start", request.start.clone())?;
         if request.end.is_some() {
             // Otherwise, a replay could succeed without the records of partitions that were just added.
-            context.recent_state().await?;
+            context.state(Freshness::Recent).await?;
         }
         let count = context.lookup(topic, id).await?.topic().partitions.len() as u32;
         for partition in 0..count {

@@ -14,10 +14,10 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use uuid::Uuid;
 
-use crate::api::Error;
 use crate::api::context::Context;
 use crate::api::group::admin::{check_cluster, find};
 use crate::api::group::offsets::member_of;
+use crate::api::{Error, Freshness};
 use crate::peer::Backoff;
 
 /// Time limit for joining.
@@ -97,10 +97,10 @@ pub(super) async fn join(
 /// Returns true if this cluster has taken over the group with this id. The origin has said that it has
 /// handed over all topics of the group, so only the hand-overs have to end here.
 async fn has_taken_over(context: &Context, group: &Group, id: &str) -> bool {
-    if group.id.uuid().to_string() != id || !context.refresh().await {
+    if group.id.uuid().to_string() != id {
         return false;
     }
-    let state = context.node().state();
+    let Ok(state) = context.state(Freshness::Linearizable).await else { return false };
     let hand_overs = state.links().flat_map(|link| &link.hand_overs);
     let moving: Vec<_> = hand_overs.flat_map(|hand_over| &hand_over.topics).collect();
     for topic in topics(&state, group) {

@@ -8,8 +8,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
-use futures_util::future::FutureExt as _;
+use futures_util::future::{BoxFuture, FutureExt as _};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use quipu_engine::cluster::{Rejection, State};
 use quipu_engine::partition::Handle;
@@ -20,7 +19,6 @@ use quipu_protocol::types::Id;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::api::Error;
 use crate::api::context::Context;
 use crate::api::convert::parse_filter;
 use crate::api::counters::add;
@@ -28,6 +26,7 @@ use crate::api::limits::quota::Throttle;
 use crate::api::limits::read_buffer::Disconnect;
 use crate::api::log::fetch;
 use crate::api::lookup::PartitionRef;
+use crate::api::{Error, Freshness};
 use crate::peer::{CallSource, RequestContext};
 
 /// Approximate size of a message with records, in bytes.
@@ -475,7 +474,7 @@ async fn current_filter(
     if text_in(context.node().state())?.is_empty() {
         return Ok(None);
     }
-    parse_filter(&text_in(context.newest_state().await?)?)
+    parse_filter(&text_in(context.state(Freshness::Linearizable).await?)?)
 }
 
 /// Waits until the local replica may have more records. Returns true if the leader has some that the

@@ -306,7 +306,7 @@ pub(crate) async fn list(
     view: &View,
     request: api::ListGroupsRequest,
 ) -> Result<api::ListGroupsResponse, Error> {
-    context.refresh().await;
+    context.try_catch_up().await;
     let state = context.local_state()?;
     let measured = measurements::collect(context).await?;
     let size = page_size(request.page_size);

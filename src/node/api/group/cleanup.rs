@@ -4,9 +4,9 @@ use quipu_engine::cluster::command::topic_of;
 use quipu_engine::partition::{Command, GroupId, Handle};
 use quipu_protocol::types::LogId;
 
+use crate::api::Freshness;
 use crate::api::commands::execute;
 use crate::api::context::Context;
-use crate::api::error::Error;
 use crate::peer::{CallSource, RequestContext};
 use crate::tasks::Failures;
 
@@ -27,10 +27,7 @@ pub(crate) async fn delete_orphaned_offsets(context: &Context) -> Result<(), Fai
     if seen.is_empty() {
         return Ok(());
     }
-    if !context.refresh().await {
-        return Err(Error::NoLeader.into());
-    }
-    let state = context.node().state();
+    let state = context.state(Freshness::Linearizable).await?;
     let mut orphans: Vec<(LogId, GroupId)> = Vec::new();
     for (log, group) in seen {
         if state.groups().get(group).is_some() {

@@ -22,7 +22,7 @@ use crate::api::commands::execute;
 use crate::api::convert::OffsetSpec;
 use crate::api::log::offsets::look_up;
 use crate::api::topic::settings::SNS_PREFIX;
-use crate::api::{Context, Error, convert};
+use crate::api::{Context, Error, Freshness, convert};
 use crate::peer::RequestContext;
 
 /// Serves a Subscribe call. `caller` is `None` on a node without TLS.
@@ -133,7 +133,7 @@ async fn set_start(
     let resets = resets(context, queue, partitions, start, call).await?;
     // DURABILITY: another call can have added the topic meanwhile. Offsets that were read after that would skip
     // records of its subscription.
-    let newest = context.newest_state().await?;
+    let newest = context.state(Freshness::Linearizable).await?;
     if newest.groups().get(queue.id).is_none_or(|now| now.generation != queue.generation) {
         return Err(Rejection::Stale.into());
     }

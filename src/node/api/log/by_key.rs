@@ -11,6 +11,7 @@ use quipu_protocol::proto::v1::{ProduceRequest, ProduceResponse, RecordPosition}
 use uuid::Uuid;
 
 use super::produce;
+use crate::api::Freshness;
 use crate::api::context::Context;
 use crate::api::error::Error;
 use crate::peer::RequestContext;
@@ -67,7 +68,7 @@ async fn split_request(
     request: ProduceRequest,
 ) -> Result<(ProduceRequest, SplitBatch), Error> {
     // With an outdated number of partitions, two records of a key would get into different partitions, in no order.
-    context.recent_state().await?;
+    context.state(Freshness::Recent).await?;
     let found = context.lookup(&request.topic, &request.topic_id).await?;
     let count = found.topic().partitions.len() as u32;
     let limits = produce::batch_limits(&found.topic().config);

@@ -193,7 +193,7 @@ impl Attempt<'_> {
                 if partitions.iter().all(|other| other.topic == *topic) {
                     return Err(context.read_only_error(topic));
                 }
-                context.refresh().await;
+                context.try_catch_up().await;
                 sleep(PAUSE).await;
                 Ok(Vec::new())
             }

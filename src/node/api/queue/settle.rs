@@ -13,6 +13,7 @@ use quipu_protocol::proto::v1::ErrorReason;
 use quipu_protocol::types::{Id, LogId, first_bytes};
 
 use super::receive::{LEASE_MS_MAX, lease_ms};
+use crate::api::Freshness;
 use crate::api::commands::execute;
 use crate::api::context::Context;
 use crate::api::counters::add;
@@ -167,7 +168,7 @@ async fn locate(
 ) -> Result<(BTreeMap<(Id, LogId), Deliveries>, Vec<String>), Error> {
     let parsed = parse(&receipts)?;
     let are_known = || parsed.iter().all(|receipt| find(context, receipt).is_some());
-    if !are_known() && !context.refresh().await && !are_known() {
+    if !are_known() && context.state(Freshness::Linearizable).await.is_err() && !are_known() {
         // The queue may be newer than the metadata of this node. If the response reported the
         // receipts as lost, the workers would give up records that they still hold.
         return Err(Error::NoLeader);

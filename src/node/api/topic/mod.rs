@@ -26,13 +26,14 @@ use self::describe::describe_topic;
 use self::settings::Settings;
 use super::bucket::flush::flush_all;
 use crate::api::access::View;
-use crate::api::context::{Context, METADATA_LEASE};
+use crate::api::context::Context;
 use crate::api::error::Error;
+use crate::api::freshness::METADATA_LEASE;
 use crate::api::log::offsets::look_up;
 use crate::api::lookup::owner_of;
 use crate::api::measurements::{self, Size};
 use crate::api::page::page_size;
-use crate::api::{convert, group};
+use crate::api::{Freshness, convert, group};
 use crate::peer::RequestContext;
 
 /// Names of request fields. Kafka clients get a specific error code if one of them is invalid.
@@ -102,7 +103,7 @@ async fn create_named(
 ) -> Result<Created, Error> {
     let settings = Settings::new(context.limits().topic_defaults).with(&request.config)?;
     let placing = context.lock_placement().await;
-    context.refresh().await;
+    context.try_catch_up().await;
     wait_for_seeds(context, call.deadline).await;
     let state = context.local_state()?;
     let partitions = partitions_of(match request.partition_count {
@@ -220,8 +221,8 @@ pub(crate) async fn list(
     view: &View,
     request: api::ListTopicsRequest,
 ) -> Result<api::ListTopicsResponse, Error> {
-    context.refresh().await;
-    let state = context.latest_state().await?;
+    context.try_catch_up().await;
+    let state = context.state(Freshness::SinceStart).await?;
     let measured = measurements::collect(context).await?;
     let size = page_size(request.page_size);
     let from = if request.page_token > request.prefix {
@@ -274,7 +275,7 @@ pub(crate) async fn alter(
         match context.propose(CommandKind::AlterTopic(alter)).await {
             // Another request has changed the topic in the meantime.
             Err(Error::Metadata(Rejection::Stale)) if Instant::now() < call.deadline => {
-                context.refresh().await;
+                context.try_catch_up().await;
             }
             altered => {
                 altered?;
@@ -389,7 +390,7 @@ pub(crate) async fn place_partitions(
     request: &api::AddPartitionsRequest,
     chosen: Vec<Placement>,
 ) -> Result<AddPartitions, Error> {
-    context.newest_state().await?;
+    context.state(Freshness::Linearizable).await?;
     let found = context.lookup(&request.name, "").await?;
     let id = found.topic().id;
     let topic = found.topic().clone();
@@ -417,7 +418,7 @@ pub(crate) async fn delete(
     request: api::DeleteTopicRequest,
     call: RequestContext,
 ) -> Result<api::DeleteTopicResponse, Error> {
-    context.refresh().await;
+    context.try_catch_up().await;
     let found = context.lookup(&request.name, &request.id).await?;
     let id = found.topic().id;
     let delete = CommandKind::DeleteTopic(DeleteTopic { id });

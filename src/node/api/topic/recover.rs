@@ -11,6 +11,7 @@ use quipu_protocol::types::{LogId, NodeId, ReplicaId};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::CHECK_INTERVAL;
+use crate::api::Freshness;
 use crate::api::cluster::check_tls_settings;
 use crate::api::context::Context;
 use crate::api::error::Error;
@@ -98,7 +99,7 @@ pub(crate) async fn recover(
     mut request: api::RecoverPartitionRequest,
     call: RequestContext,
 ) -> Result<api::RecoverPartitionResponse, Error> {
-    context.newest_state().await?;
+    context.state(Freshness::Linearizable).await?;
     let target = context.any_target(&request.topic, request.partition).await?;
     let state = context.node().state();
     if request.node != 0 && state.node(NodeId(request.node)).is_none() {

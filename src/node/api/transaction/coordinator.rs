@@ -19,11 +19,10 @@ use quipu_protocol::proto::internal::{
 use quipu_protocol::types::LogId;
 use tokio::sync::oneshot;
 
-use crate::api::Error;
 use crate::api::commands::{execute, execute_one};
 use crate::api::context::Context;
 use crate::api::counters::add;
-use crate::api::topic;
+use crate::api::{Error, Freshness, topic};
 use crate::peer::{CallSource, RequestContext};
 
 /// Number of coordinators. It never changes, because it determines the coordinator of each id.
@@ -186,7 +185,11 @@ async fn has_log(context: &Context, log: LogId) -> Result<bool, Error> {
         let topic = topic_of(log);
         topic.is_some_and(|(topic, _)| context.node().state().topic(topic).is_some())
     };
-    if has_topic() || context.refresh().await { Ok(has_topic()) } else { Err(Error::NoLeader) }
+    if has_topic() {
+        return Ok(true);
+    }
+    context.state(Freshness::Linearizable).await?;
+    Ok(has_topic())
 }
 
 /// Finishes a transaction that its node has abandoned. A partition that never got its part of the

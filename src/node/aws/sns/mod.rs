@@ -31,6 +31,7 @@ use tonic::Status;
 use super::error::{Fault, FaultKind};
 use super::query::Shape::{Entries, List, Map};
 use super::{Caller, Service, run};
+use crate::api::Freshness;
 use crate::api::topic::settings::SNS_PREFIX as PREFIX;
 
 /// Number of items in a page of a list.
@@ -129,7 +130,7 @@ fn invalid(message: impl Into<String>) -> Fault {
 
 /// Returns metadata that has the effects of the client's earlier requests, whichever node has served them.
 async fn newest(caller: &Caller) -> Result<Arc<State>, Fault> {
-    Ok(caller.context.newest_state().await.map_err(Status::from)?)
+    Ok(caller.context.state(Freshness::Linearizable).await.map_err(Status::from)?)
 }
 
 /// Clients write the value of a boolean attribute in any case, such as `True`.

@@ -188,7 +188,7 @@ pub(super) async fn list_tasks(
     let name = name_in_arn(&request.source_arn);
     describe(caller, name).await?;
     // Another node may have stored the task a moment ago.
-    caller.context.refresh().await;
+    caller.context.try_catch_up().await;
     let state = caller.metadata();
     let settings = Settings(state.topic_named(name));
     let task = settings.get(LAST_MOVE_TASK).and_then(|text| serde_json::from_str(text).ok());

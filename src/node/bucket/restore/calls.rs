@@ -14,7 +14,7 @@ use uuid::Uuid;
 use super::outcome::{self, Outcome};
 use super::{Sources, limit_losses, notes, refusal, replicas_of};
 use crate::api::convert::check_name;
-use crate::api::{Context, Error};
+use crate::api::{Context, Error, Freshness};
 use crate::bucket::calls::{HISTORY_DEFAULT, check_nodes, open, restore_runs, unusable, url_of};
 use crate::bucket::history::{History, Moment};
 use crate::bucket::owner::Owner;
@@ -26,7 +26,7 @@ pub(crate) async fn start(
     request: api::RestoreRequest,
     call: RequestContext,
 ) -> Result<api::RestoreResponse, Error> {
-    let state = context.newest_state().await?;
+    let state = context.state(Freshness::Linearizable).await?;
     let url = url_of(&state, &request.url)?;
     let unusable = |error| unusable(context, &url, &error);
     let history = History::list(open(context, &url)?).await.map_err(unusable)?;
@@ -90,7 +90,7 @@ pub(crate) async fn cancel(
     _: api::CancelRestoreRequest,
     _: RequestContext,
 ) -> Result<api::CancelRestoreResponse, Error> {
-    let was_running = context.newest_state().await?.restore().is_some();
+    let was_running = context.state(Freshness::Linearizable).await?.restore().is_some();
     let end = |state: &State| {
         if state.restore().is_some_and(|restore| restore.sets_bucket) {
             return Ok(None);

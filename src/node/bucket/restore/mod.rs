@@ -43,7 +43,7 @@ use super::history::History;
 use super::owner::Owner;
 use super::{change_bucket, wait_for_bucket};
 use crate::api::bucket::BucketError;
-use crate::api::{Context, Error};
+use crate::api::{Context, Error, Freshness};
 use crate::tasks::{Failures, Task};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -227,7 +227,7 @@ impl Job {
         tracing::info!(logs = plan.cuts.len(), elapsed = ?began.elapsed(), "planned the restore");
 
         // DURABILITY: all cuts must be from one plan. So the topics of an interrupted plan are deleted.
-        let newest = self.context.newest_state().await?;
+        let newest = self.context.state(Freshness::Linearizable).await?;
         if newest
             .restore()
             .is_none_or(|current| current.id != self.restore.id || current.is_planned)
@@ -260,7 +260,7 @@ impl Job {
         cuts: BTreeMap<u32, Cut>,
     ) -> Result<(), Error> {
         let _placing = self.context.lock_placement().await;
-        let state = self.context.newest_state().await?;
+        let state = self.context.state(Freshness::Linearizable).await?;
         let slots = self.context.node().all_replica_slots();
         let partitions = placement::place(
             &state,
@@ -339,8 +339,9 @@ impl Job {
     async fn finish(&self) -> Result<(), Error> {
         let Restore { id, time_ms, takes_over, is_whole, .. } = self.restore;
         // A client can have created a group since the plan.
-        self.accept(self.outcome(&*self.context.newest_state().await?).losses()).await?;
-        let state = self.context.newest_state().await?;
+        self.accept(self.outcome(&*self.context.state(Freshness::Linearizable).await?).losses())
+            .await?;
+        let state = self.context.state(Freshness::Linearizable).await?;
         let (Some(bucket), Some(restore)) = (state.bucket(), state.restore()) else {
             return Ok(());
         };

@@ -432,7 +432,7 @@ async fn leave(context: &Context, group: Id, left: Vec<TopicPartitions>) -> Resu
         match context.propose(CommandKind::LeavePartitions(leave)).await {
             // The last member has left in the meantime, for example.
             Err(Error::Metadata(Rejection::Stale)) => {
-                context.refresh().await;
+                context.try_catch_up().await;
             }
             done => return done.map(drop),
         }
@@ -517,7 +517,7 @@ async fn fetch_group(
     must_be_stable: bool,
 ) -> OffsetFetchResponseGroup {
     // Another node than the coordinator first gets the newest metadata. A missing offset would make the client skip records.
-    if !context.node().leads_metadata() && !context.refresh_before_refusal().await {
+    if !context.node().leads_metadata() && !context.catch_up_before_refusal().await {
         return refuse(request, NOT_COORDINATOR, must_be_stable);
     }
     let (state, group) = match admin::find(context, &request.group_id).await {

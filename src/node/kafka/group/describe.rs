@@ -106,7 +106,7 @@ pub(in crate::kafka) async fn list(
     if !(context.node().leads_metadata() || client.is_anywhere()) {
         return ListGroupsResponse::default();
     }
-    context.refresh().await;
+    context.try_catch_up().await;
     let state = context.node().state();
     let view = client.view();
     let mut groups = Vec::new();

@@ -15,9 +15,9 @@ use quipu_protocol::types::now_ms;
 use uuid::Uuid;
 
 use super::call_to_leaders;
-use crate::api::Error;
 use crate::api::convert::check_group_name;
 use crate::api::group::{admin, subscribe};
+use crate::api::{Error, Freshness};
 use crate::kafka::client::Client;
 use crate::kafka::error::{GROUP_ID_NOT_FOUND, INVALID_CONFIG, INVALID_GROUP_ID, Refusal};
 
@@ -127,7 +127,7 @@ pub(in crate::kafka) async fn settings(
     name: &str,
 ) -> Result<Vec<(&'static str, String, bool)>, Error> {
     client.may_describe(Permission::Group, name).await?;
-    let state = client.server.context.newest_state().await?;
+    let state = client.server.context.state(Freshness::Linearizable).await?;
     let queue = state.groups().named(name).filter(|group| group.mode().is_queue());
     let attempts = match queue.map(|queue| queue.failures_max) {
         None => ATTEMPTS_DEFAULT,

@@ -82,7 +82,7 @@ impl Trace<'_> {
         let last_index = self.handle.status().committed_index.min(log.last_index());
         let (events, rest) =
             context.check_copy(move || history.read(&log, offset, last_index)).await??;
-        context.refresh().await;
+        context.try_catch_up().await;
         let state = context.node().state();
         response.events.extend(events.into_iter().map(|(id, event)| {
             let group = state

@@ -30,7 +30,7 @@ use super::commits::{Access, call_to_leaders};
 use super::{IDLE_MS_MAX, TEXT_BYTES_MAX, has_moved, new_group};
 use crate::api::convert::{check_group_name, check_name};
 use crate::api::group::admin;
-use crate::api::{Context, Error};
+use crate::api::{Context, Error, Freshness};
 use crate::kafka::codec::{Bytes, Reader, Value};
 use crate::kafka::error::{
     self, COORDINATOR_LOAD_IN_PROGRESS, COORDINATOR_NOT_AVAILABLE, GROUP_ID_NOT_FOUND,
@@ -193,10 +193,9 @@ impl Coordinator {
             return Ok(());
         }
         // The group may exist only in metadata that this node has not applied yet.
-        if !self.context.refresh().await {
+        let Ok(state) = self.context.state(Freshness::Linearizable).await else {
             return Err(COORDINATOR_NOT_AVAILABLE);
-        }
-        let state = self.context.node().state();
+        };
         let Some(group) = state.groups().named(name) else {
             self.groups().remove(name);
             return Err(GROUP_ID_NOT_FOUND);

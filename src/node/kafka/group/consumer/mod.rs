@@ -34,9 +34,8 @@ use self::request::{is_valid, owned_partitions, subscription};
 use super::commits::Access;
 use super::member::check_topics;
 use super::{IDLE_MS_MAX, TEXT_BYTES_MAX, has_moved, new_group, shown};
-use crate::api::commands;
 use crate::api::convert::check_group_name;
-use crate::api::{Context, Error};
+use crate::api::{Context, Error, Freshness, commands};
 use crate::kafka::client::Client;
 use crate::kafka::error::{
     self, COORDINATOR_LOAD_IN_PROGRESS, FENCED_MEMBER_EPOCH, GROUP_ID_NOT_FOUND, INVALID_GROUP_ID,
@@ -398,7 +397,7 @@ impl Consumers {
         let named = || self.context.node().state().groups().named(name).cloned();
         let known = match named() {
             // The group may exist only in metadata that this node has not applied yet.
-            None if self.context.refresh().await => named(),
+            None if self.context.state(Freshness::Linearizable).await.is_ok() => named(),
             known => known,
         };
         let group = match known {
@@ -410,7 +409,7 @@ impl Consumers {
                 let create = CommandKind::CreateGroup(CreateGroup { group });
                 let created = self.context.propose(create).await;
                 // Another member can have created it at the same time.
-                self.context.refresh().await;
+                self.context.try_catch_up().await;
                 match named() {
                     Some(group) => group,
                     None => return Err(self.code(&created.err().unwrap_or(Error::NoLeader))),
