@@ -95,7 +95,7 @@ async fn incomplete_requests_share_a_limit() {
     let limits = Limits { client_memory_bytes: 16 << 20, ..Limits::default() };
     let cluster = Cluster::start(1, limits).await;
     cluster.topic("t", 1).await;
-    let memory = cluster.nodes[0].context.counters().client_memory.get().unwrap();
+    let memory = cluster.nodes[0].context.clients().memory.get().unwrap();
     let prefix = [&[0][..], &(HALF as u32 + 1).to_be_bytes()].concat();
     let half = [prefix, vec![0; HALF]].concat();
     // Some calls are unary. Others are streams, which have no time limit.

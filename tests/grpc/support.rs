@@ -11,7 +11,7 @@ use hyper_util::client::legacy::Client as HttpClient;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioExecutor;
 use quipu::api::access::OidcConfig;
-use quipu::api::{Context, Counters, Limits};
+use quipu::api::{Clients, Context, Limits};
 use quipu::batch::{BatchBuilder, Codec, Limits as BatchLimits, Record};
 use quipu::cluster::command::{
     Command, CommandKind, CreateTopic, Node as NodeRecord, Placement, RegisterNode, TopicConfig,
@@ -292,14 +292,14 @@ async fn start(
     // These nodes cannot request producer ids from the metadata leader.
     let first = node.cluster().first_producer_id() + n * 1_000_000;
     node.put_producer_ids(first..first + 1_000_000);
-    let counters = Arc::new(Counters::default());
+    let known_clients = Arc::new(Clients::default());
     let (metrics, _) = Metrics::new::<()>(&[]);
     let context = Context::new(
         node.clone(),
         Arc::default(),
         limits.clone(),
         &OidcConfig::default(),
-        counters.clone(),
+        known_clients.clone(),
         metrics,
         Default::default(),
     );
@@ -310,7 +310,8 @@ async fn start(
     let probes = Probes { is_ready: watch::channel(Ok(())).1, shutdown: Shutdown::new() };
     let web = Web::new(probes, false);
     let ports =
-        Ports::starting(peers, is_ready, false, limits.clone(), counters, None, Some(web)).await;
+        Ports::starting(peers, is_ready, false, limits.clone(), known_clients, None, Some(web))
+            .await;
     ports.open(&context, None, None);
     tokio::spawn(ports.serve_clients(listener, stopped));
     TestNode { node, context, address, is_full, following, shutdown }

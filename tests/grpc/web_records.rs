@@ -236,7 +236,7 @@ async fn the_memory_of_incomplete_requests_is_limited() {
     let cluster = Cluster::start(1, limits).await;
     cluster.topic("t", 1).await;
     let address = cluster.nodes[0].address;
-    let memory = cluster.nodes[0].context.counters().client_memory.get().unwrap();
+    let memory = cluster.nodes[0].context.clients().memory.get().unwrap();
     let mut streams = Vec::new();
     for _ in 0..20 {
         streams.push(begin_request(address).await);

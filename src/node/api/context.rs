@@ -1,5 +1,6 @@
 //! The state that all services of a node share.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -21,6 +22,7 @@ use tokio::time::{Instant, sleep};
 
 use super::access::{Issuer, OidcConfig};
 use super::bucket::BucketAccess;
+use super::clients::Clients;
 use super::counters::Counters;
 use super::error::Error;
 use super::freshness::Confirmations;
@@ -31,6 +33,7 @@ use super::limits::compute::{Computation, ThreadBudget};
 use super::limits::quota::FullTopics;
 use super::limits::read_buffer::ReadBuffer;
 use super::measurements::Measurements;
+use super::obstacle::Obstacle;
 use super::scanned::Scanned;
 use super::shared::Shared;
 use crate::peer::{self, Backoff, Channel, Channels, ProposeError, Proposer, RequestContext};
@@ -58,7 +61,7 @@ struct Inner {
     proposer: Proposer,
     limits: Limits,
     issuer: Option<Issuer>,
-    counters: Arc<Counters>,
+    clients: Arc<Clients>,
     metrics: Arc<Metrics>,
     runner: Runner,
     /// The last measurements of this node.
@@ -82,6 +85,7 @@ struct Inner {
     pushing: RwLock<()>,
     /// The topics that refuse records, because of a quota.
     full_topics: ArcSwap<FullTopics>,
+    not_compacted: ArcSwap<BTreeMap<LogId, Obstacle>>,
     sessions: Arc<Sessions>,
     copies: Arc<Copies>,
     /// True once the node has asked the other clusters whether they have taken over topics.
@@ -106,7 +110,7 @@ impl Context {
         channels: Arc<Channels>,
         limits: Limits,
         oidc: &OidcConfig,
-        counters: Arc<Counters>,
+        clients: Arc<Clients>,
         metrics: Arc<Metrics>,
         runner: Runner,
     ) -> Self {
@@ -115,7 +119,8 @@ impl Context {
             node,
             channels,
             issuer: Issuer::new(oidc),
-            counters,
+            clients,
+            not_compacted: ArcSwap::default(),
             metrics,
             runner,
             own_measurements: ArcSwap::default(),
@@ -182,7 +187,16 @@ impl Context {
     }
 
     pub fn counters(&self) -> &Arc<Counters> {
-        &self.0.counters
+        &self.0.clients.counters
+    }
+
+    pub fn clients(&self) -> &Arc<Clients> {
+        &self.0.clients
+    }
+
+    /// Returns the partitions of this node that keep all records although they should be compacted.
+    pub(crate) fn not_compacted(&self) -> &ArcSwap<BTreeMap<LogId, Obstacle>> {
+        &self.0.not_compacted
     }
 
     pub(super) fn confirmations(&self) -> &Confirmations {

@@ -3,24 +3,19 @@
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Index;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
 use quipu_engine::telemetry::DurationHistogram;
 use quipu_protocol::proto::Method;
 use quipu_protocol::proto::error::Code;
-use quipu_protocol::proto::stream::ClientMemory;
 use quipu_protocol::proto::v1::ErrorReason;
-use quipu_protocol::types::{Id, LogId, now_ms};
+use quipu_protocol::types::{Id, now_ms};
 use uuid::Uuid;
 
-use super::access::audit::AuditLog;
-use super::access::refused::RefusedCalls;
-use super::cluster::clients::ConnectedClients;
 use super::error::Error;
 use super::limits::calls::CallPermit;
-use super::limits::quota::Usages;
 use super::missed::Missed;
 
 /// Returns the name of a code as the gRPC specification writes it.
@@ -186,16 +181,10 @@ pub struct Counters {
     pub(super) missed: Missed,
     /// Records that compaction has removed.
     pub records_compacted: AtomicU64,
-    /// Partitions of this node that keep all records although they should be compacted, with the reasons.
-    pub not_compacted: ArcSwap<BTreeMap<LogId, Obstacle>>,
     /// Members that were removed after the session timeout.
     pub members_expired: AtomicU64,
     /// Connections that were accepted.
     pub connections_taken: AtomicU64,
-    /// The memory for the connections of clients, once their port is open.
-    pub client_memory: OnceLock<ClientMemory>,
-    /// The connections that are open.
-    pub(crate) clients: Arc<ConnectedClients>,
     /// Accepted connections that have ended.
     pub connections_ended: AtomicU64,
     /// Connections that were refused because of the limit of the node.
@@ -204,10 +193,6 @@ pub struct Counters {
     pub connections_refused_of_address: AtomicU64,
     /// Connections that were closed because they did not speak HTTP/2 in time.
     pub connections_silent: AtomicU64,
-    /// Calls that clients may not make.
-    pub refused: RefusedCalls,
-    pub(crate) audit: AuditLog,
-    pub(crate) users: Usages,
 }
 
 #[derive(Debug, Default)]
@@ -422,33 +407,6 @@ impl Counters {
 
 pub(crate) fn add(counter: &AtomicU64, more: u64) {
     counter.fetch_add(more, Ordering::Relaxed);
-}
-
-/// The reason why the compaction of a partition is late.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Obstacle {
-    pub cause: Cause,
-    /// Describes the problem and its remedy.
-    pub reason: String,
-}
-
-/// The kind of an [`Obstacle`]. Its name in lower case is a label of a metric.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Cause {
-    Clock,
-    Damage,
-    Disk,
-    Durability,
-    Link,
-    Memory,
-    Replica,
-    Other,
-}
-
-impl Cause {
-    pub(crate) fn with(self, reason: impl std::fmt::Display) -> Obstacle {
-        Obstacle { cause: self, reason: reason.to_string() }
-    }
 }
 
 #[cfg(test)]

@@ -34,6 +34,8 @@
 //! | `scanned` | the records in which this node has found no match for a filtered queue |
 //! | `missed` | the groups that have missed records |
 //! | `silence` | notices clients that are frozen or cut off |
+//! | `clients` | the connections, memory, usage and refusals of the clients of this node |
+//! | `obstacle` | the reasons why a partition is not compacted |
 //! | `history` | the load of this node in the last hour |
 //! | `error`, `error_detail` | the errors of requests, and their messages for clients |
 //! | `page` | pages of long lists |
@@ -53,6 +55,7 @@
 
 pub mod access;
 pub mod bucket;
+mod clients;
 pub(crate) mod clock;
 pub(crate) mod cluster;
 pub(crate) mod commands;
@@ -72,6 +75,7 @@ pub(crate) mod log;
 pub(crate) mod lookup;
 pub(crate) mod measurements;
 mod missed;
+pub(crate) mod obstacle;
 pub mod outbound;
 pub(crate) mod page;
 pub(crate) mod queue;
@@ -82,6 +86,7 @@ pub(crate) mod silence;
 pub(crate) mod topic;
 pub(crate) mod transaction;
 
+pub use self::clients::Clients;
 pub use self::context::{Context, Route};
 pub use self::counters::{Counters, code_name};
 pub use self::error::Error;

@@ -23,7 +23,8 @@ use super::group_lag::group_offsets;
 use super::retention::offset_before;
 use crate::api::Context;
 use crate::api::clock::{self, ReliableTime};
-use crate::api::counters::{Cause, Obstacle, add};
+use crate::api::counters::add;
+use crate::api::obstacle::{Cause, Obstacle};
 use crate::peer;
 use crate::tasks::{Failures, Task};
 
@@ -104,7 +105,7 @@ impl Task for Compaction {
         self.start_pass().await;
         let failures = self.failures.lasting(self.config.delay);
         let problems = failures.chain(self.obstacles.lasting(self.config.delay)).collect();
-        self.context.counters().not_compacted.store(Arc::new(problems));
+        self.context.not_compacted().store(Arc::new(problems));
         Ok(())
     }
 

@@ -73,7 +73,7 @@ impl Task for Measurer {
         });
         let state = context.node().state();
         context.counters().retain_topics(|id| !state.is_deleted(id.into()));
-        context.counters().users.retain(|name| name == ADMIN || state.user(name).is_some());
+        context.clients().usages.retain(|name| name == ADMIN || state.user(name).is_some());
         Ok(())
     }
 

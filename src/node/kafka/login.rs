@@ -74,7 +74,7 @@ impl Admission {
             login: watch::Sender::new(None),
             exchange: None,
             is_bare: false,
-            entry: server.context.counters().clients.add(address),
+            entry: server.context.clients().connections.add(address),
             slots: ConnectionSlots::default(),
             failed_batches: Arc::default(),
             leaders: Arc::default(),

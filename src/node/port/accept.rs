@@ -37,9 +37,10 @@ use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tonic::transport::server::Connected;
 
 use super::authority::{AuthorityFilter, Found};
+use crate::api::Clients;
 use crate::api::access::audit::Actor;
 use crate::api::cluster::clients::ClientEntry;
-use crate::api::counters::{Counters, add};
+use crate::api::counters::add;
 use crate::api::limits::quota::ConnectionSlots;
 use crate::api::limits::{Limits, Refusal, Scope, TooManyConnections};
 use crate::api::silence::Silence;
@@ -120,7 +121,7 @@ pub(super) fn incoming(
     kind: Listener,
     tls: Option<Arc<NodeTls>>,
     limits: &Limits,
-    counters: Arc<Counters>,
+    clients: Arc<Clients>,
     others: OtherProtocols,
     shutdown: impl Future<Output = ()> + Send + 'static,
 ) -> ReceiverStream<io::Result<TcpConnection>> {
@@ -133,10 +134,10 @@ pub(super) fn incoming(
     let acceptor = Acceptor {
         kind,
         tls,
-        limiter: Arc::new(ConnectionLimiter::new(kind, limits, needs_token, counters.clone())),
+        limiter: Arc::new(ConnectionLimiter::new(kind, limits, needs_token, clients.clone())),
         handshake_timeout: limits.handshake_timeout,
         age_max,
-        counters,
+        clients,
         ready,
         others,
         refused: Arc::new(Semaphore::new(REFUSED_MAX)),
@@ -333,7 +334,7 @@ struct Acceptor {
     limiter: Arc<ConnectionLimiter>,
     handshake_timeout: Duration,
     age_max: Option<Duration>,
-    counters: Arc<Counters>,
+    clients: Arc<Clients>,
     ready: mpsc::Sender<io::Result<TcpConnection>>,
     others: OtherProtocols,
     refused: Arc<Semaphore>,
@@ -376,7 +377,7 @@ impl Acceptor {
         let taken = ConnectionLimiter::take(&self.limiter, from.ip(), &client);
         let (mut decision, timeout) = match taken {
             Ok(permit) => {
-                add(&self.counters.connections_taken, 1);
+                add(&self.clients.counters.connections_taken, 1);
                 (Decision::Admitted { permit }, self.handshake_timeout)
             }
             Err(error) => {
@@ -418,7 +419,7 @@ impl Acceptor {
                     };
                     let conn = TcpConnection {
                         certificate: ClientCertificate::of(&stream).map(Arc::new),
-                        entry: Arc::new(acceptor.counters.clients.add(from)),
+                        entry: Arc::new(acceptor.clients.connections.add(from)),
                         slots: Arc::default(),
                         stream,
                         received,
@@ -439,7 +440,7 @@ impl Acceptor {
                     let _ = acceptor.ready.send(Ok(conn)).await;
                 }
                 Ok(Err(error)) => acceptor.note_failure(&error, from),
-                Err(_) => add(&acceptor.counters.connections_silent, 1),
+                Err(_) => add(&acceptor.clients.counters.connections_silent, 1),
             }
         });
     }
@@ -481,10 +482,10 @@ impl Acceptor {
 
     /// Reports a connection that has failed before its first request.
     fn note_failure(&self, error: &io::Error, from: SocketAddr) {
-        add(&self.counters.connections_silent, 1);
+        add(&self.clients.counters.connections_silent, 1);
         if error.kind() == io::ErrorKind::PermissionDenied {
             let actor = Actor::at(from.ip().to_canonical());
-            self.counters.audit.refuse(actor, "TLS/Handshake", "", error.to_string());
+            self.clients.audit.refuse(actor, "TLS/Handshake", "", error.to_string());
         } else {
             self.log_handshake(error, from);
         }
@@ -503,8 +504,8 @@ impl Acceptor {
 impl Acceptor {
     fn log_refusal(&self, error: TooManyConnections, from: SocketAddr) {
         let counter = match error.scope {
-            Scope::Node => &self.counters.connections_refused,
-            Scope::Address => &self.counters.connections_refused_of_address,
+            Scope::Node => &self.clients.counters.connections_refused,
+            Scope::Address => &self.clients.counters.connections_refused_of_address,
         };
         add(counter, 1);
         if let Some(count) = self.log.count() {
@@ -569,7 +570,7 @@ struct ConnectionLimiter {
     /// True if clients have to show a token.
     needs_token: bool,
     open: Mutex<OpenConnections>,
-    counters: Arc<Counters>,
+    clients: Arc<Clients>,
     log: LogLimit,
 }
 
@@ -582,16 +583,16 @@ struct OpenConnections {
 }
 
 impl ConnectionLimiter {
-    fn new(kind: Listener, limits: &Limits, needs_token: bool, counters: Arc<Counters>) -> Self {
+    fn new(kind: Listener, limits: &Limits, needs_token: bool, clients: Arc<Clients>) -> Self {
         let (max, memory) = match kind {
             Listener::Clients => {
                 let memory = ClientMemory::new(limits.client_memory_bytes / 2);
-                (limits.connections_max, counters.client_memory.get_or_init(|| memory).clone())
+                (limits.connections_max, clients.memory.get_or_init(|| memory).clone())
             }
             Listener::Peers => (limits.peer_connections_max, ClientMemory::unlimited()),
         };
         let open = Mutex::default();
-        Self { max, memory, needs_token, open, counters, log: LogLimit::default() }
+        Self { max, memory, needs_token, open, clients, log: LogLimit::default() }
     }
 
     fn open_account(&self) -> Client {
@@ -692,7 +693,7 @@ impl ConnectionPermit {
 
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
-        add(&self.limiter.counters.connections_ended, 1);
+        add(&self.limiter.clients.counters.connections_ended, 1);
         // A connection that made room for another one is already gone.
         self.limiter.lock().remove(self.number);
     }
@@ -709,20 +710,20 @@ mod tests {
 
     async fn listen(
         limits: Limits,
-    ) -> (SocketAddr, Arc<Counters>, impl Stream<Item = io::Result<TcpConnection>> + Unpin) {
+    ) -> (SocketAddr, Arc<Clients>, impl Stream<Item = io::Result<TcpConnection>> + Unpin) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let counters = Arc::new(Counters::default());
+        let clients = Arc::new(Clients::default());
         let incoming = incoming(
             listener,
             Listener::Clients,
             None,
             &limits,
-            counters.clone(),
+            clients.clone(),
             OtherProtocols { http1: true, ..OtherProtocols::default() },
             std::future::pending(),
         );
-        (address, counters, Box::pin(incoming))
+        (address, clients, Box::pin(incoming))
     }
 
     fn short_limits() -> Limits {
@@ -736,12 +737,15 @@ mod tests {
 
     #[tokio::test]
     async fn a_silent_connection_is_closed() {
-        let (address, counters, _incoming) = listen(short_limits()).await;
+        let (address, clients, _incoming) = listen(short_limits()).await;
         let started = Instant::now();
         let mut silent = TcpStream::connect(address).await.unwrap();
         assert!(is_closed(&mut silent).await);
         assert!(started.elapsed() >= Duration::from_millis(150));
-        assert_eq!(counters.connections_silent.load(std::sync::atomic::Ordering::Relaxed), 1);
+        assert_eq!(
+            clients.counters.connections_silent.load(std::sync::atomic::Ordering::Relaxed),
+            1
+        );
     }
 
     #[tokio::test]
@@ -799,7 +803,7 @@ mod tests {
     #[tokio::test]
     async fn closed_connections_return_the_permits_of_their_address() {
         let limits = Limits { connections_max: 4, ..Limits::default() };
-        let (address, counters, mut incoming) = listen(limits).await;
+        let (address, clients, mut incoming) = listen(limits).await;
         let mut clients = Vec::new();
         for _ in 0..2 {
             let mut client = TcpStream::connect(address).await.unwrap();
@@ -809,7 +813,10 @@ mod tests {
         let mut refused = TcpStream::connect(address).await.unwrap();
         assert!(is_closed(&mut refused).await);
         assert_eq!(
-            counters.connections_refused_of_address.load(std::sync::atomic::Ordering::Relaxed),
+            known
+                .counters
+                .connections_refused_of_address
+                .load(std::sync::atomic::Ordering::Relaxed),
             1
         );
         clients.pop();

@@ -49,7 +49,7 @@ use self::accept::{KafkaReceiver, OtherProtocols};
 use self::server::server_builder;
 use crate::api::access::Access;
 use crate::api::limits::Refusal;
-use crate::api::{Context, Counters, Error, Limits};
+use crate::api::{Clients, Context, Error, Limits};
 use crate::aws::{Admitted, Aws, Signature};
 use crate::connection::{Connection, Listener, unread};
 use crate::grpc::calls::{Answering, ApiService};
@@ -65,7 +65,7 @@ pub struct Ports {
     peers: PortService,
     health: HealthReporter,
     limits: Limits,
-    counters: Arc<Counters>,
+    known_clients: Arc<Clients>,
     tls: Option<Arc<NodeTls>>,
     kafka: KafkaReceiver,
 }
@@ -87,7 +87,7 @@ impl Ports {
         is_ready: watch::Receiver<Result<(), String>>,
         is_restarted: bool,
         limits: Limits,
-        counters: Arc<Counters>,
+        known_clients: Arc<Clients>,
         tls: Option<Arc<NodeTls>>,
         web: Option<Web>,
     ) -> Self {
@@ -124,7 +124,7 @@ impl Ports {
             peers: service(Listener::Peers),
             health: reporter,
             limits,
-            counters,
+            known_clients,
             tls,
             kafka: KafkaReceiver::default(),
         }
@@ -198,8 +198,8 @@ impl Ports {
         stops: watch::Receiver<bool>,
     ) -> impl Future<Output = ()> + Send + 'static {
         let limits = self.limits.clone();
-        let counters = match port {
-            Listener::Clients => self.counters.clone(),
+        let known_clients = match port {
+            Listener::Clients => self.known_clients.clone(),
             // Connections of other nodes are not counted with those of clients.
             Listener::Peers => Arc::default(),
         };
@@ -212,7 +212,7 @@ impl Ports {
         async move {
             let stopping = stopped(stops.clone());
             let connections =
-                accept::incoming(listener, port, tls, &limits, counters, others, stopping);
+                accept::incoming(listener, port, tls, &limits, known_clients, others, stopping);
             let server = server_builder(port, http1, &limits);
             // Usually, the stream of connections ends earlier.
             let stopped = stopped(stops).then(|()| sleep(FIRST_BYTES_TIME));

@@ -156,7 +156,7 @@ impl Snapshot {
 
     fn not_compacted(&self) -> Vec<Series> {
         let mut counts = BTreeMap::new();
-        for obstacle in self.counters().not_compacted.load().values() {
+        for obstacle in self.context.not_compacted().load().values() {
             *counts.entry(format!("{:?}", obstacle.cause).to_lowercase()).or_insert(0) += 1;
         }
         counts.iter().map(|(cause, count)| series(cause, *count)).collect()
@@ -231,7 +231,7 @@ impl Snapshot {
 
     /// Returns the number of bytes in use, and their maximum.
     fn client_memory(&self) -> (u64, u64) {
-        self.counters().client_memory.get().map(ClientMemory::used_bytes).unwrap_or_default()
+        self.context.clients().memory.get().map(ClientMemory::used_bytes).unwrap_or_default()
     }
 
     fn open_connections(&self) -> u64 {
@@ -282,7 +282,13 @@ impl Snapshot {
     }
 
     fn by_user(&self, value: fn(&Usage) -> u64) -> Vec<Series> {
-        self.counters().users.all().iter().map(|(name, usage)| series(name, value(usage))).collect()
+        self.context
+            .clients()
+            .usages
+            .all()
+            .iter()
+            .map(|(name, usage)| series(name, value(usage)))
+            .collect()
     }
 
     /// Returns the traffic of topics. A deleted topic has no name any more, so it is left out.

@@ -171,12 +171,19 @@ impl Server {
         let (node, transport) = start_node(&config, &opened, identity, peer_address).await?;
         opened.bootstrap.open(node.clone());
         let limits = config.limits.clone();
-        let counters = ports.counters.clone();
+        let known_clients = ports.known_clients.clone();
         let metrics = ports.metrics.clone();
         let channels = opened.bootstrap.channels().clone();
         let runner = opened.runner.clone();
-        let context =
-            Context::new(node.clone(), channels, limits, &config.oidc, counters, metrics, runner);
+        let context = Context::new(
+            node.clone(),
+            channels,
+            limits,
+            &config.oidc,
+            known_clients,
+            metrics,
+            runner,
+        );
         let tasks = tasks::start(&config, &context, registration, readiness, connectors, capacity);
         metrics::connect(&ports.samples, context.clone(), ready.clone());
         ports.open(&context, config.kafka, ready.clone());
@@ -248,7 +255,7 @@ impl Server {
         self.node.start_closing();
         self.ports.stop(SHUTDOWN_GRACE).await;
         self.tasks.shutdown().await;
-        self.context.counters().audit.flush();
+        self.context.clients().audit.flush();
         close_logs(self.node).await;
         self.transport.close();
     }

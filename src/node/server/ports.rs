@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::metrics::Snapshot;
 use super::{Addresses, Prepared, ServeError, service_manager};
 use crate::api::access::Access;
-use crate::api::{Context, Counters};
+use crate::api::{Clients, Context};
 use crate::config::ServerConfig;
 use crate::control::IsReady;
 use crate::kafka;
@@ -81,7 +81,7 @@ pub(super) struct Ports {
     api: port::Ports,
     pub(super) metrics: Arc<Metrics>,
     pub(super) samples: SampleSource<Snapshot>,
-    pub(super) counters: Arc<Counters>,
+    pub(super) known_clients: Arc<Clients>,
     tls: Option<Arc<NodeTls>>,
     stop: watch::Sender<bool>,
     shutdown: Shutdown,
@@ -103,7 +103,7 @@ impl Ports {
         let clients = tokio_listener(listeners.clients, addresses.clients)?;
         let peers = tokio_listener(listeners.peers, addresses.peers)?;
         let (metrics, samples) = super::metrics::new();
-        let counters = Arc::new(Counters::default());
+        let known_clients = Arc::new(Clients::default());
         let peer_server = PeerServer::new(opened.bootstrap.clone());
         let is_restarted = opened.bootstrap.identity().cluster.is_some();
         let shutdown = Shutdown::new();
@@ -113,7 +113,7 @@ impl Ports {
             is_ready.clone(),
             is_restarted,
             config.limits.clone(),
-            counters.clone(),
+            known_clients.clone(),
             opened.tls.clone(),
             config.is_web_enabled.then(|| Web::new(probes.clone(), opened.tls.is_some())),
         );
@@ -149,7 +149,7 @@ impl Ports {
             api,
             metrics,
             samples,
-            counters,
+            known_clients,
             tls,
             stop,
             shutdown,

@@ -56,8 +56,7 @@ pub(super) async fn run(
         status.end_step(Err(Failures::about(subject, "the URL is invalid; set it again")));
         return stop.cancelled().await;
     };
-    let memory =
-        context.counters().client_memory.get().cloned().unwrap_or_else(ClientMemory::unlimited);
+    let memory = context.clients().memory.get().cloned().unwrap_or_else(ClientMemory::unlimited);
     let _pushing = context.begin_pushing().await;
     let sender = Sender {
         context: context.clone(),

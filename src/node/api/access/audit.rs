@@ -20,7 +20,7 @@ use tokio::time::sleep;
 use crate::api::error_detail::{VALUE_BYTES_MAX, shorten};
 use crate::api::outbound::endpoint::Endpoint;
 use crate::api::topic::settings::Setting;
-use crate::api::{Context, Counters, Error};
+use crate::api::{Clients, Context, Error};
 
 /// The time for which equal events are counted.
 const WINDOW: Duration = Duration::from_secs(60);
@@ -58,7 +58,7 @@ pub(crate) struct AuditLog {
 /// A change in progress. It is logged when it is dropped, so also if its client cancels the call.
 #[derive(Debug)]
 pub(crate) struct Change {
-    counters: Arc<Counters>,
+    clients: Arc<Clients>,
     event: Event,
 }
 
@@ -155,7 +155,7 @@ impl AuditLog {
 pub(crate) async fn flush_regularly(context: Context) {
     loop {
         sleep(WINDOW).await;
-        context.counters().audit.flush();
+        context.clients().audit.flush();
     }
 }
 
@@ -228,7 +228,7 @@ impl Change {
             outcome: Outcome::Unknown,
             reason: "the client has cancelled the call, or the node has stopped".to_owned(),
         };
-        Some(Self { counters: context.counters().clone(), event })
+        Some(Self { clients: context.clients().clone(), event })
     }
 
     /// Logs the change, with its error if it has failed.
@@ -247,7 +247,7 @@ impl Drop for Change {
         match self.event.outcome {
             // A limit would let a user hide a change behind a flood.
             Outcome::Done | Outcome::Unknown => self.event.log(1),
-            Outcome::Failed | Outcome::Refused => self.counters.audit.note(self.event.clone()),
+            Outcome::Failed | Outcome::Refused => self.clients.audit.note(self.event.clone()),
         }
     }
 }

@@ -14,7 +14,7 @@ pub(crate) mod audit;
 mod login;
 mod oidc;
 mod permission;
-pub mod refused;
+pub(crate) mod refused;
 pub(crate) mod user;
 mod view;
 
@@ -349,14 +349,14 @@ impl Caller {
         let is_accepted = self.access.tls.is_optional() && !self.is_about_users;
         // A starting node refuses calls, too. No permission is missing then, so nothing is noted.
         if matches!(error, Error::Access(_) | Error::TlsRequired) {
-            let counters = self.access.state.counters();
-            counters.refused.note(actor.client(), self.method, &error, is_accepted);
+            let clients = self.access.state.clients();
+            clients.refused.note(actor.client(), self.method, &error, is_accepted);
             let object = match &error {
                 Error::Access(AccessError::Denied { name, .. }) => name,
                 _ => "",
             };
             if !is_accepted {
-                counters.audit.refuse(actor, self.method, object, error.to_string());
+                clients.audit.refuse(actor, self.method, object, error.to_string());
             }
         }
         if is_accepted { Ok(()) } else { Err(error) }

@@ -16,7 +16,7 @@ const AGE_MAX: Duration = Duration::from_secs(60 * 60);
 
 /// The calls of the last hour that were refused, or will be refused once the cluster requires TLS.
 #[derive(Debug, Default)]
-pub struct RefusedCalls(Mutex<HashMap<Key, Refused>>);
+pub(crate) struct RefusedCalls(Mutex<HashMap<Key, Refused>>);
 
 /// The client, the name of the call and the message of the error.
 type Key = (String, &'static str, String);
@@ -56,7 +56,7 @@ impl RefusedCalls {
     }
 
     /// Returns the calls of the last hour.
-    pub fn list(&self) -> Vec<api::RefusedCall> {
+    pub(crate) fn list(&self) -> Vec<api::RefusedCall> {
         let mut calls = self.0.lock().expect("no thread panics with the lock");
         calls.retain(|_, call| call.last.elapsed() < AGE_MAX);
         let listed = calls.iter().map(|((client, method, _), call)| api::RefusedCall {

@@ -145,7 +145,7 @@ async fn clients_of(
     call: RequestContext,
 ) -> Option<Vec<api::ConnectedClient>> {
     if node == context.node().id() {
-        return Some(context.counters().clients.describe(node));
+        return Some(context.clients().connections.describe(node));
     }
     if !call.may_forward {
         // The request was meant for the node that had this address before.

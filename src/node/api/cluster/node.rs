@@ -14,8 +14,8 @@ use quipu_protocol::types::{LogId, now_ms};
 
 use super::{ALIVE_WITHIN, quarantine};
 use crate::api::context::Context;
-use crate::api::counters::Obstacle;
 use crate::api::error::Error;
+use crate::api::obstacle::Obstacle;
 use crate::peer::RequestContext;
 use crate::tasks::Failure;
 
@@ -57,7 +57,7 @@ pub(crate) async fn describe(
         stopped_replicas: stopped(context),
         quarantined_logs: quarantine::describe(context).await,
         silent_nodes: silent(context.node()),
-        refused_calls: context.counters().refused.list(),
+        refused_calls: context.clients().refused.list(),
         tls_error: tls_error.unwrap_or_default(),
         certificate_expires_ms: tls.and_then(NodeTls::certificate_expires_ms).unwrap_or(0),
         uncompacted_partitions: uncompacted(context),
@@ -117,7 +117,7 @@ fn stopped(context: &Context) -> Vec<api::StoppedReplica> {
 /// Returns the partitions that this node cannot compact.
 fn uncompacted(context: &Context) -> Vec<api::UncompactedPartition> {
     let state = context.node().state();
-    let problems = context.counters().not_compacted.load();
+    let problems = context.not_compacted().load();
     let describe = |(log, obstacle): (&LogId, &Obstacle)| {
         let (topic, partition) = topic_of(*log)?;
         let topic = state.topic(topic)?.name.clone();

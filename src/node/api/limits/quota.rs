@@ -155,7 +155,7 @@ impl Meter {
 
 impl Throttle {
     pub(in crate::api) fn new(context: &Context, user: &str) -> Self {
-        Self(Some((context.clone(), context.counters().users.of(user))))
+        Self(Some((context.clone(), context.clients().usages.of(user))))
     }
 
     /// Returns the usage, and the quota that the user has now.
