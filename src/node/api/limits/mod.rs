@@ -1,4 +1,24 @@
 //! Limits on the connections, streams, bytes and time that clients and peers can use.
+//!
+//! Without these limits, one client could take the memory or the threads that all others need. The
+//! table lists all budgets of a node. At its start, `server/capacity.rs` lowers the first four
+//! limits, so that each of them takes at most an eighth of the memory of the process.
+//!
+//! | budget | limit | enforced in |
+//! |---|---|---|
+//! | batches that wait for their disks | `append_buffer_bytes` | `quipu_engine::partition::AppendBudget` |
+//! | connections | [`Limits::connections_max`] | `port/accept.rs` |
+//! | calls and streams | [`Limits::requests_in_flight_max`] | `calls` |
+//! | memory for clients | [`Limits::client_memory_bytes`] | the next two rows |
+//! | requests and unsent responses | half of the memory for clients | `quipu_protocol::proto::stream::ClientMemory` |
+//! | converted records that are not read yet | the other half | `read_buffer` |
+//! | records that were loaded from the bucket | a further quarter | `api/bucket` |
+//! | one object for the bucket | at most a further eighth | `bucket/upload.rs` |
+//! | threads that wait for a disk | [`Limits::cold_reads_max`] | `compute` |
+//! | threads for large batches, and again for filters | [`Limits::batch_checks_max`] | `compute` |
+//! | requests to webhooks | [`Limits::webhook_requests_max`] | `webhook` |
+//! | bytes, connections and calls of one user | the quota of the user | `quota`, `rate` |
+//! | bytes per second of one link | the rate of the link | `rate` |
 
 pub(crate) mod calls;
 pub(crate) mod compute;
