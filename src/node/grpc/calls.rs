@@ -5,7 +5,7 @@
 
 use std::borrow::Cow;
 use std::net::{IpAddr, Ipv4Addr};
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context as TaskContext, Poll, ready};
 use std::time::Duration;
@@ -17,7 +17,7 @@ use futures_util::stream::{StreamExt as _, TryStreamExt as _};
 use quipu_engine::telemetry::tracing::request_span;
 use quipu_protocol::proto::access::Guarded;
 use quipu_protocol::proto::limits::{MESSAGE_BYTES_MAX, PEER_MESSAGE_BYTES_MAX};
-use quipu_protocol::proto::stream::{self, BytesList, Client, DecodeMessage, EncodeMessage};
+use quipu_protocol::proto::stream::{self, BytesList, Client, DecodeMessage, EncodeMessage, Share};
 use quipu_protocol::proto::v1::{FetchRequest, FindProblemsRequest, PullRequest, PullResponse};
 use quipu_protocol::proto::{Method, UnaryRequest};
 use tokio::time::{Instant, timeout};
@@ -29,7 +29,7 @@ use tonic::{Code, Status, Streaming};
 use tracing::{Instrument as _, Span};
 
 use super::decode::{decode, item_bytes};
-use crate::api::access::audit::Change;
+use crate::api::access::audit::{Actor, Change};
 use crate::api::access::user;
 use crate::api::access::{Access, Caller, Credential, Principal, View};
 use crate::api::lifetime::{Messages, StreamContext};
@@ -80,7 +80,23 @@ struct Call {
     request: Request<Body>,
 }
 
-/// A unary call that has passed all checks.
+/// A unary call whose request has arrived. It holds its permit and its memory until it is dropped.
+struct Received {
+    method: Method,
+    arrived: Instant,
+    address: IpAddr,
+    is_audited: bool,
+    request_bytes: usize,
+    call: Admitted,
+    _permit: CallPermit,
+    /// Holds the memory for the encoded request.
+    _body: Streaming<BytesList>,
+    /// The memory for the decoded items of the request.
+    _items: Share,
+}
+
+/// The arguments for the function that serves a unary call.
+#[derive(Clone)]
 struct Admitted {
     state: Context,
     features: Arc<Features>,
@@ -326,74 +342,61 @@ impl Call {
         Q: UnaryRequest,
         F: Future<Output = Result<Q::Response, Error>> + Send + 'static,
     {
-        let Self { method, state, gate, features, mut context, mut request } = self;
-        assert_eq!(method, Q::METHOD, "a call has the function of another one");
+        assert_eq!(self.method, Q::METHOD, "a call has the function of another one");
+        // This function is compiled once for each call of the API. So all steps that do not need
+        // the types of the messages are in functions without type parameters.
+        let client = account(&self.request);
+        let counters = self.state.counters().clone();
+        Box::pin(async move {
+            let measured = counters.begin(Q::METHOD);
+            let answering = async {
+                let (mut received, message) = self.receive().await?;
+                let request: Q = decode(message)?;
+                received.authorize(&request).await?;
+                let change = received.audited_actor().and_then(|actor| {
+                    Change::begin(&received.call.state, actor, Q::METHOD.name(), &request)
+                });
+                let call = received.call.clone();
+                let serving = pin!(async {
+                    let response = serve(call, request).await?;
+                    Ok(BytesList::encode(response, Some(client.clone())))
+                });
+                received.serve(serving, change).await
+            };
+            let outcome = answering.await;
+            measured.end(outcome.as_ref().err());
+            unary_response(outcome, client)
+        })
+    }
+
+    /// Logs in the client of a unary call, and receives its request.
+    async fn receive(self) -> Result<(Received, BytesList), Error> {
+        let Self { method, state, gate, features, context, mut request } = self;
+        let arrived = Instant::now();
         let bytes_max = match method {
             Method::Produce | Method::Write => PRODUCE_MESSAGE_BYTES_MAX,
             _ if method.is_public() => MESSAGE_BYTES_MAX,
             _ => PEER_MESSAGE_BYTES_MAX,
         };
+        let is_audited = matches!(gate, Gate::Client(_)) && method.is_administrative();
+        let address = address(&request);
         let client = account(&request);
-        Box::pin(async move {
-            let measured = state.counters().begin(method);
-            let answering = async {
-                let arrived = Instant::now();
-                let is_audited = matches!(gate, Gate::Client(_)) && method.is_administrative();
-                let address = address(&request);
-                let (caller, _permit) = admit(&state, gate, method, &mut request).await?;
-                let (message, _received) = receive(request, bytes_max, &state).await?;
-                let mut items = client.share();
-                items.set_roughly(item_bytes(method, &message)?);
-                let bytes = message.remaining();
-                let request: Q = decode(message)?;
-                let throttle = Caller::throttle(caller.as_deref());
-                if let Some(caller) = &caller {
-                    caller.check(&request).await?;
-                    let wait_max = quota_wait_max(context).saturating_sub(arrived.elapsed());
-                    match method {
-                        Method::Produce | Method::Write => throttle.write(bytes, wait_max).await?,
-                        _ if reads_records(method) => throttle.wait_to_read(wait_max).await?,
-                        _ if !method.is_read_only() => throttle.change(bytes, wait_max).await?,
-                        _ => {}
-                    }
-                    context = context.after_wait(arrived.elapsed());
-                }
-                let change = if is_audited {
-                    let actor = Caller::actor(caller.as_deref(), address);
-                    Change::begin(&state, actor, method.name(), &request)
-                } else {
-                    None
-                };
-                // A call that waits for records ends as soon as its user loses the permission.
-                let watched = if waits(method) { caller.clone() } else { None };
-                let admitted = Admitted {
-                    state: state.clone(),
-                    features,
-                    context,
-                    caller,
-                    client: client.clone(),
-                };
-                let response = tokio::select! {
-                    biased;
-                    response = serve(admitted, request) => response,
-                    Some(error) = OptionFuture::from(watched.map(Caller::refused)) => Err(error),
-                };
-                if let Some(change) = change {
-                    change.end(response.as_ref().err());
-                }
-                let response = BytesList::encode(response?, Some(client.clone()));
-                if reads_records(method) {
-                    throttle.count_read(response.remaining());
-                }
-                Ok(response)
-            };
-            let outcome: Result<BytesList, Error> = answering.await;
-            measured.end(outcome.as_ref().err());
-            match outcome {
-                Ok(response) => stream::response(tokio_stream::once(Ok(response)), Some(client)),
-                Err(error) => Status::from(error).into_http(),
-            }
-        })
+        let (caller, permit) = admit(&state, gate, method, &mut request).await?;
+        let (message, body) = receive(request, bytes_max, &state).await?;
+        let mut items = client.share();
+        items.set_roughly(item_bytes(method, &message)?);
+        let received = Received {
+            method,
+            arrived,
+            address,
+            is_audited,
+            request_bytes: message.remaining(),
+            call: Admitted { state, features, context, caller, client },
+            _permit: permit,
+            _body: body,
+            _items: items,
+        };
+        Ok((received, message))
     }
 
     /// Serves a call with a response stream.
@@ -451,6 +454,65 @@ impl Call {
                 }
             }
         })
+    }
+}
+
+impl Received {
+    /// Checks the permissions for the request, and waits until the quota of its user allows it.
+    async fn authorize(&mut self, request: &dyn Guarded) -> Result<(), Error> {
+        let Some(caller) = &self.call.caller else { return Ok(()) };
+        caller.check(request).await?;
+        let throttle = Caller::throttle(Some(caller));
+        let wait_max = quota_wait_max(self.call.context).saturating_sub(self.arrived.elapsed());
+        match self.method {
+            Method::Produce | Method::Write => throttle.write(self.request_bytes, wait_max).await?,
+            method if reads_records(method) => throttle.wait_to_read(wait_max).await?,
+            method if !method.is_read_only() => {
+                throttle.change(self.request_bytes, wait_max).await?
+            }
+            _ => {}
+        }
+        self.call.context = self.call.context.after_wait(self.arrived.elapsed());
+        Ok(())
+    }
+
+    /// Returns the client if the audit log shows this call.
+    fn audited_actor(&self) -> Option<Actor> {
+        if !self.is_audited {
+            return None;
+        }
+        Some(Caller::actor(self.call.caller.as_deref(), self.address))
+    }
+
+    /// Waits for the response, and notes it in the audit log and in the usage of the user.
+    async fn serve(
+        self,
+        serving: Pin<&mut (dyn Future<Output = Result<BytesList, Error>> + Send)>,
+        change: Option<Change>,
+    ) -> Result<BytesList, Error> {
+        let caller = &self.call.caller;
+        // A call that waits for records ends as soon as its user loses the permission.
+        let watched = if waits(self.method) { caller.clone() } else { None };
+        let response = tokio::select! {
+            biased;
+            response = serving => response,
+            Some(error) = OptionFuture::from(watched.map(Caller::refused)) => Err(error),
+        };
+        if let Some(change) = change {
+            change.end(response.as_ref().err());
+        }
+        let response = response?;
+        if reads_records(self.method) {
+            Caller::throttle(caller.as_deref()).count_read(response.remaining());
+        }
+        Ok(response)
+    }
+}
+
+fn unary_response(outcome: Result<BytesList, Error>, client: Client) -> Response<Body> {
+    match outcome {
+        Ok(response) => stream::response(tokio_stream::once(Ok(response)), Some(client)),
+        Err(error) => Status::from(error).into_http(),
     }
 }
 

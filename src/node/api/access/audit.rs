@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use prost_reflect::{DynamicMessage, FieldDescriptor, Kind, Value};
+use prost_reflect::{DynamicMessage, FieldDescriptor, Kind, MessageDescriptor, Value};
 use quipu_protocol::proto::access::REDRIVE_POLICY_KEY;
 use quipu_protocol::proto::error::Effect;
 use quipu_protocol::proto::stream::BytesList;
@@ -212,7 +212,18 @@ impl Change {
         request: &Q,
     ) -> Option<Self> {
         let encoded = BytesList::encode(request.clone(), None);
-        let message = DynamicMessage::decode(Q::METHOD.descriptor().input(), encoded);
+        Self::begin_encoded(context, actor, method, Q::METHOD.descriptor().input(), encoded)
+    }
+
+    /// The body of [`Self::begin`], which is compiled only once for all types of requests.
+    fn begin_encoded(
+        context: &Context,
+        actor: Actor,
+        method: &'static str,
+        kind: MessageDescriptor,
+        encoded: BytesList,
+    ) -> Option<Self> {
+        let message = DynamicMessage::decode(kind, encoded);
         let request = message.as_ref().map(fields_of).unwrap_or_default();
         if request["validate_only"] == true || request["action"] == "REBALANCE_ACTION_DESCRIBE" {
             return None;
