@@ -385,7 +385,10 @@ async fn problems(context: &Context, state: &State, call: RequestContext) -> Vec
         }
         let described =
             timeout(NODE_TIMEOUT, context.forward(id, api::DescribeNodeRequest {}, call)).await;
-        (id, described.unwrap_or(Err(Error::Overloaded)).map(|node| node.task_failures))
+        let Ok(described) = described else {
+            return (id, Err(Error::Precondition("the node does not answer in time".to_owned())));
+        };
+        (id, described.map(|node| node.task_failures))
     });
     // One cause often fails all partitions, so each error is listed once.
     let mut subjects: BTreeMap<String, Vec<String>> = BTreeMap::new();

@@ -122,7 +122,8 @@ impl Tails {
         let state = self.context.state(Freshness::Linearizable).await?;
         let time_ms = clock::read_confirmed(self.context.node())?;
         if began.elapsed().as_millis() > LEADERSHIP_DELAY_MS as u128 {
-            return Err(Error::NoLeader.into());
+            let text = "the node has stood still while it prepared a tail; see its load";
+            return Err(Error::Precondition(text.to_owned()).into());
         }
         let Some(bucket) = state.bucket() else { return Ok(false) };
         let series = Series::continue_at(&mut self.series, bucket, time_ms);

@@ -55,7 +55,10 @@ impl Task for Controller {
         if !node.leads_metadata() {
             return Ok(());
         }
-        let group = node.inspect_metadata().await.ok_or(Error::Overloaded)?;
+        let Some(group) = node.inspect_metadata().await else {
+            let text = "the replica of the metadata is busy, or has stopped";
+            return Err(Error::Precondition(text.to_owned()).into());
+        };
         if group.role != Role::Leader {
             return Ok(());
         }

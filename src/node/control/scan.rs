@@ -321,8 +321,11 @@ async fn read(
     }
     let listing = Listing::Matches(parse_filter(filter)?.map(Arc::new));
     let upcoming = upcoming::read(context, queue, partition, listing, wanted, call()).await?;
-    // A leader whose disk is full has committed records that it cannot read.
-    if upcoming.end > new.start { Ok(upcoming) } else { Err(Error::NoLeader) }
+    if upcoming.end <= new.start {
+        let text = "the leader cannot read committed records yet; see whether its disk is full";
+        return Err(Error::Precondition(text.to_owned()));
+    }
+    Ok(upcoming)
 }
 
 fn call() -> RequestContext {
