@@ -562,7 +562,7 @@ async fn a_refused_command_names_the_one_that_allows_it() {
     assert_eq!(quipu(&node, &delete).0, Some(0));
 
     let users: Value = serde_json::from_str(&as_admin(&["-o", "json", "user", "list"])).unwrap();
-    assert_eq!(users[0]["grants"][1]["permission"], "MANAGE");
+    assert_eq!(users[0]["grants"][1]["permission"], "PERMISSION_MANAGE");
     let id = users[0]["tokens"][0]["id"].as_str().unwrap();
     as_admin(&["user", "revoke", "shop", "--token-id", id]);
     let (code, _, refused) = quipu(&node, &["topic", "list", &ca, &shop]);

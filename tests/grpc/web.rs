@@ -145,7 +145,7 @@ fn request_of(kind: &MethodDescriptor, count: usize) -> (DynamicMessage, Json) {
     (message, object)
 }
 
-/// The tests of `web/json.rs` convert each field of each message.
+/// The tests of `proto/json.rs` convert each field of each message.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_call_has_the_same_outcome_as_json() {
     let mut succeeded = BTreeSet::new();

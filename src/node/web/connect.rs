@@ -15,7 +15,7 @@ use prost_reflect::prost_types::Any;
 use quipu_protocol::proto::error::message_of;
 use quipu_protocol::proto::limits::MESSAGE_BYTES_MAX;
 use quipu_protocol::proto::stream::{BytesList, Client};
-use quipu_protocol::proto::{self, DESCRIPTORS};
+use quipu_protocol::proto::{self, DESCRIPTORS, json};
 use serde::Serialize;
 use tonic::body::Body;
 use tonic::{Code, Status};
@@ -23,7 +23,7 @@ use tonic_types::pb;
 
 use super::call::{self, Port};
 use super::query::Query;
-use super::{TextThreads, json, receive, respond};
+use super::{TextThreads, receive, respond};
 use crate::api::{self, Error};
 
 /// Maximum size of a message in JSON, which needs more bytes for payloads.

@@ -4,7 +4,6 @@
 //! |---|---|
 //! | `connect` | the Connect protocol: calls with one request and one response |
 //! | `call` | makes such a call in the same process |
-//! | `json` | messages as JSON |
 //! | `records` | stores and reads records |
 //! | `reader` | writes records as lines, or as events for browsers |
 //! | `query` | the query string |
@@ -18,7 +17,6 @@
 mod call;
 mod connect;
 mod files;
-mod json;
 mod origin;
 mod query;
 mod reader;

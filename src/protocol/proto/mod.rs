@@ -11,6 +11,9 @@ pub mod access;
 pub mod codec;
 pub mod error;
 mod finding;
+#[cfg(feature = "server")]
+#[doc(hidden)]
+pub mod json;
 pub mod limits;
 mod method;
 pub mod replicated;

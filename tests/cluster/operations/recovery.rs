@@ -174,7 +174,7 @@ async fn a_log_in_quarantine_is_restored() {
     fs::rename(&log, quarantine.join(&topic.partitions[0].log_id)).unwrap();
     cluster.node(node).start();
     let done = recover_leaderless(&cluster, node).await;
-    assert_eq!(done["copies"][0]["state"], "QUARANTINED");
+    assert_eq!(done["copies"][0]["state"], "COPY_STATE_QUARANTINED");
     cluster.wait_until_healthy().await;
     sent.expect_all(&cluster.client()).await;
     assert_eq!(fs::read_dir(quarantine).unwrap().count(), 0);

@@ -1,5 +1,7 @@
 //! Messages as JSON, as protobuf defines it. Fields have the names of the `.proto` files.
 //!
+//! The HTTP API and the `-o json` output of the command line share this form.
+//!
 //! * Both directions work on encoded messages. So no request takes much more memory than its bytes.
 //! * 64-bit numbers above 2^53 are strings, because JavaScript would round them. Parsers of protobuf accept both.
 //! * A field with presence is missing if it is not set. Others have their default.
@@ -29,7 +31,7 @@ const IN_MEMORY: &str = "writing to memory does not fail";
 ///
 /// # Errors
 /// The text is no such message.
-pub(super) fn encode(kind: &MessageDescriptor, json: &[u8]) -> Result<Vec<u8>, serde_json::Error> {
+pub fn encode(kind: &MessageDescriptor, json: &[u8]) -> Result<Vec<u8>, serde_json::Error> {
     let mut out = Vec::new();
     if !json.trim_ascii().is_empty() {
         let mut source = serde_json::Deserializer::from_slice(json);
@@ -51,7 +53,7 @@ fn without_text(error: serde_json::Error) -> serde_json::Error {
 }
 
 /// Decodes base64, also in the form for addresses.
-pub(super) fn from_base64(text: &str) -> Option<Vec<u8>> {
+pub fn from_base64(text: &str) -> Option<Vec<u8>> {
     BASE64.decode(text.replace('-', "+").replace('_', "/")).ok()
 }
 
@@ -293,7 +295,7 @@ impl<'a> Field<'a> {
 }
 
 /// Appends an encoded message as JSON. The message comes from this program, so it is valid.
-pub(super) fn decode(kind: &MessageDescriptor, message: &[u8], out: &mut Vec<u8>) {
+pub fn decode(kind: &MessageDescriptor, message: &[u8], out: &mut Vec<u8>) {
     let found = Field::all(message);
     let set = |field: &FieldDescriptor| {
         let from = found.partition_point(|found| found.tag < field.number());
@@ -393,9 +395,9 @@ fn put_text(text: &str, out: &mut Vec<u8>) {
 mod tests {
     use prost::Message as _;
     use prost_reflect::{DynamicMessage, MapKey, ReflectMessage as _, Value};
-    use quipu_protocol::proto::DESCRIPTORS;
 
     use super::*;
+    use crate::proto::DESCRIPTORS;
 
     fn kind(name: &str) -> MessageDescriptor {
         DESCRIPTORS.get_message_by_name(&format!("quipu.v1.{name}")).unwrap()
