@@ -113,7 +113,7 @@ fn append(targets: &[Target<'_>], batches: &[Entry], count: usize) {
             let (sender, receiver) = oneshot::channel();
             let batch = batches[n % batches.len()].clone();
             let request = Request::Append { batch, acks: Acks::Quorum };
-            host.submit(handle.group(), request, Reply { sender, permit: None }).unwrap();
+            host.submit(handle.log(), request, Reply { sender, permit: None }).unwrap();
             waiting.push_back(receiver);
         }
     }

@@ -217,8 +217,8 @@ impl Handle {
         Self { group, shard_pool, replica, budget, outcomes: Arc::default() }
     }
 
-    /// Returns the partition's id.
-    pub fn group(&self) -> LogId {
+    /// Returns the id of the partition's log.
+    pub fn log(&self) -> LogId {
         self.group
     }
 

@@ -43,7 +43,7 @@ pub(super) struct Shared {
     pub(super) disk_use: Mutex<DiskUse>,
 }
 
-/// The wishes of a node for a log that has a part in a bucket. The next round of retention applies them.
+/// The records that a node no longer wants on its disk, for a log that has a part in a bucket. The next round of retention removes them.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct DiskUse {
     /// Records before this offset leave the disk, as far as the bucket has them.

@@ -110,7 +110,7 @@ fn evict(context: &Context, mut excess_bytes: u64) {
     let stays_too_full = excess_bytes > 0;
     let mut changed = Vec::new();
     for handle in handles {
-        let log = handle.group();
+        let log = handle.log();
         let has_uploads = is_uploading && topic(log).is_some_and(is_uploaded);
         // Expired records wait for their upload only if one will come, and the disk has space.
         let skips_uploads = !has_uploads || stays_too_full;
@@ -146,7 +146,7 @@ fn uploaded_segments(handle: &Handle) -> Vec<Segment> {
         uploaded.push(Segment {
             end_ms: end.append_time_ms,
             end_offset: end.end_offset,
-            log: handle.group(),
+            log: handle.log(),
             bytes,
             later_bytes,
         });

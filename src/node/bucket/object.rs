@@ -110,7 +110,7 @@ impl Uploader<'_> {
 
     /// Makes sure that the partition has a chain with an object of its own, and repairs what the disk can repair.
     async fn check(&mut self) -> Result<(), Error> {
-        let log = self.handle.group();
+        let log = self.handle.log();
         let state = self.shared.context.node().state();
         let Some(bucket) = state.bucket() else { return Ok(()) };
         // The command of an earlier attempt must be applied or lost before the archive is read.
@@ -161,7 +161,7 @@ impl Uploader<'_> {
         archive: &Archive,
         suspects: &[String],
     ) -> Result<(Vec<Gap>, u64), Error> {
-        let log = self.handle.group();
+        let log = self.handle.log();
         let _request = self.shared.reserve(0).await;
         let store = self.shared.context.store()?;
         let directory = Directory::list(&store, archive.directory, suspects).await?;
@@ -221,14 +221,14 @@ impl Uploader<'_> {
         }
         after.last = self.put(&after, draft, self.leader.writer, Some(before.last)).await?;
         self.commit(Some(before), after).await?;
-        self.shared.context.bucket().note_upload(self.handle.group(), before, after);
+        self.shared.context.bucket().note_upload(self.handle.log(), before, after);
         self.leader.bytes_since_base += after.last.record_bytes;
         Ok(true)
     }
 
     /// Uploads the first object of a new chain, which begins at the start of the disk.
     async fn begin_chain(&mut self, before: Option<Archive>) -> Result<Archive, Error> {
-        let log = self.handle.group();
+        let log = self.handle.log();
         let disk = self.disk_start().await?;
         let state = self.shared.context.node().state();
         let is_compacted = topic_with(&state, log).is_some_and(Topic::is_compacted)
@@ -289,7 +289,7 @@ impl Uploader<'_> {
             }
         }
         self.commit(Some(before), after).await?;
-        self.shared.context.bucket().forget_catalog(self.handle.group());
+        self.shared.context.bucket().forget_catalog(self.handle.log());
         Ok(after)
     }
 
@@ -316,7 +316,7 @@ impl Uploader<'_> {
     ) -> Result<(), Error> {
         // DURABILITY: if compaction removed tombstones meanwhile, an earlier object could have a key whose tombstone a later
         // object lacks. The key would return with a restore.
-        let _tombstones_stay = self.shared.context.bucket().keep_tombstones(self.handle.group());
+        let _tombstones_stay = self.shared.context.bucket().keep_tombstones(self.handle.log());
         let deleted_before = self.handle.compaction().await?.deleted_before;
         let log_start = self.handle.log_start();
         let writer = random();

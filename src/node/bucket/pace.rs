@@ -38,7 +38,7 @@ impl Backlog {
         now: Instant,
     ) {
         self.waiting = waiting;
-        if waiting.has_news && self.deadline.is_none() {
+        if waiting.needs_backup && self.deadline.is_none() {
             // The interval counts from the last object. Otherwise, frequent changes of the leader would postpone the next
             // object forever.
             self.deadline = Some(now + limits.interval.saturating_sub(last_object_age));
@@ -65,9 +65,9 @@ mod tests {
     fn an_object_is_due_when_it_is_full_or_late() {
         let limits = Limits { object_bytes: 100, interval: Duration::from_secs(60) };
         let now = Instant::now();
-        let is_due = |bytes, has_news, age_s, after_s| {
+        let is_due = |bytes, needs_backup, age_s, after_s| {
             let mut backlog = Backlog::after(0);
-            let waiting = Waiting { last_index: 1, bytes, has_news };
+            let waiting = Waiting { last_index: 1, bytes, needs_backup };
             backlog.update(waiting, Duration::from_secs(age_s), limits, now);
             backlog.is_due(limits, now + Duration::from_secs(after_s))
         };

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use quipu_engine::cluster::State;
 use quipu_engine::cluster::bucket::{Bucket, CheckEpoch};
 use quipu_engine::partition::Handle;
-use quipu_engine::partition::archive::{CLOCK_JUMP_MS, encode_entries, is_news, seal};
+use quipu_engine::partition::archive::{CLOCK_JUMP_MS, encode_entries, needs_backup, seal};
 use quipu_engine::storage::{self, Access, Entry, LogReader};
 use quipu_engine::wait;
 use quipu_protocol::types::{Id, LogId, now_ms};
@@ -70,7 +70,7 @@ struct Writer {
     id: u64,
     /// Each tail with entries after the archive, and the last of these entries.
     tails: VecDeque<(TailName, u64)>,
-    /// The entries up to this index are in a tail, or are no news.
+    /// The entries up to this index are in a tail, or need no backup.
     checked_index: u64,
     complete_ms: Option<i64>,
 }
@@ -256,10 +256,10 @@ impl Upload<'_> {
             node.replica(*log).is_some_and(|handle| handle.status().term == writer.term)
         });
         for handle in &handles {
-            let Some(topic) = topic_with(state, handle.group()) else { continue };
+            let Some(topic) = topic_with(state, handle.log()) else { continue };
             // One partition must not keep all others from their backup.
             if let Err(error) = self.add_row(&mut draft, handle, is_uploaded(topic)).await {
-                failures.add(self.context.partition_name(handle.group()), error);
+                failures.add(self.context.partition_name(handle.log()), error);
             }
             if draft.bytes >= self.object_bytes {
                 self.put(std::mem::replace(&mut draft, Draft::new(name, cluster))).await?;
@@ -297,7 +297,7 @@ impl Upload<'_> {
         handle: &Handle,
         is_uploaded: bool,
     ) -> Result<(), Error> {
-        let log = handle.group();
+        let log = handle.log();
         let time_ms = draft.name.time_ms;
         // The log start is read first: the cleaner may keep too much, but not too little.
         let status = handle.status();
@@ -342,7 +342,7 @@ impl Upload<'_> {
                 row.complete_ms = row.complete_ms.min(end_ms);
                 self.series.is_behind = true;
             }
-            if end.index < last || entries.iter().any(is_news) {
+            if end.index < last || entries.iter().any(needs_backup) {
                 row.position = draft.bytes;
                 row.bytes = draft.push(encode_entries(&entries));
                 row.last_index = end.index;
@@ -384,7 +384,7 @@ impl Upload<'_> {
     fn publish_progress(&self, handles: &[Handle], time_ms: i64) {
         let saved = &self.context.bucket().saved_until_ms;
         let mut saved_ms = time_ms;
-        for writer in handles.iter().filter_map(|handle| self.series.writers.get(&handle.group())) {
+        for writer in handles.iter().filter_map(|handle| self.series.writers.get(&handle.log())) {
             // A partition without a row counts from the last time at which the node was up to date.
             saved_ms = saved_ms.min(writer.complete_ms.unwrap_or(saved.load(Ordering::Relaxed)));
         }

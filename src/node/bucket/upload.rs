@@ -123,7 +123,7 @@ impl Uploads {
     }
 
     fn start(&mut self, handle: &Handle, bucket: &Bucket) {
-        let log = handle.group();
+        let log = handle.log();
         let term = handle.status().term;
         let mut leader = match self.idle.remove(&log) {
             Some(known) if known.term == term => known,
@@ -146,7 +146,7 @@ impl Uploads {
         let mut failures = Failures::default();
         let missing = self.shared.missing();
         for handle in handles {
-            let log = handle.group();
+            let log = handle.log();
             // The operator can have given the records up since the check.
             let mut gaps = missing.get(&log).into_iter().flatten();
             if let Some(gap) = gaps.find(|gap| gap.end > handle.log_start()) {
@@ -173,9 +173,9 @@ impl Task for Uploads {
         let state = node.state();
         let Some(bucket) = state.bucket().filter(|bucket| is_active(bucket)) else { return Ok(()) };
         let handles = node.registry().select(|handle| {
-            handle.is_leader() && topic_with(&state, handle.group()).is_some_and(is_uploaded)
+            handle.is_leader() && topic_with(&state, handle.log()).is_some_and(is_uploaded)
         });
-        let led: HashSet<_> = handles.iter().map(Handle::group).collect();
+        let led: HashSet<_> = handles.iter().map(Handle::log).collect();
         self.idle.retain(|log, _| led.contains(log));
         self.errors.retain(|log, _| led.contains(log));
         self.shared.missing().retain(|log, _| led.contains(log));
@@ -185,7 +185,7 @@ impl Task for Uploads {
         }
         self.schedule_check();
         for handle in &handles {
-            if !self.busy.contains(&handle.group()) {
+            if !self.busy.contains(&handle.log()) {
                 self.start(handle, bucket);
             }
         }

@@ -141,17 +141,17 @@ impl Compaction {
         let time = clock::read(self.context.node()).ok();
         let state = self.context.node().state();
         let handles = self.context.node().registry().select(|handle: &Handle| {
-            let topic = topic_of(handle.group()).and_then(|(topic, _)| state.topic(topic));
+            let topic = topic_of(handle.log()).and_then(|(topic, _)| state.topic(topic));
             // A topic that is no longer compacted can still have compacted files, which expire.
             topic.is_some_and(|topic| topic.compaction().is_some())
                 || handle.reader().compacted_end() > 0
         });
-        let logs: HashSet<_> = handles.iter().map(Handle::group).collect();
+        let logs: HashSet<_> = handles.iter().map(Handle::log).collect();
         self.due.retain(|log, _| logs.contains(log));
         self.obstacles.0.retain(|log, _| logs.contains(log));
         self.failures.0.retain(|log, _| logs.contains(log));
         for handle in handles {
-            let log = handle.group();
+            let log = handle.log();
             let state = self.context.node().state();
             let Some((topic_id, _)) = topic_of(log) else { continue };
             let Some(topic) = state.topic(topic_id) else { continue };
@@ -274,7 +274,7 @@ impl Compaction {
         // Tombstones from `last_record` on stay. The last record of a log stays, so that Kafka
         // clients reach its end. So do the tombstones that a linked cluster has not copied.
         let mut last_record = handle.status().high_watermark.saturating_sub(1).min(copied_before);
-        if self.context.bucket().keeps_tombstones(handle.group()) {
+        if self.context.bucket().keeps_tombstones(handle.log()) {
             // An upload is running. If it missed a tombstone, a restore would bring the key back.
             last_record = 0;
         }
@@ -310,7 +310,7 @@ impl Compaction {
             written.map_err(|error| {
                 Cause::Replica.with(format!("its leader cannot write: {error}"))
             })?;
-            tracing::debug!(log = %handle.group(), ?next, "compacting a partition");
+            tracing::debug!(log = %handle.log(), ?next, "compacting a partition");
         }
         let stay = "records that delete their keys stay until";
         if let Err(node) = asked {
@@ -331,7 +331,7 @@ impl Compaction {
     /// A node whose replica does not answer, or waits for a repair.
     async fn lowest_boundary(&self, handle: &Handle) -> Result<u64, NodeId> {
         let node = self.context.node();
-        let log = handle.group();
+        let log = handle.log();
         let group = node.inspect(log).await.ok_or(node.id())?;
         let mut lowest = compacted_before(handle.reader());
         let others: Vec<_> = group.membership.all().filter(|id| *id != group.replica).collect();
@@ -405,7 +405,7 @@ fn cause_of(error: &CompactError) -> Cause {
 /// Returns the offset before which all other clusters that copy a partition have its records. They need the records that
 /// delete a key, because they may have the key.
 async fn copied_before(handle: &Handle, state: &State, topic: &Topic) -> u64 {
-    let partition = topic_of(handle.group()).map_or(0, |(_, partition)| partition);
+    let partition = topic_of(handle.log()).map_or(0, |(_, partition)| partition);
     let Some(offsets) = group_offsets(state, topic, partition, handle).await else {
         // The progress of the other clusters is unknown, so all tombstones stay.
         return 0;

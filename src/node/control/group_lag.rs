@@ -52,7 +52,7 @@ pub(crate) async fn measure(
     // With many groups, looking for those of a topic takes long.
     let mut readers_by_topic: HashMap<Id, Vec<&Arc<Group>>> = HashMap::new();
     for handle in node.registry().handles() {
-        let log = handle.group();
+        let log = handle.log();
         let Some((topic_id, partition)) = topic_of(log) else { continue };
         let Some(topic) = state.topic(topic_id) else { continue };
         if !handle.is_leader() {

@@ -88,5 +88,5 @@ impl Task for Measurer {
 }
 
 fn size_of(handle: &Handle) -> ReplicaSize {
-    ReplicaSize { log_id: Some(handle.group().into()), bytes: handle.reader().used_bytes() }
+    ReplicaSize { log_id: Some(handle.log().into()), bytes: handle.reader().used_bytes() }
 }

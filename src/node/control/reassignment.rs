@@ -343,13 +343,13 @@ impl ReassignmentTask {
             let leaders: Vec<_> = handles.filter(Handle::is_leader).collect();
             let mut waiting = 0;
             for handle in &leaders {
-                let Some(group) = self.node.inspect(handle.group()).await else { continue };
+                let Some(group) = self.node.inspect(handle.log()).await else { continue };
                 if group.successor.is_some() {
                     waiting += 1;
                 } else if let Some(to) = self.best_follower(&group) {
                     waiting += 1;
                     #[expect(clippy::let_underscore_must_use, reason = "the loop repeats it")]
-                    let _ = self.node.partition_shards().transfer(handle.group(), to);
+                    let _ = self.node.partition_shards().transfer(handle.log(), to);
                 }
             }
             if waiting == 0 || Instant::now() >= deadline {

@@ -62,7 +62,7 @@ impl Task for RecordCopies {
         let mut failures = Failures::default();
         let lacks_records = |handle: &Handle| !handle.reader().missing_records().is_empty();
         for handle in self.context.node().registry().select(lacks_records) {
-            let log = handle.group();
+            let log = handle.log();
             let error = earlier.remove(&log).flatten();
             if let Some(error) = &error {
                 failures.add(self.context.partition_name(log), error);
@@ -88,7 +88,7 @@ impl Task for RecordCopies {
 async fn copy_all(context: &Context, handle: &Handle, permits: &Semaphore) -> Option<String> {
     let permit = permits.acquire().await;
     for range in handle.reader().missing_records() {
-        let log = handle.group();
+        let log = handle.log();
         match (Copy { context, handle }).run(range.clone()).await {
             Ok(()) => tracing::info!(%log, ?range, "copied compacted records"),
             // The other ranges may be outdated, too.
@@ -127,7 +127,7 @@ impl Copy<'_> {
     /// Reads records from any other replica that has them, the leader first.
     async fn fetch(&self, offsets: Range<u64>) -> Result<CopiedRecords, CompactError> {
         let node = self.context.node();
-        let log = self.handle.group();
+        let log = self.handle.log();
         let leader = node.leader_of(log).map(|leader| leader.node);
         let others = node.replica_nodes(log).into_iter().filter(|other| Some(*other) != leader);
         let mut reason = "no other replica has them".to_owned();

@@ -66,12 +66,12 @@ impl Task for Retention {
         let mut failures = Failures::default();
         for handle in node.registry().select(Handle::is_leader) {
             if let Err(error) = self.delete_expired(&handle, time.as_ref()).await {
-                failures.add(self.context.partition_name(handle.group()), error);
+                failures.add(self.context.partition_name(handle.log()), error);
             }
         }
         // Nodes that are down get the state instead of old entries.
         node.metadata_shards().retain(&[node.metadata_log()]);
-        let groups: Vec<_> = node.registry().handles().iter().map(Handle::group).collect();
+        let groups: Vec<_> = node.registry().handles().iter().map(Handle::log).collect();
         for some in groups.chunks(RETAINED_TOGETHER) {
             node.partition_shards().retain(some);
             tokio::task::yield_now().await;
@@ -109,7 +109,7 @@ impl Retention {
         time: Option<&ReliableTime>,
     ) -> Result<(), Error> {
         let state = self.context.node().state();
-        let Some((topic_id, _)) = topic_of(handle.group()) else { return Ok(()) };
+        let Some((topic_id, _)) = topic_of(handle.log()) else { return Ok(()) };
         let Some(topic) = state.topic(topic_id) else { return Ok(()) };
         if !handle.is_leader() {
             // The leadership has moved while the step worked on other partitions.
@@ -208,11 +208,11 @@ impl Retention {
     /// every group whose entry came earlier. If the entry comes later, the partition refuses the
     /// deletion.
     async fn delete_consumed(&mut self, handle: &Handle, end: u64) -> Result<(), Error> {
-        if self.deleted.contains_key(&handle.group()) {
+        if self.deleted.contains_key(&handle.log()) {
             // Each deletion is an entry in the log, so the next one waits for `DELAY_MS_MIN`.
             return Ok(());
         }
-        let Some((topic, partition)) = topic_of(handle.group()) else { return Ok(()) };
+        let Some((topic, partition)) = topic_of(handle.log()) else { return Ok(()) };
         // DURABILITY: a group that this round does not see yet needs the records that are stored from now on.
         let end = end.min(handle.status().high_watermark);
         let positions = handle.group_positions().await?;
@@ -323,10 +323,10 @@ impl Retention {
             None => handle.delete_records(offset).await?,
         };
         if log_start < offset {
-            tracing::debug!(log = %handle.group(), offset, "a new group needs the records");
+            tracing::debug!(log = %handle.log(), offset, "a new group needs the records");
         } else {
-            tracing::debug!(log = %handle.group(), offset, "deleted expired records");
-            self.deleted.insert(handle.group(), Instant::now());
+            tracing::debug!(log = %handle.log(), offset, "deleted expired records");
+            self.deleted.insert(handle.log(), Instant::now());
         }
         Ok(())
     }

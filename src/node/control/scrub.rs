@@ -91,7 +91,7 @@ impl Scrubber {
 
     fn begin_pass(&mut self) -> (Instant, u64) {
         let handles = self.context.node().registry().handles();
-        self.logs = handles.iter().map(Handle::group).collect();
+        self.logs = handles.iter().map(Handle::log).collect();
         // The first log is random, so that a node that restarts often still reads all logs.
         let random = uuid::Uuid::new_v4().as_u64_pair().0 as usize;
         self.logs.rotate_left(random % handles.len().max(1));
@@ -132,7 +132,7 @@ impl Task for Scrubber {
 pub(super) async fn verify(context: Context, handle: Handle) {
     let effect = "the partition keeps its former replicas";
     let status = context.runner().register("log_verification", effect);
-    while context.node().replica(handle.group()).is_some() {
+    while context.node().replica(handle.log()).is_some() {
         let mut failures = Failures::default();
         for file in files_of(&handle) {
             let time = Duration::from_millis(file.bytes * 1_000 / VERIFIED_BYTES_PER_SECOND);
@@ -149,7 +149,7 @@ pub(super) async fn verify(context: Context, handle: Handle) {
 }
 
 fn files_of(handle: &Handle) -> Vec<File> {
-    let log = handle.group();
+    let log = handle.log();
     let mut files = Vec::new();
     for file in handle.reader().compacted_files() {
         let part = Part::Compacted { start_offset: file.offsets().start };

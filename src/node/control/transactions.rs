@@ -53,7 +53,7 @@ impl Task for UnfinishedTransactions {
         let mut failures = Failures::default();
         let here = coordinators(context).into_iter().filter_map(|log| context.node().replica(log));
         for handle in here.filter(Handle::is_leader) {
-            let log = handle.group();
+            let log = handle.log();
             let ids = handle.transactional_ids().await.unwrap_or_else(|error| {
                 failures.add(context.partition_name(log), error);
                 Vec::new()
@@ -116,7 +116,7 @@ impl Task for OpenTransactions {
             if !handle.status().has_open_transactions || !handle.is_leader() {
                 return false;
             }
-            let Some((topic_id, _)) = topic_of(handle.group()) else { return false };
+            let Some((topic_id, _)) = topic_of(handle.log()) else { return false };
             let Some(topic) = state.topic(topic_id) else { return false };
             // DURABILITY: a restore ends the transactions of its topics itself. The coordinators
             // here would abort them.
@@ -125,7 +125,7 @@ impl Task for OpenTransactions {
         let mut failures = Failures::default();
         let mut open = HashMap::new();
         for handle in handles {
-            let log = handle.group();
+            let log = handle.log();
             match handle.open_transactions().await {
                 Ok(transactions) => {
                     for found in transactions {

@@ -26,12 +26,12 @@ impl Verifications {
     /// Returns true if the whole log was read in this term and has no corrupt entries. Starts to read it if necessary.
     pub(super) fn is_verified(&mut self, context: &Context, handle: &Handle, term: u64) -> bool {
         let start = || {
-            tracing::info!(log = %handle.group(), "verifying the log before replicas are removed");
+            tracing::info!(log = %handle.log(), "verifying the log before replicas are removed");
             let verifying = scrub::verify(context.clone(), handle.clone());
             let reading = tokio::spawn(context.runner().guard("log_verification", verifying));
             Verification { term, reading }
         };
-        let verification = self.0.entry(handle.group()).or_insert_with(start);
+        let verification = self.0.entry(handle.log()).or_insert_with(start);
         if verification.term != term {
             *verification = start();
         }

@@ -135,7 +135,7 @@ fn describe_dir(client: &Client, request: &DescribeLogDirsRequest) -> DescribeLo
     let view = client.view();
     let mut topics: BTreeMap<String, Vec<DescribeLogDirsPartition>> = BTreeMap::new();
     for handle in node.registry().handles() {
-        let Some((topic, partition)) = topic_of(handle.group()) else { continue };
+        let Some((topic, partition)) = topic_of(handle.log()) else { continue };
         let Some(topic) = state.topic(topic) else { continue };
         if !view.has_topic(&topic.name) {
             // The client may not see this topic.

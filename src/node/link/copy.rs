@@ -297,7 +297,7 @@ struct Copy {
 impl Copy {
     /// Copies the partition. After a failure, continues at the end of the local log.
     async fn run(self) {
-        let log = self.job.handle.group();
+        let log = self.job.handle.log();
         let mut backoff = Backoff::new(PAUSE_MIN, PAUSE_MAX);
         loop {
             let started = Instant::now();
@@ -430,7 +430,7 @@ impl Copy {
         let end_offset = start_offset.min(piece.log_start_offset);
         let missed = end_offset.saturating_sub(first_offset);
         if missed > 0 {
-            let (topic, partition) = topic_of(self.job.handle.group()).expect("a copy has a topic");
+            let (topic, partition) = topic_of(self.job.handle.log()).expect("a copy has a topic");
             let gap =
                 Gap { topic, partition, first_offset, end_offset, records: missed, time_ms: 0 };
             self.context.propose(CommandKind::NoteGap(gap)).await?;
@@ -459,7 +459,7 @@ impl Copy {
             end: end.map(|end| api::LogEnd {
                 offset: end.offset,
                 last_batch: end.last_batch,
-                log_id: self.job.handle.group().0.to_string(),
+                log_id: self.job.handle.log().0.to_string(),
             }),
             deleted_before: 0,
         }
@@ -492,7 +492,7 @@ impl Copy {
     }
 
     fn note_copied(&self, position: OriginPosition) {
-        self.context.copies().update(self.job.handle.group(), |status| {
+        self.context.copies().update(self.job.handle.log(), |status| {
             status.end_offset = position.tip.end_offset;
             status.append_time_ms = position.tip.append_time_ms;
         });
@@ -510,7 +510,7 @@ impl Copy {
         };
         let received_bytes = response.map_or(0, size);
         self.context.copies().count(&self.job.link.name, received_bytes, 0);
-        self.context.copies().update(self.job.handle.group(), |status| {
+        self.context.copies().update(self.job.handle.log(), |status| {
             status.failure = None;
             status.is_open = true;
             status.contact = std::time::Instant::now();

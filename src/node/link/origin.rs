@@ -221,7 +221,7 @@ impl PullStream {
         // The leader must know all committed entries before it reports a divergence.
         handle.read_index().await?;
         let status = handle.watch();
-        let log = handle.group();
+        let log = handle.log();
         let position = after.unwrap_or(OriginPosition { log, tip: Tip::EMPTY });
         let start = VecDeque::new();
         let phase = match after {
@@ -254,7 +254,7 @@ impl PullStream {
 
     /// Returns true if the log has the entry of this position, or has deleted it.
     async fn has(&mut self, position: OriginPosition) -> Result<bool, Error> {
-        let log = self.handle.group();
+        let log = self.handle.log();
         let last_index = self.status.borrow().committed_index;
         let read = move |reader: &LogReader, access| {
             has_position(reader, log, position, last_index, access)
@@ -265,7 +265,7 @@ impl PullStream {
     /// Continues for a receiver that lacks deleted entries: with the records that compaction has left of them, or with
     /// the state before the next ones. Returns the records.
     async fn replace_deleted(&mut self) -> Result<Vec<Entry>, Error> {
-        let log = self.handle.group();
+        let log = self.handle.log();
         let end = self.position.tip.end_offset;
         let log_start = self.handle.log_start();
         let local_start = self.handle.committed().local_start();
@@ -328,21 +328,21 @@ impl PullStream {
         let role = self.handle.role().await?.role;
         if role.version < expected {
             // The partition has not taken over yet.
-            return Err(self.context.not_leader(self.handle.group()));
+            return Err(self.context.not_leader(self.handle.log()));
         }
         let receiver = LogId(Uuid::try_parse(&end.log_id).unwrap_or_default());
         let has_continued = role.has_continued(receiver, end.offset);
         let is_archived =
             (self.handle.log_start()..self.handle.committed().local_start()).contains(&end.offset);
         if is_archived || end.offset < self.handle.reader().compacted_end() {
-            self.position = OriginPosition::after_records(self.handle.group(), end.offset);
+            self.position = OriginPosition::after_records(self.handle.log(), end.offset);
             return Ok(has_continued);
         }
         let end = LogEnd { offset: end.offset, last_batch: end.last_batch };
         let handle = self.handle.clone();
         let last_index = self.status.borrow().committed_index;
         let read =
-            move || copy_start_at(handle.reader(), handle.group(), &end, last_index, has_continued);
+            move || copy_start_at(handle.reader(), handle.log(), &end, last_index, has_continued);
         let start = self.context.read_cold(read).await??;
         if let Some(start) = &start {
             self.start_with(start);
@@ -374,7 +374,7 @@ impl PullStream {
                 return Ok(self.response(Some(start), Vec::new()));
             }
             if !self.handle.is_leader() {
-                return Err(self.context.not_leader(self.handle.group()));
+                return Err(self.context.not_leader(self.handle.log()));
             }
             let committed_index = self.status.borrow_and_update().committed_index;
             let last_index = committed_index.min(self.handle.reader().last_index());
@@ -396,7 +396,7 @@ impl PullStream {
                 tokio::select! {
                     // A closed channel means that the replica has stopped: it no longer leads.
                     changed = self.status.changed() => {
-                        changed.map_err(|_| self.context.not_leader(self.handle.group()))?;
+                        changed.map_err(|_| self.context.not_leader(self.handle.log()))?;
                     }
                     end = &mut self.lifetime => return Err(end.into()),
                 }

@@ -130,7 +130,7 @@ impl Reporter {
 
     async fn report(&mut self, state: &State, link: &Link) {
         let copies = self.copies(state, link);
-        let logs: HashSet<_> = copies.iter().map(|copy| copy.handle.group()).collect();
+        let logs: HashSet<_> = copies.iter().map(|copy| copy.handle.log()).collect();
         self.context.copies().set_all(&link.name, link.is_paused, &logs);
         self.reported.retain(|log, _| logs.contains(log));
         // A group that this node does not know yet may need records that all others have read.
@@ -164,7 +164,7 @@ impl Reporter {
     fn copies<'a>(&self, state: &'a State, link: &Link) -> Vec<Copy<'a>> {
         let mut copies = Vec::new();
         for handle in self.context.node().registry().select(Handle::is_leader) {
-            let Some((topic_id, partition)) = topic_of(handle.group()) else { continue };
+            let Some((topic_id, partition)) = topic_of(handle.log()) else { continue };
             let Some(topic) = state.topic(topic_id) else { continue };
             if state.link_of(topic) == Some(link) {
                 copies.push(Copy { topic, partition, handle });
@@ -175,7 +175,7 @@ impl Reporter {
 
     /// Returns the progress of a copy. `groups` is the newest metadata, if it is known.
     async fn progress(&self, copy: &Copy<'_>, groups: Option<&State>) -> CopyProgress {
-        let log = copy.handle.group();
+        let log = copy.handle.log();
         let has_contact = self.context.copies().get(log).is_some_and(|status| status.has_contact);
         if !has_contact && let Ok(Some(position)) = copy.handle.origin_position().await {
             let tip = position.tip;
@@ -215,7 +215,7 @@ impl Reporter {
 
     /// Notes the answer of the origin to the progress that was `sent` for a copy.
     fn note(&mut self, copy: &Copy<'_>, sent: &CopyProgress, lag: &CopyLag) {
-        let log = copy.handle.group();
+        let log = copy.handle.log();
         if let Some(error) = &lag.error {
             // The origin answers, but has deleted the topic. There will be no further records.
             if error.reason() == ErrorReason::UnknownTopicId {

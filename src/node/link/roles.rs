@@ -60,13 +60,13 @@ impl Task for Roles {
         for topic in state.linked_topics() {
             for handle in topic.logs().filter_map(|(log, _)| context.node().replica(log)) {
                 let key = (handle.status().term, topic.role.version);
-                if handle.is_leader() && self.done.get(&handle.group()) != Some(&key) {
+                if handle.is_leader() && self.done.get(&handle.log()) != Some(&key) {
                     due.push(DueChange { handle, key, set: role_of(topic) });
                 }
             }
         }
         let changes = due.into_iter().map(|DueChange { handle, key, set }| async move {
-            (handle.group(), key, set_role(context, &handle, set).await)
+            (handle.log(), key, set_role(context, &handle, set).await)
         });
         let mut failures = Failures::default();
         for (log, key, changed) in join_limited(CHANGES_MAX, changes).await {
@@ -95,7 +95,7 @@ async fn set_role(context: &Context, handle: &Handle, set: SetRole) -> Result<()
             Err(RequestError::Rejected(Rejection::TransactionOpen)) => {}
             done => return Ok(done.map(drop)?),
         }
-        let log = handle.group();
+        let log = handle.log();
         let aborts = handle.open_transactions().await?.into_iter().map(|open| async move {
             ask_outcome(context, log, &open.id, Duration::ZERO, true).await
         });

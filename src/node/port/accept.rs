@@ -803,7 +803,7 @@ mod tests {
     #[tokio::test]
     async fn closed_connections_return_the_permits_of_their_address() {
         let limits = Limits { connections_max: 4, ..Limits::default() };
-        let (address, clients, mut incoming) = listen(limits).await;
+        let (address, known, mut incoming) = listen(limits).await;
         let mut clients = Vec::new();
         for _ in 0..2 {
             let mut client = TcpStream::connect(address).await.unwrap();

@@ -20,7 +20,7 @@ use prost::Message;
 use quipu_protocol::proto::internal::TransactionEnd;
 use quipu_protocol::types::CLOCK_TOLERANCE_MS;
 
-use super::is_news;
+use super::needs_backup;
 use crate::partition::{Command, Effect, Reply, State};
 use crate::storage::{Entry, EntryHeader, Kind, Tip};
 
@@ -239,7 +239,7 @@ impl Replay {
             Side::Unknown => {
                 self.facts.last_index = index;
                 // The other entries cause no upload, so they can be much older than an upload that lacks them.
-                self.is_uncertain |= is_news(entry);
+                self.is_uncertain |= needs_backup(entry);
             }
             Side::Before => {
                 self.facts.last_index = index;

@@ -23,7 +23,8 @@ use quipu_protocol::types::Id;
 pub use self::cut::{Boundary, CLOCK_JUMP_MS, Cut, Replay, Side, Uploaded, choose_cuts};
 pub use self::name::{Names, ObjectName};
 pub use self::object::{
-    Block, Draft, Object, Summary, Waiting, decode_entries, encode_entries, is_news, seal, unseal,
+    Block, Draft, Object, Summary, Waiting, decode_entries, encode_entries, needs_backup, seal,
+    unseal,
 };
 use super::command::Reply;
 use super::error::Rejection;

@@ -81,8 +81,8 @@ pub struct Waiting {
     /// The last entry that was counted.
     pub last_index: u64,
     pub bytes: u64,
-    /// True if one of the entries [is news](is_news).
-    pub has_news: bool,
+    /// True if one of the entries [needs a backup](needs_backup).
+    pub needs_backup: bool,
 }
 
 impl Summary {
@@ -287,7 +287,7 @@ impl Waiting {
     /// As [`LogReader::read`].
     pub fn count_to(mut self, reader: &LogReader, last_index: u64) -> storage::Result<Self> {
         let bytes = Cell::new(self.bytes);
-        let has_records = Cell::new(self.has_news);
+        let has_records = Cell::new(self.needs_backup);
         let others = RefCell::new(Vec::new());
         let count = |header: &EntryHeader| {
             bytes.set(bytes.get() + header.frame_bytes());
@@ -303,20 +303,20 @@ impl Waiting {
             Access::Blocking,
             count,
         )?;
-        self.has_news = has_records.get();
+        self.needs_backup = has_records.get();
         for index in others.take() {
             let mut entries = Vec::new();
-            if !self.has_news {
+            if !self.needs_backup {
                 reader.read(index, index, 1, Access::Blocking, &mut entries)?;
             }
-            self.has_news |= entries.iter().any(is_news);
+            self.needs_backup |= entries.iter().any(needs_backup);
         }
         Ok(Self { last_index, bytes: bytes.get(), ..self })
     }
 }
 
 /// Returns true if a restore would miss an entry. Other entries cause no upload: otherwise, each upload would cause the next.
-pub fn is_news(entry: &Entry) -> bool {
+pub fn needs_backup(entry: &Entry) -> bool {
     match entry.header.kind {
         Kind::Records | Kind::LogStart | Kind::Copied => true,
         Kind::NoOp | Kind::Membership | Kind::ClockCorrected => false,

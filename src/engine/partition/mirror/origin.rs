@@ -47,7 +47,7 @@ pub enum NextPart {
 /// [`CompactError`].
 pub fn next_part(handle: &Handle, offset: u64) -> Result<Option<NextPart>, CompactError> {
     let reader = handle.reader();
-    let log = handle.group();
+    let log = handle.log();
     let mut next = offset.max(handle.committed().local_start());
     loop {
         let start = if next <= reader.segments()[0].base_offset() {

@@ -395,7 +395,7 @@ impl Context {
         handle: &Handle,
         end_offset: u64,
     ) -> Result<Arc<Catalog>, BucketError> {
-        let log = handle.group();
+        let log = handle.log();
         let archived = handle.status().archived.ok_or(BucketError::Loading)?;
         let replica = self.node().registry().replica(log);
         let is_current = |known: &Catalog| {
@@ -454,17 +454,17 @@ impl Context {
         let catalog = self.catalog(handle, offset + 1).await?;
         match self.read_in(handle, &catalog, offsets, bytes_max).await {
             Ok(fetched) => {
-                self.bucket().note_read(handle.group(), offset..fetched.next_offset);
+                self.bucket().note_read(handle.log(), offset..fetched.next_offset);
                 Ok(fetched)
             }
             Err(error) if error.is_loss() => {
                 let last_index = handle.status().archived.map(|archived| archived.last_index);
                 if last_index != Some(catalog.archive.last_index()) {
                     // The leader may have uploaded the records again since the listing.
-                    self.bucket().forget_catalog(handle.group());
+                    self.bucket().forget_catalog(handle.log());
                     return Err(BucketError::Loading);
                 }
-                self.bucket().note_fault(handle.group(), offset, &error);
+                self.bucket().note_fault(handle.log(), offset, &error);
                 Err(error)
             }
             Err(error) => Err(error),
@@ -501,7 +501,7 @@ impl Context {
             high_watermark,
             log_start: handle.log_start(),
         };
-        let is_inherited = object.summary.position().log != handle.group();
+        let is_inherited = object.summary.position().log != handle.log();
         let mut bytes = 0;
         let rest = &entries[entries.partition_point(|entry| entry.header.end_offset() <= offset)..];
         for entry in rest {
@@ -539,7 +539,7 @@ impl Context {
             .blocks
             .get(key, || async move { Err(store.confirm(missing).await) })
             .await;
-        self.bucket().forget_catalog(handle.group());
+        self.bucket().forget_catalog(handle.log());
         confirmed.expect_err("the load returns an error")
     }
 
@@ -556,7 +556,7 @@ impl Context {
         let Some(number) = catalog.objects[own..].iter().position(|name| name.last_index >= index)
         else {
             // The catalog can lack objects without records.
-            self.bucket().forget_catalog(handle.group());
+            self.bucket().forget_catalog(handle.log());
             return Ok(None);
         };
         let object = self.open(catalog, own + number).await?;

@@ -495,7 +495,7 @@ async fn wait_for_replica(
             return false;
         }
         let node = context.node();
-        let is_stalled = node.partition_shards().is_full(handle.group())
+        let is_stalled = node.partition_shards().is_full(handle.log())
             || node.is_disk_hanging(node.id())
             || handle.is_blocked();
         if handle.is_leader() {

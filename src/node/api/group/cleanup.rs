@@ -22,7 +22,7 @@ pub(crate) async fn delete_orphaned_offsets(context: &Context) -> Result<(), Fai
     let mut seen: Vec<(LogId, GroupId)> = Vec::new();
     for handle in context.node().registry().select(Handle::is_leader) {
         let positions = handle.group_positions().await?;
-        seen.extend(positions.into_iter().map(|position| (handle.group(), position.group)));
+        seen.extend(positions.into_iter().map(|position| (handle.log(), position.group)));
     }
     if seen.is_empty() {
         return Ok(());

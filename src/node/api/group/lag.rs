@@ -76,7 +76,7 @@ async fn inspect_local(
     let high_watermark = match confirmation {
         Confirmation::Majority => handle.read_index().await?,
         Confirmation::Leader if handle.is_leader() => handle.status().high_watermark,
-        Confirmation::Leader => return Err(context.not_leader(handle.group())),
+        Confirmation::Leader => return Err(context.not_leader(handle.log())),
     };
     // DURABILITY: the held offset is read before the committed one. In the other order, a transaction that commits in
     // between would appear in neither, and the next member would process its records again.
@@ -90,7 +90,7 @@ async fn inspect_local(
     let reset_id = progress.as_ref().map_or(0, |progress| progress.reset_id);
     let position = progress.and_then(|progress| progress.position);
     let offset = position.as_ref().map_or(start, |position| position.offset);
-    let without_match = context.scanned().after(handle.group(), group, queue.cursor);
+    let without_match = context.scanned().after(handle.log(), group, queue.cursor);
     let oldest = queue.after(without_match).first_pending.max(log_start_offset);
     let oldest_ms =
         if oldest < high_watermark { oldest_ms(context, handle, oldest).await? } else { None };

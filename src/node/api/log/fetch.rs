@@ -278,7 +278,7 @@ pub(crate) async fn read(
     {
         // DURABILITY: a replica that lags may not know the objects with these records, and the client would skip them.
         let confirmed = timeout(CONFIRM_TIME, handle.read_index()).await;
-        confirmed.ok().and_then(Result::ok).ok_or_else(|| context.not_leader(handle.group()))?;
+        confirmed.ok().and_then(Result::ok).ok_or_else(|| context.not_leader(handle.log()))?;
         fetched = read_local(context, handle, offsets.clone(), bytes_max).await;
     }
     if !matches!(fetched, Err(Error::Fetch(FetchError::Archived(_)))) {

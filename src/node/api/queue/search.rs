@@ -202,7 +202,7 @@ impl Search<'_> {
             if has_enough {
                 return;
             }
-            let without_match = self.context.scanned().after(handle.group(), self.queue, cursor);
+            let without_match = self.context.scanned().after(handle.log(), self.queue, cursor);
             if cursor + without_match >= high_watermark {
                 return;
             }

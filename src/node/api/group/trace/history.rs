@@ -110,7 +110,7 @@ impl History {
             }
             other => Vec::from_iter(self.event_of(other, offset)),
         };
-        events.retain(|(group, event)| self.is_news(*group, event.kind()));
+        events.retain(|(group, event)| self.is_change(*group, event.kind()));
         events
     }
 
@@ -157,7 +157,7 @@ impl History {
     }
 
     /// Notes whether a group has passed the record. Returns false for an event that repeats what is known.
-    fn is_news(&mut self, group: Id, kind: TraceKind) -> bool {
+    fn is_change(&mut self, group: Id, kind: TraceKind) -> bool {
         use TraceKind::{Committed, Expired, FilteredOut, Finished, Rewound, Skipped};
         match (kind, self.passed.binary_search(&group)) {
             (Committed | Expired | FilteredOut | Finished | Skipped, Err(at)) => {
