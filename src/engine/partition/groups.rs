@@ -481,6 +481,12 @@ impl Groups {
         Some(Reply::GenerationFenced { generation, previous: generation, offset })
     }
 
+    /// Returns true if `reset` is a retry of the last reset of its group.
+    pub(super) fn has_applied(&self, reset: &ResetOffsets) -> bool {
+        reset.id != 0
+            && self.by_id.get(&reset.group).is_some_and(|group| group.reset_id == reset.id)
+    }
+
     /// Sets the offset of a group for an operator, and begins a new generation.
     fn reset(
         &mut self,

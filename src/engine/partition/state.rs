@@ -282,13 +282,19 @@ impl State {
                 {
                     self.check_not_held(settle, None)?;
                 }
+                let restarted_group = match command {
+                    // DURABILITY: a retry changes nothing. A transaction that has held an offset
+                    // since the first attempt must commit that offset with its records.
+                    Command::ResetOffsets(reset) if self.groups.has_applied(reset) => None,
+                    Command::ResetOffsets(ResetOffsets { group, .. })
+                    | Command::DeleteGroup(group) => Some(group),
+                    _ => None,
+                };
                 let reply = self
                     .groups
                     .apply(command, context)
                     .expect("every other command is for a producer or a group")?;
-                if let Command::ResetOffsets(ResetOffsets { group, .. })
-                | Command::DeleteGroup(group) = command
-                {
+                if let Some(group) = restarted_group {
                     self.drop_held_offsets(group);
                 }
                 Ok(reply)

@@ -177,6 +177,19 @@ fn a_reset_drops_held_offsets() {
     assert_eq!(offset(&replica.state), 2);
 }
 
+#[test]
+fn a_repeated_reset_keeps_the_offsets_that_were_held_since_its_first_attempt() {
+    let mut replica = Replica::new();
+    replica.store(ProducerBatchId { producer_id: 0, ..batch(0, 10) });
+    let reset = ResetOffsets { group: group("g"), offset: 2, id: 5, ..ResetOffsets::default() };
+    replica.command(&Command::ResetOffsets(reset)).unwrap();
+    fence(&mut replica, 2);
+    replica.command(&hold(transaction(7, 0, 1), 2, 8)).unwrap();
+    replica.command(&Command::ResetOffsets(reset)).unwrap();
+    end(&mut replica, transaction(7, 0, 1), true).unwrap();
+    assert_eq!(offset(&replica.state), 8);
+}
+
 /// Returns the records of a queue that a worker gets.
 fn lease_command(call: u64) -> LeaseRecords {
     LeaseRecords {
