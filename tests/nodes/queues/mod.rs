@@ -221,6 +221,23 @@ async fn records_that_fail_after_a_question_are_not_dropped() {
     assert_eq!(drop(&filter, true).await.records, 1);
 }
 
+#[apply(simulated)]
+async fn a_partition_without_a_topic_selects_only_the_dead_letters_of_that_partition() {
+    let cluster = Cluster::start(1).await;
+    let client = cluster.client();
+    create_topic(&client, 1, 1).await;
+    create_group(&client, QUEUE, GroupMode::Queue).await;
+    send(&client, 0..1).await;
+    reject_one(&client).await;
+    for (partition, dropped) in [(1, 0), (0, 1)] {
+        let partition = Some(partition);
+        let filter =
+            FailedRecordFilter { group: QUEUE.to_owned(), partition, ..Default::default() };
+        let request = DropRecordsRequest { filter: Some(filter), ..DropRecordsRequest::default() };
+        assert_eq!(client.call(request).await.unwrap().records, dropped);
+    }
+}
+
 /// One record is a dead letter, one waits for a retry and one for its time.
 #[apply(simulated)]
 async fn a_few_open_records_do_not_keep_the_log_of_a_topic_that_deletes_consumed_records() {

@@ -52,7 +52,11 @@ impl Selection {
         let queue = queue_named(context, &filter.group).await?;
         let state = context.local_state()?;
         let partitions = if filter.topic.is_empty() {
-            partitions::all(&state, &queue)
+            let mut all = partitions::all(&state, &queue);
+            if let Some(number) = filter.partition {
+                all.retain(|partition| partition.target.partition == number);
+            }
+            all
         } else {
             let selected = api::TopicPartitions {
                 topic: filter.topic.clone(),
