@@ -85,14 +85,13 @@ fn check_users(client: &Client) -> Result<(), Refusal> {
 /// Fails unless the client may change users.
 pub(super) async fn check_admin(client: &Client) -> Result<(), Refusal> {
     check_users(client)?;
-    // While tokens are optional, a client without a token passes the other checks.
-    if client.user_name().is_empty() {
+    let Some(caller) = client.caller.as_deref().filter(|caller| caller.user().is_some()) else {
         return Err(Refusal::new(
             CLUSTER_AUTHORIZATION_FAILED,
             "only an administrator who has logged in may change users",
         ));
-    }
-    client.may(Permission::Admin, "").await.map_err(|error| client.refusal(&error))
+    };
+    caller.check_may_change_users().await.map_err(|error| client.refusal(&error))
 }
 
 /// Changes a user. The audit log shows `logged` as the request.

@@ -701,6 +701,21 @@ async fn clients_without_a_login_are_served_and_listed_while_the_cluster_changes
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn only_administrators_change_users_while_the_cluster_changes_to_tls() {
+    let root = temp_dir();
+    let (cluster, tls, address) = start(root.path(), TlsMode::Optional).await;
+    let token = create_user(&client(&cluster, Some(&tls)), "shop", &[]).await;
+    let mut shop = Client::connect_with_tls(address, &tls).await;
+    shop.log_in(&token).await;
+    for api in
+        [Api::CreateAcls, Api::DeleteAcls, Api::AlterClientQuotas, Api::AlterUserScramCredentials]
+    {
+        let (code, _) = try_request(&mut shop, api).await;
+        assert!(REFUSED.contains(&code), "{api:?}: {code}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn tools_find_the_acls_that_they_have_created_and_each_acl_allows_only_its_operation() {
     let root = temp_dir();
     let (cluster, tls, address) = start(root.path(), TlsMode::Required).await;

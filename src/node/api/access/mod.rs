@@ -294,6 +294,19 @@ impl Caller {
         Ok(())
     }
 
+    /// Fails unless the client has logged in as an administrator, even while TLS is optional.
+    ///
+    /// # Errors
+    /// Those of [`Access::authorize`].
+    pub(crate) async fn check_may_change_users(&self) -> Result<(), Error> {
+        let strict = Self { is_about_users: true, ..self.clone() };
+        if strict.user.is_none() {
+            let text = "only an administrator who has logged in may change users";
+            return strict.refuse(invalid(text).into());
+        }
+        strict.check(&&[Need::new(Permission::Admin, Object::Name, "")][..]).await
+    }
+
     /// Returns true if the client has a permission, according to the metadata on this node.
     /// Unlike [`Self::check`], writes no refusal to the audit log.
     pub(crate) fn may(&self, need: &Need<'_>) -> bool {
