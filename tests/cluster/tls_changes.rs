@@ -14,7 +14,8 @@ use quipu::client::{
 use quipu::config::ServerConfig;
 use quipu::proto::error::reason_of;
 use quipu::proto::internal::peer_service_client::PeerServiceClient;
-use quipu::proto::internal::{GetIdentityRequest, HeartbeatRequest};
+use quipu::proto::internal::{GetIdentityRequest, HeartbeatRequest, ProposeRequest};
+use quipu::proto::v1::topic_service_client::TopicServiceClient;
 use quipu::proto::v1::{self as api, ErrorReason, Permission, SilenceCause};
 use quipu::server::Server;
 use quipu::tls::{NodeTls, TlsConfig, TlsMode, connect_lazy, token_id};
@@ -370,6 +371,26 @@ async fn nodes_that_have_used_tls_are_refused_without_it() {
     .await;
     server.stop().await;
     cluster.restart(1).await;
+}
+
+/// The operator may open the firewall as soon as all nodes have TLS, although TLS is optional.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_peer_port_serves_no_stranger_once_all_nodes_have_tls() {
+    let root = temp_dir();
+    let tls = TlsConfig { mode: TlsMode::Optional, ..files(root.path(), "tls") };
+    let cluster = Servers::start_with(1, |config| config.tls = tls.clone()).await;
+    let peers = cluster.server(0).addresses().peers;
+    let endpoint = Endpoint::from_shared(format!("http://{peers}")).unwrap();
+
+    // The node takes calls on this port for forwarded calls, which another node has checked.
+    let mut stranger = TopicServiceClient::new(connect_lazy(&endpoint, None));
+    let refused = stranger.list_topics(api::ListTopicsRequest::default()).await.unwrap_err();
+    assert_eq!(reason_of(&refused), Some(ErrorReason::TlsRequired));
+
+    let mut stranger = PeerServiceClient::new(connect_lazy(&endpoint, None));
+    let cluster_id = Some(cluster.server(0).node().cluster().into());
+    let refused = stranger.propose(ProposeRequest { cluster_id, ..Default::default() }).await;
+    assert_eq!(reason_of(&refused.unwrap_err()), Some(ErrorReason::TlsRequired));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -127,6 +127,24 @@ impl PeerServer {
         Ok(node)
     }
 
+    /// Returns true if all nodes have TLS, so that a call without TLS is from a stranger. The port
+    /// accepts such connections as long as TLS is optional for clients.
+    pub(crate) fn expects_only_tls(&self) -> bool {
+        let Some(node) = self.bootstrap.node() else { return false };
+        if self.bootstrap.channels().tls().is_none() {
+            return false;
+        }
+        let state = node.state();
+        let initial_nodes = node.identity().cluster.iter().flat_map(|first| &first.initial_nodes);
+        for initial in initial_nodes {
+            if state.node(NodeId(initial.node)).is_none() && !state.is_removed(initial.directory) {
+                // This member has not registered yet, and may lack TLS.
+                return false;
+            }
+        }
+        state.nodes().all(|known| known.has_tls)
+    }
+
     /// Checks a message that has arrived without TLS from the node `from`. While a cluster changes
     /// to TLS, such a message is valid only if the sender is not registered with TLS. Otherwise,
     /// any client could pretend to be that node.
@@ -323,6 +341,9 @@ impl PeerServer {
         }
         if !is_encrypted && let Some(kind) = command.as_ref().and_then(|all| all.kind.as_ref()) {
             self.check_unencrypted_command(&node, kind)?;
+        }
+        if !is_encrypted && self.expects_only_tls() {
+            return Err(tls_required("all nodes of this cluster use TLS: set `tls.dir`"));
         }
         // Runs to the end even if the caller disconnects: a proposal cannot be withdrawn.
         let server = self.clone();

@@ -312,6 +312,11 @@ impl PortService {
             // Calls between nodes have no permissions. For a client, they are unknown calls.
             return self.call_open(request);
         }
+        let is_unencrypted = request.extensions().get::<Unencrypted>().is_some();
+        if self.port == Listener::Peers && is_unencrypted && self.peers.expects_only_tls() {
+            // This port checks no permissions, and believes the login in a forwarded request.
+            return fail(Error::TlsRequired);
+        }
         match self.api.get() {
             Some(api) => api.call(self.port, method, request),
             None => self.call_later(method, request),
