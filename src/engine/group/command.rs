@@ -316,7 +316,7 @@ impl Group {
 
     /// Continues after another cluster had taken over the topics of the group, and was lost.
     pub(super) fn return_home(&mut self) {
-        self.take_over(self.generation + GENERATIONS_MAX);
+        self.take_over(self.generation.saturating_add(GENERATIONS_MAX));
     }
 
     /// Moves the group to this cluster. Its generations continue after all those in `origin`.
@@ -324,7 +324,7 @@ impl Group {
     /// DURABILITY: the logs of partitions show by the generation which of two offsets is the later one.
     pub(super) fn take_over(&mut self, origin_generation: u64) {
         let last = self.generation.max(origin_generation);
-        self.generation = (last / GENERATIONS_MAX + 1) * GENERATIONS_MAX;
+        self.generation = (last / GENERATIONS_MAX + 1).saturating_mul(GENERATIONS_MAX);
     }
 
     /// Returns true if the partitions with the same number go to the same member: see [`KafkaMember::wants_range`].

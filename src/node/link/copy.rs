@@ -140,9 +140,12 @@ impl CopyTasks {
                     continue;
                 }
             };
+            let Some(limit) = self.limits.get(&job.link.name).cloned() else {
+                // The link was deleted a moment ago.
+                continue;
+            };
             self.context.copies().start(log, &job.link.name);
             let link = job.link.clone();
-            let limit = self.limits[&link.name].clone();
             let topic_id = job.topic_id;
             let role_version = job.role_version;
             let copy = Copy { context: self.context.clone(), client: client.clone(), job, limit };

@@ -101,7 +101,10 @@ pub(crate) async fn create(
         .collect();
     let response = api::CreateLinkResponse {
         topic_count: copied.len() as u32,
-        partition_count: copied.iter().map(|topic| topic.partition_count).sum(),
+        partition_count: copied
+            .iter()
+            .map(|topic| topic.partition_count)
+            .fold(0, u32::saturating_add),
         existing_topics: existing_topics(&state, &link, &origin),
         link: Some(shown(&link)),
     };

@@ -280,7 +280,8 @@ fn response(
     let age_ms = |copy: &MirroredPartition| copy.lag_ms.max(copy.last_contact_ms.unwrap_or(0));
     api::PromoteLinkResponse {
         topics: topics.iter().map(|topic| topic.name.clone()).collect(),
-        missing_records: is_known.then(|| copies.iter().map(lag_records).sum()),
+        missing_records: is_known
+            .then(|| copies.iter().map(lag_records).fold(0, u64::saturating_add)),
         missing_ms: copies.iter().map(age_ms).max().unwrap_or(0),
         existing_groups: existing_groups(state, link).map(|group| group.name.clone()).collect(),
         queues_without_webhook: queues_without_webhook(state, link, topics),
@@ -431,10 +432,10 @@ fn copies_are_close(
     if close == expected {
         return Ok(());
     }
-    let missing: u64 = copies.iter().map(|copy| lag_records(copy)).sum();
+    let missing = copies.iter().map(|copy| lag_records(copy)).fold(0, u64::saturating_add);
     Err(Error::Precondition(format!(
         "{} of {expected} partitions are not up to date, {missing} records are missing; wait until \
          `quipu link status` shows LIVE, or move other topics with --topics",
-        expected - close
+        expected.saturating_sub(close)
     )))
 }

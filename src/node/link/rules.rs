@@ -236,14 +236,14 @@ pub fn moving_topics<'a>(
             if earlier.id == topic.id {
                 // The origin can have confirmed this earlier hand-over, and then reopened the topic
                 // in the next owner epoch.
-                known_epoch = known_epoch.max(earlier.owner_epoch + 1);
+                known_epoch = known_epoch.max(earlier.owner_epoch.saturating_add(1));
             }
         }
         moving.push(MovingTopic {
             id: topic.id,
             origin: copied.remote.topic,
             origin_version: described.map_or(0, |described| described.role_version),
-            owner_epoch: known_epoch + 1,
+            owner_epoch: known_epoch.saturating_add(1),
         });
     }
     moving
@@ -480,7 +480,7 @@ fn reopened(state: &State, topic: &Topic) -> Result<Option<RoleChange>, Error> {
             )));
         }
         Some(RoleState::Moved(_) | RoleState::Copy(_)) => {
-            RoleEvent::TakeOver(topic.role.owner_epoch + 1)
+            RoleEvent::TakeOver(topic.role.owner_epoch.saturating_add(1))
         }
     };
     Ok(Some(RoleChange { topic: topic.id, event: Some(event) }))

@@ -347,7 +347,7 @@ impl PeerServer {
         }
         // Runs to the end even if the caller disconnects: a proposal cannot be withdrawn.
         let server = self.clone();
-        let hops = request.hops + 1;
+        let hops = request.hops.saturating_add(1);
         tokio::spawn(async move { server.follow(&node, command, hops).await })
             .await
             .map_err(|error| Status::internal(error.to_string()))

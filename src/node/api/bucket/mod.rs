@@ -328,7 +328,9 @@ impl Catalog {
         for name in &self.objects {
             // The search ends at the first object that is not older than `time_ms`. A time far in
             // the future is from a wrong clock, and does not end the search.
-            if (time_ms..=now_ms.max(time_ms) + CLOCK_TOLERANCE_MS).contains(&name.end_ms) {
+            if (time_ms..=now_ms.max(time_ms).saturating_add(CLOCK_TOLERANCE_MS))
+                .contains(&name.end_ms)
+            {
                 break;
             }
             // An object whose time goes backwards does not count either.

@@ -283,8 +283,9 @@ pub(crate) async fn move_partition(
     if let Some(unknown) = unknown {
         return Err(Error::UnknownNode(*unknown));
     }
+    // A new topic with the same name could have fewer partitions.
     let topic = state
-        .topic_named(&request.topic)
+        .topic(target.topic_id.into())
         .ok_or_else(|| Error::UnknownTopic(request.topic.clone()))?;
     let partition = &topic.partitions[target.partition as usize];
     let slots = context.node().all_replica_slots();
@@ -306,8 +307,9 @@ pub(crate) async fn transfer(
 ) -> Result<api::TransferLeadershipResponse, Error> {
     let target = context.any_target(&request.topic, request.partition).await?;
     let state = context.node().state();
+    // A new topic with the same name could have fewer partitions.
     let topic = state
-        .topic_named(&request.topic)
+        .topic(target.topic_id.into())
         .ok_or_else(|| Error::UnknownTopic(request.topic.clone()))?;
     let partition = &topic.partitions[target.partition as usize];
     let mut replicas = partition.replicas.iter().copied().map(ReplicaId);
