@@ -202,6 +202,8 @@ async fn state_of_copies(
     }
     // Partitions and groups can have been created since the last comparison.
     let origin = Origin::of(client).await.map_err(|error| unreachable(&link.servers, &error))?;
+    // The address can belong to another cluster by now, whose groups must not replace ours.
+    origin.check(link)?;
     follow_groups(context, link, &origin).await?;
     if !hand_over.may_skip_records
         && find_lost(state, link, &copies, &hand_over.topics).await?.is_some()
