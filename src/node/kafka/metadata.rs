@@ -482,6 +482,11 @@ pub(super) fn epoch(term: u64) -> i32 {
 /// # Errors
 /// The error code for an unknown id.
 pub(super) async fn name_of(context: &Context, name: String, id: Uuid) -> Result<String, i16> {
+    find_name(context, name, id).await.map_err(|error| error::code(context, &error))
+}
+
+/// Like [`name_of`], with the error of the API.
+pub(super) async fn find_name(context: &Context, name: String, id: Uuid) -> Result<String, Error> {
     if id.is_nil() {
         return Ok(name);
     }
@@ -491,7 +496,7 @@ pub(super) async fn name_of(context: &Context, name: String, id: Uuid) -> Result
     };
     match find() {
         Ok(name) => Ok(name),
-        Err(_) => context.find_newest(find).await.map_err(|error| error::code(context, &error)),
+        Err(_) => context.find_newest(find).await,
     }
 }
 

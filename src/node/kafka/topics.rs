@@ -14,7 +14,7 @@ use super::messages::admin::{
     CreateTopicsRequest, CreateTopicsResponse, DeletableTopicResult, DeleteTopicState,
     DeleteTopicsRequest, DeleteTopicsResponse,
 };
-use super::metadata::name_of;
+use super::metadata::find_name;
 use super::{call, error, remove_repeated};
 use crate::api::{Error, topic};
 use crate::peer::RequestContext;
@@ -197,14 +197,14 @@ pub(super) async fn delete(client: Client, request: DeleteTopicsRequest) -> Dele
         .map(|name| DeleteTopicState { name: Some(name), topic_id: Uuid::nil() });
     let mut responses = Vec::new();
     for DeleteTopicState { name, topic_id } in named.chain(request.topics) {
-        let deleted = match name_of(context, name.clone().unwrap_or_default(), topic_id).await {
+        let deleted = match find_name(context, name.clone().unwrap_or_default(), topic_id).await {
             Ok(name) => {
                 // The id protects a new topic that gets the same name in the meantime.
                 let id = if topic_id.is_nil() { String::new() } else { topic_id.to_string() };
                 let delete = DeleteTopicRequest { name, id };
                 client.change(delete, |delete| topic::delete(context, delete, call)).await
             }
-            Err(_) => Err(Error::UnknownTopicId(topic_id.to_string())),
+            Err(error) => Err(error),
         };
         let mut response = DeletableTopicResult { name, topic_id, ..Default::default() };
         if let Err(error) = deleted {

@@ -12,8 +12,8 @@ use tokio::time::{Instant, sleep};
 use super::classic::CONSUMER;
 use super::consumer::shown_id;
 use super::shown;
-use crate::api::Context;
 use crate::api::group::admin;
+use crate::api::{Context, Error};
 use crate::kafka::client::Client;
 use crate::kafka::codec::{Bytes, Value, Writer};
 use crate::kafka::error::{
@@ -175,8 +175,13 @@ pub(in crate::kafka) async fn describe(
                 }
                 described
             }
-            Err(_) => {
+            // This is Kafka's answer for a group that does not exist.
+            Err(Error::Metadata(_) | Error::InvalidName(_) | Error::InvalidField { .. }) => {
                 DescribedGroup { group_state: "Dead".to_owned(), ..DescribedGroup::default() }
+            }
+            Err(error) => {
+                let error_code = error::group_code(context, &error);
+                DescribedGroup { error_code, ..DescribedGroup::default() }
             }
         };
         if request.include_authorized_operations {
