@@ -47,7 +47,7 @@ use super::messages::transactions::{
     ListTransactionsResponse, ListedTransaction, TxnOffsetCommitRequest, TxnOffsetCommitResponse,
     TxnOffsetCommitResponsePartition, TxnOffsetCommitResponseTopic,
 };
-use super::partition_of;
+use super::{partition_of, remove_repeated};
 use crate::api::commands::{execute, execute_in_generation};
 use crate::api::counters::add;
 use crate::api::transaction::coordinator::{
@@ -508,8 +508,10 @@ pub(super) async fn list(
 /// Serves a DescribeTransactions request.
 pub(super) async fn describe(
     client: Client,
-    request: DescribeTransactionsRequest,
+    mut request: DescribeTransactionsRequest,
 ) -> DescribeTransactionsResponse {
+    // Each repetition would add all partitions of the transaction to the response.
+    remove_repeated(&mut request.transactional_ids, String::clone);
     let context = &client.server.context;
     let found =
         unfinished(context, own_call()).await.map_err(|error| error::group_code(context, &error));
