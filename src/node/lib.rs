@@ -13,17 +13,13 @@ mod control;
 mod grpc;
 #[doc(hidden)]
 pub mod kafka;
-#[doc(hidden)]
-pub mod link;
+mod link;
 #[doc(hidden)]
 pub mod peer;
-#[doc(hidden)]
-pub mod port;
+mod port;
 #[doc(hidden)]
 pub mod problems;
 pub mod server;
-#[doc(hidden)]
-pub mod tasks;
-#[doc(hidden)]
-pub mod web;
+mod tasks;
+mod web;
 mod webhook;

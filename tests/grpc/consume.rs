@@ -44,7 +44,7 @@ pub async fn next(responses: &mut Streaming<ConsumeResponse>) -> Result<ToClient
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn committed_records_can_be_read_without_a_leader() {
-    let cluster = Cluster::with_elections().await;
+    let cluster = Cluster::start(3, Limits::default()).await;
     cluster.topic("t", 1).await;
     let mut client = cluster.nodes[0].client().await;
     for n in 0..3 {

@@ -190,7 +190,7 @@ async fn a_call_with_an_unknown_outcome_forbids_automatic_retries() {
     cluster.topic("t", 1).await;
     let leader = cluster.leader("t", 0).await;
     // The batch must arrive before the leader steps down.
-    cluster.isolate(leader);
+    cluster.isolate(leader).await;
     let mut call = Request::new(request("t", 0, 1));
     call.set_timeout(Duration::from_millis(300));
     let status = leader.patient_client().produce(call).await.unwrap_err();

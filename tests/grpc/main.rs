@@ -1,4 +1,5 @@
-//! The gRPC API over real connections to a cluster in the test's process.
+//! Invalid input and floods for the API, over gRPC, HTTP and SQS. The servers run in the test's
+//! process, so that a test can see that a refused call has changed nothing.
 //!
 //! | Input or fault | Test |
 //! |---|---|
@@ -13,7 +14,7 @@
 //! | floods, slow and silent connections | `floods` |
 //! | consumers that do not read | `consume` |
 //! | calls to followers | `forward` |
-//! | no quorum, full disks, corrupt records | `states` |
+//! | no quorum, corrupt records | `states` |
 //! | nodes that drain | `records`, `streams` |
 
 #![allow(unreachable_pub, reason = "the test modules share helpers")]
@@ -24,7 +25,6 @@ mod bad_input;
 mod consume;
 mod floods;
 mod forward;
-mod full_disk;
 mod grpc_clients;
 mod methods;
 mod records;

@@ -1,14 +1,12 @@
-//! Calls to nodes without a quorum, with a full disk, with corrupt records or after other faults.
+//! Calls to nodes without a quorum, with corrupt records or after other faults.
 
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
 use quipu::api::Limits;
 use quipu::batch::Codec;
 use quipu::cluster::command::{
-    CommandKind, CreateMirror, CreateTopic, DeleteTopic, HandOver, Id, Link, MovingTopic,
-    OpenMirrors, OriginTopic, Placement, RemoteTopic, SetLink, TopicConfig, log_of, topic_id,
+    CommandKind, CreateTopic, DeleteTopic, Id, Placement, TopicConfig, log_of, topic_id,
     topic_number,
 };
 use quipu::peer::{FORWARD_HEADER, FORWARD_OFF};
@@ -21,26 +19,15 @@ use quipu::proto::v1::{
 use quipu::storage::{Change, RecordKind, Tip};
 use quipu::types::{LogId, NodeId, ReplicaId};
 use quipu_testing::wait_for;
-use tonic::{Code, Request, Status};
+use tonic::{Code, Request};
 use uuid::Uuid;
 
-use crate::support::{Cluster, PatientClient, batch_of, follow, reason, request};
-
-/// More than the preallocated space of a log.
-const BATCH_BYTES: usize = 500_000;
-
-fn large(number: u64) -> ProduceRequest {
-    ProduceRequest { batch: batch_of([number], BATCH_BYTES, Codec::None), ..request("t", 0, 0) }
-}
+use crate::support::{Cluster, batch_of, reason, request};
 
 fn within<T>(message: T, timeout: Duration) -> Request<T> {
     let mut request = Request::new(message);
     request.set_timeout(timeout);
     request
-}
-
-fn direct<T>(message: T) -> Request<T> {
-    direct_within(message, Duration::from_secs(2))
 }
 
 fn direct_within<T>(message: T, timeout: Duration) -> Request<T> {
@@ -51,7 +38,7 @@ fn direct_within<T>(message: T, timeout: Duration) -> Request<T> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_a_quorum_records_can_be_read_but_not_written() {
-    let cluster = Cluster::with_elections().await;
+    let cluster = Cluster::start(3, Limits::default()).await;
     cluster.topic("t", 1).await;
     let mut client = cluster.nodes[0].patient_client();
     client.produce(request("t", 0, 1)).await.unwrap();
@@ -88,7 +75,7 @@ async fn an_uncommitted_batch_has_an_unknown_outcome() {
     let init = InitProducerRequest { topic: "t".into(), ..InitProducerRequest::default() };
     let known = client.init_producer(init).await.unwrap().into_inner();
     // The batch must arrive before the leader steps down.
-    cluster.isolate(leader);
+    cluster.isolate(leader).await;
     let producer_id = known.producer_id;
     let producer_epoch = known.producer_epoch;
     let producer = Some(ProducerSequence { producer_id, producer_epoch, base_sequence: 0 });
@@ -98,38 +85,6 @@ async fn an_uncommitted_batch_has_an_unknown_outcome() {
     let response = responses.unwrap().into_inner().message().await.unwrap().unwrap();
     let Some(Outcome::Error(error)) = response.outcome else { panic!("{response:?}") };
     assert_eq!(error.reason(), ErrorReason::OutcomeUnknown, "{error:?}");
-}
-
-/// Produces until a call fails. Returns the number of stored batches and the error.
-async fn fill(client: &mut PatientClient) -> (u64, Status) {
-    for stored in 0..100 {
-        if let Err(status) = client.produce(direct(large(stored))).await {
-            return (stored, status);
-        }
-    }
-    panic!("the full disk accepted all batches");
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_full_disk_rejects_batches_until_it_has_space() {
-    let cluster = Cluster::single_node().await;
-    cluster.topic("t", 1).await;
-    let mut client = cluster.nodes[0].patient_client();
-    client.produce(large(0)).await.unwrap();
-    cluster.nodes[0].is_full.store(true, Ordering::Relaxed);
-    let (stored, first) = fill(&mut client).await;
-    // The first batch may wait for space. Later batches are rejected.
-    let waited = reason::<()>(Err(first)) == ErrorReason::OutcomeUnknown;
-    for _ in 0..3 {
-        let status = client.produce(direct(large(99))).await.unwrap_err();
-        assert_eq!(status.code(), Code::ResourceExhausted, "{status}");
-        assert_eq!(reason::<()>(Err(status)), ErrorReason::DiskFull);
-    }
-    let fetch = FetchRequest { topic: "t".into(), stored_batches: true, ..FetchRequest::default() };
-    assert_eq!(client.fetch(fetch).await.unwrap().into_inner().batches[0].base_offset, 0);
-    cluster.nodes[0].is_full.store(false, Ordering::Relaxed);
-    let again = client.produce(within(large(7), Duration::from_secs(10))).await;
-    assert_eq!(again.unwrap().into_inner().base_offset, stored + 1 + u64::from(waited));
 }
 
 /// A crash can interrupt the deletion of a replica when its vote is already removed.
@@ -236,40 +191,4 @@ async fn corrupt_records_without_another_replica_return_an_error() {
     assert_eq!(reason::<()>(Err(status)), ErrorReason::DataLoss);
     let behind = client.fetch(FetchRequest { offset: 1, ..fetch }).await.unwrap().into_inner();
     assert_eq!(behind.batches[0].base_offset, 1, "later batches must be readable");
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_with_old_metadata_does_not_call_a_promoted_topic_a_mirror() {
-    let mut cluster = Cluster::single_node().await;
-    let remote = RemoteTopic { cluster: Uuid::new_v4().into(), topic: topic_id(7, Uuid::new_v4()) };
-    let topics = vec!["*".to_owned()];
-    let link = Link { name: "hq".to_owned(), cluster: remote.cluster, topics, ..Link::default() };
-    let set = SetLink { link: link.settings(), previous: None, nodes: Vec::new() };
-    cluster.propose(CommandKind::SetLink(set).into()).await;
-    let id = cluster.nodes[0].node.state().next_topic_id(Uuid::new_v4());
-    let partitions = vec![Placement { nodes: vec![1] }];
-    let create = CreateMirror {
-        topic: CreateTopic { id, name: "t".to_owned(), partitions, ..CreateTopic::default() },
-        origin: OriginTopic { remote, ..OriginTopic::default() },
-        root: remote.topic,
-        ..CreateMirror::default()
-    };
-    cluster.propose(CommandKind::CreateMirror(create).into()).await;
-    cluster.leader("t", 0).await;
-    let served = &mut cluster.nodes[0];
-    let mut client = served.client().await;
-    assert_eq!(reason(client.produce(request("t", 0, 1)).await), ErrorReason::ReadOnlyMirror);
-
-    served.following.abort();
-    let _ = (&mut served.following).await;
-    let topics = vec![MovingTopic { id, origin: remote.topic, origin_version: 0, owner_epoch: 1 }];
-    let hand_over = HandOver { token: Uuid::new_v4().into(), topics, ..HandOver::default() };
-    let open = OpenMirrors { link: link.name, hand_over, is_forced: true };
-    served.node.propose(CommandKind::OpenMirrors(open).into()).await;
-    let catch_up = async {
-        tokio::time::sleep(Duration::from_millis(100)).await;
-        follow(served.node.clone());
-    };
-    let (produced, ()) = tokio::join!(client.produce(request("t", 0, 1)), catch_up);
-    assert_ne!(produced.err().as_ref().and_then(reason_of), Some(ErrorReason::ReadOnlyMirror));
 }

@@ -1,14 +1,22 @@
-//! The ids of producers and messages.
+//! The ids of producers and messages, and the errors that producers get.
+
+use std::time::Duration;
 
 use futures_util::future::try_join_all;
 use prost::Message as _;
 use quipu::batch::{BatchBuilder, Codec, Limits, Record};
 use quipu::client::{Error, NewTopic, OffsetSpec};
 use quipu::partition::{Command, InitProducer};
+use quipu::proto::error::reason_of;
+use quipu::proto::v1::log_service_client::LogServiceClient;
 use quipu::proto::v1::{
-    ErrorReason, InitProducerRequest, InitProducerResponse, LogRecord, ProduceRequest,
-    ProduceResponse, ProducerSequence, RecordBatch,
+    ErrorReason, FetchRequest, InitProducerRequest, InitProducerResponse, LogRecord,
+    ProduceRequest, ProduceResponse, ProducerSequence, RecordBatch,
 };
+use quipu_testing::tls;
+use quipu_testing::transactions::records;
+use tokio::time::sleep;
+use tonic::{Code, Request};
 
 use crate::cluster::Cluster;
 
@@ -107,4 +115,41 @@ async fn a_record_with_a_message_id_is_stored_once_by_any_client() {
     let reserved = ProduceRequest { producer: Some(sequence), ..request("", &["a"]) };
     let reserved = client.call(ProduceRequest { partition: Some(0), ..reserved }).await;
     assert!(matches!(reserved, Err(Error::InvalidRequest(_))), "{reserved:?}");
+}
+
+#[apply(simulated)]
+async fn a_full_disk_rejects_batches_until_it_has_space() {
+    let cluster = Cluster::start(1).await;
+    let client = cluster.client();
+    client.create_topic(NewTopic::new(TOPIC).partitions(1)).await.unwrap();
+    // Unlike the Rust client, this client repeats no call.
+    let mut once = LogServiceClient::new(tls::channel(cluster.nodes[0].address()));
+    let mut produce = async || {
+        let mut request = Request::new(records(TOPIC, Some(0), &["x".repeat(500_000)]));
+        request.set_timeout(Duration::from_secs(2));
+        once.produce(request).await.map(|response| response.into_inner().base_offset)
+    };
+    let mut stored = produce().await.unwrap() + 1;
+    cluster.nodes[0].disk.fill();
+    let first_error = loop {
+        match produce().await {
+            Ok(_) => stored += 1,
+            Err(status) => break status,
+        }
+        assert!(stored < 100, "the full disk has accepted all batches");
+    };
+    // The first batch may wait for space. Later batches are rejected.
+    if reason_of(&first_error) != Some(ErrorReason::DiskFull) {
+        stored += 1;
+    }
+    for _ in 0..3 {
+        let status = produce().await.unwrap_err();
+        assert_eq!(status.code(), Code::ResourceExhausted, "{status}");
+        assert_eq!(reason_of(&status), Some(ErrorReason::DiskFull));
+    }
+    let fetch = FetchRequest { topic: TOPIC.into(), stored_batches: true, ..Default::default() };
+    assert_eq!(client.call(fetch).await.unwrap().batches[0].base_offset, 0);
+    cluster.nodes[0].disk.repair();
+    sleep(Duration::from_secs(10)).await;
+    assert_eq!(produce().await.unwrap(), stored);
 }

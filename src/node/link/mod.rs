@@ -28,7 +28,7 @@ pub(crate) mod progress;
 pub(crate) mod promote;
 pub(crate) mod reports;
 pub(crate) mod roles;
-pub mod rules;
+pub(crate) mod rules;
 
 use std::sync::Arc;
 use std::time::Duration;

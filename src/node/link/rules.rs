@@ -20,7 +20,7 @@ use crate::api::Error;
 use crate::api::topic::settings::Settings;
 
 /// Describes a topic of this cluster for other clusters.
-pub fn describe_topic(topic: &Topic) -> api::OriginTopic {
+pub(crate) fn describe_topic(topic: &Topic) -> api::OriginTopic {
     let role = match topic.role.state {
         None => api::TopicRole::Owner,
         Some(RoleState::Sealed(_)) => api::TopicRole::Sealed,
@@ -56,7 +56,7 @@ fn id_of(text: &str) -> Id {
 
 /// Returns the topics of the origin that a link copies. Copies of other topics are left out, so that
 /// two clusters do not copy each other's copies.
-pub fn selected<'a>(
+pub(crate) fn selected<'a>(
     link: &'a Link,
     topics: &'a [api::OriginTopic],
 ) -> impl Iterator<Item = &'a api::OriginTopic> {
@@ -77,7 +77,7 @@ fn compare_owners(a: (u64, Id), b: (u64, Id)) -> Ordering {
 /// over. Without them, both clusters would accept records after a forced move.
 ///
 /// `cluster` is this cluster, and `remote` is the cluster that has described the `topics`.
-pub fn yields(
+pub(crate) fn yields(
     state: &State,
     cluster: Id,
     remote: Id,
@@ -132,7 +132,7 @@ pub fn yields(
 
 /// The relation between a topic of the origin and the local topic that has the name of its copy.
 #[derive(Debug, Clone, Copy)]
-pub enum Counterpart<'a> {
+pub(crate) enum Counterpart<'a> {
     /// No local topic has the name.
     None,
     /// The local topic is the copy of the origin's topic.
@@ -144,7 +144,11 @@ pub enum Counterpart<'a> {
 }
 
 /// Compares a topic of the origin with the local topic that has the name of its copy.
-pub fn counterpart<'a>(state: &'a State, link: &Link, topic: &api::OriginTopic) -> Counterpart<'a> {
+pub(crate) fn counterpart<'a>(
+    state: &'a State,
+    link: &Link,
+    topic: &api::OriginTopic,
+) -> Counterpart<'a> {
     let Some(local) = state.topic_named(&link.copy_name(&topic.name)) else {
         return Counterpart::None;
     };
@@ -191,13 +195,13 @@ pub fn counterpart<'a>(state: &'a State, link: &Link, topic: &api::OriginTopic) 
 }
 
 /// Returns the reference to a topic of the origin that the role of its copy stores.
-pub fn origin_of(link: &Link, topic: &api::OriginTopic, config: TopicConfig) -> OriginTopic {
+pub(crate) fn origin_of(link: &Link, topic: &api::OriginTopic, config: TopicConfig) -> OriginTopic {
     let remote = RemoteTopic { cluster: link.cluster, topic: id_of(&topic.id) };
     OriginTopic { remote, config, is_renamed: !link.rename.is_empty(), was_owned: false }
 }
 
 /// Returns the role that the metadata specifies for the partitions of a topic.
-pub fn role_of(topic: &Topic) -> SetRole {
+pub(crate) fn role_of(topic: &Topic) -> SetRole {
     let version = topic.role.version;
     let seal = match topic.role.state {
         None => None,
@@ -221,7 +225,7 @@ fn find(origin: &[api::OriginTopic], id: Id) -> Option<&api::OriginTopic> {
 /// all that this cluster knows of, so that the former owner gives the topic up.
 ///
 /// `origin` has the topics of the other cluster, or is empty if that cluster does not answer.
-pub fn moving_topics<'a>(
+pub(crate) fn moving_topics<'a>(
     link: &Link,
     topics: impl IntoIterator<Item = &'a Topic>,
     origin: &[api::OriginTopic],
@@ -250,24 +254,24 @@ pub fn moving_topics<'a>(
 }
 
 /// Returns true if the cluster that has described `topics` owns the topic with this id.
-pub fn owns(topics: &[api::OriginTopic], id: Id) -> bool {
+pub(crate) fn owns(topics: &[api::OriginTopic], id: Id) -> bool {
     find(topics, id)
         .is_some_and(|topic| matches!(topic.role(), TopicRole::Owner | TopicRole::Sealed))
 }
 
 /// Returns true if the origin has deleted a topic that was to move.
-pub fn is_deleted(moving: &MovingTopic, origin: &[api::OriginTopic]) -> bool {
+pub(crate) fn is_deleted(moving: &MovingTopic, origin: &[api::OriginTopic]) -> bool {
     find(origin, moving.origin).is_none()
 }
 
 /// Returns true if the origin has another topic in the place of a copied one.
-pub fn is_replaced(copy: &Topic, origin: &[api::OriginTopic]) -> bool {
+pub(crate) fn is_replaced(copy: &Topic, origin: &[api::OriginTopic]) -> bool {
     let root = copy.root().uuid().to_string();
     origin.iter().any(|topic| topic.name == copy.name || topic.root_id == root)
 }
 
 /// Returns the request to the origin in the current phase of a hand-over to this cluster.
-pub fn request_of(
+pub(crate) fn request_of(
     hand_over: &HandOver,
     step: HandOverStep,
     cluster: Uuid,
@@ -289,12 +293,12 @@ pub fn request_of(
 }
 
 /// Returns the addresses of this cluster for clients.
-pub fn addresses(state: &State) -> Vec<String> {
+pub(crate) fn addresses(state: &State) -> Vec<String> {
     state.nodes().map(|node: &Node| node.address.clone()).collect()
 }
 
 /// Returns the step for which the origin has to answer in the current phase of a hand-over.
-pub fn step_of(hand_over: &HandOver) -> HandOverStep {
+pub(crate) fn step_of(hand_over: &HandOver) -> HandOverStep {
     match hand_over.phase() {
         HandOverPhase::Sealing => HandOverStep::Seal,
         HandOverPhase::Confirming => HandOverStep::Complete,
@@ -305,7 +309,7 @@ pub fn step_of(hand_over: &HandOver) -> HandOverStep {
 ///
 /// `accepted` is the answer of the origin, if there is one. `has_all_seals` is true if every partition
 /// has applied the seal of its origin, and `is_late` if the hand-over takes too long.
-pub fn next_command(
+pub(crate) fn next_command(
     link: &Link,
     hand_over: &HandOver,
     accepted: Option<bool>,
@@ -336,7 +340,7 @@ pub fn next_command(
 
 /// Returns true if every partition of the topics has copied the seal of its origin, according to
 /// `copied_seal`.
-pub fn has_all_seals(
+pub(crate) fn has_all_seals(
     state: &State,
     hand_over: &HandOver,
     copied_seal: impl Fn(LogId) -> Option<Uuid>,
@@ -352,7 +356,7 @@ pub fn has_all_seals(
 /// `positions` are those in the copied log, by group, and `log_start` is that of the copy.
 ///
 /// DURABILITY: size limits apply in each cluster by itself, and a former owner keeps its own log start.
-pub fn skipped_records(
+pub(crate) fn skipped_records(
     link: &Link,
     topic: &Topic,
     partition: u32,
@@ -382,13 +386,13 @@ pub fn skipped_records(
 
 /// Returns the number of records that a group would skip if the topic moved, and that the origin still has. The log of
 /// the origin starts at `origin_start`.
-pub fn lost_by_move(skipped: &api::SkippedRecords, origin_start: u64) -> u64 {
+pub(crate) fn lost_by_move(skipped: &api::SkippedRecords, origin_start: u64) -> u64 {
     skipped.end_offset.saturating_sub(skipped.first_offset.max(origin_start))
 }
 
 /// Returns true if every partition of the origin has a copy. The origin must be sealed: then it gets no
 /// further ones.
-pub fn has_all_partitions(
+pub(crate) fn has_all_partitions(
     state: &State,
     hand_over: &HandOver,
     origin: &[api::OriginTopic],
@@ -405,7 +409,7 @@ pub fn has_all_partitions(
 ///
 /// # Errors
 /// The request is invalid, or a topic does not exist.
-pub fn command_for(
+pub(crate) fn command_for(
     state: &State,
     request: &api::HandOverRequest,
 ) -> Result<Option<CommandKind>, Error> {
@@ -487,12 +491,12 @@ fn reopened(state: &State, topic: &Topic) -> Result<Option<RoleChange>, Error> {
 }
 
 /// Returns false if all topics of a group have moved to another cluster, so that it belongs to that one.
-pub fn is_own_group(state: &State, group: &Group) -> bool {
+pub(crate) fn is_own_group(state: &State, group: &Group) -> bool {
     moved_topic(state, group).is_none()
 }
 
 /// Returns the topics that are sealed for another cluster, with the tokens of their hand-overs.
-pub fn sealed_topics(state: &State) -> impl Iterator<Item = (Id, Id)> {
+pub(crate) fn sealed_topics(state: &State) -> impl Iterator<Item = (Id, Id)> {
     state.linked_topics().filter_map(|topic| match topic.role.state {
         Some(RoleState::Sealed(seal)) => Some((topic.id, seal.token)),
         _ => None,
@@ -501,7 +505,7 @@ pub fn sealed_topics(state: &State) -> impl Iterator<Item = (Id, Id)> {
 
 /// Returns the command with which a topic accepts records again, because the other cluster has not taken
 /// over in time.
-pub fn release(topic: Id, token: Id) -> CommandKind {
+pub(crate) fn release(topic: Id, token: Id) -> CommandKind {
     let event = Some(RoleEvent::Release(token));
     let changes = vec![RoleChange { topic, event }];
     CommandKind::ChangeRoles(ChangeRoles { changes, cluster: None })

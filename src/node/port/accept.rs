@@ -82,7 +82,7 @@ const UNSENT_BYTES_MAX: u32 = 128 << 10;
 
 /// A connection of a Kafka client.
 #[derive(Debug)]
-pub struct KafkaConnection {
+pub(crate) struct KafkaConnection {
     pub(crate) stream: Stream,
     /// The first bytes, which were read already.
     pub(crate) received: Vec<u8>,

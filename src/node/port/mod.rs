@@ -44,7 +44,7 @@ use tonic_health::server::{HealthReporter, HealthService};
 use tower::Service;
 use tower::util::BoxCloneService;
 
-pub use self::accept::KafkaConnection;
+pub(crate) use self::accept::KafkaConnection;
 use self::accept::{KafkaReceiver, OtherProtocols};
 use self::server::server_builder;
 use crate::api::access::Access;
@@ -60,7 +60,7 @@ use crate::web::{Source, Web};
 
 /// The services of a node's ports.
 #[derive(Debug)]
-pub struct Ports {
+pub(crate) struct Ports {
     clients: PortService,
     peers: PortService,
     health: HealthReporter,
@@ -82,7 +82,7 @@ impl Ports {
     /// Creates the ports of a node that does not run yet. Clients get the error that it is
     /// starting, with the reason in `is_ready`, and other nodes get its identity. If the node is a member of a cluster
     /// already, `is_restarted` is true. Without `web`, the port for clients accepts no HTTP but gRPC.
-    pub async fn starting(
+    pub(crate) async fn starting(
         peers: PeerServer,
         is_ready: watch::Receiver<Result<(), String>>,
         is_restarted: bool,
@@ -135,7 +135,12 @@ impl Ports {
     ///
     /// # Panics
     /// Panics if it was started before.
-    pub fn open(&self, state: &Context, access: Option<Access>, kafka: Option<kafka::Server>) {
+    pub(crate) fn open(
+        &self,
+        state: &Context,
+        access: Option<Access>,
+        kafka: Option<kafka::Server>,
+    ) {
         let opened = self.clients.api.set(ApiService::new(state.clone(), access, kafka));
         assert!(opened.is_ok(), "the API of a node is opened once");
     }
@@ -144,7 +149,7 @@ impl Ports {
     ///
     /// # Panics
     /// Panics if it was called before.
-    pub fn accept_kafka(&self) -> mpsc::Receiver<KafkaConnection> {
+    pub(crate) fn accept_kafka(&self) -> mpsc::Receiver<KafkaConnection> {
         let (sender, connections) = mpsc::channel(KAFKA_READY_MAX);
         let opened = self.kafka.set(sender);
         assert!(opened.is_ok(), "the Kafka connections have one receiver");
@@ -152,7 +157,7 @@ impl Ports {
     }
 
     /// Reports the state of the node through the health service.
-    pub fn report_health(
+    pub(crate) fn report_health(
         &self,
         context: Context,
         mut is_ready: watch::Receiver<Result<(), String>>,
@@ -173,7 +178,7 @@ impl Ports {
     }
 
     /// Serves the port for clients: the API, health, reflection and HTTP.
-    pub fn serve_clients(
+    pub(crate) fn serve_clients(
         &self,
         listener: TcpListener,
         stops: watch::Receiver<bool>,
@@ -182,7 +187,7 @@ impl Ports {
     }
 
     /// Serves the port for peers: the protocol between nodes, and forwarded calls.
-    pub fn serve_peers(
+    pub(crate) fn serve_peers(
         &self,
         listener: TcpListener,
         stops: watch::Receiver<bool>,

@@ -208,6 +208,12 @@ impl Server {
         &self.node
     }
 
+    /// Returns the state that the services of the node share, for tests.
+    #[doc(hidden)]
+    pub fn context(&self) -> &Context {
+        &self.context
+    }
+
     /// Returns the addresses on which the server listens.
     pub fn addresses(&self) -> Addresses {
         self.addresses

@@ -59,7 +59,7 @@ pub(crate) struct SharedContent;
 
 /// Answers HTTP requests. A cheap clone.
 #[derive(Debug, Clone)]
-pub struct Web {
+pub(crate) struct Web {
     /// `/healthz` and `/readyz`, as on the port for metrics.
     probes: Probes,
     needs_token: bool,
@@ -118,7 +118,7 @@ impl Source {
 
 impl Web {
     /// `probes` serves `/healthz` and `/readyz`. `needs_token` is true if the cluster has users.
-    pub fn new(probes: Probes, needs_token: bool) -> Self {
+    pub(crate) fn new(probes: Probes, needs_token: bool) -> Self {
         Self { probes, needs_token, threads: TextThreads::new() }
     }
 

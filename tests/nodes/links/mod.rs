@@ -13,15 +13,18 @@ use quipu::client::{
     Client, ConsumerConfig, Error, ErrorReason, Event, GroupConsumerConfig, GroupEvent, GroupStart,
     NewTopic, OffsetSpec, Producer, ProducerConfig, ProducerRecord, Record,
 };
+use quipu::proto::error::reason_of;
+use quipu::proto::v1::log_service_client::LogServiceClient;
 use quipu::proto::v1::{
     AlterLinkRequest, CreateGroupRequest, CreateLinkRequest, DescribeLinkResponse, HandOverRequest,
     HandOverStep, MirrorState, MovingTopic, PromoteLinkRequest,
 };
-use quipu_testing::tls::{is_required, origin_access};
-use quipu_testing::{leader, wait_for};
+use quipu_testing::tls::{self, is_required, origin_access};
+use quipu_testing::{leader, transactions, wait_for};
 use tokio::time::sleep;
 
 use crate::cluster::Cluster;
+use crate::kernel;
 use crate::node::Node;
 
 pub const LINK: &str = "hq";
@@ -620,4 +623,25 @@ async fn a_promotion_loses_and_repeats_no_record_while_producers_run() {
     // The last record of each partition can be uncommitted.
     assert!(first.intersection(&second).count() <= 3, "records are read twice");
     member.close().await.unwrap();
+}
+
+/// Clients give up after the error `READ_ONLY_MIRROR`, although another node would accept the batch.
+#[apply(simulated)]
+async fn a_node_with_old_metadata_does_not_call_a_promoted_topic_a_mirror() {
+    let clusters = Clusters::with_copy(1, 1).await;
+    let [stale, second, third] = &clusters.mirror.nodes[..] else { unreachable!() };
+    let mut once = LogServiceClient::new(tls::channel(stale.address()));
+    let mut refusal = async || {
+        let request = transactions::records("orders", Some(0), &["v".to_owned()]);
+        reason_of(&once.produce(request).await.unwrap_err())
+    };
+    assert_eq!(refusal().await, Some(ErrorReason::ReadOnlyMirror));
+    for other in [second, third] {
+        kernel::network(|network| network.cut(stale.host, other.host));
+        kernel::network(|network| network.cut(other.host, stale.host));
+    }
+    sleep(Duration::from_secs(10)).await;
+    let others = [second, third].map(|node| node.address().to_string());
+    owners::promote(&Client::new(tls::client_config(others)).unwrap(), true).await;
+    assert_eq!(refusal().await, Some(ErrorReason::LeaderNotAvailable));
 }
