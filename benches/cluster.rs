@@ -2,19 +2,26 @@
 //! syncs the same bytes, and with NATS JetStream.
 //!
 //! `cargo bench --bench cluster` starts all servers that it needs and ends with a table of ratios.
-//! NATS is included if `benches/peers/setup.sh` has installed it.
+//! NATS is included if `benches/rivals/drivers/setup.sh` has installed it.
 
 #![allow(clippy::unwrap_used, reason = "a bench that cannot continue fails")]
 
+#[path = "support/comparison.rs"]
 mod comparison;
+#[path = "support/directory.rs"]
 mod directory;
+#[path = "rivals/nats.rs"]
 mod nats;
 #[allow(dead_code, reason = "another bench runs other servers")]
+#[path = "rivals/peers.rs"]
 mod peers;
 #[allow(dead_code, reason = "another bench measures nodes alone")]
+#[path = "support/processes.rs"]
 mod processes;
+#[path = "support/quorum.rs"]
 mod quorum;
 #[allow(dead_code, reason = "another bench reads")]
+#[path = "support/stream.rs"]
 mod stream;
 
 use std::path::Path;

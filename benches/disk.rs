@@ -5,13 +5,18 @@
 
 #![allow(clippy::unwrap_used, reason = "a bench that cannot continue fails")]
 
+#[path = "support/comparison.rs"]
 mod comparison;
+#[path = "support/directory.rs"]
 mod directory;
 #[allow(dead_code, reason = "another bench runs other servers")]
+#[path = "rivals/peers.rs"]
 mod peers;
 #[allow(dead_code, reason = "another bench measures nodes alone")]
+#[path = "support/processes.rs"]
 mod processes;
 #[allow(dead_code, reason = "other benches measure streams")]
+#[path = "support/stream.rs"]
 mod stream;
 
 use std::cell::Cell;

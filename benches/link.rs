@@ -7,13 +7,18 @@
 #![allow(clippy::unwrap_used, reason = "a bench that cannot continue fails")]
 
 #[allow(dead_code, reason = "other benches compare sides")]
+#[path = "support/comparison.rs"]
 mod comparison;
+#[path = "support/directory.rs"]
 mod directory;
 #[allow(dead_code, reason = "another bench runs other servers")]
+#[path = "rivals/peers.rs"]
 mod peers;
 #[allow(dead_code, reason = "other benches start other processes")]
+#[path = "support/processes.rs"]
 mod processes;
 #[allow(dead_code, reason = "another bench reads")]
+#[path = "support/stream.rs"]
 mod stream;
 
 use std::path::Path;

@@ -5,12 +5,17 @@
 
 #![allow(clippy::unwrap_used, reason = "a bench that cannot continue fails")]
 
+#[path = "support/bare.rs"]
 mod bare;
+#[path = "support/comparison.rs"]
 mod comparison;
+#[path = "support/directory.rs"]
 mod directory;
 #[allow(dead_code, reason = "another bench has clusters and conversations")]
+#[path = "support/processes.rs"]
 mod processes;
 #[allow(dead_code, reason = "another bench times each answer")]
+#[path = "support/stream.rs"]
 mod stream;
 
 use std::path::Path;

@@ -5,6 +5,7 @@
 //! stage runs in a process of its own, so crashes are real and memory is measured per stage.
 //! `QUIPU_BENCH_GB` sets the size of the large log; the default is 10.
 
+#[path = "support/directory.rs"]
 mod directory;
 
 use std::env;

@@ -7,16 +7,23 @@
 
 #![allow(clippy::unwrap_used, reason = "a bench that cannot continue fails")]
 
+#[path = "support/comparison.rs"]
 mod comparison;
+#[path = "support/directory.rs"]
 mod directory;
 #[allow(dead_code, reason = "another bench compares with other servers")]
+#[path = "rivals/peers.rs"]
 mod peers;
 #[allow(dead_code, reason = "another bench measures nodes alone")]
+#[path = "support/processes.rs"]
 mod processes;
+#[path = "support/sqs.rs"]
 mod sqs;
 #[allow(dead_code, reason = "other benches measure streams")]
+#[path = "support/stream.rs"]
 mod stream;
 #[allow(dead_code, reason = "another bench compares with other servers")]
+#[path = "support/workers.rs"]
 mod workers;
 
 use std::path::Path;

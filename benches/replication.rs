@@ -7,7 +7,9 @@
 #![allow(clippy::unwrap_used, reason = "a bench that cannot continue fails")]
 #![allow(dead_code, unreachable_pub, reason = "the cluster is shared with the tests")]
 
+#[path = "support/comparison.rs"]
 mod comparison;
+#[path = "support/directory.rs"]
 mod directory;
 
 use std::collections::{BTreeMap, VecDeque};

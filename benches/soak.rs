@@ -7,8 +7,10 @@
 
 #![allow(clippy::unwrap_used, reason = "a bench that cannot continue fails")]
 
+#[path = "support/directory.rs"]
 mod directory;
 #[allow(dead_code, reason = "another bench measures nodes alone")]
+#[path = "support/processes.rs"]
 mod processes;
 
 use std::env;

@@ -3,7 +3,9 @@
 //! `cargo bench --bench storage` ends with a table of ratios. Appends run in the steady state of a
 //! server: segments are recycled, so both sides write into existing files.
 
+#[path = "support/comparison.rs"]
 mod comparison;
+#[path = "support/directory.rs"]
 mod directory;
 
 use std::fs::{self, File};

@@ -4,9 +4,12 @@
 
 #![allow(clippy::unwrap_used, reason = "a bench that cannot continue fails")]
 
+#[path = "support/comparison.rs"]
 mod comparison;
+#[path = "support/directory.rs"]
 mod directory;
 #[allow(dead_code, reason = "another bench measures nodes alone")]
+#[path = "support/processes.rs"]
 mod processes;
 
 use std::convert::Infallible;

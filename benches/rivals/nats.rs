@@ -1,4 +1,4 @@
-//! NATS JetStream, if `benches/peers/setup.sh` has installed it.
+//! NATS JetStream, if `benches/rivals/drivers/setup.sh` has installed it.
 
 use std::fs;
 use std::path::{Path, PathBuf};

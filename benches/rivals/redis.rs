@@ -1,4 +1,4 @@
-//! Redis Streams, if `benches/peers/setup.sh` has installed it: one server with an append-only
+//! Redis Streams, if `benches/rivals/drivers/setup.sh` has installed it: one server with an append-only
 //! file.
 
 use std::fs;

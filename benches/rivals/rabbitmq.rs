@@ -1,4 +1,4 @@
-//! RabbitMQ, if `benches/peers/setup.sh` has installed it: a cluster of three nodes with quorum queues.
+//! RabbitMQ, if `benches/rivals/drivers/setup.sh` has installed it: a cluster of three nodes with quorum queues.
 
 use std::fmt::Write as _;
 use std::fs;

@@ -3,24 +3,29 @@
 //! `cargo bench --bench rivals` starts all servers that it needs, and runs all [`PARTS`]. Names
 //! select parts: `-- streams queues`. The bench ends with a table of ratios to the first side of each
 //! race, and draws the races in `target/rivals.svg`. Other servers are included if
-//! `benches/peers/setup.sh` has installed them. All servers keep their records during a part, which
+//! `benches/rivals/drivers/setup.sh` has installed them. All servers keep their records during a part, which
 //! needs up to 50 GB of disk space.
 
 #![allow(clippy::unwrap_used, reason = "a bench that cannot continue fails")]
 
 mod chart;
+#[path = "../support/comparison.rs"]
 mod comparison;
+#[path = "../support/directory.rs"]
 mod directory;
 mod kafka;
 mod libraries;
 mod nats;
 mod peers;
 #[allow(dead_code, reason = "another bench measures nodes alone")]
+#[path = "../support/processes.rs"]
 mod processes;
 mod rabbitmq;
 mod redis;
 #[allow(dead_code, reason = "other benches measure streams")]
+#[path = "../support/stream.rs"]
 mod stream;
+#[path = "../support/workers.rs"]
 mod workers;
 
 use std::cell::Cell;

@@ -1,4 +1,4 @@
-//! Kafka with three brokers, if `benches/peers/setup.sh` has installed it.
+//! Kafka with three brokers, if `benches/rivals/drivers/setup.sh` has installed it.
 
 use std::ffi::OsString;
 use std::fs;
@@ -50,14 +50,14 @@ pub(crate) fn start_brokers(root: &Path, settings: &str) -> Option<(Vec<String>,
     Some((clients.into(), processes))
 }
 
-/// Like [`drive`], with a load of `peers/Clients.java`.
+/// Like [`drive`], with a load of `drivers/Clients.java`.
 pub(crate) fn drive_java(
     servers: &[String],
     processes: Vec<Process>,
     root: &Path,
     (load, numbers): (&str, &[usize]),
 ) -> Option<Driver> {
-    let driver = Path::new(env!("CARGO_MANIFEST_DIR")).join("benches/peers/java-clients");
+    let driver = Path::new(env!("CARGO_MANIFEST_DIR")).join("benches/rivals/drivers/java-clients");
     Driver::start(&driver, load, numbers, &servers.join(","), processes, root)
 }
 
@@ -72,7 +72,7 @@ pub(crate) fn drive(
     drive_as("kafka", servers, processes, root, load)
 }
 
-/// Like [`drive`], with any driver for Kafka of `peers/src/main.rs`.
+/// Like [`drive`], with any driver for Kafka of `drivers/src/main.rs`.
 pub(crate) fn drive_as(
     kind: &str,
     servers: &[String],

@@ -19,4 +19,4 @@ require (
 	google.golang.org/protobuf v1.36.12 // indirect
 )
 
-replace quipu => ../../../src/sdk/go
+replace quipu => ../../../../src/sdk/go

@@ -23,7 +23,7 @@
 #[cfg(feature = "kafka")]
 mod kafka;
 mod nats;
-#[path = "../../../src/cli/bench/noise.rs"]
+#[path = "../../../../src/cli/bench/noise.rs"]
 mod noise;
 mod rabbitmq;
 mod redis;

@@ -76,7 +76,7 @@ impl Driver {
         self.run("lap", time.as_millis())
     }
 
-    /// Like [`Self::publish`], for any command of `peers/src/main.rs`.
+    /// Like [`Self::publish`], for any command of `drivers/src/main.rs`.
     pub(crate) fn run(&mut self, command: &str, number: u128) -> Option<Work> {
         self.suspend(false);
         self.driver.write_line(&format!("{command} {number}"));
@@ -204,7 +204,9 @@ pub(crate) fn installed<const N: usize>(name: &str, programs: [&str; N]) -> Opti
     let missing = found.iter().find(|path| !path.exists());
     if let Some(missing) = missing {
         println!("NOT compared with {name}: {} is missing.", missing.display());
-        println!("`bash benches/peers/setup.sh` fetches and builds it; it needs the network.");
+        println!(
+            "`bash benches/rivals/drivers/setup.sh` fetches and builds it; it needs the network."
+        );
         return None;
     }
     Some(found)

@@ -1,6 +1,6 @@
 //! Streams of batches to and from a server. Quipu and the bare server have the same client.
 
-#[path = "../src/cli/bench/noise.rs"]
+#[path = "../../src/cli/bench/noise.rs"]
 pub(crate) mod noise;
 
 use std::time::{Duration, Instant};
