@@ -1,7 +1,7 @@
 //! Gives a run a bucket, and restores a new cluster from that bucket at the end.
 //!
 //! The bucket is a directory outside the disks of the hosts, so power cuts and full disks do not affect the bucket.
-//! `tests/nodes/random/bucket.rs` has a store that fails.
+//! `tests/simulated_servers/random/bucket.rs` has a store that fails.
 
 use std::fs;
 

@@ -113,7 +113,7 @@ fn each_page_is_in_the_summary_and_has_a_test_for_its_examples() {
         // The commands of that page start the tests themselves.
         let has_examples = name != "internals/testing.md"
             && fs::read_to_string(page).unwrap().contains("```console");
-        let is_tested = include_str!("../cluster/pages.rs").contains(&format!("docs/{name}"));
-        assert!(is_tested || !has_examples, "add {name} to tests/cluster/pages.rs");
+        let is_tested = include_str!("../real_servers/pages.rs").contains(&format!("docs/{name}"));
+        assert!(is_tested || !has_examples, "add {name} to tests/real_servers/pages.rs");
     }
 }

@@ -1,6 +1,6 @@
 //! The main job of Quipu, on clusters of three real server processes.
 //!
-//! These tests are short, and need nothing but this build. `tests/cluster` has the details of each
+//! These tests are short, and need nothing but this build. `tests/real_servers` has the details of each
 //! feature, and many more faults.
 
 #![allow(clippy::unwrap_used, reason = "tests may panic")]

@@ -2,7 +2,7 @@
 //!
 //! | A test needs | Use |
 //! |---|---|
-//! | nodes with simulated time, network and disks | the `Cluster` of `tests/nodes`. Only that program has the simulation |
+//! | nodes with simulated time, network and disks | the `Cluster` of `tests/simulated_servers`. Only that program has the simulation |
 //! | real processes that it can kill, suspend and upgrade | [`Cluster`], whose nodes are processes of the `quipu` program |
 //! | to look into a running node, or a setting without an option | [`Servers`], which run in the test's process |
 //! | to wait until something happens | [`wait_for`] |

@@ -1,6 +1,6 @@
 //! Clients of all kinds that run while a test injects faults, and the checks of their results.
 //!
-//! The chaos tests run these clients against real processes, and `tests/nodes` runs them in a simulation.
+//! The chaos tests run these clients against real processes, and `tests/simulated_servers` runs them in a simulation.
 //!
 //! | module | clients | must hold |
 //! |---|---|---|
