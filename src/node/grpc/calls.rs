@@ -468,7 +468,7 @@ impl Received {
             Method::Produce | Method::Write => throttle.write(self.request_bytes, wait_max).await?,
             method if reads_records(method) => throttle.wait_to_read(wait_max).await?,
             method if !method.is_read_only() => {
-                throttle.change(self.request_bytes, wait_max).await?
+                throttle.change(self.request_bytes, wait_max).await?;
             }
             _ => {}
         }
