@@ -69,13 +69,13 @@ async fn a_follower_names_the_leader_if_forwarding_is_disabled() {
     let cluster = Cluster::start(3, Limits::default()).await;
     cluster.topic("t", 1).await;
     let followers = cluster.followers("t", 0).await;
-    let leader = cluster.leader("t", 0).await.node.id().0;
+    let leader = cluster.leader("t", 0).await;
     let mut client = followers[0].client().await;
     let status = client.produce(not_forwarded(request("t", 0, 1))).await.unwrap_err();
     assert_eq!(reason_of(&status), Some(ErrorReason::NotLeader));
     let metadata = metadata(&status);
-    assert_eq!(metadata["leader_node"], leader.to_string());
-    assert_eq!(metadata["leader_address"], format!("client-{leader}"));
+    assert_eq!(metadata["leader_node"], leader.node.id().0.to_string());
+    assert_eq!(metadata["leader_address"], leader.address.to_string());
     let fetch = FetchRequest { topic: "t".into(), leader_only: true, ..Default::default() };
     let rejected = client.fetch(not_forwarded(fetch)).await;
     assert_eq!(reason(rejected), ErrorReason::NotLeader);

@@ -137,7 +137,9 @@ async fn a_log_is_deleted_only_if_this_metadata_has_created_it() {
     };
     let number = topic_number(id);
     let logs = [create(number, 1), create(number, 1 << 40), create(number + 9, 1)];
-    cluster.topic("u", 1).await;
+    // A node looks for unknown logs when it starts.
+    let cluster = cluster.restart_first().await;
+    let dir = cluster.nodes[0].node.dir();
     wait_for("the removal of the logs", async || {
         let present = dir.logs().unwrap();
         (!logs.iter().any(|log| present.contains(log))).then_some(())

@@ -42,6 +42,8 @@ pub struct Cluster {
 impl Cluster {
     /// Starts `count` servers without TLS, and waits until all are ready.
     pub async fn start(count: u64, limits: Limits) -> Self {
+        // A process has only one subscriber for its log, and the test of traces needs its own.
+        crate::traces::lines();
         let servers = Servers::start_with(count, |config| {
             config.limits = limits.clone();
             config.tls = Default::default();
@@ -50,6 +52,20 @@ impl Cluster {
             config.raft.slow_disk_timeout = Duration::from_secs(20);
         })
         .await;
+        Self::of(servers).await
+    }
+
+    /// Stops the first server, and starts it again with its data.
+    pub async fn restart_first(self) -> Self {
+        let Self { nodes, mut servers } = self;
+        // The parts of the old server would keep its data directory locked.
+        drop(nodes);
+        servers.stop(0).await;
+        servers.restart(0).await;
+        Self::of(servers).await
+    }
+
+    async fn of(servers: Servers) -> Self {
         servers.settle().await;
         let mut nodes = Vec::new();
         for server in servers.servers.iter().flatten() {

@@ -13,7 +13,7 @@ use crate::support::{Cluster, request};
 const TRACE_ID: &str = "0af7651916cd43dd8448eb211c80319c";
 
 #[derive(Clone, Default)]
-struct Lines(Arc<Mutex<Vec<u8>>>);
+pub struct Lines(Arc<Mutex<Vec<u8>>>);
 
 impl Write for Lines {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
@@ -26,7 +26,7 @@ impl Write for Lines {
 }
 
 /// Returns the log of this process, which is captured from the first call on.
-fn lines() -> Lines {
+pub fn lines() -> Lines {
     static LINES: OnceLock<Lines> = OnceLock::new();
     let start = || {
         let lines = Lines::default();
