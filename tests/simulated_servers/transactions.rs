@@ -1,8 +1,10 @@
 //! Transactions over gRPC on three nodes.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use quipu::client::{
     Client, Commit, ConsumerConfig, Event, GroupConsumerConfig, GroupEvent, NewTopic, OffsetSpec,
 };
@@ -257,4 +259,31 @@ async fn a_repeated_call_names_no_wrong_positions_after_partitions_were_added() 
     setting.client.add_partitions("orders", 5).await.unwrap();
     let repeated = setting.write(&request).await;
     assert_eq!(repeated, WriteResponse { is_repeated: true, batches: Vec::new() });
+}
+
+/// A new leader refuses requests until it has applied the entries of earlier terms. If it refused
+/// the begin of a transaction, but checked the batch behind it, the batch would find no open
+/// transaction.
+#[apply(simulated)]
+async fn a_transfer_of_leadership_aborts_no_write() {
+    const WRITERS: usize = 30;
+    const TRANSFERS: u64 = 60;
+    let Setting { cluster: _cluster, client, .. } = Setting::start(3).await;
+    let is_done = Cell::new(false);
+    let transfer = async {
+        for n in 0..TRANSFERS {
+            // A transfer that is refused only makes the test milder.
+            let _ = client.transfer_leadership("orders", 0, n % 3 + 1).await;
+        }
+        is_done.set(true);
+    };
+    let write = async || {
+        while !is_done.get() {
+            let records = vec![records("orders", Some(0), &["a".to_owned()])];
+            if let Err(error) = client.call(WriteRequest { records, ..Default::default() }).await {
+                assert_ne!(error.reason(), ErrorReason::TransactionAborted, "{error}");
+            }
+        }
+    };
+    tokio::join!(transfer, join_all((0..WRITERS).map(|_| write())));
 }
