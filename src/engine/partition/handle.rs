@@ -244,6 +244,21 @@ impl Handle {
         self.send(Request::Append { batch, acks }, permit)
     }
 
+    /// As [`Self::submit`], but first begins the transaction of the batch in the partition.
+    ///
+    /// # Errors
+    /// [`RequestError::Overloaded`], [`RequestError::DiskFull`]. Nothing was changed.
+    pub async fn begin_and_submit(
+        &self,
+        transaction: TransactionRef,
+        batch: Entry,
+        acks: Acks,
+    ) -> Result<PendingAppend, RequestError> {
+        self.check_disk()?;
+        let permit = self.budget.appends.take(batch.payload.len()).await;
+        self.send(Request::BeginAndAppend { transaction, batch, acks }, permit)
+    }
+
     /// Submits a batch if there is memory for it at once.
     ///
     /// # Errors
@@ -293,14 +308,6 @@ impl Handle {
             Response::Applied(reply) => Ok(reply),
             other => Err(error_of(&other)),
         }
-    }
-
-    /// Submits a command, without waiting for its result. It comes before all later requests in the log.
-    ///
-    /// # Errors
-    /// [`RequestError::Overloaded`]. Nothing was changed.
-    pub fn submit_command(&self, command: Command) -> Result<(), RequestError> {
-        self.send(Request::Command(command), None).map(drop)
     }
 
     /// Advances the log start to `offset` on all replicas. Returns the new log start.

@@ -6,7 +6,7 @@
 //! unknown. An acknowledgement is never taken back.
 
 use bytes::Bytes;
-use quipu_protocol::proto::internal::Coordinated;
+use quipu_protocol::proto::internal::{Coordinated, TransactionRef};
 use quipu_protocol::types::{Level, ReplicaId};
 
 use super::archive::Archive;
@@ -48,6 +48,18 @@ pub enum Request {
         /// Condition for the response.
         acks: Acks,
     },
+    /// Begin a transaction in the partition, unless it is open already, and append a batch to it.
+    ///
+    /// These steps are one request, because a replica can become the leader between two requests.
+    /// It would refuse the first step, and then reject the batch for lack of a transaction.
+    BeginAndAppend {
+        /// The transaction of the batch.
+        transaction: TransactionRef,
+        /// As in [`Self::Append`].
+        batch: Entry,
+        /// Condition for the response.
+        acks: Acks,
+    },
     /// Execute a command.
     Command(Command),
     /// Advance the log start to this offset on all replicas.
@@ -79,6 +91,9 @@ impl Request {
     pub(super) fn level(&self) -> Level {
         match self {
             Self::Append { batch, .. } => batch.header.level(),
+            Self::BeginAndAppend { transaction, batch, .. } => {
+                Command::BeginTransaction(*transaction).level().max(batch.header.level())
+            }
             Self::Command(command) => command.level(),
             Self::Copy { entries, .. } => {
                 // All versions reject malformed commands.
@@ -99,7 +114,10 @@ impl Request {
     /// Returns the reason if a partition in this state must not execute the request.
     fn check_role(&self, state: &State) -> Result<(), Rejection> {
         let is_for_origin = match self {
-            Self::Append { .. } | Self::DeleteRecords(_) | Self::DeleteConsumed { .. } => true,
+            Self::Append { .. }
+            | Self::BeginAndAppend { .. }
+            | Self::DeleteRecords(_)
+            | Self::DeleteConsumed { .. } => true,
             Self::Command(command) => matches!(command, Command::InitProducer(_)),
             _ => false,
         };
@@ -289,6 +307,22 @@ impl Replica {
             }
             Acks::None => Some(early(result)),
         }
+    }
+
+    /// Proposes the entry that begins a transaction. No request waits for the entry: if the
+    /// partition rejects the transaction, it also rejects the batches of the transaction.
+    fn begin_transaction(
+        &mut self,
+        transaction: TransactionRef,
+        group: &mut Group,
+        now: Clock,
+    ) -> Result<(), Response> {
+        let Some(leader_state) = leading(&mut self.leader_state, group) else {
+            return Err(not_leader(group));
+        };
+        let begin = proposal(Kind::Control, Command::BeginTransaction(transaction).to_payload());
+        propose(leader_state, begin, group, now)?;
+        Ok(())
     }
 
     fn command(
@@ -657,6 +691,12 @@ impl StateMachine for Replica {
             Request::StartCopy(start) => self.start_copy(request_id, &start, group),
             Request::Copy { after, entries } => self.copy(request_id, after, entries, group),
             Request::Append { batch, acks } => self.append(request_id, batch, acks, group, now),
+            Request::BeginAndAppend { transaction, batch, acks } => {
+                match self.begin_transaction(transaction, group, now) {
+                    Ok(()) => self.append(request_id, batch, acks, group, now),
+                    Err(refused) => Some(refused),
+                }
+            }
             Request::Command(Command::LeaseRecords(ref lease))
                 if let Some(empty) = self.empty_lease(lease, group, now) =>
             {

@@ -7,8 +7,8 @@ use futures_util::future::Either;
 use prost::Message as _;
 use quipu_engine::cluster::command::TopicConfig;
 use quipu_engine::partition::{
-    Acks, Appended, CONTINUES, Command, FIRST_MESSAGE_ID, Handle, MAY_REPEAT_CHANGED,
-    PendingAppend, Rejection, RequestError, set_message_id,
+    Acks, Appended, CONTINUES, FIRST_MESSAGE_ID, Handle, MAY_REPEAT_CHANGED, PendingAppend,
+    Rejection, RequestError, set_message_id,
 };
 use quipu_engine::storage::{self, Kind as EntryKind, TRANSACTIONAL};
 use quipu_protocol::batch::{self, Scratch, Summary, Verified, decompressed_bytes};
@@ -97,13 +97,15 @@ pub(super) async fn submit_to(
     checked: &ValidatedRequest,
     call: RequestContext,
 ) -> Result<PendingAppend, Error> {
-    if let Some(begin) = checked.transaction
-        && begin.number > 0
-    {
-        // If the partition rejects this command, it also rejects the batch.
-        handle.submit_command(Command::BeginTransaction(begin))?;
-    }
-    let submitted = handle.submit(checked.batch.clone(), checked.acks);
+    let batch = checked.batch.clone();
+    let submitted = async {
+        match checked.transaction {
+            Some(transaction) if transaction.number > 0 => {
+                handle.begin_and_submit(transaction, batch, checked.acks).await
+            }
+            _ => handle.submit(batch, checked.acks).await,
+        }
+    };
     let submitted = timeout_at(call.deadline, submitted).await.map_err(|_| Error::Overloaded)?;
     Ok(submitted?)
 }
