@@ -1,4 +1,5 @@
-//! Messages of the API as JSON, in the form that the HTTP API uses, too.
+//! Messages of the API as JSON, in the form of the HTTP API. Only keys and values of records
+//! differ: they are text, as in the output of `quipu consume`.
 
 use prost::{Message, Name};
 use quipu_protocol::proto::{DESCRIPTORS, json};
@@ -16,7 +17,7 @@ impl ApiMessage {
             .get_message_by_name(&M::full_name())
             .expect("all messages are in the files");
         let mut text = Vec::new();
-        json::decode(&kind, &message.encode_to_vec(), &mut text);
+        json::decode(&kind, &message.encode_to_vec(), json::BytesForm::TextOrHex, &mut text);
         Self { text }
     }
 
@@ -42,11 +43,13 @@ mod tests {
 
     #[test]
     fn messages_have_the_names_of_their_files() {
-        let config =
-            [("b", "2"), ("a", "1")].map(|(key, value)| (key.to_owned(), value.to_owned()));
+        let config = ["d", "b", "e", "a", "c"].map(|key| (key.to_owned(), String::new()));
         let topic = Topic { name: "orders".to_owned(), config: config.into(), ..Topic::default() };
         let json = serde_json::to_string(&ApiMessage::of(&topic)).unwrap();
-        let expected = r#"{"name":"orders","id":"","config":{"a":"1","b":"2"},"partitions":[]}"#;
+        let expected = concat!(
+            r#"{"name":"orders","id":"","#,
+            r#""config":{"a":"","b":"","c":"","d":"","e":""},"partitions":[]}"#
+        );
         assert_eq!(json, expected);
         let copy =
             MirroredPartition { state: MirrorState::TargetFull.into(), ..Default::default() };

@@ -138,7 +138,8 @@ async fn serve(
             waiting.set_roughly(bytes);
             let to_json = move || {
                 let mut text = Vec::new();
-                json::decode(&kind.output(), &response.copy_to_bytes(bytes), &mut text);
+                let message = response.copy_to_bytes(bytes);
+                json::decode(&kind.output(), &message, json::BytesForm::Base64, &mut text);
                 text.into()
             };
             threads.convert(bytes, to_json).await?
@@ -199,7 +200,7 @@ impl<'a> Detail<'a> {
         let name = detail.type_url.rsplit('/').next().unwrap_or_default();
         let debug = DESCRIPTORS.get_message_by_name(name).and_then(|kind| {
             let mut text = Vec::new();
-            json::decode(&kind, &detail.value, &mut text);
+            json::decode(&kind, &detail.value, json::BytesForm::Base64, &mut text);
             serde_json::from_slice(&text).ok()
         });
         Self { name, value: STANDARD_NO_PAD.encode(&detail.value), debug }

@@ -1,10 +1,12 @@
 //! Messages as JSON, as protobuf defines it. Fields have the names of the `.proto` files.
 //!
-//! The HTTP API and the `-o json` output of the command line share this form.
+//! The HTTP API and the `-o json` output of the command line share this form. They differ only in
+//! their [`BytesForm`].
 //!
 //! * Both directions work on encoded messages. So no request takes much more memory than its bytes.
 //! * 64-bit numbers above 2^53 are strings, because JavaScript would round them. Parsers of protobuf accept both.
 //! * A field with presence is missing if it is not set. Others have their default.
+//! * The entries of a map are sorted by their keys.
 //! * An unknown field is an error.
 
 use std::fmt;
@@ -18,6 +20,8 @@ use prost::encoding::{WireType, decode_key, decode_varint, encode_key, encode_va
 use prost_reflect::{FieldDescriptor, Kind, MessageDescriptor};
 use serde::de::{DeserializeSeed, Deserializer, Error, MapAccess, SeqAccess, Unexpected, Visitor};
 
+use crate::batch::HexOrText;
+
 /// The largest number below which JavaScript rounds none.
 const EXACT_MAX: u64 = 1 << 53;
 /// Accepts base64 with and without padding.
@@ -26,6 +30,15 @@ const BASE64: GeneralPurpose = GeneralPurpose::new(
     GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent),
 );
 const IN_MEMORY: &str = "writing to memory does not fail";
+
+/// The form in which [`decode`] writes fields of the type `bytes`, such as the value of a record.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum BytesForm {
+    /// Base64, which parsers of protobuf expect.
+    Base64,
+    /// A string if the bytes are UTF-8, and otherwise `{"hex": "ff00"}`. People can read this form.
+    TextOrHex,
+}
 
 /// Encodes a message that is given as JSON. An empty text is an empty message.
 ///
@@ -275,6 +288,20 @@ impl<'a> Field<'a> {
         fields
     }
 
+    /// Splits the entry of a map into its key and its value. A missing part has its default.
+    fn key_and_value(&self) -> (Self, Self) {
+        let mut key = Self::default();
+        let mut value = Self::default();
+        for part in Self::all(self.bytes) {
+            if part.tag == 1 {
+                key = part;
+            } else {
+                value = part;
+            }
+        }
+        (key, value)
+    }
+
     /// Returns the next field. `None` at the end.
     fn next(message: &mut &'a [u8]) -> Option<Self> {
         let (tag, wire_type) = decode_key(message).ok()?;
@@ -295,7 +322,7 @@ impl<'a> Field<'a> {
 }
 
 /// Appends an encoded message as JSON. The message comes from this program, so it is valid.
-pub fn decode(kind: &MessageDescriptor, message: &[u8], out: &mut Vec<u8>) {
+pub fn decode(kind: &MessageDescriptor, message: &[u8], form: BytesForm, out: &mut Vec<u8>) {
     let found = Field::all(message);
     let set = |field: &FieldDescriptor| {
         let from = found.partition_point(|found| found.tag < field.number());
@@ -306,7 +333,7 @@ pub fn decode(kind: &MessageDescriptor, message: &[u8], out: &mut Vec<u8>) {
     put_all(b"{}", fields, out, |field, out| {
         put_text(field.name(), out);
         out.push(b':');
-        put_field(&field, set(&field), out);
+        put_field(&field, set(&field), form, out);
     });
 }
 
@@ -327,26 +354,26 @@ fn put_all<T>(
     out.push(*close);
 }
 
-fn put_field(field: &FieldDescriptor, set: &[Field<'_>], out: &mut Vec<u8>) {
+fn put_field(field: &FieldDescriptor, set: &[Field<'_>], form: BytesForm, out: &mut Vec<u8>) {
     let kind = field.kind();
     match &kind {
         Kind::Message(entry) if field.is_map() => {
-            let key = entry.map_entry_key_field().kind();
-            let value = entry.map_entry_value_field().kind();
-            put_all(b"{}", set.iter(), out, |entry, out| {
-                let parts = Field::all(entry.bytes);
-                let part =
-                    |tag| parts.iter().find(|part| part.tag == tag).copied().unwrap_or_default();
-                match key {
-                    Kind::String => put_value(&key, part(1), out),
-                    _ => write!(out, "\"{}\"", part(1).number).expect(IN_MEMORY),
+            let key_kind = entry.map_entry_key_field().kind();
+            let value_kind = entry.map_entry_value_field().kind();
+            let mut entries: Vec<_> = set.iter().map(Field::key_and_value).collect();
+            // A hash map is encoded in a random order.
+            entries.sort_by_key(|(key, _)| (key.number, key.bytes));
+            put_all(b"{}", entries.into_iter(), out, |(key, value), out| {
+                match key_kind {
+                    Kind::String => put_value(&key_kind, key, form, out),
+                    _ => write!(out, "\"{}\"", key.number).expect(IN_MEMORY),
                 }
                 out.push(b':');
-                put_value(&value, part(2), out);
+                put_value(&value_kind, value, form, out);
             });
         }
         Kind::String | Kind::Bytes | Kind::Message(_) if field.is_list() => {
-            put_all(b"[]", set.iter(), out, |item, out| put_value(&kind, *item, out));
+            put_all(b"[]", set.iter(), out, |item, out| put_value(&kind, *item, form, out));
         }
         _ if field.is_list() => {
             let items = set.iter().flat_map(|field| {
@@ -356,17 +383,25 @@ fn put_field(field: &FieldDescriptor, set: &[Field<'_>], out: &mut Vec<u8>) {
                 single.into_iter().chain(std::iter::from_fn(next))
             });
             put_all(b"[]", items, out, |number, out| {
-                put_value(&kind, Field { number, ..Field::default() }, out);
+                put_value(&kind, Field { number, ..Field::default() }, form, out);
             });
         }
-        _ => put_value(&kind, set.last().copied().unwrap_or_default(), out),
+        _ => put_value(&kind, set.last().copied().unwrap_or_default(), form, out),
     }
 }
 
-fn put_value(kind: &Kind, Field { number, bytes, .. }: Field<'_>, out: &mut Vec<u8>) {
+fn put_value(
+    kind: &Kind,
+    Field { number, bytes, .. }: Field<'_>,
+    form: BytesForm,
+    out: &mut Vec<u8>,
+) {
     let signed = match kind {
-        Kind::Message(kind) => return decode(kind, bytes, out),
+        Kind::Message(kind) => return decode(kind, bytes, form, out),
         Kind::String => return put_text(&String::from_utf8_lossy(bytes), out),
+        Kind::Bytes if form == BytesForm::TextOrHex => {
+            return serde_json::to_writer(out, &HexOrText(bytes)).expect(IN_MEMORY);
+        }
         Kind::Bytes => {
             return write!(out, "\"{}\"", Base64Display::new(bytes, &STANDARD)).expect(IN_MEMORY);
         }
@@ -405,7 +440,7 @@ mod tests {
 
     fn json(kind: &MessageDescriptor, message: &[u8]) -> String {
         let mut out = Vec::new();
-        decode(kind, message, &mut out);
+        decode(kind, message, BytesForm::Base64, &mut out);
         String::from_utf8(out).unwrap()
     }
 
