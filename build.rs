@@ -1,11 +1,12 @@
 //! Generates the API types from `proto/`.
 //!
-//! Every field of type `RecordBatch` becomes a `bytes` field, which has the same encoding. So a batch
-//! is a slice of the receive buffer, and no record is encoded again.
+//! Every field of type `RecordBatch` becomes a `bytes` field, which has the same encoding. So a
+//! batch is a slice of the receive buffer, and no record is encoded again.
 //!
 //! `OUT_DIR/descriptors.bin` has the descriptors of the files as they are, for reflection.
-//! `OUT_DIR/methods.rs` lists the calls for `src/protocol/proto/method.rs`, with the permissions that they need.
-//! `OUT_DIR/reasons.rs` lists the reasons of errors for `src/protocol/proto/error.rs`, with their consequences.
+//! `OUT_DIR/methods.rs` lists the calls for `src/protocol/proto/method.rs`, with the permissions
+//! that they need. `OUT_DIR/reasons.rs` lists the reasons of errors for
+//! `src/protocol/proto/error.rs`, with their consequences.
 
 use std::collections::BTreeSet;
 use std::error::Error;
@@ -23,7 +24,8 @@ use protox::prost_reflect::{DescriptorPool, Kind, MessageDescriptor, Value};
 /// The script runs in `src/protocol`.
 const PROTO_ROOT: &str = "../../proto";
 const OPAQUE_MESSAGE: &str = ".quipu.v1.RecordBatch";
-/// The messages of calls that `src/protocol/proto/stream/encode.rs` encodes without copies of their payloads.
+/// The messages of calls that `src/protocol/proto/stream/encode.rs` encodes without copies of their
+/// payloads.
 const LARGE_MESSAGES: [&str; 5] = [
     "v1::ConsumeResponse",
     "v1::FetchResponse",
@@ -93,7 +95,8 @@ fn proto_files(dir: &Path) -> Result<Vec<PathBuf>, Box<dyn Error>> {
     Ok(files)
 }
 
-/// Lists all calls, each with its path and the effect of a repetition, and the types of their messages.
+/// Lists all calls, each with its path and the effect of a repetition, and the types of their
+/// messages.
 fn list_methods(
     descriptors: &FileDescriptorSet,
     pool: &DescriptorPool,

@@ -1,7 +1,7 @@
 //! The disk work of three nodes, compared with plain files that are written and synced as often.
 //!
-//! `cargo bench --bench disk` also counts how many bytes each node writes for a stored byte. The partitions keep
-//! all records, so no file is used again.
+//! `cargo bench --bench disk` also counts how many bytes each node writes for a stored byte. The
+//! partitions keep all records, so no file is used again.
 
 #![allow(clippy::unwrap_used, reason = "a bench that cannot continue fails")]
 

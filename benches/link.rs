@@ -1,5 +1,5 @@
-//! Copies between two clusters: their speed compared with a local produce of the same records, the lag
-//! of new records, the pause of a planned promotion, and the cost of idle copies.
+//! Copies between two clusters: their speed compared with a local produce of the same records, the
+//! lag of new records, the pause of a planned promotion, and the cost of idle copies.
 //!
 //! `cargo bench --bench link` starts all nodes that it needs and ends with a table of figures.
 //! `-- speed`, `lag`, `promotion` and `idle` select parts.
@@ -161,7 +161,8 @@ impl Clusters {
         board.note_figure("copying/time relative to a local produce", "%", ratio, 143.0);
     }
 
-    /// Measures the time from the acknowledgment of a record until consumers in both clusters have it.
+    /// Measures the time from the acknowledgment of a record until consumers in both clusters have
+    /// it.
     async fn measure_lag(&self, board: &mut Scoreboard) {
         self.create_topic("single", 1).await;
         self.wait_until_live("single", 1).await;
@@ -208,7 +209,8 @@ impl Clusters {
         board.note_figure("promotion/pause with 100 partitions", "ms", pause_ms, 2_000.0);
     }
 
-    /// Measures the processor time of idle copies. The same partitions without copies are the baseline.
+    /// Measures the processor time of idle copies. The same partitions without copies are the
+    /// baseline.
     async fn measure_idle(&self, board: &mut Scoreboard) {
         self.pause(true).await;
         self.create_topic("idle", IDLE_PARTITIONS).await;

@@ -110,7 +110,8 @@ fn comparison(group: &'static str, target: f64) -> Comparison {
     Comparison { group, parameters, operations, bytes, target }
 }
 
-/// Starts a node several times with a new directory, and leaves three nodes idle: without partitions, and with many.
+/// Starts a node several times with a new directory, and leaves three nodes idle: without
+/// partitions, and with many.
 fn idle(board: &mut Scoreboard, runtime: &Runtime, root: &Path) {
     let start = |n| processes::start_alone(&root.join(format!("start-{n}"))).1;
     let ready_ms = median(&mut (0..STARTS).map(start).collect::<Vec<_>>()).as_secs_f64() * 1e3;
@@ -130,7 +131,8 @@ fn idle(board: &mut Scoreboard, runtime: &Runtime, root: &Path) {
     board.note_figure("idle/8,000 partitions, processor", "%", percent, 1.0);
 }
 
-/// Returns the memory that the largest node needs apart from files, and the share of a core that a node uses on average.
+/// Returns the memory that the largest node needs apart from files, and the share of a core that a
+/// node uses on average.
 fn measure_idle(nodes: &Nodes) -> (f64, f64) {
     std::thread::sleep(SETTLED_AFTER);
     let before = nodes.processor_time();

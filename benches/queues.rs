@@ -1,6 +1,6 @@
 //! Queues: the protocol of SQS compared with unary gRPC calls, the time until a queue with many
-//! unfinished records continues after the death of its leader, and queues without workers. The bench
-//! `rivals` compares queues with other servers.
+//! unfinished records continues after the death of its leader, and queues without workers. The
+//! bench `rivals` compares queues with other servers.
 //!
 //! `cargo bench --bench queues` starts all servers that it needs. `-- sqs` only compares the two
 //! protocols, and `-- alone` leaves that out.
@@ -47,8 +47,8 @@ const LOAD: Load =
     Load { streams: 4, connections: WORKERS, record_bytes: 1024, in_flight: WORKERS * sqs::BATCH };
 const LAP: Duration = Duration::from_secs(3);
 const ROUNDS: usize = 5;
-/// Number of queues without workers, and the time for which their processor time is measured. A topic has at most
-/// 4,096 groups.
+/// Number of queues without workers, and the time for which their processor time is measured. A
+/// topic has at most 4,096 groups.
 const IDLE_QUEUES: usize = 10_000;
 const IDLE_TOPICS: usize = 4;
 const IDLE: Duration = Duration::from_secs(30);

@@ -198,7 +198,8 @@ async fn work(client: Client, group: String) {
     }
 }
 
-/// Returns the processor time of all nodes, in percent of a core, while many empty queues have a webhook or a worker.
+/// Returns the processor time of all nodes, in percent of a core, while many empty queues have a
+/// webhook or a worker.
 async fn idle_share(nodes: &Nodes, client: &Client, webhook: Option<Webhook>) -> f64 {
     let mut workers = JoinSet::new();
     for _ in 0..IDLE_QUEUES {

@@ -1,7 +1,8 @@
 //! Quipu: a partitioned, replicated, append-only log server.
 //!
-//! A topic has partitions. Each partition is one log, which Raft replicates. The log contains everything
-//! about the partition: records, sequence numbers of producers, and committed offsets of consumer groups.
+//! A topic has partitions. Each partition is one log, which Raft replicates. The log contains
+//! everything about the partition: records, sequence numbers of producers, and committed offsets of
+//! consumer groups.
 //!
 //! To write an application, start with [`client`]. To run a node in your own process, for example
 //! in tests, start with [`server::Server`]. The manual is in `src/docs`.

@@ -26,7 +26,8 @@ mod allocator {
         safe fn mi_collect(force: bool);
     }
 
-    /// Starts a thread that returns free memory to the system. The allocator does that only while it frees more.
+    /// Starts a thread that returns free memory to the system. The allocator does that only while
+    /// it frees more.
     pub(super) fn return_free_memory() {
         let collect = || {
             loop {

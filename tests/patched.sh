@@ -2,8 +2,9 @@
 
 # Makes DIRECTORY a copy of the working tree with PATCH applied: `copy_with_patch DIRECTORY PATCH`.
 #
-# Only files that differ from the last copy are written, so cargo compiles only what has changed. The copy has a
-# repository of its own, in which the patch is staged: after a change there, `git diff HEAD` prints the new patch.
+# Only files that differ from the last copy are written, so cargo compiles only what has changed.
+# The copy has a repository of its own, in which the patch is staged: after a change there,
+# `git diff HEAD` prints the new patch.
 copy_with_patch() {
     local copy=$1 patch=$2 tree commit
     [[ -d $copy/.git ]] || git init --quiet "$copy"

@@ -61,8 +61,8 @@ pub(crate) fn drive_java(
     Driver::start(&driver, load, numbers, &servers.join(","), processes, root)
 }
 
-/// Starts a driver that publishes through librdkafka to servers that speak Kafka's protocol. It ends the processes of
-/// the servers with itself.
+/// Starts a driver that publishes through librdkafka to servers that speak Kafka's protocol. It
+/// ends the processes of the servers with itself.
 pub(crate) fn drive(
     servers: &[String],
     processes: Vec<Process>,

@@ -1,7 +1,8 @@
-//! The libraries for Python and Go, compared with Kafka's clients in these languages on the same nodes.
+//! The libraries for Python and Go, compared with Kafka's clients in these languages on the same
+//! nodes.
 //!
-//! The drivers are in `drivers/libraries`. Each has one producer without duplicates, and consumes as the
-//! only member of a new group. A consumer's time begins with its first record.
+//! The drivers are in `drivers/libraries`. Each has one producer without duplicates, and consumes
+//! as the only member of a new group. A consumer's time begins with its first record.
 
 use std::path::Path;
 

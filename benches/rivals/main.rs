@@ -1,10 +1,10 @@
 //! Three nodes that sync before they acknowledge, compared with other servers.
 //!
 //! `cargo bench --bench rivals` starts all servers that it needs, and runs all [`PARTS`]. Names
-//! select parts: `-- streams queues`. The bench ends with a table of ratios to the first side of each
-//! race, and draws the races in `target/rivals.svg`. Other servers are included if
-//! `benches/rivals/drivers/setup.sh` has installed them. All servers keep their records during a part, which
-//! needs up to 50 GB of disk space.
+//! select parts: `-- streams queues`. The bench ends with a table of ratios to the first side of
+//! each race, and draws the races in `target/rivals.svg`. Other servers are included if
+//! `benches/rivals/drivers/setup.sh` has installed them. All servers keep their records during a
+//! part, which needs up to 50 GB of disk space.
 
 #![allow(clippy::unwrap_used, reason = "a bench that cannot continue fails")]
 
@@ -263,7 +263,8 @@ fn topics(board: &mut Scoreboard, directory: &BenchDirectory, runtime: &Runtime)
     board.note_figure("topics/last", "ms", costs_ms[costs_ms.len() - 1], 2.0 * costs_ms[0]);
 }
 
-/// Compares few partitions with many: with the default retention, and with small partitions that delete records.
+/// Compares few partitions with many: with the default retention, and with small partitions that
+/// delete records.
 fn partition_counts(board: &mut Scoreboard, directory: &BenchDirectory, runtime: &Runtime) {
     let nodes = Nodes::start(runtime, &directory.path().join("partitions"), 3);
     let limits = [("default", None, None), ("size", Some(FEW_KEPT_BYTES), Some(MANY_KEPT_BYTES))];
@@ -334,7 +335,8 @@ fn fill(runtime: &Runtime, producers: &[Producer]) {
     }
 }
 
-/// Compares Quipu, which syncs, with Kafka's default, which does not. Both get their records from librdkafka.
+/// Compares Quipu, which syncs, with Kafka's default, which does not. Both get their records from
+/// librdkafka.
 fn with_kafka_client(board: &mut Scoreboard, directory: &BenchDirectory, runtime: &Runtime) {
     let root = directory.path().join("kafka-client");
     std::fs::create_dir_all(&root).unwrap();
@@ -350,7 +352,8 @@ fn with_kafka_client(board: &mut Scoreboard, directory: &BenchDirectory, runtime
     board.race(&comparison("kafka-client", parameters, 3.0), sides, 3);
 }
 
-/// Compares the transactions of eight producers of the Java client. Each has 100 records in two partitions.
+/// Compares the transactions of eight producers of the Java client. Each has 100 records in two
+/// partitions.
 fn transactions(board: &mut Scoreboard, directory: &BenchDirectory, runtime: &Runtime) {
     let load = ("transactions", &[8, 100][..]);
     let root = directory.path().join(load.0);
@@ -367,8 +370,9 @@ fn transactions(board: &mut Scoreboard, directory: &BenchDirectory, runtime: &Ru
     board.race(&Comparison { bytes: 0, ..comparison(load.0, parameters, 1.0) }, sides, 3);
 }
 
-/// Compares a topic with 3 million updates of 100,000 keys: the time until it is written and compacted, the size of a
-/// replica, and the disk space of all three servers half a minute later. Both servers compact as early as they can.
+/// Compares a topic with 3 million updates of 100,000 keys: the time until it is written and
+/// compacted, the size of a replica, and the disk space of all three servers half a minute later.
+/// Both servers compact as early as they can.
 fn compaction(board: &mut Scoreboard, directory: &BenchDirectory, runtime: &Runtime) {
     let measure = |servers: &[String], processes, root: &Path| {
         let mut driver =
@@ -393,7 +397,8 @@ fn compaction(board: &mut Scoreboard, directory: &BenchDirectory, runtime: &Runt
     }
 }
 
-/// Returns the space that the files below a path take on the disk, without the fixed reserve of nodes for a full disk.
+/// Returns the space that the files below a path take on the disk, without the fixed reserve of
+/// nodes for a full disk.
 fn disk_bytes(path: &Path) -> u64 {
     let own = path.metadata().map_or(0, |file| file.blocks() * 512);
     let inner = std::fs::read_dir(path).into_iter().flatten().flatten();

@@ -1,4 +1,5 @@
-//! RabbitMQ, if `benches/rivals/drivers/setup.sh` has installed it: a cluster of three nodes with quorum queues.
+//! RabbitMQ, if `benches/rivals/drivers/setup.sh` has installed it: a cluster of three nodes with
+//! quorum queues.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -11,8 +12,8 @@ const NODES: usize = 3;
 /// The kernel of Erlang listens for other nodes on loopback only.
 const ERLANG: &str = "-kernel inet_dist_use_interface {127,0,0,1} -setcookie bench";
 
-/// Starts the nodes with directories below `root`, and a driver for their queues. Returns `None` if the
-/// nodes are not installed or fail.
+/// Starts the nodes with directories below `root`, and a driver for their queues. Returns `None` if
+/// the nodes are not installed or fail.
 pub(crate) fn start(root: &Path, load: Load) -> Option<Driver> {
     let programs = ["rabbitmq/rabbitmq-server", "rabbitmq/epmd", "release/quipu-peers"];
     let [server, names, driver] = installed("RabbitMQ", programs)?;

@@ -1,5 +1,5 @@
-//! Redis Streams, if `benches/rivals/drivers/setup.sh` has installed it: one server with an append-only
-//! file.
+//! Redis Streams, if `benches/rivals/drivers/setup.sh` has installed it: one server with an
+//! append-only file.
 
 use std::fs;
 use std::path::Path;

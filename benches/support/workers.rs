@@ -1,4 +1,5 @@
-//! Workers of queues in Quipu, with the loads that `rivals/drivers/src/main.rs` describes for other servers.
+//! Workers of queues in Quipu, with the loads that `rivals/drivers/src/main.rs` describes for other
+//! servers.
 
 use std::convert::Infallible;
 use std::future::ready;

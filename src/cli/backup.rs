@@ -23,7 +23,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const BACKUP_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The age at which a working cluster has uploaded a record.
 const BACKUP_TIME_MAX_MS: i64 = 100_000;
-/// The shortest time limit of a call that waits for the bucket. A listing of all objects can take minutes.
+/// The shortest time limit of a call that waits for the bucket. A listing of all objects can take
+/// minutes.
 const TIMEOUT_MIN: Duration = Duration::from_secs(10 * 60);
 const WAYS_OUT: &str = "put lost objects back, choose another --time, leave topics out with --exclude, or accept the losses with \
     --partial";
@@ -74,22 +75,26 @@ struct SetArgs {
 struct RestoreArgs {
     /// The bucket [default: that of the cluster]
     url: Option<String>,
-    /// Restore only these topics, as names or patterns like 'orders*' [default: all topics and users]
+    /// Restore only these topics, as names or patterns like 'orders*' [default: all topics and
+    /// users]
     #[arg(long, value_name = "TOPIC", value_delimiter = ',')]
     topics: Vec<String>,
     /// Leave these topics out, as names or patterns
     #[arg(long, value_name = "TOPIC", value_delimiter = ',', conflicts_with_all = ["wait", "cancel"])]
     exclude: Vec<String>,
-    /// A time in UTC like 2026-01-31T12:00:00Z, or an age like 2h [default: the latest time that all topics have]
+    /// A time in UTC like 2026-01-31T12:00:00Z, or an age like 2h [default: the latest time that
+    /// all topics have]
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     time: Option<i64>,
-    /// Give the topics other names, like 'old.*'; `*` stands for the old name. Such topics get no groups, and no time limit
+    /// Give the topics other names, like 'old.*'; `*` stands for the old name. Such topics get no
+    /// groups, and no time limit
     #[arg(long, value_name = "NAME", requires = "topics")]
     rename: Option<String>,
     /// Only read the bucket of another cluster, for a drill. Webhooks get no URLs
     #[arg(long, requires = "url")]
     copy: bool,
-    /// Accept losses: restore what the bucket has, and name the rest. Transactions can then be incomplete
+    /// Accept losses: restore what the bucket has, and name the rest. Transactions can then be
+    /// incomplete
     #[arg(long)]
     partial: bool,
     /// Take the bucket over although its last write has a time in the future
@@ -376,7 +381,8 @@ async fn wait_for_restore(
     output.result(&json!({"was_running": was_running, "losses": losses, "notes": notes}), &text)
 }
 
-/// Waits until the bucket has a recent time. Returns false if that takes too long, or if the time is not recent.
+/// Waits until the bucket has a recent time. Returns false if that takes too long, or if the time
+/// is not recent.
 pub(super) async fn wait_for_backup(client: &Client, time_ms: i64) -> anyhow::Result<bool> {
     let waiting =
         progress::waiting("waiting until the nodes have uploaded all records of that time");
@@ -408,7 +414,8 @@ pub(super) async fn restore(
     }
 }
 
-/// Shows the progress of the running restore until it has ended. Returns the report of the last complete restore.
+/// Shows the progress of the running restore until it has ended. Returns the report of the last
+/// complete restore.
 ///
 /// # Errors
 /// The restore waits for a decision of the operator.

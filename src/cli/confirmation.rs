@@ -18,8 +18,8 @@ pub(super) struct Confirmation {
 pub(super) struct Declined;
 
 impl Confirmation {
-    /// Returns true if the user confirms a plan that the command has printed. Without a terminal, the
-    /// command must be repeated with `--yes`.
+    /// Returns true if the user confirms a plan that the command has printed. Without a terminal,
+    /// the command must be repeated with `--yes`.
     ///
     /// # Errors
     /// The terminal cannot be read.
@@ -38,8 +38,8 @@ impl Confirmation {
     /// Shows on a terminal what will be lost, and waits until the user confirms it. Returns at once
     /// without a terminal and with `--yes`.
     ///
-    /// `loss` returns full sentences, or `None` if nothing will be lost. It does not run if the user is
-    /// not asked.
+    /// `loss` returns full sentences, or `None` if nothing will be lost. It does not run if the
+    /// user is not asked.
     ///
     /// # Errors
     /// [`Declined`], or the error of `loss`. The command must then change nothing.

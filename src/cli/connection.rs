@@ -56,12 +56,12 @@ pub(super) struct Args {
     #[arg(long, global = true, hide = true, value_name = "NAME", conflicts_with = "server",
         add = completions::contexts())]
     context: Option<String>,
-    /// File with the certificates that the servers' ones must come from: the `ca.crt` of the cluster.
-    /// `system` for those of the operating system [env: QUIPU_CA]
+    /// File with the certificates that the servers' ones must come from: the `ca.crt` of the
+    /// cluster. `system` for those of the operating system [env: QUIPU_CA]
     #[arg(long, global = true, hide = true, value_name = "FILE")]
     ca: Option<String>,
-    /// File with the token of your user, or with a token of OpenID Connect [env: QUIPU_TOKEN, which can also
-    /// be the token itself]
+    /// File with the token of your user, or with a token of OpenID Connect [env: QUIPU_TOKEN, which
+    /// can also be the token itself]
     #[arg(long, global = true, hide = true, value_name = "FILE")]
     token: Option<String>,
     /// File with a client certificate, to log in without a token [env: QUIPU_CLIENT_CERT]
@@ -305,8 +305,8 @@ pub(super) async fn add_hint(client: &Client, topic: &str, error: Error) -> anyh
     }
 }
 
-/// Waits for a request about a group. If the group is unknown, the error suggests a similar name and
-/// the command that creates the group.
+/// Waits for a request about a group. If the group is unknown, the error suggests a similar name
+/// and the command that creates the group.
 pub(super) async fn with_group_hint<T>(
     client: &Client,
     group: &str,

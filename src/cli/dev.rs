@@ -42,7 +42,8 @@ pub(super) struct Args {
     #[arg(long, value_name = "PORT", default_value_t = 7401)]
     #[arg(value_parser = value_parser!(u16).range(0..=65_000))]
     port: u16,
-    /// Begin with the newest backup in this bucket, like s3://acme/prod. Changes nothing in the bucket
+    /// Begin with the newest backup in this bucket, like s3://acme/prod. Changes nothing in the
+    /// bucket
     #[arg(long, value_name = "URL")]
     restore: Option<String>,
 }

@@ -54,7 +54,8 @@ enum Subcommand {
         /// The link, or the id of a cluster to forget
         #[arg(add = completions::links())]
         name: String,
-        /// The other cluster is gone for good: keep no records for it, and do not ask it for its topics
+        /// The other cluster is gone for good: keep no records for it, and do not ask it for its
+        /// topics
         #[arg(long)]
         forget: bool,
     },
@@ -95,8 +96,8 @@ struct Access {
     /// The ca.crt of the other cluster, if it uses TLS
     #[arg(long, value_name = "FILE", requires = "from_token")]
     from_ca: Option<PathBuf>,
-    /// File with the token of a user there, who needs --read for the topics, --group 'link.*', and --manage
-    /// to move the topics
+    /// File with the token of a user there, who needs --read for the topics, --group 'link.*', and
+    /// --manage to move the topics
     #[arg(long, value_name = "FILE", requires = "from_ca")]
     from_token: Option<String>,
 }

@@ -6,7 +6,8 @@ use quipu_protocol::types::parse_time;
 const EXPECTED: &str = "use earliest, latest, an offset (42), an age (2h), a date (2026-12-01, in \
                         UTC) or a time (2026-12-01T10:00:00+01:00)";
 
-/// Parses `earliest`, `latest`, an offset or a time. A time may begin with `@`, and an age with `-`.
+/// Parses `earliest`, `latest`, an offset or a time. A time may begin with `@`, and an age with
+/// `-`.
 pub(super) fn parse_start(text: &str) -> Result<OffsetSpec, String> {
     let start = match text {
         "earliest" => Some(OffsetSpec::Earliest),

@@ -1,5 +1,5 @@
-//! Translates the words and options of other tools, for example of Kafka and NATS, into a command of
-//! this program.
+//! Translates the words and options of other tools, for example of Kafka and NATS, into a command
+//! of this program.
 
 use clap::Parser as _;
 
@@ -84,7 +84,8 @@ const SUBCOMMANDS: &[(&str, &str, &[&str])] = &[
     ("dev --nodes 3", "cluster", &["start", "create"]),
 ];
 
-/// Returns a command of this program for a command line of another tool, or `None` if none is known.
+/// Returns a command of this program for a command line of another tool, or `None` if none is
+/// known.
 ///
 /// `args` are the arguments after the name of the program.
 pub(super) fn hint(args: &[String]) -> Option<String> {

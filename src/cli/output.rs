@@ -143,7 +143,8 @@ impl Output {
 /// Rows below headings. Numbers are aligned to the right.
 ///
 /// * If a row is wider than a terminal, the text of the last column is wrapped.
-/// * Control characters are escaped. Cells can have text of clients, which must not control the terminal.
+/// * Control characters are escaped. Cells can have text of clients, which must not control the
+///   terminal.
 #[derive(Debug)]
 pub(super) struct Table {
     rows: Vec<Vec<String>>,

@@ -1,7 +1,8 @@
 //! Records as lines of JSON: `consume` and `topic export` write them, `produce` and `topic import`
 //! read them.
 //!
-//! Text is a string. Bytes that are not UTF-8 are `{"hex": "ff00"}`. A value of null is a tombstone.
+//! Text is a string. Bytes that are not UTF-8 are `{"hex": "ff00"}`. A value of null is a
+//! tombstone.
 
 use bytes::Bytes;
 use quipu_client::Record;

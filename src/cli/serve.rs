@@ -44,7 +44,8 @@ signal stops it at once.
 Exit codes: 0 stopped by a signal, 1 failure, 2 invalid configuration";
 
 pub(super) fn run(args: &Args) -> anyhow::Result<ExitStatus> {
-    // Pages that the process has already stay as they are. After a failure, it only needs more memory.
+    // Pages that the process has already stay as they are. After a failure, it only needs more
+    // memory.
     let _ = disable_huge_pages();
     let config = config::load(&args.server, std::env::vars_os())?.config;
     let runtime = start_runtime().context(TOO_MANY_THREADS)?;

@@ -1,4 +1,5 @@
-//! Checks that all printed commands are valid: those in help texts, errors, documentation and runbooks.
+//! Checks that all printed commands are valid: those in help texts, errors, documentation and
+//! runbooks.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -86,7 +86,8 @@ struct Create {
     #[arg(long, value_name = "R")]
     replicas: Option<u32>,
     /// How long to keep records: a time like 7d, a size for each partition like 10GiB,
-    /// until-consumed or forever; can be repeated [default: forever, unless the servers have limits]
+    /// until-consumed or forever; can be repeated [default: forever, unless the servers have
+    /// limits]
     #[arg(long, value_name = "LIMIT", value_parser = Keep::parse)]
     keep: Vec<Keep>,
     /// Set one of the settings below; can be repeated
@@ -248,7 +249,8 @@ impl Alter {
         let Self { name, reset, .. } = self;
         let config = keep::settings(&self.keep, &self.config);
         if self.endangers_unfinished_records(client).await? {
-            // A script has to confirm this, too: the user may not know that --keep replaces the rule.
+            // A script has to confirm this, too: the user may not know that --keep replaces the
+            // rule.
             eprintln!(
                 "{name} keeps records until they are consumed. With this --keep, it will also \
                  delete records that its queues and groups have not finished. To prevent that, add \

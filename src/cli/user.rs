@@ -113,8 +113,8 @@ struct Permissions {
     /// Do everything, also change users
     #[arg(long)]
     admin: bool,
-    /// Log in as this user: oidc:SUBJECT with a token of the OpenID Connect issuer, or certificate:NAME
-    /// with a client certificate. `*` matches any text
+    /// Log in as this user: oidc:SUBJECT with a token of the OpenID Connect issuer, or
+    /// certificate:NAME with a client certificate. `*` matches any text
     #[arg(long = "identity", value_name = "KIND:NAME")]
     identities: Vec<String>,
 }

@@ -1,5 +1,5 @@
-//! Administrative calls for topics, nodes and groups, in a convenient form. [`Client::call`] makes all
-//! others.
+//! Administrative calls for topics, nodes and groups, in a convenient form. [`Client::call`] makes
+//! all others.
 
 mod groups;
 
@@ -253,7 +253,8 @@ impl Client {
         Ok(self.call(request).await?.replicas_remaining)
     }
 
-    /// Lets the cluster use what is new in the version of its nodes. No node can then return to the earlier one.
+    /// Lets the cluster use what is new in the version of its nodes. No node can then return to the
+    /// earlier one.
     ///
     /// # Errors
     /// [`Error::FailedPrecondition`], [`Error::Unavailable`].

@@ -32,14 +32,14 @@ const SLOW_AFTER: Duration = Duration::from_millis(800);
 impl Client {
     /// Makes a call, and repeats it until the time limit if that is safe.
     ///
-    /// A call that changes nothing a second time is repeated if a node does not answer. Any other call is
-    /// repeated only if the server reports that it made no change. The `.proto` file of a call says with
-    /// `idempotency_level` which of them it is. If this method is cancelled, the server may still make the
-    /// change.
+    /// A call that changes nothing a second time is repeated if a node does not answer. Any other
+    /// call is repeated only if the server reports that it made no change. The `.proto` file of a
+    /// call says with `idempotency_level` which of them it is. If this method is cancelled, the
+    /// server may still make the change.
     ///
     /// # Errors
-    /// [`Error::OutcomeUnknown`] if the change may have been made or not, [`Error::Unavailable`], and
-    /// the errors of the call.
+    /// [`Error::OutcomeUnknown`] if the change may have been made or not, [`Error::Unavailable`],
+    /// and the errors of the call.
     pub async fn call<Q: UnaryRequest>(&self, request: Q) -> Result<Q::Response, Error> {
         self.call_at(Target::Any, Q::METHOD.idempotency(), request).await
     }
@@ -144,8 +144,8 @@ impl Client {
         }
     }
 
-    /// Fetches the addresses of the other nodes and clusters in the background, once a minute. The client needs them when
-    /// this node, or the whole cluster, fails.
+    /// Fetches the addresses of the other nodes and clusters in the background, once a minute. The
+    /// client needs them when this node, or the whole cluster, fails.
     pub(super) fn refresh(&self) {
         if self.nodes().begin_refresh() {
             let client = self.clone();
@@ -157,14 +157,16 @@ impl Client {
         }
     }
 
-    /// Fetches the leaders of a topic, unless they were just fetched and include that of `partition`, if one is given.
+    /// Fetches the leaders of a topic, unless they were just fetched and include that of
+    /// `partition`, if one is given.
     pub(super) async fn fetch_topology(
         &self,
         topic: &str,
         partition: Option<u32>,
     ) -> Result<Arc<Topology>, Error> {
-        // The lock lets callers for the same topic share one response. The holder can retry a call for another topic until
-        // its timeout, so a caller that has waited too long continues without the lock.
+        // The lock lets callers for the same topic share one response. The holder can retry a call
+        // for another topic until its timeout, so a caller that has waited too long continues
+        // without the lock.
         let _permit = tokio::time::timeout(SHARED_FETCH_WAIT, self.nodes().fetching.lock()).await;
         let cached = self.nodes().topology(topic).filter(|topology| topology.is_fresh());
         let has_leader =

@@ -34,8 +34,8 @@ const MESSAGE_BYTES_MAX: usize = 40 << 20;
 const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
 const FRAME_BYTES_MAX: u32 = 1 << 20;
-/// Frame size for a slow network, where responses to pings would wait too long for a large frame. It
-/// halves the speed of a consumer in a fast one.
+/// Frame size for a slow network, where responses to pings would wait too long for a large frame.
+/// It halves the speed of a consumer in a fast one.
 const SLOW_FRAME_BYTES_MAX: u32 = 16 << 10;
 /// A client that tolerates a longer silence is in a slow network.
 const FAST_SILENCE_MAX: Duration = Duration::from_secs(5);
@@ -47,7 +47,8 @@ const AUTHORIZATION: &str = "authorization";
 const TOPOLOGY_FRESH: Duration = Duration::from_millis(200);
 /// Age up to which the file of a token is not read again.
 const TOKEN_FRESH: Duration = Duration::from_secs(1);
-/// Time after which a client that has no failures fetches the addresses of the nodes and clusters again.
+/// Time after which a client that has no failures fetches the addresses of the nodes and clusters
+/// again.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 /// Time that a request waits for the first connection to a node before it uses another node.
 const FIRST_CONNECTION_TIMEOUT: Duration = Duration::from_millis(500);

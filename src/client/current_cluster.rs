@@ -1,7 +1,8 @@
 //! The cluster that a producer, a group member or a worker uses.
 //!
-//! Topics can move to another cluster. The servers of the former one then name the new one. If a cluster is silent,
-//! another one that shares topics with it may have taken over, so the client tries them. [`next_step`] has all rules.
+//! Topics can move to another cluster. The servers of the former one then name the new one. If a
+//! cluster is silent, another one that shares topics with it may have taken over, so the client
+//! tries them. [`next_step`] has all rules.
 
 use std::time::{Duration, Instant};
 
@@ -12,8 +13,9 @@ const SILENCE_MAX: Duration = Duration::from_secs(10);
 
 /// The cluster that a client uses: the configured one, or one that may have taken over its topics.
 ///
-/// * `silent_since` is the time of the first failure without an answer since the last answer. The answers of a
-///   guessed cluster do not count until it serves the client. So the client soon tries the next one.
+/// * `silent_since` is the time of the first failure without an answer since the last answer. The
+///   answers of a guessed cluster do not count until it serves the client. So the client soon tries
+///   the next one.
 #[derive(Debug, Clone)]
 pub(super) struct CurrentCluster {
     first: Client,

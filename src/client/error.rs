@@ -22,8 +22,8 @@ pub enum Error {
     /// The object to create exists.
     #[error("{0}")]
     AlreadyExists(Arc<ErrorDetail>),
-    /// The state of the cluster, the topic, the group or the producer does not allow the request, or the
-    /// user lacks a token or a permission.
+    /// The state of the cluster, the topic, the group or the producer does not allow the request,
+    /// or the user lacks a token or a permission.
     #[error("{0}")]
     FailedPrecondition(Arc<ErrorDetail>),
     /// Another member joined the group with the same instance id. Stop this one.
@@ -280,7 +280,8 @@ impl From<Status> for ErrorDetail {
             (message, Some(cause)) if !message.contains(&cause) => format!("{message}: {cause}"),
             (message, _) => message.to_owned(),
         };
-        // The library has this code for a call that meets the announced end of a connection. It can be repeated.
+        // The library has this code for a call that meets the announced end of a connection. It can
+        // be repeated.
         let is_closing = status.code() == Code::Internal && !was_sent(&status);
         let code = if is_closing { Code::Unavailable } else { status.code() };
         Self { message, code, origin: origin_of(&status), ..detail_of(&status).into() }

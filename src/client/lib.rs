@@ -89,8 +89,8 @@ pub struct ClientConfig {
     pub silence_max: Duration,
     /// The certificate authorities that the client trusts. With them, it uses TLS. Default: none.
     pub tls: Option<Tls>,
-    /// The token of the user. Clusters with TLS need a token or a [client certificate](Tls::with_client_certificate).
-    /// Default: none.
+    /// The token of the user. Clusters with TLS need a token or a [client
+    /// certificate](Tls::with_client_certificate). Default: none.
     pub token: Option<Token>,
     /// The trace context that the client sends with each call. Records without a header
     /// `traceparent` get one with this context. Default: none.
@@ -118,8 +118,8 @@ pub struct Client {
     shared: Arc<Shared>,
 }
 
-/// The clients of clusters that have taken over topics, by address. All of them share this map, so a
-/// topic that often moves back and forth does not need more and more clients.
+/// The clients of clusters that have taken over topics, by address. All of them share this map, so
+/// a topic that often moves back and forth does not need more and more clients.
 type Successors = Mutex<HashMap<String, Weak<Shared>>>;
 
 #[derive(Debug)]
@@ -135,7 +135,8 @@ impl Client {
     /// Creates a client. It opens connections when they are needed.
     ///
     /// # Errors
-    /// [`Error::InvalidRequest`] if there is no address, if one is not `HOST:PORT`, or for a token without TLS.
+    /// [`Error::InvalidRequest`] if there is no address, if one is not `HOST:PORT`, or for a token
+    /// without TLS.
     ///
     /// # Panics
     /// Panics if it is called outside of a Tokio runtime.
@@ -189,8 +190,8 @@ impl Client {
         self.at(failure.metadata.get("addresses")?)
     }
 
-    /// Returns another cluster to try if this one does not help: one that shares topics with it, or `first`,
-    /// the configured one. `None` if there is no other one.
+    /// Returns another cluster to try if this one does not help: one that shares topics with it, or
+    /// `first`, the configured one. `None` if there is no other one.
     fn other_cluster(&self, first: &Self) -> Option<Self> {
         let partners = first
             .nodes()
@@ -207,8 +208,8 @@ impl Client {
 
     /// Returns a client of another cluster with these addresses.
     ///
-    /// A server has named them. If the client trusts public certificate authorities, it sends its token only to
-    /// configured servers.
+    /// A server has named them. If the client trusts public certificate authorities, it sends its
+    /// token only to configured servers.
     fn at(&self, addresses: &str) -> Option<Self> {
         let ClientConfig { servers, tls, token, .. } = self.config();
         let trusts_public = tls.as_ref().is_some_and(|tls| tls.trusts_public);
@@ -249,7 +250,8 @@ impl Client {
         budget.try_withdraw(Instant::now())
     }
 
-    /// Publishes a failure, and waits before another attempt: for `pause`, and until the budget allows it.
+    /// Publishes a failure, and waits before another attempt: for `pause`, and until the budget
+    /// allows it.
     async fn wait_to_retry(&self, failure: &ErrorDetail, pause: Duration) {
         self.note_retry(failure);
         sleep(pause).await;

@@ -1,4 +1,5 @@
-//! Links between clusters: their administration, and the calls with which a cluster copies another one.
+//! Links between clusters: their administration, and the calls with which a cluster copies another
+//! one.
 
 use std::time::Duration;
 
@@ -16,8 +17,8 @@ impl Client {
     /// Creates a link to another cluster, and copies its topics.
     ///
     /// # Errors
-    /// [`Error::AlreadyExists`], [`Error::InvalidRequest`], [`Error::FailedPrecondition`] if the other
-    /// cluster does not answer, [`Error::OutcomeUnknown`], [`Error::Unavailable`].
+    /// [`Error::AlreadyExists`], [`Error::InvalidRequest`], [`Error::FailedPrecondition`] if the
+    /// other cluster does not answer, [`Error::OutcomeUnknown`], [`Error::Unavailable`].
     pub async fn create_link(
         &self,
         request: api::CreateLinkRequest,
@@ -74,8 +75,8 @@ impl Client {
     /// Moves copied topics to this cluster.
     ///
     /// # Errors
-    /// [`Error::NotFound`], [`Error::FailedPrecondition`] if the copies are not up to date or the other
-    /// cluster does not answer, [`Error::OutcomeUnknown`], [`Error::Unavailable`].
+    /// [`Error::NotFound`], [`Error::FailedPrecondition`] if the copies are not up to date or the
+    /// other cluster does not answer, [`Error::OutcomeUnknown`], [`Error::Unavailable`].
     pub async fn promote_link(
         &self,
         request: api::PromoteLinkRequest,
@@ -83,8 +84,8 @@ impl Client {
         self.call(request).await
     }
 
-    /// Takes a step to hand over topics of the cluster to another one, or opens them again. Returns false
-    /// if the role of a topic has changed, so that the step has no effect.
+    /// Takes a step to hand over topics of the cluster to another one, or opens them again. Returns
+    /// false if the role of a topic has changed, so that the step has no effect.
     ///
     /// # Errors
     /// [`Error::NotFound`], [`Error::FailedPrecondition`], [`Error::Unavailable`].

@@ -45,7 +45,8 @@ pub struct Header {
     pub value: Bytes,
 }
 
-/// Returns a header that makes queues deliver the record at this time. Other readers get it at once.
+/// Returns a header that makes queues deliver the record at this time. Other readers get it at
+/// once.
 ///
 /// ```
 /// # use quipu_client::{ProducerRecord, deliver_at};
@@ -58,7 +59,8 @@ pub fn deliver_at(time: SystemTime) -> (&'static str, String) {
     (DELIVER_AT, unix_ms(time).to_string())
 }
 
-/// Returns a header that makes queues drop the record from this time on. Use it like [`deliver_at`].
+/// Returns a header that makes queues drop the record from this time on. Use it like
+/// [`deliver_at`].
 pub fn expires_at(time: SystemTime) -> (&'static str, String) {
     (EXPIRES_AT, unix_ms(time).to_string())
 }

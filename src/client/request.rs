@@ -1,8 +1,8 @@
 //! Request and reply: sends a record and waits for the records that answer it.
 //!
-//! A request is a record with two headers: `reply-to` has the topic and the partition for the replies, and
-//! `correlation-id` identifies the request. A service stores its reply there, with the same id. So any
-//! number of services can answer, in any language.
+//! A request is a record with two headers: `reply-to` has the topic and the partition for the
+//! replies, and `correlation-id` identifies the request. A service stores its reply there, with the
+//! same id. So any number of services can answer, in any language.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -43,8 +43,9 @@ struct Wait<'a> {
 }
 
 impl Client {
-    /// Creates a requester. It stores requests as `requests` says, and reads the replies from a partition of
-    /// another topic. Requesters can share this topic, because each one ignores replies to others.
+    /// Creates a requester. It stores requests as `requests` says, and reads the replies from a
+    /// partition of another topic. Requesters can share this topic, because each one ignores
+    /// replies to others.
     ///
     /// # Errors
     /// [`Error::NotFound`] if a topic does not exist, or [`Error::Unavailable`].
@@ -72,7 +73,8 @@ impl Requester {
     /// Stores a request and waits for `count` replies. Returns fewer if the time is over.
     ///
     /// # Errors
-    /// Those of [`Producer::send`] and of [`Consumer::next`]. After the latter, create a new requester.
+    /// Those of [`Producer::send`] and of [`Consumer::next`]. After the latter, create a new
+    /// requester.
     pub async fn request(
         &self,
         request: &ProducerRecord<'_>,

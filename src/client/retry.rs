@@ -10,7 +10,8 @@ use super::ErrorDetail;
 /// The upper limit of a pause.
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
-/// The number of `NOT_LEADER` errors that are followed without a pause. Two nodes may name each other.
+/// The number of `NOT_LEADER` errors that are followed without a pause. Two nodes may name each
+/// other.
 const HINTS_MAX: u32 = 2;
 
 /// The pauses between the attempts of one request.
@@ -65,8 +66,8 @@ impl Failures {
         !self.is_empty() && std::mem::take(self).since.is_some()
     }
 
-    /// Returns the pause before the next attempt. There is none if the server named the leader, unless this
-    /// happens too often.
+    /// Returns the pause before the next attempt. There is none if the server named the leader,
+    /// unless this happens too often.
     pub(super) fn next_pause(&mut self, failure: &ErrorDetail, names_leader: bool) -> Duration {
         self.add(Instant::now());
         if names_leader && self.hints < HINTS_MAX {

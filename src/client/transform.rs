@@ -1,9 +1,11 @@
 //! Exactly-once transformation of records from one topic into another.
 //!
-//! An [`ExactlyOncePipeline`] is a member of a consumer group. It stores the outputs of its source records and commits their
-//! offsets in one transaction. So each record has its outputs once, even if members crash, hang or restart.
+//! An [`ExactlyOncePipeline`] is a member of a consumer group. It stores the outputs of its source
+//! records and commits their offsets in one transaction. So each record has its outputs once, even
+//! if members crash, hang or restart.
 //!
-//! The transformation function can be called more than once for a record. Its side effects must be idempotent.
+//! The transformation function can be called more than once for a record. Its side effects must be
+//! idempotent.
 
 use std::collections::BTreeMap;
 
@@ -35,7 +37,8 @@ pub struct TransformConfig {
     pub output: String,
     /// The compression of batches. Default: none.
     pub codec: Codec,
-    /// The size of the outputs in bytes after which they are stored, at most 3.5 MiB. Default: 256 KiB.
+    /// The size of the outputs in bytes after which they are stored, at most 3.5 MiB. Default: 256
+    /// KiB.
     pub batch_bytes: usize,
 }
 
@@ -51,8 +54,8 @@ impl TransformConfig {
     }
 }
 
-/// An output record. Records with a key go to the partition of their key. The others from one source partition go to one
-/// output partition.
+/// An output record. Records with a key go to the partition of their key. The others from one
+/// source partition go to one output partition.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Output {
     /// The key. An absent key is not the same as an empty one.
@@ -120,8 +123,9 @@ impl Client {
 }
 
 impl ExactlyOncePipeline {
-    /// Waits for records, and stores the outputs that `make` returns for them together with their offsets. Returns the number
-    /// of records for which it called `make`. Call this method in a loop.
+    /// Waits for records, and stores the outputs that `make` returns for them together with their
+    /// offsets. Returns the number of records for which it called `make`. Call this method in a
+    /// loop.
     ///
     /// # Errors
     /// Like [`GroupConsumer::next`], and errors of the output topic. [`Error::Record`] if the
@@ -206,7 +210,8 @@ impl ExactlyOncePipeline {
 
     /// Stores all outputs and their source offsets in a transaction.
     ///
-    /// If the group has given a source partition to another member, nothing is stored. That member processes the records.
+    /// If the group has given a source partition to another member, nothing is stored. That member
+    /// processes the records.
     async fn store(&mut self) -> Result<(), Error> {
         if self.sent.is_none() {
             self.sent = self.next_transaction()?;
@@ -225,7 +230,8 @@ impl ExactlyOncePipeline {
         self.sent = None;
         for (at, source) in self.sources.iter_mut().filter(|(_, source)| source.is_new) {
             source.is_new = false;
-            // The offset is committed already. This tells the server that the member has processed its records.
+            // The offset is committed already. This tells the server that the member has processed
+            // its records.
             let told = self.consumer.start_commit_at(at, source.next_offset, String::new()).await;
             drop(told);
         }
@@ -257,7 +263,8 @@ impl ExactlyOncePipeline {
                 });
             }
         }
-        // DURABILITY: after an error, the outputs are still there. Otherwise, the next step would commit only their offsets.
+        // DURABILITY: after an error, the outputs are still there. Otherwise, the next step would
+        // commit only their offsets.
         self.made.clear();
         self.made_bytes = 0;
         self.number += 1;
@@ -342,7 +349,8 @@ fn build(outputs: &[Output], codec: Codec) -> Result<Bytes, Error> {
     Ok(builder.build(codec)?)
 }
 
-/// Returns true if a transaction failed because the group has moved a partition, or another member has processed its records.
+/// Returns true if a transaction failed because the group has moved a partition, or another member
+/// has processed its records.
 fn has_moved(error: &Error) -> bool {
     use ErrorReason as R;
     let reason = error.reason();

@@ -1,14 +1,15 @@
 //! Waits and answers whose "error" is a normal outcome.
 //!
-//! The server may not ignore a result without a stated reason, and clippy checks that. These functions state the
-//! reason once for the common cases.
+//! The server may not ignore a result without a stated reason, and clippy checks that. These
+//! functions state the reason once for the common cases.
 
 use std::time::Duration;
 
 use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, timeout, timeout_at};
 
-/// Waits for a future, but not longer than `limit`. For callers that continue in the same way in both cases.
+/// Waits for a future, but not longer than `limit`. For callers that continue in the same way in
+/// both cases.
 ///
 /// Cancel safe if `future` is.
 pub async fn at_most(limit: Duration, future: impl IntoFuture) {
@@ -20,7 +21,8 @@ pub async fn until(deadline: Instant, future: impl IntoFuture) {
     drop(timeout_at(deadline, future).await);
 }
 
-/// Waits until a watched value meets a condition, or until its sender is dropped because the node stops.
+/// Waits until a watched value meets a condition, or until its sender is dropped because the node
+/// stops.
 ///
 /// Cancel safe: changes nothing.
 pub async fn for_value<T>(mut values: watch::Receiver<T>, condition: impl FnMut(&T) -> bool) {

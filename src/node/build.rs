@@ -1,4 +1,5 @@
-//! Writes `OUT_DIR/console.rs`, which lists the files of the console with their contents for `web/files.rs`.
+//! Writes `OUT_DIR/console.rs`, which lists the files of the console with their contents for
+//! `web/files.rs`.
 //!
 //! Debug builds read the files when they run, and contain none.
 

@@ -21,7 +21,8 @@ async fn connect(cluster: &Cluster) -> TcpStream {
     stream
 }
 
-/// Reads frames until one has the expected type and payload. Returns false if the connection ends or stays idle.
+/// Reads frames until one has the expected type and payload. Returns false if the connection ends
+/// or stays idle.
 async fn receives(stream: &mut TcpStream, is_expected: impl Fn(u8, &[u8]) -> bool) -> bool {
     loop {
         let mut head = [0; 9];

@@ -192,8 +192,8 @@ impl TestNode {
             .max_decoding_message_size(64 << 20)
     }
 
-    /// Returns a client that leaves the time limit of a call to the server. The server answers at most 100 ms before the
-    /// limit, so other clients miss its answer on a busy machine.
+    /// Returns a client that leaves the time limit of a call to the server. The server answers at
+    /// most 100 ms before the limit, so other clients miss its answer on a busy machine.
     pub fn patient_client(&self) -> PatientClient {
         let mut connector = HttpConnector::new();
         connector.set_nodelay(true);

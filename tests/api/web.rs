@@ -76,7 +76,8 @@ fn json_of(message: &DynamicMessage) -> Json {
     Json::Object(fields.map(json).collect())
 }
 
-/// Returns true if a result equals that of the call before or after it. Values that differ between these are not compared.
+/// Returns true if a result equals that of the call before or after it. Values that differ between
+/// these are not compared.
 fn agrees(found: &Json, before: &Json, after: &Json) -> bool {
     match (found, before) {
         _ if found == before || found == after => true,
@@ -127,7 +128,8 @@ async fn prepare(address: SocketAddr, mode: &str) {
     assert!(matches!(created.status, 200 | 409), "{created:?}");
 }
 
-/// Returns a request whose texts are `name`, for gRPC and as JSON. Only the first `count` of them are set.
+/// Returns a request whose texts are `name`, for gRPC and as JSON. Only the first `count` of them
+/// are set.
 fn request_of(kind: &MethodDescriptor, count: usize) -> (DynamicMessage, Json) {
     let mut message = DynamicMessage::new(kind.input());
     let mut object = json!({});

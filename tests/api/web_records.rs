@@ -244,7 +244,8 @@ async fn the_memory_of_incomplete_requests_is_limited() {
     let is_open = |stream: &TcpStream| {
         stream.try_read(&mut [0]).is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
     };
-    // The server can exceed the limit for a moment. It closes further connections when more bytes arrive.
+    // The server can exceed the limit for a moment. It closes further connections when more bytes
+    // arrive.
     wait_for("the end of the connections that exceed the limit", async || {
         streams.retain(is_open);
         let (used, max) = memory.used_bytes();

@@ -1,7 +1,8 @@
-//! All nodes are restored from backups of different moments, as `src/docs/operations/snapshots.md` describes.
+//! All nodes are restored from backups of different moments, as `src/docs/operations/snapshots.md`
+//! describes.
 //!
-//! Records that were acknowledged after the first backup began can be lost. All earlier ones must be there, and each
-//! partition must continue from one copy.
+//! Records that were acknowledged after the first backup began can be lost. All earlier ones must
+//! be there, and each partition must continue from one copy.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -59,8 +60,8 @@ pub(crate) async fn run(seed: u64) -> Result<()> {
     Ok(())
 }
 
-/// Backs up the nodes one after the other, and then starts all of them from their backups. Returns the node with the last
-/// backup.
+/// Backs up the nodes one after the other, and then starts all of them from their backups. Returns
+/// the node with the last backup.
 async fn back_up_and_restore(cluster: &mut Cluster, mut load: Load, rng: &mut Rng) -> Result<u64> {
     let backups = tempfile::tempdir()?;
     let path = |host: usize| backups.path().join(host.to_string());

@@ -1,7 +1,7 @@
 //! Gives a run a bucket, and restores a new cluster from that bucket at the end.
 //!
-//! The bucket is a directory outside the disks of the hosts, so power cuts and full disks do not affect the bucket.
-//! `tests/simulated_servers/random/bucket.rs` has a store that fails.
+//! The bucket is a directory outside the disks of the hosts, so power cuts and full disks do not
+//! affect the bucket. `tests/simulated_servers/random/bucket.rs` has a store that fails.
 
 use std::fs;
 
@@ -23,7 +23,8 @@ fn url(cluster: &Cluster) -> String {
     format!("file://{}/bucket", cluster.testbed.root().display())
 }
 
-/// Sets the bucket of a healthy cluster, whose disks then keep as little as possible of the main topic.
+/// Sets the bucket of a healthy cluster, whose disks then keep as little as possible of the main
+/// topic.
 pub(crate) async fn attach(cluster: &Cluster) -> Result<()> {
     fs::create_dir(cluster.testbed.root().join("bucket"))?;
     let client = cluster.client();
@@ -34,7 +35,8 @@ pub(crate) async fn attach(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Ends the cluster, and restores its last state and some earlier ones. All clients must have stopped.
+/// Ends the cluster, and restores its last state and some earlier ones. All clients must have
+/// stopped.
 pub(crate) async fn check_restores(cluster: &mut Cluster, rng: &mut Rng) -> Result<()> {
     let client = cluster.client();
     let end_ms = now_ms();

@@ -1,8 +1,8 @@
 //! Chaos tests: three servers under load, with random faults of processes, networks and disks. A
 //! checker verifies the results of all clients.
 //!
-//! They need root, and run one after the other. `tests/run` runs the short ones, and `tests/run night`
-//! all of them.
+//! They need root, and run one after the other. `tests/run` runs the short ones, and
+//! `tests/run night` all of them.
 //!
 //! | Variable | Meaning | Default |
 //! |---|---|---|

@@ -96,7 +96,8 @@ impl Run {
         cluster.wait_until_healthy().await?;
         let last = read_all(&cluster.shared).await?;
         check_times(&cluster.shared, &last, cluster.has_changed_clocks, rng).await?;
-        // A restore to a time needs clocks that agree. Clocks change here only if `QUIPU_CHAOS_FAULTS` names such a fault.
+        // A restore to a time needs clocks that agree. Clocks change here only if
+        // `QUIPU_CHAOS_FAULTS` names such a fault.
         if self.has_bucket && !cluster.has_changed_clocks {
             bucket::check_restores(cluster, rng).await?;
         }

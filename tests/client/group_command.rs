@@ -160,7 +160,8 @@ async fn a_partition_that_is_revoked_and_then_lost_does_not_hide_the_end() {
     command.args(["--until-end", "--auto-commit", "1h"]).stdout(Stdio::piped()).kill_on_drop(true);
     let mut reader = command.spawn().unwrap();
     let mut session = cluster.session().await;
-    // The fake describes the member with two partitions, which are left when it has lost the third one.
+    // The fake describes the member with two partitions, which are left when it has lost the third
+    // one.
     let unread = api::Assignment { high_watermark: 5, ..assignment(3, 2, 0) };
     let read = |number, partition| api::Assignment {
         high_watermark: 0,

@@ -97,7 +97,8 @@ fn check_detected(fault: InjectedFault) {
     panic!("{fault:?} was not detected in {CYCLES} cycles");
 }
 
-/// Returns true if an error comes from the test's machine, and not from data that a power failure has lost.
+/// Returns true if an error comes from the test's machine, and not from data that a power failure
+/// has lost.
 fn is_of_environment(error: &storage::Error) -> bool {
     match error {
         storage::Error::InUse { .. } | storage::Error::NoSpace { .. } => true,

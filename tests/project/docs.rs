@@ -1,4 +1,5 @@
-//! Checks that the documentation names existing code, that its links work, and that its examples run.
+//! Checks that the documentation names existing code, that its links work, and that its examples
+//! run.
 
 use std::fs;
 use std::path::{Path, PathBuf};

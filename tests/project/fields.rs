@@ -1,7 +1,8 @@
-//! Compares all protobuf messages with `fields.txt`: commands, checkpoints, the calls between nodes and the API.
+//! Compares all protobuf messages with `fields.txt`: commands, checkpoints, the calls between nodes
+//! and the API.
 //!
-//! Other tests write and read with the same code, so they pass if a field gets another number or type. Old data, old
-//! nodes and old clients would not.
+//! Other tests write and read with the same code, so they pass if a field gets another number or
+//! type. Old data, old nodes and old clients would not.
 
 use std::collections::BTreeSet;
 use std::fs;

@@ -1,5 +1,5 @@
-//! Tests of the configuration, the documentation, the deployment files, the fuzz targets and the house
-//! rules.
+//! Tests of the configuration, the documentation, the deployment files, the fuzz targets and the
+//! house rules.
 
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
 

@@ -1,11 +1,12 @@
-//! Checks the layers that `src/docs/internals/architecture.md` describes, so that a reader can rely on them.
+//! Checks the layers that `src/docs/internals/architecture.md` describes, so that a reader can rely
+//! on them.
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
-/// The layers of `src/node` and `src/engine`, the highest first. A module may use the modules of its own layer and of
-/// those below. The manifests order the crates.
+/// The layers of `src/node` and `src/engine`, the highest first. A module may use the modules of
+/// its own layer and of those below. The manifests order the crates.
 const LAYERS: [&[&str]; 11] = [
     &["server", "config"],
     &["port"],

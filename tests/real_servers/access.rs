@@ -54,7 +54,8 @@ fn one(needs: &[Permission], request: &impl Message) -> Rows {
     vec![(needs.to_vec(), request.encode_to_vec())]
 }
 
-/// Returns the requests of a method. They change nothing that others need. A new method needs a row here.
+/// Returns the requests of a method. They change nothing that others need. A new method needs a row
+/// here.
 #[rustfmt::skip]
 fn rows(method: Method, ids: &Ids) -> Rows {
     let t = || "t".to_owned();
@@ -227,7 +228,8 @@ impl Decoder for Plain {
     }
 }
 
-/// Makes a call, and returns the reason of its error or of its first response. HTTP clients must get the same outcome.
+/// Makes a call, and returns the reason of its error or of its first response. HTTP clients must
+/// get the same outcome.
 async fn call(
     channel: &Channel,
     method: Method,
@@ -588,7 +590,8 @@ async fn a_refused_command_names_the_one_that_allows_it() {
     assert!(node.log().contains("user=\"shop\""), "changes are logged with their user");
 }
 
-/// Makes a request of SQS, and returns its status. The token is the session token, or else the id of the key.
+/// Makes a request of SQS, and returns its status. The token is the session token, or else the id
+/// of the key.
 async fn call_sqs(
     channel: &Channel,
     token: &str,
@@ -706,11 +709,13 @@ async fn call_sns(channel: &Channel, token: &str, operation: &str, fields: &str)
     )
 }
 
-/// Returns the operations in the function `execute` of a service. So a new operation is tested, too.
+/// Returns the operations in the function `execute` of a service. So a new operation is tested,
+/// too.
 fn operations_in(source: &str) -> Vec<&str> {
     let table = source.split("async fn execute").nth(1).unwrap().split("_ =>").next().unwrap();
     let mut names: Vec<_> = table.split('"').skip(1).step_by(2).collect();
-    // The first is a field. The second makes one ChangeMessageVisibility for each entry, and has the errors in its body.
+    // The first is a field. The second makes one ChangeMessageVisibility for each entry, and has
+    // the errors in its body.
     names.retain(|name| !["QueueUrl", "ChangeMessageVisibilityBatch"].contains(name));
     assert!(names.len() > 10, "{names:?}");
     names

@@ -1,7 +1,8 @@
 //! One table of attacks, against every port and protocol of a node with 512 MiB of memory.
 //!
-//! Each protocol is a row of [`protocols`], and gets all of [`ATTACKS`]. The attacker never reads a byte. During each attack,
-//! the node must serve another client and its probes, and stay within its memory.
+//! Each protocol is a row of [`protocols`], and gets all of [`ATTACKS`]. The attacker never reads a
+//! byte. During each attack, the node must serve another client and its probes, and stay within its
+//! memory.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -38,7 +39,8 @@ const BODY_BYTES: usize = 1_000_000;
 /// A queue and its topic, whose records are large as JSON.
 const QUEUE: &str = "attacked";
 
-/// Returns the name of a topic with tiny records and with batches that decompress to much more. Each line of text has the name.
+/// Returns the name of a topic with tiny records and with batches that decompress to much more.
+/// Each line of text has the name.
 fn topic() -> String {
     format!("attacked-{}", "t".repeat(230))
 }
@@ -424,7 +426,8 @@ impl Target {
         }
     }
 
-    /// Opens a connection and sends bytes for as long as the node takes them. Returns the connection.
+    /// Opens a connection and sends bytes for as long as the node takes them. Returns the
+    /// connection.
     async fn send(&self, port: Port, bytes: &[Vec<u8>; 2]) -> Option<Box<dyn AsyncWrite + Unpin>> {
         let Addresses { clients, peers, http } = self.node.addresses;
         let plain = async |address: SocketAddr| TcpStream::connect(address).await.ok();

@@ -1,4 +1,5 @@
-//! The web console in Chromium. The scripts in `console/` do what people do, and what other websites try.
+//! The web console in Chromium. The scripts in `console/` do what people do, and what other
+//! websites try.
 
 use std::path::Path;
 use std::time::Duration;

@@ -45,7 +45,8 @@ async fn the_commands_manage_a_group() {
     let dry = quipu(&["group", "reset", GROUP, "--from", "7", "--dry-run"]).await;
     assert!(dry.contains("10      7"), "{dry}");
     quipu(&["group", "reset", GROUP, "--from", "7", "--topic", "orders:0,1"]).await;
-    // Partitions are assigned at most once a second, so the next member has to wait for its partitions.
+    // Partitions are assigned at most once a second, so the next member has to wait for its
+    // partitions.
     let mut member = client.group_consumer(GroupConsumerConfig::new(GROUP));
     member.next().await.unwrap();
     member.close().await.unwrap();

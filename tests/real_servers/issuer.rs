@@ -20,7 +20,8 @@ pub(crate) const IDENTITY: &str = "oidc:shop@example.org";
 #[derive(Clone)]
 pub(crate) struct Issuer {
     address: SocketAddr,
-    /// The published keys. The last key signs. Without a key, the issuer answers each request with an error.
+    /// The published keys. The last key signs. Without a key, the issuer answers each request with
+    /// an error.
     pub(crate) keys: Arc<Mutex<Vec<Key>>>,
 }
 

@@ -1,4 +1,5 @@
-//! Logins with OpenID Connect, client certificates and SCRAM. `access` has the tests of Quipu's own tokens.
+//! Logins with OpenID Connect, client certificates and SCRAM. `access` has the tests of Quipu's own
+//! tokens.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -32,7 +33,8 @@ const CERTIFICATES: &str = "
     cp company.crt tls/clients.crt
 ";
 
-/// A node with an issuer and an authority for clients. The user `shop` has a login of each kind for the topic `orders`.
+/// A node with an issuer and an authority for clients. The user `shop` has a login of each kind for
+/// the topic `orders`.
 pub(crate) struct Company {
     pub(crate) node: Node,
     pub(crate) issuer: Issuer,

@@ -1,4 +1,5 @@
-# Logs in with kcat, curl and grpcurl. `logins.rs` provides the variables, and the certificates in the current directory.
+# Logs in with kcat, curl and grpcurl. `logins.rs` provides the variables, and the certificates in
+# the current directory.
 
 # Fails unless a command prints a text: `expect TEXT COMMAND...`.
 expect() {
@@ -21,7 +22,8 @@ for mechanism in PLAIN SCRAM-SHA-256 SCRAM-SHA-512; do
 done
 expect 'read PLAIN' with_password PLAIN "$JWT"
 expect 'read SSL' exchange SSL -X security.protocol=SSL -X ssl.certificate.location=shop.crt -X ssl.key.location=shop.key
-# The librdkafka of Debian is built without OpenID Connect, unlike the librdkafka of the Python package.
+# The librdkafka of Debian is built without OpenID Connect, unlike the librdkafka of the Python
+# package.
 library=$(python -c 'import confluent_kafka as k; print(k.__path__[0])').libs
 LD_PRELOAD=$(echo "$library"/librdkafka*) expect 'read OAUTHBEARER' exchange OAUTHBEARER -X security.protocol=SASL_SSL \
     -X sasl.mechanism=OAUTHBEARER -X sasl.oauthbearer.method=oidc -X sasl.oauthbearer.token.endpoint.url="$ISSUER/token" \
@@ -32,7 +34,8 @@ expect '"offset"' post --header "Authorization: Bearer $JWT"
 expect '"offset"' post --user "shop:$TOKEN"
 expect '"offset"' post --cert shop.crt --key shop.key
 expect '"offset"' post --cert shop.crt --key shop.key --tls-max 1.2
-# The node refuses these requests before it has read their bodies. Over HTTP/2, curl 7 then sometimes drops the response.
+# The node refuses these requests before it has read their bodies. Over HTTP/2, curl 7 then
+# sometimes drops the response.
 expect 'no user has the identity' post --http1.1 --cert stranger.crt --key stranger.key
 # Another website can point its own name at the node, and a browser would show the certificate.
 expect 'no node has the name' post --http1.1 --cert shop.crt --key shop.key -H 'Host: evil.example' -H 'Sec-Fetch-Site: same-origin'

@@ -1,4 +1,5 @@
-//! Clusters over loopback, for all that the simulation in `tests/simulated_servers` lacks: other programs, real files, TLS and memory limits.
+//! Clusters over loopback, for all that the simulation in `tests/simulated_servers` lacks: other
+//! programs, real files, TLS and memory limits.
 //!
 //! `tests/run` runs these tests, because some of them need root or programs in other languages.
 

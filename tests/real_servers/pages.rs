@@ -1,6 +1,7 @@
 //! Runs the commands and programs of README and of the manual as they are printed.
 //!
-//! `pages/run.sh` runs one page. `tests/project/docs.rs` checks that each page with examples is here.
+//! `pages/run.sh` runs one page. `tests/project/docs.rs` checks that each page with examples is
+//! here.
 
 use std::time::Duration;
 

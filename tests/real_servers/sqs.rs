@@ -1,4 +1,5 @@
-//! Clients of SQS on three nodes that they log in to. `tests/api/sqs.rs` has the details of the protocol.
+//! Clients of SQS on three nodes that they log in to. `tests/api/sqs.rs` has the details of the
+//! protocol.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::Stdio;
@@ -94,7 +95,8 @@ async fn workers_with_boto3_process_each_message_although_the_leader_is_killed()
     assert_eq!(String::from_utf8_lossy(&output.stdout), expected, "{errors}");
 }
 
-/// A program that sends messages, and then processes them with two workers. It prints what it does with each.
+/// A program that sends messages, and then processes them with two workers. It prints what it does
+/// with each.
 struct Program {
     name: &'static str,
     /// False if the client trusts only the certificate authorities that it contains.
@@ -248,8 +250,8 @@ async fn the_tests_of_moto_pass_except_those_with_a_reason() {
     run_moto("sqs", include_str!("sqs/moto.txt")).await;
 }
 
-/// Runs the tests of a service. Exactly the `accepted` tests must fail. `moto` is a server for tests of AWS clients, and
-/// many of its tests were checked with AWS itself.
+/// Runs the tests of a service. Exactly the `accepted` tests must fail. `moto` is a server for
+/// tests of AWS clients, and many of its tests were checked with AWS itself.
 pub(crate) async fn run_moto(service: &str, accepted: &str) {
     let name = &format!("{service}-moto");
     let install = r#"

@@ -209,7 +209,8 @@ fn each_secret_field_has_a_test() {
     );
 }
 
-/// Right and wrong requests have a marker in each secret. No response, error or log line may have the marker.
+/// Right and wrong requests have a marker in each secret. No response, error or log line may have
+/// the marker.
 #[tokio::test(flavor = "multi_thread")]
 async fn no_secret_of_a_request_is_shown() {
     const MARKER: &str = "MarkerMarkerMarkerMarkerMarker00";

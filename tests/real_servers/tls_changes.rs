@@ -174,8 +174,8 @@ async fn the_cluster_key_is_replaced_under_load() {
     assert!(error.contains("not from an authority"), "{error}");
 }
 
-/// Writes a certificate for this machine, and the new authority that has issued it. Returns the side that
-/// trusts it.
+/// Writes a certificate for this machine, and the new authority that has issued it. Returns the
+/// side that trusts it.
 fn issue(tls: &TlsConfig, expiry_year: i32) -> Tls {
     let mut params = CertificateParams::default();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);

@@ -60,8 +60,8 @@ const CHECKS: [Check; 16] = [
         expected: "unable to get local issuer certificate",
     },
     Check {
-        // The request has no body. The node would end it with NO_ERROR after the response (RFC 9113, section 8.1), and
-        // curl 7.88 then drops the response.
+        // The request has no body. The node would end it with NO_ERROR after the response (RFC
+        // 9113, section 8.1), and curl 7.88 then drops the response.
         command: "curl --include --request POST --header 'content-type: application/grpc' \
                   --http2-prior-knowledge http://$CLIENTS/quipu.v1.TopicService/ListTopics",
         expected: "this%20node%20accepts%20only%20TLS",

@@ -1,5 +1,6 @@
 //! Webhooks, on nodes with TLS and users. The endpoint checks each request with the library
-//! `standardwebhooks`. URLs and secrets contain [`SECRET`], for which the harness searches all logs.
+//! `standardwebhooks`. URLs and secrets contain [`SECRET`], for which the harness searches all
+//! logs.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -200,8 +201,8 @@ fn client(nodes: &Cluster, tls: &TlsConfig, token: Token) -> Client {
     .unwrap()
 }
 
-/// Waits until a subscriber has all matching records below `end`. It must have no other record, and the first
-/// deliveries of each key must be in order.
+/// Waits until a subscriber has all matching records below `end`. It must have no other record, and
+/// the first deliveries of each key must be in order.
 async fn expect_matches(name: &str, end: u64, numbers: impl Fn() -> Vec<u64>) {
     let expected: BTreeSet<_> = (0..end).step_by(3).collect();
     wait_for(name, async || BTreeSet::from_iter(numbers()).is_superset(&expected)).await;

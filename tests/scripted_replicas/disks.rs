@@ -111,7 +111,8 @@ fn a_leader_stays_while_the_disks_of_its_followers_do_not_answer() {
     assert_eq!(cluster.node(leader).group().term(), term);
 }
 
-/// A transfer stops the group until the votes and the first entry of the next leader are on the disks.
+/// A transfer stops the group until the votes and the first entry of the next leader are on the
+/// disks.
 #[test]
 fn a_leader_with_a_slow_disk_stays_if_no_other_disk_is_faster() {
     for slow in [1, 3] {

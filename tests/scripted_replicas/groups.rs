@@ -133,7 +133,8 @@ fn a_replica_with_unwritten_entries_does_not_become_leader() {
     assert!(follower.group.receive(timeout()).is_ok());
 }
 
-/// The other replica may have ignored the first request: it did not know yet that the leader had ended.
+/// The other replica may have ignored the first request: it did not know yet that the leader had
+/// ended.
 #[test]
 fn a_candidate_asks_a_replica_again_that_has_just_lost_the_leader() {
     let mut candidate = Follower::new();

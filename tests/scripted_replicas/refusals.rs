@@ -18,7 +18,8 @@ fn append(base_sequence: u32) -> Request {
     Request::Append { batch, acks: Acks::Quorum }
 }
 
-/// Isolates the leader and pauses it until another one is elected. Returns the old and the new leader.
+/// Isolates the leader and pauses it until another one is elected. Returns the old and the new
+/// leader.
 fn replace_leader(cluster: &mut Cluster) -> (u64, u64) {
     let old = cluster.await_leader();
     cluster.isolated.insert(old);
@@ -74,7 +75,8 @@ fn a_replaced_leader_does_not_reject_records_because_of_an_old_seal() {
     expect_no_rejection(&mut cluster, old, 0);
 }
 
-/// The coordinator would forget the outcome, and the partition would abort its part of a committed transaction.
+/// The coordinator would forget the outcome, and the partition would abort its part of a committed
+/// transaction.
 #[test]
 fn a_replaced_leader_does_not_confirm_the_end_of_a_transaction() {
     let mut cluster = Cluster::new(3);

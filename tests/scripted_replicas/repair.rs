@@ -321,8 +321,9 @@ fn a_log_is_not_truncated_because_of_a_shorter_log() {
     cluster.assert_converged();
 }
 
-/// One replica does not run, because it lacks an old entry, which retention has deleted elsewhere, and a new
-/// one. The leader has lost another new entry and does not know it. Only the first replica has that one.
+/// One replica does not run, because it lacks an old entry, which retention has deleted elsewhere,
+/// and a new one. The leader has lost another new entry and does not know it. Only the first
+/// replica has that one.
 #[test]
 fn a_log_is_not_truncated_because_of_a_log_with_unknown_corruption() {
     let mut cluster = Cluster::new(3);

@@ -1,9 +1,9 @@
-//! Simulates the storage, Raft and partitions of a cluster, without the rest of the server, which `tests/simulated_servers` has. Each
-//! cluster runs in one thread and depends only on its seed.
+//! Simulates the storage, Raft and partitions of a cluster, without the rest of the server, which
+//! `tests/simulated_servers` has. Each cluster runs in one thread and depends only on its seed.
 //!
-//! `QUIPU_SEED` is the first seed and `QUIPU_SIM_SEEDS` the number of seeds of each test. By default,
-//! the run is short enough for every change. Each test prints how often its runs had each event and
-//! each rare state.
+//! `QUIPU_SEED` is the first seed and `QUIPU_SIM_SEEDS` the number of seeds of each test. By
+//! default, the run is short enough for every change. Each test prints how often its runs had each
+//! event and each rare state.
 
 #![allow(unreachable_pub, reason = "the test modules share helpers")]
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
@@ -28,8 +28,9 @@ const SEEDS: u64 = 10;
 
 /// Runs the seeds after `first`.
 ///
-/// With the default seeds, and with very many, each of `states` must occur in some run. Otherwise the test would pass without
-/// having tested that state. A hundred other seeds can miss a rare state by chance.
+/// With the default seeds, and with very many, each of `states` must occur in some run. Otherwise
+/// the test would pass without having tested that state. A hundred other seeds can miss a rare
+/// state by chance.
 fn run_seeds(first: u64, states: &[&str]) {
     let count = number_variable("QUIPU_SIM_SEEDS").unwrap_or(SEEDS);
     let report = Runs { first: first + seed(), count }.run();

@@ -39,8 +39,8 @@ pub struct Node {
     pub paused_until_us: u64,
     pub slow_until_us: u64,
     pub full_until_us: u64,
-    /// True if the node processes an input at once. Otherwise, the input waits for the next timer, which takes less
-    /// time to simulate.
+    /// True if the node processes an input at once. Otherwise, the input waits for the next timer,
+    /// which takes less time to simulate.
     pub is_prompt: bool,
     pub slow_disk_timeout: Duration,
     /// The last durable index of each log when the node stopped.
@@ -104,7 +104,8 @@ impl Node {
         }
     }
 
-    /// Schedules the next step. Returns false if the node does not run or has a scheduled step that suffices.
+    /// Schedules the next step. Returns false if the node does not run or has a scheduled step that
+    /// suffices.
     pub fn schedule_step(&mut self, at_us: u64) -> bool {
         let Some(running) = &mut self.running else { return false };
         let is_earlier = self.is_prompt && at_us < running.next_step_us;

@@ -229,7 +229,8 @@ pub fn batches<'a>(
     batches.map(|committed| (&committed.header, committed.payload.as_ref()))
 }
 
-/// Checks that a follower publishes only entries that are on its disk. Readers could get replaced entries otherwise.
+/// Checks that a follower publishes only entries that are on its disk. Readers could get replaced
+/// entries otherwise.
 fn check_readable(published: &ReplicaStatus, replica: &Group) {
     let index = published.committed_index;
     assert!(
@@ -241,7 +242,8 @@ fn check_readable(published: &ReplicaStatus, replica: &Group) {
     );
 }
 
-/// Checks that a candidate is at most one change behind the voters in its log. Two majorities could be disjoint otherwise.
+/// Checks that a candidate is at most one change behind the voters in its log. Two majorities could
+/// be disjoint otherwise.
 fn check_candidate(replica: &Group) {
     if replica.role() != Role::Candidate {
         return;

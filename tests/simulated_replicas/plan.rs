@@ -59,10 +59,11 @@ pub struct Plan {
     pub delete_retention_ms: u64,
     /// See `Node::is_prompt`.
     pub is_prompt: bool,
-    /// True if a node steps after each sync round, even without inputs. That takes most of the time of a simulation.
+    /// True if a node steps after each sync round, even without inputs. That takes most of the time
+    /// of a simulation.
     pub steps_when_idle: bool,
-    /// True if all disks are slow after the faults, and a leader ends. A vote then takes longer than the election
-    /// timeout.
+    /// True if all disks are slow after the faults, and a leader ends. A vote then takes longer
+    /// than the election timeout.
     pub are_disks_slow: bool,
 }
 

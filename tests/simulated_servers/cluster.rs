@@ -55,7 +55,8 @@ impl Cluster {
         self.node(id)
     }
 
-    /// Lets all nodes advertise the address of a load balancer from their next start on. Returns the address.
+    /// Lets all nodes advertise the address of a load balancer from their next start on. Returns
+    /// the address.
     pub async fn add_load_balancer(&mut self) -> String {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
@@ -105,8 +106,8 @@ impl Cluster {
         self.wait_until_healthy().await;
     }
 
-    /// Waits until each running node reports a healthy cluster of all running nodes. Restarts nodes that exit because of
-    /// a fault.
+    /// Waits until each running node reports a healthy cluster of all running nodes. Restarts nodes
+    /// that exit because of a fault.
     pub async fn wait_until_healthy(&mut self) {
         let ids: Vec<_> = self.running().map(|node| node.id).collect();
         let wait = Wait::new("a healthy cluster");

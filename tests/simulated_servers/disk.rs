@@ -60,8 +60,8 @@ impl Disk {
         self.speed.lock().unwrap().is_hanging = true;
     }
 
-    /// Flips a bit in a random segment or index. The last write of a segment stays intact, because damage there looks like
-    /// a torn write.
+    /// Flips a bit in a random segment or index. The last write of a segment stays intact, because
+    /// damage there looks like a torn write.
     pub fn flip_bit(&self, rng: &mut Rng) {
         let mut paths = self.files.paths();
         paths.retain(|path| path.extension().is_some_and(|end| end == "seg" || end == "idx"));
@@ -141,8 +141,8 @@ impl File for DiskFile {
     }
 }
 
-/// Runs a sync either before or after its waiting time. So a power failure can come before the sync, and a write during
-/// the sync can stay unsynced.
+/// Runs a sync either before or after its waiting time. So a power failure can come before the
+/// sync, and a write during the sync can stay unsynced.
 fn slowly(speed: &Mutex<Speed>, sync: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
     wait_while_hanging(speed);
     let (time, is_early) = {

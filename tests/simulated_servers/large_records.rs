@@ -33,7 +33,8 @@ async fn connect(cluster: &Cluster, admin: &Client) -> KafkaClient {
     KafkaClient::connect(cluster.nodes[leader as usize - 1].address()).await.unwrap()
 }
 
-/// Stores a batch of a Kafka client, and returns the error code. The batch needs a producer id, because it can be repeated.
+/// Stores a batch of a Kafka client, and returns the error code. The batch needs a producer id,
+/// because it can be repeated.
 async fn store(cluster: &Cluster, admin: &Client, batch: Bytes) -> i16 {
     let request = produce(TOPIC, batch);
     settle(async || {

@@ -1,5 +1,5 @@
-//! Simulates whole nodes: real servers and real clients, with simulated threads, time, network and disks. One seed
-//! determines a run, so each failure can be repeated exactly.
+//! Simulates whole nodes: real servers and real clients, with simulated threads, time, network and
+//! disks. One seed determines a run, so each failure can be repeated exactly.
 //!
 //! | module | purpose |
 //! |---|---|
@@ -9,8 +9,8 @@
 //! | `random` | tests in which the seed chooses the faults |
 //! | all others | tests with a script, in which the seed chooses only the timing |
 //!
-//! `QUIPU_SEED` is the first seed, and `QUIPU_SIM_SEEDS` the number of seeds of each test. With one seed, a test prints
-//! the log of all nodes. `RUST_LOG` selects its lines.
+//! `QUIPU_SEED` is the first seed, and `QUIPU_SIM_SEEDS` the number of seeds of each test. With one
+//! seed, a test prints the log of all nodes. `RUST_LOG` selects its lines.
 
 #![allow(unreachable_pub, reason = "the test modules share helpers")]
 #![allow(clippy::unwrap_used, reason = "tests may panic")]

@@ -39,7 +39,8 @@ struct Process {
     pid: Pid,
     shutdown: Shutdown,
     failure: Arc<OnceLock<String>>,
-    /// Empty until the node belongs to a cluster. A strong reference would keep the lock of the data directory.
+    /// Empty until the node belongs to a cluster. A strong reference would keep the lock of the
+    /// data directory.
     engine: Arc<Mutex<Weak<cluster::Node>>>,
 }
 
@@ -223,8 +224,8 @@ impl Node {
         self.segments(log_id).into_iter().filter_map(length).sum()
     }
 
-    /// Checks that this node sees the given nodes, and no partition that is offline or moves. If these are all nodes, no
-    /// replica may be damaged or behind.
+    /// Checks that this node sees the given nodes, and no partition that is offline or moves. If
+    /// these are all nodes, no replica may be damaged or behind.
     pub async fn check_health(&self, ids: &[u64]) -> Result<()> {
         let client = self.polling_client();
         let seen = client.describe_cluster().await?;

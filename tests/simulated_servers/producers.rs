@@ -77,7 +77,8 @@ async fn records_of_a_compacted_topic_need_a_key() {
     produce(None, &[Some("a"), Some("b"), Some("")]).await.unwrap();
 }
 
-/// Without an id, a client that repeats a request after a lost response would store a second record.
+/// Without an id, a client that repeats a request after a lost response would store a second
+/// record.
 #[apply(simulated)]
 async fn a_record_with_a_message_id_is_stored_once_by_any_client() {
     let cluster = Cluster::start(3).await;

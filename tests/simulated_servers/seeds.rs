@@ -1,7 +1,8 @@
 //! Runs the seeds of a test.
 //!
-//! A program can run only one simulation. So a test starts its own program again for each seed, with the seed in the
-//! variable `QUIPU_SIMULATE`. In that child, the same test runs the simulation.
+//! A program can run only one simulation. So a test starts its own program again for each seed,
+//! with the seed in the variable `QUIPU_SIMULATE`. In that child, the same test runs the
+//! simulation.
 
 use std::process::{Command, Output};
 use std::sync::{Condvar, LazyLock, Mutex};
@@ -58,7 +59,8 @@ pub struct Seeds {
 }
 
 impl Seeds {
-    /// Runs a scenario with each seed, on all processors. Fails at the end if the scenario has panicked with any seed.
+    /// Runs a scenario with each seed, on all processors. Fails at the end if the scenario has
+    /// panicked with any seed.
     pub fn run(&self, scenario: impl AsyncFnOnce() + Send + 'static) {
         if let Some(seed) = number_variable(CHILD_SEED) {
             let _ = thread::spawn(move || simulate(seed, scenario)).join();
@@ -123,8 +125,8 @@ impl Seeds {
 
 /// Binds the calling thread, and the programs that it starts, to a free processor.
 ///
-/// Only one thread of a simulation runs at a time. If each wakes the next one on another processor, a run takes half as
-/// long again.
+/// Only one thread of a simulation runs at a time. If each wakes the next one on another processor,
+/// a run takes half as long again.
 fn on_one_processor<T>(run: impl FnOnce() -> T) -> T {
     let free = PROCESSOR_FREED.wait_while(FREE_PROCESSORS.lock().unwrap(), |free| free.is_empty());
     let processor = free.unwrap().pop().unwrap();

@@ -175,7 +175,8 @@ async fn a_group_stores_each_result_once_with_its_offsets() {
         // The member makes no commit of its own.
         member.close().await.unwrap();
     };
-    // Aborted records have offsets, too. So only the group knows whether all records were processed.
+    // Aborted records have offsets, too. So only the group knows whether all records were
+    // processed.
     let has_work = async || {
         let offsets = setting.client.fetch_offsets("billing", Vec::new()).await.unwrap();
         offsets.iter().map(|at| at.next_offset).sum::<u64>() < RECORDS as u64

@@ -54,7 +54,8 @@ impl Received {
         }
     }
 
-    /// Continues the event stream until it is cut after `bytes`. An incomplete event does not count.
+    /// Continues the event stream until it is cut after `bytes`. An incomplete event does not
+    /// count.
     async fn follow(&mut self, address: SocketAddr, mut bytes: usize) {
         let header = format!("Accept: text/event-stream\r\nLast-Event-ID: {}\r\n", self.next);
         let mut following = Following::start(address, "t?from=earliest", &header).await;
@@ -87,7 +88,8 @@ impl Received {
     }
 }
 
-/// In each run, records arrive, a leader changes, and an event stream is cut three times and continued at another node.
+/// In each run, records arrive, a leader changes, and an event stream is cut three times and
+/// continued at another node.
 #[apply(simulated)]
 async fn cut_event_streams_miss_no_record_while_leaders_change() {
     const VALUE: &[u8] = &[b'x'; 1000];

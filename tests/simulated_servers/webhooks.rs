@@ -1,4 +1,5 @@
-//! Webhooks with an endpoint in the simulation. `tests/real_servers/webhooks.rs` has a real endpoint, TLS and signatures.
+//! Webhooks with an endpoint in the simulation. `tests/real_servers/webhooks.rs` has a real
+//! endpoint, TLS and signatures.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;

@@ -1,7 +1,7 @@
 //! The main job of Quipu, on clusters of three real server processes.
 //!
-//! These tests are short, and need nothing but this build. `tests/real_servers` has the details of each
-//! feature, and many more faults.
+//! These tests are short, and need nothing but this build. `tests/real_servers` has the details of
+//! each feature, and many more faults.
 
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
 

@@ -550,7 +550,8 @@ fn append_times_decrease_only_at_clock_corrections() {
     check(&log.reader());
 }
 
-/// A new replica has begun to copy the partition. The complete copy of the former one is in quarantine.
+/// A new replica has begun to copy the partition. The complete copy of the former one is in
+/// quarantine.
 #[test]
 fn the_copy_to_continue_from_is_the_newest_one() {
     let fs = SimFs::new();

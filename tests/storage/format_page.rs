@@ -20,8 +20,8 @@ const PAGE: &str = include_str!("../../src/docs/internals/storage-format.md");
 const LOG: LogId = LogId(Uuid::from_u128(7));
 const TIME_MS: i64 = 1_700_000_000_000;
 
-/// Compares the fields in the table below a heading with real bytes. `expected` has the value of each field, or `None` for
-/// a random one. Returns the length of all fields.
+/// Compares the fields in the table below a heading with real bytes. `expected` has the value of
+/// each field, or `None` for a random one. Returns the length of all fields.
 fn compare(heading: &str, bytes: &[u8], expected: &[Option<u128>]) -> usize {
     let section = PAGE.split("\n## ").find(|section| section.lines().next() == Some(heading));
     let rows = section.expect("the page has the section").lines().filter_map(|line| {

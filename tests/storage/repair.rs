@@ -160,7 +160,8 @@ fn a_missing_segment_can_be_restored() {
     assert!(log.reader().faulty().is_empty());
 }
 
-/// No reader or scrubber visits a replica that waits for its repair, so only the repair can find this corruption.
+/// No reader or scrubber visits a replica that waits for its repair, so only the repair can find
+/// this corruption.
 #[test]
 fn a_repair_records_further_corruption_of_its_segment() {
     let (fs, _dir, mut log, entries) = reopened_after(|_| {});
@@ -184,7 +185,8 @@ fn a_repair_records_further_corruption_of_its_segment() {
     assert_eq!(summaries(&read_all(&log)), summaries(&entries));
 }
 
-/// A replica skips entries that no other one has. If their segment gets more corruption, it must request both.
+/// A replica skips entries that no other one has. If their segment gets more corruption, it must
+/// request both.
 #[test]
 fn the_missing_entries_of_a_segment_include_skipped_ones() {
     let (fs, _dir, log, entries) = reopened_after(|_| {});

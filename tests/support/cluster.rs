@@ -105,7 +105,8 @@ impl Cluster {
         self.iter_mut().for_each(|node| node.seeds.clone_from(&seeds));
     }
 
-    /// Returns the directory with the data and the logs of the nodes. Tests can add their own files.
+    /// Returns the directory with the data and the logs of the nodes. Tests can add their own
+    /// files.
     pub fn root(&self) -> &Path {
         self.root.path()
     }
@@ -156,8 +157,8 @@ impl Cluster {
 
     /// Waits until each running node has applied all metadata that any of them has applied now.
     ///
-    /// One node acknowledges a change, and the others learn of it a moment later. Call this function
-    /// before the test expects the effect of a change on another node.
+    /// One node acknowledges a change, and the others learn of it a moment later. Call this
+    /// function before the test expects the effect of a change on another node.
     pub async fn settle(&self) {
         let index_of = |node: &Node| node.metric("quipu_cluster_metadata_index");
         let newest = self.running().filter_map(index_of).fold(0.0, f64::max);

@@ -13,8 +13,8 @@ const MEMORY_BYTES_MIN: u64 = 2 << 30;
 
 /// Creates a directory that is deleted when the value is dropped.
 ///
-/// The directory is in memory if the machine has room, so that a busy disk cannot delay the syncs of
-/// a server and cause elections. A test of the disk itself calls `tempfile::tempdir` instead.
+/// The directory is in memory if the machine has room, so that a busy disk cannot delay the syncs
+/// of a server and cause elections. A test of the disk itself calls `tempfile::tempdir` instead.
 pub fn temp_dir() -> TempDir {
     let is_usable = statvfs(MEMORY).is_ok_and(|found| {
         let has_room = found.f_bavail * found.f_frsize >= MEMORY_BYTES_MIN;

@@ -25,7 +25,8 @@ impl Response {
     }
 }
 
-/// Returns the bytes of a request. `header` has complete lines. The connection ends after the response.
+/// Returns the bytes of a request. `header` has complete lines. The connection ends after the
+/// response.
 pub fn request(method: &str, path: &str, header: &str, body: &[u8]) -> Vec<u8> {
     let length = body.len();
     let head = format!("{method} {path} HTTP/1.0\r\n{header}Content-Length: {length}\r\n\r\n");

@@ -1,4 +1,5 @@
-//! A client of Kafka's protocol. It does what a test says, and retries only where a test asks for it.
+//! A client of Kafka's protocol. It does what a test says, and retries only where a test asks for
+//! it.
 
 use std::io;
 use std::net::SocketAddr;
@@ -167,8 +168,8 @@ impl Client {
         .await
     }
 
-    /// Connects to the new coordinator if an error code asks for that. Nodes with one address must forward requests, so
-    /// their connections stay.
+    /// Connects to the new coordinator if an error code asks for that. Nodes with one address must
+    /// forward requests, so their connections stay.
     pub async fn follow_coordinator(&mut self, code: i16) {
         if code != NOT_COORDINATOR {
             return;

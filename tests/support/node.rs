@@ -265,8 +265,8 @@ impl Node {
         Client::new(ClientConfig { timeout, ..config }).expect("the address is valid")
     }
 
-    /// Checks that this node sees the given nodes, a leader of each partition, and no partition that
-    /// moves.
+    /// Checks that this node sees the given nodes, a leader of each partition, and no partition
+    /// that moves.
     pub async fn check_health(&self, ids: &[u64]) -> Result<()> {
         let id = self.id;
         let cluster = self.polling_client().describe_cluster().await?;

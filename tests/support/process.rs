@@ -80,8 +80,8 @@ pub fn program() -> PathBuf {
 }
 
 /// Creates a command that does not depend on how the tests were started: it has no `QUIPU_`
-/// variables, no input and no ignored signals. If test nodes need a token, the command has the token
-/// of an administrator.
+/// variables, no input and no ignored signals. If test nodes need a token, the command has the
+/// token of an administrator.
 pub fn command(program: impl Into<OsString>) -> Command {
     static SIGNALS: Once = Once::new();
     SIGNALS.call_once(catch_ignored_signals);

@@ -10,8 +10,8 @@ use tonic::Request;
 
 use crate::tls::channel;
 
-/// Reads a partition up to `end` from the replica of one node. Calls `found` with the offset, the key and the value of each
-/// record.
+/// Reads a partition up to `end` from the replica of one node. Calls `found` with the offset, the
+/// key and the value of each record.
 ///
 /// # Errors
 /// The node does not answer, or its replica ends before `end`.

@@ -117,7 +117,8 @@ impl Servers {
     }
 
     pub async fn restart(&mut self, n: usize) {
-        // A process that another test starts has a copy of the old listener until it executes its program.
+        // A process that another test starts has a copy of the old listener until it executes its
+        // program.
         let server = wait_for("a restart", async || Server::start(self.settings[n].clone()).await);
         let server = server.await;
         server.wait_until_ready().await;
@@ -125,7 +126,8 @@ impl Servers {
     }
 }
 
-/// Prints the logs of servers in this process. `RUST_LOG` selects them. Searches all of them for secrets.
+/// Prints the logs of servers in this process. `RUST_LOG` selects them. Searches all of them for
+/// secrets.
 pub fn log() {
     let selected = std::env::var("RUST_LOG").unwrap_or_else(|_| "error".to_owned());
     let selected: Targets = selected.parse().expect("RUST_LOG has levels and targets");

@@ -1,5 +1,5 @@
-//! TLS files and secrets for tests. If the variable `QUIPU_TEST_TLS` is set, all test nodes require TLS and a
-//! token, and the clients of this module have them.
+//! TLS files and secrets for tests. If the variable `QUIPU_TEST_TLS` is set, all test nodes require
+//! TLS and a token, and the clients of this module have them.
 
 use std::fmt::Display;
 use std::net::SocketAddr;
@@ -128,7 +128,8 @@ pub async fn connect(endpoint: &Endpoint) -> Result<Channel, transport::Error> {
     Ok(InterceptedService::new(channel, add_token))
 }
 
-/// Opens a TLS connection to a node, for a test that controls each byte. `files` are those of the cluster.
+/// Opens a TLS connection to a node, for a test that controls each byte. `files` are those of the
+/// cluster.
 pub async fn connect_stream(
     address: SocketAddr,
     files: &TlsConfig,

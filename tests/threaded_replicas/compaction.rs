@@ -1,5 +1,5 @@
-//! Random runs of compaction: passes with little memory, replicas that are cut off, lose power or copy records, and
-//! leaders that change. The checker knows all records, and nothing of compaction.
+//! Random runs of compaction: passes with little memory, replicas that are cut off, lose power or
+//! copy records, and leaders that change. The checker knows all records, and nothing of compaction.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -95,8 +95,8 @@ impl World {
         table
     }
 
-    /// Calls the leader until it accepts the request. While it waits, replicas copy the records that they lack: a majority can
-    /// need them.
+    /// Calls the leader until it accepts the request. While it waits, replicas copy the records
+    /// that they lack: a majority can need them.
     async fn with_leader<T>(
         &self,
         call: impl AsyncFn(&Handle) -> Result<T, RequestError>,
@@ -237,8 +237,8 @@ impl World {
         self.cluster = Some(Partitions::start(Path::new("/nodes"), &setup(&self.disks)));
     }
 
-    /// Reads the partition from one replica, or from several if `may_change`, and compares the table. Returns the offset
-    /// after the last record.
+    /// Reads the partition from one replica, or from several if `may_change`, and compares the
+    /// table. Returns the offset after the last record.
     fn check(&mut self, may_change: bool, context: &str) -> u64 {
         let handles = self.handles();
         let mut n = self.random.below(3) as usize;
@@ -331,8 +331,8 @@ async fn run(seed: u64) -> (u64, u64) {
     (world.copies.get(), world.deletions)
 }
 
-/// `QUIPU_SEED` is the first seed, and `QUIPU_SIM_SEEDS` their number. Timing decides whether a run copies records, so further
-/// runs follow until one has done so.
+/// `QUIPU_SEED` is the first seed, and `QUIPU_SIM_SEEDS` their number. Timing decides whether a run
+/// copies records, so further runs follow until one has done so.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_table_ever_differs_from_the_history() {
     const FURTHER_RUNS_MAX: u64 = 30;
@@ -351,7 +351,8 @@ async fn no_table_ever_differs_from_the_history() {
     panic!("the runs must copy records and delete tombstones");
 }
 
-/// The former leader has more entries than the snapshot of the next one, but they were never committed.
+/// The former leader has more entries than the snapshot of the next one, but they were never
+/// committed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_former_leader_gets_the_compacted_records_although_its_log_is_longer() {
     let mut world = World::start(1);
@@ -389,7 +390,8 @@ async fn a_former_leader_gets_the_compacted_records_although_its_log_is_longer()
     (0..20).for_each(|_| assert_eq!(world.check(false, "the end"), end));
 }
 
-/// The offset is that of another cluster, from which the topic has moved here. A replica that is down can have the key.
+/// The offset is that of another cluster, from which the topic has moved here. A replica that is
+/// down can have the key.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tombstones_stay_until_all_replicas_of_this_cluster_have_compacted() {
     let mut world = World::start(1);
@@ -408,7 +410,8 @@ async fn tombstones_stay_until_all_replicas_of_this_cluster_have_compacted() {
     }
 }
 
-/// The pass has noted only the keys of the newest records. It would keep the older ones, and count them as compared.
+/// The pass has noted only the keys of the newest records. It would keep the older ones, and count
+/// them as compared.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_pass_ends_if_a_repair_brings_back_replaced_records() {
     let mut world = World::start(1);

@@ -239,7 +239,8 @@ async fn a_leader_with_a_full_disk_returns_only_written_entries() {
     append_all(&cluster, 0, 0..5).await;
     let mut full = None;
     for n in 5..30_000 {
-        // A leader with a full disk soon transfers its leadership. Then the next one gets a full disk.
+        // A leader with a full disk soon transfers its leadership. Then the next one gets a full
+        // disk.
         let leader = cluster.leader(0);
         let node = leader.status().leader.map(quipu::types::ReplicaId::node);
         if let Some(node) = node.filter(|_| node != full) {
@@ -257,7 +258,8 @@ async fn a_leader_with_a_full_disk_returns_only_written_entries() {
             return;
         }
         if stored.is_err() {
-            // A leader that knows of its full disk rejects all appends, so the next attempt needs a healthy one.
+            // A leader that knows of its full disk rejects all appends, so the next attempt needs a
+            // healthy one.
             disks.iter().for_each(|disk| disk.set_capacity(None));
             full = None;
             let append = async || cluster.leader(0).append(batch(n, 3000), Acks::Quorum).await;

@@ -128,7 +128,8 @@ public class Clients {
         while (laps.size() < producers) {
             long firstKey = (long) laps.size() << 32;
             var producer = new KafkaProducer<>(config(), new LongSerializer(), new ByteArraySerializer());
-            // If a later batch overtakes the first batch of a producer in a new partition, Kafka refuses the first one for ever.
+            // If a later batch overtakes the first batch of a producer in a new partition, Kafka
+            // refuses the first one for ever.
             for (int partition = 0; partition < partitions; partition++) {
                 producer.send(new ProducerRecord<>("load", partition, null, value));
             }

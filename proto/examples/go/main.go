@@ -1,4 +1,5 @@
-// Command orders is a producer without duplicates, and a member of a consumer group. See ../README.md.
+// Command orders is a producer without duplicates, and a member of a consumer group. See
+// ../README.md.
 package main
 
 import (
@@ -32,7 +33,8 @@ func connect(servers string) (*grpc.ClientConn, error) {
 	}
 	nodes := manual.NewBuilderWithScheme("quipu")
 	nodes.InitialState(state)
-	// With these pings, the client leaves a frozen node after 12 seconds. Go allows no shorter interval.
+	// With these pings, the client leaves a frozen node after 12 seconds. Go allows no shorter
+	// interval.
 	pings := keepalive.ClientParameters{Time: 10 * time.Second, Timeout: 2 * time.Second}
 	return grpc.NewClient("quipu:///cluster", grpc.WithResolvers(nodes), grpc.WithKeepaliveParams(pings),
 		grpc.WithTransportCredentials(insecure.NewCredentials()))

@@ -1,4 +1,5 @@
-//! `quipu cluster resize`: the steps around a change of the number of nodes, for tools that start and stop the nodes.
+//! `quipu cluster resize`: the steps around a change of the number of nodes, for tools that start
+//! and stop the nodes.
 
 use std::time::Duration;
 
@@ -58,7 +59,8 @@ async fn shrink(args: &Args, client: &Client) -> anyhow::Result<Vec<u64>> {
     if ids.is_empty() {
         return Ok(ids);
     }
-    // The cluster checks only one node at a time. It would remove some nodes, and then refuse the next one.
+    // The cluster checks only one node at a time. It would remove some nodes, and then refuse the
+    // next one.
     for prefix in ["", "__quipu."] {
         for topic in client.list_topics(prefix).await? {
             anyhow::ensure!(
@@ -74,8 +76,8 @@ async fn shrink(args: &Args, client: &Client) -> anyhow::Result<Vec<u64>> {
     args.confirmation.request(async || Ok(Some(loss))).await?;
     let mut progress = Progress::default();
     loop {
-        // A removed node no longer gets the metadata, and would list itself forever. Behind a load balancer, only a new
-        // connection reaches another node.
+        // A removed node no longer gets the metadata, and would list itself forever. Behind a load
+        // balancer, only a new connection reaches another node.
         let client = Client::new(client.config().clone())?;
         let mut leaving = client.describe_cluster().await?.nodes;
         leaving.retain(|node| node.id > args.count);
@@ -115,7 +117,8 @@ async fn grow(args: &Args, client: &Client) -> anyhow::Result<usize> {
     Ok(moves)
 }
 
-/// The last state that was printed. The log of a job cannot show a progress bar, so each change gets a line.
+/// The last state that was printed. The log of a job cannot show a progress bar, so each change
+/// gets a line.
 #[derive(Default)]
 struct Progress(String);
 

@@ -70,7 +70,8 @@ pub(super) async fn diagnose(config: &ClientConfig, failure: &ErrorDetail) -> Op
     }
 }
 
-/// Returns true if the cluster does not use TLS. Its nodes just close connections that begin with TLS.
+/// Returns true if the cluster does not use TLS. Its nodes just close connections that begin with
+/// TLS.
 async fn answers_without_tls(config: &ClientConfig) -> bool {
     let config = ClientConfig { timeout: STEP_TIMEOUT, tls: None, token: None, ..config.clone() };
     match Client::new(config) {

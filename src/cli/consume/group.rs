@@ -93,7 +93,8 @@ async fn consume_until(
     read.and(committed).and(closed.context("leaving the group"))
 }
 
-/// Returns the mode of the group, or an error if it has a webhook or does not read one of the topics.
+/// Returns the mode of the group, or an error if it has a webhook or does not read one of the
+/// topics.
 async fn check_topics(client: &Client, named: Named<'_>) -> anyhow::Result<GroupMode> {
     let call = client.describe_group(named.group);
     let group = with_group_hint(client, named.group, call).await?;
@@ -118,8 +119,9 @@ async fn check_topics(client: &Client, named: Named<'_>) -> anyhow::Result<Group
     Ok(group.mode())
 }
 
-/// Handles SIGINT, SIGTERM and SIGHUP: after the first one, the first receiver has the value true. After the second one,
-/// the other receiver has it, too. SIGHUP stays ignored if it already was, so that `nohup` works.
+/// Handles SIGINT, SIGTERM and SIGHUP: after the first one, the first receiver has the value true.
+/// After the second one, the other receiver has it, too. SIGHUP stays ignored if it already was, so
+/// that `nohup` works.
 fn interruptions() -> anyhow::Result<(watch::Receiver<bool>, watch::Receiver<bool>)> {
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
@@ -289,8 +291,8 @@ impl Reader<'_> {
         Ok(())
     }
 
-    /// Flushes the output and commits its offsets. If a partition was lost meanwhile, its new member
-    /// continues at the last commit.
+    /// Flushes the output and commits its offsets. If a partition was lost meanwhile, its new
+    /// member continues at the last commit.
     async fn commit(&mut self) -> anyhow::Result<()> {
         self.output.flush()?;
         if self.commit_interval.is_some() {
@@ -310,8 +312,8 @@ impl Reader<'_> {
     }
 }
 
-/// Returns true if this member has lost the partition or its membership, or if the topic has moved to
-/// another cluster, to which the member follows.
+/// Returns true if this member has lost the partition or its membership, or if the topic has moved
+/// to another cluster, to which the member follows.
 fn is_lost(error: &Error) -> bool {
     use ErrorReason::{IllegalGeneration, PartitionNotAssigned, TopicMoved, UnknownMemberId};
     matches!(

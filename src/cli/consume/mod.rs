@@ -322,7 +322,8 @@ impl Reader {
         Ok(None)
     }
 
-    /// Warns if a partition has records that the node does not send, as during an outage of the bucket.
+    /// Warns if a partition has records that the node does not send, as during an outage of the
+    /// bucket.
     async fn announce_stall(&mut self) -> anyhow::Result<()> {
         let positions: Vec<_> = self.consumer.start().await?.collect();
         let is_behind = |(partition, offset): &(u32, u64)| {

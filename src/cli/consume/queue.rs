@@ -32,7 +32,8 @@ const EXIT_NOT_EXECUTABLE: i32 = 126;
 const EXIT_NOT_FOUND: i32 = 127;
 /// Time after the end of a command in which its last errors are read.
 const LAST_ERRORS_WAIT: Duration = Duration::from_millis(100);
-/// Time after which other workers get the records of a process that was killed. A running one extends its leases.
+/// Time after which other workers get the records of a process that was killed. A running one
+/// extends its leases.
 const LEASE: Duration = Duration::from_secs(10);
 /// Time in which an interrupted worker returns its records.
 const RETURN_WAIT: Duration = Duration::from_secs(2);
@@ -190,7 +191,8 @@ async fn print(jobs: &Jobs, printer: &Printer, output: &mut Output) -> anyhow::R
     Ok(())
 }
 
-/// Runs the command for one record after the other. A record whose outcome cannot be stored comes again.
+/// Runs the command for one record after the other. A record whose outcome cannot be stored comes
+/// again.
 async fn run_commands(
     jobs: &Jobs,
     command: &str,

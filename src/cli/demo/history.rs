@@ -106,7 +106,8 @@ impl Sent {
             let value = number.and_then(|number| self.values.get(number as usize));
             verdict.altered += u64::from(value.is_none() || value != record.value.as_ref());
             verdict.duplicated += u64::from(number.is_some() && !numbers.insert(number));
-            // A producer can store its last record after another one has begun. It has no acknowledgment.
+            // A producer can store its last record after another one has begun. It has no
+            // acknowledgment.
             if self.acknowledged.get(offset).copied() == number {
                 verdict.reordered += u64::from(number < last);
                 last = number;

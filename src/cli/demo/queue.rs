@@ -62,7 +62,8 @@ struct DeadLetter {
 /// The work of the workers and their service.
 #[derive(Debug, Default)]
 struct Work {
-    /// The charged orders, each with the number of its confirmed acknowledgments. That number stays 0 if the response was lost.
+    /// The charged orders, each with the number of its confirmed acknowledgments. That number stays
+    /// 0 if the response was lost.
     processed: BTreeMap<(u32, u64), u64>,
     failed_attempts: u64,
     crashes: u64,
@@ -180,9 +181,11 @@ async fn create_queue(client: &Client) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Waits until `count` orders are processed or, if they `may_be_dead`, are dead letters. Returns the dead letters.
+/// Waits until `count` orders are processed or, if they `may_be_dead`, are dead letters. Returns
+/// the dead letters.
 ///
-/// On a busy machine, leases end early, so other orders than the one that crashes its worker can become dead letters.
+/// On a busy machine, leases end early, so other orders than the one that crashes its worker can
+/// become dead letters.
 async fn wait_for_orders(
     client: &Client,
     work: &Shared,

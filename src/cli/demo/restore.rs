@@ -44,7 +44,8 @@ pub(super) async fn demonstrate(partitions: u32, lines: &[Bytes]) -> anyhow::Res
     let mut nodes = Nodes::start_with(root.path(), "new", OPTIONS)?;
     let client = nodes.client()?;
     nodes.wait_until_whole(&client).await?;
-    // The new cluster takes the bucket over only after the old cluster has been silent for three intervals.
+    // The new cluster takes the bucket over only after the old cluster has been silent for three
+    // intervals.
     sleep(Duration::from_secs(3)).await;
     let restored =
         backup::restore(&client, RestoreRequest { url, ..RestoreRequest::default() }).await?;

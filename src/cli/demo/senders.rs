@@ -1,4 +1,5 @@
-//! Producers that send to each partition at a steady pace, and record the time of each acknowledgment.
+//! Producers that send to each partition at a steady pace, and record the time of each
+//! acknowledgment.
 
 use std::time::{Duration, Instant};
 
@@ -64,8 +65,8 @@ impl Senders {
         Ok(())
     }
 
-    /// Returns the longest time between two acknowledgments of each partition of which the second came
-    /// after `since`.
+    /// Returns the longest time between two acknowledgments of each partition of which the second
+    /// came after `since`.
     pub(super) fn pauses(&self, since: Instant) -> impl Iterator<Item = Duration> {
         self.acks.iter().map(move |acks| {
             let acks = acks.borrow();

@@ -1,4 +1,5 @@
-//! Checks that only a client can make: the addresses, certificates and clocks of the nodes as they look from here.
+//! Checks that only a client can make: the addresses, certificates and clocks of the nodes as they
+//! look from here.
 
 use std::time::Duration;
 

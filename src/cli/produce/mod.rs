@@ -45,7 +45,8 @@ pub(super) struct Args {
     /// Queues deliver the records after this time; consumer groups ignore it
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     delay: Option<Duration>,
-    /// Queues drop the records that they have not delivered within this time; consumer groups ignore it
+    /// Queues drop the records that they have not delivered within this time; consumer groups
+    /// ignore it
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     ttl: Option<Duration>,
     #[command(flatten)]

@@ -56,7 +56,8 @@ struct Filter {
     /// Only records whose error contains this text
     #[arg(long, value_name = "TEXT", default_value = "")]
     error: String,
-    /// Only records whose whole error, as `quipu queue dead-letters` shows it, is the text of --error
+    /// Only records whose whole error, as `quipu queue dead-letters` shows it, is the text of
+    /// --error
     #[arg(long, requires = "error")]
     exact: bool,
     /// Also records that wait for a retry

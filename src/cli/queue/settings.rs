@@ -19,13 +19,15 @@ pub(super) struct QueueSettings {
     /// Drop records of this age instead of delivering them; 0 for never [default: 0]
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     pub(super) ttl: Option<Duration>,
-    /// Open the circuit breaker after N failed records in a row; 0 for never [default: 10 with --webhook, otherwise 0]
+    /// Open the circuit breaker after N failed records in a row; 0 for never [default: 10 with
+    /// --webhook, otherwise 0]
     #[arg(long, value_name = "N")]
     pub(super) breaker: Option<u32>,
     /// Send each record to this webhook; '' removes the webhook
     #[arg(long, value_name = "URL")]
     webhook: Option<String>,
-    /// File with the secret that signs the requests; give two during a rotation [default for a new webhook: a random secret]
+    /// File with the secret that signs the requests; give two during a rotation [default for a new
+    /// webhook: a random secret]
     #[arg(long = "secret", value_name = "FILE")]
     secrets: Vec<PathBuf>,
     /// Maximum number of requests to the webhook at a time [default: 8]
@@ -46,7 +48,8 @@ impl QueueSettings {
     pub(super) fn webhook(&self, new_secret: Option<String>) -> anyhow::Result<Option<Webhook>> {
         let mut secrets = Vec::from_iter(new_secret);
         for file in &self.secrets {
-            // A user may give the secret in place of the file, so the error does not repeat the argument.
+            // A user may give the secret in place of the file, so the error does not repeat the
+            // argument.
             let secret =
                 fs::read_to_string(file).context("cannot read the file that --secret names")?;
             secrets.push(secret.trim().to_owned());

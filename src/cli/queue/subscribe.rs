@@ -22,7 +22,8 @@ pub(super) struct Subscribe {
     /// Deliver only the records that meet this condition; '' removes the filter
     #[arg(long, value_name = "CONDITION")]
     filter: Option<String>,
-    /// Where to start in a topic that you add: earliest, latest, an offset, a time, an age, or group:OTHER
+    /// Where to start in a topic that you add: earliest, latest, an offset, a time, an age, or
+    /// group:OTHER
     #[arg(long, value_name = "OFFSET", value_parser = parse_group_start, allow_hyphen_values = true)]
     from: Option<GroupStart>,
     #[command(flatten)]

@@ -53,8 +53,9 @@ pub(super) async fn of_records(
     Ok(Some(format!("{records} of {name}/{partition} will be deleted.")))
 }
 
-/// Describes the loss by compaction, or by other rules or shorter limits of retention. `reset` are the keys that get the values of the
-/// servers. Returns `None` if nothing is deleted earlier than before.
+/// Describes the loss by compaction, or by other rules or shorter limits of retention. `reset` are
+/// the keys that get the values of the servers. Returns `None` if nothing is deleted earlier than
+/// before.
 pub(super) async fn of_retention(
     client: &Client,
     name: &str,

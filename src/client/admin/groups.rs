@@ -86,8 +86,8 @@ impl Client {
     /// Changes a queue.
     ///
     /// # Errors
-    /// [`Error::NotFound`], [`Error::FailedPrecondition`] if it is no queue, [`Error::InvalidRequest`],
-    /// [`Error::Unavailable`].
+    /// [`Error::NotFound`], [`Error::FailedPrecondition`] if it is no queue,
+    /// [`Error::InvalidRequest`], [`Error::Unavailable`].
     pub async fn alter_group(&self, request: api::AlterGroupRequest) -> Result<api::Group, Error> {
         Ok(self.call(request).await?.group.unwrap_or_default())
     }
@@ -95,8 +95,8 @@ impl Client {
     /// Replaces the filter for a topic of a group, or adds a topic to a queue. Returns the group.
     ///
     /// # Errors
-    /// [`Error::NotFound`], [`Error::InvalidRequest`] for an invalid filter, [`Error::FailedPrecondition`] for a
-    /// further topic of a stream, [`Error::Unavailable`].
+    /// [`Error::NotFound`], [`Error::InvalidRequest`] for an invalid filter,
+    /// [`Error::FailedPrecondition`] for a further topic of a stream, [`Error::Unavailable`].
     pub async fn subscribe_group(
         &self,
         request: api::SubscribeRequest,
@@ -104,11 +104,12 @@ impl Client {
         Ok(self.call(request).await?.group.unwrap_or_default())
     }
 
-    /// Removes a topic from a queue, after the queue has finished the records that are stored now. Returns the queue.
+    /// Removes a topic from a queue, after the queue has finished the records that are stored now.
+    /// Returns the queue.
     ///
     /// # Errors
-    /// [`Error::NotFound`], [`Error::InvalidRequest`] for the last topic, [`Error::FailedPrecondition`] for a stream,
-    /// [`Error::Unavailable`].
+    /// [`Error::NotFound`], [`Error::InvalidRequest`] for the last topic,
+    /// [`Error::FailedPrecondition`] for a stream, [`Error::Unavailable`].
     pub async fn unsubscribe_group(
         &self,
         request: api::UnsubscribeRequest,
@@ -116,11 +117,12 @@ impl Client {
         Ok(self.call(request).await?.group.unwrap_or_default())
     }
 
-    /// Returns all events in the history of a record, and its present state in each group. The time of the call grows
-    /// with the length of the log after the record.
+    /// Returns all events in the history of a record, and its present state in each group. The time
+    /// of the call grows with the length of the log after the record.
     ///
     /// # Errors
-    /// [`Error::NotFound`], [`Error::InvalidRequest`] if the offset is not stored, [`Error::Unavailable`].
+    /// [`Error::NotFound`], [`Error::InvalidRequest`] if the offset is not stored,
+    /// [`Error::Unavailable`].
     pub async fn trace_record(
         &self,
         topic: &str,

@@ -14,8 +14,8 @@ use crate::ErrorDetail;
 use crate::connection::Route;
 use crate::credit::Credit;
 
-/// The time without a message after which the stream is closed. Servers send one every 5 s, but on a
-/// slow line it waits for records.
+/// The time without a message after which the stream is closed. Servers send one every 5 s, but on
+/// a slow line it waits for records.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 /// The maximum number of queued requests. If the queue is full, the credit is sent with the next
 /// request.

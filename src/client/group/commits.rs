@@ -142,7 +142,8 @@ impl Commits {
         self.committed.get(&key).copied().unwrap_or(0)
     }
 
-    /// Returns the highest offset of a partition that is committed, or whose commit has no outcome yet.
+    /// Returns the highest offset of a partition that is committed, or whose commit has no outcome
+    /// yet.
     pub(super) fn requested(&self, key: PartitionKey) -> u64 {
         let sent = self.in_flight.values().flatten().filter(|(of, _)| *of == key);
         let open = sent.map(|(_, entry)| entry).chain(self.waiting.get(&key));

@@ -274,10 +274,12 @@ impl InFlightBatches {
         AckAction::Done(Done { batch: entry.batch, result })
     }
 
-    /// Handles the final status of the stream. It can prove that the server has not read the unanswered batches.
+    /// Handles the final status of the stream. It can prove that the server has not read the
+    /// unanswered batches.
     pub(super) fn on_final_status(&mut self, status: &ErrorDetail) {
-        // DURABILITY: servers check the token before they read a batch. When they end a stream in order, they have
-        // answered all batches that they have read. In the response to a single batch, these reasons prove nothing.
+        // DURABILITY: servers check the token before they read a batch. When they end a stream in
+        // order, they have answered all batches that they have read. In the response to a single
+        // batch, these reasons prove nothing.
         let is_proof = matches!(
             status.reason,
             ErrorReason::InvalidToken

@@ -66,8 +66,8 @@ pub struct ProducerConfig {
     pub batches_in_flight: usize,
     /// The buffer space for records without an outcome in bytes, at least 8 MiB. Default: 32 MiB.
     pub buffer_bytes: usize,
-    /// The time limit for sending a record, with all retries. It starts again whenever a quota delays the producer.
-    /// Default: 60 s.
+    /// The time limit for sending a record, with all retries. It starts again whenever a quota
+    /// delays the producer. Default: 60 s.
     pub delivery_timeout: Duration,
     /// Batches have sequence numbers, so that each is stored once even if it is sent again. Without
     /// them, a partition has only one unanswered batch at a time. Default: true.

@@ -247,8 +247,9 @@ impl PartitionSender {
         }
     }
 
-    /// Returns the time at which the oldest batch fails. A quota must only slow a producer down, so the delivery timeout
-    /// starts again with each response that a quota has delayed, until this partition fails for another reason.
+    /// Returns the time at which the oldest batch fails. A quota must only slow a producer down, so
+    /// the delivery timeout starts again with each response that a quota has delayed, until this
+    /// partition fails for another reason.
     fn deadline(&self) -> Option<Instant> {
         let restart = |at: Instant| self.failing_since.map_or(at, |failed| failed.min(at));
         let extended =
@@ -337,8 +338,8 @@ impl PartitionSender {
         Ok(())
     }
 
-    /// Continues in another cluster if it has the topic. The producer keeps its id and its sequence numbers, so that
-    /// no record is stored twice.
+    /// Continues in another cluster if it has the topic. The producer keeps its id and its sequence
+    /// numbers, so that no record is stored twice.
     async fn change_cluster(&mut self, next: CurrentCluster) {
         let fetched = next.client().fetch_topology(&self.config.topic, None);
         let Ok(Ok(topology)) = tokio::time::timeout(TOPOLOGY_TIMEOUT, fetched).await else {

@@ -33,7 +33,8 @@ pub(super) struct NodeStreams {
     throttled_at: ThrottledAt,
 }
 
-/// The last time at which a node has said that it slows down a stream, because the user is above its quota.
+/// The last time at which a node has said that it slows down a stream, because the user is above
+/// its quota.
 type ThrottledAt = Arc<Mutex<Option<Instant>>>;
 
 /// The open streams by address and [`Route::is_direct`].

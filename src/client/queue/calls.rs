@@ -20,8 +20,8 @@ use crate::{Client, Error, ErrorDetail};
 
 /// Maximum time that the server waits for a record before it answers.
 const WAIT_MAX: Duration = Duration::from_secs(20);
-/// Time for the rest of a Receive. The server gives up after 10 s. If this side gave up earlier, the
-/// server could still lease records that no task gets.
+/// Time for the rest of a Receive. The server gives up after 10 s. If this side gave up earlier,
+/// the server could still lease records that no task gets.
 const ANSWER_TIME: Duration = Duration::from_secs(11);
 /// Time after which another node gets an Ack. Nothing extends the lease meanwhile.
 const ACK_TIME: Duration = Duration::from_secs(2);

@@ -1,7 +1,8 @@
 //! Workers of queues: receive records, and acknowledge them after their work.
 //!
-//! A worker has a record during a *lease*. [`Worker::process`] extends the lease until the work is done. If
-//! that fails, another worker may get the record, so the work is stopped before the lease ends.
+//! A worker has a record during a *lease*. [`Worker::process`] extends the lease until the work is
+//! done. If that fails, another worker may get the record, so the work is stopped before the lease
+//! ends.
 //!
 //! | file | purpose |
 //! |---|---|
@@ -63,10 +64,11 @@ impl WorkerConfig {
     }
 }
 
-/// A worker of a queue. To process several records at the same time, call its methods from several tasks.
+/// A worker of a queue. To process several records at the same time, call its methods from several
+/// tasks.
 ///
-/// When the topics of the queue move to another cluster, the worker continues there. It also looks for the queue in other
-/// clusters if its own one does not respond.
+/// When the topics of the queue move to another cluster, the worker continues there. It also looks
+/// for the queue in other clusters if its own one does not respond.
 ///
 /// Call [`Worker::close`] before the program ends. Otherwise, the last records may come again.
 #[derive(Debug, Clone)]
@@ -167,8 +169,8 @@ impl Worker {
     /// Cancel safe: the next call gets the record, or the worker returns it to the queue.
     ///
     /// # Errors
-    /// [`Error::NotFound`] if there is no such group, [`Error::FailedPrecondition`] if it is no queue,
-    /// [`Error::CorruptBatch`] or [`Error::Unavailable`] if a record cannot be read, and
+    /// [`Error::NotFound`] if there is no such group, [`Error::FailedPrecondition`] if it is no
+    /// queue, [`Error::CorruptBatch`] or [`Error::Unavailable`] if a record cannot be read, and
     /// [`Error::Closed`] after [`Self::close`].
     pub async fn next(&self) -> Result<Job, Error> {
         // Jobs that never wait would keep the background task from sending their outcomes.
@@ -179,8 +181,8 @@ impl Worker {
     /// Runs `work` and acknowledges the record if it succeeds. If it fails, the [`Failure`] decides
     /// what happens to the record. If the lease is lost, `work` is dropped.
     ///
-    /// Returns as soon as the work has ended, so that the next job need not wait for the cluster. To
-    /// learn that the cluster has stored the outcome, await the result, too.
+    /// Returns as soon as the work has ended, so that the next job need not wait for the cluster.
+    /// To learn that the cluster has stored the outcome, await the result, too.
     pub async fn process<E: Into<Failure>>(
         &self,
         job: &Job,
@@ -195,12 +197,13 @@ impl Worker {
     }
 
     /// Stops this worker and its clones from getting records. Returns the records that were leased
-    /// ahead, which counts as no failure, and waits until the cluster has stored all outcomes so far.
-    /// If a node does not answer for 3 s, the records that it was about to deliver come again after
-    /// their lease.
+    /// ahead, which counts as no failure, and waits until the cluster has stored all outcomes so
+    /// far. If a node does not answer for 3 s, the records that it was about to deliver come again
+    /// after their lease.
     ///
     /// # Errors
-    /// The first error of an outcome whose [`OutcomeFuture`] was dropped. Its record may come again.
+    /// The first error of an outcome whose [`OutcomeFuture`] was dropped. Its record may come
+    /// again.
     pub async fn close(&self) -> Result<(), Error> {
         self.0.shared.enter(Stage::Closed);
         self.0.shared.emptied().await
@@ -234,8 +237,9 @@ impl Worker {
     }
 }
 
-/// Waits for a future until `end`. Unlike [`timeout_at`], it also ends at the first poll after `end` if the timer has
-/// not fired yet: the process can have been suspended, and another worker can have the record.
+/// Waits for a future until `end`. Unlike [`timeout_at`], it also ends at the first poll after
+/// `end` if the timer has not fired yet: the process can have been suspended, and another worker
+/// can have the record.
 async fn before<T>(end: Instant, future: impl Future<Output = T>) -> Option<T> {
     let mut future = pin!(timeout_at(end, future));
     poll_fn(|context| {

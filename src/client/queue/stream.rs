@@ -70,7 +70,8 @@ impl WorkStream {
         state.is_closed = true;
     }
 
-    /// Makes one attempt at a call. A failure closes the stream, so that another node gets the next.
+    /// Makes one attempt at a call. A failure closes the stream, so that another node gets the
+    /// next.
     pub(super) async fn call(&self, call: Call, limit: Duration) -> Result<Outcome, ErrorDetail> {
         let answer = async {
             match self.send(call).await {

@@ -178,7 +178,8 @@ impl Shared {
     async fn receive(&self, demand: Demand) {
         let received = self.calls.receive(demand).await;
         let held_until = Instant::now() + HOLD_MAX;
-        // A job needs time to extend its lease. After an election, a response can be too late for that.
+        // A job needs time to extend its lease. After an election, a response can be too late for
+        // that.
         let hold = |job: Job| (held_until.min(job.end - self.calls.config.lease / 5), job);
         let mut state = self.state();
         state.prefetch.on_answer(demand, received.as_ref().map_or(0, Vec::len));

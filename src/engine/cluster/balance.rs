@@ -1,7 +1,8 @@
 //! Moves replicas and leaderships to nodes with fewer of them. Depends only on the metadata.
 //!
-//! A step makes one topic more even, or keeps it as even as it is and makes the total of all topics more even. So the
-//! steps come to an end, and a balanced cluster gets none. First the replicas move, then the leaderships.
+//! A step makes one topic more even, or keeps it as even as it is and makes the total of all topics
+//! more even. So the steps come to an end, and a balanced cluster gets none. First the replicas
+//! move, then the leaderships.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -19,8 +20,8 @@ pub struct ReplicaMove {
     pub partition: u32,
     pub from: u64,
     pub to: u64,
-    /// All nodes of the partition afterwards, the preferred leader first. If `from` is one of them, only the
-    /// leadership moves.
+    /// All nodes of the partition afterwards, the preferred leader first. If `from` is one of them,
+    /// only the leadership moves.
     pub nodes: Vec<u64>,
 }
 
@@ -121,8 +122,8 @@ impl<'a> Plan<'a> {
         Some(self.apply(topic, n, from, to))
     }
 
-    /// Returns all pairs of different nodes, of which the second one has free slots. Those come first of which the second
-    /// one has least and the first one has most.
+    /// Returns all pairs of different nodes, of which the second one has free slots. Those come
+    /// first of which the second one has least and the first one has most.
     fn uneven_pairs<K: Ord>(&self, load: impl Fn(u64) -> K) -> Vec<(u64, u64)> {
         let mut nodes: Vec<u64> = self.nodes.keys().copied().collect();
         nodes.sort_by_key(|node| (load(*node), *node));
@@ -134,8 +135,8 @@ impl<'a> Plan<'a> {
         receivers.flat_map(pairs).collect()
     }
 
-    /// Returns a partition whose replica can move. The new replica gets the place of the old one, so the choice also
-    /// balances the leaderships.
+    /// Returns a partition whose replica can move. The new replica gets the place of the old one,
+    /// so the choice also balances the leaderships.
     fn movable(&self, topic: usize, from: u64, to: u64) -> Option<u32> {
         let TopicPlan { counts, resting, .. } = &self.topics[topic];
         let leaders = |node: u64| counts.on(node).leaders;
@@ -155,10 +156,11 @@ impl<'a> Plan<'a> {
         best.map(|(n, _)| *n)
     }
 
-    /// Returns the next step of a leadership that makes these topics more even, and each one not less even.
+    /// Returns the next step of a leadership that makes these topics more even, and each one not
+    /// less even.
     ///
-    /// The two nodes may have no partition in common. Then a chain of steps is necessary. Its last step comes first, so
-    /// the rest of the chain is shorter, and the next call finds it.
+    /// The two nodes may have no partition in common. Then a chain of steps is necessary. Its last
+    /// step comes first, so the rest of the chain is shorter, and the next call finds it.
     fn next_leader(&mut self, topics: std::ops::Range<usize>) -> Option<ReplicaMove> {
         let is_single = topics.len() == 1;
         let mut steps: BTreeMap<u64, BTreeMap<u64, LeaderStep>> = BTreeMap::new();
@@ -200,7 +202,8 @@ impl<'a> Plan<'a> {
     }
 }
 
-/// Returns the last step of the shortest chain from a node to one that leads at least two partitions fewer.
+/// Returns the last step of the shortest chain from a node to one that leads at least two
+/// partitions fewer.
 fn last_step(
     steps: &BTreeMap<u64, BTreeMap<u64, LeaderStep>>,
     leaders: impl Fn(u64) -> usize,

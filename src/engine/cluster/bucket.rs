@@ -1,7 +1,8 @@
 //! The bucket of the cluster, and restores from it.
 //!
-//! A restore creates each topic under a hidden name, so that no client and no group uses a partition that is incomplete.
-//! One command then gives all topics their real names, and creates their groups.
+//! A restore creates each topic under a hidden name, so that no client and no group uses a
+//! partition that is incomplete. One command then gives all topics their real names, and creates
+//! their groups.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +17,8 @@ use crate::group::subscription::reads;
 use crate::group::{GROUPS_MAX, Group};
 use crate::partition::archive::Cut;
 
-/// The version of a restored partition's role while it copies its source. The next version opens the partition.
+/// The version of a restored partition's role while it copies its source. The next version opens
+/// the partition.
 pub const RESTORING_ROLE: u64 = 1;
 
 /// The object store that has the older records of the cluster, and its backup.
@@ -45,7 +47,8 @@ pub struct Bucket {
     /// Raised to make all nodes check their objects and tails.
     #[prost(uint64, tag = "9")]
     pub check_number: u64,
-    /// The paths of the last objects and tails that were found damaged. An operator may have put them back since.
+    /// The paths of the last objects and tails that were found damaged. An operator may have put
+    /// them back since.
     #[prost(string, repeated, tag = "10")]
     pub suspects: Vec<String>,
 }
@@ -69,8 +72,9 @@ pub enum BucketMode {
 
 /// The right of a cluster to change its bucket. The bucket has a copy.
 ///
-/// A cluster that starts from disk snapshots has the same id as the original. So the leader of the metadata renews the lease
-/// all the time, first here and then in the bucket, and a snapshot soon has an outdated lease.
+/// A cluster that starts from disk snapshots has the same id as the original. So the leader of the
+/// metadata renews the lease all the time, first here and then in the bucket, and a snapshot soon
+/// has an outdated lease.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct Lease {
     /// A random id, which changes when an operator gives the bucket to a cluster.
@@ -117,7 +121,8 @@ pub struct Restore {
     pub losses: Vec<String>,
 }
 
-/// The differences between a restored cluster and the cluster of that time, as texts for the operator.
+/// The differences between a restored cluster and the cluster of that time, as texts for the
+/// operator.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct RestoreReport {
     #[prost(int64, tag = "1")]
@@ -134,7 +139,8 @@ pub enum GroupPlace {
     Free,
     /// The group still exists, because only its topic was deleted.
     Survived,
-    /// The group with this id has the name, but no topic to read, and so no offsets. The restored group replaces it.
+    /// The group with this id has the name, but no topic to read, and so no offsets. The restored
+    /// group replaces it.
     ///
     /// Kafka clients create such a group if they join a new cluster before its restore.
     Unused(Id),
@@ -167,7 +173,8 @@ pub struct TopicRestore {
     pub downtime_start_ms: Option<i64>,
 }
 
-/// Changes the bucket, if it is still in the expected state. Deletes the hidden topics if their restore ends.
+/// Changes the bucket, if it is still in the expected state. Deletes the hidden topics if their
+/// restore ends.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct SetBucket {
     #[prost(message, optional, tag = "1")]
@@ -206,7 +213,8 @@ pub struct FinishPartitions {
 pub struct FinishRestore {
     #[prost(message, required, tag = "1")]
     pub restore_id: Id,
-    /// The groups in the first format of this command, which has no `outcome`. Old logs still have such commands.
+    /// The groups in the first format of this command, which has no `outcome`. Old logs still have
+    /// such commands.
     #[prost(message, repeated, tag = "2")]
     pub unmapped_groups: Vec<Group>,
     /// Users that the cluster has already stay as they are.
@@ -252,7 +260,8 @@ impl Lease {
         Self { claim, generation, token: 0 }
     }
 
-    /// Returns true if the cluster with this lease has written the lease `stored`. Its last writes may have failed.
+    /// Returns true if the cluster with this lease has written the lease `stored`. Its last writes
+    /// may have failed.
     pub fn continues(&self, stored: &Self) -> bool {
         stored == self || (stored.claim == self.claim && stored.generation < self.generation)
     }

@@ -109,10 +109,11 @@ pub struct RemoteCluster {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, prost::Enumeration)]
 #[repr(i32)]
 pub enum HandOverPhase {
-    /// The origin seals the topics, and the copies wait for the seals. The hand-over can be aborted.
+    /// The origin seals the topics, and the copies wait for the seals. The hand-over can be
+    /// aborted.
     Sealing = 0,
-    /// This cluster has all records, and the origin has to confirm the new owner. Only its answer ends
-    /// the hand-over.
+    /// This cluster has all records, and the origin has to confirm the new owner. Only its answer
+    /// ends the hand-over.
     Confirming = 1,
 }
 
@@ -161,7 +162,8 @@ pub struct RegisterNode {
     pub replaces: Option<Id>,
 }
 
-/// Continues the cluster with the metadata of one node, after the majority of its replicas was lost.
+/// Continues the cluster with the metadata of one node, after the majority of its replicas was
+/// lost.
 ///
 /// Later entries may be lost that have used ids, so the ids continue far above the known ones.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
@@ -176,8 +178,8 @@ pub struct RecoverMetadata {
     pub directory: Id,
 }
 
-/// Gives a node a new replica of the metadata, because the log of the present one contradicts that of the others. The
-/// other replicas on the node stay.
+/// Gives a node a new replica of the metadata, because the log of the present one contradicts that
+/// of the others. The other replicas on the node stay.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct ReplaceMetadata {
     #[prost(uint64, tag = "1")]
@@ -269,7 +271,8 @@ pub struct DeleteTopic {
     pub id: Id,
 }
 
-/// Starts a reassignment of a partition's replicas to other nodes. It replaces the current reassignment.
+/// Starts a reassignment of a partition's replicas to other nodes. It replaces the current
+/// reassignment.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct MovePartition {
     #[prost(message, required, tag = "1")]
@@ -440,7 +443,8 @@ pub struct RoleChange {
     pub event: Option<RoleEvent>,
 }
 
-/// The settings of a rebalance, during which replicas move until all nodes have about the same number.
+/// The settings of a rebalance, during which replicas move until all nodes have about the same
+/// number.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct Rebalance {
     /// Maximum number of bytes per second that each node sends to new replicas. Zero for no limit.
@@ -467,8 +471,8 @@ pub struct SetRebalance {
 pub struct SetLevel {
     #[prost(uint32, tag = "1")]
     pub level: u32,
-    /// The time from which on the cluster uses the level, if all replicas stay healthy. In milliseconds since 1970.
-    /// Missing to use it now.
+    /// The time from which on the cluster uses the level, if all replicas stay healthy. In
+    /// milliseconds since 1970. Missing to use it now.
     #[prost(int64, optional, tag = "2")]
     pub at_ms: Option<i64>,
 }
@@ -492,7 +496,8 @@ macro_rules! commands {
         }
 
         impl Command {
-            /// Returns the level to which the command belongs. A new field belongs to a new level if it is set.
+            /// Returns the level to which the command belongs. A new field belongs to a new level
+            /// if it is set.
             pub fn level(&self) -> Level {
                 match self.kind {
                     $(Some($(CommandKind::$name(_))|+) => $level,)+

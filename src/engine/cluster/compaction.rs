@@ -11,7 +11,8 @@ pub struct CompactionRules {
     pub lag_min_ms: u64,
     /// Compaction also begins when a record has this age.
     pub lag_max_ms: u64,
-    /// Time for which a record that deletes its key stays, after all replicas have removed the earlier ones.
+    /// Time for which a record that deletes its key stays, after all replicas have removed the
+    /// earlier ones.
     pub delete_retention_ms: u64,
 }
 

@@ -79,8 +79,8 @@ impl CopyStatus {
         self.high_watermark.saturating_sub(self.end_offset)
     }
 
-    /// Returns the age of the first record that is missing or may be missing. While the origin does not
-    /// answer, it may have new records, so the result grows.
+    /// Returns the age of the first record that is missing or may be missing. While the origin does
+    /// not answer, it may have new records, so the result grows.
     pub fn lag_ms(&self) -> u64 {
         let silence = self.contact.elapsed();
         match self.lag_records() {
@@ -158,7 +158,8 @@ impl Copies {
         });
     }
 
-    /// Notes the end that the local log had a moment ago. An open stream can have copied more since.
+    /// Notes the end that the local log had a moment ago. An open stream can have copied more
+    /// since.
     pub fn note_stored(&self, log: LogId, end_offset: u64, append_time_ms: i64) {
         self.update(log, |status| {
             if !status.is_open {

@@ -75,8 +75,8 @@ impl KnownDirectories {
     /// Checks the data directory of another node, which has these `starts`. Returns false if it is
     /// an older copy. Blocks on the disk.
     ///
-    /// DURABILITY: the new start is on disk before this node accepts votes from it. So an older copy
-    /// is still recognized after a restart of this node.
+    /// DURABILITY: the new start is on disk before this node accepts votes from it. So an older
+    /// copy is still recognized after a restart of this node.
     ///
     /// # Errors
     /// An error of the storage engine.
@@ -102,10 +102,11 @@ impl KnownDirectories {
         Ok(true)
     }
 
-    /// Updates the state of a directory that this process has [admitted](Self::admit). Returns true if
-    /// the caller must [record](Self::record) it.
+    /// Updates the state of a directory that this process has [admitted](Self::admit). Returns true
+    /// if the caller must [record](Self::record) it.
     ///
-    /// Does nothing while another thread writes a state. The next heartbeat of the node repeats the call.
+    /// Does nothing while another thread writes a state. The next heartbeat of the node repeats the
+    /// call.
     pub fn advance(&self, directory: Id, process: u64, journal_sequence: u64) -> bool {
         let Ok(mut known) = self.known.try_lock() else { return false };
         let tracked = known.get_mut(&directory).filter(|tracked| tracked.last.process == process);

@@ -3,8 +3,8 @@
 //! A directory gets a random id when it is first used. A node with a new directory gets new replica
 //! ids in all groups, because the votes in the old directory are lost.
 //!
-//! If a directory was restored from an older copy, the node gives it a new id, and its old logs go to
-//! quarantine. [`NextStart`] says what the next start does with the data.
+//! If a directory was restored from an older copy, the node gives it a new id, and its old logs go
+//! to quarantine. [`NextStart`] says what the next start does with the data.
 
 use bytes::Bytes;
 use prost::Message;
@@ -77,8 +77,8 @@ pub struct Start {
 pub enum NextStart {
     /// The node continues with its data.
     Normal = 0,
-    /// All logs go to quarantine, because the directory is an older copy. The node joins the cluster
-    /// as with an empty disk.
+    /// All logs go to quarantine, because the directory is an older copy. The node joins the
+    /// cluster as with an empty disk.
     WithNewReplicas = 1,
     /// The metadata goes to quarantine, because the cluster recovered it on another node. The
     /// partitions stay.
@@ -136,8 +136,8 @@ pub enum IdentityError {
 }
 
 impl Identity {
-    /// Reads the identity of a directory, and adds this start to it. Creates one for `node` if there
-    /// is none.
+    /// Reads the identity of a directory, and adds this start to it. Creates one for `node` if
+    /// there is none.
     ///
     /// DURABILITY: the identity is on disk before any other node learns of it.
     ///

@@ -54,8 +54,8 @@ pub struct Link {
     /// Addresses that the operator gave.
     #[prost(string, repeated, tag = "11")]
     pub given_servers: Vec<String>,
-    /// Names of copied topics whose copies were deleted. The link does not create them again. Names that the origin no
-    /// longer has are removed.
+    /// Names of copied topics whose copies were deleted. The link does not create them again. Names
+    /// that the origin no longer has are removed.
     #[prost(string, repeated, tag = "12")]
     pub deleted_topics: Vec<String>,
     /// Missing for an origin without TLS.
@@ -120,8 +120,8 @@ impl Link {
         Self { servers: Vec::new(), hand_overs: Vec::new(), groups: Vec::new(), ..self.clone() }
     }
 
-    /// Adds the addresses that the nodes of the origin have now to those that the operator gave, and
-    /// removes all others.
+    /// Adds the addresses that the nodes of the origin have now to those that the operator gave,
+    /// and removes all others.
     pub fn set_servers(&mut self, nodes: &[String]) {
         self.servers.clone_from(&self.given_servers);
         let new = nodes.iter().filter(|node| !self.given_servers.contains(node));
@@ -258,7 +258,8 @@ impl State {
         Ok(0)
     }
 
-    /// Adopts what has changed in the configuration of the copied topic, except for the durability, which is fixed.
+    /// Adopts what has changed in the configuration of the copied topic, except for the durability,
+    /// which is fixed.
     pub(super) fn alter_mirror(&mut self, alter: &AlterMirror) -> Result<CommandResult, Rejection> {
         let topic = self.topics.get_mut(&alter.id).ok_or_else(|| unknown(alter.id))?;
         let Some(RoleState::Copy(origin)) = &mut topic.role.state else {
@@ -347,13 +348,14 @@ impl State {
     fn remove_named_link(&mut self, name: &str, time_ms: i64) -> Result<(), Rejection> {
         let link = self.links.get(name).ok_or_else(|| Rejection::UnknownLink(name.to_owned()))?;
         let mut moving = link.hand_overs.iter().flat_map(|hand_over| &hand_over.topics);
-        // DURABILITY: the origin may have confirmed this cluster as the owner, which has to open the
-        // topics then.
+        // DURABILITY: the origin may have confirmed this cluster as the owner, which has to open
+        // the topics then.
         if moving.any(|topic| self.topics.contains(&topic.id)) {
             let text = "the link is moving topics; wait until `quipu link promote` has ended";
             return Err(Rejection::Invalid(text.to_owned()));
         }
-        // DURABILITY: the copies can accept records later. Without their groups, the copied offsets would be deleted.
+        // DURABILITY: the copies can accept records later. Without their groups, the copied offsets
+        // would be deleted.
         let groups = link.groups.clone();
         let copies: BTreeMap<_, _> = self
             .topics
@@ -369,8 +371,8 @@ impl State {
         Ok(())
     }
 
-    /// Creates the groups of another cluster that read some of its topics. `local_ids` has the ids of these topics in
-    /// this cluster.
+    /// Creates the groups of another cluster that read some of its topics. `local_ids` has the ids
+    /// of these topics in this cluster.
     pub(super) fn adopt_groups(
         &mut self,
         groups: Vec<Group>,
@@ -509,8 +511,8 @@ impl State {
         Ok(0)
     }
 
-    /// Deletes groups that had moved to the origin together with topics that now come back, and that
-    /// the origin has deleted since then. `groups` are the groups that the origin has now.
+    /// Deletes groups that had moved to the origin together with topics that now come back, and
+    /// that the origin has deleted since then. `groups` are the groups that the origin has now.
     fn delete_moved_groups(&mut self, groups: &[Group], opened: &[(Id, TopicRole)]) {
         let mut deleted = Vec::new();
         for group in self.groups.iter() {
@@ -539,8 +541,8 @@ impl State {
         }
     }
 
-    /// Updates the groups that read topics whose cluster has changed. The second field is true if this cluster was the
-    /// owner.
+    /// Updates the groups that read topics whose cluster has changed. The second field is true if
+    /// this cluster was the owner.
     fn move_groups(&mut self, topics: &[(Id, bool)]) {
         let changed: Vec<_> = topics
             .iter()

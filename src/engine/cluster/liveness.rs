@@ -193,8 +193,8 @@ impl Liveness {
 
     /// Records that a call to a node, sent at `sent_at`, has failed.
     ///
-    /// DURABILITY: an operator may delete the data of a dead node. So a call that takes too long does not outweigh a
-    /// recent proof that the node runs: it can be busy.
+    /// DURABILITY: an operator may delete the data of a dead node. So a call that takes too long
+    /// does not outweigh a recent proof that the node runs: it can be busy.
     pub fn note_silence(&self, node: NodeId, silence: Silence, sent_at: Instant) {
         let mut failures = self.failures.write().expect("no thread panics with the lock");
         let proven = failures
@@ -214,8 +214,8 @@ impl Liveness {
         failures.get(&node).map(|failed| failed.silence.clone())
     }
 
-    /// Returns true if the result of a call to the node is known that was sent at `time` or later, or if the node has
-    /// answered since.
+    /// Returns true if the result of a call to the node is known that was sent at `time` or later,
+    /// or if the node has answered since.
     pub fn was_called_since(&self, node: NodeId, time: Instant) -> bool {
         let failures = self.failures.read().expect("no thread panics with the lock");
         failures.get(&node).is_some_and(|failed| failed.sent_at >= time)
@@ -324,8 +324,8 @@ impl Liveness {
         self.contact(node).last_seen.map(|at| at.elapsed())
     }
 
-    /// Returns false if the node had streams to this one, and all of them have ended: its process has probably
-    /// ended, too.
+    /// Returns false if the node had streams to this one, and all of them have ended: its process
+    /// has probably ended, too.
     pub fn has_streams(&self, node: NodeId) -> bool {
         self.contact(node).sender.is_none_or(|sender| sender.streams > 0)
     }

@@ -32,8 +32,8 @@ use crate::wait;
 /// Size limit of the metadata log. Nodes that need older entries get the state instead.
 const METADATA_BYTES_MAX: u64 = 16 << 20;
 
-/// Time after which metadata counts as current again if no other node rejects it. Outdated nodes are rejected every
-/// second.
+/// Time after which metadata counts as current again if no other node rejects it. Outdated nodes
+/// are rejected every second.
 const REJECTION_MAX: Duration = Duration::from_secs(10);
 
 /// State of this node, shared by all request handlers.
@@ -66,8 +66,8 @@ pub enum Outdated {
     /// The cluster has recovered its metadata on another node.
     #[error("the metadata was recovered on another node; the node has to copy it")]
     Metadata,
-    /// The data directory was restored from an older copy, or another directory replaced it. This includes the
-    /// metadata.
+    /// The data directory was restored from an older copy, or another directory replaced it. This
+    /// includes the metadata.
     #[error("the data directory is older than other nodes know; the node has to join again")]
     Directory,
 }
@@ -206,7 +206,8 @@ impl Node {
         deviation_ms(clock(node)?, &clocks)
     }
 
-    /// Lets new entries have the time on which a majority of the nodes agrees. Returns false if that is not known.
+    /// Lets new entries have the time on which a majority of the nodes agrees. Returns false if
+    /// that is not known.
     pub fn compare_clocks(&self) -> bool {
         let ahead_ms = self.clock_deviation_ms(self.id());
         let recorded_ms = self.state().timeline().last_ms.unwrap_or(0);
@@ -249,7 +250,8 @@ impl Node {
                 Response::State(state) => {
                     beyond = state.applied_index();
                     self.state.send_modify(|known| {
-                        // With the lock, so that a reader of the new state also finds the new number.
+                        // With the lock, so that a reader of the new state also finds the new
+                        // number.
                         let counters = self.partitions.counters();
                         match state.changed_logs(known, CHANGED_LOGS_MAX) {
                             Some(logs) => {
@@ -310,7 +312,8 @@ impl Node {
         }
     }
 
-    /// Returns true if the local metadata replica has stopped, because its log contradicts that of the others.
+    /// Returns true if the local metadata replica has stopped, because its log contradicts that of
+    /// the others.
     pub fn has_diverged_metadata(&self) -> bool {
         let impairments = self.metadata.counters().impairments();
         impairments.get(&self.metadata_log).is_some_and(|found| found.diverged.is_some())
@@ -347,8 +350,9 @@ impl Node {
         }
     }
 
-    /// Like [`Self::leader_of`], but returns `None` if the process of the leader has probably ended. Clients and other
-    /// nodes need the next leader then, and would get the former one again.
+    /// Like [`Self::leader_of`], but returns `None` if the process of the leader has probably
+    /// ended. Clients and other nodes need the next leader then, and would get the former one
+    /// again.
     pub fn live_leader_of(&self, log: LogId) -> Option<Leader> {
         self.leader_of(log).filter(|leader| self.liveness.has_streams(leader.node))
     }
@@ -376,7 +380,8 @@ impl Node {
         })
     }
 
-    /// Returns what the health of all partitions depends on. While it is the same, no judgement changes.
+    /// Returns what the health of all partitions depends on. While it is the same, no judgement
+    /// changes.
     pub fn health_inputs(&self) -> HealthInputs {
         let state = self.state();
         HealthInputs {
@@ -474,7 +479,8 @@ impl Node {
         self.state.borrow().node(node).map(|node| node.address.clone())
     }
 
-    /// Returns true if another node has the same address for clients, so that these cannot choose one of them.
+    /// Returns true if another node has the same address for clients, so that these cannot choose
+    /// one of them.
     pub fn shares_address(&self) -> bool {
         let state = self.state.borrow();
         let Some(own) = state.node(self.id()) else { return false };
@@ -502,8 +508,8 @@ impl Node {
         *self.replica_slots.lock().expect("no thread panics with the lock")
     }
 
-    /// Sets whether the disk hangs. Returns true if that has changed. The next announcement includes
-    /// it.
+    /// Sets whether the disk hangs. Returns true if that has changed. The next announcement
+    /// includes it.
     pub fn set_disk_hanging(&self, is_hanging: bool) -> bool {
         self.is_disk_hanging.swap(is_hanging, Ordering::Relaxed) != is_hanging
     }
@@ -606,8 +612,8 @@ impl Node {
     }
 }
 
-/// Returns what is still outdated after a rejection. Recovered metadata that was a mistake is given up at some time, and
-/// then rejects nothing more.
+/// Returns what is still outdated after a rejection. Recovered metadata that was a mistake is given
+/// up at some time, and then rejects nothing more.
 fn still_outdated((what, rejected_at): (Outdated, Instant)) -> Option<Outdated> {
     let is_current = what == Outdated::Directory || rejected_at.elapsed() < REJECTION_MAX;
     is_current.then_some(what)

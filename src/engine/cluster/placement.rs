@@ -1,5 +1,5 @@
-//! Chooses nodes for the replicas of new partitions, and for the replicas of removed nodes. Depends only
-//! on the metadata.
+//! Chooses nodes for the replicas of new partitions, and for the replicas of removed nodes. Depends
+//! only on the metadata.
 //!
 //! Rules, in order of priority:
 //! * Replicas of a partition are on different nodes.
@@ -144,7 +144,8 @@ impl Loads {
         Self { nodes, all: state.topics.replicas().clone() }
     }
 
-    /// Adds nodes to `chosen` until it has `replicas` elements. `topic` has the other partitions of the topic.
+    /// Adds nodes to `chosen` until it has `replicas` elements. `topic` has the other partitions of
+    /// the topic.
     fn choose(
         &mut self,
         topic: &Counts,
@@ -191,8 +192,8 @@ impl Loads {
     }
 }
 
-/// Chooses nodes for `partitions` new partitions with `replicas` replicas each. `existing` has the partitions
-/// of the topic.
+/// Chooses nodes for `partitions` new partitions with `replicas` replicas each. `existing` has the
+/// partitions of the topic.
 ///
 /// # Errors
 /// [`PlacementError`].
@@ -243,8 +244,8 @@ impl Departure {
         Self { leaving, others }
     }
 
-    /// Returns the nodes of a partition after its replica on the node was moved. The other replicas stay. `topic` has
-    /// the partitions of the topic.
+    /// Returns the nodes of a partition after its replica on the node was moved. The other replicas
+    /// stay. `topic` has the partitions of the topic.
     ///
     /// # Errors
     /// [`PlacementError`].
@@ -260,8 +261,8 @@ impl Departure {
 }
 
 /// Returns the nodes of a partition that is recovered from the copy on node `first`. Keeps the
-/// number of replicas if there are enough nodes, and prefers nodes that had one. `dead` nodes are only
-/// chosen if there is no other: they get their replicas when they return.
+/// number of replicas if there are enough nodes, and prefers nodes that had one. `dead` nodes are
+/// only chosen if there is no other: they get their replicas when they return.
 pub fn after_recovery(
     state: &State,
     slots: &Slots,
@@ -278,13 +279,15 @@ pub fn after_recovery(
     let mut chosen: Vec<u64> = std::iter::once(first).chain(present).collect();
     #[expect(clippy::let_underscore_must_use, reason = "absent nodes fill the remaining places")]
     let _ = loads.choose(&Counts::default(), &mut chosen, desired.len());
-    // DURABILITY: a node may only restart. Without it, the partition would keep fewer replicas and count as healthy.
+    // DURABILITY: a node may only restart. Without it, the partition would keep fewer replicas and
+    // count as healthy.
     let missing = desired.len().saturating_sub(chosen.len());
     chosen.extend(absent.into_iter().take(missing));
     chosen
 }
 
-/// Returns the nodes of a partition after it has grown to `replicas` replicas. `topic` has the partitions of the topic.
+/// Returns the nodes of a partition after it has grown to `replicas` replicas. `topic` has the
+/// partitions of the topic.
 ///
 /// # Errors
 /// [`PlacementError`].

@@ -2,15 +2,16 @@
 //!
 //! # Rules
 //! * **Unknown data is never deleted.** A log is only deleted if the metadata says that its topic
-//!   was deleted, or that the group now has other replicas. Logs unknown to the metadata go to quarantine.
+//!   was deleted, or that the group now has other replicas. Logs unknown to the metadata go to
+//!   quarantine.
 //! * **A replica exists once it is recorded.** Its log and hard state are on disk before the
 //!   journal records the replica's id. An empty log without such a record was never used and is
 //!   created again. A record without a log is a lost replica, which is never created again with the
 //!   same id.
-//! * **A node that has lost its disk does not create its former replicas.** They have voted and acknowledged
-//!   records. The node has a higher incarnation than they.
-//! * **Only a missing or corrupt log is lost, or one that contradicts the group's.** After any other
-//!   error, the replica is kept, the reason is reported, and opening it is retried.
+//! * **A node that has lost its disk does not create its former replicas.** They have voted and
+//!   acknowledged records. The node has a higher incarnation than they.
+//! * **Only a missing or corrupt log is lost, or one that contradicts the group's.** After any
+//!   other error, the replica is kept, the reason is reported, and opening it is retried.
 //! * **Only current metadata is used to create and delete replicas.** The metadata of a restarted
 //!   node may include a replica that the node has already deleted. If it were created again, it
 //!   would have forgotten its votes.
@@ -34,10 +35,11 @@ use crate::storage::{self, DataDir, RecordKind, is_copy_of};
 
 /// Maximum number of replicas that are created with one round of syncs.
 const CREATED_TOGETHER_MAX: usize = 256;
-/// Maximum number of copies of a log in quarantine for which a diverged replica is still replaced. An unknown fault could
-/// otherwise fill the disk with them.
+/// Maximum number of copies of a log in quarantine for which a diverged replica is still replaced.
+/// An unknown fault could otherwise fill the disk with them.
 const COPIES_MAX: usize = 3;
-/// Maximum number of changed logs that are reconciled alone. For more, one listing of all logs is faster.
+/// Maximum number of changed logs that are reconciled alone. For more, one listing of all logs is
+/// faster.
 pub(super) const CHANGED_LOGS_MAX: usize = 256;
 
 /// The logs that are reconciled, or `None` for all.
@@ -83,10 +85,11 @@ enum Step {
     Lost(&'static str),
 }
 
-/// Returns the next step for the replica `desired`. `recorded` is the replica of the same log in the journal,
-/// `has_files` is true if the log has files, and `incarnation` is that of the node.
+/// Returns the next step for the replica `desired`. `recorded` is the replica of the same log in
+/// the journal, `has_files` is true if the log has files, and `incarnation` is that of the node.
 ///
-/// DURABILITY: a replica that has existed is never created again. It would have forgotten its votes and records.
+/// DURABILITY: a replica that has existed is never created again. It would have forgotten its votes
+/// and records.
 fn next_step(
     recorded: Option<ReplicaId>,
     has_files: bool,
@@ -96,7 +99,8 @@ fn next_step(
 ) -> Step {
     match recorded {
         Some(recorded) if has_files && recorded == desired => Step::Open,
-        // An older replica is still in the group. It runs or is lost: see `Registry::remove_outdated`.
+        // An older replica is still in the group. It runs or is lost: see
+        // `Registry::remove_outdated`.
         Some(_) if has_files => Step::Wait,
         // The node may have deleted the replica already.
         _ if !is_current => Step::Wait,
@@ -109,8 +113,8 @@ fn next_step(
 
 /// Returns true if a completed reassignment has removed `replica`, so that its log may be deleted.
 ///
-/// DURABILITY: the metadata also forgets a new replica that is lost and replaced during its reassignment. It may have voted,
-/// and have the last copy of records.
+/// DURABILITY: the metadata also forgets a new replica that is lost and replaced during its
+/// reassignment. It may have voted, and have the last copy of records.
 fn is_moved(partition: &Partition, replica: ReplicaId, is_running: bool) -> bool {
     if partition.all_replicas().any(|known| known == replica) {
         return false;
@@ -202,8 +206,8 @@ impl Registry {
         }
     }
 
-    /// Returns the running replicas that meet a condition. Clones only their handles, which is most of the work with many
-    /// replicas. `is_wanted` must not block, because it runs with a lock.
+    /// Returns the running replicas that meet a condition. Clones only their handles, which is most
+    /// of the work with many replicas. `is_wanted` must not block, because it runs with a lock.
     pub fn select(&self, is_wanted: impl Fn(&Handle) -> bool) -> Vec<Handle> {
         let running = self.running.read().expect("no thread panics while it holds the lock");
         let handles = running.values().map(|running| &running.handle);
@@ -230,7 +234,8 @@ impl Registry {
         self.len() == 0
     }
 
-    /// Returns the running replicas whose logs contradict those of their groups. They take part in nothing any more.
+    /// Returns the running replicas whose logs contradict those of their groups. They take part in
+    /// nothing any more.
     pub fn diverged(&self) -> Vec<StoppedReplica> {
         let impairments = self.shards.counters().impairments().into_iter();
         let diverged = impairments.filter_map(|(log, found)| {
@@ -256,8 +261,8 @@ impl Registry {
     /// Unless `is_current`, the state may be outdated: existing replicas are opened, but nothing is
     /// created or deleted. Blocks on the disk.
     ///
-    /// `matched` is an earlier current state with which the last call has started all replicas. Then only the topics that have
-    /// changed since are visited.
+    /// `matched` is an earlier current state with which the last call has started all replicas.
+    /// Then only the topics that have changed since are visited.
     ///
     /// # Errors
     /// [`ReconcileError`]. Changes made until then are kept.
@@ -369,8 +374,8 @@ impl Registry {
 
     /// Finishes the deletions that a crash has interrupted.
     ///
-    /// DURABILITY: only the id of such a replica is left in the journal. Without its vote, the replica
-    /// must not run again. When a replica is created, its vote is recorded before its id.
+    /// DURABILITY: only the id of such a replica is left in the journal. Without its vote, the
+    /// replica must not run again. When a replica is created, its vote is recorded before its id.
     fn finish_deletions(&self, scope: Scope<'_>) -> Result<(), ReconcileError> {
         let journal = self.dir.journal();
         for log in self.logs(scope)? {
@@ -498,8 +503,8 @@ impl Registry {
 
     /// Removes the log of a topic that the metadata does not have.
     ///
-    /// DURABILITY: the log is deleted only if this metadata has created the replica and deleted the topic. Otherwise,
-    /// it can have the only copy of its records.
+    /// DURABILITY: the log is deleted only if this metadata has created the replica and deleted the
+    /// topic. Otherwise, it can have the only copy of its records.
     fn remove_without_topic(
         &self,
         state: &State,
@@ -697,7 +702,8 @@ mod tests {
         let replica = |incarnation| ReplicaId::new(NodeId(1), incarnation);
         let missing = Step::Lost("the files of its log are missing");
         let lost_disk = Step::Lost("the node has lost its disk since");
-        // The recorded replica, the files, the desired replica, and the steps with current and outdated metadata.
+        // The recorded replica, the files, the desired replica, and the steps with current and
+        // outdated metadata.
         let cases = [
             (None, NO_FILES, 7, Step::Create, Step::Wait),
             (None, FILES, 7, Step::Create, Step::Wait),

@@ -105,7 +105,8 @@ impl ReplicaReports {
     }
 }
 
-/// Replaces the report of a node in the reports about a log. Returns true if it differs from the one before.
+/// Replaces the report of a node in the reports about a log. Returns true if it differs from the
+/// one before.
 fn replace(of_log: &mut Vec<(NodeId, ReplicaReport)>, node: NodeId, report: ReplicaReport) -> bool {
     let before = of_log.extract_if(.., |(from, _)| *from == node).last();
     let has_changed = before.map(|(_, before)| before).unwrap_or_default() != report;

@@ -1,11 +1,11 @@
 //! The role of a topic: whether this cluster accepts its records, or another one does.
 //!
 //! A topic can exist in several clusters. One of them is its *owner* and accepts the records. Each
-//! change of the owner increases the owner epoch. If two clusters own a topic, because an operator has
-//! used force, the one with the lower epoch yields as soon as it can reach the other one.
+//! change of the owner increases the owner epoch. If two clusters own a topic, because an operator
+//! has used force, the one with the lower epoch yields as soon as it can reach the other one.
 //!
-//! [`TopicRole::next`] has all transitions. `docs/internals/walkthrough-move.md` prints them as a table, and a test compares
-//! the two.
+//! [`TopicRole::next`] has all transitions. `docs/internals/walkthrough-move.md` prints them as a
+//! table, and a test compares the two.
 
 use prost::Message;
 
@@ -153,7 +153,8 @@ impl TopicRole {
     /// Returns the role after an event. Repeating an event has no effect.
     ///
     /// # Errors
-    /// [`Rejection::Stale`] if the event does not apply to this role, for example because it is late.
+    /// [`Rejection::Stale`] if the event does not apply to this role, for example because it is
+    /// late.
     pub fn next(&self, event: &RoleEvent) -> Result<Self, Rejection> {
         use RoleState::{Copy, Moved, Sealed};
         // The partitions need a new role, too.
@@ -168,8 +169,8 @@ impl TopicRole {
             (Some(Sealed(seal)), RoleEvent::Release(token)) if token == seal.token => {
                 changed(epoch, None)
             }
-            // DURABILITY: from here on, this cluster does not accept records again by itself. So the
-            // other one can accept them, even if the answer is late.
+            // DURABILITY: from here on, this cluster does not accept records again by itself. So
+            // the other one can accept them, even if the answer is late.
             (Some(Sealed(known)), RoleEvent::HandOver(HandOverTo { seal, owner_epoch }))
                 if seal == known && owner_epoch > epoch =>
             {

@@ -1,4 +1,5 @@
-//! The times of periodic work. An idle node spends most of its processor time on waking up, and on visiting its replicas.
+//! The times of periodic work. An idle node spends most of its processor time on waking up, and on
+//! visiting its replicas.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +12,8 @@ use crate::raft::monotonic_start;
 /// The longest pause between two [`Rounds`] of an idle node, for work that has no deadline.
 pub const IDLE_PAUSE_MAX: Duration = Duration::from_secs(300);
 
-/// Returns the next time that is a multiple of `period`. So all periodic tasks of a process wake up together.
+/// Returns the next time that is a multiple of `period`. So all periodic tasks of a process wake up
+/// together.
 pub fn next_tick(period: Duration) -> Instant {
     let start = Instant::from_std(monotonic_start());
     let now = Instant::now();
@@ -28,8 +30,9 @@ pub async fn tick(period: Duration) {
 
 /// The times at which a task visits all replicas of a node.
 ///
-/// While anything happens to a replica or to the metadata, a round begins in each period. After that, each pause is twice
-/// as long as the one before. So work that becomes due some time after the last change waits at most for that time again.
+/// While anything happens to a replica or to the metadata, a round begins in each period. After
+/// that, each pause is twice as long as the one before. So work that becomes due some time after
+/// the last change waits at most for that time again.
 #[derive(Debug)]
 pub struct Rounds {
     node: Arc<Node>,
@@ -52,7 +55,8 @@ impl Rounds {
         }
     }
 
-    /// Waits for the next round, for at least a tick of the period and at most for about `pause_max`.
+    /// Waits for the next round, for at least a tick of the period and at most for about
+    /// `pause_max`.
     ///
     /// Cancel safe: the next call waits for the same round.
     pub async fn next(&mut self, pause_max: Duration) {

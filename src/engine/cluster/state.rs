@@ -103,14 +103,15 @@ impl State {
         self.applied_index
     }
 
-    /// Returns true if the nodes, the topics and all else that decides about replicas are the same as in an `earlier`
-    /// state. May return false although they are.
+    /// Returns true if the nodes, the topics and all else that decides about replicas are the same
+    /// as in an `earlier` state. May return false although they are.
     pub fn has_same_replicas(&self, earlier: &Self) -> bool {
         self.changed_logs(earlier, 0).is_some()
     }
 
-    /// Returns the logs of the topics that were created, changed or deleted since an `earlier` state. Returns `None` if there
-    /// are more than `count_max`, or if something has changed that concerns all logs.
+    /// Returns the logs of the topics that were created, changed or deleted since an `earlier`
+    /// state. Returns `None` if there are more than `count_max`, or if something has changed that
+    /// concerns all logs.
     pub fn changed_logs(&self, earlier: &Self, count_max: usize) -> Option<BTreeSet<LogId>> {
         let changed = self.topics.changed_since(&earlier.topics)?.into_iter();
         // A topic never loses partitions, unless it is deleted.
@@ -210,8 +211,8 @@ impl State {
         self.rebalance
     }
 
-    /// Returns by how much records exceed the retention time of their topic, because the clocks have
-    /// jumped or the cluster was off. Returns the maximum of all topics.
+    /// Returns by how much records exceed the retention time of their topic, because the clocks
+    /// have jumped or the cluster was off. Returns the maximum of all topics.
     pub fn retention_delay_ms(&self, now_ms: i64) -> u64 {
         let ages = self.topics.iter().filter_map(|topic| topic.retention().ms);
         let delay_ms = |age_ms: u64| {
@@ -241,8 +242,8 @@ impl State {
         self.groups.correct_clock(time_ms);
     }
 
-    /// Applies the command in entry `index`, appended at `time_ms`. Returns `None` if this version does not
-    /// know the command, or the level that the cluster uses from there on.
+    /// Applies the command in entry `index`, appended at `time_ms`. Returns `None` if this version
+    /// does not know the command, or the level that the cluster uses from there on.
     ///
     /// # Panics
     /// If the entry does not follow the last one.
@@ -443,8 +444,8 @@ impl State {
         replica.incarnation() < self.next_incarnation && !self.is_of_lost_history(replica)
     }
 
-    /// Returns true if a part of the metadata that was lost may have created `replica`. It can have the only copy of
-    /// its partition.
+    /// Returns true if a part of the metadata that was lost may have created `replica`. It can have
+    /// the only copy of its partition.
     pub fn is_of_lost_history(&self, replica: ReplicaId) -> bool {
         let incarnation = replica.incarnation();
         self.lost_incarnations.iter().any(|lost| (lost.start..lost.end).contains(&incarnation))
@@ -452,8 +453,8 @@ impl State {
 
     /// Continues the cluster after `recover.node` has recovered the metadata.
     ///
-    /// DURABILITY: the lost entries may have created replicas, producer ids, partition epochs and generations of
-    /// groups. None of them is used again.
+    /// DURABILITY: the lost entries may have created replicas, producer ids, partition epochs and
+    /// generations of groups. None of them is used again.
     fn recover(&mut self, recover: RecoverMetadata) -> Result<CommandResult, Rejection> {
         let RecoverMetadata { node, incarnation, directory } = recover;
         let known = self.nodes.get_mut(&node).ok_or(Rejection::UnknownNode(node))?;
@@ -639,8 +640,8 @@ impl State {
 
     /// Returns a partition if it has not changed since the caller has seen it in `epoch`.
     ///
-    /// DURABILITY: equal replicas do not prove that. The target may have changed and returned, and the group may still have
-    /// the voters of the other target.
+    /// DURABILITY: equal replicas do not prove that. The target may have changed and returned, and
+    /// the group may still have the voters of the other target.
     fn unchanged_partition(
         &mut self,
         id: Id,
@@ -664,8 +665,8 @@ impl State {
         }
         let found = self.partition_mut(r#move.id, r#move.partition)?;
         let is_moving = !found.target_replicas.is_empty();
-        // DURABILITY: replicas of the former target may vote already. Their nodes keep them until the group
-        // has removed them.
+        // DURABILITY: replicas of the former target may vote already. Their nodes keep them until
+        // the group has removed them.
         let replicas: Vec<u64> = partition.all_replicas().map(|replica| replica.0).collect();
         if !is_moving && target == replicas {
             // The partition is on these nodes already, so no reassignment begins.

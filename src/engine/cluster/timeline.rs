@@ -39,7 +39,8 @@ impl ClockJump {
 /// The last known time of the cluster, and the jumps before it.
 ///
 /// * The jumps are sorted by time and do not overlap. All lie before the last known time.
-/// * The age of a record, computed from them, never exceeds the time that the cluster has run since.
+/// * The age of a record, computed from them, never exceeds the time that the cluster has run
+///   since.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Timeline {
     /// The last recorded time. Missing in a new cluster.
@@ -135,8 +136,8 @@ mod tests {
             self.timeline.record(self.now_ms(), (days * DAY_MS).max(0));
         }
 
-        /// Returns the age in days of the youngest record that a topic deletes, and of the oldest one
-        /// that it keeps.
+        /// Returns the age in days of the youngest record that a topic deletes, and of the oldest
+        /// one that it keeps.
         fn ages(&self, retention_days: i64) -> (i64, i64) {
             let before = self.timeline.time_before(self.now_ms(), (retention_days * DAY_MS) as u64);
             // As in a log, a record expires with all earlier ones.

@@ -31,7 +31,8 @@ pub struct TopicConfig {
     /// Records are kept until every group of the topic has committed them.
     #[prost(bool, tag = "6")]
     pub is_kept_until_consumed: bool,
-    /// Such a topic deletes its records while it has no group, instead of keeping them for the first group.
+    /// Such a topic deletes its records while it has no group, instead of keeping them for the
+    /// first group.
     #[prost(bool, tag = "7")]
     pub needs_subscribers: bool,
 }
@@ -39,8 +40,8 @@ pub struct TopicConfig {
 /// A partition in the metadata. Replicas are ids as in [`ReplicaId`].
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Partition {
-    /// Current replicas of the Raft group, the preferred leader first. If a reassignment was replaced by another one,
-    /// also the new replicas of the former.
+    /// Current replicas of the Raft group, the preferred leader first. If a reassignment was
+    /// replaced by another one, also the new replicas of the former.
     #[prost(uint64, repeated, tag = "1")]
     pub replicas: Vec<u64>,
     /// Replicas after the current reassignment. Empty without one.
@@ -118,7 +119,8 @@ pub const CLEANUP_POLICY: &str = "cleanup.policy";
 /// The configuration key of a topic that an SNS client has deleted: see [`Topic::is_retired`].
 pub const RETIRED: &str = "sns.Deleted";
 
-/// Returns true if a topic with this value of [`CLEANUP_POLICY`] keeps only the latest record of each key.
+/// Returns true if a topic with this value of [`CLEANUP_POLICY`] keeps only the latest record of
+/// each key.
 pub fn is_compacted(policy: Option<&String>) -> bool {
     policy.is_some_and(|policy| policy.contains("compact"))
 }
@@ -169,7 +171,8 @@ pub struct Topic {
     /// Present while a restore fills the topic, which has a hidden name meanwhile.
     #[prost(message, optional, tag = "10")]
     pub restore: Option<TopicRestore>,
-    /// For a restored topic, the period that does not count towards the age of its records, because the topic was gone.
+    /// For a restored topic, the period that does not count towards the age of its records, because
+    /// the topic was gone.
     #[prost(message, optional, tag = "11")]
     pub downtime: Option<ClockJump>,
 }
@@ -177,7 +180,8 @@ pub struct Topic {
 /// Maximum number of [`PartitionAddition`]s that a topic keeps.
 pub const ADDITIONS_MAX: usize = 8;
 
-/// An addition of partitions to a topic. Afterwards, the records of a key can be in another partition.
+/// An addition of partitions to a topic. Afterwards, the records of a key can be in another
+/// partition.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct PartitionAddition {
     /// Log end offsets of the former partitions right before, by number.
@@ -274,8 +278,8 @@ impl Topic {
     }
 }
 
-/// Number of random bits after the number of a topic in the upper half of its id. With those in the lower half, no
-/// two clusters have the same id.
+/// Number of random bits after the number of a topic in the upper half of its id. With those in the
+/// lower half, no two clusters have the same id.
 const TOPIC_RANDOM_BITS: u32 = 24;
 
 /// Returns the id of the topic with this number, which has 40 bits.

@@ -25,7 +25,8 @@ pub struct User {
     /// The tokens, the oldest first.
     #[prost(message, repeated, tag = "3")]
     pub tokens: Vec<UserToken>,
-    /// Names and patterns of the external identities that log in as this user, like `oidc:alice@example.org`.
+    /// Names and patterns of the external identities that log in as this user, like
+    /// `oidc:alice@example.org`.
     #[prost(string, repeated, tag = "4")]
     pub identities: Vec<String>,
     /// Missing if the user has no limit.
@@ -33,7 +34,8 @@ pub struct User {
     pub quota: Option<Quota>,
 }
 
-/// The limits of a user. 0 stands for no limit. All limits except those for partitions and groups apply on each node.
+/// The limits of a user. 0 stands for no limit. All limits except those for partitions and groups
+/// apply on each node.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct Quota {
     #[prost(uint64, tag = "1")]
@@ -63,7 +65,8 @@ pub struct Grant {
     /// A name or a pattern. Empty for the permissions to administer and to monitor.
     #[prost(string, tag = "2")]
     pub name: String,
-    /// The ACL with which a tool of Kafka has created the permission. That tool expects to find the same ACL again.
+    /// The ACL with which a tool of Kafka has created the permission. That tool expects to find the
+    /// same ACL again.
     #[prost(message, optional, tag = "3")]
     pub acl: Option<KafkaAcl>,
 }
@@ -96,12 +99,14 @@ pub struct UserToken {
     /// Time after which it is not valid, in milliseconds since 1970. Zero for never.
     #[prost(int64, tag = "3")]
     pub expires_ms: i64,
-    /// The keys of SCRAM-SHA-256: see [`quipu_protocol::tls::Scram::keys`]. Empty if the token has none.
+    /// The keys of SCRAM-SHA-256: see [`quipu_protocol::tls::Scram::keys`]. Empty if the token has
+    /// none.
     #[prost(bytes = "vec", tag = "4")]
     pub scram_sha256: Vec<u8>,
     #[prost(bytes = "vec", tag = "5")]
     pub scram_sha512: Vec<u8>,
-    /// Not empty for a password that a tool of Kafka has set. A password has the keys of one mechanism, and a random `hash`.
+    /// Not empty for a password that a tool of Kafka has set. A password has the keys of one
+    /// mechanism, and a random `hash`.
     #[prost(bytes = "vec", tag = "6")]
     pub password_salt: Vec<u8>,
     #[prost(uint32, tag = "7")]
@@ -137,8 +142,8 @@ const LINK_PREFIX: &str = "link.";
 const INTERNAL_PREFIX: &str = "__quipu";
 
 impl User {
-    /// Returns true if the user has a permission for the topics or groups with a name, or for all that
-    /// match a pattern. An empty name stands for any topic or group.
+    /// Returns true if the user has a permission for the topics or groups with a name, or for all
+    /// that match a pattern. An empty name stands for any topic or group.
     pub fn may(&self, permission: Permission, name: &str) -> bool {
         let is_link_group = permission == Permission::Group && name.starts_with(LINK_PREFIX);
         for grant in &self.grants {
@@ -202,7 +207,8 @@ impl User {
 
     /// Returns true if a topic or group counts for the quota of the user.
     ///
-    /// The name decides, and not the creator. So no protocol, and no second user of a team, gets around a quota.
+    /// The name decides, and not the creator. So no protocol, and no second user of a team, gets
+    /// around a quota.
     pub fn owns(&self, permission: Permission, name: &str) -> bool {
         if name.starts_with(INTERNAL_PREFIX) {
             return false;
@@ -218,8 +224,8 @@ impl User {
         false
     }
 
-    /// Returns true if the user may see everything in lists. A link copies the definitions of all topics and groups, so the
-    /// user of a link may, too.
+    /// Returns true if the user may see everything in lists. A link copies the definitions of all
+    /// topics and groups, so the user of a link may, too.
     pub fn sees_all(&self) -> bool {
         self.grants.iter().any(|grant| match grant.permission() {
             Permission::Admin | Permission::Monitor => true,
@@ -239,10 +245,11 @@ impl State {
         self.users.get(name)
     }
 
-    /// Returns the user as which a client with these external identities logs in, and the identity that matches.
+    /// Returns the user as which a client with these external identities logs in, and the identity
+    /// that matches.
     ///
-    /// If several users match, a name wins over a pattern, a longer pattern over a shorter one, and then the client's
-    /// first identity.
+    /// If several users match, a name wins over a pattern, a longer pattern over a shorter one, and
+    /// then the client's first identity.
     pub fn user_with_identity<'a>(&self, identities: &'a [String]) -> Option<(&User, &'a str)> {
         let mut best: Option<(&User, &'a str)> = None;
         let mut best_rank = 0;
@@ -356,8 +363,8 @@ fn above_quota(user: &User, max: u32, things: &str) -> Rejection {
 
 /// Returns true if a name or pattern of a user covers an identity.
 ///
-/// A pattern for DNS names covers no URI and no email address, although `https://evil.example/a.example.org` ends like a
-/// DNS name.
+/// A pattern for DNS names covers no URI and no email address, although
+/// `https://evil.example/a.example.org` ends like a DNS name.
 fn covers(entry: &str, identity: &str) -> bool {
     if let Some(pattern) = entry.strip_prefix("certificate:")
         && let Some(name) = identity.strip_prefix("certificate:")

@@ -15,14 +15,16 @@ use crate::cluster::command::Id;
 pub enum Mode {
     /// Each partition is read in order by one member at a time.
     Ordered = 0,
-    /// Each record is processed by one worker. The group has no members: see `quipu_node::api::queue`.
+    /// Each record is processed by one worker. The group has no members: see
+    /// `quipu_node::api::queue`.
     Queue = 1,
     /// A queue that delivers the records of a key one after the other.
     KeyedQueue = 2,
-    /// The members are Kafka clients, and one of them assigns the partitions: see [`super::classic`].
+    /// The members are Kafka clients, and one of them assigns the partitions: see
+    /// [`super::classic`].
     Classic = 3,
-    /// The group stands for a cluster that copies topics of this one. It has no members. Its offsets
-    /// show what that cluster and its groups have not read.
+    /// The group stands for a cluster that copies topics of this one. It has no members. Its
+    /// offsets show what that cluster and its groups have not read.
     Link = 4,
 }
 
@@ -129,7 +131,8 @@ pub struct KafkaMember {
     /// Time in which the client must give a partition back.
     #[prost(uint32, tag = "5")]
     pub rebalance_timeout_ms: u32,
-    /// True if the client wants the partitions with the same number in all its topics, to join their records by key.
+    /// True if the client wants the partitions with the same number in all its topics, to join
+    /// their records by key.
     #[prost(bool, tag = "6")]
     pub wants_range: bool,
 }
@@ -212,17 +215,19 @@ pub struct Group {
     /// Names and patterns of topics that the group does not read. Only in [`Mode::Link`].
     #[prost(string, repeated, tag = "16")]
     pub excluded_topics: Vec<String>,
-    /// Number of failed deliveries that make a record of a queue a dead letter. 0 means the default.
+    /// Number of failed deliveries that make a record of a queue a dead letter. 0 means the
+    /// default.
     #[prost(uint32, tag = "17")]
     pub failures_max: u32,
     /// True if a queue delivers no records.
     #[prost(bool, tag = "18")]
     pub is_paused: bool,
-    /// True if the cluster that has taken over its topics has the group too. If it is missing there later, it was deleted.
+    /// True if the cluster that has taken over its topics has the group too. If it is missing there
+    /// later, it was deleted.
     #[prost(bool, tag = "20")]
     pub has_moved: bool,
-    /// Partitions whose offsets were deleted while no member read them. The group needs none of their records until a
-    /// member reads the topic again.
+    /// Partitions whose offsets were deleted while no member read them. The group needs none of
+    /// their records until a member reads the topic again.
     #[prost(message, repeated, tag = "23")]
     pub left: Vec<TopicPartitions>,
     /// The settings for some entries of `topics`, at most one for each entry.
@@ -231,7 +236,8 @@ pub struct Group {
     /// Age at which a queue drops a record. 0 for no limit.
     #[prost(uint64, tag = "25")]
     pub ttl_ms: u64,
-    /// Number of failed records in a row that opens the circuit breaker of a queue. 0 for no breaker.
+    /// Number of failed records in a row that opens the circuit breaker of a queue. 0 for no
+    /// breaker.
     #[prost(uint32, tag = "26")]
     pub breaker_failures: u32,
     #[prost(message, optional, tag = "27")]
@@ -242,12 +248,14 @@ pub struct Group {
     /// The settings that only share consumers of Kafka need, under Kafka's names.
     #[prost(btree_map = "string, string", tag = "29")]
     pub kafka_settings: BTreeMap<String, String>,
-    /// True for a queue that a Kafka client has created. Its members add the topics, so it can have no topic.
+    /// True for a queue that a Kafka client has created. Its members add the topics, so it can have
+    /// no topic.
     #[prost(bool, tag = "30")]
     pub is_share_group: bool,
 }
 
-/// The webhook to which the cluster sends the records of a queue. Its `Debug` hides the URL and the secrets.
+/// The webhook to which the cluster sends the records of a queue. Its `Debug` hides the URL and the
+/// secrets.
 #[derive(Clone, PartialEq, Eq, Hash, Message)]
 #[prost(skip_debug)]
 pub struct Webhook {
@@ -284,8 +292,8 @@ pub struct TopicPartitions {
 const GENERATIONS_MAX: u64 = 1 << 32;
 
 impl Group {
-    /// Returns the definition of the group, without its members, for other clusters. The URL and the secrets
-    /// of a webhook are only included `with_webhooks`.
+    /// Returns the definition of the group, without its members, for other clusters. The URL and
+    /// the secrets of a webhook are only included `with_webhooks`.
     pub fn definition(&self, with_webhooks: bool) -> Self {
         let hide = |webhook| Webhook { url: String::new(), secrets: Vec::new(), ..webhook };
         Self {
@@ -304,7 +312,8 @@ impl Group {
         }
     }
 
-    /// Returns true if the queue has a webhook in another cluster, whose URL this cluster does not know.
+    /// Returns true if the queue has a webhook in another cluster, whose URL this cluster does not
+    /// know.
     pub fn lacks_webhook_url(&self) -> bool {
         self.webhook.as_ref().is_some_and(|webhook| webhook.url.is_empty())
     }
@@ -321,13 +330,15 @@ impl Group {
 
     /// Moves the group to this cluster. Its generations continue after all those in `origin`.
     ///
-    /// DURABILITY: the logs of partitions show by the generation which of two offsets is the later one.
+    /// DURABILITY: the logs of partitions show by the generation which of two offsets is the later
+    /// one.
     pub(super) fn take_over(&mut self, origin_generation: u64) {
         let last = self.generation.max(origin_generation);
         self.generation = (last / GENERATIONS_MAX + 1).saturating_mul(GENERATIONS_MAX);
     }
 
-    /// Returns true if the partitions with the same number go to the same member: see [`KafkaMember::wants_range`].
+    /// Returns true if the partitions with the same number go to the same member: see
+    /// [`KafkaMember::wants_range`].
     ///
     /// One such member is enough, because that assignment is correct for the other members, too.
     pub fn assigns_ranges(&self) -> bool {
@@ -350,11 +361,11 @@ impl Group {
         self.assignments.iter().filter(move |assignment| assignment.member == member)
     }
 
-    /// Returns the offset of the first record that the group needs in a partition of the topic with this id and name.
-    /// `offset` is the one in the log of the partition.
+    /// Returns the offset of the first record that the group needs in a partition of the topic with
+    /// this id and name. `offset` is the one in the log of the partition.
     ///
-    /// DURABILITY: a group without an offset can still read everything. It needs nothing only after its offset was
-    /// deleted.
+    /// DURABILITY: a group without an offset can still read everything. It needs nothing only after
+    /// its offset was deleted.
     pub fn first_needed(
         &self,
         (topic, name): (Id, &str),
@@ -370,8 +381,8 @@ impl Group {
         }
     }
 
-    /// Returns the offset at which the group starts in a partition. `None` if the group has no start
-    /// for the topic: then clients of Kafka choose one, and all others start at 0.
+    /// Returns the offset at which the group starts in a partition. `None` if the group has no
+    /// start for the topic: then clients of Kafka choose one, and all others start at 0.
     pub fn start_offset(&self, topic: Id, partition: u32) -> Option<u64> {
         let start = self.starts.iter().find(|start| start.topic == topic)?;
         // The start is 0 in partitions that were added later.
@@ -440,7 +451,8 @@ pub struct DeleteGroup {
     /// Delete the group even if it has members.
     #[prost(bool, tag = "2")]
     pub force: bool,
-    /// The generation in which the group was idle for too long. Missing to delete it in any generation.
+    /// The generation in which the group was idle for too long. Missing to delete it in any
+    /// generation.
     #[prost(uint64, optional, tag = "3")]
     pub generation: Option<u64>,
 }

@@ -47,8 +47,8 @@ pub use self::target_assignment::plan;
 /// Beginning of the names of groups that stand for other clusters.
 pub const LINK_GROUP_PREFIX: &str = "link.";
 
-/// Returns the name of the group that stands for another cluster. Copies with other names have their own
-/// progress, so they have their own group.
+/// Returns the name of the group that stands for another cluster. Copies with other names have
+/// their own progress, so they have their own group.
 pub fn link_group_name(cluster: Uuid, is_renamed: bool) -> String {
     format!("{LINK_GROUP_PREFIX}{cluster}{}", if is_renamed { ".renamed" } else { "" })
 }

@@ -20,8 +20,8 @@ pub const AWAY_MAX: Duration = Duration::from_secs(5);
 /// Maximum interval between checks of the members.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Returns the time that a member may be disconnected before it is removed. Kafka clients have no open streams, so
-/// they need some time to find another coordinator.
+/// Returns the time that a member may be disconnected before it is removed. Kafka clients have no
+/// open streams, so they need some time to find another coordinator.
 pub fn disconnect_grace(group: &Group, member: &Member) -> Duration {
     let timeout = session_timeout(group);
     let has_stream = member.kafka.is_none();
@@ -146,8 +146,8 @@ impl Sessions {
         self.len() == 0
     }
 
-    /// Returns the members of this node, `node`, that have been disconnected for too long. A client that
-    /// is connected and does not answer pings is removed by its stream.
+    /// Returns the members of this node, `node`, that have been disconnected for too long. A client
+    /// that is connected and does not answer pings is removed by its stream.
     ///
     /// A member that has never connected, as after a restart of this node, counts as disconnected
     /// since the first check. `state` returns the latest state. A later one is

@@ -192,8 +192,8 @@ impl Groups {
         }
     }
 
-    /// Lets the generations of groups that read `topics` continue above those of the cluster that had taken over, and
-    /// was lost.
+    /// Lets the generations of groups that read `topics` continue above those of the cluster that
+    /// had taken over, and was lost.
     pub(crate) fn reopen(&mut self, topics: &[&Topic]) {
         for group in self.by_id.values_mut() {
             if group.mode() != Mode::Link && topics.iter().any(|topic| reads(group, topic)) {
@@ -202,8 +202,9 @@ impl Groups {
         }
     }
 
-    /// Creates a group of another cluster whose topics are taken over. If it exists since an earlier
-    /// hand-over, adds its start offsets for further topics. A local group with its name is kept.
+    /// Creates a group of another cluster whose topics are taken over. If it exists since an
+    /// earlier hand-over, adds its start offsets for further topics. A local group with its name is
+    /// kept.
     ///
     /// `is_in_use` is true if the group reads other topics in this cluster already.
     pub(crate) fn take_over(
@@ -215,7 +216,8 @@ impl Groups {
     ) {
         let Some(known) = self.by_id.get_mut(&group.id).map(Arc::make_mut) else {
             group.take_over(0);
-            // A hand-over must not fail here, because the other cluster has given up the topics already.
+            // A hand-over must not fail here, because the other cluster has given up the topics
+            // already.
             let name = group.name.clone();
             if let Err(error) = self.create(&CreateGroup { group }, time_ms) {
                 tracing::warn!(group = name, %error, "a group of another cluster is not taken over");
@@ -401,8 +403,8 @@ impl Groups {
         }
     }
 
-    /// Removes the names of missing topics from a group with too many topics. Kafka clients can name any. The topics
-    /// of current members stay: they can be created later.
+    /// Removes the names of missing topics from a group with too many topics. Kafka clients can
+    /// name any. The topics of current members stay: they can be created later.
     pub(crate) fn limit_topics(&mut self, id: Id, exists: impl Fn(&str) -> bool) {
         let Some(group) = self.by_id.get_mut(&id) else { return };
         if group.topics.len() > KAFKA_TOPICS_MAX {
@@ -445,7 +447,8 @@ impl Groups {
 
 /// Gives a group the settings that it had in the cluster from which `topics` arrive.
 ///
-/// DURABILITY: a filter or a time to live from before the first move would drop records that the group wants now.
+/// DURABILITY: a filter or a time to live from before the first move would drop records that the
+/// group wants now.
 fn adopt_settings(known: &mut Group, arriving: &Group, topics: &[&str], is_in_use: bool) {
     for entry in topics.iter().filter_map(|topic| arriving.entry_for(topic)) {
         match arriving.subscription(entry) {
@@ -455,8 +458,8 @@ fn adopt_settings(known: &mut Group, arriving: &Group, topics: &[&str], is_in_us
         }
     }
     if is_in_use {
-        // Both clusters were serving the queue. The settings here stay, and the longer time to live drops no record
-        // that either cluster wants.
+        // Both clusters were serving the queue. The settings here stay, and the longer time to live
+        // drops no record that either cluster wants.
         let is_limited = known.ttl_ms > 0 && arriving.ttl_ms > 0;
         known.ttl_ms = if is_limited { known.ttl_ms.max(arriving.ttl_ms) } else { 0 };
         return;
@@ -464,7 +467,8 @@ fn adopt_settings(known: &mut Group, arriving: &Group, topics: &[&str], is_in_us
     known.ttl_ms = arriving.ttl_ms;
     known.breaker_failures = arriving.breaker_failures;
     known.kafka_settings.clone_from(&arriving.kafka_settings);
-    // Also if the URL is missing: the records wait, instead of going to a URL that may have been replaced.
+    // Also if the URL is missing: the records wait, instead of going to a URL that may have been
+    // replaced.
     known.webhook.clone_from(&arriving.webhook);
 }
 
@@ -477,8 +481,8 @@ fn unknown(id: Id) -> Rejection {
     Rejection::UnknownGroup(id.uuid().to_string())
 }
 
-/// Adds topics that Kafka clients read. The others stay: the group has offsets for them, and clients that read them may
-/// return.
+/// Adds topics that Kafka clients read. The others stay: the group has offsets for them, and
+/// clients that read them may return.
 ///
 /// DURABILITY: with `retention=consumed`, topics keep records only for groups that read them.
 pub(super) fn add_topics<'a>(group: &mut Group, topics: impl IntoIterator<Item = &'a String>) {

@@ -93,15 +93,16 @@ impl Subscription {
         self.ends.as_ref().map_or(u64::MAX, |ends| ends.of(partition))
     }
 
-    /// Returns the filter for the record at an offset, and the offset before which that filter applies.
+    /// Returns the filter for the record at an offset, and the offset before which that filter
+    /// applies.
     pub fn filter_at(&self, partition: u32, offset: u64) -> (&str, u64) {
         let mut former =
             self.former.iter().map(|former| (&*former.filter, former.ends.of(partition)));
         former.find(|(_, end)| offset < *end).unwrap_or((&self.filter, self.end(partition)))
     }
 
-    /// Keeps the present effect of the subscription for the records before `now`, whatever its next filter is. Forgets
-    /// the former filters that the queue has passed with its `cursors`.
+    /// Keeps the present effect of the subscription for the records before `now`, whatever its next
+    /// filter is. Forgets the former filters that the queue has passed with its `cursors`.
     pub fn keep_until(&mut self, now: LogEnds, cursors: &[u64]) {
         let mut filter = self.filter.clone();
         if let Some(ends) = self.ends.take() {
@@ -122,7 +123,8 @@ impl Subscription {
 
     /// Lets the former filters also select what the present filter selects.
     ///
-    /// DURABILITY: after a log has lost records, new records get their offsets. A former filter must not drop these records.
+    /// DURABILITY: after a log has lost records, new records get their offsets. A former filter
+    /// must not drop these records.
     pub(super) fn widen_former_filters(&mut self) {
         for former in &mut self.former {
             let both = format!("{} OR {}", former.filter, self.filter);
@@ -134,8 +136,8 @@ impl Subscription {
 }
 
 impl Group {
-    /// Returns the entry of [`Self::topics`] through which the group reads a topic: its name, or else the first
-    /// matching pattern.
+    /// Returns the entry of [`Self::topics`] through which the group reads a topic: its name, or
+    /// else the first matching pattern.
     pub fn entry_for(&self, topic: &str) -> Option<&String> {
         let named = self.topics.iter().find(|entry| *entry == topic);
         named.or_else(|| self.topics.iter().find(|pattern| matches(pattern, topic)))
@@ -160,8 +162,8 @@ impl Group {
         self.subscriptions.iter().any(Subscription::is_selective)
     }
 
-    /// Returns the rank of a topic in a queue. A lower rank is more urgent. Added topics share the last rank of the
-    /// other topics, so that none of them starves.
+    /// Returns the rank of a topic in a queue. A lower rank is more urgent. Added topics share the
+    /// last rank of the other topics, so that none of them starves.
     pub fn priority(&self, topic: &str) -> Option<usize> {
         let added = self.subscriptions.iter().filter(|subscription| subscription.is_added).count();
         let position = self.topics.iter().position(|pattern| matches(pattern, topic))?;
@@ -210,7 +212,8 @@ impl Group {
         }
     }
 
-    /// Lets a group read restored topics as it did when it was `former`, even if it has unsubscribed since.
+    /// Lets a group read restored topics as it did when it was `former`, even if it has
+    /// unsubscribed since.
     pub(super) fn read_again(&mut self, former: &Self, topics: &[&str]) {
         for topic in topics.iter().filter(|topic| former.entry_for(topic).is_some()) {
             // A pattern stays as it is, because it also stands for topics that were not restored.
@@ -227,8 +230,8 @@ impl Group {
         self.subscriptions.retain(|known| known.topic != topic);
     }
 
-    /// Returns true if the group must not read the next topic that has the name of a deleted topic: after
-    /// Unsubscribe, and for an SNS subscription.
+    /// Returns true if the group must not read the next topic that has the name of a deleted topic:
+    /// after Unsubscribe, and for an SNS subscription.
     pub(super) fn ends_with_topic(&self, topic: &str) -> bool {
         let Some(subscription) = self.subscription(topic) else { return false };
         let is_of_sns = !subscription.config.is_empty();
@@ -244,7 +247,8 @@ impl Group {
 impl Groups {
     pub(crate) fn set_subscription(&mut self, set: &SetSubscription) -> Result<u64, Rejection> {
         let known = self.group_mut(set.group)?;
-        // DURABILITY: a late command must not remove a topic to which the queue has subscribed again.
+        // DURABILITY: a late command must not remove a topic to which the queue has subscribed
+        // again.
         if known.generation != set.generation {
             return Err(Rejection::Stale);
         }
@@ -286,13 +290,15 @@ pub fn is_elsewhere(state: &State, group: &Group, topic: &Topic) -> bool {
     is_in_origin || (group.has_moved_topics && topic.successor().is_some())
 }
 
-/// Returns true if the group with this id reads a topic that this cluster owns. The `arriving` topics do not count.
+/// Returns true if the group with this id reads a topic that this cluster owns. The `arriving`
+/// topics do not count.
 pub fn is_in_use(state: &State, group: Id, arriving: &[&str]) -> bool {
     let Some(group) = state.groups().get(group) else { return false };
     topics(state, group).any(|topic| topic.accepts_records() && !arriving.contains(&&*topic.name))
 }
 
-/// Returns true if a topic is retired and no group of this cluster reads it any more, so that it can be deleted.
+/// Returns true if a topic is retired and no group of this cluster reads it any more, so that it
+/// can be deleted.
 pub fn is_abandoned(state: &State, topic: &Topic) -> bool {
     if !topic.is_retired() {
         return false;
@@ -360,8 +366,8 @@ pub fn reads_name(group: &Group, topic: &str) -> bool {
     }
 }
 
-/// Returns true if the group reads the topic. Another cluster only counts if the topic keeps records for
-/// it, and does not begin to copy copies.
+/// Returns true if the group reads the topic. Another cluster only counts if the topic keeps
+/// records for it, and does not begin to copy copies.
 pub fn reads(group: &Group, topic: &Topic) -> bool {
     match group.mode() {
         Mode::Ordered | Mode::Queue | Mode::KeyedQueue | Mode::Classic => {
@@ -396,8 +402,8 @@ pub fn topics<'a>(state: &'a State, group: &'a Group) -> impl Iterator<Item = &'
     topics.into_iter().filter(|topic| reads(group, topic))
 }
 
-/// Returns a topic of a group whose topics have all moved to the same other cluster. Groups that were
-/// created since then read the local copies.
+/// Returns a topic of a group whose topics have all moved to the same other cluster. Groups that
+/// were created since then read the local copies.
 pub fn moved_topic<'a>(state: &'a State, group: &'a Group) -> Option<&'a Topic> {
     moved_topic_among(state.topics(), group)
 }

@@ -67,7 +67,8 @@ pub fn plan(state: &State, group: &Group) -> Option<SetTargetAssignment> {
     Some(SetTargetAssignment { group: group.id, generation: group.generation, planned })
 }
 
-/// Like [`assignor::assign`], but gives the partitions with the same number in all topics to the same member.
+/// Like [`assignor::assign`], but gives the partitions with the same number in all topics to the
+/// same member.
 fn assign_by_number(
     members: &[assignor::Member<Id>],
     shares: &[Quota<PartitionId>],
@@ -100,8 +101,8 @@ fn owners(group: &Group) -> BTreeMap<PartitionId, Id> {
         .collect()
 }
 
-/// Returns the partitions that a group reads, by the members that read their topics. Members can have
-/// different topics if they are Kafka clients.
+/// Returns the partitions that a group reads, by the members that read their topics. Members can
+/// have different topics if they are Kafka clients.
 fn shares(state: &State, group: &Group) -> BTreeMap<BTreeSet<Id>, Vec<Quota<PartitionId>>> {
     let mut shares: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for topic in subscription::topics(state, group) {

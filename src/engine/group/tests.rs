@@ -367,7 +367,8 @@ fn another_cluster_needs_only_topics_that_keep_records_for_it() {
     assert_eq!(needs(Topic { settings, ..topic(false, None) }), (true, true));
 }
 
-/// If the new owner does not list a group that has moved there, the group is deleted when its topics return.
+/// If the new owner does not list a group that has moved there, the group is deleted when its
+/// topics return.
 #[test]
 fn a_group_counts_as_moved_only_while_the_owner_of_its_topics_has_it() {
     let mut groups = Log::new().0.groups().clone();

@@ -1,4 +1,5 @@
-//! Encoding of the state as a checkpoint: a protobuf message, and its CRC-32 as `u32`, little-endian.
+//! Encoding of the state as a checkpoint: a protobuf message, and its CRC-32 as `u32`,
+//! little-endian.
 //!
 //! Each state has exactly one encoding, and other bytes are rejected.
 

@@ -1,7 +1,7 @@
 //! Control commands: the payloads of control entries.
 //!
-//! The tags of commands and their fields are never reused. A replica stops at a command with parts that
-//! it does not know: see [`replicated`].
+//! The tags of commands and their fields are never reused. A replica stops at a command with parts
+//! that it does not know: see [`replicated`].
 
 use bytes::{Bytes, BytesMut};
 use prost::{Message, Oneof};
@@ -76,10 +76,12 @@ pub struct ResetOffsets {
     /// Random id. A repeated command with the same id changes nothing. 0 if there is none.
     #[prost(uint64, tag = "4")]
     pub id: u64,
-    /// The id of the last reset, as known by the caller. After another one, the command is rejected.
+    /// The id of the last reset, as known by the caller. After another one, the command is
+    /// rejected.
     #[prost(uint64, optional, tag = "5")]
     pub after: Option<u64>,
-    /// True if a queue keeps its dead letters. Its offset then never moves back, because open records are below it.
+    /// True if a queue keeps its dead letters. Its offset then never moves back, because open
+    /// records are below it.
     #[prost(bool, tag = "6")]
     pub keeps_dead_letters: bool,
 }
@@ -93,8 +95,8 @@ pub struct FenceGeneration {
     /// The generation. Not below the current one.
     #[prost(uint64, tag = "2")]
     pub generation: u64,
-    /// True if the group was just created. It then begins at the log start if `start` is deleted already, and has
-    /// skipped nothing.
+    /// True if the group was just created. It then begins at the log start if `start` is deleted
+    /// already, and has skipped nothing.
     #[prost(bool, tag = "3")]
     pub is_new: bool,
     /// Offset of a group that has none yet. [`NO_START`] if it stays without one.
@@ -111,13 +113,14 @@ pub struct SetRole {
     /// Version of the role. Older ones are rejected.
     #[prost(uint64, tag = "1")]
     pub version: u64,
-    /// If the partition accepts no more records, because another cluster takes over: the token of the
-    /// hand-over, or nil.
+    /// If the partition accepts no more records, because another cluster takes over: the token of
+    /// the hand-over, or nil.
     #[prost(message, optional, tag = "2")]
     pub seal: Option<Id>,
 }
 
-/// Advances the compaction of a partition. Also its state: the highest numbers of all such commands.
+/// Advances the compaction of a partition. Also its state: the highest numbers of all such
+/// commands.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct Compact {
     /// A record is removed if a later one before this offset has its key.
@@ -135,16 +138,16 @@ pub struct Compact {
 }
 
 impl Compact {
-    /// Returns true if the leader should ask the replicas how far they are. Before, it uses the last answers: if new ones
-    /// restarted the time of tombstones, these would stay forever.
+    /// Returns true if the leader should ask the replicas how far they are. Before, it uses the
+    /// last answers: if new ones restarted the time of tombstones, these would stay forever.
     pub fn may_ask(&self) -> bool {
         self.before > self.finished_before && self.finished_before <= self.deleted_before + 1
     }
 
     /// Returns the offset before which this cluster removes tombstones.
     ///
-    /// DURABILITY: after a move, `deleted_before` is that of the former owner. A replica that is down here can still have an
-    /// earlier record of the key.
+    /// DURABILITY: after a move, `deleted_before` is that of the former owner. A replica that is
+    /// down here can still have an earlier record of the key.
     pub(super) fn removable_before(&self) -> u64 {
         self.deleted_before.min(self.finished_before)
     }
@@ -179,7 +182,8 @@ pub enum Command {
     LeaseRecords(LeaseRecords),
     #[prost(message, tag = "7")]
     SettleRecords(SettleRecords),
-    /// Commits any offset of a Kafka client, also one that goes back. Creates the group if it is unknown.
+    /// Commits any offset of a Kafka client, also one that goes back. Creates the group if it is
+    /// unknown.
     #[prost(message, tag = "8")]
     SetOffset(OffsetCommit),
     #[prost(message, tag = "9")]
@@ -313,7 +317,8 @@ impl Command {
         }
     }
 
-    /// Returns the level to which the command belongs. A new field belongs to a new level if it is set.
+    /// Returns the level to which the command belongs. A new field belongs to a new level if it is
+    /// set.
     pub fn level(&self) -> Level {
         match self {
             Self::InitProducer(_)

@@ -80,15 +80,15 @@ impl CommittedLog<'_> {
             .max(self.status.archived.map_or(0, |archived| archived.inherited_end))
     }
 
-    /// Returns false if the replica has copied compacted records, and lacks later ones that have replaced others. A reader
-    /// that stops at its end would miss keys.
+    /// Returns false if the replica has copied compacted records, and lacks later ones that have
+    /// replaced others. A reader that stops at its end would miss keys.
     pub fn has_latest_records(&self) -> bool {
         self.reader.compacted_end() == 0
             || self.reader.compacted().replaced_before <= self.status.high_watermark
     }
 
-    /// Reads the record batches with these offsets. Returns about `bytes_max` bytes, but at least one batch if there is
-    /// any.
+    /// Reads the record batches with these offsets. Returns about `bytes_max` bytes, but at least
+    /// one batch if there is any.
     ///
     /// # Errors
     /// [`FetchError`].
@@ -122,10 +122,12 @@ impl CommittedLog<'_> {
         let Self { reader, outcomes, .. } = *self;
         let ReplicaStatus { committed_index, high_watermark, committed_end, .. } = self.status;
         let log_start = self.log_start();
-        // Compacted records are committed, also if this replica has copied them and does not know it yet.
+        // Compacted records are committed, also if this replica has copied them and does not know
+        // it yet.
         let compacted_end = reader.compacted_end();
         let high_watermark = high_watermark.max(compacted_end);
-        // A reader can begin after the first record of an open transaction. It waits like the others.
+        // A reader can begin after the first record of an open transaction. It waits like the
+        // others.
         if offset < log_start || offset > high_watermark.max(committed_end) {
             return Err(FetchError::OutOfRange { requested: offset, log_start, high_watermark });
         }

@@ -7,11 +7,12 @@
 //! * Only a reset can decrease an offset. A commit below the current offset is rejected, even in a
 //!   newer generation: its sender has read from an outdated position. A commit of the same offset
 //!   is accepted and updates the metadata.
-//! * Commits of Kafka clients ([`Command::SetOffset`]) create the group and can decrease the offset.
+//! * Commits of Kafka clients ([`Command::SetOffset`]) create the group and can decrease the
+//!   offset.
 //! * An offset above the log end is rejected. One below the log start is kept: the consumer
 //!   learns about the gap when it fetches.
-//! * There are at most [`GROUPS_MAX`] groups. Further ones are rejected; no group is evicted. When the metadata has
-//!   deleted a group, a command deletes its offset.
+//! * There are at most [`GROUPS_MAX`] groups. Further ones are rejected; no group is evicted. When
+//!   the metadata has deleted a group, a command deletes its offset.
 //! * A queue also has open records below its offset: see [`super::queue`].
 
 use std::collections::BTreeMap;
@@ -105,16 +106,18 @@ pub(super) struct GroupEntry {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Position {
     pub group: GroupId,
-    /// Offset of the first record that the group needs in the log. `None` if the group has no offset yet.
+    /// Offset of the first record that the group needs in the log. `None` if the group has no
+    /// offset yet.
     pub offset: Option<u64>,
     /// The records that the group has, if it is a queue.
     pub queue: Option<QueueCounts>,
 }
 
 impl Position {
-    /// Returns the offset of the first record that the group has not processed, and the number of such
-    /// records. `start` is the offset of a group that has none yet. Dead letters and records before their
-    /// delivery time do not count, and neither do the first `without_match` new records.
+    /// Returns the offset of the first record that the group has not processed, and the number of
+    /// such records. `start` is the offset of a group that has none yet. Dead letters and records
+    /// before their delivery time do not count, and neither do the first `without_match` new
+    /// records.
     pub fn lag(&self, start: u64, without_match: u64, log: Range<u64>) -> (u64, u64) {
         let offset = self.offset.unwrap_or(start);
         let stream =
@@ -247,7 +250,8 @@ impl Groups {
             Some(known) if known.has_leased(call.id) => Some(0),
             _ if call.is_repeated => None,
             Some(known) => {
-                // The next lease removes records that retention has deleted. They would count as dead letters, and fill the queue.
+                // The next lease removes records that retention has deleted. They would count as
+                // dead letters, and fill the queue.
                 if known.has_deletable(log.start) {
                     Some(0)
                 } else {
@@ -298,9 +302,9 @@ impl Groups {
 
     /// Adds the groups of an origin, up to the maximum number.
     ///
-    /// A local group can have the same id, because it had moved here before, or because its members were
-    /// faster than the hand-over. The later commit counts: generations increase when a group moves, and
-    /// offsets increase within a generation.
+    /// A local group can have the same id, because it had moved here before, or because its members
+    /// were faster than the hand-over. The later commit counts: generations increase when a group
+    /// moves, and offsets increase within a generation.
     pub(super) fn merge(&mut self, mut origin: Self) {
         for (id, copied) in origin.by_id {
             if let Some(local) = self.by_id.remove(&id)
@@ -359,8 +363,9 @@ impl Groups {
         }
     }
 
-    /// Checks an offset that a transaction commits later, by the rules of a commit without a transaction. Fences earlier
-    /// generations, like such a commit. Returns the offset to hold, or `None` if it has no effect.
+    /// Checks an offset that a transaction commits later, by the rules of a commit without a
+    /// transaction. Fences earlier generations, like such a commit. Returns the offset to hold, or
+    /// `None` if it has no effect.
     pub(super) fn check_held(
         &mut self,
         hold: &HoldOffset,
@@ -391,8 +396,8 @@ impl Groups {
         Ok(offset.map(|offset| Held { offset, rewinds: offset < committed }))
     }
 
-    /// Commits the offset of a transaction that is committed. Has no effect if the group was deleted. Unless the
-    /// transaction `rewinds` the group, a later offset stays.
+    /// Commits the offset of a transaction that is committed. Has no effect if the group was
+    /// deleted. Unless the transaction `rewinds` the group, a later offset stays.
     pub(super) fn commit_held(&mut self, commit: &OffsetCommit, rewinds: bool) {
         let Some(group) = self.by_id.get_mut(&commit.group) else { return };
         let is_later = group.position.as_ref().is_none_or(|known| known.offset <= commit.offset);
@@ -439,7 +444,8 @@ impl Groups {
         Ok(Reply::OffsetCommitted { offset, generation })
     }
 
-    /// Commits an offset of a Kafka client: see [`kafka_offset`]. A queue cannot go back: its records would be open twice.
+    /// Commits an offset of a Kafka client: see [`kafka_offset`]. A queue cannot go back: its
+    /// records would be open twice.
     fn set_offset(
         &mut self,
         commit: &OffsetCommit,
@@ -459,7 +465,8 @@ impl Groups {
         Ok(Reply::OffsetCommitted { offset, generation })
     }
 
-    /// Returns true if the last command of the group was an equal commit. `log_end` limits its offset.
+    /// Returns true if the last command of the group was an equal commit. `log_end` limits its
+    /// offset.
     pub(super) fn has_offset(&self, commit: &OffsetCommit, log_end: u64) -> bool {
         let Some(group) = self.by_id.get(&commit.group) else { return false };
         if group.generation != commit.generation {
@@ -587,8 +594,8 @@ impl Groups {
     }
 
     fn add(&mut self, add: &AddRecords, context: ApplyContext<'_>) -> Result<Reply, Rejection> {
-        // DURABILITY: an operator can change the filter, and reset the queue to apply the new filter to old records. A
-        // late command of the old filter would skip these records again.
+        // DURABILITY: an operator can change the filter, and reset the queue to apply the new
+        // filter to old records. A late command of the old filter would skip these records again.
         if self.by_id.get(&add.group).map_or(0, |group| group.reset_id) != add.reset_id {
             return Err(Rejection::OutdatedReset);
         }
@@ -605,8 +612,8 @@ impl Groups {
         )
     }
 
-    /// Calls `take` with a queue and the offsets of its new records, and stores the cursor that `take` returns. Creates
-    /// the queue if necessary.
+    /// Calls `take` with a queue and the offsets of its new records, and stores the cursor that
+    /// `take` returns. Creates the queue if necessary.
     fn move_cursor(
         &mut self,
         QueueRef { group: id, start }: QueueRef,
@@ -712,11 +719,12 @@ impl ApplyContext<'_> {
     }
 }
 
-/// Returns the offset that the commit of a Kafka client stores. Kafka accepts every offset of the current generation. One
-/// beyond the log end becomes the log end.
+/// Returns the offset that the commit of a Kafka client stores. Kafka accepts every offset of the
+/// current generation. One beyond the log end becomes the log end.
 ///
-/// DURABILITY: if the first offset of a group is beyond the log end, it comes from a deleted topic of the same name.
-/// It has no effect. Otherwise, the group would skip the records that the new topic has already.
+/// DURABILITY: if the first offset of a group is beyond the log end, it comes from a deleted topic
+/// of the same name. It has no effect. Otherwise, the group would skip the records that the new
+/// topic has already.
 fn kafka_offset(group: &Group, commit: &OffsetCommit, context: ApplyContext<'_>) -> Option<u64> {
     if group.position.is_none() && commit.offset > context.log_end {
         return None;
@@ -724,8 +732,8 @@ fn kafka_offset(group: &Group, commit: &OffsetCommit, context: ApplyContext<'_>)
     Some(commit.offset.min(context.log_end))
 }
 
-/// Fails for a queue of the origin. Its workers use the other cluster until the topic has moved here.
-/// Otherwise both clusters would deliver its records.
+/// Fails for a queue of the origin. Its workers use the other cluster until the topic has moved
+/// here. Otherwise both clusters would deliver its records.
 fn check_queue(group: &GroupId, context: ApplyContext<'_>) -> Result<(), Rejection> {
     if context.origin.is_some_and(|origin| origin.by_id.contains_key(group)) {
         Err(Rejection::ReadOnlyMirror)

@@ -44,8 +44,8 @@ pub struct Handle {
     outcomes: Arc<Outcomes>,
 }
 
-/// Memory budget for waiting appends, with a separate one for copies of other clusters. Clones share
-/// it.
+/// Memory budget for waiting appends, with a separate one for copies of other clusters. Clones
+/// share it.
 #[derive(Debug, Clone)]
 pub struct AppendBudget {
     appends: Budget,
@@ -105,7 +105,8 @@ pub struct Appended {
 
 /// A submitted batch. Batches are appended in the order of their submission.
 ///
-/// If the disk hangs, or if the shard stops without a response, the outcome is unknown: it may have written the batch.
+/// If the disk hangs, or if the shard stops without a response, the outcome is unknown: it may have
+/// written the batch.
 #[derive(Debug)]
 pub struct PendingAppend {
     receiver: oneshot::Receiver<Response>,
@@ -177,7 +178,8 @@ pub enum RequestError {
     /// The disk of the leader is full. Nothing was changed.
     #[error("the disk of the partition's leader is full")]
     DiskFull,
-    /// An earlier version does not know the request, and nodes can still return to it. Nothing was changed.
+    /// An earlier version does not know the request, and nodes can still return to it. Nothing was
+    /// changed.
     #[error(
         "this needs the new version, and the upgrade is not finalized; when all nodes have the version, run \
          `quipu cluster finalize`"
@@ -322,8 +324,8 @@ impl Handle {
         }
     }
 
-    /// As [`Self::delete_records`], but deletes nothing if a group of the partition needs one of the records. `ignored`
-    /// groups do not count.
+    /// As [`Self::delete_records`], but deletes nothing if a group of the partition needs one of
+    /// the records. `ignored` groups do not count.
     ///
     /// # Errors
     /// [`RequestError`].
@@ -451,7 +453,8 @@ impl Handle {
         self.read(|state| state.producers().summaries()).await
     }
 
-    /// Returns an open transaction that holds an offset of a group, and the generation of the offset.
+    /// Returns an open transaction that holds an offset of a group, and the generation of the
+    /// offset.
     ///
     /// # Errors
     /// [`RequestError`].
@@ -482,7 +485,8 @@ impl Handle {
         self.read(State::compaction).await
     }
 
-    /// Returns the offset before which tombstones can be missing in the log that this partition copies.
+    /// Returns the offset before which tombstones can be missing in the log that this partition
+    /// copies.
     ///
     /// # Errors
     /// [`RequestError`].
@@ -512,8 +516,8 @@ impl Handle {
         self.read(role).await
     }
 
-    /// Returns the time until a queue has a record for a call of a worker, unless new ones arrive earlier.
-    /// Returns `None` if none waits.
+    /// Returns the time until a queue has a record for a call of a worker, unless new ones arrive
+    /// earlier. Returns `None` if none waits.
     ///
     /// Cancel safe: changes nothing.
     ///
@@ -526,8 +530,8 @@ impl Handle {
         }
     }
 
-    /// Returns the position of a mirror in the log of its origin, uncommitted entries included. Returns
-    /// `None` if the partition copies no log yet.
+    /// Returns the position of a mirror in the log of its origin, uncommitted entries included.
+    /// Returns `None` if the partition copies no log yet.
     ///
     /// # Errors
     /// [`RequestError`].
@@ -552,8 +556,9 @@ impl Handle {
         }
     }
 
-    /// Submits entries of the origin that follow `after`, once there is memory for them. The receiver
-    /// gets the result when they are committed. Entries are appended in the order of the calls.
+    /// Submits entries of the origin that follow `after`, once there is memory for them. The
+    /// receiver gets the result when they are committed. Entries are appended in the order of the
+    /// calls.
     ///
     /// # Errors
     /// [`RequestError::Overloaded`], [`RequestError::DiskFull`]. Nothing was changed.
@@ -597,15 +602,17 @@ impl Handle {
 
     /// Returns the first offset that clients can read.
     pub fn log_start(&self) -> u64 {
-        // The disk comes first. An older status would not know the objects that have let records leave the disk.
+        // The disk comes first. An older status would not know the objects that have let records
+        // leave the disk.
         let disk_start = self.reader().log_start_offset();
         self.committed().log_start_with(disk_start)
     }
 
-    /// Like [`Self::log_start`], for a leader that is going to delete the earlier records on all replicas.
+    /// Like [`Self::log_start`], for a leader that is going to delete the earlier records on all
+    /// replicas.
     ///
-    /// DURABILITY: the state is read after the disk, and after all committed entries are applied. Otherwise, records that are
-    /// only in the bucket could count as deleted.
+    /// DURABILITY: the state is read after the disk, and after all committed entries are applied.
+    /// Otherwise, records that are only in the bucket could count as deleted.
     ///
     /// # Errors
     /// [`RequestError`].
@@ -659,8 +666,8 @@ impl Handle {
         self.reader().offset_after(time_ms, EARLIEST_TIME_MS..end_ms, access)
     }
 
-    /// Returns the offset of the first record on the disk that is not older than `time_ms`, or `None` if there
-    /// is none.
+    /// Returns the offset of the first record on the disk that is not older than `time_ms`, or
+    /// `None` if there is none.
     ///
     /// # Errors
     /// As [`Self::offset_after`].
@@ -680,8 +687,8 @@ impl Handle {
         Ok(Some(offset))
     }
 
-    /// Reads the committed record batches with these offsets. Returns about `bytes_max` bytes, but at
-    /// least one batch if there is any.
+    /// Reads the committed record batches with these offsets. Returns about `bytes_max` bytes, but
+    /// at least one batch if there is any.
     ///
     /// # Errors
     /// [`FetchError`].

@@ -1,10 +1,12 @@
-//! Remembers the ids of messages, so that a partition stores each message once, however often it is sent.
+//! Remembers the ids of messages, so that a partition stores each message once, however often it is
+//! sent.
 //!
-//! Unlike a producer, the client needs no state, and several clients can send the same message. An id counts for
-//! [`MESSAGE_ID_MS`] of log time after the record with it. Repetitions do not extend that time.
+//! Unlike a producer, the client needs no state, and several clients can send the same message. An
+//! id counts for [`MESSAGE_ID_MS`] of log time after the record with it. Repetitions do not extend
+//! that time.
 //!
-//! In the header of an entry, a hash of the id is in the place of the producer. It has 111 bits, so that no two messages have
-//! the same one. The first bit is set, and no producer has such an id.
+//! In the header of an entry, a hash of the id is in the place of the producer. It has 111 bits, so
+//! that no two messages have the same one. The first bit is set, and no producer has such an id.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -18,8 +20,8 @@ use crate::storage::EntryHeader;
 
 /// Time for which an id counts: five minutes.
 pub const MESSAGE_ID_MS: i64 = 5 * 60 * 1000;
-/// Maximum number of ids that a partition remembers. Messages with further ones are rejected. Tests reach a lower one
-/// faster.
+/// Maximum number of ids that a partition remembers. Messages with further ones are rejected. Tests
+/// reach a lower one faster.
 pub const MESSAGE_IDS_MAX: usize = if cfg!(test) { 1_000 } else { 100_000 };
 /// The first id that no producer has.
 pub const FIRST_MESSAGE_ID: u64 = 1 << 63;
@@ -97,7 +99,8 @@ impl MessageIds {
         assert!(count <= MESSAGE_IDS_MAX, "{count} message ids exceed {MESSAGE_IDS_MAX}");
     }
 
-    /// Encodes the ids for a checkpoint: each with the differences of its offset and its time from those before.
+    /// Encodes the ids for a checkpoint: each with the differences of its offset and its time from
+    /// those before.
     pub(super) fn encode(&self) -> Bytes {
         let mut bytes = Vec::with_capacity(20 * self.in_order.len());
         let mut last = Stored { offset: 0, log_time_ms: 0 };

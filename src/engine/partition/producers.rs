@@ -5,8 +5,8 @@
 //! that a retry is stored only once and returns the original offset.
 //!
 //! A producer has one id for all partitions. Its first batch, with sequence number 0, registers it
-//! with the partition. [`InitProducer`] does the same and fences earlier batches. A batch with [`CONTINUES`]
-//! registers it with any sequence number.
+//! with the partition. [`InitProducer`] does the same and fences earlier batches. A batch with
+//! [`CONTINUES`] registers it with any sequence number.
 //!
 //! # Check and apply
 //! The leader calls [`Producers::check`] before it appends a batch, so that duplicates and rejected
@@ -15,8 +15,8 @@
 //!
 //! Before the leader appends a batch, it must check it against all earlier entries of the log. So
 //! [`UncommittedBatches`] applies each entry a second time, at the tip of the log. This is the same
-//! function on the same entries. So an accepted batch is also accepted when it is applied, even if an
-//! entry in between fences or expires a producer.
+//! function on the same entries. So an accepted batch is also accepted when it is applied, even if
+//! an entry in between fences or expires a producer.
 //!
 //! # Expiry
 //! A producer expires after [`PRODUCER_IDLE_MS`] of log time without activity. If there are more
@@ -65,11 +65,11 @@ pub struct ProducerBatchId {
     pub is_transactional: bool,
 }
 
-/// Entry flag: the client may change a batch before it repeats it, so only the sequence numbers identify it. Some Kafka
-/// clients give the records new times.
+/// Entry flag: the client may change a batch before it repeats it, so only the sequence numbers
+/// identify it. Some Kafka clients give the records new times.
 pub const MAY_REPEAT_CHANGED: u16 = 1;
-/// Entry flag: the batch may follow missing ones, and registers a producer that the partition has forgotten. Kafka
-/// clients cannot begin again at 0.
+/// Entry flag: the batch may follow missing ones, and registers a producer that the partition has
+/// forgotten. Kafka clients cannot begin again at 0.
 ///
 /// DURABILITY: no earlier batch of the producer may be on its way. It would be rejected as too old.
 pub const CONTINUES: u16 = 2;
@@ -165,7 +165,8 @@ impl Batch {
 /// A producer.
 ///
 /// * `batches` belong to this producer epoch, oldest first, at most [`RECENT_BATCHES_MAX`]. Each
-///   starts with the sequence number after the previous one, or with a later one if it [`CONTINUES`].
+///   starts with the sequence number after the previous one, or with a later one if it
+///   [`CONTINUES`].
 /// * `producer_epoch` is at most [`u16::MAX`].
 #[derive(Clone, PartialEq, Eq, Message)]
 pub(super) struct Producer {
@@ -313,8 +314,8 @@ pub(super) enum ProducerUpdate {
 ///
 /// * At most [`PRODUCERS_MAX`].
 /// * `by_activity` has exactly one (`active_ms`, id) for each producer without an open transaction.
-/// * `in_transaction` has exactly one (offset of the first record, id) for each of the others. The offset is [`u64::MAX`] if
-///   the transaction has no record yet.
+/// * `in_transaction` has exactly one (offset of the first record, id) for each of the others. The
+///   offset is [`u64::MAX`] if the transaction has no record yet.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Producers {
     by_id: BTreeMap<u64, Producer>,
@@ -716,7 +717,8 @@ impl UncommittedBatches {
         &self.tip
     }
 
-    /// Checks a new batch that will be appended at `append_ms`. `applied` are the applied producers of the same replica.
+    /// Checks a new batch that will be appended at `append_ms`. `applied` are the applied producers
+    /// of the same replica.
     ///
     /// After [`AppendDecision::Append`], the caller must append the batch before it checks another
     /// one.

@@ -67,7 +67,8 @@ pub enum Request {
     /// As [`Self::DeleteRecords`], unless a group needs one of the records.
     DeleteConsumed {
         offset: u64,
-        /// Groups that do not count: the metadata has them no more, or they read the topic elsewhere.
+        /// Groups that do not count: the metadata has them no more, or they read the topic
+        /// elsewhere.
         ignored: Vec<GroupId>,
     },
     /// Return the high watermark, confirmed by a quorum.
@@ -217,8 +218,8 @@ pub struct Replica {
     awaiting_local_disk: Pending<Response>,
     /// Commands that wait until their entry is applied.
     awaiting_apply: Pending<()>,
-    /// Requests that wait for a quorum to confirm the leader: those that change nothing with their response, and reads
-    /// of the high watermark.
+    /// Requests that wait for a quorum to confirm the leader: those that change nothing with their
+    /// response, and reads of the high watermark.
     reads: Reads<Option<Response>>,
 }
 
@@ -345,8 +346,9 @@ impl Replica {
         }
     }
 
-    /// Returns the response to a lease that would change nothing, uncommitted entries included. A new record wakes all
-    /// waiting workers, and those that come too late must not write to the log.
+    /// Returns the response to a lease that would change nothing, uncommitted entries included. A
+    /// new record wakes all waiting workers, and those that come too late must not write to the
+    /// log.
     fn empty_lease(&mut self, lease: &LeaseRecords, group: &Group, now: Clock) -> Option<Leased> {
         let state = leading(&mut self.leader_state, group)?.uncommitted.tip();
         let log_end = group.last_tip().end_offset;
@@ -357,10 +359,11 @@ impl Replica {
         let cursor = state.groups().cursor(&queue, log.start);
         let mut empty = Leased::default();
         if lease.is_keyed {
-            // New records are leased after a command has named their keys. Workers get only the committed position:
-            // the other one can be lost with this leader.
+            // New records are leased after a command has named their keys. Workers get only the
+            // committed position: the other one can be lost with this leader.
             let committed = self.state.groups().cursor(&queue, self.state.log_start());
-            // Otherwise, the workers would add the whole backlog to the state while their service is down.
+            // Otherwise, the workers would add the whole backlog to the state while their service
+            // is down.
             let has_more =
                 committed < log.end && !state.groups().waits_for_probe(&lease.group, time);
             empty = Leased { cursor: committed, has_more, ..empty };
@@ -379,8 +382,9 @@ impl Replica {
         Some(empty)
     }
 
-    /// Returns the time until a queue has a record for a call. Commands count before they are committed. Otherwise all
-    /// workers would ask for a record again and again until one of them has it. Each commit wakes them.
+    /// Returns the time until a queue has a record for a call. Commands count before they are
+    /// committed. Otherwise all workers would ask for a record again and again until one of them
+    /// has it. Each commit wakes them.
     fn queue_wait_ms(&mut self, call: &QueueCall, group: &Group, now: Clock) -> Option<u64> {
         let log_end = self.readable_end(group, group.committed()).unwrap_or(0);
         let time = leader_time(group, now);
@@ -391,11 +395,11 @@ impl Replica {
         state.groups().queue_wait_ms(call, state.log_start()..log_end, time)
     }
 
-    /// Returns true if the end of a transaction needs no entry, because the log has it, or the partition has nothing of the
-    /// transaction.
+    /// Returns true if the end of a transaction needs no entry, because the log has it, or the
+    /// partition has nothing of the transaction.
     ///
-    /// INVARIANT: the log has no end of a transaction while another one of its producer is open. Readers would take it for
-    /// the end of that one.
+    /// INVARIANT: the log has no end of a transaction while another one of its producer is open.
+    /// Readers would take it for the end of that one.
     fn has_end(&mut self, end: &EndTransaction, group: &Group) -> bool {
         let Some(leader_state) = leading(&mut self.leader_state, group) else { return false };
         let tip = leader_state.uncommitted.tip();
@@ -438,7 +442,8 @@ impl Replica {
         leader_state.uncommitted.tip().groups().has_offset(commit, log_end)
     }
 
-    /// Returns the response to a fence that changes nothing. Kafka clients send one with each question for their offsets.
+    /// Returns the response to a fence that changes nothing. Kafka clients send one with each
+    /// question for their offsets.
     fn is_fenced(&mut self, fence: &FenceGeneration, group: &Group) -> Option<Reply> {
         let reply = self.state.groups().fenced(fence)?;
         let leader_state = leading(&mut self.leader_state, group)?;
@@ -452,8 +457,8 @@ impl Replica {
 
     /// Returns true if a group needs records before `offset`, uncommitted entries included.
     ///
-    /// DURABILITY: the caller has decided the deletion with an earlier state. A group that was created or reset since
-    /// then has an entry in the log.
+    /// DURABILITY: the caller has decided the deletion with an earlier state. A group that was
+    /// created or reset since then has an entry in the log.
     fn is_needed(&mut self, offset: u64, ignored: &[GroupId], group: &Group) -> bool {
         let Some(leader_state) = leading(&mut self.leader_state, group) else {
             // Only a leader can propose the deletion, so the request fails anyway.
@@ -494,8 +499,8 @@ impl Replica {
 
     /// Appends entries of the origin.
     ///
-    /// INVARIANT: the entries follow the last copied entry of the log, uncommitted entries included.
-    /// So a mirror skips and repeats nothing, whatever a former leader has sent.
+    /// INVARIANT: the entries follow the last copied entry of the log, uncommitted entries
+    /// included. So a mirror skips and repeats nothing, whatever a former leader has sent.
     fn copy(
         &mut self,
         request_id: RequestId,
@@ -552,8 +557,9 @@ impl Replica {
         None
     }
 
-    /// Responds to a request without an entry, after a quorum has confirmed the leader and has the whole log. Otherwise,
-    /// another leader might have newer information about the producer, or about the role of the partition.
+    /// Responds to a request without an entry, after a quorum has confirmed the leader and has the
+    /// whole log. Otherwise, another leader might have newer information about the producer, or
+    /// about the role of the partition.
     fn confirm(
         &mut self,
         request_id: RequestId,
@@ -702,8 +708,8 @@ impl StateMachine for Replica {
             {
                 Some(Response::Applied(Reply::Leased(empty)))
             }
-            // DURABILITY: a former leader can lack the transaction. If the coordinator took its response for the end, it would
-            // forget a commit that the partition still needs.
+            // DURABILITY: a former leader can lack the transaction. If the coordinator took its
+            // response for the end, it would forget a commit that the partition still needs.
             Request::Command(Command::EndTransaction(ref end)) if self.has_end(end, group) => {
                 self.confirm(request_id, Response::Applied(Reply::TransactionChanged), group)
             }
@@ -785,7 +791,8 @@ impl StateMachine for Replica {
     fn readable_end(&self, group: &Group, committed_index: u64) -> Option<u64> {
         let applied_index = self.state.applied_index();
         let index = match self.leader_state {
-            // Only the state of a leader shows whether the entries after the applied ones belong to transactions.
+            // Only the state of a leader shows whether the entries after the applied ones belong to
+            // transactions.
             None => committed_index.min(applied_index),
             Some(_) => committed_index,
         };
@@ -823,7 +830,8 @@ fn apply_entry(state: &mut State, entry: &Entry) -> Result<Applied, Fault> {
     }
 }
 
-/// Returns the state of a leader, uncommitted entries included. `None` if the replica does not lead the group.
+/// Returns the state of a leader, uncommitted entries included. `None` if the replica does not lead
+/// the group.
 fn leading<'a>(
     leader_state: &'a mut Option<Box<LeaderState>>,
     group: &Group,

@@ -12,9 +12,9 @@ const PROGRESS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The configuration of Raft groups. The timeouts should be equal on all nodes of a cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Config {
-    /// Minimum election timeout. The actual timeout is random, up to twice as long, and doubles with
-    /// each election that fails. A leader that does not hear the nodes of a quorum for this time steps down.
-    /// It must be at least twice the heartbeat interval.
+    /// Minimum election timeout. The actual timeout is random, up to twice as long, and doubles
+    /// with each election that fails. A leader that does not hear the nodes of a quorum for this
+    /// time steps down. It must be at least twice the heartbeat interval.
     pub election_timeout: Duration,
     /// The time between two heartbeats of a leader.
     pub heartbeat_interval: Duration,

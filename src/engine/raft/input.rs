@@ -46,8 +46,8 @@ pub enum Input<M: StateMachine> {
     },
     /// Entries read for the repair of another replica. Empty if they cannot be read.
     RepairEntries(RepairRead, Vec<Entry>),
-    /// Entries were verified before a repair request is rejected: all up to this index, or `None` if
-    /// some are corrupt or were not read.
+    /// Entries were verified before a repair request is rejected: all up to this index, or `None`
+    /// if some are corrupt or were not read.
     RepairVerified(RepairRead, Option<u64>),
     /// The checkpoint at the start of a log, or `None` if it cannot be read now.
     Base {
@@ -86,7 +86,8 @@ pub enum Input<M: StateMachine> {
         group: LogId,
         /// Identifies the response.
         request_id: RequestId,
-        /// The term in which the caller has decided. The leader of another term rejects the request.
+        /// The term in which the caller has decided. The leader of another term rejects the
+        /// request.
         term: u64,
         /// The changes.
         operations: Vec<Operation>,

@@ -37,7 +37,8 @@ pub struct SnapshotBase {
     pub tip: Tip,
     /// State at the tip, as encoded by the state machine.
     pub state: Bytes,
-    /// First offset that the replica has. Compaction keeps records before the tip, which are not part of the snapshot.
+    /// First offset that the replica has. Compaction keeps records before the tip, which are not
+    /// part of the snapshot.
     pub records_start: u64,
 }
 

@@ -129,8 +129,8 @@ impl Priority {
 /// Context of a vote request that the leader has requested. Voters then ignore the leader's lease.
 const TRANSFER_CONTEXT: &[u8] = b"CampaignTransfer";
 
-/// Entries that a replica requests from others, because it cannot read them. Entries are named by their
-/// index and term.
+/// Entries that a replica requests from others, because it cannot read them. Entries are named by
+/// their index and term.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct MissingRange {
     /// Index of the first missing entry.
@@ -278,8 +278,8 @@ impl PeerMessage {
         Self { index, commit, log_term, reject_hint, term, ..request }
     }
 
-    /// Returns the entries that a repair request names, or a rejection of it, which lacks the term of the
-    /// last entry.
+    /// Returns the entries that a repair request names, or a rejection of it, which lacks the term
+    /// of the last entry.
     pub(super) fn missing_range(&self) -> MissingRange {
         MissingRange {
             index: self.index,

@@ -180,7 +180,8 @@ pub struct ReplicaStatus {
     /// Index up to which this replica's log has the committed entries. On a follower, this only
     /// includes entries on its disk: later ones may still replace others. Never decreases.
     pub committed_index: u64,
-    /// Offset before which readers get records: the first one of an open transaction, or the end of the committed ones.
+    /// Offset before which readers get records: the first one of an open transaction, or the end of
+    /// the committed ones.
     pub high_watermark: u64,
     /// Offset after the committed entries, including those of open transactions.
     pub committed_end: u64,

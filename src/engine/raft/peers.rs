@@ -138,8 +138,8 @@ impl Peers {
         })
     }
 
-    /// Returns the nodes to send a heartbeat to. They are due at the multiples of `every_ms`, so the shards of a node
-    /// send them together.
+    /// Returns the nodes to send a heartbeat to. They are due at the multiples of `every_ms`, so
+    /// the shards of a node send them together.
     pub(super) fn heartbeats_due(&mut self, now_ms: u64, every_ms: u64) -> Vec<NodeId> {
         if now_ms < self.next_heartbeat_ms {
             return Vec::new();

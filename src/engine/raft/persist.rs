@@ -66,10 +66,11 @@ impl Disk {
         }
     }
 
-    /// Returns false for a snapshot if the replica lacks records that compaction has kept before it. The replica copies them
-    /// first, and the leader sends the snapshot again.
+    /// Returns false for a snapshot if the replica lacks records that compaction has kept before
+    /// it. The replica copies them first, and the leader sends the snapshot again.
     ///
-    /// DURABILITY: only the committed index counts. A snapshot replaces later entries, however many they are.
+    /// DURABILITY: only the committed index counts. A snapshot replaces later entries, however many
+    /// they are.
     pub fn may_receive<M: StateMachine>(&self, shard: &Shard<M>, message: &PeerMessage) -> bool {
         let Some(SnapshotBase { tip, records_start, .. }) = message.snapshot() else { return true };
         self.logs.get(&message.group).is_none_or(|log| {
@@ -136,7 +137,8 @@ impl Disk {
 
     /// Truncates a group's log at entry `index`, although it was committed. With
     /// [`Durability::Memory`], a majority has lost these entries in a power failure and continued
-    /// without them. The group must be closed. Returns its new start, after which it follows its leader.
+    /// without them. The group must be closed. Returns its new start, after which it follows its
+    /// leader.
     ///
     /// Readers of the log can continue.
     ///
@@ -179,10 +181,12 @@ impl Disk {
         Ok(start)
     }
 
-    /// Records that the log of a replica contradicts that of its group. `commit` is its last committed entry.
+    /// Records that the log of a replica contradicts that of its group. `commit` is its last
+    /// committed entry.
     ///
-    /// DURABILITY: if the node starts again before the replica is replaced, the replica must not lead. The others would
-    /// lose entries that they have acknowledged. So the log counts as longer than it is, and the replica waits for a leader.
+    /// DURABILITY: if the node starts again before the replica is replaced, the replica must not
+    /// lead. The others would lose entries that they have acknowledged. So the log counts as longer
+    /// than it is, and the replica waits for a leader.
     ///
     /// # Errors
     /// [`OpenError`].
@@ -357,8 +361,8 @@ impl Disk {
                     let state = base.state.clone();
                     let has_entries = log.tip().index > 0;
                     log.reset(base.tip, &Checkpoint { membership, state }.encode())?;
-                    // DURABILITY: the journal gets the membership next. After a restart, all entries before it count as
-                    // committed. So the old ones must be gone first.
+                    // DURABILITY: the journal gets the membership next. After a restart, all
+                    // entries before it count as committed. So the old ones must be gone first.
                     if has_entries {
                         log.sync()?;
                     }
@@ -432,8 +436,9 @@ impl Disk {
         let reader = log.reader();
         let first_index = reader.first_index();
         if let Some(archived) = machine.archived() {
-            // DURABILITY: a record that has not expired leaves the disk only after this replica has applied the command that
-            // notes its object. An object alone proves nothing, because it may never become a part of the archive.
+            // DURABILITY: a record that has not expired leaves the disk only after this replica has
+            // applied the command that notes its object. An object alone proves nothing, because it
+            // may never become a part of the archive.
             let DiskUse { evicted_before, skips_uploads } = reader.disk_use();
             let evicted_before =
                 evicted_before.min(archived.end_offset).min(reader.log_end_offset());
@@ -441,7 +446,8 @@ impl Disk {
                 log.advance_log_start(evicted_before, index_max.min(archived.last_index))?;
             }
             if !skips_uploads {
-                // Expired records wait for their upload, because a restore to an earlier time needs them.
+                // Expired records wait for their upload, because a restore to an earlier time needs
+                // them.
                 index_max = index_max.min(archived.last_index);
             }
         }
@@ -450,7 +456,8 @@ impl Disk {
         }
         log.retire_compacted(index_max)?;
         log.retain(index_max)?;
-        // Until a delayed truncation or snapshot is on disk, the state machine belongs to another log.
+        // Until a delayed truncation or snapshot is on disk, the state machine belongs to another
+        // log.
         let is_current = !self.stalled.contains_key(&group) && found.fault().is_none();
         if is_current && log.starts_in_active() {
             // Later records go to another file, so that this one can be deleted.
@@ -513,7 +520,8 @@ pub fn read_base(reader: &LogReader) -> storage::Result<Option<SnapshotBase>> {
     read_checkpoint(reader, reader.first_index() - 1)
 }
 
-/// Reads the checkpoint with which a new replica begins. The replica needs no records that readers get from the bucket.
+/// Reads the checkpoint with which a new replica begins. The replica needs no records that readers
+/// get from the bucket.
 ///
 /// # Errors
 /// As [`LogReader::checkpoint_before`].

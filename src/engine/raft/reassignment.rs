@@ -1,7 +1,7 @@
 //! The steps in which a leader moves its group to other replicas.
 //!
-//! A new replica starts as a learner, so that the group does not wait for it. When all new replicas have the committed
-//! entries, one joint change makes them voters and removes the old replicas.
+//! A new replica starts as a learner, so that the group does not wait for it. When all new replicas
+//! have the committed entries, one joint change makes them voters and removes the old replicas.
 
 use std::collections::BTreeSet;
 
@@ -53,8 +53,8 @@ impl ReplicaStats {
         stray.map_or(Step::Complete, |id| Step::Change(vec![Operation::Remove(*id)]))
     }
 
-    /// Returns true if a majority of the voters after a change is alive. Otherwise the group would stop, and could not take the
-    /// change back.
+    /// Returns true if a majority of the voters after a change is alive. Otherwise the group would
+    /// stop, and could not take the change back.
     pub fn keeps_majority(
         &self,
         operations: &[Operation],

@@ -45,11 +45,11 @@ impl<M> Opened<M> {
         }
     }
 
-    /// Checks that the start of the log is there. Nothing but a copy of another replica can restore it, so a replica
-    /// without others continues.
+    /// Checks that the start of the log is there. Nothing but a copy of another replica can restore
+    /// it, so a replica without others continues.
     ///
-    /// DURABILITY: such a replica must not lead. Clients would take the missing entries for deleted ones, and new
-    /// replicas would not get them.
+    /// DURABILITY: such a replica must not lead. Clients would take the missing entries for deleted
+    /// ones, and new replicas would not get them.
     ///
     /// # Errors
     /// [`OpenError`]. The log is closed.

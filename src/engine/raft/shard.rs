@@ -4,8 +4,8 @@
 //! It has no I/O, and time is an argument, so equal inputs give equal outputs. Under load, batches
 //! form by themselves: inputs that arrive while effects are performed become one step.
 //!
-//! Groups tick in turn, in slices of a tick, so that a step never has to visit ten thousand groups. Quiescent groups do
-//! not tick.
+//! Groups tick in turn, in slices of a tick, so that a step never has to visit ten thousand groups.
+//! Quiescent groups do not tick.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -65,8 +65,8 @@ pub struct Shard<M: StateMachine> {
     tokens: u64,
     /// Group of each token that is not reported yet.
     waiting: FxHashMap<u64, LogId>,
-    /// The slots of all groups that are not [asleep](Slot::is_asleep), and some others. Only they tick and are searched for
-    /// problems, so that idle groups cost nothing.
+    /// The slots of all groups that are not [asleep](Slot::is_asleep), and some others. Only they
+    /// tick and are searched for problems, so that idle groups cost nothing.
     awake: BTreeSet<usize>,
     next_slice_ms: u64,
     slice: usize,
@@ -94,9 +94,9 @@ impl<M: StateMachine> Shard<M> {
         Self::one_of_many(config, seed, now, (0, 1, process), 1)
     }
 
-    /// Creates one of several shards of a node. `position` is its number, the number of shards, and an
-    /// id of the process that is unique on the node. Tokens start at `first_token`, so that shards
-    /// can share the sync threads.
+    /// Creates one of several shards of a node. `position` is its number, the number of shards, and
+    /// an id of the process that is unique on the node. Tokens start at `first_token`, so that
+    /// shards can share the sync threads.
     pub fn one_of_many(
         config: Config,
         seed: u64,

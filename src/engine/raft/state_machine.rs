@@ -92,8 +92,8 @@ pub trait StateMachine: Sized {
     /// Completes all waiting requests with an unknown outcome.
     fn fail_waiters(&mut self, responses: &mut Responses<Self::Response>);
 
-    /// Returns false for an early response: another one with the same id follows when the request no
-    /// longer uses memory.
+    /// Returns false for an early response: another one with the same id follows when the request
+    /// no longer uses memory.
     fn is_final(_response: &Self::Response) -> bool {
         true
     }
@@ -101,11 +101,12 @@ pub trait StateMachine: Sized {
     /// Returns the response to a request for an unknown group.
     fn unknown_group() -> Self::Response;
 
-    /// Returns the earliest offset to keep, according to the log. `None` if the entries have no offsets.
+    /// Returns the earliest offset to keep, according to the log. `None` if the entries have no
+    /// offsets.
     fn log_start(&self) -> Option<u64>;
 
-    /// Returns the offset before which readers get records, if the entries up to `committed_index` are committed. `None` if the
-    /// group has forgotten the entry.
+    /// Returns the offset before which readers get records, if the entries up to `committed_index`
+    /// are committed. `None` if the group has forgotten the entry.
     fn readable_end(&self, group: &Group, committed_index: u64) -> Option<u64> {
         group.tip_at(committed_index).map(|tip| tip.end_offset)
     }
@@ -121,8 +122,9 @@ pub trait StateMachine: Sized {
     }
 
     /// Returns the state after entry `index`, which may be uncommitted. `index` is never below
-    /// [`StateMachine::applied_index`]. Returns `None` if this version does not know an entry before: the
-    /// replica stops when the entry is committed, and a newer version replays it from an earlier checkpoint.
+    /// [`StateMachine::applied_index`]. Returns `None` if this version does not know an entry
+    /// before: the replica stops when the entry is committed, and a newer version replays it from
+    /// an earlier checkpoint.
     fn checkpoint_at(&self, index: u64, group: &Group) -> Option<Bytes> {
         let applied = self.applied_index();
         assert!(

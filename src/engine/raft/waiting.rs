@@ -99,7 +99,8 @@ pub struct Reads<W> {
     /// Requests that a quorum has confirmed.
     confirmed: Vec<Read<W>>,
     last_number: u64,
-    /// True while the messages of the last quorum check are not sent. It can confirm further requests.
+    /// True while the messages of the last quorum check are not sent. It can confirm further
+    /// requests.
     is_unsent: bool,
 }
 
@@ -127,8 +128,8 @@ impl<W> Reads<W> {
         Ok(())
     }
 
-    /// Removes the requests that are confirmed and wait for an index up to `reached`. The messages of the group are sent
-    /// before.
+    /// Removes the requests that are confirmed and wait for an index up to `reached`. The messages
+    /// of the group are sent before.
     pub fn complete_up_to(
         &mut self,
         reached: u64,

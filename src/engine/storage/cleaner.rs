@@ -171,7 +171,8 @@ impl Maintenance {
         &self.store.segments.context
     }
 
-    /// Gives segments their final names, deletes one batch of retired files, and restores the reserve file.
+    /// Gives segments their final names, deletes one batch of retired files, and restores the
+    /// reserve file.
     pub(super) fn run_once(&self) {
         if self.context().failure.check().is_err() {
             return;

@@ -13,8 +13,9 @@ pub struct Config {
     pub preallocate_initial_bytes: u64,
     /// A segment file grows by at most this many bytes at a time.
     pub preallocate_step_bytes_max: u64,
-    /// Maximum number of spare segment files of [`Self::segment_bytes`], or the same total size in shorter
-    /// files. Retention keeps its files up to this number, which saves deleting and creating files.
+    /// Maximum number of spare segment files of [`Self::segment_bytes`], or the same total size in
+    /// shorter files. Retention keeps its files up to this number, which saves deleting and
+    /// creating files.
     pub spare_segments_max: usize,
     /// Maximum number of open, mapped segment files. Dirty files do not count.
     pub open_segments_max: usize,

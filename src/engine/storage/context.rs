@@ -1,5 +1,5 @@
-//! State shared by all parts of a data directory: the file system, the configuration, and the flag that
-//! stops all writes after a failure.
+//! State shared by all parts of a data directory: the file system, the configuration, and the flag
+//! that stops all writes after a failure.
 
 use std::io;
 use std::path::{Path, PathBuf};

@@ -44,11 +44,12 @@ pub struct CopyReport {
 }
 
 impl DataDir {
-    /// Returns the copy of a log to continue from. Its last entry comes after `after_index`, and has the highest term and
-    /// index of all copies. The live log takes precedence over equal copies in quarantine, and later ones over earlier
-    /// ones.
+    /// Returns the copy of a log to continue from. Its last entry comes after `after_index`, and
+    /// has the highest term and index of all copies. The live log takes precedence over equal
+    /// copies in quarantine, and later ones over earlier ones.
     ///
-    /// DURABILITY: a live log that has just begun to copy the partition lacks records that a copy in quarantine has.
+    /// DURABILITY: a live log that has just begun to copy the partition lacks records that a copy
+    /// in quarantine has.
     ///
     /// # Errors
     /// The system's error.
@@ -100,7 +101,8 @@ impl DataDir {
             lost_entries: end.watermark.saturating_sub(last_index),
             ..CopyReport::default()
         };
-        // The offset after the last entry of a segment. Compacted records have gaps, and reach up to the first segment.
+        // The offset after the last entry of a segment. Compacted records have gaps, and reach up
+        // to the first segment.
         let mut next_offset = None;
         let mut has_compacted = false;
         let mut reached = None;
@@ -134,8 +136,8 @@ impl DataDir {
         Ok(found)
     }
 
-    /// Returns the offsets of the records that a log in quarantine has, and the one of `live` does not. Both have the id
-    /// `id`. Returns `None` while `live` is too short to tell.
+    /// Returns the offsets of the records that a log in quarantine has, and the one of `live` does
+    /// not. Both have the id `id`. Returns `None` while `live` is too short to tell.
     ///
     /// # Errors
     /// The system's error.
@@ -145,7 +147,8 @@ impl DataDir {
         id: LogId,
         live: &LogReader,
     ) -> Result<Option<Range<u64>>> {
-        // The chain checksum covers all entries before, so logs with an equal tip are equal up to there.
+        // The chain checksum covers all entries before, so logs with an equal tip are equal up to
+        // there.
         let is_equal =
             |tip: &Tip| live.tip_at(tip.index, Access::Blocking).is_ok_and(|t| t == *tip);
         let path = self.root().join(QUARANTINE).join(name);
@@ -193,7 +196,8 @@ impl DataDir {
         self.context.move_durably(&copy.path, &to)
     }
 
-    /// Returns the term and the index of the last entry of the log in a directory. `None` if no log is there.
+    /// Returns the term and the index of the last entry of the log in a directory. `None` if no log
+    /// is there.
     fn end_of(&self, path: &Path) -> Result<Option<(u64, u64)>> {
         let inspector = match Inspector::open(self.context.fs.clone(), path, None) {
             Ok(inspector) => inspector,

@@ -40,8 +40,8 @@ impl LogReader {
         faulty.iter().all(|range| range.first_index > range.last_index)
     }
 
-    /// Returns the damage if the first segments are lost. Other corruption is repaired with the entries of another
-    /// replica.
+    /// Returns the damage if the first segments are lost. Other corruption is repaired with the
+    /// entries of another replica.
     pub fn missing_start(&self) -> Option<Corruption> {
         let first = self.first_index();
         let mut faulty = self.faulty().into_iter();
@@ -109,10 +109,11 @@ impl LogReader {
     }
 
     /// Reads the segment that starts at `base_index` from the disk and records corruption. Unlike
-    /// [`Self::verify_segment`], also checks the copies of the header and the checkpoint, unless the
-    /// segment is active.
+    /// [`Self::verify_segment`], also checks the copies of the header and the checkpoint, unless
+    /// the segment is active.
     ///
-    /// `pace` receives the number of bytes of each read and may block, to limit the load on the disk.
+    /// `pace` receives the number of bytes of each read and may block, to limit the load on the
+    /// disk.
     ///
     /// # Errors
     /// [`Error::Io`] if the file cannot be opened. An unreadable sector counts as corruption.

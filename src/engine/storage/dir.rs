@@ -127,8 +127,8 @@ impl DataDir {
 
     /// Allows the formats of `level`.
     ///
-    /// DURABILITY: the level is on disk before anything in a new format. So an earlier version refuses the directory
-    /// before it reads or changes anything else.
+    /// DURABILITY: the level is on disk before anything in a new format. So an earlier version
+    /// refuses the directory before it reads or changes anything else.
     ///
     /// # Errors
     /// [`Error::NoSpace`], or the system's error. The level is unchanged.
@@ -185,7 +185,8 @@ impl DataDir {
         self.context.check_free_space(self.context.config.preallocate_step_bytes_max).is_err()
     }
 
-    /// Returns how many bytes of unsynced entries were cut off since the start, when logs were opened.
+    /// Returns how many bytes of unsynced entries were cut off since the start, when logs were
+    /// opened.
     pub fn truncated_bytes(&self) -> u64 {
         self.truncated_bytes.load(Ordering::Relaxed)
     }
@@ -298,8 +299,8 @@ impl DataDir {
     /// Deletes a log permanently. The caller must have dropped its [`Log`].
     ///
     /// DURABILITY: the log's journal records are removed first, so that they never apply to a new
-    /// log with the same id. Only the identity of the replica is removed last: it shows after a crash
-    /// that the remaining files have to be deleted.
+    /// log with the same id. Only the identity of the replica is removed last: it shows after a
+    /// crash that the remaining files have to be deleted.
     ///
     /// # Errors
     /// The system's error. A repeated call deletes the remaining files.
@@ -386,8 +387,8 @@ impl DataDir {
         sync_logs(&self.store.segments, &logs)
     }
 
-    /// Deletes retired segments, and restores the reserve file. With sync threads, this also runs in the
-    /// background.
+    /// Deletes retired segments, and restores the reserve file. With sync threads, this also runs
+    /// in the background.
     pub fn run_maintenance(&self) {
         self.maintenance().run_once();
     }

@@ -2,8 +2,8 @@
 //!
 //! `docs/internals/storage-format.md` has the layout.
 //!
-//! A version refuses entries with a kind, format, codec, flag or reserved byte that it does not know. Otherwise, it
-//! would serve the records of a newer version wrongly, or take them for damage.
+//! A version refuses entries with a kind, format, codec, flag or reserved byte that it does not
+//! know. Otherwise, it would serve the records of a newer version wrongly, or take them for damage.
 //!
 //! The chain covers every field that replicas agree on. So it is equal on all replicas at the same
 //! index and identifies the whole history up to there. The header CRC starts from the segment's
@@ -25,10 +25,12 @@ pub(super) const ALIGNMENT: u64 = 8;
 pub const PAYLOAD_BYTES_MAX: u32 = 32 * 1024 * 1024;
 /// Highest format and codec of a payload: format 0, and codec 2, zstd.
 const FORMAT_MAX: u8 = 2;
-/// Flag of a record batch that compaction has written: the payload has `offset_deltas`, and the log may skip offsets
-/// before it. Its `record_count` is the number of offsets up to its last record. It has no producer.
+/// Flag of a record batch that compaction has written: the payload has `offset_deltas`, and the log
+/// may skip offsets before it. Its `record_count` is the number of offsets up to its last record.
+/// It has no producer.
 pub(super) const COMPACTED: u16 = 4;
-/// Flag of a record batch that belongs to a transaction of its producer, and of the entry that ends one.
+/// Flag of a record batch that belongs to a transaction of its producer, and of the entry that ends
+/// one.
 pub const TRANSACTIONAL: u16 = 8;
 /// Flag of an entry that ends a transaction whose records are not shown to readers.
 pub const ABORTED: u16 = 16;
@@ -50,8 +52,8 @@ pub enum Kind {
     Control = 4,
     /// A new log start for all replicas.
     LogStart = 5,
-    /// An entry of another cluster's log, which this log copies. Its base offset may be above the log
-    /// end offset, because the copy can lack deleted records.
+    /// An entry of another cluster's log, which this log copies. Its base offset may be above the
+    /// log end offset, because the copy can lack deleted records.
     Copied = 6,
     /// The leader's clock was corrected, so append times may decrease at this entry. It is the
     /// first entry of its segment.
@@ -75,8 +77,8 @@ impl Kind {
 
 /// Header of an entry.
 ///
-/// * `base_offset` is the end offset of the entry before. Only an entry of kind [`Kind::Copied`] and a
-///   [`COMPACTED`] one may skip offsets.
+/// * `base_offset` is the end offset of the entry before. Only an entry of kind [`Kind::Copied`]
+///   and a [`COMPACTED`] one may skip offsets.
 /// * `append_time_ms` decreases only at an entry of kind [`Kind::ClockCorrected`].
 /// * `chain_checksum` and `synced_index` are set by [`super::Log::append`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]

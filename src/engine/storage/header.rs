@@ -185,7 +185,8 @@ impl SegmentHeader {
         (CHECKPOINT_POSITION + u64::from(self.checkpoint_len)).next_multiple_of(ALIGNMENT)
     }
 
-    /// Returns the file name, `<base index>-<generation>.seg`, or `compacted-<base offset>-<generation>.seg`.
+    /// Returns the file name, `<base index>-<generation>.seg`, or
+    /// `compacted-<base offset>-<generation>.seg`.
     pub fn file_name(&self) -> String {
         match self.origin {
             Origin::Compacted => {

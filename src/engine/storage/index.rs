@@ -81,8 +81,8 @@ impl SparseIndex {
         });
     }
 
-    /// Adds the rows of an index that a scan of the same segment has built. If the two conflict, the
-    /// file has changed, and only rows of the scan are kept.
+    /// Adds the rows of an index that a scan of the same segment has built. If the two conflict,
+    /// the file has changed, and only rows of the scan are kept.
     pub(super) fn merge(&mut self, scanned: Self) {
         self.record_bytes = self.record_bytes.max(scanned.record_bytes);
         self.rows.extend_from_slice(&scanned.rows);

@@ -219,8 +219,8 @@ impl Log {
     }
 
     /// Seals the active segment and creates the next one. `checkpoint` is the state at the
-    /// [tip](Self::tip). With `None`, the state is replayed from an older one. Does nothing if the active segment is
-    /// empty.
+    /// [tip](Self::tip). With `None`, the state is replayed from an older one. Does nothing if the
+    /// active segment is empty.
     ///
     /// # Errors
     /// [`Error::NoSpace`], or the system's error. The log continues in the old segment.
@@ -453,7 +453,8 @@ impl Log {
             (None, Some(segment)) => segment.header().previous_base_index,
             (None, None) => 0,
         };
-        // DURABILITY: files from before a reset can reappear after a power failure. They stay invalid.
+        // DURABILITY: files from before a reset can reappear after a power failure. They stay
+        // invalid.
         let origin = match replaced {
             Some(first) if kept == 0 => first.header().origin,
             _ => Origin::Truncated,
@@ -464,8 +465,8 @@ impl Log {
         Ok(())
     }
 
-    /// Removes all entries and restarts the log after `tip`, with the snapshot of another replica. Compacted records stay,
-    /// unless the log restarts without any entry.
+    /// Removes all entries and restarts the log after `tip`, with the snapshot of another replica.
+    /// Compacted records stay, unless the log restarts without any entry.
     ///
     /// DURABILITY: durable with the new segment's name. A crash before that restores the old log.
     ///
@@ -606,7 +607,8 @@ impl Log {
         let committed = segments.partition_point(|segment| segment.base_index() <= index_max);
         let mut count = retention::choose(&facts(&segments[..committed]), kept_bytes);
         if count > 0 {
-            // DURABILITY: after a start, files count with all their content, and the space that they do not use.
+            // DURABILITY: after a start, files count with all their content, and the space that
+            // they do not use.
             let sealed = &segments[..segments.len() - 1];
             sealed.iter().for_each(|segment| segment.measure());
             count = retention::choose(&facts(&segments[..committed]), kept_bytes);
@@ -632,15 +634,17 @@ impl Log {
         self.size_limit().is_some_and(is_over) || self.has_retired_segments()
     }
 
-    /// Returns the size limit of the segments. While there are older records in the compacted part, these are deleted
-    /// first: see [`LogReader::retain_compacted`].
+    /// Returns the size limit of the segments. While there are older records in the compacted part,
+    /// these are deleted first: see [`LogReader::retain_compacted`].
     fn size_limit(&self) -> Option<u64> {
         self.kept_bytes.filter(|_| self.shared.compaction.end() == 0)
     }
 
-    /// Retires the segments whose records are in the compacted part. Only removes entries up to `committed_index`.
+    /// Retires the segments whose records are in the compacted part. Only removes entries up to
+    /// `committed_index`.
     ///
-    /// DURABILITY: the compacted files and their range are on the disk before the part has its new end.
+    /// DURABILITY: the compacted files and their range are on the disk before the part has its new
+    /// end.
     ///
     /// # Errors
     /// As [`Self::advance_log_start`].

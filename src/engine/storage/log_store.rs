@@ -40,8 +40,8 @@ impl LogStore {
 
     /// Syncs the logs that have segments without a final name.
     ///
-    /// DURABILITY: such segments are lost if the process is killed. With memory durability, nothing else
-    /// may cause a sync. This runs on a thread of its own, so it delays no other log.
+    /// DURABILITY: such segments are lost if the process is killed. With memory durability, nothing
+    /// else may cause a sync. This runs on a thread of its own, so it delays no other log.
     pub(super) fn name_segments(&self) -> Result<()> {
         let written = self.segments.take_written();
         let find = |log| self.lock_syncs().get(log).and_then(Weak::upgrade);

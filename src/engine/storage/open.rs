@@ -111,8 +111,8 @@ impl Opening {
         Ok(())
     }
 
-    /// Selects the files of the compacted part. Deletes replaced files, and moves unreadable ones to
-    /// quarantine.
+    /// Selects the files of the compacted part. Deletes replaced files, and moves unreadable ones
+    /// to quarantine.
     fn open_compacted(&mut self, files: Vec<SegmentFile>) -> Result<()> {
         let recorded = self.records.compacted;
         let fs = &*self.context.fs;
@@ -146,8 +146,8 @@ impl Opening {
                 .is_some_and(|(start, h)| fits(h, start))
         };
         let latest = live.iter().rposition(is_at_start).unwrap_or(0);
-        // DURABILITY: the state before the first segment exists only in its checkpoint. If that is corrupt, the log
-        // starts earlier, as long as the segments are there.
+        // DURABILITY: the state before the first segment exists only in its checkpoint. If that is
+        // corrupt, the log starts earlier, as long as the segments are there.
         let can_start = |n: &usize| is_at_start(&live[*n]) && self.has_valid_start(&live[*n..]);
         let count = (1..=latest).rev().find(can_start).unwrap_or(0);
         let obsolete: Vec<_> = files.void.into_iter().chain(live.drain(..count)).collect();
@@ -188,7 +188,8 @@ impl Opening {
         replaced.map_or(Ok(()), |first_index| self.erase_from(&segment, first_index))
     }
 
-    /// Erases the entries of a segment from `first_index` on, because a later segment has begun there.
+    /// Erases the entries of a segment from `first_index` on, because a later segment has begun
+    /// there.
     ///
     /// DURABILITY: without that segment, they would look like valid entries of the log.
     fn erase_from(&self, segment: &Segment, first_index: u64) -> Result<()> {
@@ -322,8 +323,8 @@ impl Opening {
             self.records.start.map_or(0, |start| start.offset).max(self.segments[0].base_offset());
         let end_offset = end.tip.end_offset;
         if start > end_offset && end.lost_tail.is_none() {
-            // DURABILITY: the records before the start are lost, too. New ones get their offsets, and must
-            // be neither hidden nor deleted.
+            // DURABILITY: the records before the start are lost, too. New ones get their offsets,
+            // and must be neither hidden nor deleted.
             start = end_offset;
             let first_index = self.segments[0].base_index();
             let value = LogStart { offset: end_offset, first_index }.encode();

@@ -43,7 +43,8 @@ pub(super) struct Shared {
     pub(super) disk_use: Mutex<DiskUse>,
 }
 
-/// The records that a node no longer wants on its disk, for a log that has a part in a bucket. The next round of retention removes them.
+/// The records that a node no longer wants on its disk, for a log that has a part in a bucket. The
+/// next round of retention removes them.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct DiskUse {
     /// Records before this offset leave the disk, as far as the bucket has them.
@@ -110,8 +111,9 @@ impl LogReader {
 
     /// Returns the first readable offset.
     ///
-    /// DURABILITY: the start of the segments is read first. It advances after compaction, and then the part has the
-    /// records before it. Retention would delete them on all replicas if this was too high.
+    /// DURABILITY: the start of the segments is read first. It advances after compaction, and then
+    /// the part has the records before it. Retention would delete them on all replicas if this was
+    /// too high.
     pub fn log_start_offset(&self) -> u64 {
         let segments_start = self.shared.start_offset();
         if self.shared.compaction.end() == 0 {
@@ -220,8 +222,8 @@ impl LogReader {
         })
     }
 
-    /// Returns the header of the first entry between two indices, both included, for which `is_match` is true. Reads only
-    /// headers.
+    /// Returns the header of the first entry between two indices, both included, for which
+    /// `is_match` is true. Reads only headers.
     ///
     /// # Errors
     /// As [`Self::read`].
@@ -287,11 +289,12 @@ impl LogReader {
         Ok(self.tip_at(index, access)?.term)
     }
 
-    /// Returns the index of the first entry that ends after `offset`: the one with the record, or the
-    /// next one if the log skips the offset. For the log end offset, this is the next index.
+    /// Returns the index of the first entry that ends after `offset`: the one with the record, or
+    /// the next one if the log skips the offset. For the log end offset, this is the next index.
     ///
     /// # Errors
-    /// [`Error::OffsetOutOfRange`], also for [compacted](Self::read_compacted) records, or as [`Self::read`].
+    /// [`Error::OffsetOutOfRange`], also for [compacted](Self::read_compacted) records, or as
+    /// [`Self::read`].
     pub fn index_of_offset(&self, offset: u64, access: Access) -> Result<u64> {
         let log_start = self.shared.start_offset();
         let Tip { index: last_index, end_offset: log_end, .. } = self.tip();
@@ -320,12 +323,12 @@ impl LogReader {
         })
     }
 
-    /// Returns the offset after the last entry that is older than `time_ms`, or `None` if there is no
-    /// such entry.
+    /// Returns the offset after the last entry that is older than `time_ms`, or `None` if there is
+    /// no such entry.
     ///
-    /// Entries are in the order of their real times. So an entry has a wrong time if it lies outside
-    /// of `possible`, or before the time of an earlier entry. It then counts as old as the next entry
-    /// with a right time.
+    /// Entries are in the order of their real times. So an entry has a wrong time if it lies
+    /// outside of `possible`, or before the time of an earlier entry. It then counts as old as the
+    /// next entry with a right time.
     ///
     /// # Errors
     /// As [`Self::read`].
@@ -394,8 +397,9 @@ impl LogReader {
         found.map(|segment| Ok((segment.header().previous, segment.checkpoint()?))).transpose()
     }
 
-    /// Returns the offset before which all records must be deleted, so that the commands between them take less space.
-    /// `None` while they take at most as much as the records may have, or as one segment of the configured length.
+    /// Returns the offset before which all records must be deleted, so that the commands between
+    /// them take less space. `None` while they take at most as much as the records may have, or as
+    /// one segment of the configured length.
     pub fn end_of_excess_commands(&self, kept_bytes: u64) -> Option<u64> {
         let segments = self.segments();
         let bytes_max = kept_bytes.max(segments[0].config().segment_bytes);
@@ -417,7 +421,8 @@ impl LogReader {
         segments.iter().zip(ends).map(bytes).sum()
     }
 
-    /// Returns the size of all entries and checkpoints, and of compacted files. May read index files.
+    /// Returns the size of all entries and checkpoints, and of compacted files. May read index
+    /// files.
     pub fn used_bytes(&self) -> u64 {
         let compacted: u64 = self.compacted_files().iter().map(|file| file.bytes()).sum();
         let segments = self.segments();

@@ -1,7 +1,8 @@
 //! Encoding of the engine's own journal records.
 //!
-//! All values are sequences of little-endian `u64` numbers. A newer version can add some, so a value of another length
-//! is an error. Without the highest index on disk, for example, recovery would truncate acknowledged entries.
+//! All values are sequences of little-endian `u64` numbers. A newer version can add some, so a
+//! value of another length is an error. Without the highest index on disk, for example, recovery
+//! would truncate acknowledged entries.
 
 use bytes::Bytes;
 

@@ -42,7 +42,8 @@ impl Log {
         let next = segments.get(n + 1).map(|next| next.header().previous);
         let last_index = next.map_or(self.acknowledged_index(), |tip| tip.index);
         let copy = RepairWriter::of(self, &segments[n], entries, last_index);
-        // The segment may have corruption that is not known yet. No reader finds it while the replica waits for the repair.
+        // The segment may have corruption that is not known yet. No reader finds it while the
+        // replica waits for the repair.
         if let Err(Error::RepairRejected(_)) = copy
             && let Err(error) = self.reader().verify_segment(segments[n].base_index())
         {

@@ -41,15 +41,15 @@ pub(super) fn with_checkpoint(full: u64, checkpoint_bytes: u64, max: u64) -> u64
     full.max((PARTS * checkpoint_bytes).next_power_of_two()).min(max)
 }
 
-/// Returns the number of oldest segments to remove, of which the log does not need any for its last `kept_bytes` of
-/// records.
+/// Returns the number of oldest segments to remove, of which the log does not need any for its last
+/// `kept_bytes` of records.
 ///
 /// `segments` are those of one log, oldest first. The last, active segment is never removed, and
 /// the first remaining one has a checkpoint.
 ///
-/// DURABILITY: a segment can be longer than the limit, which may be new. Without it, too few records would remain, or
-/// none. Commands do not count: otherwise, workers that return the records of a queue would delete them.
-/// [`excess_commands`] limits these.
+/// DURABILITY: a segment can be longer than the limit, which may be new. Without it, too few
+/// records would remain, or none. Commands do not count: otherwise, workers that return the records
+/// of a queue would delete them. [`excess_commands`] limits these.
 pub(super) fn choose(segments: &[SegmentFacts], kept_bytes: u64) -> usize {
     let mut bytes: u64 = segments.iter().map(|segment| segment.bytes).sum();
     let mut record_bytes: u64 = segments.iter().map(|segment| segment.record_bytes).sum();
@@ -62,7 +62,8 @@ pub(super) fn choose(segments: &[SegmentFacts], kept_bytes: u64) -> usize {
     start_at(segments, count.count())
 }
 
-/// Returns the number of oldest segments to remove, so that the commands in the others take at most `bytes_max`.
+/// Returns the number of oldest segments to remove, so that the commands in the others take at most
+/// `bytes_max`.
 pub(super) fn excess_commands(segments: &[SegmentFacts], bytes_max: u64) -> usize {
     let commands = |segment: &SegmentFacts| segment.bytes - segment.record_bytes;
     let mut bytes: u64 = segments.iter().map(commands).sum();

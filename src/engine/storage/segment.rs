@@ -101,8 +101,8 @@ pub enum Access {
 }
 
 impl Segment {
-    /// Creates a segment with a checkpoint. A busy log gets a recycled file of `full_bytes` if there is
-    /// one. The segment gets its final name in [`Self::rename_to_final`].
+    /// Creates a segment with a checkpoint. A busy log gets a recycled file of `full_bytes` if
+    /// there is one. The segment gets its final name in [`Self::rename_to_final`].
     ///
     /// # Errors
     /// [`Error::NoSpace`], or the system's error. The log is unchanged.
@@ -202,8 +202,8 @@ impl Segment {
 
     /// Returns the number of zeros that must follow a write from `start` to `end`.
     ///
-    /// The first write to a page of a recycled file fills the page. Otherwise the kernel would read the old content of the
-    /// rest from the disk.
+    /// The first write to a page of a recycled file fills the page. Otherwise the kernel would read
+    /// the old content of the rest from the disk.
     fn rest_of_page(&self, start: u64, end: u64) -> usize {
         let is_first = self.header.is_recycled && end > start.next_multiple_of(PAGE_BYTES);
         let page_end = end.next_multiple_of(PAGE_BYTES).min(self.allocated_bytes());
@@ -345,8 +345,9 @@ impl Segment {
         self.usage.note(index);
     }
 
-    /// Extends the file at least to `upto`, for a write of `bytes`. The length quadruples, up to a limit per
-    /// step. On a full disk, the file only gets what it needs, from the space of the reserve file.
+    /// Extends the file at least to `upto`, for a write of `bytes`. The length quadruples, up to a
+    /// limit per step. On a full disk, the file only gets what it needs, from the space of the
+    /// reserve file.
     fn allocate(&self, file: &dyn File, upto: u64, bytes: u64) -> Result<()> {
         let from = self.allocated_bytes();
         if upto <= from {
@@ -364,8 +365,9 @@ impl Segment {
         }
     }
 
-    /// Extends the file to `upto`. The sync of a small write is fast only if it changes no extents of the file,
-    /// so the new space is then filled with zeros. For large writes, this would double the work of the disk.
+    /// Extends the file to `upto`. The sync of a small write is fast only if it changes no extents
+    /// of the file, so the new space is then filled with zeros. For large writes, this would double
+    /// the work of the disk.
     fn grow(&self, file: &dyn File, upto: u64, bytes: u64) -> Result<()> {
         let from = self.allocated_bytes();
         let to = upto.next_multiple_of(512);
@@ -608,7 +610,8 @@ impl Segment {
         self.read_checkpoint(&*self.open_disk()?).map(drop)
     }
 
-    /// Opens the file again, to read from the disk. The page cache keeps pages that readers have mapped.
+    /// Opens the file again, to read from the disk. The page cache keeps pages that readers have
+    /// mapped.
     pub(super) fn open_disk(&self) -> Result<Arc<dyn File>> {
         let path = self.path();
         self.context.fs.open(&path, OpenMode::ReadDisk).at("open", &path)

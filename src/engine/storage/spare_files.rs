@@ -1,8 +1,8 @@
 //! Spare segment files: old segments that retention has retired, for new segments.
 //!
-//! A file that was written in full before is synced about 1.5 times faster than a growing one. Its old
-//! content does not matter, because a new segment has a new salt. If free space is low, there are no
-//! spare files.
+//! A file that was written in full before is synced about 1.5 times faster than a growing one. Its
+//! old content does not matter, because a new segment has a new salt. If free space is low, there
+//! are no spare files.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::io;

@@ -529,8 +529,8 @@ fn syncfs(context: &Context) -> Result<()> {
     synced.map_err(|error| context.fail("sync", &context.root, error))
 }
 
-/// Aborts the process if its thread panics while it syncs or runs a shard. An invariant is broken, and
-/// callers would wait forever.
+/// Aborts the process if its thread panics while it syncs or runs a shard. An invariant is broken,
+/// and callers would wait forever.
 pub(crate) struct AbortOnPanic;
 
 impl Drop for AbortOnPanic {

@@ -4,8 +4,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::index::SparseIndex;
 
-/// The length of a segment's entries. Unknown for a segment that was opened with the length of its file, until it is
-/// measured.
+/// The length of a segment's entries. Unknown for a segment that was opened with the length of its
+/// file, until it is measured.
 #[derive(Debug)]
 pub(super) struct Usage {
     /// The end of the entries that the index file covers, or `u64::MAX`.
@@ -25,10 +25,11 @@ impl Usage {
         self.record_bytes.store(index.record_bytes(), Ordering::Relaxed);
     }
 
-    /// Takes unknown lengths from the index file. It can lack the last entries, so this is too little rather than too
-    /// much.
+    /// Takes unknown lengths from the index file. It can lack the last entries, so this is too
+    /// little rather than too much.
     ///
-    /// DURABILITY: without an index file, no record counts. Then the log keeps more than its limit, not less.
+    /// DURABILITY: without an index file, no record counts. Then the log keeps more than its limit,
+    /// not less.
     pub(super) fn measure(&self, read_index: impl FnOnce() -> Option<(SparseIndex, u64)>) {
         if self.record_bytes.load(Ordering::Relaxed) != u64::MAX {
             return;
@@ -38,7 +39,8 @@ impl Usage {
         self.note(&index);
     }
 
-    /// Returns the length of all entries with the checkpoint, and of those with records. The segment ends at `end`.
+    /// Returns the length of all entries with the checkpoint, and of those with records. The
+    /// segment ends at `end`.
     pub(super) fn bytes(&self, end: u64) -> (u64, u64) {
         let bytes = self.end.load(Ordering::Relaxed).min(end);
         (bytes, self.record_bytes.load(Ordering::Relaxed).min(bytes))

@@ -1,8 +1,9 @@
-//! The HTTP port: `/metrics`, `/healthz` (the process is alive) and `/readyz` (it accepts requests).
+//! The HTTP port: `/metrics`, `/healthz` (the process is alive) and `/readyz` (it accepts
+//! requests).
 //!
 //! * Only GET and HEAD are allowed.
-//! * The number of connections is limited. A further connection replaces the oldest one, so that slow clients
-//!   cannot keep probes out.
+//! * The number of connections is limited. A further connection replaces the oldest one, so that
+//!   slow clients cannot keep probes out.
 //! * A request with its response has a time limit, and so has an idle connection.
 
 use std::convert::Infallible;

@@ -1,7 +1,7 @@
 //! Metrics, health checks and logging.
 //!
-//! * [`Metrics`]: the metrics of a server. Each server has its own registry, so that several servers
-//!   can run in one process.
+//! * [`Metrics`]: the metrics of a server. Each server has its own registry, so that several
+//!   servers can run in one process.
 //! * [`http`]: the HTTP port with `/metrics`, `/healthz` and `/readyz`.
 //! * [`tracing`]: the log of the process.
 //!

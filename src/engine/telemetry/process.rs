@@ -50,7 +50,8 @@ pub fn raise_open_files_limit() -> io::Result<()> {
     Ok(setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit })?)
 }
 
-/// Lets the process use memory in pages of the usual size. With huge ones, an idle server needs five times as much.
+/// Lets the process use memory in pages of the usual size. With huge ones, an idle server needs
+/// five times as much.
 ///
 /// # Errors
 /// The error of the system. Nothing has changed.
@@ -66,8 +67,8 @@ pub fn file_limits() -> (u64, u64) {
     (open_files_max.unwrap_or(u64::MAX), mappings_max.unwrap_or(u64::MAX))
 }
 
-/// Returns the memory that this process can use, in bytes: that of the machine or of its control group. `u64::MAX` if
-/// it is unknown.
+/// Returns the memory that this process can use, in bytes: that of the machine or of its control
+/// group. `u64::MAX` if it is unknown.
 pub fn memory_max() -> u64 {
     let read = |path: &Path| fs::read_to_string(path).ok();
     let machine = read(Path::new("/proc/meminfo")).and_then(|text| bytes_after(&text, "MemTotal:"));
@@ -77,8 +78,9 @@ pub fn memory_max() -> u64 {
     machine.into_iter().chain(limits).min().unwrap_or(u64::MAX)
 }
 
-/// Returns the files that can limit the memory of a group: its own and those of its parents. A line of
-/// `/proc/self/cgroup` looks like `0::/system.slice/quipu.service`, or in version 1 like `4:memory:/quipu`.
+/// Returns the files that can limit the memory of a group: its own and those of its parents. A line
+/// of `/proc/self/cgroup` looks like `0::/system.slice/quipu.service`, or in version 1 like
+/// `4:memory:/quipu`.
 fn memory_files(group: &str) -> Vec<PathBuf> {
     let mut fields = group.splitn(3, ':').skip(1);
     let (root, name) = match fields.next() {
@@ -109,8 +111,8 @@ pub fn filesystem_of(path: &Path) -> Option<String> {
 }
 
 /// Finds the mount of `path` in `/proc/self/mountinfo`, whose lines look like
-/// `36 35 98:0 /root /mount/point rw,noatime - ext4 /dev/sda1 rw`. The longest mount point wins, and
-/// of equal ones the last.
+/// `36 35 98:0 /root /mount/point rw,noatime - ext4 /dev/sda1
+/// rw`. The longest mount point wins, and of equal ones the last.
 fn kind_of(path: &Path, mounts: &str) -> Option<String> {
     let mount = |line: &str| {
         let (head, tail) = line.split_once(" - ")?;

@@ -44,7 +44,8 @@ impl ReliableTime {
         self.state.timeline().time_before(self.now_ms, age_ms)
     }
 
-    /// Like [`Self::before`], for the records of a topic. A restored topic has not aged while it was gone.
+    /// Like [`Self::before`], for the records of a topic. A restored topic has not aged while it
+    /// was gone.
     pub(crate) fn before_in(&self, topic: &Topic, age_ms: u64) -> i64 {
         topic.time_before(self.state.timeline(), self.now_ms, age_ms)
     }

@@ -46,11 +46,12 @@ pub(crate) async fn execute_one(
     execute(context, vec![(log, command)], call).await.pop().expect("each command has a result")
 }
 
-/// Executes commands that belong to a generation of a group: offset commits, and the fences of its members.
+/// Executes commands that belong to a generation of a group: offset commits, and the fences of its
+/// members.
 ///
-/// A reset of offsets begins a new generation first in the logs, and then in the metadata. If its node fails in between,
-/// the logs reject the next commands of the members. Then this function completes the reset, and the members start
-/// again from the new offsets.
+/// A reset of offsets begins a new generation first in the logs, and then in the metadata. If its
+/// node fails in between, the logs reject the next commands of the members. Then this function
+/// completes the reset, and the members start again from the new offsets.
 ///
 /// An error with a later generation means that the metadata has a later one, too.
 pub(crate) async fn execute_in_generation(
@@ -91,7 +92,8 @@ fn missed_reset(group: &Group, log: LogId, log_generation: u64) -> Option<Raised
     Some(RaisedGeneration { topic, partition, log_generation })
 }
 
-/// Raises the generations of partitions in the metadata above those in their logs. Their members start again.
+/// Raises the generations of partitions in the metadata above those in their logs. Their members
+/// start again.
 pub(crate) async fn raise_generations(
     context: &Context,
     group: Id,

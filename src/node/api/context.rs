@@ -39,7 +39,8 @@ use super::shared::Shared;
 use crate::peer::{self, Backoff, Channel, Channels, ProposeError, Proposer, RequestContext};
 use crate::tasks::Runner;
 
-/// Number of producer ids that a node reserves at once. Few, so that reserved ids are not far ahead of the clock.
+/// Number of producer ids that a node reserves at once. Few, so that reserved ids are not far ahead
+/// of the clock.
 const PRODUCER_IDS: u64 = 100;
 /// Maximum number of concurrent searches through the files of logs.
 const COPY_CHECKS_MAX: usize = 2;
@@ -248,8 +249,8 @@ impl Context {
         format!("log {log}")
     }
 
-    /// Ends all waits for records and all long streams. Further calls are served: their clients have not noticed yet
-    /// that they must use another node.
+    /// Ends all waits for records and all long streams. Further calls are served: their clients
+    /// have not noticed yet that they must use another node.
     pub fn drain(&self) {
         self.0.shutdown.drain();
     }
@@ -307,7 +308,8 @@ impl Context {
         self.0.pushing.read().await
     }
 
-    /// Waits until a node that drains has the answers to all its requests to webhooks, and has stored them.
+    /// Waits until a node that drains has the answers to all its requests to webhooks, and has
+    /// stored them.
     pub(crate) async fn wait_for_webhooks(&self) {
         drop(self.0.pushing.write().await);
     }
@@ -316,8 +318,8 @@ impl Context {
         &self.0.full_topics
     }
 
-    /// Waits until no other call places new replicas. Topics that are created at the same time would otherwise get the
-    /// same nodes.
+    /// Waits until no other call places new replicas. Topics that are created at the same time
+    /// would otherwise get the same nodes.
     pub(crate) async fn lock_placement(&self) -> MutexGuard<'_, ()> {
         self.0.placing.lock().await
     }
@@ -331,8 +333,8 @@ impl Context {
         self.0.cold_reads.run(read).await
     }
 
-    /// Runs a search through the files of a log on another thread, as soon as a permit is free. Reads for consumers
-    /// do not wait for it.
+    /// Runs a search through the files of a log on another thread, as soon as a permit is free.
+    /// Reads for consumers do not wait for it.
     pub(super) async fn check_copy<T: Send + 'static>(
         &self,
         check: impl FnOnce() -> T + Send + 'static,
@@ -349,8 +351,8 @@ impl Context {
         self.0.batch_checks.compute(bytes, computation)
     }
 
-    /// Like [`Self::compute`], for a computation that may evaluate a filter. Filters have their own threads, so that a
-    /// slow filter does not delay producers.
+    /// Like [`Self::compute`], for a computation that may evaluate a filter. Filters have their own
+    /// threads, so that a slow filter does not delay producers.
     pub(crate) fn compute_filtered<T: Send + 'static>(
         &self,
         bytes: usize,
@@ -369,10 +371,11 @@ impl Context {
         self.0.has_checked_owners.store(true, Ordering::Relaxed);
     }
 
-    /// Returns false if another cluster accepts the records of a topic, or can have taken it over while this
-    /// node was down.
+    /// Returns false if another cluster accepts the records of a topic, or can have taken it over
+    /// while this node was down.
     pub(super) fn accepts_records(&self, state: &State, topic: &Topic) -> bool {
-        // DURABILITY: otherwise a cluster that returns would acknowledge records that the owner never gets.
+        // DURABILITY: otherwise a cluster that returns would acknowledge records that the owner
+        // never gets.
         let is_checked =
             state.clusters().len() == 0 || self.0.has_checked_owners.load(Ordering::Relaxed);
         topic.accepts_records() && is_checked
@@ -388,11 +391,12 @@ impl Context {
         Ok(proposed?.result)
     }
 
-    /// Like [`Self::propose`], but repeats a command whose outcome is unknown until `deadline`. So a client does not
-    /// notice that the leader of the metadata fails or is slow.
+    /// Like [`Self::propose`], but repeats a command whose outcome is unknown until `deadline`. So
+    /// a client does not notice that the leader of the metadata fails or is slow.
     ///
-    /// The first attempt ignores the deadline, because Kafka clients can request a change with a timeout of 0. The metadata
-    /// must reject the command while its effect lasts. `is_done` recognizes this effect.
+    /// The first attempt ignores the deadline, because Kafka clients can request a change with a
+    /// timeout of 0. The metadata must reject the command while its effect lasts. `is_done`
+    /// recognizes this effect.
     ///
     /// # Errors
     /// As [`Self::propose`].
@@ -461,8 +465,8 @@ impl Context {
         leader.filter(|leader| *leader != node.id()).map_or(Route::Unknown, Route::Remote)
     }
 
-    /// Waits until all partitions of topics have leaders, if a node has just ended. Its clients would otherwise ask
-    /// again and again, or only after a long pause.
+    /// Waits until all partitions of topics have leaders, if a node has just ended. Its clients
+    /// would otherwise ask again and again, or only after a long pause.
     pub(crate) async fn wait_for_next_leaders(&self, topics: &[Id]) {
         let node = self.node();
         loop {

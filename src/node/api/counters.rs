@@ -150,7 +150,8 @@ pub struct Counters {
     pub transactions_aborted: AtomicU64,
     /// Transactions that partitions ended because they asked for the outcome.
     pub transactions_resolved: AtomicU64,
-    /// Time for which the oldest transaction has been open in a partition that this node leads, in milliseconds.
+    /// Time for which the oldest transaction has been open in a partition that this node leads, in
+    /// milliseconds.
     pub transaction_open_ms: AtomicU64,
     /// Offsets that groups committed.
     pub offsets_committed: AtomicU64,

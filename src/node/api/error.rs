@@ -234,7 +234,8 @@ pub enum Error {
         "the node does not know the key of the token, and cannot reach the issuer; try again later"
     )]
     IssuerUnreachable,
-    /// The records are only in the bucket, and the node does not have them now. Nothing was changed.
+    /// The records are only in the bucket, and the node does not have them now. Nothing was
+    /// changed.
     #[error(transparent)]
     Bucket(#[from] super::bucket::BucketError),
     /// The client does not use TLS, which this node requires. Nothing was changed.
@@ -343,7 +344,8 @@ impl Error {
         self.missing_sequence().is_some()
     }
 
-    /// Returns the sequence number that the partition expects, if the refused batch has a later one.
+    /// Returns the sequence number that the partition expects, if the refused batch has a later
+    /// one.
     pub(crate) fn missing_sequence(&self) -> Option<u32> {
         let numbers = match self {
             Self::Partition(RequestError::Rejected(Rejection::OutOfOrderSequence {

@@ -1,5 +1,5 @@
-//! Converts errors to messages for clients. No match in this file has a wildcard arm, so a new error
-//! needs a row of its own.
+//! Converts errors to messages for clients. No match in this file has a wildcard arm, so a new
+//! error needs a row of its own.
 
 use std::collections::HashMap;
 
@@ -19,7 +19,8 @@ use super::limits::TooManyConnections;
 pub(super) const GENERATION: &str = "generation";
 /// The leader that an error names.
 pub(super) const LEADER_NODE: &str = "leader_node";
-/// The sequence number that a partition expects next from a producer, and the one of the rejected batch.
+/// The sequence number that a partition expects next from a producer, and the one of the rejected
+/// batch.
 pub(super) const EXPECTED_SEQUENCE: &str = "expected";
 pub(super) const FOUND_SEQUENCE: &str = "found";
 /// The limit that is reached.
@@ -69,7 +70,8 @@ pub(super) fn shorten(mut text: String, bytes_max: usize) -> String {
         let start = boundary(bytes_max / 2).unwrap_or(0);
         let end = boundary(text.len() - bytes_max / 2).unwrap_or(0);
         text.replace_range(start..end, "…");
-        // Errors are kept for `quipu doctor`. Otherwise, they would keep the memory of the long text.
+        // Errors are kept for `quipu doctor`. Otherwise, they would keep the memory of the long
+        // text.
         text.shrink_to_fit();
     }
     text

@@ -24,8 +24,8 @@ pub(super) enum Kind {
     Query,
 }
 
-/// Sends a request to the leader of a partition until it succeeds, fails for good, or the call is out
-/// of time. `attempt` gets the leader that the last error named.
+/// Sends a request to the leader of a partition until it succeeds, fails for good, or the call is
+/// out of time. `attempt` gets the leader that the last error named.
 ///
 /// # Errors
 /// The last error, or [`Error::OutcomeUnknown`] if any attempt may have changed the partition.
@@ -178,7 +178,8 @@ async fn attempt<Q, A, H, T>(
     }
 }
 
-/// Assigns the results of a response to their requests. If the call failed, all of them get the same error.
+/// Assigns the results of a response to their requests. If the call failed, all of them get the
+/// same error.
 fn distribute_results<Q, A>(
     all: &mut [PendingQuery<Q, A>],
     indices: Vec<usize>,

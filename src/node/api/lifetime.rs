@@ -1,5 +1,5 @@
-//! The context of calls with streams, and their lifetime: a stream ends before its node stops or its
-//! connection gets too old, and the client learns the reason.
+//! The context of calls with streams, and their lifetime: a stream ends before its node stops or
+//! its connection gets too old, and the client learns the reason.
 
 use std::net::IpAddr;
 
@@ -21,9 +21,11 @@ use crate::peer::CallSource;
 /// The messages of one side of a stream.
 pub(crate) type Messages<T> = BoxStream<'static, Result<T, Error>>;
 
-/// Returns the end of the responses that a task has written: nothing after a success, and otherwise an error.
+/// Returns the end of the responses that a task has written: nothing after a success, and otherwise
+/// an error.
 ///
-/// A node that exits cancels its tasks. The client must not take that for the regular end of the stream.
+/// A node that exits cancels its tasks. The client must not take that for the regular end of the
+/// stream.
 pub(crate) fn error_of<T: Send + 'static>(task: JoinHandle<Result<(), Error>>) -> Messages<T> {
     once(task)
         .filter_map(|ended| ready(ended.unwrap_or(Err(Error::OutcomeUnknown)).err().map(Err)))
@@ -32,12 +34,13 @@ pub(crate) fn error_of<T: Send + 'static>(task: JoinHandle<Result<(), Error>>) -
 
 /// The context of a call with a response stream.
 ///
-/// * The call counts until this value is dropped. The responses can live longer: a client that does not
-///   read them must not keep the permit of the call.
+/// * The call counts until this value is dropped. The responses can live longer: a client that does
+///   not read them must not keep the permit of the call.
 #[derive(Debug)]
 pub(crate) struct StreamContext {
     pub(crate) source: CallSource,
-    /// The time at which the connection gets too old, or the token of the client expires. `None` for never.
+    /// The time at which the connection gets too old, or the token of the client expires. `None`
+    /// for never.
     pub(crate) expires_at: Option<Instant>,
     /// The address of the client. `None` in tests.
     pub(crate) address: Option<IpAddr>,

@@ -58,7 +58,8 @@ impl Context {
         self.find_or_follow(|| self.find(topic, topic_id)).await
     }
 
-    /// Like [`Self::lookup`], but also finds internal topics. For calls that neither read nor change records.
+    /// Like [`Self::lookup`], but also finds internal topics. For calls that neither read nor
+    /// change records.
     ///
     /// # Errors
     /// As [`Self::lookup`].
@@ -66,7 +67,8 @@ impl Context {
         self.find_or_follow(|| self.find_any(topic, topic_id)).await
     }
 
-    /// Like [`Self::target`], but also finds the partitions of internal topics. For calls that manage replicas.
+    /// Like [`Self::target`], but also finds the partitions of internal topics. For calls that
+    /// manage replicas.
     ///
     /// # Errors
     /// As [`Self::target`].
@@ -175,9 +177,10 @@ impl Context {
         }
     }
 
-    /// Returns the reason why a topic does not accept records. Follows the newest metadata first if the topic is a
-    /// mirror, because clients do not retry then, and another node can have confirmed its promotion already. If this
-    /// node cannot get the newest metadata, the error lets the client try another node.
+    /// Returns the reason why a topic does not accept records. Follows the newest metadata first if
+    /// the topic is a mirror, because clients do not retry then, and another node can have
+    /// confirmed its promotion already. If this node cannot get the newest metadata, the error lets
+    /// the client try another node.
     pub async fn confirmed_read_only_error(&self, topic: &str) -> Error {
         let is_mirror = matches!(self.read_only_error(topic), Error::ReadOnlyMirror { .. });
         if is_mirror && let Err(error) = self.state(Freshness::Linearizable).await {
@@ -186,8 +189,9 @@ impl Context {
         self.read_only_error(topic)
     }
 
-    /// Replaces the error `READ_ONLY_MIRROR` of a partition by the result of [`Self::read_only_error`]. After a promotion,
-    /// a partition stays a mirror for a moment longer than its topic, and clients do not retry after that error.
+    /// Replaces the error `READ_ONLY_MIRROR` of a partition by the result of
+    /// [`Self::read_only_error`]. After a promotion, a partition stays a mirror for a moment longer
+    /// than its topic, and clients do not retry after that error.
     pub(super) fn explain_refusal(&self, topic: &str, error: Error) -> Error {
         match error.reason() {
             Some(api::ErrorReason::ReadOnlyMirror) => self.read_only_error(topic),
@@ -198,8 +202,8 @@ impl Context {
     /// Follows the newest metadata, and runs `find` on it.
     ///
     /// # Errors
-    /// Those of `find`. [`Error::Starting`] or [`Error::NoLeader`] if something is missing and this node
-    /// cannot follow the newest metadata, which may have it.
+    /// Those of `find`. [`Error::Starting`] or [`Error::NoLeader`] if something is missing and this
+    /// node cannot follow the newest metadata, which may have it.
     pub async fn find_newest<T>(
         &self,
         find: impl FnOnce() -> Result<T, Error>,

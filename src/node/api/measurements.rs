@@ -1,5 +1,5 @@
-//! Sizes of partitions and lags of groups, as all nodes have last measured them. The call of a client measures nothing,
-//! so it is fast with any number of partitions and groups.
+//! Sizes of partitions and lags of groups, as all nodes have last measured them. The call of a
+//! client measures nothing, so it is fast with any number of partitions and groups.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -19,7 +19,8 @@ use crate::peer::{CallSource, RequestContext};
 
 /// Time for which callers share the measurements of all nodes.
 const SHARED_FOR: Duration = Duration::from_secs(1);
-/// Time limit for the response of a node. Without it, the replicas and groups on this node are missing.
+/// Time limit for the response of a node. Without it, the replicas and groups on this node are
+/// missing.
 const NODE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The size of a partition, in bytes.

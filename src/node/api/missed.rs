@@ -1,5 +1,5 @@
-//! Remembers for `quipu doctor` which groups have missed records, because the records were deleted before
-//! the group read them. A simple member ignores the message about such a gap.
+//! Remembers for `quipu doctor` which groups have missed records, because the records were deleted
+//! before the group read them. A simple member ignores the message about such a gap.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};

@@ -2,7 +2,8 @@
 //! responsible node.
 //!
 //! This module knows the messages in `proto/quipu/v1`, but not how they arrive: `grpc` serves them.
-//! [`quipu_engine::cluster`] and [`quipu_engine::partition`] store the records and know the leaders.
+//! [`quipu_engine::cluster`] and [`quipu_engine::partition`] store the records and know the
+//! leaders.
 //!
 //! Each feature has a folder:
 //!

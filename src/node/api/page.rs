@@ -32,8 +32,8 @@ impl Page {
         Self { bytes_left, is_empty: true }
     }
 
-    /// Returns the first elements that fit, at most `count_max`, and the element after them. The first
-    /// element of a page always fits, so that each page makes progress.
+    /// Returns the first elements that fit, at most `count_max`, and the element after them. The
+    /// first element of a page always fits, so that each page makes progress.
     pub(crate) fn take<T: Message>(
         &mut self,
         elements: impl IntoIterator<Item = T>,

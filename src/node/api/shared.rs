@@ -17,7 +17,8 @@ impl<T> Default for Shared<T> {
 }
 
 impl<T> Shared<T> {
-    /// Returns the last result if it is not older than `age_max` and `is_current` accepts it, or else a new one.
+    /// Returns the last result if it is not older than `age_max` and `is_current` accepts it, or
+    /// else a new one.
     ///
     /// Cancel safe: the next caller computes the result.
     ///

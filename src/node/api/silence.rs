@@ -1,7 +1,7 @@
 //! Notices a client whose process is frozen or cut off, while its connection is still open.
 //!
-//! A node sends an HTTP/2 ping on each connection that has been silent for [`PING_INTERVAL`], and the gRPC
-//! library of a running client answers by itself. So clients need no code for heartbeats.
+//! A node sends an HTTP/2 ping on each connection that has been silent for [`PING_INTERVAL`], and
+//! the gRPC library of a running client answers by itself. So clients need no code for heartbeats.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -37,7 +37,8 @@ impl Silence {
             let now = Instant::now();
             let since = *self.0.lock().unwrap_or_else(PoisonError::into_inner);
             check_at = match since {
-                // The node could neither send its ping nor read an answer, so the client gets the whole time again.
+                // The node could neither send its ping nor read an answer, so the client gets the
+                // whole time again.
                 _ if now - check_at > LATE => now + limit,
                 Some(since) if now - since >= limit => return,
                 Some(since) => since + limit,

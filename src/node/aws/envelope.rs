@@ -13,8 +13,8 @@ use crate::web;
 
 /// The header that names the operation in the AWS JSON protocol, like `AmazonSQS.SendMessage`.
 const TARGET: &str = "x-amz-target";
-/// Maximum number of values in a request. A parsed value needs up to a hundred times the memory of its text. Ten messages
-/// with ten attributes each have less than a thousand.
+/// Maximum number of values in a request. A parsed value needs up to a hundred times the memory of
+/// its text. Ten messages with ten attributes each have less than a thousand.
 const VALUES_MAX: usize = 2_000;
 
 /// The encoding of one request and its response.

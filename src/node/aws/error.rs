@@ -138,7 +138,8 @@ impl From<serde_json::Error> for Fault {
 }
 
 impl From<Status> for Fault {
-    /// Clients repeat a call that had no effect or an unknown one. Then a message can be stored twice, as in SQS.
+    /// Clients repeat a call that had no effect or an unknown one. Then a message can be stored
+    /// twice, as in SQS.
     fn from(status: Status) -> Self {
         let kind = match status.code() {
             Code::NotFound => FaultKind::NotFound,

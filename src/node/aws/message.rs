@@ -9,7 +9,8 @@
 //! | group id | key |
 //! | delay | header `deliver-at-ms` |
 //!
-//! The names of attributes have no colon. So a message equals the record of any other client with the same headers.
+//! The names of attributes have no colon. So a message equals the record of any other client with
+//! the same headers.
 
 use std::collections::BTreeMap;
 
@@ -236,8 +237,9 @@ impl Selection {
 }
 
 impl Message {
-    /// Creates a message for a worker that has received a record at `now_ms`. `source` is the ARN of the queue that has a
-    /// dead letter. With `is_xml`, the text has only characters that XML can have.
+    /// Creates a message for a worker that has received a record at `now_ms`. `source` is the ARN
+    /// of the queue that has a dead letter. With `is_xml`, the text has only characters that XML
+    /// can have.
     pub(super) fn new(
         delivery: Delivery,
         message_id: String,
@@ -323,7 +325,8 @@ pub(super) fn sequence_number(offset: u64) -> String {
     format!("{offset:020}")
 }
 
-/// Returns the id of a message, which its sender and its workers see. `topic` is the id of the topic.
+/// Returns the id of a message, which its sender and its workers see. `topic` is the id of the
+/// topic.
 pub(super) fn message_id(topic: Uuid, partition: u32, offset: u64) -> String {
     let Digest(digest) = md5::compute(format!("{topic}/{partition}/{offset}"));
     uuid::Builder::from_md5_bytes(digest).into_uuid().to_string()

@@ -78,9 +78,11 @@ pub(crate) struct Signature {
 }
 
 impl Signature {
-    /// Removes the signature from the request of an AWS client, and puts a bearer token in its place.
+    /// Removes the signature from the request of an AWS client, and puts a bearer token in its
+    /// place.
     ///
-    /// The token is the session token. Some clients cannot set one, so the access key id counts, too.
+    /// The token is the session token. Some clients cannot set one, so the access key id counts,
+    /// too.
     pub(crate) fn take(header: &mut HeaderMap) -> Option<Self> {
         let signature = header.get(AUTHORIZATION)?.to_str().ok()?.strip_prefix(ALGORITHM)?;
         let credential = signature.split_once("Credential=")?.1.split([',', ' ']).next()?;
@@ -198,8 +200,8 @@ impl Caller {
         has_all
     }
 
-    /// Fails unless the user may make a call. A request that makes several changes checks the later calls before the
-    /// first one, so that a refused request changes nothing.
+    /// Fails unless the user may make a call. A request that makes several changes checks the later
+    /// calls before the first one, so that a refused request changes nothing.
     async fn check(&self, request: &dyn Guarded) -> Result<(), Status> {
         let Some(user) = self.user() else { return Ok(()) };
         if self.may(request) {
@@ -228,7 +230,8 @@ impl Caller {
         format!("arn:aws:{}:{region}:{ACCOUNT}:{name}", service.name)
     }
 
-    /// Returns a number that identifies the request when the client repeats it, and the number of earlier attempts.
+    /// Returns a number that identifies the request when the client repeats it, and the number of
+    /// earlier attempts.
     fn attempt(&self) -> (Option<u64>, u32) {
         let header = |name: &str| self.head.headers.get(name)?.to_str().ok();
         let id = header("amz-sdk-invocation-id").and_then(|id| Uuid::try_parse(id).ok());
@@ -267,8 +270,9 @@ fn name_in_arn(arn: &str) -> &str {
     arn.rsplit(':').next().unwrap_or_default()
 }
 
-/// Accepts an access policy that only allows something. Tools set such a policy for each subscription. It has no
-/// effect, because Quipu has its own permissions. Ignoring a policy that denies something would be unsafe.
+/// Accepts an access policy that only allows something. Tools set such a policy for each
+/// subscription. It has no effect, because Quipu has its own permissions. Ignoring a policy that
+/// denies something would be unsafe.
 fn check_policy(text: &str) -> Result<(), Fault> {
     if text.is_empty() {
         return Ok(());

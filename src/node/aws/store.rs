@@ -111,8 +111,8 @@ pub(super) async fn store(
     Ok(outcomes)
 }
 
-/// Stores records: together if none has a message id, and otherwise one after the other, until one fails. Returns the ids
-/// of the messages with their offsets, and the first error.
+/// Stores records: together if none has a message id, and otherwise one after the other, until one
+/// fails. Returns the ids of the messages with their offsets, and the first error.
 pub(super) async fn produce(
     caller: &Caller,
     name: &str,

@@ -1,4 +1,5 @@
-//! The calls that set and describe the bucket. `restore` and `verify` have the other calls of the service.
+//! The calls that set and describe the bucket. `restore` and `verify` have the other calls of the
+//! service.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -109,7 +110,8 @@ fn check_settings(state: &State, request: &api::SetBucketRequest) -> Result<Stri
     url_of(state, &request.url)
 }
 
-/// Checks that this cluster may write to a bucket, and that all nodes can. Returns `None` if the cluster is the owner already.
+/// Checks that this cluster may write to a bucket, and that all nodes can. Returns `None` if the
+/// cluster is the owner already.
 async fn claim(
     context: &Context,
     state: &State,
@@ -155,7 +157,8 @@ async fn claim(
     }))
 }
 
-/// Fails unless this cluster may take a bucket from its owner. `is_known` is true if this cluster uses the bucket already.
+/// Fails unless this cluster may take a bucket from its owner. `is_known` is true if this cluster
+/// uses the bucket already.
 fn check_may_replace(
     context: &Context,
     owner: &Owner,
@@ -183,8 +186,8 @@ fn check_may_replace(
     owner.check_is_gone(is_forced, "")
 }
 
-/// Fails unless all nodes can use a bucket. A check that only reads leaves out the nodes that are down, because a restore
-/// must work during an outage.
+/// Fails unless all nodes can use a bucket. A check that only reads leaves out the nodes that are
+/// down, because a restore must work during an outage.
 pub(super) async fn check_nodes(
     context: &Context,
     request: CheckBucketRequest,
@@ -347,7 +350,8 @@ pub(crate) async fn describe(
     Ok(response)
 }
 
-/// Adds the earliest and the latest time for a restore, and the partitions that hold the latest time back.
+/// Adds the earliest and the latest time for a restore, and the partitions that hold the latest
+/// time back.
 async fn add_times(
     context: &Context,
     bucket: &Bucket,
@@ -371,7 +375,8 @@ async fn add_times(
 
 /// Returns the failures of the uploads and of the checks on all running nodes.
 ///
-/// A node that is down leads no partition. If its partitions have no other leader, [`add_times`] reports that.
+/// A node that is down leads no partition. If its partitions have no other leader, [`add_times`]
+/// reports that.
 async fn problems(context: &Context, state: &State, call: RequestContext) -> Vec<String> {
     let own = context.node().id();
     let nodes: Vec<NodeId> = state

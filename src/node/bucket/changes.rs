@@ -1,8 +1,9 @@
 //! The changes of the metadata between two tails.
 //!
-//! A checkpoint every 30 seconds is not enough. Suppose that an operator deletes a queue by mistake, and restores the
-//! moment before. The earlier checkpoint can lack the queue's last settings, and the later one repeats the mistake. So tails
-//! also have the entries of the metadata log, and a restore replays them up to its time.
+//! A checkpoint every 30 seconds is not enough. Suppose that an operator deletes a queue by
+//! mistake, and restores the moment before. The earlier checkpoint can lack the queue's last
+//! settings, and the later one repeats the mistake. So tails also have the entries of the metadata
+//! log, and a restore replays them up to its time.
 //!
 //! Links have the tokens of other clusters. These tokens stay out of the bucket.
 
@@ -114,7 +115,8 @@ pub(super) fn encode_checkpoint(state: &State) -> Bytes {
     seal(&checkpoint)
 }
 
-/// Returns true if two states have the same topics and groups, apart from their replicas and members.
+/// Returns true if two states have the same topics and groups, apart from their replicas and
+/// members.
 pub(super) fn has_same_definitions(first: &State, second: &State) -> bool {
     let topics = |state: &State| -> Vec<_> {
         let topics = state.topics();

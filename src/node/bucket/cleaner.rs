@@ -1,7 +1,8 @@
-//! Deletes the objects and tails that no reader and no restore needs. No other code deletes anything in the bucket.
+//! Deletes the objects and tails that no reader and no restore needs. No other code deletes
+//! anything in the bucket.
 //!
-//! The cleaner runs on the leader of the metadata. [`super::garbage`] has its rules. It handles one directory at a time, so
-//! its memory does not grow with the size of the bucket.
+//! The cleaner runs on the leader of the metadata. [`super::garbage`] has its rules. It handles one
+//! directory at a time, so its memory does not grow with the size of the bucket.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,10 +20,11 @@ use crate::tasks::{Failures, Task};
 
 /// The longest time between two runs. A run lists the whole bucket.
 const INTERVAL_MAX: Duration = Duration::from_secs(6 * 60 * 60);
-/// The time by which the horizon is before the earliest time for a restore. A restore begins to read before its time.
+/// The time by which the horizon is before the earliest time for a restore. A restore begins to
+/// read before its time.
 const MARGIN_MS: i64 = 60_000;
-/// The least time that may pass between the upload of an object and the command that adds the object to its archive. A
-/// longer history allows more: an hour for each day.
+/// The least time that may pass between the upload of an object and the command that adds the
+/// object to its archive. A longer history allows more: an hour for each day.
 const CONFIRMATION_MS_MIN: u64 = 10_000;
 
 /// The task that cleans the bucket.
@@ -41,8 +43,9 @@ impl Cleaner {
     /// Moves the earliest time for a restore forward to `oldest_ms`, and then deletes what only
     /// restores to earlier times would need.
     async fn run(&self, store: Store, oldest_ms: i64) -> Result<(), Failures> {
-        // DURABILITY: first, the metadata and the object `owner` refuse restores to earlier times. A restore that begins
-        // afterwards needs no garbage. A restore that is running already may need it.
+        // DURABILITY: first, the metadata and the object `owner` refuse restores to earlier times.
+        // A restore that begins afterwards needs no garbage. A restore that is running already may
+        // need it.
         let advance = |bucket: &mut Bucket| {
             if bucket.restore.is_none() {
                 bucket.oldest_ms = bucket.oldest_ms.max(oldest_ms);
@@ -92,7 +95,8 @@ impl Cleaner {
     ) -> Result<(), Error> {
         let rows = garbage::current_rows(horizon).chain(garbage::current_rows(newest));
         let roots = garbage::roots(rows.map(|found| &found.row));
-        // DURABILITY: the first row after the horizon can name compacted records that were uploaded before the horizon.
+        // DURABILITY: the first row after the horizon can name compacted records that were uploaded
+        // before the horizon.
         let tails =
             garbage::current_rows(horizon).map(|found| found.tail).chain([horizon.metadata.tail]);
         let rows_ms = tails
@@ -162,7 +166,8 @@ impl Task for Cleaner {
             oldest_ms.saturating_sub(bucket.oldest_ms) >= interval(bucket).as_millis() as i64;
         if is_due || self.is_unfinished {
             self.is_unfinished = true;
-            // A repetition does not move the time again, because that would be a command in each attempt.
+            // A repetition does not move the time again, because that would be a command in each
+            // attempt.
             self.run(store, if is_due { oldest_ms } else { bucket.oldest_ms }).await?;
             self.is_unfinished = false;
         }

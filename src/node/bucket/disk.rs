@@ -1,5 +1,5 @@
-//! Chooses the uploaded records that leave the disk: by the settings `local.retention.*` of their topic, and the oldest ones
-//! of the node while its disk is too full.
+//! Chooses the uploaded records that leave the disk: by the settings `local.retention.*` of their
+//! topic, and the oldest ones of the node while its disk is too full.
 //!
 //! This module deletes nothing itself. It sets the [`DiskUse`] of each replica. The shard of the
 //! replica then checks that the bucket has the records, and deletes them.

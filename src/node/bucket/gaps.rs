@@ -1,10 +1,11 @@
 //! Finds the objects that are missing in a chain, and decides how a leader uploads them again.
 //!
-//! Objects are numbered along their chain, so a listing shows each *hole*. A hole is a *gap* if it had records that are
-//! still needed, or if it is the end of the chain.
+//! Objects are numbered along their chain, so a listing shows each *hole*. A hole is a *gap* if it
+//! had records that are still needed, or if it is the end of the chain.
 //!
-//! No object is ever changed, so a repair does not fill a gap. The leader uploads a *fork*: new objects from the gap to the
-//! end of the chain. One command then replaces the end of the archive, and the cleaner deletes the old branch later.
+//! No object is ever changed, so a repair does not fill a gap. The leader uploads a *fork*: new
+//! objects from the gap to the end of the chain. One command then replaces the end of the archive,
+//! and the cleaner deletes the old branch later.
 //!
 //! ```text
 //! 1 - 2 - (3) - 4 - 5      object 3 is missing, and the disk still has its entries
@@ -36,11 +37,13 @@ pub(super) struct Gap {
     pub(super) next: Option<ObjectName>,
     /// The needed records in the gap. Empty if the last object is missing, and had no such record.
     pub(super) offsets: Range<u64>,
-    /// The last entry in the gap. `None` if a restored log has inherited these entries, so that no disk has them.
+    /// The last entry in the gap. `None` if a restored log has inherited these entries, so that no
+    /// disk has them.
     last_index: Option<u64>,
 }
 
-/// The start of a disk: the index of the last entry that has left it, and the offset of its first record.
+/// The start of a disk: the index of the last entry that has left it, and the offset of its first
+/// record.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct DiskStart {
     pub(super) index: u64,
@@ -67,7 +70,8 @@ pub(super) struct Directory<'a> {
 }
 
 impl<'a> Directory<'a> {
-    /// Lists a directory, and reads those of its objects that are among `suspects`. An operator may have put them back.
+    /// Lists a directory, and reads those of its objects that are among `suspects`. An operator may
+    /// have put them back.
     pub(super) async fn list(
         store: &'a Store,
         id: Id,
@@ -87,8 +91,8 @@ impl<'a> Directory<'a> {
         Ok(directory)
     }
 
-    /// Returns the gaps in the chain of `log` that ends with `last`, the oldest gap first. Records before `start_offset` are
-    /// not needed.
+    /// Returns the gaps in the chain of `log` that ends with `last`, the oldest gap first. Records
+    /// before `start_offset` are not needed.
     pub(super) async fn gaps(
         &self,
         log: LogId,
@@ -116,7 +120,8 @@ impl<'a> Directory<'a> {
         Ok(gaps)
     }
 
-    /// Returns the first offset of an object, and the index before the object if `log` has written it.
+    /// Returns the first offset of an object, and the index before the object if `log` has written
+    /// it.
     async fn start_of(
         &self,
         log: LogId,
@@ -183,15 +188,16 @@ fn holes(names: &Names, damaged: &[ObjectName], last: ObjectName, start_offset: 
     holes
 }
 
-/// Returns the fork that brings back as much as the disk still has, or `None` if the disk has nothing of any gap.
-/// Records before `start_offset` are not needed.
+/// Returns the fork that brings back as much as the disk still has, or `None` if the disk has
+/// nothing of any gap. Records before `start_offset` are not needed.
 pub(super) fn repair(
     archive: &Archive,
     gaps: &[Gap],
     disk: DiskStart,
     start_offset: u64,
 ) -> Option<Fork> {
-    // A missing last object is always replaced, because a restore needs the checkpoint at the end of the chain.
+    // A missing last object is always replaced, because a restore needs the checkpoint at the end
+    // of the chain.
     let is_on_disk =
         |gap: &&Gap| gap.next.is_none() || gap.last_index.is_some_and(|last| last > disk.index);
     let gap = gaps.iter().find(is_on_disk)?;
@@ -205,8 +211,9 @@ pub(super) fn repair(
     if disk.offset <= start_offset {
         return Some(Fork { previous: None, index: disk.index });
     }
-    // DURABILITY: the older part of the gap is lost. A new chain would hide that, and would give up all earlier objects. So
-    // the fork continues the missing object, and an operator can still put that object back.
+    // DURABILITY: the older part of the gap is lost. A new chain would hide that, and would give up
+    // all earlier objects. So the fork continues the missing object, and an operator can still put
+    // that object back.
     let missing = match gap.next {
         Some(next) => ObjectName {
             number: next.number - 1,
@@ -236,7 +243,8 @@ mod tests {
         }
     }
 
-    /// Returns the numbers on both sides of each hole in a chain of five objects. 0 stands for no object.
+    /// Returns the numbers on both sides of each hole in a chain of five objects. 0 stands for no
+    /// object.
     fn holes_of(listed: &[u64], damaged: &[u64], start_offset: u64) -> Vec<(u64, u64)> {
         let names = listed.iter().copied().map(name).collect();
         let damaged: Vec<_> = damaged.iter().copied().map(name).collect();

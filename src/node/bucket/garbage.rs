@@ -1,12 +1,12 @@
 //! Decides which objects and tails no reader and no restore needs. No I/O.
 //!
-//! The rules are those of a garbage collector. The *horizon* is a little before the earliest time for a restore. These
-//! objects are roots:
+//! The rules are those of a garbage collector. The *horizon* is a little before the earliest time
+//! for a restore. These objects are roots:
 //!
 //! * the last object of each log, for readers;
 //! * the last object of each log at the horizon, for restores to that time;
-//! * each object that was written since the last rows before the horizon, for restores to later times, and because it may
-//!   still join an archive.
+//! * each object that was written since the last rows before the horizon, for restores to later
+//!   times, and because it may still join an archive.
 //!
 //! A root keeps its predecessors back to its log start.
 
@@ -36,12 +36,14 @@ pub(super) struct Stored {
     pub(super) written_ms: i64,
 }
 
-/// Returns a log whose objects the newest rows do not show, so that the cleaner must not delete anything.
+/// Returns a log whose objects the newest rows do not show, so that the cleaner must not delete
+/// anything.
 pub(super) fn log_without_root(state: &State, newest: &Before) -> Option<LogId> {
     if let Some(log) = newest.without_rows.first() {
         return Some(*log);
     }
-    // All objects of a new log are recent. But a restored log needs old objects before its first row says so.
+    // All objects of a new log are recent. But a restored log needs old objects before its first
+    // row says so.
     for topic in state.topics().filter(|topic| topic.role.version > 0) {
         for (log, _) in topic.logs() {
             let Some(TailRow { row, .. }) = newest.rows.get(&log) else { return Some(log) };
@@ -81,7 +83,8 @@ pub(super) fn roots<'a>(rows: impl Iterator<Item = &'a Row>) -> BTreeMap<Id, Vec
     roots
 }
 
-/// Returns the objects of one directory that no root keeps. The objects that were written since `recent_ms` are roots, too.
+/// Returns the objects of one directory that no root keeps. The objects that were written since
+/// `recent_ms` are roots, too.
 ///
 /// # Panics
 /// If a second, simpler rule says that one of these objects is needed.
@@ -97,7 +100,8 @@ pub(super) fn unreachable_objects(
             roots.push(Root { last: object.name, log_start: object.name.log_start });
         }
     }
-    // The roots that need most come first. So a walk can end at the first object that an earlier walk has passed.
+    // The roots that need most come first. So a walk can end at the first object that an earlier
+    // walk has passed.
     roots.sort_unstable_by_key(|root| root.log_start);
     let mut passed = HashSet::new();
     let mut kept = HashSet::new();
@@ -124,8 +128,8 @@ pub(super) fn unreachable_objects(
             // This object has no predecessor, so the chain is complete.
             continue;
         }
-        // DURABILITY: a missing object can cut a chain in two. The older part is needed again when an operator puts the
-        // object back, so each object stays that can belong to that part.
+        // DURABILITY: a missing object can cut a chain in two. The older part is needed again when
+        // an operator puts the object back, so each object stays that can belong to that part.
         for object in objects {
             if object.name.end_offset > root.log_start && object.name.number < oldest.number {
                 kept.insert(object.name);
@@ -140,7 +144,8 @@ pub(super) fn unreachable_objects(
     garbage
 }
 
-/// Checks a deletion without walking any chain: a root needs itself, and the earlier records of its own writer.
+/// Checks a deletion without walking any chain: a root needs itself, and the earlier records of its
+/// own writer.
 fn assert_is_garbage(object: &Stored, roots: &[Root], recent_ms: i64) {
     let Stored { name, written_ms } = *object;
     assert!(
@@ -180,7 +185,8 @@ pub(super) fn expired_tails(tails: &Tails, horizon: &Before) -> Vec<TailName> {
 mod tests {
     use super::*;
 
-    /// Returns object `number` of a chain in which each object has ten records, and was written at the time `number`.
+    /// Returns object `number` of a chain in which each object has ten records, and was written at
+    /// the time `number`.
     fn name(number: u64, log_start: u64) -> ObjectName {
         ObjectName {
             number,
@@ -223,7 +229,8 @@ mod tests {
 
     #[test]
     fn a_missing_object_does_not_take_the_older_objects_with_it() {
-        // The missing object 4 was the first one of its writer, so no listed object names the earlier writer.
+        // The missing object 4 was the first one of its writer, so no listed object names the
+        // earlier writer.
         let last = ObjectName { writer: 8, previous_writer: 8, ..name(5, 0) };
         let names = [name(1, 0), name(2, 0), name(3, 0), last];
         assert_eq!(deleted(&names, &[Root { last, log_start: 15 }], 100), [1]);

@@ -1,7 +1,8 @@
 //! Finds the metadata and the ends of the logs for a time, by reading the indexes of tails.
 //!
-//! A tail that is missing or damaged counts as never uploaded. That is safe, because each user of a tail checks what it
-//! gets: rows say up to which time they are complete, and entries and changes must continue each other.
+//! A tail that is missing or damaged counts as never uploaded. That is safe, because each user of a
+//! tail checks what it gets: rows say up to which time they are complete, and entries and changes
+//! must continue each other.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -27,9 +28,11 @@ const REQUESTS_MAX: usize = 8;
 const CACHED_INDEXES_MAX: usize = 64;
 /// The number of tails whose entries are requested at a time.
 const TAILS_IN_MEMORY_MAX: usize = 3;
-/// Each change of the metadata is in the next tails of the metadata's leader, but at most in this many.
+/// Each change of the metadata is in the next tails of the metadata's leader, but at most in this
+/// many.
 const REPETITIONS_MAX: usize = 3;
-/// The time by which a row can be older than the interval of the tails explains, for example after an election.
+/// The time by which a row can be older than the interval of the tails explains, for example after
+/// an election.
 const STALL_MARGIN_MS: i64 = 30_000;
 
 /// The last row of each log.
@@ -71,13 +74,15 @@ pub(super) struct Before {
 pub(super) struct Moment {
     pub(super) time_ms: i64,
     pub(super) metadata: State,
-    /// The time up to which the changes of the metadata are known, if that is earlier than `time_ms`.
+    /// The time up to which the changes of the metadata are known, if that is earlier than
+    /// `time_ms`.
     pub(super) metadata_known_ms: Option<i64>,
     /// The selected topics.
     pub(super) topics: Vec<Topic>,
     /// The last row of each log up to the time.
     pub(super) earlier_rows: Rows,
-    /// The first row of each log that has all entries for the time. For an incomplete log, its last row.
+    /// The first row of each log that has all entries for the time. For an incomplete log, its last
+    /// row.
     pub(super) rows: Rows,
     /// The uploaded logs whose rows end too early.
     pub(super) incomplete: BTreeSet<LogId>,
@@ -124,7 +129,8 @@ impl History {
         })
     }
 
-    /// Returns the time of a listed tail by the clock of its node or by that of the store, whichever is earlier.
+    /// Returns the time of a listed tail by the clock of its node or by that of the store,
+    /// whichever is earlier.
     pub(super) fn earliest_time_of(&self, tail: TailName) -> i64 {
         tail.time_ms.min(self.written_ms[&tail])
     }
@@ -156,7 +162,8 @@ impl History {
         Ok(None)
     }
 
-    /// Returns the state of the bucket at a time. Returns `None` if no tail up to that time has metadata.
+    /// Returns the state of the bucket at a time. Returns `None` if no tail up to that time has
+    /// metadata.
     pub(super) async fn before(&self, time_ms: i64) -> Result<Option<Before>, BucketError> {
         let earlier = self.tails.valid.iter().copied().rev().filter(|tail| tail.time_ms <= time_ms);
         let mut indexes = std::pin::pin!(self.indexes(earlier.collect()));
@@ -189,7 +196,8 @@ impl History {
         Ok(newest.map(|metadata| Before { metadata, rows, without_rows, before_new_logs_ms }))
     }
 
-    /// Returns the partitions whose uploads have stopped while the other uploads went on, for example because they have no leader.
+    /// Returns the partitions whose uploads have stopped while the other uploads went on, for
+    /// example because they have no leader.
     pub(super) async fn stalled(&self, silence_ms: i64) -> Result<Vec<Stalled>, BucketError> {
         let Some(Before { metadata, rows, .. }) = self.before(i64::MAX).await? else {
             return Ok(Vec::new());
@@ -224,7 +232,8 @@ impl History {
             }
         }
         let mut time_ms = complete_ms - CLOCK_TOLERANCE_MS;
-        // A new topic can lack its first rows, and the rows of a lost cluster end before those of its successor begin.
+        // A new topic can lack its first rows, and the rows of a lost cluster end before those of
+        // its successor begin.
         while let Some(moment) = self.at(time_ms, &is_selected).await? {
             match moment.earlier_complete_time() {
                 Some(earlier_ms) => time_ms = earlier_ms.min(time_ms - 1),
@@ -234,7 +243,8 @@ impl History {
         Ok(None)
     }
 
-    /// Finds the metadata of a time, and the rows of the selected topics. Returns `None` if no earlier tail has metadata.
+    /// Finds the metadata of a time, and the rows of the selected topics. Returns `None` if no
+    /// earlier tail has metadata.
     pub(super) async fn at(
         &self,
         time_ms: i64,
@@ -323,10 +333,11 @@ impl History {
         Ok(replay)
     }
 
-    /// Replaces the rows of `logs` by their first rows that are complete for a time. Returns the logs that have no such row.
+    /// Replaces the rows of `logs` by their first rows that are complete for a time. Returns the
+    /// logs that have no such row.
     ///
-    /// A row must be complete until [`CLOCK_TOLERANCE_MS`] after the time. By then, all entries have been committed
-    /// on which an earlier entry of any log can depend.
+    /// A row must be complete until [`CLOCK_TOLERANCE_MS`] after the time. By then, all entries
+    /// have been committed on which an earlier entry of any log can depend.
     async fn complete_rows(
         &self,
         base: &Metadata,
@@ -355,7 +366,8 @@ impl History {
                 ended.extend(logs.extract_if(.., |log| !is_backed_up(&state, *log)));
             }
         }
-        // A deleted topic has no further rows. Its last row was written just before the deletion, unless that upload has failed.
+        // A deleted topic has no further rows. Its last row was written just before the deletion,
+        // unless that upload has failed.
         for log in ended {
             if rows
                 .get(&log)
@@ -367,7 +379,8 @@ impl History {
         Ok(logs)
     }
 
-    /// Returns the entries that some logs have only in tails, up to their rows. The entries of two tails can overlap.
+    /// Returns the entries that some logs have only in tails, up to their rows. The entries of two
+    /// tails can overlap.
     ///
     /// Each tail costs two requests, however many logs it has.
     pub(super) fn pieces<'a>(

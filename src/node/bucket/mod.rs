@@ -1,13 +1,17 @@
-//! Writes the bucket, checks it, and restores from it. [`crate::api::bucket`] reads old records for consumers.
+//! Writes the bucket, checks it, and restores from it. [`crate::api::bucket`] reads old records for
+//! consumers.
 //!
-//! The promise: **a restore to a time has the cluster of that time. Whatever the restore cannot bring back, it names,
-//! and the operator decides.** `src/docs/internals/walkthrough-backup.md` follows a record through upload and restore.
+//! The promise: **a restore to a time has the cluster of that time. Whatever the restore cannot
+//! bring back, it names, and the operator decides.** `src/docs/internals/walkthrough-backup.md`
+//! follows a record through upload and restore.
 //!
-//! Leaders upload the log of each partition as a chain of *objects*, at least once an hour. An object for each partition
-//! and minute would be too expensive, so each node also uploads one *tail* every 30 seconds, with the newest entries of all
-//! partitions that the node leads. A restore reads objects and tails. Consumers read only objects.
+//! Leaders upload the log of each partition as a chain of *objects*, at least once an hour. An
+//! object for each partition and minute would be too expensive, so each node also uploads one
+//! *tail* every 30 seconds, with the newest entries of all partitions that the node leads. A
+//! restore reads objects and tails. Consumers read only objects.
 //!
-//! The decisions are functions without I/O. The drivers read the bucket, call these functions, and act:
+//! The decisions are functions without I/O. The drivers read the bucket, call these functions, and
+//! act:
 //!
 //! | job | decisions | driver |
 //! |---|---|---|
@@ -24,13 +28,16 @@
 //!
 //! # Invariants
 //! 1. **Only the owner changes the bucket.** Each upload and each deletion needs the [`Permit`].
-//! 2. **An upload counts only after the node has seen it in the right bucket**, with the right content. Only then can
-//!    its records leave a disk.
-//! 3. **No object is ever changed.** Each attempt has a name of its own, so a request that arrives late does no harm.
-//! 4. **Only the cleaner deletes**, and only after the metadata refuses the restores that would need the objects.
-//! 5. **A restore never skips in silence.** It checks that each entry continues the previous entry. At a gap, it records
-//!    a loss, and continues only if the operator has accepted losses.
-//! 6. **Wall clocks order nothing alone.** A tail whose time contradicts the order of the leases is ignored.
+//! 2. **An upload counts only after the node has seen it in the right bucket**, with the right
+//!    content. Only then can its records leave a disk.
+//! 3. **No object is ever changed.** Each attempt has a name of its own, so a request that arrives
+//!    late does no harm.
+//! 4. **Only the cleaner deletes**, and only after the metadata refuses the restores that would
+//!    need the objects.
+//! 5. **A restore never skips in silence.** It checks that each entry continues the previous entry.
+//!    At a gap, it records a loss, and continues only if the operator has accepted losses.
+//! 6. **Wall clocks order nothing alone.** A tail whose time contradicts the order of the leases is
+//!    ignored.
 
 pub(crate) mod calls;
 mod changes;
@@ -98,13 +105,15 @@ fn is_active(bucket: &Bucket) -> bool {
 
 /// Returns true if the leaders of a topic upload its logs while the bucket is active.
 ///
-/// A majority can lose entries of a topic with `durability=memory`, so its objects could contradict its log.
+/// A majority can lose entries of a topic with `durability=memory`, so its objects could contradict
+/// its log.
 fn is_uploaded(topic: &Topic) -> bool {
     let is_off = topic.settings.get(REMOTE_STORAGE).is_some_and(|value| value == "false");
     !is_off && !topic.config.is_memory && topic.restore.is_none()
 }
 
-/// Replaces the bucket in the metadata by the result of `change`. Calls `change` again if another change came first.
+/// Replaces the bucket in the metadata by the result of `change`. Calls `change` again if another
+/// change came first.
 async fn replace_bucket(
     context: &Context,
     change: impl Fn(&State) -> Result<Option<Bucket>, Error>,

@@ -1,7 +1,8 @@
 //! Uploads the objects of one partition, and repairs its chain.
 //!
-//! An upload has three steps. The leader builds an object from its log, and stores the object. Then it proposes
-//! [`SetArchive`], which makes the object a part of the chain. Records leave the disks only after that command.
+//! An upload has three steps. The leader builds an object from its log, and stores the object. Then
+//! it proposes [`SetArchive`], which makes the object a part of the chain. Records leave the disks
+//! only after that command.
 
 use std::time::Duration;
 
@@ -71,7 +72,8 @@ impl Leader {
         self.checked = None;
     }
 
-    /// Returns true if [`Self::work`] has something to do. Reads nothing from the disk or the bucket.
+    /// Returns true if [`Self::work`] has something to do. Reads nothing from the disk or the
+    /// bucket.
     pub(super) fn has_work(&mut self, handle: &Handle, epoch: CheckEpoch, limits: Limits) -> bool {
         let now = Instant::now();
         if self.retry_at.is_some_and(|retry_at| now < retry_at) {
@@ -91,7 +93,8 @@ impl Leader {
     pub(super) async fn work(&mut self, shared: &Shared, handle: &Handle) -> Result<(), Error> {
         let result = Uploader { shared, handle, leader: self }.run().await;
         if result.is_err() {
-            // DURABILITY: the next attempt has a new writer, because the last object may or may not join the archive.
+            // DURABILITY: the next attempt has a new writer, because the last object may or may not
+            // join the archive.
             *self = Self { retry_at: Some(Instant::now() + RETRY_PAUSE), ..Self::new(self.term) };
         }
         result
@@ -108,7 +111,8 @@ impl Uploader<'_> {
         Ok(())
     }
 
-    /// Makes sure that the partition has a chain with an object of its own, and repairs what the disk can repair.
+    /// Makes sure that the partition has a chain with an object of its own, and repairs what the
+    /// disk can repair.
     async fn check(&mut self) -> Result<(), Error> {
         let log = self.handle.log();
         let state = self.shared.context.node().state();
@@ -145,8 +149,8 @@ impl Uploader<'_> {
         Ok(())
     }
 
-    /// Returns false if entries have left the disk without an upload. Only expired records can do that, while the uploads
-    /// are off or the disk is full.
+    /// Returns false if entries have left the disk without an upload. Only expired records can do
+    /// that, while the uploads are off or the disk is full.
     fn is_continued(&self, archive: &Archive) -> bool {
         if archive.is_inherited {
             self.handle.reader().log_start_offset() <= archive.inherited_end
@@ -155,7 +159,8 @@ impl Uploader<'_> {
         }
     }
 
-    /// Lists the chain, and publishes its gaps. Also returns the first offset that the chain must have.
+    /// Lists the chain, and publishes its gaps. Also returns the first offset that the chain must
+    /// have.
     async fn find_gaps(
         &self,
         archive: &Archive,
@@ -197,7 +202,8 @@ impl Uploader<'_> {
         Ok(self.leader.backlog.is_due(self.shared.limits, Instant::now()))
     }
 
-    /// Adds an object to the chain. Returns false if the first waiting batch belongs to an open transaction.
+    /// Adds an object to the chain. Returns false if the first waiting batch belongs to an open
+    /// transaction.
     async fn extend(&mut self) -> Result<bool, Error> {
         let before = self
             .handle
@@ -243,7 +249,8 @@ impl Uploader<'_> {
         let needs_base = after.is_backup && disk.offset > self.handle.log_start();
         // The numbers of the new chain begin at 1 again.
         self.leader.writer = random();
-        // The entries come first, because compaction can remove them from the disk during the long upload of the base.
+        // The entries come first, because compaction can remove them from the disk during the long
+        // upload of the base.
         let memory = self.shared.reserve(self.handle.reader().bytes_from(disk.offset)).await;
         let mut draft = self.draft(disk.index).await?;
         if needs_base {
@@ -261,8 +268,8 @@ impl Uploader<'_> {
 
     /// Uploads the entries from a fork up to the end of the archive, and then replaces that end.
     ///
-    /// DURABILITY: the archive never ends earlier than before. Other replicas can have removed all its records from their
-    /// disks, and would take the records after an earlier end for expired.
+    /// DURABILITY: the archive never ends earlier than before. Other replicas can have removed all
+    /// its records from their disks, and would take the records after an earlier end for expired.
     async fn fork(&mut self, before: Archive, fork: Fork) -> Result<Archive, Error> {
         self.leader.writer = random();
         let mut after = Archive { is_inherited: false, ..before };
@@ -307,15 +314,16 @@ impl Uploader<'_> {
         }
     }
 
-    /// Uploads the records before `end_offset` as a chain of its own, which replaces the entries up to `last_index`.
+    /// Uploads the records before `end_offset` as a chain of its own, which replaces the entries up
+    /// to `last_index`.
     async fn upload_base(
         &self,
         archive: &mut Archive,
         end_offset: u64,
         last_index: u64,
     ) -> Result<(), Error> {
-        // DURABILITY: if compaction removed tombstones meanwhile, an earlier object could have a key whose tombstone a later
-        // object lacks. The key would return with a restore.
+        // DURABILITY: if compaction removed tombstones meanwhile, an earlier object could have a
+        // key whose tombstone a later object lacks. The key would return with a restore.
         let _tombstones_stay = self.shared.context.bucket().keep_tombstones(self.handle.log());
         let deleted_before = self.handle.compaction().await?.deleted_before;
         let log_start = self.handle.log_start();
@@ -343,8 +351,9 @@ impl Uploader<'_> {
             }
         }
         archive.base = previous;
-        // DURABILITY: the offset is read after the upload, because compaction can run during the upload. The high watermark
-        // is the limit, because a mirror can still lack the records that have replaced others in its origin.
+        // DURABILITY: the offset is read after the upload, because compaction can run during the
+        // upload. The high watermark is the limit, because a mirror can still lack the records that
+        // have replaced others in its origin.
         let replaced_before = self.handle.reader().compacted().replaced_before;
         archive.replaced_before = replaced_before.min(self.handle.status().high_watermark);
         Ok(())
@@ -426,8 +435,9 @@ impl Uploader<'_> {
 
 /// Returns true if entries after the last uploaded one have left the disk.
 ///
-/// DURABILITY: the partition then needs a new chain at once, even if the partition is idle. Without a new chain, the partition has
-/// no row in the tails, and so the cluster has no newer time for a restore.
+/// DURABILITY: the partition then needs a new chain at once, even if the partition is idle. Without
+/// a new chain, the partition has no row in the tails, and so the cluster has no newer time for a
+/// restore.
 fn has_left_disk(handle: &Handle, uploaded_index: u64) -> bool {
     uploaded_index + 1 < handle.reader().first_index()
 }

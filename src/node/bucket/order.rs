@@ -1,8 +1,9 @@
 //! Orders the tails of a listing, and finds those that are missing or have a wrong time. No I/O.
 //!
-//! A restore finds its tails by the times in their names. If the clocks of a cluster were a day ahead for a minute, the tails
-//! of that minute would count as the newest tails for a day. So each name also has the generation of the lease, which never
-//! falls. Where the times fall although the generations rise, some of these times are wrong:
+//! A restore finds its tails by the times in their names. If the clocks of a cluster were a day
+//! ahead for a minute, the tails of that minute would count as the newest tails for a day. So each
+//! name also has the generation of the lease, which never falls. Where the times fall although the
+//! generations rise, some of these times are wrong:
 //!
 //! ```text
 //! generation   1    2    3    4    5    6
@@ -10,7 +11,8 @@
 //! behind      800  830  860  [20] 920  950    a short run is out of line: all other tails count
 //! ```
 //!
-//! A node begins a new series after its clock has jumped, so no tail needs the entries of an ignored tail.
+//! A node begins a new series after its clock has jumped, so no tail needs the entries of an
+//! ignored tail.
 
 use std::collections::HashMap;
 use std::ops::RangeInclusive;

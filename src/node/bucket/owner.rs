@@ -1,8 +1,9 @@
 //! Decides whether this cluster may change the bucket.
 //!
-//! Two clusters with one bucket would delete each other's objects. That could happen when a lost cluster returns after its
-//! restore, or when an operator starts a copy from disk snapshots as a drill. So a node compares the object `owner` with the
-//! [`Lease`] in the metadata at each interval, and writes or deletes only while the two match.
+//! Two clusters with one bucket would delete each other's objects. That could happen when a lost
+//! cluster returns after its restore, or when an operator starts a copy from disk snapshots as a
+//! drill. So a node compares the object `owner` with the [`Lease`] in the metadata at each
+//! interval, and writes or deletes only while the two match.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -53,11 +54,13 @@ pub(super) struct Permit {
     context: Context,
     /// The end of the permit. `None` before the first successful check, and after a revocation.
     valid_until: watch::Sender<Option<Instant>>,
-    /// The next value of [`Bucket::metadata_index`]. The next renewal of the lease stores it, which saves a command.
+    /// The next value of [`Bucket::metadata_index`]. The next renewal of the lease stores it, which
+    /// saves a command.
     pub(super) saved_metadata_index: AtomicU64,
 }
 
-/// The task that checks the owner at each interval, and renews the lease if this node leads the metadata.
+/// The task that checks the owner at each interval, and renews the lease if this node leads the
+/// metadata.
 pub(super) struct OwnerCheck {
     context: Context,
     permit: Arc<Permit>,
@@ -102,8 +105,9 @@ impl Permit {
 
     /// Stores an object, and makes sure that the right bucket has it.
     ///
-    /// DURABILITY: a directory that is not mounted accepts files like any other. So the node looks at the owner after the
-    /// upload, and then at the object. Both are there only if the object is in the real bucket.
+    /// DURABILITY: a directory that is not mounted accepts files like any other. So the node looks
+    /// at the owner after the upload, and then at the object. Both are there only if the object is
+    /// in the real bucket.
     pub(super) async fn upload(&self, path: &str, parts: Vec<Bytes>) -> Result<(), Error> {
         let store = self.store_or_error()?;
         let bytes: u64 = parts.iter().map(|part| part.len() as u64).sum();
@@ -161,7 +165,8 @@ impl Permit {
         Err(self.revoke(store.url(), owner))
     }
 
-    /// Ends the permit, because the bucket has another owner. Returns the explanation for the operator.
+    /// Ends the permit, because the bucket has another owner. Returns the explanation for the
+    /// operator.
     fn revoke(&self, url: &str, owner: Option<Owner>) -> Error {
         self.valid_until.send_replace(None);
         Error::Precondition(match owner {
@@ -197,8 +202,8 @@ impl Owner {
         Ok(Some(owner))
     }
 
-    /// Returns the cluster that has written to a bucket last, even if the object `owner` is lost. Returns `None` for an
-    /// unused bucket.
+    /// Returns the cluster that has written to a bucket last, even if the object `owner` is lost.
+    /// Returns `None` for an unused bucket.
     pub(super) async fn find(
         context: &Context,
         history: &History,
@@ -259,8 +264,8 @@ impl Owner {
         !self.claim.is_empty()
     }
 
-    /// Fails while the owner may be running. If its clock was far ahead, only the operator can know that, and says so
-    /// with `is_forced`.
+    /// Fails while the owner may be running. If its clock was far ahead, only the operator can know
+    /// that, and says so with `is_forced`.
     pub(super) fn check_is_gone(&self, is_forced: bool, advice: &str) -> Result<(), Error> {
         let silent_ms = self.written_ms.saturating_add(self.silence_ms);
         let is_from_future = self.written_ms > now_ms() + CLOCK_JUMP_MS;
@@ -294,10 +299,12 @@ impl OwnerCheck {
         self.context.limits().bucket.tail_interval
     }
 
-    /// Returns the phase in which this process makes sure that it is no copy of a running node, if that is necessary.
+    /// Returns the phase in which this process makes sure that it is no copy of a running node, if
+    /// that is necessary.
     ///
-    /// DURABILITY: a copy whose snapshots are a few seconds old still has the current lease. So after a start, a node waits until
-    /// other nodes of its cluster have renewed the lease, or until an original would have done that.
+    /// DURABILITY: a copy whose snapshots are a few seconds old still has the current lease. So
+    /// after a start, a node waits until other nodes of its cluster have renewed the lease, or
+    /// until an original would have done that.
     async fn watch_after_start(&self) -> Result<Option<Phase>, Error> {
         let state = self.context.state(Freshness::Linearizable).await?;
         let Some(bucket) = state.bucket() else { return Ok(None) };

@@ -29,7 +29,8 @@ impl Backlog {
         Self { waiting: Waiting { last_index, ..Waiting::default() }, deadline: None }
     }
 
-    /// Sets the waiting entries. `last_object_age` is the age of the last entry that is in an object.
+    /// Sets the waiting entries. `last_object_age` is the age of the last entry that is in an
+    /// object.
     pub(super) fn update(
         &mut self,
         waiting: Waiting,
@@ -39,8 +40,8 @@ impl Backlog {
     ) {
         self.waiting = waiting;
         if waiting.needs_backup && self.deadline.is_none() {
-            // The interval counts from the last object. Otherwise, frequent changes of the leader would postpone the next
-            // object forever.
+            // The interval counts from the last object. Otherwise, frequent changes of the leader
+            // would postpone the next object forever.
             self.deadline = Some(now + limits.interval.saturating_sub(last_object_age));
         }
     }
@@ -51,8 +52,9 @@ impl Backlog {
     }
 }
 
-/// Returns true if a compacted topic should upload its compacted records again, so that the cleaner can delete the objects
-/// with their earlier versions. So the bucket needs at most about twice the size of the topic.
+/// Returns true if a compacted topic should upload its compacted records again, so that the cleaner
+/// can delete the objects with their earlier versions. So the bucket needs at most about twice the
+/// size of the topic.
 pub(super) fn is_base_due(bytes_since_base: u64, compacted_bytes: u64, limits: Limits) -> bool {
     bytes_since_base > compacted_bytes.max(limits.object_bytes)
 }

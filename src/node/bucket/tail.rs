@@ -1,12 +1,14 @@
-//! The format of tails: the entries that are in no object yet. Each node uploads one tail at each interval.
+//! The format of tails: the entries that are in no object yet. Each node uploads one tail at each
+//! interval.
 //!
 //! ```text
 //! index | checkpoint of the metadata | changes of the metadata | entries of the first row | entries of the second row | ...
 //! ```
 //!
-//! The first three parts each end with a CRC-32, and each entry has checksums of its own. The index has a [`Row`] for each
-//! partition that the node leads. A row has only the entries that no earlier row of its writer has. Only the leader of the
-//! metadata adds the metadata. A large tail is split into several tails.
+//! The first three parts each end with a CRC-32, and each entry has checksums of its own. The index
+//! has a [`Row`] for each partition that the node leads. A row has only the entries that no earlier
+//! row of its writer has. Only the leader of the metadata adds the metadata. A large tail is split
+//! into several tails.
 
 use std::fmt;
 
@@ -19,8 +21,8 @@ use quipu_protocol::types::{Id, LogId};
 
 use super::changes::Changes;
 
-/// A replica that leads now has also led this long ago, or no other replica has. Asking a majority instead would wake all
-/// idle partitions.
+/// A replica that leads now has also led this long ago, or no other replica has. Asking a majority
+/// instead would wake all idle partitions.
 pub(super) const LEADERSHIP_DELAY_MS: i64 = 5_000;
 
 /// The name of a tail. Names are ordered by time.
@@ -30,10 +32,11 @@ pub(super) struct TailName {
     pub(super) node: u64,
     /// A random number that the node draws when it starts, and after its clock has jumped.
     pub(super) series: u64,
-    /// The number of confirmed tails of the series before this tail. So a listing shows which tails are missing.
+    /// The number of confirmed tails of the series before this tail. So a listing shows which tails
+    /// are missing.
     pub(super) number: u64,
-    /// The generation of the lease plus 1. It orders tails whatever the clocks show. 0 in the first format of tails, which
-    /// has neither numbers nor changes of the metadata.
+    /// The generation of the lease plus 1. It orders tails whatever the clocks show. 0 in the first
+    /// format of tails, which has neither numbers nor changes of the metadata.
     pub(super) generation: u64,
     pub(super) index_bytes: u64,
 }
@@ -64,7 +67,8 @@ pub(super) struct Row {
     pub(super) archive: Option<Archive>,
     #[prost(uint64, tag = "4")]
     pub(super) log_start: u64,
-    /// A random number of the leader. 0 if the topic is not uploaded, so that the row only keeps its objects for readers.
+    /// A random number of the leader. 0 if the topic is not uploaded, so that the row only keeps
+    /// its objects for readers.
     #[prost(uint64, tag = "5")]
     pub(super) writer: u64,
     /// The time of the oldest tail that has entries after the archive.
@@ -131,7 +135,8 @@ impl TailRow {
         self.row.archive.is_some_and(|archive| self.row.last_index > archive.last_index())
     }
 
-    /// Returns true if `other` has some of the entries between the archive of this row and this row's end.
+    /// Returns true if `other` has some of the entries between the archive of this row and this
+    /// row's end.
     pub(super) fn needs(&self, other: &Self) -> bool {
         let times = self.row.since_ms..=self.tail.time_ms;
         other.row.bytes > 0

@@ -1,4 +1,5 @@
-//! Uploads a tail at each interval, and checks that the bucket still has the earlier tails that this tail builds on.
+//! Uploads a tail at each interval, and checks that the bucket still has the earlier tails that
+//! this tail builds on.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;
@@ -116,8 +117,8 @@ impl Tails {
 
     /// Uploads a tail. Returns false if the node has to wait for a new generation of the lease.
     async fn upload(&mut self, store: &Store) -> Result<bool, Failures> {
-        // DURABILITY: a restore takes the metadata and the generation in a tail for those of the tail's time. So both are
-        // confirmed just before the clock is read.
+        // DURABILITY: a restore takes the metadata and the generation in a tail for those of the
+        // tail's time. So both are confirmed just before the clock is read.
         let began = Instant::now();
         let state = self.context.state(Freshness::Linearizable).await?;
         let time_ms = clock::read_confirmed(self.context.node())?;
@@ -172,10 +173,12 @@ impl Task for Tails {
 }
 
 impl Series {
-    /// Returns the series for a tail of the time `time_ms`. A new series uploads all entries after the archives again.
+    /// Returns the series for a tail of the time `time_ms`. A new series uploads all entries after
+    /// the archives again.
     ///
-    /// DURABILITY: a restore ignores tails with a wrong time, so the tails on the two sides of a jump of the clock must not
-    /// need each other. They must also differ in their generations: see [`super::order`].
+    /// DURABILITY: a restore ignores tails with a wrong time, so the tails on the two sides of a
+    /// jump of the clock must not need each other. They must also differ in their generations: see
+    /// [`super::order`].
     fn continue_at<'a>(last: &'a mut Option<Self>, bucket: &Bucket, time_ms: i64) -> &'a mut Self {
         let now = Instant::now();
         let mut first_generation = 0;
@@ -208,8 +211,8 @@ impl Series {
 }
 
 impl Upload<'_> {
-    /// Forgets the writers whose tails are missing or damaged, so that this tail has their entries again. The disk still has
-    /// these entries, because they are in no object.
+    /// Forgets the writers whose tails are missing or damaged, so that this tail has their entries
+    /// again. The disk still has these entries, because they are in no object.
     async fn check_earlier_tails(&mut self, store: &Store, bucket: &Bucket) -> Result<(), Error> {
         let (epoch, checked_at) = self.series.checked;
         let interval = self.context.limits().bucket.tail_interval * CHECK_INTERVALS;
@@ -290,7 +293,8 @@ impl Upload<'_> {
         Ok(())
     }
 
-    /// Adds the row of a partition with its new entries, unless the partition has no object yet or has another leader now.
+    /// Adds the row of a partition with its new entries, unless the partition has no object yet or
+    /// has another leader now.
     async fn add_row(
         &mut self,
         draft: &mut Draft,
@@ -319,7 +323,8 @@ impl Upload<'_> {
         // The first object follows in a moment. The task `bucket_uploads` reports it if that fails.
         let Some(archive) = archive.filter(|archive| !archive.is_inherited) else { return Ok(()) };
         if archive.last_index() + 1 < handle.reader().first_index() {
-            // Entries have left the disk while the uploads were off. A new chain follows in a moment, too.
+            // Entries have left the disk while the uploads were off. A new chain follows in a
+            // moment, too.
             return Ok(());
         }
         writer.tails.retain(|(_, last_index)| *last_index > archive.last_index());
@@ -363,7 +368,8 @@ impl Upload<'_> {
         let name =
             TailName { number: self.series.count, index_bytes: parts[0].len() as u64, ..name };
         self.permit.upload(&name.to_string(), parts).await?;
-        // DURABILITY: entries count as uploaded only now. After a failure, the next tail has them again.
+        // DURABILITY: entries count as uploaded only now. After a failure, the next tail has them
+        // again.
         self.series.count += 1;
         for row in index.rows {
             let Some(writer) = self.series.writers.get_mut(&row.log_id()) else { continue };
@@ -373,7 +379,8 @@ impl Upload<'_> {
             }
         }
         if let Some(last) = metadata_index {
-            // The changes of this tail go into the next tail, too. So one lost tail loses no change.
+            // The changes of this tail go into the next tail, too. So one lost tail loses no
+            // change.
             let in_two_tails = std::mem::replace(&mut self.series.metadata_index, last);
             self.permit.saved_metadata_index.store(in_two_tails, Ordering::Relaxed);
         }

@@ -1,7 +1,7 @@
 //! Starts the uploads and checks of the partitions that this node leads.
 //!
-//! Each partition has a task of its own while it has work, so a large upload delays no other partition. The tasks share
-//! only their memory: see [`Shared::reserve`].
+//! Each partition has a task of its own while it has work, so a large upload delays no other
+//! partition. The tasks share only their memory: see [`Shared::reserve`].
 
 use std::collections::{HashMap, HashSet};
 use std::ops::Range;
@@ -50,7 +50,8 @@ pub(super) struct Shared {
     pub(super) permit: Arc<Permit>,
     pub(super) limits: Limits,
     memory: Semaphore,
-    /// The records that the last check has not found in the bucket. A repair can take long, so the tasks publish them here.
+    /// The records that the last check has not found in the bucket. A repair can take long, so the
+    /// tasks publish them here.
     missing: Mutex<HashMap<LogId, Vec<Range<u64>>>>,
 }
 
@@ -99,8 +100,9 @@ impl Uploads {
         }
     }
 
-    /// Chooses one chain for a check in each interval of the tails. So the number of requests does not grow with the number
-    /// of partitions. No chain is checked more often than it gets an object.
+    /// Chooses one chain for a check in each interval of the tails. So the number of requests does
+    /// not grow with the number of partitions. No chain is checked more often than it gets an
+    /// object.
     fn schedule_check(&mut self) {
         let now = Instant::now();
         if now < self.next_check {

@@ -1,4 +1,5 @@
-//! Checks the backup. A backup that nobody checks is found damaged on the day on which it is needed.
+//! Checks the backup. A backup that nobody checks is found damaged on the day on which it is
+//! needed.
 //!
 //! | check | finds | when |
 //! |---|---|---|
@@ -8,8 +9,8 @@
 //! | [`ReadFaults`] | missing and damaged objects that a consumer has run into | at once |
 //! | [`verify`] | all of these, and damage in any object or tail | when an operator asks |
 //!
-//! Only the first two checks repair. So the others note damaged objects in the metadata as *suspects*, and raise the
-//! [`CheckEpoch`], after which all nodes repeat the first two checks.
+//! Only the first two checks repair. So the others note damaged objects in the metadata as
+//! *suspects*, and raise the [`CheckEpoch`], after which all nodes repeat the first two checks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -37,7 +38,8 @@ use crate::api::{Context, Error, Freshness};
 use crate::peer::RequestContext;
 use crate::tasks::{Failures, Task};
 
-/// The maximum number of suspects in the metadata, and of damaged objects that one verification remembers.
+/// The maximum number of suspects in the metadata, and of damaged objects that one verification
+/// remembers.
 const SUSPECTS_MAX: usize = 100;
 /// The maximum number of periods with missing tails that one check looks at.
 const HOLES_MAX: usize = 10;
@@ -157,7 +159,8 @@ async fn request_checks(context: &Context, suspects: &[String]) -> Result<(), Er
     change_bucket(context, request).await.map(drop)
 }
 
-/// Serves VerifyBucket. The page token has the last path that was read, and then the damaged paths, one in each line.
+/// Serves VerifyBucket. The page token has the last path that was read, and then the damaged paths,
+/// one in each line.
 pub(crate) async fn verify(
     context: &Context,
     request: api::VerifyBucketRequest,
@@ -207,7 +210,8 @@ pub(crate) async fn verify(
 /// The part of a verification that one call does.
 struct Page {
     store: Store,
-    /// The objects are read in the order of their paths, so those of the logs come before the tails.
+    /// The objects are read in the order of their paths, so those of the logs come before the
+    /// tails.
     last_path: String,
     suspects: Vec<String>,
     until: Instant,
@@ -261,7 +265,8 @@ impl Page {
 /// Reads an object or a tail. Returns its size, and the reason if it is damaged.
 async fn verify_object(store: &Store, path: &str) -> Result<(u64, Option<String>), BucketError> {
     let bytes = match store.get(path).await {
-        // The cleaner has deleted the object since the listing. If the object is needed, the last page says so.
+        // The cleaner has deleted the object since the listing. If the object is needed, the last
+        // page says so.
         Err(BucketError::Missing(_)) => return Ok((0, None)),
         read => read?,
     };
@@ -275,7 +280,8 @@ async fn verify_object(store: &Store, path: &str) -> Result<(u64, Option<String>
     Ok((size, verified.err()))
 }
 
-/// Returns what restores would lack to the oldest time, and to the times of missing and damaged tails.
+/// Returns what restores would lack to the oldest time, and to the times of missing and damaged
+/// tails.
 async fn earlier_losses(
     history: &History,
     oldest_ms: i64,
@@ -293,7 +299,8 @@ async fn earlier_losses(
     let Some(latest_ms) = history.latest(|_| true).await? else { return Ok(losses) };
     let times = holes.chain(damaged).filter(|time_ms| (first_ms..=latest_ms).contains(time_ms));
     for time_ms in times.take(HOLES_MAX).collect::<Vec<_>>() {
-        // Later objects have the entries of the partitions, but nothing replaces the changes of the metadata.
+        // Later objects have the entries of the partitions, but nothing replaces the changes of the
+        // metadata.
         if let Some(Moment { metadata_known_ms: Some(known_ms), .. }) =
             history.at(time_ms, |_| false).await?
         {

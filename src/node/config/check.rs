@@ -129,7 +129,8 @@ fn check_addresses(layers: &mut ConfigBuilder) {
     }
 }
 
-/// Checks that a node without TLS serves only its own machine, unless the configuration says otherwise.
+/// Checks that a node without TLS serves only its own machine, unless the configuration says
+/// otherwise.
 fn check_tls(layers: &mut ConfigBuilder) {
     let config = &layers.config;
     let why = match (config.tls.dir.is_some(), config.tls.mode) {

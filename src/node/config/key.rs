@@ -130,7 +130,8 @@ impl Key {
         }
     }
 
-    /// Parses `text` and sets the field. Returns `None` and sets nothing if the value is not allowed.
+    /// Parses `text` and sets the field. Returns `None` and sets nothing if the value is not
+    /// allowed.
     pub(super) fn apply(&self, text: &str, config: &mut ServerConfig) -> Option<Value> {
         let text = text.trim();
         match self.kind {

@@ -1,5 +1,5 @@
-//! Combines the sources: defaults, the file, the environment and flags. Later sources override earlier
-//! ones.
+//! Combines the sources: defaults, the file, the environment and flags. Later sources override
+//! earlier ones.
 
 use std::ffi::{OsStr, OsString};
 use std::fmt;

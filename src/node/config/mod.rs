@@ -1,8 +1,8 @@
 //! The configuration of a server.
 //!
-//! The table [`KEYS`] defines each key once: name, allowed values, default and description. The flags
-//! of `quipu serve`, the environment variables, the file, `--help`, `quipu config show` and the sample
-//! file are made from it.
+//! The table [`KEYS`] defines each key once: name, allowed values, default and description. The
+//! flags of `quipu serve`, the environment variables, the file, `--help`, `quipu config show` and
+//! the sample file are made from it.
 //!
 //! | Source | Name of `storage.segment_size` | Overrides |
 //! |---|---|---|
@@ -11,8 +11,8 @@
 //! | environment | `QUIPU_STORAGE_SEGMENT_SIZE` | file |
 //! | flag | `--storage-segment-size` | environment |
 //!
-//! [`load`] rejects unknown names and values out of range. It reports all problems at once, each with
-//! its source, the value and the allowed values. It returns data; it opens and starts nothing.
+//! [`load`] rejects unknown names and values out of range. It reports all problems at once, each
+//! with its source, the value and the allowed values. It returns data; it opens and starts nothing.
 //! Each key writes into the struct of the component that uses it, so no key is without effect.
 //!
 //! Read next: `table.rs` has the keys, `key.rs` the types of values, `load.rs` the sources.

@@ -42,14 +42,15 @@ pub struct ServerConfig {
     pub rejoin: bool,
     /// The rack or availability zone; empty for none.
     pub rack: String,
-    /// The time for which a node without data and without other seeds waits for the nodes of its former cluster. No
-    /// key sets it.
+    /// The time for which a node without data and without other seeds waits for the nodes of its
+    /// former cluster. No key sets it.
     pub discovery_time: Duration,
     /// Threads that run partition replicas.
     pub shards: usize,
     /// Memory for uncommitted appends.
     pub append_buffer_bytes: u32,
-    /// The maximum time for which a node that stops waits for other replicas, transfers leaderships and lets clients go.
+    /// The maximum time for which a node that stops waits for other replicas, transfers leaderships
+    /// and lets clients go.
     pub drain_timeout: Duration,
     /// The time between two runs of retention. No key sets it.
     pub retention_interval: Duration,

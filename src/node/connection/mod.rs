@@ -59,8 +59,8 @@ pub(crate) struct Connection {
 impl Connection {
     /// Prepares the connection for large amounts of data to another data center.
     ///
-    /// The usual congestion control of TCP takes each lost packet for congestion. With a round trip of
-    /// 100 ms and 1 % lost packets, it sends 1 Mbit/s. BBR measures the line instead.
+    /// The usual congestion control of TCP takes each lost packet for congestion. With a round trip
+    /// of 100 ms and 1 % lost packets, it sends 1 Mbit/s. BBR measures the line instead.
     pub(crate) fn set_long_distance(&self) {
         self.is_long_distance.store(true, Ordering::Relaxed);
     }

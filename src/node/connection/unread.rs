@@ -1,7 +1,7 @@
 //! Counts the bytes of requests that the HTTP library has received and no call has read yet.
 //!
-//! Each stream of a connection has a window of its own. A client that fills those of streams whose calls do not read
-//! would take all of the connection's window, which is large.
+//! Each stream of a connection has a window of its own. A client that fills those of streams whose
+//! calls do not read would take all of the connection's window, which is large.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -24,18 +24,21 @@ use super::Connection;
 pub(crate) struct Unread {
     client: Client,
     bytes: AtomicUsize,
-    /// Requests that have begun and whose body is not dropped. Without them, the library discards what it receives.
+    /// Requests that have begun and whose body is not dropped. Without them, the library discards
+    /// what it receives.
     requests: AtomicUsize,
 }
 
 impl Unread {
-    /// In HTTP/1.1, nothing tells where a request begins. So its connection counts as one that never ends.
+    /// In HTTP/1.1, nothing tells where a request begins. So its connection counts as one that
+    /// never ends.
     pub(crate) fn new(client: Client, is_http2: bool) -> Self {
         let requests = usize::from(!is_http2).into();
         Self { client, bytes: AtomicUsize::new(0), requests }
     }
 
-    /// Counts what the connection has received: the beginnings of requests, and bytes of their bodies.
+    /// Counts what the connection has received: the beginnings of requests, and bytes of their
+    /// bodies.
     pub(crate) fn receive(&self, requests: usize, bytes: usize) {
         let open = self.requests.fetch_add(requests, SeqCst) + requests;
         // The window limits what is unread. The rest belonged to requests that were refused.

@@ -1,4 +1,5 @@
-//! Records the time in the metadata, so that all nodes notice a jump of the clocks: see [`crate::api::clock`].
+//! Records the time in the metadata, so that all nodes notice a jump of the clocks: see
+//! [`crate::api::clock`].
 
 use std::time::{Duration, Instant};
 
@@ -73,11 +74,11 @@ struct Reading {
 }
 
 impl Reading {
-    /// Returns the jump since the last recorded time, or `None` if the time need not be recorded yet.
-    /// `last` is the last time that this node has recorded.
+    /// Returns the jump since the last recorded time, or `None` if the time need not be recorded
+    /// yet. `last` is the last time that this node has recorded.
     ///
-    /// Without `last`, the time since the last record is unknown. It then counts as a jump, which deletes
-    /// records later than necessary but never too early.
+    /// Without `last`, the time since the last record is unknown. It then counts as a jump, which
+    /// deletes records later than necessary but never too early.
     fn to_record(self, timeline: &Timeline, last: Option<Self>) -> Option<i64> {
         let Some(last_ms) = timeline.last_ms else { return Some(0) };
         let own = last.filter(|last| last.now_ms == last_ms);

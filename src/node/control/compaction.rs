@@ -1,5 +1,5 @@
-//! Compaction by key: decides what the partitions that this node leads remove, and removes it from the replicas of this
-//! node. `partition/compaction` has the rules.
+//! Compaction by key: decides what the partitions that this node leads remove, and removes it from
+//! the replicas of this node. `partition/compaction` has the rules.
 
 use std::collections::{HashMap, HashSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -38,8 +38,8 @@ type PassResult = (LogId, Result<CompactReport, CompactError>);
 
 /// Compacts the partitions of this node.
 ///
-/// The problems of single partitions are no failures of the task. They count only after `storage.compaction_delay`, and
-/// have a metric and a finding of their own.
+/// The problems of single partitions are no failures of the task. They count only after
+/// `storage.compaction_delay`, and have a metric and a finding of their own.
 pub(crate) struct Compaction {
     context: Context,
     config: CompactionConfig,
@@ -82,7 +82,8 @@ impl Problems {
         self.0.insert(log, Problem { obstacle, since, is_logged });
     }
 
-    /// Returns the problems that have lasted for `age`, and logs each once. Shorter ones are part of restarts and moves.
+    /// Returns the problems that have lasted for `age`, and logs each once. Shorter ones are part
+    /// of restarts and moves.
     fn lasting(&mut self, age: Duration) -> impl Iterator<Item = (LogId, Obstacle)> {
         let lasting = self.0.iter_mut().filter(move |(_, problem)| problem.since.elapsed() >= age);
         lasting.map(|(log, Problem { obstacle, is_logged, .. })| {
@@ -167,7 +168,8 @@ impl Compaction {
         }
     }
 
-    /// Starts a pass over the partition that has waited for the longest time, unless one is running.
+    /// Starts a pass over the partition that has waited for the longest time, unless one is
+    /// running.
     async fn start_pass(&mut self) {
         let mut due: Vec<_> = self.due.iter().map(|(log, since)| (*since, *log)).collect();
         due.sort_unstable();
@@ -200,11 +202,12 @@ impl Compaction {
         }
     }
 
-    /// Returns true if this node leads a partition, and has deleted entries that a running follower lacks.
+    /// Returns true if this node leads a partition, and has deleted entries that a running follower
+    /// lacks.
     ///
-    /// That follower copies the compacted records, and then takes the next snapshot, which the leader sends seconds later.
-    /// If a pass has moved the start of the log meanwhile, the follower lacks records again. With frequent passes, the
-    /// follower would never catch up.
+    /// That follower copies the compacted records, and then takes the next snapshot, which the
+    /// leader sends seconds later. If a pass has moved the start of the log meanwhile, the follower
+    /// lacks records again. With frequent passes, the follower would never catch up.
     async fn has_follower_before_start(&self, log: LogId) -> bool {
         let node = self.context.node();
         let Some(handle) = node.replica(log) else { return false };
@@ -325,7 +328,8 @@ impl Compaction {
         Ok(())
     }
 
-    /// Returns the offset up to which all replicas have compacted the partition, including learners.
+    /// Returns the offset up to which all replicas have compacted the partition, including
+    /// learners.
     ///
     /// # Errors
     /// A node whose replica does not answer, or waits for a repair.
@@ -402,8 +406,8 @@ fn cause_of(error: &CompactError) -> Cause {
     }
 }
 
-/// Returns the offset before which all other clusters that copy a partition have its records. They need the records that
-/// delete a key, because they may have the key.
+/// Returns the offset before which all other clusters that copy a partition have its records. They
+/// need the records that delete a key, because they may have the key.
 async fn copied_before(handle: &Handle, state: &State, topic: &Topic) -> u64 {
     let partition = topic_of(handle.log()).map_or(0, |(_, partition)| partition);
     let Some(offsets) = group_offsets(state, topic, partition, handle).await else {
@@ -420,12 +424,13 @@ fn bytes(reader: &LogReader) -> (u64, u64) {
     (clean, reader.bytes_from(reader.compacted_end()))
 }
 
-/// Deletes compacted files that retention does not keep: before `log_start`, or because of the size limit.
+/// Deletes compacted files that retention does not keep: before `log_start`, or because of the size
+/// limit.
 fn retain(reader: &LogReader, log_start: u64, kept_bytes: Option<u64>) -> storage::Result<()> {
     let mut start = log_start;
     if let Some(kept_bytes) = kept_bytes {
-        // DURABILITY: the list is read once. A pass can replace the files at any time, and the sizes of two lists
-        // would not add up.
+        // DURABILITY: the list is read once. A pass can replace the files at any time, and the
+        // sizes of two lists would not add up.
         let files = reader.compacted_files();
         let clean: u64 = files.iter().map(|file| file.bytes()).sum();
         let clean_end = files.last().map_or(0, |file| file.offsets().end);

@@ -32,8 +32,8 @@ const WATCH_EVERY: Duration = Duration::from_millis(500);
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const FORGET_EVERY: Duration = Duration::from_secs(30);
 const DEADLINE: Duration = Duration::from_secs(5);
-/// Minimum time between two assignments of a group. Clients that join and leave all the time cause no
-/// more commands.
+/// Minimum time between two assignments of a group. Clients that join and leave all the time cause
+/// no more commands.
 const ASSIGN_INTERVAL: Duration = Duration::from_secs(1);
 /// Time in which several changes are collected for one assignment.
 const DEBOUNCE: Duration = Duration::from_millis(20);
@@ -324,7 +324,8 @@ fn digest_of_topics(state: &State, group: &Group) -> u64 {
     hasher.finish()
 }
 
-/// Returns true if a group was idle for too long. `before` returns the time that lies so many milliseconds back.
+/// Returns true if a group was idle for too long. `before` returns the time that lies so many
+/// milliseconds back.
 fn is_expired(group: &Group, before: impl FnOnce(u64) -> i64) -> bool {
     let idle_ms_max = group.expire_after_idle_ms;
     if idle_ms_max == 0 {

@@ -1,4 +1,5 @@
-//! Drops the expired records of queues that have no workers, so that a time to live also protects the disks.
+//! Drops the expired records of queues that have no workers, so that a time to live also protects
+//! the disks.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -17,7 +17,8 @@ use tokio::task::yield_now;
 
 use crate::api::Context;
 
-/// Time without a commit that is reported. Members commit at least every few seconds, unless a record takes longer.
+/// Time without a commit that is reported. Members commit at least every few seconds, unless a
+/// record takes longer.
 const STALLED_MIN: Duration = Duration::from_secs(10);
 
 /// The offsets of groups at which members do not advance, although there are records.
@@ -25,8 +26,8 @@ const STALLED_MIN: Duration = Duration::from_secs(10);
 pub(crate) struct Progress(HashMap<(LogId, Id), (u64, Instant)>);
 
 impl Progress {
-    /// Returns the time since which a group has unread records from the same offset on. `former` has the progress at the
-    /// last measurement.
+    /// Returns the time since which a group has unread records from the same offset on. `former`
+    /// has the progress at the last measurement.
     fn note(&mut self, former: &Self, key: (LogId, Id), offset: u64, now: Instant) -> Instant {
         let known = former.0.get(&key).filter(|(known, _)| *known == offset);
         let since = known.map_or(now, |(_, since)| *since);
@@ -35,8 +36,8 @@ impl Progress {
     }
 }
 
-/// Returns the lags of all groups that read a partition which this node leads, and the members that do not advance.
-/// `progress` is kept from one measurement to the next one.
+/// Returns the lags of all groups that read a partition which this node leads, and the members that
+/// do not advance. `progress` is kept from one measurement to the next one.
 pub(crate) async fn measure(
     context: &Context,
     progress: &mut Progress,
@@ -129,14 +130,15 @@ impl GroupOffset<'_> {
         self.position.queue.map_or(self.offset, |queue| queue.cursor)
     }
 
-    /// Returns the size of the records that the group can still keep in its state, if it is a queue.
+    /// Returns the size of the records that the group can still keep in its state, if it is a
+    /// queue.
     pub(crate) fn free_bytes(&self) -> Option<u64> {
         self.position.queue.map(|queue| queue.free_bytes)
     }
 }
 
-/// Returns the offsets of all groups that read a partition. Returns `None` if the partition does not
-/// answer.
+/// Returns the offsets of all groups that read a partition. Returns `None` if the partition does
+/// not answer.
 pub(crate) async fn group_offsets<'a>(
     state: &'a State,
     topic: &Topic,

@@ -1,7 +1,7 @@
 //! Fetches the public keys of the OpenID Connect issuer.
 //!
-//! The node saves the keys in its data directory. So the issuer's tokens keep working while the issuer is down, also after
-//! a restart of the node.
+//! The node saves the keys in its data directory. So the issuer's tokens keep working while the
+//! issuer is down, also after a restart of the node.
 
 use std::path::Path;
 use std::time::Duration;
@@ -78,7 +78,8 @@ impl Task for KeyFetcher {
 
 /// Gives the issuer the saved keys, and returns the content of their file.
 ///
-/// A missing or damaged file is no error: logins then wait for the first fetch, which replaces the file.
+/// A missing or damaged file is no error: logins then wait for the first fetch, which replaces the
+/// file.
 async fn load(issuer: &Issuer, path: &Path) -> Value {
     let text = tokio::fs::read(path).await.unwrap_or_default();
     let saved: Value = serde_json::from_slice(&text).unwrap_or_default();
@@ -134,7 +135,8 @@ async fn get(connector: &Connector, url: &str, bearer: Option<&str>) -> Result<V
     serde_json::from_slice(response.body()).map_err(|error| format!("{url} sends no JSON: {error}"))
 }
 
-/// Parses a URL from which a node may take keys. Without TLS, anyone on the way could add a key and log in as any user.
+/// Parses a URL from which a node may take keys. Without TLS, anyone on the way could add a key and
+/// log in as any user.
 pub(crate) fn secure_endpoint(url: &str) -> Option<Endpoint> {
     let endpoint = Endpoint::try_parse(url)?;
     let is_local = matches!(&*endpoint.host, "localhost" | "127.0.0.1" | "::1");
@@ -147,8 +149,8 @@ pub(crate) fn secure_endpoint(url: &str) -> Option<Endpoint> {
 async fn save(path: &Path, keys: &Value) -> std::io::Result<()> {
     let staged = path.with_extension("new");
     tokio::fs::write(&staged, keys.to_string()).await?;
-    // DURABILITY: the content is synced, so a power failure leaves the old keys or the new keys. The directory is not
-    // synced, because the next fetch replaces old keys.
+    // DURABILITY: the content is synced, so a power failure leaves the old keys or the new keys.
+    // The directory is not synced, because the next fetch replaces old keys.
     tokio::fs::File::open(&staged).await?.sync_all().await?;
     tokio::fs::rename(staged, path).await
 }

@@ -1,4 +1,5 @@
-//! Measures the sizes of replicas and the lags of groups in regular intervals, for metrics and for all nodes.
+//! Measures the sizes of replicas and the lags of groups in regular intervals, for metrics and for
+//! all nodes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -58,7 +59,8 @@ impl Task for Measurer {
         let has_full_topics = !full.is_empty();
         context.full_topics().store(Arc::new(full));
         let (groups, stalls) = group_lag::measure(context, &mut self.progress).await;
-        // Without any change, unread records become older, leases end, and delayed records become due.
+        // Without any change, unread records become older, leases end, and delayed records become
+        // due.
         let is_done = |lag: &GroupLag| {
             let queue = lag.queue.unwrap_or_default();
             [lag.records, queue.leased, queue.retrying, queue.delayed] == [0; 4]

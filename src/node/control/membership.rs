@@ -1,7 +1,8 @@
 //! The controller: manages the nodes of the cluster, on the leader of the metadata.
 //!
 //! * Every registered node gets a replica of the metadata. Up to five of them vote.
-//! * The replicas of a node that is being removed move to other nodes. Then the node leaves the cluster.
+//! * The replicas of a node that is being removed move to other nodes. Then the node leaves the
+//!   cluster.
 //! * The coordinators of transactions get three replicas once the cluster has three active nodes.
 //! * During a rebalance, replicas and leaderships move to nodes with fewer of them.
 //! * A node that drains, has a wrong clock, or whose disk hangs, transfers the leadership of the
@@ -99,7 +100,8 @@ fn is_alive(node: &Node, id: NodeId) -> bool {
     node.liveness().is_alive(id, ALIVE_WITHIN)
 }
 
-/// Returns true if the node must register again with a new data directory. Only another leader can accept that.
+/// Returns true if the node must register again with a new data directory. Only another leader can
+/// accept that.
 fn is_outdated(node: &Node) -> bool {
     node.outdated() == Some(Outdated::Directory)
 }
@@ -201,8 +203,8 @@ fn next_command(state: &State, slots: &Slots, group: &ReplicaStats) -> Option<Co
     None
 }
 
-/// Returns the next move that gives more replicas to a coordinator of transactions. The first transaction of a small cluster
-/// creates them with one replica.
+/// Returns the next move that gives more replicas to a coordinator of transactions. The first
+/// transaction of a small cluster creates them with one replica.
 ///
 /// DURABILITY: the outcome of a transaction must be as safe as its records.
 fn next_of_coordinators(state: &State, slots: &Slots) -> Option<CommandKind> {

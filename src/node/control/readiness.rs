@@ -153,8 +153,8 @@ fn obstacle(node: &Node) -> Option<String> {
     None
 }
 
-/// Returns a partition because of which the node is not ready, with the reason. Partitions without a leader only count if
-/// `needs_leaders`.
+/// Returns a partition because of which the node is not ready, with the reason. Partitions without
+/// a leader only count if `needs_leaders`.
 fn obstacle_in_partitions(node: &Node, needs_leaders: bool) -> Option<String> {
     let state = node.state();
     own_partitions(node, &state).find_map(|(topic, n, health)| {

@@ -395,8 +395,8 @@ fn preferred(partition: &Partition) -> Option<ReplicaId> {
 
 /// Returns true if a voter has the membership at `index` on disk, as the leader of `term` expects.
 ///
-/// DURABILITY: a voter in a later term does not count. The next leader may have moved the partition to the replicas that
-/// the end of this reassignment would delete.
+/// DURABILITY: a voter in a later term does not count. The next leader may have moved the partition
+/// to the replicas that the end of this reassignment would delete.
 fn confirms(status: &ReplicaStatus, voter: ReplicaId, term: u64, index: u64) -> bool {
     if status.replica != voter {
         // The node has another replica of the partition than the voter.

@@ -26,7 +26,8 @@ const RETRY: Duration = Duration::from_secs(5);
 /// Interval at which the running replicas are searched for diverged ones.
 const DIVERGED_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The first steps of a node that has started: it learns which metadata is current, and then registers itself.
+/// The first steps of a node that has started: it learns which metadata is current, and then
+/// registers itself.
 pub(crate) struct Registration {
     context: Context,
     registration: command::Node,
@@ -35,7 +36,8 @@ pub(crate) struct Registration {
     readiness: Arc<Readiness>,
 }
 
-/// Creates and deletes replicas as the metadata specifies. The node has started once all replicas run.
+/// Creates and deletes replicas as the metadata specifies. The node has started once all replicas
+/// run.
 pub(crate) struct Reconciler {
     context: Context,
     states: watch::Receiver<Arc<State>>,
@@ -124,7 +126,8 @@ impl Reconciler {
         }
     }
 
-    /// Returns the metadata to which all replicas correspond, or `None` if this step has to visit all replicas.
+    /// Returns the metadata to which all replicas correspond, or `None` if this step has to visit
+    /// all replicas.
     fn matched_state(&mut self, state: &State) -> Option<Arc<State>> {
         let may_visit_changes_only = std::mem::take(&mut self.may_visit_changes_only);
         if may_visit_changes_only && self.diverged.is_empty() && Instant::now() < self.visit_all_at
@@ -215,7 +218,8 @@ impl Task for Reconciler {
     }
 }
 
-/// Waits until a replica stops because its log contradicts that of its group. `known` are the earlier ones.
+/// Waits until a replica stops because its log contradicts that of its group. `known` are the
+/// earlier ones.
 async fn wait_for_diverged(node: &Node, known: &[StoppedReplica]) {
     while node.registry().diverged().iter().all(|replica| known.contains(replica)) {
         tick(DIVERGED_CHECK_INTERVAL).await;

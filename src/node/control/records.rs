@@ -1,5 +1,5 @@
-//! Copies compacted records that a replica of this node lacks from other replicas: before it can take a snapshot, or
-//! because a file is lost or damaged.
+//! Copies compacted records that a replica of this node lacks from other replicas: before it can
+//! take a snapshot, or because a file is lost or damaged.
 
 use std::collections::{HashMap, HashSet};
 use std::ops::Range;
@@ -109,7 +109,8 @@ struct Copy<'a> {
 }
 
 impl Copy<'_> {
-    /// Copies the records of a range. Long ranges take several files, which stay if the copy is interrupted.
+    /// Copies the records of a range. Long ranges take several files, which stay if the copy is
+    /// interrupted.
     async fn run(&self, range: Range<u64>) -> Result<(), CompactError> {
         let mut next = range.start;
         while next < range.end {

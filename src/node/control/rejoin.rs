@@ -15,14 +15,15 @@ use crate::peer::{self, ProposeError};
 use crate::tasks::{Failures, Task};
 
 const PAUSE: Duration = Duration::from_secs(1);
-/// Time after which the former metadata has lost its majority. With slow disks, an election takes several seconds.
+/// Time after which the former metadata has lost its majority. With slow disks, an election takes
+/// several seconds.
 const LEADERLESS: Duration = Duration::from_secs(15);
 /// Replaces [`LEADERLESS`] once the former metadata has had a leader after the recovery. A missing
 /// node may then only be restarting.
 const LEADERLESS_LATER: Duration = Duration::from_secs(600);
 
-/// Waits until other nodes reject the data of this one, or until its metadata contradicts theirs. Then prepares the node
-/// for a new start with empty replicas, and requests this start.
+/// Waits until other nodes reject the data of this one, or until its metadata contradicts theirs.
+/// Then prepares the node for a new start with empty replicas, and requests this start.
 pub(crate) struct Rejoin {
     context: Context,
     registration: command::Node,
@@ -59,7 +60,8 @@ impl Task for Rejoin {
     }
 }
 
-/// Waits until other nodes reject the data of this one, and no node needs it. Returns the identity for the next start.
+/// Waits until other nodes reject the data of this one, and no node needs it. Returns the identity
+/// for the next start.
 async fn replace_outdated(context: &Context, registration: command::Node) -> Identity {
     let node = context.node();
     let mut limit = LEADERLESS;
@@ -85,11 +87,12 @@ async fn replace_outdated(context: &Context, registration: command::Node) -> Ide
     }
 }
 
-/// Waits until the log of the metadata contradicts that of the others. This happens after nodes were restored from backups
-/// of different times. Returns the identity for the next start, which copies the metadata.
+/// Waits until the log of the metadata contradicts that of the others. This happens after nodes
+/// were restored from backups of different times. Returns the identity for the next start, which
+/// copies the metadata.
 ///
-/// DURABILITY: the command needs a majority of the metadata without this replica, whose votes are forgotten. The new
-/// replica has another id.
+/// DURABILITY: the command needs a majority of the metadata without this replica, whose votes are
+/// forgotten. The new replica has another id.
 async fn replace_diverged_metadata(context: &Context) -> Identity {
     let node = context.node();
     while !node.has_diverged_metadata() {
@@ -133,8 +136,8 @@ async fn register_again(context: &Context, registration: command::Node) -> Ident
     Identity { directory, incarnation: 0, next_start, ..context.node().identity().clone() }
 }
 
-/// Proposes a command through the other nodes, because the metadata replica of this one may not know
-/// the leader any more. The metadata from an old backup may even lack the other nodes.
+/// Proposes a command through the other nodes, because the metadata replica of this one may not
+/// know the leader any more. The metadata from an old backup may even lack the other nodes.
 async fn is_accepted(context: &Context, kind: &CommandKind) -> bool {
     let node = context.node();
     let state = node.state();
@@ -156,8 +159,8 @@ async fn is_accepted(context: &Context, kind: &CommandKind) -> bool {
     false
 }
 
-/// Waits until the former metadata has no leader. As long as it has one, its majority is intact, and
-/// the other node was recovered by mistake.
+/// Waits until the former metadata has no leader. As long as it has one, its majority is intact,
+/// and the other node was recovered by mistake.
 ///
 /// Returns the identity for the next start. Returns `None` if the recovered node no longer rejects
 /// this node, or if the whole data directory turns out to be outdated. `limit` is the time without

@@ -25,7 +25,8 @@ use crate::api::queue::content;
 use crate::api::{Context, Error, Freshness};
 use crate::tasks::{Failures, Task};
 
-/// Number of logs to which the shards apply retention at once. Each call wakes them, but appends must not wait for long.
+/// Number of logs to which the shards apply retention at once. Each call wakes them, but appends
+/// must not wait for long.
 const RETAINED_TOGETHER: usize = 32;
 /// Records may exceed the configured age by this time or by a tenth of that age.
 const DELAY_MS_MIN: u64 = 60_000;
@@ -34,7 +35,8 @@ const IDLE_ROUNDS_MAX: u32 = 30;
 /// Time for which a round waits for listings of the bucket.
 const BUCKET_WAIT_MAX: Duration = Duration::from_secs(2);
 
-/// Returns the longest pause between two rounds of an idle node, in which records only become older.
+/// Returns the longest pause between two rounds of an idle node, in which records only become
+/// older.
 fn pause_max(state: &State, every: Duration) -> Duration {
     let ages = state.topics().filter_map(|topic| topic.retention().ms);
     // `expired_offset` uses half of the delay.
@@ -102,7 +104,8 @@ impl Retention {
         }
     }
 
-    /// Deletes the records of a partition that are too old, that exceed its size, or that all groups have consumed.
+    /// Deletes the records of a partition that are too old, that exceed its size, or that all
+    /// groups have consumed.
     async fn delete_expired(
         &mut self,
         handle: &Handle,
@@ -125,7 +128,8 @@ impl Retention {
             return Ok(());
         }
         let retention = topic.retention();
-        // While the bucket is down, the records on the disk still expire. So its error is returned last.
+        // While the bucket is down, the records on the disk still expire. So its error is returned
+        // last.
         let has_limit = retention.ms.is_some() || retention.bytes.is_some();
         let listed = if has_limit { self.catalog(handle).await } else { Ok(None) };
         let catalog = listed.as_ref().ok().and_then(Option::as_deref);
@@ -176,7 +180,8 @@ impl Retention {
         Ok(listed.map(drop)?)
     }
 
-    /// Returns the objects from which readers get records, or `None` if the bucket has no readable record.
+    /// Returns the objects from which readers get records, or `None` if the bucket has no readable
+    /// record.
     async fn catalog(&self, handle: &Handle) -> Result<Option<Arc<Catalog>>, BucketError> {
         let status = handle.status();
         let Some(archived) = status.archived else { return Ok(None) };
@@ -188,8 +193,8 @@ impl Retention {
         listed.unwrap_or(Err(BucketError::Loading)).map(Some)
     }
 
-    /// Returns the log start that the size limit causes on the disk. Each replica applies that limit itself, and the
-    /// queues learn it from an entry.
+    /// Returns the log start that the size limit causes on the disk. Each replica applies that
+    /// limit itself, and the queues learn it from an entry.
     async fn start_on_disk(&self, handle: &Handle) -> Result<u64, Error> {
         let on_disk = handle.log_start();
         if on_disk > handle.status().log_start && self.context.node().state().bucket().is_some() {
@@ -213,7 +218,8 @@ impl Retention {
             return Ok(());
         }
         let Some((topic, partition)) = topic_of(handle.log()) else { return Ok(()) };
-        // DURABILITY: a group that this round does not see yet needs the records that are stored from now on.
+        // DURABILITY: a group that this round does not see yet needs the records that are stored
+        // from now on.
         let end = end.min(handle.status().high_watermark);
         let positions = handle.group_positions().await?;
         let log_start = handle.status().log_start;
@@ -332,8 +338,9 @@ impl Retention {
     }
 }
 
-/// Returns the offset up to which all groups of a topic have read. A topic without groups keeps all records, unless it
-/// `needs_subscribers`. Clusters that copy the topic also need records, but do not replace a group of this cluster.
+/// Returns the offset up to which all groups of a topic have read. A topic without groups keeps all
+/// records, unless it `needs_subscribers`. Clusters that copy the topic also need records, but do
+/// not replace a group of this cluster.
 fn first_needed(offsets: &[GroupOffset<'_>], needs_subscribers: bool) -> u64 {
     let has_groups = offsets.iter().any(|found| found.group.mode() != Mode::Link);
     if !has_groups && !needs_subscribers {
@@ -360,8 +367,9 @@ async fn expired_offset(
     offset_before(handle, time.before_in(topic, age_ms), time.now_ms).await.map(Some)
 }
 
-/// Returns the offset after the last entry that is older than `time_ms`, or 0 if there is none. Entries with an
-/// impossible time do not count. They expire with the later entry that corrected the clock.
+/// Returns the offset after the last entry that is older than `time_ms`, or 0 if there is none.
+/// Entries with an impossible time do not count. They expire with the later entry that corrected
+/// the clock.
 pub(super) async fn offset_before(
     handle: &Handle,
     time_ms: i64,

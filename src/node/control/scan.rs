@@ -1,8 +1,8 @@
 //! Finds the matching records of filtered queues, in the partitions that this node leads.
 //!
 //! Replicas apply commands without reading records, so they cannot evaluate a filter. Instead, the
-//! leader *scans* the log, and proposes [`AddRecords`] with the offsets of the matches. These become
-//! open records, which workers lease. The cursor of the queue passes all other records.
+//! leader *scans* the log, and proposes [`AddRecords`] with the offsets of the matches. These
+//! become open records, which workers lease. The cursor of the queue passes all other records.
 //!
 //! While nothing matches, the progress stays in memory, and the leader stores it every ten seconds.
 
@@ -127,7 +127,8 @@ struct Progress {
     since: Instant,
 }
 
-/// The conditions under which records were read. If one of them changes, the scan begins again at the cursor.
+/// The conditions under which records were read. If one of them changes, the scan begins again at
+/// the cursor.
 #[derive(PartialEq)]
 struct Basis {
     leader_epoch: u64,
@@ -201,8 +202,8 @@ impl Scan {
         self.set_progress(None);
     }
 
-    /// Reads the next records, and stores the result if that is due. If there is nothing to read, returns the longest
-    /// time to wait for a change of the partition.
+    /// Reads the next records, and stores the result if that is due. If there is nothing to read,
+    /// returns the longest time to wait for a change of the partition.
     async fn scan(&mut self, handle: &Handle) -> Result<Option<Duration>, Error> {
         let context = &self.context.clone();
         let ScanKey { topic, partition: number, .. } = self.key;
@@ -263,8 +264,9 @@ impl Scan {
     /// Proposes the result of reading with a subscription.
     async fn store(&mut self, command: AddRecords, used: &Subscription) -> Result<(), Error> {
         self.set_progress(None);
-        // DURABILITY: the metadata of this node can lag. A replaced filter would skip records that were stored after its
-        // replacement. So the newest metadata, requested after the records were read, must still have the filter.
+        // DURABILITY: the metadata of this node can lag. A replaced filter would skip records that
+        // were stored after its replacement. So the newest metadata, requested after the records
+        // were read, must still have the filter.
         let newest = self.context.state(Freshness::Linearizable).await?;
         if self.key.find(&newest).is_none_or(|(.., current)| current != used) {
             return Ok(());
@@ -306,7 +308,8 @@ impl ScanKey {
     }
 }
 
-/// Lists the first matches among `new` offsets. No record after the end of the subscription matches.
+/// Lists the first matches among `new` offsets. No record after the end of the subscription
+/// matches.
 async fn read(
     context: &Context,
     queue: &Group,

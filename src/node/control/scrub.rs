@@ -1,8 +1,8 @@
 //! Scrubbing: reads all segments regularly, so that corruption is found and repaired while other
 //! replicas are intact.
 //!
-//! The reader of a log remembers the corruption that it finds, and `quipu doctor` reports that. The failures here are
-//! files that cannot be read at all.
+//! The reader of a log remembers the corruption that it finds, and `quipu doctor` reports that. The
+//! failures here are files that cannot be read at all.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -63,7 +63,8 @@ impl Scrubber {
         }
     }
 
-    /// Returns the next file of the pass, and sets the time for the file after it. Returns `None` between two passes.
+    /// Returns the next file of the pass, and sets the time for the file after it. Returns `None`
+    /// between two passes.
     fn next_file(&mut self) -> Option<File> {
         let (began, bytes_total) = match self.pass {
             Some(pass) => pass,
@@ -127,8 +128,8 @@ impl Task for Scrubber {
     }
 }
 
-/// Reads a whole log from the disk, so that its reader knows all corrupt entries. Tries again until every file
-/// was read, or until the replica is gone.
+/// Reads a whole log from the disk, so that its reader knows all corrupt entries. Tries again until
+/// every file was read, or until the replica is gone.
 pub(super) async fn verify(context: Context, handle: Handle) {
     let effect = "the partition keeps its former replicas";
     let status = context.runner().register("log_verification", effect);

@@ -92,7 +92,8 @@ async fn delete_topics(context: &Context, state: &State) -> Result<(), Failures>
     failures.into_result()
 }
 
-/// Returns true if another cluster may still need records of a topic whose only remaining groups are those of links.
+/// Returns true if another cluster may still need records of a topic whose only remaining groups
+/// are those of links.
 ///
 /// DURABILITY: queues in the other cluster can subscribe to its copy of the topic.
 async fn is_needed_by_copies(context: &Context, state: &State, topic: &Topic) -> bool {

@@ -1,8 +1,8 @@
 //! Ends transactions that stay open in the partitions that this node leads.
 //!
-//! The coordinator usually sends the outcome within milliseconds. If a node or a client has failed, the leader of the
-//! partition asks for it. So readers never wait for longer than the timeout of a transaction, and nothing depends on the node
-//! that ran it.
+//! The coordinator usually sends the outcome within milliseconds. If a node or a client has failed,
+//! the leader of the partition asks for it. So readers never wait for longer than the timeout of a
+//! transaction, and nothing depends on the node that ran it.
 
 use std::collections::HashMap;
 use std::sync::atomic::Ordering;
@@ -30,7 +30,8 @@ const AT_ONCE_MAX: usize = 100;
 /// The time since which this node knows each transaction, by its log, its producer and its number.
 type KnownSince = HashMap<(LogId, u64, u64), Instant>;
 
-/// Finishes the transactions of coordinators that this node leads, if the node that ran them has failed.
+/// Finishes the transactions of coordinators that this node leads, if the node that ran them has
+/// failed.
 pub(crate) struct UnfinishedTransactions {
     context: Context,
     known: KnownSince,

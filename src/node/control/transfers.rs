@@ -37,8 +37,9 @@ struct Failure {
 }
 
 impl Transfers {
-    /// Returns true if the leadership of a partition may be transferred to `to` now. This node leads it in `term`, and no
-    /// transfer is in progress. So an earlier one in the same term has failed.
+    /// Returns true if the leadership of a partition may be transferred to `to` now. This node
+    /// leads it in `term`, and no transfer is in progress. So an earlier one in the same term has
+    /// failed.
     pub(crate) fn may_begin(&mut self, log: LogId, term: u64, to: NodeId, now: Instant) -> bool {
         if let Some(earlier) = self.begun.remove(&log).filter(|earlier| earlier.term == term) {
             self.note_failure(log, earlier, now);

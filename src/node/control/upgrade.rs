@@ -1,7 +1,7 @@
 //! Finalizes upgrades, on the leader of the metadata.
 //!
-//! Until then, each node can return to the earlier version. So the cluster first has to run for a day in which all
-//! nodes have the new version and all replicas are healthy.
+//! Until then, each node can return to the earlier version. So the cluster first has to run for a
+//! day in which all nodes have the new version and all replicas are healthy.
 
 use std::time::Duration;
 

@@ -1,7 +1,8 @@
 //! Reads logs before other replicas are removed.
 //!
-//! DURABILITY: a replica can have corrupt entries and not know it yet. If the last other one is removed, nothing can
-//! repair them. A move to new replicas needs no verification, because the leader reads all entries for them.
+//! DURABILITY: a replica can have corrupt entries and not know it yet. If the last other one is
+//! removed, nothing can repair them. A move to new replicas needs no verification, because the
+//! leader reads all entries for them.
 
 use std::collections::HashMap;
 
@@ -23,7 +24,8 @@ struct Verification {
 }
 
 impl Verifications {
-    /// Returns true if the whole log was read in this term and has no corrupt entries. Starts to read it if necessary.
+    /// Returns true if the whole log was read in this term and has no corrupt entries. Starts to
+    /// read it if necessary.
     pub(super) fn is_verified(&mut self, context: &Context, handle: &Handle, term: u64) -> bool {
         let start = || {
             tracing::info!(log = %handle.log(), "verifying the log before replicas are removed");

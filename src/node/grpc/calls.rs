@@ -1,7 +1,9 @@
-//! The calls of the API. [`ApiService`] is the only way to the functions of [`crate::api`]: it admits
-//! each call, counts it, checks its client and creates its context. Limits for all calls belong here.
+//! The calls of the API. [`ApiService`] is the only way to the functions of [`crate::api`]: it
+//! admits each call, counts it, checks its client and creates its context. Limits for all calls
+//! belong here.
 //!
-//! A new call needs its entry in `proto/`, with the permissions for it, and its function in [`dispatch`].
+//! A new call needs its entry in `proto/`, with the permissions for it, and its function in
+//! [`dispatch`].
 
 use std::borrow::Cow;
 use std::net::{IpAddr, Ipv4Addr};
@@ -63,7 +65,8 @@ pub(crate) struct ApiService {
 /// The state that single features keep between their calls.
 #[derive(Debug, Default)]
 struct Features {
-    /// Serves the requests of Kafka clients that other nodes forward. `None` if the protocol is off.
+    /// Serves the requests of Kafka clients that other nodes forward. `None` if the protocol is
+    /// off.
     kafka: Option<kafka::Server>,
     key_orders: Arc<queue::key_order::KeyOrders>,
     problems: Shared<problems::Found>,
@@ -414,7 +417,8 @@ impl Call {
             let counters = state.counters().clone();
             let opening = async {
                 let (caller, permit) = admit(&state, gate, method, &mut request).await?;
-                // A stream ends in order when its token expires, so that clients open it again with their next token.
+                // A stream ends in order when its token expires, so that clients open it again with
+                // their next token.
                 let lifetime =
                     caller.as_deref().and_then(Caller::user).and_then(Principal::lifetime);
                 let token_end = lifetime.and_then(|lifetime| Instant::now().checked_add(lifetime));
@@ -548,8 +552,8 @@ impl<A> Stream for Responses<A> {
     }
 }
 
-/// Returns true for calls that wait for records. They end when the client may no longer make them. All others run to
-/// their end, so that the client learns the outcome.
+/// Returns true for calls that wait for records. They end when the client may no longer make them.
+/// All others run to their end, so that the client learns the outcome.
 fn waits(method: Method) -> bool {
     matches!(method, Method::Fetch | Method::Receive)
 }
@@ -559,7 +563,8 @@ fn reads_records(method: Method) -> bool {
     matches!(method, Method::Fetch | Method::Receive | Method::ListFailedRecords)
 }
 
-/// Returns the time for which a call may wait for the quota of its user. The call keeps half of its time for its work.
+/// Returns the time for which a call may wait for the quota of its user. The call keeps half of its
+/// time for its work.
 fn quota_wait_max(context: RequestContext) -> Duration {
     context.timeout.map_or(WAIT_MAX, |timeout| WAIT_MAX.min(timeout / 2))
 }
@@ -577,8 +582,8 @@ fn throttled(responses: Messages<PullResponse>, throttle: Throttle) -> Messages<
     responses.and_then(wait).boxed()
 }
 
-/// Checks the token of a client, and takes a permit for its call. [`Call::unary`] and [`messages`] check the permissions for
-/// its requests.
+/// Checks the token of a client, and takes a permit for its call. [`Call::unary`] and [`messages`]
+/// check the permissions for its requests.
 async fn admit(
     state: &Context,
     gate: Gate,
@@ -689,7 +694,8 @@ fn account(request: &Request<Body>) -> Client {
     connection(request).map(|connection| connection.client.clone()).unwrap_or_default()
 }
 
-/// Returns the messages of a request stream. It ends with the first one that the client may not send.
+/// Returns the messages of a request stream. It ends with the first one that the client may not
+/// send.
 fn messages<Q>(method: Method, request: Request<Body>) -> Result<Messages<Q>, Error>
 where
     Q: DecodeMessage + Guarded + Send + 'static,
@@ -722,7 +728,8 @@ fn requests<Q: DecodeMessage>(
     Ok(stream::requests(request, bytes_max, share)?.into_inner().map_err(Error::from).boxed())
 }
 
-/// Checks the permissions for each request. `refuse` replaces the requests that the client may not send.
+/// Checks the permissions for each request. `refuse` replaces the requests that the client may not
+/// send.
 fn checked<Q: Guarded + Send + 'static>(
     requests: Messages<Q>,
     caller: Option<Arc<Caller>>,
@@ -742,8 +749,8 @@ fn checked<Q: Guarded + Send + 'static>(
 }
 
 /// Waits for the only message of a request, for a limited time: a client that never completes its
-/// request must not keep its memory. Also returns the rest of the request, which counts the memory of the message
-/// until it is dropped.
+/// request must not keep its memory. Also returns the rest of the request, which counts the memory
+/// of the message until it is dropped.
 async fn receive(
     request: Request<Body>,
     bytes_max: usize,

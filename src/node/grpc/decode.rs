@@ -1,7 +1,8 @@
 //! Decodes requests with a limit on the memory of the result.
 //!
-//! The size of a request does not limit that memory: an empty item of a list has two bytes on the wire, and can need
-//! hundreds as a struct. So the node first walks through the encoded request and adds up what its items will need.
+//! The size of a request does not limit that memory: an empty item of a list has two bytes on the
+//! wire, and can need hundreds as a struct. So the node first walks through the encoded request and
+//! adds up what its items will need.
 
 use std::sync::LazyLock;
 
@@ -14,14 +15,16 @@ use tonic::Status;
 
 use crate::api::Error;
 
-/// Maximum memory for the items of one request, in bytes. It allows about 200,000 partitions, for example.
+/// Maximum memory for the items of one request, in bytes. It allows about 200,000 partitions, for
+/// example.
 const ITEM_BYTES_MAX: usize = 24 << 20;
 /// The memory of a decoded field, without its content: the size of a `String` or a `Vec`.
 const FIELD_BYTES: usize = 24;
 /// A batch stays encoded: see [`quipu_protocol::proto`].
 const BATCH: &str = "quipu.v1.RecordBatch";
 
-/// The request of each call, by the number of the call. `None` if it has no list, or does not come from a client.
+/// The request of each call, by the number of the call. `None` if it has no list, or does not come
+/// from a client.
 static WITH_LISTS: LazyLock<Vec<Option<MessageDescriptor>>> = LazyLock::new(|| {
     Method::ALL
         .iter()

@@ -1,7 +1,7 @@
 //! Calls that need no token: health and reflection.
 //!
-//! Every client can make them, so they take little memory: requests are small and must arrive in time, and the responses of
-//! reflection are slices of the program's own descriptors.
+//! Every client can make them, so they take little memory: requests are small and must arrive in
+//! time, and the responses of reflection are slices of the program's own descriptors.
 
 use std::collections::{HashMap, VecDeque};
 use std::pin::Pin;
@@ -35,7 +35,8 @@ use crate::connection::Connection;
 
 /// Maximum size of a request: it contains the name of a service or of a file.
 const REQUEST_BYTES_MAX: usize = 1 << 10;
-/// Number of permits that a reflection call takes. It reads many requests, so it needs more memory than a health check.
+/// Number of permits that a reflection call takes. It reads many requests, so it needs more memory
+/// than a health check.
 const REFLECTION_PERMITS: u32 = 8;
 const REFLECTION: &str = "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo";
 

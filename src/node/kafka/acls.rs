@@ -1,7 +1,8 @@
 //! DescribeAcls, CreateAcls and DeleteAcls: the permissions of users as Kafka's tools know them.
 //!
-//! [`permissions_of`] translates an ACL. Several ACLs can become the same permission, so a permission remembers its ACL. A
-//! tool such as Terraform then finds exactly the ACLs that it has created. [`resource_of`] shows all other permissions.
+//! [`permissions_of`] translates an ACL. Several ACLs can become the same permission, so a
+//! permission remembers its ACL. A tool such as Terraform then finds exactly the ACLs that it has
+//! created. [`resource_of`] shows all other permissions.
 
 use quipu_engine::cluster::command::{Grant, KafkaAcl, User};
 use quipu_engine::group::subscription;
@@ -322,7 +323,8 @@ pub(super) async fn delete(client: Client, request: DeleteAclsRequest) -> Delete
     DeleteAclsResponse { filter_results, ..DeleteAclsResponse::default() }
 }
 
-/// Revokes each permission of which a filter selects an ACL, and adds all ACLs of that permission to `deleted`.
+/// Revokes each permission of which a filter selects an ACL, and adds all ACLs of that permission
+/// to `deleted`.
 async fn delete_selected(
     client: &Client,
     filter: &AclFilter,

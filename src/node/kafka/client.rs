@@ -1,7 +1,8 @@
 //! The client that sends a request, and what it may do.
 //!
-//! A node without TLS has no users, and serves all requests. Otherwise the client logs in first: see [`super::login`]. Each
-//! request then needs the permissions of the gRPC call that does the same, and [`crate::api::access`] checks them.
+//! A node without TLS has no users, and serves all requests. Otherwise the client logs in first:
+//! see [`super::login`]. Each request then needs the permissions of the gRPC call that does the
+//! same, and [`crate::api::access`] checks them.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -42,8 +43,8 @@ pub(super) struct Client {
 }
 
 impl Client {
-    /// Fails unless the client may do what a request of the API does. Closes the connection if its token is no longer
-    /// valid: clients stop at an error, but log in again with another token.
+    /// Fails unless the client may do what a request of the API does. Closes the connection if its
+    /// token is no longer valid: clients stop at an error, but log in again with another token.
     ///
     /// # Errors
     /// Those of [`Caller::check`].
@@ -59,7 +60,8 @@ impl Client {
         }
     }
 
-    /// Fails unless the client has a permission for a topic or a group. An empty name stands for any.
+    /// Fails unless the client has a permission for a topic or a group. An empty name stands for
+    /// any.
     ///
     /// # Errors
     /// Those of [`Caller::check`].
@@ -79,7 +81,8 @@ impl Client {
         self.check(&&[Need::new(permission, Object::Described, name)][..]).await
     }
 
-    /// Serves a request that creates its group if necessary, and writes a creation to the audit log.
+    /// Serves a request that creates its group if necessary, and writes a creation to the audit
+    /// log.
     pub(super) async fn auditing_creation<R>(
         self,
         group: String,
@@ -105,7 +108,8 @@ impl Client {
         response
     }
 
-    /// Returns true if the client has a permission for a topic or a group, as far as this node knows.
+    /// Returns true if the client has a permission for a topic or a group, as far as this node
+    /// knows.
     pub(super) fn has(&self, permission: Permission, name: &str) -> bool {
         let need = Need::new(permission, Object::Name, name);
         self.caller.as_ref().is_none_or(|caller| caller.may(&need))
@@ -153,7 +157,8 @@ impl Client {
         Caller::view(self.caller.as_deref())
     }
 
-    /// Returns the throttle of the client's user. Only the node with the client's connection applies the quota.
+    /// Returns the throttle of the client's user. Only the node with the client's connection
+    /// applies the quota.
     pub(super) fn throttle(&self) -> Throttle {
         if self.is_forwarded {
             return Caller::throttle(None);
@@ -167,7 +172,8 @@ impl Client {
         !self.is_forwarded && self.server.context.node().shares_address()
     }
 
-    /// Returns the context of a request to the leader of a partition. Clients send it there themselves, if they can.
+    /// Returns the context of a request to the leader of a partition. Clients send it there
+    /// themselves, if they can.
     pub(super) fn call(&self, timeout_ms: i32) -> RequestContext {
         RequestContext { may_forward: self.is_anywhere(), ..call(timeout_ms) }
     }

@@ -3,8 +3,8 @@
 //! A struct is a table of fields, see `messages`. Each field has the versions in which it exists.
 //! "Flexible" versions have shorter lengths, and tagged fields at the end of each struct.
 //!
-//! Requests can be malicious. So [`Reader`] compares each length with the rest of the request before it
-//! allocates memory, and limits the number of elements in all arrays together.
+//! Requests can be malicious. So [`Reader`] compares each length with the rest of the request
+//! before it allocates memory, and limits the number of elements in all arrays together.
 
 use std::ops::RangeBounds;
 
@@ -35,7 +35,8 @@ pub struct Reader {
 
 /// A message that is being written.
 ///
-/// Its parts are the large payloads in `parts` and the bytes between them. `last` follows all others.
+/// Its parts are the large payloads in `parts` and the bytes between them. `last` follows all
+/// others.
 #[derive(Debug, Default)]
 pub struct Writer {
     parts: Vec<Bytes>,
@@ -80,12 +81,14 @@ impl Reader {
         Self { bytes, version, is_flexible, elements_left: ELEMENTS_MAX }
     }
 
-    /// Limits the elements of all arrays that are still to be read. An element takes more memory than its encoding.
+    /// Limits the elements of all arrays that are still to be read. An element takes more memory
+    /// than its encoding.
     pub fn limit_elements(&mut self, max: usize) {
         self.elements_left = self.elements_left.min(max);
     }
 
-    /// Returns the number of elements in all arrays that were read, unless [`Self::limit_elements`] was called.
+    /// Returns the number of elements in all arrays that were read, unless [`Self::limit_elements`]
+    /// was called.
     pub fn elements_read(&self) -> usize {
         ELEMENTS_MAX - self.elements_left
     }
@@ -329,8 +332,8 @@ impl Nullable for String {
     }
 }
 
-/// Returns as much of a text as versions with short lengths can have. A longer one would make the rest of the message
-/// unreadable.
+/// Returns as much of a text as versions with short lengths can have. A longer one would make the
+/// rest of the message unreadable.
 fn shortened(text: &str) -> &str {
     let mut ends = (0..=text.len().min(i16::MAX as usize)).rev();
     let end = ends.find(|end| text.is_char_boundary(*end));

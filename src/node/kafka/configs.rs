@@ -136,7 +136,8 @@ pub(super) fn translate(
             "max.message.bytes" if value.parse().is_ok_and(|max: u32| max > BATCH_BYTES_MAX) => {
                 BATCH_BYTES_MAX.to_string()
             }
-            // Quipu refuses 0, because some users mean "no limit" by it. For Kafka, it has never meant that.
+            // Quipu refuses 0, because some users mean "no limit" by it. For Kafka, it has never
+            // meant that.
             "retention.ms" | "retention.bytes" if value == "0" => "1".to_owned(),
             _ if !has_type(&value, type_of(&name)) && Setting::named(&name).is_none() => {
                 return Err(Error::InvalidConfig {
@@ -259,7 +260,8 @@ fn of_group(settings: Vec<(&str, String, bool)>) -> Vec<DescribeConfigsResourceR
     shown.collect()
 }
 
-/// Returns what tools want to know about a node. It is read-only, because the nodes have configuration files.
+/// Returns what tools want to know about a node. It is read-only, because the nodes have
+/// configuration files.
 fn of_broker(client: &Client) -> Vec<DescribeConfigsResourceResult> {
     let creates_topics = client.server.config.creates_topics.to_string();
     let partitions = client.server.context.limits().topic_partitions.to_string();

@@ -5,9 +5,9 @@
 //! response: i32 length   i32 number   tags   content
 //! ```
 //!
-//! Each request has two steps. The first one decodes it and submits its batches; then the next request is
-//! read. The second one waits for the result. So several produce requests run at the same time, and
-//! responses have the order of the requests.
+//! Each request has two steps. The first one decodes it and submits its batches; then the next
+//! request is read. The second one waits for the result. So several produce requests run at the
+//! same time, and responses have the order of the requests.
 
 use std::fmt::Display;
 use std::io::{self, Cursor};
@@ -54,9 +54,11 @@ const UNANSWERED_MAX: usize = 100;
 const UNANSWERED_BYTES_MAX: usize = 32 << 20;
 /// The elements of a produce request with an empty batch: its topic and its partition.
 const ELEMENTS_WITHOUT_BATCH: usize = 2;
-/// Minimum size of an element in other produce requests: both elements have a batch, whose header has 61 bytes.
+/// Minimum size of an element in other produce requests: both elements have a batch, whose header
+/// has 61 bytes.
 const ELEMENT_BYTES_MIN: usize = 30;
-/// The memory that an element of an array needs while its request is served, with its part of the response.
+/// The memory that an element of an array needs while its request is served, with its part of the
+/// response.
 const ELEMENT_MEMORY_BYTES: usize = 200;
 /// The configuration of clients that do not log in, or not with a token.
 const LOGIN_ADVICE: &str = "they need a token: set security.protocol=SASL_SSL, and sasl.mechanism to PLAIN, SCRAM-SHA-256, SCRAM-SHA-512 or \
@@ -138,7 +140,8 @@ pub(super) async fn serve(
     };
     tokio::select! {
         ended = served => if let Err(error) = ended {
-            // The client sees the end of its connection. Any client can cause this line at any rate.
+            // The client sees the end of its connection. Any client can cause this line at any
+            // rate.
             tracing::debug!(%error, "closing the connection of a Kafka client");
         },
         error = logged_out => tracing::debug!(%error, "closing the connection of a Kafka client"),
@@ -188,8 +191,8 @@ impl Connection {
                 .map_err(io::Error::other)?;
             let check = |start: &[u8]| check_start(len, start);
             let request = receive(&mut input, len, &mut share, check).await?;
-            // Only a fetch waits for the user's limit of calls. The members of a group wait for each other, so with that
-            // limit, they could not all join.
+            // Only a fetch waits for the user's limit of calls. The members of a group wait for
+            // each other, so with that limit, they could not all join.
             let is_fetch = [Api::Fetch, Api::ShareFetch]
                 .iter()
                 .any(|api| request.starts_with(&[0, *api as u8]));
@@ -216,7 +219,8 @@ impl Connection {
         let api = Api::of(key).ok_or_else(|| self.unknown(&header, key, version))?;
         let head = Head { api, version, number };
         if !api.is_served(version) {
-            // The client asks again with a version of the list. The list has the format of version 0.
+            // The client asks again with a version of the list. The list has the format of
+            // version 0.
             return match api {
                 Api::ApiVersions => {
                     let head = Head { version: 0, ..head };
@@ -370,7 +374,8 @@ impl Connection {
     }
 }
 
-/// Returns true for the requests that can add to a log, apart from Produce and from the heartbeats of members.
+/// Returns true for the requests that can add to a log, apart from Produce and from the heartbeats
+/// of members.
 fn is_change(api: Api) -> bool {
     matches!(
         api,
@@ -397,7 +402,8 @@ fn is_change(api: Api) -> bool {
     )
 }
 
-/// Reads the numbers at the beginning of a request: its kind, its version, and the one that its response repeats.
+/// Reads the numbers at the beginning of a request: its kind, its version, and the one that its
+/// response repeats.
 pub(super) fn numbers(request: &mut Bytes) -> io::Result<(i16, i16, i32)> {
     let key = request.try_get_i16()?;
     let version = request.try_get_i16()?;
@@ -549,7 +555,8 @@ fn answer<
 
 /// Submits the batches of a request before the next request is read.
 async fn produce(head: Head, client: Client, mut content: Reader) -> Result<Answering, Malformed> {
-    // Many of these requests can wait for their results. So their memory must follow that of their batches.
+    // Many of these requests can wait for their results. So their memory must follow that of their
+    // batches.
     content.limit_elements(ELEMENTS_WITHOUT_BATCH + content.len() / ELEMENT_BYTES_MIN);
     let bytes = content.len();
     let request = Value::read(&mut content)?;
@@ -611,8 +618,8 @@ fn check_start(len: usize, start: &[u8]) -> io::Result<()> {
 
 /// Sends the responses in the order of the requests.
 ///
-/// A connection counts as one call while it waits for a result. So clients that do not read their responses
-/// cannot use up the calls of a node.
+/// A connection counts as one call while it waits for a result. So clients that do not read their
+/// responses cannot use up the calls of a node.
 async fn write(
     context: &Context,
     mut queue: mpsc::Receiver<Unanswered>,

@@ -110,7 +110,8 @@ impl Refusal {
 /// Returns the code of an error, and counts its reason.
 pub(super) fn code(context: &Context, error: &Error) -> i16 {
     context.counters().count_reason(error);
-    // Clients send the missing batch and this one again: see `kafka/failed.rs`. Other producers expire soon.
+    // Clients send the missing batch and this one again: see `kafka/failed.rs`. Other producers
+    // expire soon.
     if error.lacks_earlier_batch() || error.has_too_many_producers() {
         return NOT_ENOUGH_REPLICAS;
     }
@@ -134,8 +135,8 @@ pub(super) fn code(context: &Context, error: &Error) -> i16 {
     code_of(error.reason().unwrap_or(Reason::Unspecified))
 }
 
-/// Returns the code of an error for a request to the coordinator of a group, or for an id. Clients send it again if a
-/// partition or the metadata has no leader.
+/// Returns the code of an error for a request to the coordinator of a group, or for an id. Clients
+/// send it again if a partition or the metadata has no leader.
 pub(super) fn group_code(context: &Context, error: &Error) -> i16 {
     match code(context, error) {
         NOT_LEADER_OR_FOLLOWER | REQUEST_TIMED_OUT | NOT_ENOUGH_REPLICAS => {
@@ -147,8 +148,9 @@ pub(super) fn group_code(context: &Context, error: &Error) -> i16 {
     }
 }
 
-/// Replaces the codes of topics that could not be changed because the metadata has no leader. Clients then repeat the
-/// whole request, so this must not happen if one of the topics was changed, or may have been.
+/// Replaces the codes of topics that could not be changed because the metadata has no leader.
+/// Clients then repeat the whole request, so this must not happen if one of the topics was changed,
+/// or may have been.
 pub(super) fn ask_again<'a>(codes: impl Iterator<Item = &'a mut i16>) {
     let codes: Vec<_> = codes.collect();
     if codes.iter().any(|code| [NONE, REQUEST_TIMED_OUT].contains(code)) {
@@ -198,7 +200,8 @@ fn code_of(reason: Reason) -> i16 {
         | Reason::DecompressedTooLarge
         | Reason::MessageTooLarge => MESSAGE_TOO_LARGE,
         Reason::ProducerFenced => INVALID_PRODUCER_EPOCH,
-        // DURABILITY: not DUPLICATE_SEQUENCE, for which clients assume that the whole batch is stored.
+        // DURABILITY: not DUPLICATE_SEQUENCE, for which clients assume that the whole batch is
+        // stored.
         Reason::OutOfOrderSequence | Reason::SequenceReused => OUT_OF_ORDER_SEQUENCE,
         Reason::OffsetOutOfRange => OFFSET_OUT_OF_RANGE,
         Reason::InvalidName => INVALID_TOPIC,

@@ -1,10 +1,11 @@
 //! The failed batches of a connection.
 //!
-//! If a partition has forgotten a producer, it cannot know whether the batch that arrives is the next one. An earlier
-//! one may have failed, or still be on its way to a former leader. Its repetition would then look like the copy of a
-//! stored batch, and its records would be lost.
+//! If a partition has forgotten a producer, it cannot know whether the batch that arrives is the
+//! next one. An earlier one may have failed, or still be on its way to a former leader. Its
+//! repetition would then look like the copy of a stored batch, and its records would be lost.
 //!
-//! So the partition refuses the batch once. Clients repeat batches in order, after all earlier ones have their outcome.
+//! So the partition refuses the batch once. Clients repeat batches in order, after all earlier ones
+//! have their outcome.
 
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};

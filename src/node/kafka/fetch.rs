@@ -1,7 +1,8 @@
-//! Reads record batches of several partitions for Fetch, and waits for records if there are too few.
+//! Reads record batches of several partitions for Fetch, and waits for records if there are too
+//! few.
 //!
-//! The response has whole batches. The first partition with records returns at least one record, whatever
-//! the limits of the client, so that it can always continue.
+//! The response has whole batches. The first partition with records returns at least one record,
+//! whatever the limits of the client, so that it can always continue.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -82,9 +83,9 @@ pub(super) fn remove_repeated(request: &mut FetchRequest) {
     remove_repeated_partitions(&mut request.topics, key, |topic| &mut topic.partitions, number);
 }
 
-/// Reads the partitions that this node leads, or [follows](followers) in the rack of the client. The others get an error.
-/// With `waits_for_memory`, the records wait for memory
-/// in the read buffer if there is none.
+/// Reads the partitions that this node leads, or [follows](followers) in the rack of the client.
+/// The others get an error. With `waits_for_memory`, the records wait for memory in the read buffer
+/// if there is none.
 pub(super) async fn fetch(
     client: Client,
     request: FetchRequest,
@@ -309,7 +310,8 @@ async fn read_one(
     found
 }
 
-/// Returns the replica on this node that serves a partition, and true if that replica is the leader.
+/// Returns the replica on this node that serves a partition, and true if that replica is the
+/// leader.
 fn replica(
     context: &Context,
     target: PartitionRef,
@@ -361,10 +363,12 @@ async fn wait_for_partition(
         handle.wait_for_offset(found.high_watermark).await;
         return Ok(());
     }
-    // The next record is committed, but not readable: the node is loading it from the bucket, or the disk is full.
+    // The next record is committed, but not readable: the node is loading it from the bucket, or
+    // the disk is full.
     match read(context, &handle, offset..offset + 1, 1, WAIT_MAX).await {
         Ok(next) if next.next_offset > offset => {}
-        // The node forgets a failed load. The next read would start a new load, and so the client would never get this error.
+        // The node forgets a failed load. The next read would start a new load, and so the client
+        // would never get this error.
         Err(error) if error.is_damage() => return Err(error),
         _ => sleep(PAUSE).await,
     }
@@ -449,8 +453,9 @@ impl Conversion<'_> {
         let needed = if needs_one { first_batch_bytes(&batches) } else { 0 };
         let bytes_max = wanted.bytes_max.max(needed).min(self.bytes_left);
         let offsets = wanted.offset.unsigned_abs()..end_offset;
-        // The memory is reserved before it is used. What the records do not need is free again at once. A response
-        // that has records does not wait for more memory: others may wait for the memory that it has.
+        // The memory is reserved before it is used. What the records do not need is free again at
+        // once. A response that has records does not wait for more memory: others may wait for the
+        // memory that it has.
         let buffer = self.context.read_buffer();
         let space = if self.is_empty && self.waits_for_memory {
             Some(buffer.reserve(bytes_max).await)
@@ -484,8 +489,9 @@ impl Conversion<'_> {
     }
 }
 
-/// Returns the size of the first batch if it is compressed, and 0 otherwise. Clients accept the whole batch, whatever
-/// their limit for a partition. Otherwise, each request would decompress it again.
+/// Returns the size of the first batch if it is compressed, and 0 otherwise. Clients accept the
+/// whole batch, whatever their limit for a partition. Otherwise, each request would decompress it
+/// again.
 fn first_batch_bytes(batches: &[Entry]) -> usize {
     let compressed = batches.first().filter(|batch| batch.header.format != 0);
     let summary =
@@ -561,7 +567,8 @@ fn convert(
         if !settings.is_compacted {
             put_gap(next..offsets.end, &mut records);
         } else if records.is_empty() {
-            // Some clients cannot read the end of a transaction, and this topic may never have had one.
+            // Some clients cannot read the end of a transaction, and this topic may never have had
+            // one.
             put_empty(next..offsets.end, &mut records);
         }
     }

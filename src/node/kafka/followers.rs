@@ -1,14 +1,17 @@
-//! Lets a Kafka client read from a follower in its own rack (KIP-392), because clouds charge for traffic between zones.
+//! Lets a Kafka client read from a follower in its own rack (KIP-392), because clouds charge for
+//! traffic between zones.
 //!
-//! A client with `client.rack` asks the leader first. The leader names a follower in that rack, and the client reads from the
-//! follower until the follower sends an error.
+//! A client with `client.rack` asks the leader first. The leader names a follower in that rack, and
+//! the client reads from the follower until the follower sends an error.
 //!
 //! # Invariants
-//! * **A follower sends only what it knows to be committed.** It reads below its own high watermark, and removes aborted
-//!   records with the same code as a leader.
-//! * **Only the leader decides that an offset is out of range.** That error makes clients reset their offset, and a follower
-//!   can lag, or have deleted more records. So a follower asks the leader for each offset that it lacks.
-//! * **A follower that does not hear the leader sends its clients back.** They would otherwise wait for records forever.
+//! * **A follower sends only what it knows to be committed.** It reads below its own high
+//!   watermark, and removes aborted records with the same code as a leader.
+//! * **Only the leader decides that an offset is out of range.** That error makes clients reset
+//!   their offset, and a follower can lag, or have deleted more records. So a follower asks the
+//!   leader for each offset that it lacks.
+//! * **A follower that does not hear the leader sends its clients back.** They would otherwise wait
+//!   for records forever.
 
 use std::time::Duration;
 
@@ -23,10 +26,12 @@ use super::client::Client;
 use super::metadata::BrokerIds;
 use crate::control::reassignment::may_lead;
 
-/// Time for which a request waits until the followers on this node know of the commits that their leaders have shown.
+/// Time for which a request waits until the followers on this node know of the commits that their
+/// leaders have shown.
 pub(super) const CATCH_UP_TIME: Duration = Duration::from_millis(300);
 
-/// Returns the broker id of the follower from which a client in `rack` should read a partition that this node leads.
+/// Returns the broker id of the follower from which a client in `rack` should read a partition that
+/// this node leads.
 pub(super) fn preferred(client: &Client, log: LogId, rack: &str) -> Option<i32> {
     if rack.is_empty() || client.is_forwarded {
         return None;
@@ -93,7 +98,8 @@ pub(super) fn local(client: &Client, log: LogId, rack: &str) -> Option<Handle> {
     Some(handle)
 }
 
-/// Returns true if a follower can serve a read from `offset`. Waits until `deadline` if the follower lags.
+/// Returns true if a follower can serve a read from `offset`. Waits until `deadline` if the
+/// follower lags.
 pub(super) async fn reaches(follower: &Handle, offset: i64, deadline: Instant) -> bool {
     if let Some(previous) = u64::try_from(offset).ok().and_then(|offset| offset.checked_sub(1)) {
         // After the deadline, the check below decides.

@@ -1,7 +1,7 @@
 //! Requests that another node serves, because their clients cannot choose one.
 //!
-//! That node checks the user again, so it needs no other rules than for its own clients. Batches take another way: see
-//! [`crate::api::log::submit`].
+//! That node checks the user again, so it needs no other rules than for its own clients. Batches
+//! take another way: see [`crate::api::log::submit`].
 
 use std::time::Duration;
 
@@ -20,7 +20,8 @@ use crate::api::Error;
 use crate::api::access::{AccessError, Caller, Credential, Principal};
 use crate::peer::{CallSource, RequestContext};
 
-/// Time limit for an answer of the coordinator. Members wait for the others of their group, usually up to five minutes.
+/// Time limit for an answer of the coordinator. Members wait for the others of their group, usually
+/// up to five minutes.
 const COORDINATOR_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
 /// Forwards a request to the coordinator of all groups, and returns its response.

@@ -1,8 +1,9 @@
-//! Fetch: applies the quota, and gathers records from the leaders of partitions. Most requests need no other node. The
-//! exceptions are clients that cannot choose a node, and offsets that a [follower](followers) lacks.
+//! Fetch: applies the quota, and gathers records from the leaders of partitions. Most requests need
+//! no other node. The exceptions are clients that cannot choose a node, and offsets that a
+//! [follower](followers) lacks.
 //!
-//! Each leader first returns the records that it has. If these are too few, all leaders wait for more, and the first one
-//! that has enough ends the wait.
+//! Each leader first returns the records that it has. If these are too few, all leaders wait for
+//! more, and the first one that has enough ends the wait.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -25,9 +26,11 @@ use super::{followers, partition_of, throttle_ms};
 use crate::api::Route;
 use crate::api::limits::read_buffer::Space;
 
-/// Maximum size of a response that was waited for. Many clients wait, and only what arrives is counted.
+/// Maximum size of a response that was waited for. Many clients wait, and only what arrives is
+/// counted.
 const AWAITED_BYTES_MAX: usize = 64 << 10;
-/// Longest wait for the quota. Together with the wait for records, it stays below the timeouts of clients.
+/// Longest wait for the quota. Together with the wait for records, it stays below the timeouts of
+/// clients.
 const THROTTLE_WAIT_MAX: Duration = Duration::from_secs(5);
 /// Time limit for a response, after its wait.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -103,7 +106,8 @@ async fn read_all(
 ) -> Vec<FetchResponse> {
     let limits = Limits { wait: Duration::ZERO, bytes_max, waits_for_memory: false };
     let others = || parts.iter().filter(|part| part.leader.is_some());
-    // A response that has records does not wait for memory: others may wait for the memory that it has.
+    // A response that has records does not wait for memory: others may wait for the memory that it
+    // has.
     let buffer = client.server.context.read_buffer();
     let mut reserved = buffer.reserve(others().count() * bytes_max).await;
     let mut found = join_all(others().map(|part| read(client, head, part, limits))).await;
@@ -139,8 +143,8 @@ async fn read(client: &Client, head: Head, part: &Part, limits: Limits) -> Fetch
     fetch::fetch(client.clone(), request, waits_for_memory).await
 }
 
-/// Counts the records from another node until the client has read them. Without memory for them, the client reads them
-/// later.
+/// Counts the records from another node until the client has read them. Without memory for them,
+/// the client reads them later.
 fn hold(client: &Client, space: Option<Space>, found: &mut FetchResponse) {
     let partitions = found.responses.iter_mut().flat_map(|topic| &mut topic.partitions);
     let records = partitions.filter_map(|partition| partition.records.as_mut());
@@ -213,7 +217,8 @@ async fn split(client: &Client, request: &FetchRequest) -> Vec<Part> {
     parts.into_values().collect()
 }
 
-/// Returns the leader that this node asks for a partition. `None` if this node answers itself, with records or an error.
+/// Returns the leader that this node asks for a partition. `None` if this node answers itself, with
+/// records or an error.
 async fn remote_leader(
     client: &Client,
     log: LogId,

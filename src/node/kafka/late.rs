@@ -1,25 +1,29 @@
 //! Recognizes late requests of transactional clients.
 //!
-//! A Kafka request does not say to which transaction it belongs. A client that gets no response sends its request again
-//! on a new connection, and goes on. If the network delivers the first request later, that request would act on the
-//! next transaction. For example, a late EndTxn would commit half of a transaction that the client then aborts.
+//! A Kafka request does not say to which transaction it belongs. A client that gets no response
+//! sends its request again on a new connection, and goes on. If the network delivers the first
+//! request later, that request would act on the next transaction. For example, a late EndTxn would
+//! commit half of a transaction that the client then aborts.
 //!
 //! So each connection is *bound* to one transaction, and its requests act on no other one:
 //!
-//! * A response binds the connection to the transaction that the response was about. After the end of a transaction, that
-//!   is the next one. The client sends its next request after it has read the response, so that request is not older.
-//! * If a request meets another transaction, or if this node knows no binding, the node asks the client to try again.
-//!   A client that still uses the connection repeats the request, and the repetition binds the connection. A client that
-//!   has left the connection never does. Only a request of the same kind counts as the repetition, because requests of
-//!   several kinds can be late together. A request that arrives before the response was sent is no repetition either.
+//! * A response binds the connection to the transaction that the response was about. After the end
+//!   of a transaction, that is the next one. The client sends its next request after it has read
+//!   the response, so that request is not older.
+//! * If a request meets another transaction, or if this node knows no binding, the node asks the
+//!   client to try again. A client that still uses the connection repeats the request, and the
+//!   repetition binds the connection. A client that has left the connection never does. Only a
+//!   request of the same kind counts as the repetition, because requests of several kinds can be
+//!   late together. A request that arrives before the response was sent is no repetition either.
 //!
-//! A binding that is missing or outdated costs one repetition, and does no other harm. So bindings need not be replicated,
-//! and the rule holds however often the coordinator moves or restarts.
+//! A binding that is missing or outdated costs one repetition, and does no other harm. So bindings
+//! need not be replicated, and the rule holds however often the coordinator moves or restarts.
 //!
-//! Some clients send TxnOffsetCommit on a second connection, which carries nothing else. To spare them a repetition in each
-//! transaction, that connection passes on to the next transaction after a commit. The client has then got a response for
-//! all of its offsets, so it has left no request behind unless it has used another connection for them. This node knows of
-//! such a connection if it was the coordinator all the time.
+//! Some clients send TxnOffsetCommit on a second connection, which carries nothing else. To spare
+//! them a repetition in each transaction, that connection passes on to the next transaction after a
+//! commit. The client has then got a response for all of its offsets, so it has left no request
+//! behind unless it has used another connection for them. This node knows of such a connection if
+//! it was the coordinator all the time.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -65,8 +69,8 @@ struct Connections {
     offsets: Option<Binding>,
     /// The term of the metadata in which this node has served the last request.
     term: u64,
-    /// The connections that must repeat their InitProducerId, the newest first. They are kept apart from `main`, because the
-    /// client that they replace can be busy.
+    /// The connections that must repeat their InitProducerId, the newest first. They are kept apart
+    /// from `main`, because the client that they replace can be busy.
     refused_starts: Vec<ClientConnection>,
 }
 
@@ -99,7 +103,8 @@ impl Bindings {
         self.change(request, |connections| connections.slot(request).as_ref()?.admits(request))
     }
 
-    /// Returns true if a request may act on the transaction with this number. Otherwise, the client must repeat it.
+    /// Returns true if a request may act on the transaction with this number. Otherwise, the client
+    /// must repeat it.
     pub(super) fn admit(&self, request: &Request, number: u64) -> bool {
         self.change(request, |connections| {
             let mut is_admitted = false;
@@ -131,8 +136,8 @@ impl Bindings {
         })
     }
 
-    /// Returns true if an InitProducerId request may begin a new epoch. A late one would fence the running client, so it must
-    /// be repeated if this node knows of another connection.
+    /// Returns true if an InitProducerId request may begin a new epoch. A late one would fence the
+    /// running client, so it must be repeated if this node knows of another connection.
     pub(super) fn admit_start(&self, request: &Request) -> bool {
         self.change(request, |Connections { main, refused_starts, .. }| {
             let Some(main) = main.as_ref() else {

@@ -1,8 +1,9 @@
 //! The login of a connection.
 //!
-//! A client with a certificate is logged in from the start. Any other client sends SaslHandshake with the name of a
-//! mechanism, and then SaslAuthenticate with each message of that mechanism: see [`super::sasl`]. A client can log in again
-//! before its token expires (KIP-368). The connection ends when its last login is no longer valid.
+//! A client with a certificate is logged in from the start. Any other client sends SaslHandshake
+//! with the name of a mechanism, and then SaslAuthenticate with each message of that mechanism: see
+//! [`super::sasl`]. A client can log in again before its token expires (KIP-368). The connection
+//! ends when its last login is no longer valid.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -35,7 +36,8 @@ use crate::api::limits::calls::Holder;
 use crate::api::limits::quota::{ConnectionSlots, Throttle};
 use crate::api::log::submit::Leaders;
 
-/// Longest lifetime of a login that a response names. Java converts it to nanoseconds, which can overflow.
+/// Longest lifetime of a login that a response names. Java converts it to nanoseconds, which can
+/// overflow.
 const SESSION_MAX: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
 /// Lets the client of a connection log in, and admits its requests.
@@ -119,10 +121,12 @@ impl Admission {
         self.is_bare && self.exchange.is_some()
     }
 
-    /// Logs the client in if its certificate belongs to a user. Otherwise, the client can still use SASL.
+    /// Logs the client in if its certificate belongs to a user. Otherwise, the client can still use
+    /// SASL.
     ///
     /// # Errors
-    /// The node cannot check the certificate now, or the user has too many connections. The client connects again.
+    /// The node cannot check the certificate now, or the user has too many connections. The client
+    /// connects again.
     pub(super) async fn try_certificate(&mut self) -> Result<(), Error> {
         let Some(access) = &self.access else { return Ok(()) };
         let Some(certificate) = self.certificate.clone() else { return Ok(()) };
@@ -229,8 +233,9 @@ impl Admission {
     /// Serves a SaslAuthenticate request.
     ///
     /// # Errors
-    /// The node cannot check the login now, or the user has too many connections. An error in the response would stop the
-    /// client for good, so the connection ends, and the client connects again.
+    /// The node cannot check the login now, or the user has too many connections. An error in the
+    /// response would stop the client for good, so the connection ends, and the client connects
+    /// again.
     pub(super) async fn log_in(
         &mut self,
         message: &[u8],

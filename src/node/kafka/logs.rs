@@ -101,8 +101,8 @@ async fn delete_before(
     Ok(deleted.log_start_offset)
 }
 
-/// Serves a DescribeLogDirs request: the partitions of a node, in its one data directory. Nodes with the same address are
-/// one broker with several directories.
+/// Serves a DescribeLogDirs request: the partitions of a node, in its one data directory. Nodes
+/// with the same address are one broker with several directories.
 pub(super) async fn describe_dirs(
     client: Client,
     request: DescribeLogDirsRequest,

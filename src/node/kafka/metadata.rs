@@ -100,7 +100,8 @@ pub(super) async fn describe(
             named.into_iter().map(topic).collect()
         }
     };
-    // kafkajs fails without a controller among the brokers. Every node accepts the requests for one.
+    // kafkajs fails without a controller among the brokers. Every node accepts the requests for
+    // one.
     let leader = context.node().metadata_leader().map(|leader| ids.get(leader));
     let leader = leader.filter(|id| brokers.iter().any(|broker| broker.node_id == *id));
     MetadataResponse {
@@ -116,7 +117,8 @@ pub(super) async fn describe(
     }
 }
 
-/// Returns the topics that the client may not describe. The answer for them must not depend on whether they exist.
+/// Returns the topics that the client may not describe. The answer for them must not depend on
+/// whether they exist.
 async fn find_foreign(
     client: &Client,
     state: &State,
@@ -220,8 +222,8 @@ fn paged_topic(topic: MetadataResponseTopic, range: &Range<i32>) -> PagedTopic {
     }
 }
 
-/// Returns the response for a client without a valid token: it may use none of its topics. `None` if it names none,
-/// because an empty list would look like an empty cluster.
+/// Returns the response for a client without a valid token: it may use none of its topics. `None`
+/// if it names none, because an empty list would look like an empty cluster.
 pub(super) fn refuse(
     context: &Context,
     request: MetadataRequest,
@@ -247,7 +249,8 @@ pub(super) fn refuse(
     })
 }
 
-/// Serves a DescribeCluster request. Tools also ask for the controllers, which are no nodes of their own here.
+/// Serves a DescribeCluster request. Tools also ask for the controllers, which are no nodes of
+/// their own here.
 pub(super) async fn describe_cluster(
     client: Client,
     request: DescribeClusterRequest,
@@ -288,8 +291,8 @@ pub(super) async fn describe_cluster(
     }
 }
 
-/// Creates the topics that do not exist. Returns the error codes of those that the client may not create, or that
-/// cannot be created now.
+/// Creates the topics that do not exist. Returns the error codes of those that the client may not
+/// create, or that cannot be created now.
 async fn create_missing(client: &Client, named: &[MetadataRequestTopic]) -> HashMap<String, i16> {
     let context = &client.server.context;
     let mut refused = HashMap::new();
@@ -384,15 +387,16 @@ fn shown_partition(
     }
 }
 
-/// Returns true if a node seems to run. A client asks for the new leader as soon as the connection to the old one
-/// has ended. If it got the old one again, it would ask much later.
+/// Returns true if a node seems to run. A client asks for the new leader as soon as the connection
+/// to the old one has ended. If it got the old one again, it would ask much later.
 pub(super) fn is_live(context: &Context, id: NodeId) -> bool {
     let liveness = context.node().liveness();
     liveness.has_streams(id) && liveness.is_alive(id, ALIVE_WITHIN)
 }
 
-/// The ids of the nodes for Kafka clients. Nodes with the same address are one broker: some clients lose the records for
-/// brokers that share an address. It has the lowest of their ids, whichever node answers.
+/// The ids of the nodes for Kafka clients. Nodes with the same address are one broker: some clients
+/// lose the records for brokers that share an address. It has the lowest of their ids, whichever
+/// node answers.
 pub(super) struct BrokerIds(HashMap<NodeId, i32>);
 
 impl BrokerIds {
@@ -412,11 +416,12 @@ impl BrokerIds {
 
 /// Returns the brokers, and the nodes that are live.
 ///
-/// A node that has just ended is still there. When librdkafka misses a node, it forgets the new leaders of its
-/// partitions for a second.
+/// A node that has just ended is still there. When librdkafka misses a node, it forgets the new
+/// leaders of its partitions for a second.
 ///
-/// If most nodes seem to have ended, and the leader of the metadata too, this one is probably cut off from them. Clients
-/// forget all nodes that are missing in the response. They would not reach the others any more.
+/// If most nodes seem to have ended, and the leader of the metadata too, this one is probably cut
+/// off from them. Clients forget all nodes that are missing in the response. They would not reach
+/// the others any more.
 fn brokers(
     context: &Context,
     state: &State,

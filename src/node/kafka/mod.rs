@@ -26,17 +26,19 @@
 //! | `logs` | deletes records, and shows the size of partitions |
 //! | `error` | Kafka's codes for the errors of [`crate::api`] |
 //!
-//! [`quipu_protocol::batch`] converts the records. They are stored in Quipu's format, so every client can read them.
+//! [`quipu_protocol::batch`] converts the records. They are stored in Quipu's format, so every
+//! client can read them.
 //!
 //! # Invariants
-//! * **The batches of a connection keep their order.** A request is read after the batches of the one before
-//!   it were submitted.
-//! * **Memory follows received bytes.** No length in a request reserves memory, and repeated names count once.
+//! * **The batches of a connection keep their order.** A request is read after the batches of the
+//!   one before it were submitted.
+//! * **Memory follows received bytes.** No length in a request reserves memory, and repeated names
+//!   count once.
 //! * **Each function checks the permissions of its client**, see `client::Client`.
-//! * **Clients can have one address for several nodes.** Then each of these serves all requests. Otherwise clients
-//!   send them to the right node, and no request takes a second way.
-//! * **A request that the server does not know closes the connection**, because the client expects a
-//!   response in a certain format.
+//! * **Clients can have one address for several nodes.** Then each of these serves all requests.
+//!   Otherwise clients send them to the right node, and no request takes a second way.
+//! * **A request that the server does not know closes the connection**, because the client expects
+//!   a response in a certain format.
 
 mod acls;
 mod client;
@@ -141,7 +143,8 @@ impl Server {
         }
     }
 
-    /// Coordinates the consumer groups of Kafka clients while this node leads the metadata. Runs forever.
+    /// Coordinates the consumer groups of Kafka clients while this node leads the metadata. Runs
+    /// forever.
     pub(crate) async fn coordinate(&self) {
         tokio::join!(self.groups.run(), self.consumers.run(), self.shares.run());
     }
@@ -151,8 +154,9 @@ impl Server {
         self.groups.stop();
     }
 
-    /// Serves a connection of `client` until it ends. `received` are its first bytes, which were read already. When
-    /// `stops` becomes true, requests that have arrived are answered, and no more are read.
+    /// Serves a connection of `client` until it ends. `received` are its first bytes, which were
+    /// read already. When `stops` becomes true, requests that have arrived are answered, and no
+    /// more are read.
     pub(crate) async fn serve(
         &self,
         stream: Stream,
@@ -174,13 +178,15 @@ fn throttle_ms(delay: Duration) -> i32 {
     delay.min(WAIT_MAX).as_millis() as i32
 }
 
-/// Removes repeated elements of a request. Otherwise, a small request could have a response of any size.
+/// Removes repeated elements of a request. Otherwise, a small request could have a response of any
+/// size.
 fn remove_repeated<T, K: Eq + Hash>(elements: &mut Vec<T>, key: impl Fn(&T) -> K) {
     let mut seen = HashSet::new();
     elements.retain(|element| seen.insert(key(element)));
 }
 
-/// Like [`remove_repeated`], for the partitions of topics. A topic can be there several times with other partitions.
+/// Like [`remove_repeated`], for the partitions of topics. A topic can be there several times with
+/// other partitions.
 fn remove_repeated_partitions<T, K: Eq + Hash, P>(
     topics: &mut [T],
     key: impl Fn(&T) -> K,
@@ -194,7 +200,8 @@ fn remove_repeated_partitions<T, K: Eq + Hash, P>(
     }
 }
 
-/// Returns the context of a request with this time limit, which is not forwarded. See [`client::Client::call`].
+/// Returns the context of a request with this time limit, which is not forwarded. See
+/// [`client::Client::call`].
 fn call(timeout_ms: i32) -> RequestContext {
     let timeout = match u64::try_from(timeout_ms) {
         Ok(ms @ 1..) => Duration::from_millis(ms).min(TIMEOUT_MAX),

@@ -26,7 +26,8 @@ const LATEST_TIMESTAMP: i64 = -3;
 const EARLIEST_LOCAL: i64 = -4;
 /// The isolation level `read_uncommitted`.
 const READ_UNCOMMITTED: i8 = 0;
-/// A search for a timestamp skips the records that were stored more than this time before it. Their producers had wrong clocks.
+/// A search for a timestamp skips the records that were stored more than this time before it. Their
+/// producers had wrong clocks.
 const CLOCK_LEAD_MS: i64 = 1_000;
 const TIMEOUT_MS: i32 = 10_000;
 /// Maximum number of topics, and of partitions of each, that are looked up concurrently.
@@ -48,10 +49,11 @@ pub(super) async fn list(client: Client, mut request: ListOffsetsRequest) -> Lis
     ListOffsetsResponse { topics, ..ListOffsetsResponse::default() }
 }
 
-/// Serves an OffsetForLeaderEpoch request: where the records of an epoch end. After a change of leader, consumers go
-/// back to this offset if they have read further.
+/// Serves an OffsetForLeaderEpoch request: where the records of an epoch end. After a change of
+/// leader, consumers go back to this offset if they have read further.
 ///
-/// The new leader has all committed records, so what a consumer has read is valid up to the end of the log.
+/// The new leader has all committed records, so what a consumer has read is valid up to the end of
+/// the log.
 pub(super) async fn validate(
     client: Client,
     mut request: OffsetForLeaderEpochRequest,
@@ -96,8 +98,9 @@ async fn find(
     };
     match find_offset(client, topic, partition_of(partition_index), spec, timestamp).await {
         Ok(Found { offset, time_ms, leader_epoch, acknowledged_end }) => {
-            // Streams and Connect read up to this end to restore their state. They would otherwise miss transactions that
-            // are committed, but still wait for their outcome here or follow an open one.
+            // Streams and Connect read up to this end to restore their state. They would otherwise
+            // miss transactions that are committed, but still wait for their outcome here or follow
+            // an open one.
             let has_open = timestamp == LATEST && isolation == READ_UNCOMMITTED;
             let offset = if has_open { acknowledged_end } else { offset };
             let timestamp = time_ms;

@@ -44,7 +44,8 @@ struct Submission {
 }
 
 impl Submission {
-    /// Waits for the offset of the first record. The earlier batches of the connection have their outcome.
+    /// Waits for the offset of the first record. The earlier batches of the connection have their
+    /// outcome.
     async fn outcome(self, client: &Client, is_transactional: bool) -> Result<i64, Failure> {
         let Self { batch, result, .. } = self;
         let context = &client.server.context;
@@ -61,7 +62,8 @@ impl Submission {
                     } else if is_transactional
                         && error.reason() == Some(ErrorReason::SequenceReused)
                     {
-                        // At this code, clients abort the transaction and continue with a new epoch.
+                        // At this code, clients abort the transaction and continue with a new
+                        // epoch.
                         failure.code = UNKNOWN_PRODUCER_ID;
                     }
                     failure
@@ -81,8 +83,8 @@ impl Submission {
 struct Failure {
     code: i16,
     text: Option<String>,
-    /// The positions of the records that are the reason, if it is not the whole batch. Clients store the others
-    /// again.
+    /// The positions of the records that are the reason, if it is not the whole batch. Clients
+    /// store the others again.
     records: Vec<i32>,
 }
 
@@ -122,8 +124,8 @@ impl Failure {
 /// Waits until the quota allows a Produce request of `bytes` bytes, and submits all its batches.
 pub(super) async fn submit(client: &Client, request: ProduceRequest, bytes: usize) -> Submissions {
     let context = &client.server.context;
-    // A client would send the request again after its timeout, and the quota would go to the copies. A client that wants no
-    // response cannot repeat a refused request.
+    // A client would send the request again after its timeout, and the quota would go to the
+    // copies. A client that wants no response cannot repeat a refused request.
     let wait_max = if request.acks == 0 { Duration::MAX } else { WAIT_MAX };
     let admitted = client.throttle().write(bytes, wait_max).await;
     let acks = match request.acks {
@@ -192,11 +194,12 @@ async fn submit_batch(
 }
 
 impl Submissions {
-    /// Waits until all batches are stored or rejected. Returns no response if the client wants none.
+    /// Waits until all batches are stored or rejected. Returns no response if the client wants
+    /// none.
     ///
     /// # Errors
-    /// A batch was rejected, and the client wants no response. So it can only learn of the failure by the
-    /// end of the connection.
+    /// A batch was rejected, and the client wants no response. So it can only learn of the failure
+    /// by the end of the connection.
     pub(super) async fn outcome(self, client: &Client) -> io::Result<Option<ProduceResponse>> {
         let mut node_endpoints = Vec::new();
         let mut responses = Vec::with_capacity(self.topics.len());
@@ -228,7 +231,8 @@ impl Submissions {
     }
 }
 
-/// Adds the log start to the response for a stored batch, and its time if the topic has `LogAppendTime`.
+/// Adds the log start to the response for a stored batch, and its time if the topic has
+/// `LogAppendTime`.
 async fn describe_log(context: &Context, topic: &str, response: &mut PartitionProduceResponse) {
     let Ok(target) = context.find_target(topic, "", partition_of(response.index)) else { return };
     if let Some(replica) = context.node().replica(target.log) {
@@ -242,8 +246,8 @@ async fn describe_log(context: &Context, topic: &str, response: &mut PartitionPr
     }
 }
 
-/// Returns the response for a batch. Adds the address of the leader to `endpoints` if the client has asked
-/// another node.
+/// Returns the response for a batch. Adds the address of the leader to `endpoints` if the client
+/// has asked another node.
 fn respond(
     context: &Context,
     topic: &str,
@@ -278,8 +282,8 @@ fn respond(
     }
 }
 
-/// Serves an InitProducerId request. Without a transactional id, it needs no permission: a producer that gets no id stops, even if its user may
-/// write a moment later.
+/// Serves an InitProducerId request. Without a transactional id, it needs no permission: a producer
+/// that gets no id stops, even if its user may write a moment later.
 pub(super) async fn init_producer(
     client: Client,
     request: InitProducerIdRequest,

@@ -31,7 +31,8 @@ const UNCLEAN: i8 = 1;
 /// Maximum number of leaders that move concurrently.
 const AT_ONCE_MAX: usize = 64;
 
-/// Serves an ElectLeaders request. Without topics, the response names only the partitions that needed an election.
+/// Serves an ElectLeaders request. Without topics, the response names only the partitions that
+/// needed an election.
 pub(super) async fn elect_leaders(
     client: Client,
     request: ElectLeadersRequest,

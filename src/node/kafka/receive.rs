@@ -1,5 +1,5 @@
-//! Receives requests. Their memory grows as they arrive: a client that announces a large request takes nothing from
-//! others until it sends it.
+//! Receives requests. Their memory grows as they arrive: a client that announces a large request
+//! takes nothing from others until it sends it.
 
 use std::io;
 use std::time::Duration;

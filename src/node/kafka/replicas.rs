@@ -1,4 +1,5 @@
-//! DescribeProducers, ListPartitionReassignments and DescribeQuorum: the state of replicas, for tools.
+//! DescribeProducers, ListPartitionReassignments and DescribeQuorum: the state of replicas, for
+//! tools.
 
 use std::collections::{BTreeSet, HashSet};
 use std::time::Duration;
@@ -165,7 +166,8 @@ fn shown_move(partition: &Partition, partition_index: i32) -> Reassignment {
     }
 }
 
-/// Serves a DescribeQuorum request. Only the leader of the metadata knows how far the other replicas are.
+/// Serves a DescribeQuorum request. Only the leader of the metadata knows how far the other
+/// replicas are.
 pub(super) async fn describe_quorum(
     client: Client,
     request: DescribeQuorumRequest,

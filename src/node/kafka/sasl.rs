@@ -142,7 +142,8 @@ impl Challenge {
     }
 }
 
-/// Reads the message of PLAIN. No error depends on the users of the cluster, which a stranger must not learn.
+/// Reads the message of PLAIN. No error depends on the users of the cluster, which a stranger must
+/// not learn.
 fn plain(message: &str) -> Result<Credential<'_>, AccessError> {
     let parts: Vec<&str> = message.split('\0').collect();
     let [acts_as, name, token] = parts[..] else { return Err(malformed()) };

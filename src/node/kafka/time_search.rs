@@ -1,10 +1,12 @@
 //! Finds records by the timestamps that their producers have given them.
 //!
-//! A log has an index only for the time of storing. That is enough while producers use the present time. But MirrorMaker
-//! copies records with their old timestamps, and then only reading finds the first record with a certain timestamp.
+//! A log has an index only for the time of storing. That is enough while producers use the present
+//! time. But MirrorMaker copies records with their old timestamps, and then only reading finds the
+//! first record with a certain timestamp.
 //!
-//! A node remembers the latest timestamp of each range of offsets that it has read, and skips these ranges in later searches.
-//! If a search takes too long, the client gets an error and asks again, and the next search continues.
+//! A node remembers the latest timestamp of each range of offsets that it has read, and skips these
+//! ranges in later searches. If a search takes too long, the client gets an error and asks again,
+//! and the next search continues.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
@@ -25,12 +27,14 @@ use crate::peer::RequestContext;
 const READ_BYTES: u32 = 1 << 20;
 /// Number of reads that become one range.
 const READS_PER_RANGE: u32 = 16;
-/// Maximum number of ranges on a node, which is enough for a terabyte. A node with more ranges forgets all of them.
+/// Maximum number of ranges on a node, which is enough for a terabyte. A node with more ranges
+/// forgets all of them.
 const RANGES_MAX: usize = 100_000;
 /// Time before the deadline of a request at which its search ends.
 const RESPONSE_TIME: Duration = Duration::from_secs(3);
 
-/// A log, and the epoch of its leader. Another leader can have other records, after the recovery of a partition.
+/// A log, and the epoch of its leader. Another leader can have other records, after the recovery of
+/// a partition.
 type LogKey = (LogId, u64);
 
 /// The ranges that searches have read.
@@ -47,7 +51,8 @@ struct Ranges {
 #[derive(Debug, Clone, Copy)]
 struct ReadRange {
     end: u64,
-    /// No record of the range has a later timestamp. The record with this timestamp may have been deleted.
+    /// No record of the range has a later timestamp. The record with this timestamp may have been
+    /// deleted.
     latest_ms: i64,
     reads: u32,
 }
@@ -104,7 +109,8 @@ enum Scanned {
 }
 
 impl Search<'_> {
-    /// Returns the offset and the timestamp of the first record whose timestamp is at least `time_ms`.
+    /// Returns the offset and the timestamp of the first record whose timestamp is at least
+    /// `time_ms`.
     ///
     /// # Errors
     /// [`Error::Overloaded`] if the search needs more time, and those of a fetch.

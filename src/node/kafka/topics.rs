@@ -20,7 +20,8 @@ use crate::api::{Error, topic};
 use crate::peer::RequestContext;
 use crate::tasks::join_limited;
 
-/// Maximum number of topics that a request changes concurrently: most of the time, they wait for their leaders.
+/// Maximum number of topics that a request changes concurrently: most of the time, they wait for
+/// their leaders.
 const AT_ONCE_MAX: usize = 100;
 
 /// Serves a CreateTopics request.

@@ -11,12 +11,14 @@
 //! Like those for groups, all of them go to the leader of the metadata. It executes the steps of
 //! [`crate::api::transaction`].
 //!
-//! [`super::late`] keeps a request that the network has delayed from acting on the next transaction. A late Produce request
-//! is refused by its partition if the client has begun a new epoch. If the client uses the sequence number again
-//! instead, the partition refuses the second of the two batches, and the client aborts.
+//! [`super::late`] keeps a request that the network has delayed from acting on the next
+//! transaction. A late Produce request is refused by its partition if the client has begun a new
+//! epoch. If the client uses the sequence number again instead, the partition refuses the second of
+//! the two batches, and the client aborts.
 //!
 //! # Error codes
-//! Clients stop at most codes for ever. At a few, they abort the transaction and continue, and these differ between requests.
+//! Clients stop at most codes for ever. At a few, they abort the transaction and continue, and
+//! these differ between requests.
 
 use futures_util::future::join;
 use quipu_engine::partition::{
@@ -120,8 +122,8 @@ impl Client {
     /// Adds partitions to the transaction of a client, and returns the transaction. Begins a
     /// transaction if none is open, except for TxnOffsetCommit.
     ///
-    /// The coordinator also notes the partitions of a late request. That does no harm: the caller does not begin the
-    /// transaction in them, so they only get its outcome.
+    /// The coordinator also notes the partitions of a late request. That does no harm: the caller
+    /// does not begin the transaction in them, so they only get its outcome.
     ///
     /// # Errors
     /// An error code.
@@ -336,8 +338,8 @@ pub(super) async fn commit_offsets(
     TxnOffsetCommitResponse { throttle_time_ms: 0, topics: topics.collect() }
 }
 
-/// Returns the code for an offset that is not held: one at which clients abort the transaction, or one at which they try
-/// again.
+/// Returns the code for an offset that is not held: one at which clients abort the transaction, or
+/// one at which they try again.
 fn offset_code(code: i16) -> i16 {
     match code {
         UNKNOWN_PRODUCER_ID | INVALID_TXN_STATE | REBALANCE_IN_PROGRESS | STALE_MEMBER_EPOCH => {
@@ -356,7 +358,8 @@ async fn hold(client: &Client, request: &TxnOffsetCommitRequest) -> Result<Vec<i
     let (group, commits) = offsets_to_hold(client, request).await?;
     let log_ids = commits.iter().flatten().map(|(log, _)| (*log).into()).collect();
     let context = &client.server.context;
-    // DURABILITY: the binding of the connection counts only if no other node has been the coordinator in the meantime.
+    // DURABILITY: the binding of the connection counts only if no other node has been the
+    // coordinator in the meantime.
     let (joined, confirmed) =
         join(client.join(&admitted, producer, log_ids), context.state(Freshness::Linearizable))
             .await;
@@ -425,7 +428,8 @@ async fn finish(client: &Client, request: &EndTxnRequest) -> Result<(), i16> {
     };
     let bindings = &client.server.bindings;
     let number = bindings.number_for(&admitted).unwrap_or(0);
-    // With the number 0, the coordinator changes nothing, and returns the number of its last transaction.
+    // With the number 0, the coordinator changes nothing, and returns the number of its last
+    // transaction.
     let finished = finish(number).await;
     let last = match &finished {
         Ok(found) if number == 0 => found.number,
@@ -434,7 +438,8 @@ async fn finish(client: &Client, request: &EndTxnRequest) -> Result<(), i16> {
         _ => number,
     };
     if last != number {
-        // DURABILITY: this request can be older than the last transaction. Only a repetition of the request is not.
+        // DURABILITY: this request can be older than the last transaction. Only a repetition of the
+        // request is not.
         bindings.admit(&admitted, last);
         return Err(REPEAT);
     }

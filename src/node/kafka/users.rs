@@ -48,7 +48,8 @@ struct PasswordChanges<'a> {
     set: Vec<&'a ScramUpsertion>,
 }
 
-/// Serves a DescribeClientQuotas request. Kafka has no names for the limits of connections and calls of a user.
+/// Serves a DescribeClientQuotas request. Kafka has no names for the limits of connections and
+/// calls of a user.
 pub(super) async fn describe_quotas(
     client: Client,
     request: DescribeClientQuotasRequest,

@@ -1,6 +1,7 @@
 //! Copies the partitions of other clusters' topics that this node leads.
 //!
-//! Each copy reads the log of the origin from its leader there, and appends the entries to its own log.
+//! Each copy reads the log of the origin from its leader there, and appends the entries to its own
+//! log.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -40,8 +41,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(5);
 const DIVERGED_PAUSE: Duration = Duration::from_secs(15);
 /// Maximum number of messages that are not committed yet.
 const IN_FLIGHT_MAX: usize = 64;
-/// Time limit for committing copied entries. Then the stream is closed, so that its unread data does
-/// not delay other partitions.
+/// Time limit for committing copied entries. Then the stream is closed, so that its unread data
+/// does not delay other partitions.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of streams of a connection. Servers limit it to 1,000.
 const COPIES_PER_CLIENT: usize = 500;
@@ -320,8 +321,9 @@ impl Copy {
         }
     }
 
-    /// Requests the entries after those of the partition. Also returns the position that they follow, unless the copy
-    /// starts with a state. `log_end` is the end of the records in the partition.
+    /// Requests the entries after those of the partition. Also returns the position that they
+    /// follow, unless the copy starts with a state. `log_end` is the end of the records in the
+    /// partition.
     async fn open(&self, log_end: u64) -> Result<(Responses, Option<OriginPosition>), Failure> {
         let origin = log_of(self.job.topic_id.into(), self.job.partition);
         let position = self.job.handle.origin_position().await?;
@@ -404,8 +406,8 @@ impl Copy {
         }
     }
 
-    /// Collects the pieces of a state. Starts the copy after the last one, and returns its position.
-    /// `common_end` is the end of the records that the log had before.
+    /// Collects the pieces of a state. Starts the copy after the last one, and returns its
+    /// position. `common_end` is the end of the records that the log had before.
     async fn start(
         &self,
         piece: PullStart,
@@ -475,8 +477,8 @@ impl Copy {
         Ok(read.await.expect("reading a header does not panic")?)
     }
 
-    /// Returns the first offset at which the local log, which ends at `log_end`, and that of the origin have
-    /// different records.
+    /// Returns the first offset at which the local log, which ends at `log_end`, and that of the
+    /// origin have different records.
     async fn first_difference(&self, log_end: u64) -> Result<u64, Failure> {
         // Binary search: the origin refuses a request whose end is not part of its log.
         let mut same = self.job.handle.reader().log_start_offset();

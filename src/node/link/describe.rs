@@ -140,8 +140,9 @@ pub(super) async fn copies_of_all_nodes(
     Ok(each_once([own].into_iter().chain(others).flat_map(|node| node.partitions).collect()))
 }
 
-/// Sorts the copies that the nodes report. During a change of the leader, two nodes can report the same partition. Only
-/// the report with more records stays, because a second report could otherwise stand in for a missing partition.
+/// Sorts the copies that the nodes report. During a change of the leader, two nodes can report the
+/// same partition. Only the report with more records stays, because a second report could otherwise
+/// stand in for a missing partition.
 fn each_once(mut copies: Vec<api::MirroredPartition>) -> Vec<api::MirroredPartition> {
     copies.sort_by(|a, b| {
         (&a.topic, a.partition, b.end_offset).cmp(&(&b.topic, b.partition, a.end_offset))

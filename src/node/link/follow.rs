@@ -1,5 +1,5 @@
-//! Follows the other clusters: gives up topics that they have taken over, and creates and changes the copies
-//! of their topics.
+//! Follows the other clusters: gives up topics that they have taken over, and creates and changes
+//! the copies of their topics.
 
 use std::collections::{BTreeSet, HashSet};
 use std::time::Duration;
@@ -28,7 +28,8 @@ use crate::tasks::{Failures, Task, TasksByKey};
 
 /// Interval at which the topics of an origin are compared with the local ones.
 const FOLLOW_INTERVAL: Duration = Duration::from_secs(2);
-/// Time limits of a node that has started for the newest metadata, and for the answer of another cluster.
+/// Time limits of a node that has started for the newest metadata, and for the answer of another
+/// cluster.
 const METADATA_TIMEOUT: Duration = Duration::from_secs(10);
 const OWNER_TIMEOUT: Duration = Duration::from_secs(3);
 /// Pause after the newest metadata could not be read.
@@ -36,8 +37,8 @@ const REFRESH_PAUSE: Duration = Duration::from_millis(100);
 /// Maximum number of topics with the same name in a response.
 const EXISTING_TOPICS_MAX: usize = 1_000;
 
-/// Compares this cluster with the others that share topics with it, while this node leads the metadata.
-/// Runs forever.
+/// Compares this cluster with the others that share topics with it, while this node leads the
+/// metadata. Runs forever.
 pub(crate) async fn follow_clusters(context: Context) {
     let mut tasks = TasksByKey::new();
     loop {
@@ -58,8 +59,8 @@ pub(crate) async fn follow_clusters(context: Context) {
     }
 }
 
-/// Gives up topics that another cluster has taken over, and creates and changes the copies of a link like
-/// its topics.
+/// Gives up topics that another cluster has taken over, and creates and changes the copies of a
+/// link like its topics.
 struct Follower {
     context: Context,
     partner: Partner,
@@ -89,7 +90,8 @@ impl Task for Follower {
         let origin = match Origin::of_partner(client, &own_cluster(&self.context)).await {
             Ok(origin) => origin,
             Err(error) => {
-                // `quipu doctor` asks the origin of each link itself. A cluster without a link may be gone for good.
+                // `quipu doctor` asks the origin of each link itself. A cluster without a link may
+                // be gone for good.
                 if std::mem::replace(&mut self.is_reachable, false) {
                     let servers = self.partner.servers.join(",");
                     tracing::warn!(servers, link = self.partner.link, %error, "cannot follow another cluster");
@@ -124,8 +126,8 @@ async fn compare(
     followed.and(follow_partners(context, origin).await)
 }
 
-/// Asks the other clusters after the start of this node whether they have taken over topics. Until then,
-/// the node accepts no records for topics that they can share.
+/// Asks the other clusters after the start of this node whether they have taken over topics. Until
+/// then, the node accepts no records for topics that they can share.
 pub(crate) struct OwnerCheck {
     context: Context,
     /// The clusters that have answered. `None` before the first step.
@@ -192,7 +194,8 @@ async fn ask_partners(context: &Context) -> Vec<Origin> {
     join_all(questions).await.into_iter().flatten().collect()
 }
 
-/// Returns up to 1,000 selected topics that cannot be copied, because a local topic has the same name.
+/// Returns up to 1,000 selected topics that cannot be copied, because a local topic has the same
+/// name.
 pub(super) fn existing_topics(state: &State, link: &Link, origin: &Origin) -> Vec<String> {
     let mut names = Vec::new();
     for topic in selected(link, &origin.topics) {
@@ -242,8 +245,8 @@ pub(super) async fn yield_topics(context: &Context, origin: &Origin) -> Result<(
     result
 }
 
-/// Remembers the current addresses of another cluster, and the clusters that share topics with it: both may
-/// take over the same topic.
+/// Remembers the current addresses of another cluster, and the clusters that share topics with it:
+/// both may take over the same topic.
 ///
 /// # Errors
 /// The first error.
@@ -437,7 +440,8 @@ fn moving_groups(
 
 /// Decodes a group of the origin, if it moves with its topics.
 ///
-/// DURABILITY: protobuf skips unknown fields. The group would continue here without the settings of a newer version.
+/// DURABILITY: protobuf skips unknown fields. The group would continue here without the settings of
+/// a newer version.
 fn moving_group(
     group: &api::GroupName,
     is_moving: impl Fn(&Group) -> bool,

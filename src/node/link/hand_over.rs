@@ -2,15 +2,15 @@
 //!
 //! 1. The origin seals the topics: their producers wait. If nothing else happens within
 //!    [`SEAL_TIMEOUT`], it accepts records again by itself.
-//! 2. A seal is an entry of the partition's log and is copied like any other. A copy with the seal has
-//!    every acknowledged record.
-//! 3. When all partitions have their seals, this cluster asks the origin to confirm the new owner. From
-//!    then on, the origin does not accept records again by itself.
+//! 2. A seal is an entry of the partition's log and is copied like any other. A copy with the seal
+//!    has every acknowledged record.
+//! 3. When all partitions have their seals, this cluster asks the origin to confirm the new owner.
+//!    From then on, the origin does not accept records again by itself.
 //! 4. After its answer, one metadata command opens all topics here.
 //!
-//! So if the connection breaks, one of the two clusters continues, except if it breaks after the origin
-//! has confirmed and before its answer is here. No protocol can avoid such a moment: one of the two
-//! always sends the last message without knowing whether it arrives.
+//! So if the connection breaks, one of the two clusters continues, except if it breaks after the
+//! origin has confirmed and before its answer is here. No protocol can avoid such a moment: one of
+//! the two always sends the last message without knowing whether it arrives.
 //!
 //! The leader of the metadata takes the steps, so a hand-over continues if a node fails.
 
@@ -184,7 +184,8 @@ enum Copies {
     Incomplete,
     /// A group of the origin needs records that this cluster has deleted.
     LackNeeded,
-    /// This cluster has all partitions of the topics with the seals of their origin, and the groups that read them.
+    /// This cluster has all partitions of the topics with the seals of their origin, and the groups
+    /// that read them.
     Complete,
 }
 
@@ -216,8 +217,8 @@ async fn state_of_copies(
     Ok(Copies::Complete)
 }
 
-/// Describes the first records that a group needs in one of these topics, that the origin has, and that this cluster
-/// has deleted. Returns `None` if there are none.
+/// Describes the first records that a group needs in one of these topics, that the origin has, and
+/// that this cluster has deleted. Returns `None` if there are none.
 pub(super) async fn find_lost(
     state: &State,
     link: &Link,
@@ -251,8 +252,8 @@ pub(super) async fn find_lost(
 
 /// Returns true if every partition of the topics has applied the seal of its origin.
 ///
-/// DURABILITY: the leaders return their applied state, so a majority has the seals on disk, and with
-/// them all records before.
+/// DURABILITY: the leaders return their applied state, so a majority has the seals on disk, and
+/// with them all records before.
 fn has_all_seals(copies: &[MirroredPartition], hand_over: &HandOver, state: &State) -> bool {
     let mut seals = HashMap::new();
     for copy in copies {
@@ -288,8 +289,8 @@ pub(crate) async fn respond(
 
 /// Checks that the owners of the topics in a request are lost.
 ///
-/// DURABILITY: otherwise, a topic would have two owners for a moment, and the records that the other one
-/// accepts would be missing here.
+/// DURABILITY: otherwise, a topic would have two owners for a moment, and the records that the
+/// other one accepts would be missing here.
 async fn check_owners_are_lost(state: &State, request: &api::HandOverRequest) -> Result<(), Error> {
     for moving in &request.topics {
         let id = Uuid::try_parse(&moving.topic_id).unwrap_or_default();

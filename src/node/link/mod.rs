@@ -1,4 +1,5 @@
-//! Links: this cluster copies topics of other clusters, their origins, and topics move between clusters.
+//! Links: this cluster copies topics of other clusters, their origins, and topics move between
+//! clusters.
 //!
 //! | file | purpose |
 //! |---|---|
@@ -14,9 +15,9 @@
 //! | `origin` | the other side: sends topics and logs to other clusters |
 //! | `progress` | the other side: knows what other clusters have copied and still need |
 //!
-//! The background tasks compare the desired state with the actual one at intervals, so a missed change is
-//! corrected soon. The leader of the metadata follows the other clusters and takes the steps of moves. Each
-//! node copies the partitions that it leads.
+//! The background tasks compare the desired state with the actual one at intervals, so a missed
+//! change is corrected soon. The leader of the metadata follows the other clusters and takes the
+//! steps of moves. Each node copies the partitions that it leads.
 
 pub(crate) mod copy;
 pub(crate) mod describe;
@@ -53,7 +54,8 @@ use crate::peer::RequestContext;
 
 /// Interval at which the background tasks compare the desired state with the actual one.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Time for which a change of a link is repeated, because other requests change it at the same time.
+/// Time for which a change of a link is repeated, because other requests change it at the same
+/// time.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time limit for telling the origin of a deleted link.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -173,7 +175,8 @@ pub(crate) async fn alter(
     Ok(api::AlterLinkResponse { link: Some(shown(&link)) })
 }
 
-/// Changes the settings of a link as requested. `other` is the cluster that answers at new addresses.
+/// Changes the settings of a link as requested. `other` is the cluster that answers at new
+/// addresses.
 fn apply(
     request: &api::AlterLinkRequest,
     other: Option<Uuid>,
@@ -206,8 +209,8 @@ fn apply(
     Ok(())
 }
 
-/// Changes the settings of a link, and returns it. Begins again if another request has changed them in
-/// the meantime.
+/// Changes the settings of a link, and returns it. Begins again if another request has changed them
+/// in the meantime.
 async fn change(
     context: &Context,
     name: &str,
@@ -262,8 +265,8 @@ pub(crate) async fn delete(
     })
 }
 
-/// Forgets a cluster that is gone for good, and deletes the link to it. `name` is that of the link, or the
-/// id of the cluster.
+/// Forgets a cluster that is gone for good, and deletes the link to it. `name` is that of the link,
+/// or the id of the cluster.
 async fn forget(
     context: &Context,
     state: &State,
@@ -372,8 +375,8 @@ fn shown(link: &Link) -> api::Link {
     }
 }
 
-/// Waits for a change of the metadata. If the cluster shares topics with others, waits at most for [`CHECK_INTERVAL`],
-/// because changes of leaders and timeouts cause work, too.
+/// Waits for a change of the metadata. If the cluster shares topics with others, waits at most for
+/// [`CHECK_INTERVAL`], because changes of leaders and timeouts cause work, too.
 async fn wait_for_change(states: &mut watch::Receiver<Arc<State>>) {
     let mut changed = timeout_at(next_tick(CHECK_INTERVAL), states.changed()).await.ok();
     if changed.is_none() && !shares_topics(&states.borrow().clone()) {

@@ -40,8 +40,8 @@ pub(crate) async fn describe(
     request: api::DescribeOriginRequest,
     caller: Option<&Caller>,
 ) -> Result<api::DescribeOriginResponse, Error> {
-    // DURABILITY: a client that may not see all topics gets an error, not a shorter list. A link would take the missing
-    // topics for deleted ones.
+    // DURABILITY: a client that may not see all topics gets an error, not a shorter list. A link
+    // would take the missing topics for deleted ones.
     if let Some(client) = caller
         && !Caller::view(caller).is_complete()
     {
@@ -58,7 +58,8 @@ pub(crate) async fn describe(
         && !request.cluster_id.is_empty()
         && let Err(error) = note_cluster(context, &state, &request).await
     {
-        // The next request repeats it. A lasting cause is a metadata without a leader, which `quipu doctor` reports.
+        // The next request repeats it. A lasting cause is a metadata without a leader, which
+        // `quipu doctor` reports.
         tracing::debug!(cluster = request.cluster_id, %error, "cannot remember another cluster");
     }
     let cluster_id = context.node().cluster().0.to_string();
@@ -90,8 +91,8 @@ pub(crate) async fn describe(
     Ok(response)
 }
 
-/// Remembers a cluster that copies topics of this one. When this cluster returns after a failure, it asks
-/// the other one whether it still owns its topics.
+/// Remembers a cluster that copies topics of this one. When this cluster returns after a failure,
+/// it asks the other one whether it still owns its topics.
 async fn note_cluster(
     context: &Context,
     state: &State,
@@ -262,8 +263,8 @@ impl PullStream {
         self.read(read).await
     }
 
-    /// Continues for a receiver that lacks deleted entries: with the records that compaction has left of them, or with
-    /// the state before the next ones. Returns the records.
+    /// Continues for a receiver that lacks deleted entries: with the records that compaction has
+    /// left of them, or with the state before the next ones. Returns the records.
     async fn replace_deleted(&mut self) -> Result<Vec<Entry>, Error> {
         let log = self.handle.log();
         let end = self.position.tip.end_offset;
@@ -404,8 +405,8 @@ impl PullStream {
         }
     }
 
-    /// Returns the next entries from the bucket, if it has them. Unlike records alone, entries keep the transactions that are open
-    /// at the position of the receiver.
+    /// Returns the next entries from the bucket, if it has them. Unlike records alone, entries keep
+    /// the transactions that are open at the position of the receiver.
     async fn archived_entries(&mut self) -> Result<Option<Vec<Entry>>, Error> {
         if self.phase != Phase::Entries {
             return Ok(None);

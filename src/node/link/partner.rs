@@ -12,7 +12,8 @@ use crate::api::{Context, Error};
 
 /// Time limit for the response of an origin.
 pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time after which a silent connection is closed. On a slow line, responses to pings wait for data.
+/// Time after which a silent connection is closed. On a slow line, responses to pings wait for
+/// data.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
 
 /// Another cluster that shares topics with this one.
@@ -46,10 +47,11 @@ impl Partner {
     }
 }
 
-/// Returns the clusters to compare with: one for each link, and all others that share topics with this one.
+/// Returns the clusters to compare with: one for each link, and all others that share topics with
+/// this one.
 ///
-/// With TLS, only linked clusters count. A link has the certificates of the other cluster. Without them, anyone
-/// at its address could claim the topics.
+/// With TLS, only linked clusters count. A link has the certificates of the other cluster. Without
+/// them, anyone at its address could claim the topics.
 pub(super) fn partners(context: &Context) -> Vec<Partner> {
     let state = context.node().state();
     let mut partners: Vec<_> = state.links().map(Partner::of).collect();

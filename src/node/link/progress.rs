@@ -151,8 +151,8 @@ fn lag_of(measured: Result<GroupOffset, Error>) -> api::CopyLag {
 /// Stores the first offsets that another cluster needs, where they have changed. Returns the
 /// errors, each with the [`NeededOffset::number`] of its partition.
 ///
-/// DURABILITY: the offsets are entries in the logs of the partitions. So no restart and no new leader
-/// deletes records that the other cluster needs, also while it does not answer.
+/// DURABILITY: the offsets are entries in the logs of the partitions. So no restart and no new
+/// leader deletes records that the other cluster needs, also while it does not answer.
 async fn store_needed(
     context: &Context,
     group: &Group,

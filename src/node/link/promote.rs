@@ -1,5 +1,5 @@
-//! Serves `quipu link promote`: checks that topics can move to this cluster, begins the move, and waits for
-//! its end. [`super::hand_over`] takes the steps.
+//! Serves `quipu link promote`: checks that topics can move to this cluster, begins the move, and
+//! waits for its end. [`super::hand_over`] takes the steps.
 
 use std::time::Duration;
 
@@ -108,8 +108,8 @@ struct Planned<'a> {
 }
 
 impl Planned<'_> {
-    /// Moves the topics, or only checks that this can succeed soon. Returns false if the origin does not
-    /// confirm the move in time.
+    /// Moves the topics, or only checks that this can succeed soon. Returns false if the origin
+    /// does not confirm the move in time.
     async fn run(
         &self,
         context: &Context,
@@ -170,7 +170,8 @@ impl Planned<'_> {
 
 /// Checks that each subscriber of a topic with `retention=subscribed` can continue here.
 ///
-/// DURABILITY: without its subscriber, such a topic deletes the records that the subscriber has not finished.
+/// DURABILITY: without its subscriber, such a topic deletes the records that the subscriber has not
+/// finished.
 fn check_subscribers(state: &State, link: &Link, topics: &[MovingTopic]) -> Result<(), Error> {
     for moving in topics {
         let Some(topic) = state.topic(moving.id) else { continue };
@@ -202,8 +203,8 @@ async fn check_needed_records(
     }
 }
 
-/// Checks that the origin allows the hand-over, and that the clients of the topics can continue here: their
-/// users need the same tokens in both clusters.
+/// Checks that the origin allows the hand-over, and that the clients of the topics can continue
+/// here: their users need the same tokens in both clusters.
 async fn check_access(state: &State, link: &Link, topics: &[MovingTopic]) -> Result<(), Error> {
     if link.access.is_none() {
         // The link has no token, so it cannot list the users of the origin.
@@ -387,7 +388,8 @@ fn lag_records(copy: &MirroredPartition) -> u64 {
     copy.origin_high_watermark.saturating_sub(copy.end_offset)
 }
 
-/// Returns the groups of the origin that cannot continue here, because a local group has their name.
+/// Returns the groups of the origin that cannot continue here, because a local group has their
+/// name.
 fn existing_groups<'a>(state: &'a State, link: &'a Link) -> impl Iterator<Item = &'a Group> {
     let is_taken = |group: &&Group| {
         let local = state.groups().named(&group.name);

@@ -1,11 +1,11 @@
 //! Reports the copies of this node to their origins, and measures what they lack.
 //!
-//! The streams that copy records do not show how far a copy is behind: they can be limited, paused or
-//! hung. So each node asks the leaders of the origin every second, over a connection of its own.
+//! The streams that copy records do not show how far a copy is behind: they can be limited, paused
+//! or hung. So each node asks the leaders of the origin every second, over a connection of its own.
 //!
-//! A report also names the first record that this cluster still needs, because it is not copied or a
-//! group here has not read it. The origin keeps the records of topics with `retention=consumed` from
-//! there on.
+//! A report also names the first record that this cluster still needs, because it is not copied or
+//! a group here has not read it. The origin keeps the records of topics with `retention=consumed`
+//! from there on.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -33,8 +33,8 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 const PAUSE: Duration = Duration::from_millis(200);
 /// Maximum number of partitions in a report.
 const COPIES_MAX: usize = 1_000;
-/// Interval at which the first needed records are reported. Each change is an entry in the log of the
-/// origin. Lower offsets are reported at once.
+/// Interval at which the first needed records are reported. Each change is an entry in the log of
+/// the origin. Lower offsets are reported at once.
 const NEEDED_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Runs a [`Reporter`] for each link.
@@ -232,8 +232,8 @@ impl Reporter {
 
 /// Returns the first offset that is not copied or that a group of this cluster has not read.
 ///
-/// DURABILITY: returns `None` if the offsets of the groups are unknown. The origin then keeps what it
-/// keeps now.
+/// DURABILITY: returns `None` if the offsets of the groups are unknown. The origin then keeps what
+/// it keeps now.
 async fn needed_offset(state: &State, copy: &Copy<'_>, end_offset: u64) -> Option<u64> {
     let offsets = group_offsets(state, copy.topic, copy.partition, &copy.handle).await?;
     let read = offsets.into_iter().map(|found| found.offset).min();

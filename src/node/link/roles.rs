@@ -83,8 +83,8 @@ impl Task for Roles {
     }
 }
 
-/// Changes the role of a partition, unless it has that role already. Aborts its open transactions first, because the other
-/// cluster cannot learn their outcome.
+/// Changes the role of a partition, unless it has that role already. Aborts its open transactions
+/// first, because the other cluster cannot learn their outcome.
 async fn set_role(context: &Context, handle: &Handle, set: SetRole) -> Result<(), Error> {
     if handle.role().await?.role.version >= set.version {
         return Ok(());

@@ -1,5 +1,5 @@
-//! The decisions of links and hand-overs. They do no I/O, so the simulation runs the same code as the
-//! nodes.
+//! The decisions of links and hand-overs. They do no I/O, so the simulation runs the same code as
+//! the nodes.
 
 use std::cmp::Ordering;
 
@@ -54,8 +54,8 @@ fn id_of(text: &str) -> Id {
     Uuid::try_parse(text).unwrap_or_default().into()
 }
 
-/// Returns the topics of the origin that a link copies. Copies of other topics are left out, so that
-/// two clusters do not copy each other's copies.
+/// Returns the topics of the origin that a link copies. Copies of other topics are left out, so
+/// that two clusters do not copy each other's copies.
 pub(crate) fn selected<'a>(
     link: &'a Link,
     topics: &'a [api::OriginTopic],
@@ -207,8 +207,8 @@ pub(crate) fn role_of(topic: &Topic) -> SetRole {
         None => None,
         Some(RoleState::Sealed(seal)) => Some(seal.token),
         Some(RoleState::Moved(_)) => Some(Id::default()),
-        // DURABILITY: the partitions become mirrors with the first copied entry. Until then they must
-        // accept no records, or these would be missing in the other cluster.
+        // DURABILITY: the partitions become mirrors with the first copied entry. Until then they
+        // must accept no records, or these would be missing in the other cluster.
         Some(RoleState::Copy(_)) => {
             return SetRole { version: version - 1, seal: Some(Id::default()) };
         }
@@ -307,8 +307,8 @@ pub(crate) fn step_of(hand_over: &HandOver) -> HandOverStep {
 
 /// Returns the next command of a hand-over, or `None` to repeat the request.
 ///
-/// `accepted` is the answer of the origin, if there is one. `has_all_seals` is true if every partition
-/// has applied the seal of its origin, and `is_late` if the hand-over takes too long.
+/// `accepted` is the answer of the origin, if there is one. `has_all_seals` is true if every
+/// partition has applied the seal of its origin, and `is_late` if the hand-over takes too long.
 pub(crate) fn next_command(
     link: &Link,
     hand_over: &HandOver,
@@ -330,8 +330,8 @@ pub(crate) fn next_command(
         // The origin accepts records again by itself.
         (HandOverPhase::Sealing, Some(false)) => replace(None),
         (HandOverPhase::Sealing, _) if is_late => replace(None),
-        // DURABILITY: without an answer, the origin may or may not have given up the topics. So only
-        // its answer ends this phase.
+        // DURABILITY: without an answer, the origin may or may not have given up the topics. So
+        // only its answer ends this phase.
         (HandOverPhase::Confirming, Some(true)) => Some(CommandKind::OpenMirrors(open)),
         (HandOverPhase::Confirming, Some(false)) => replace(None),
         _ => None,
@@ -352,10 +352,12 @@ pub(crate) fn has_all_seals(
     })
 }
 
-/// Returns the records that a group of the origin has not read in a partition, and that this cluster has deleted.
-/// `positions` are those in the copied log, by group, and `log_start` is that of the copy.
+/// Returns the records that a group of the origin has not read in a partition, and that this
+/// cluster has deleted. `positions` are those in the copied log, by group, and `log_start` is that
+/// of the copy.
 ///
-/// DURABILITY: size limits apply in each cluster by itself, and a former owner keeps its own log start.
+/// DURABILITY: size limits apply in each cluster by itself, and a former owner keeps its own log
+/// start.
 pub(crate) fn skipped_records(
     link: &Link,
     topic: &Topic,
@@ -384,14 +386,14 @@ pub(crate) fn skipped_records(
     Some(api::SkippedRecords { group: group.clone(), first_offset, end_offset: log_start })
 }
 
-/// Returns the number of records that a group would skip if the topic moved, and that the origin still has. The log of
-/// the origin starts at `origin_start`.
+/// Returns the number of records that a group would skip if the topic moved, and that the origin
+/// still has. The log of the origin starts at `origin_start`.
 pub(crate) fn lost_by_move(skipped: &api::SkippedRecords, origin_start: u64) -> u64 {
     skipped.end_offset.saturating_sub(skipped.first_offset.max(origin_start))
 }
 
-/// Returns true if every partition of the origin has a copy. The origin must be sealed: then it gets no
-/// further ones.
+/// Returns true if every partition of the origin has a copy. The origin must be sealed: then it
+/// gets no further ones.
 pub(crate) fn has_all_partitions(
     state: &State,
     hand_over: &HandOver,
@@ -490,7 +492,8 @@ fn reopened(state: &State, topic: &Topic) -> Result<Option<RoleChange>, Error> {
     Ok(Some(RoleChange { topic: topic.id, event: Some(event) }))
 }
 
-/// Returns false if all topics of a group have moved to another cluster, so that it belongs to that one.
+/// Returns false if all topics of a group have moved to another cluster, so that it belongs to that
+/// one.
 pub(crate) fn is_own_group(state: &State, group: &Group) -> bool {
     moved_topic(state, group).is_none()
 }
@@ -503,8 +506,8 @@ pub(crate) fn sealed_topics(state: &State) -> impl Iterator<Item = (Id, Id)> {
     })
 }
 
-/// Returns the command with which a topic accepts records again, because the other cluster has not taken
-/// over in time.
+/// Returns the command with which a topic accepts records again, because the other cluster has not
+/// taken over in time.
 pub(crate) fn release(topic: Id, token: Id) -> CommandKind {
     let event = Some(RoleEvent::Release(token));
     let changes = vec![RoleChange { topic, event }];

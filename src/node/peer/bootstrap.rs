@@ -7,8 +7,8 @@
 //! others. Each of them keeps the first record that it receives.
 //! ¶ A node that lost its directory finds the others in a cluster, so it never creates a second
 //! one. While a seed does not answer, no node creates a cluster, because that seed may belong to
-//! one. A node without other seeds waits for a moment, in which the nodes of its former cluster open
-//! streams to it.
+//! one. A node without other seeds waits for a moment, in which the nodes of its former cluster
+//! open streams to it.
 
 use std::sync::{Arc, Mutex, OnceLock};
 
@@ -122,8 +122,8 @@ impl Bootstrap {
 
     /// Gives the data directory a new id, so that the node registers as a new node.
     ///
-    /// DURABILITY: the old logs go to quarantine, and are not deleted. A node that was removed as dead can have the only
-    /// copy of some records.
+    /// DURABILITY: the old logs go to quarantine, and are not deleted. A node that was removed as
+    /// dead can have the only copy of some records.
     ///
     /// # Errors
     /// The identity could not be stored.

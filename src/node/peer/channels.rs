@@ -202,7 +202,8 @@ mod tests {
         assert!(!error.was_sent, "{error:?}");
     }
 
-    /// Serves a connection up to the first call, and then announces its end without processing the call.
+    /// Serves a connection up to the first call, and then announces its end without processing the
+    /// call.
     async fn end_connection(listener: TcpListener) {
         const HEADERS: u8 = 1;
         let (mut stream, _) = listener.accept().await.unwrap();

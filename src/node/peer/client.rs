@@ -199,8 +199,8 @@ pub async fn propose_at(
     }
 }
 
-/// Sends a heartbeat with reports about the replicas of this node. Returns true if the receiver needs
-/// all of them.
+/// Sends a heartbeat with reports about the replicas of this node. Returns true if the receiver
+/// needs all of them.
 ///
 /// # Errors
 /// The reason why the receiver does not answer.

@@ -1,5 +1,5 @@
-//! The protocol between nodes: Raft messages, calls about nodes and replicas, and forwarded calls of
-//! clients.
+//! The protocol between nodes: Raft messages, calls about nodes and replicas, and forwarded calls
+//! of clients.
 
 mod backoff;
 mod bootstrap;

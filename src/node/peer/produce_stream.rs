@@ -30,7 +30,8 @@ const QUEUE_MAX: usize = 256;
 pub type ResponseReceiver = oneshot::Receiver<Result<ProduceResponse, CallError>>;
 type ResponseSender = oneshot::Sender<Result<ProduceResponse, CallError>>;
 
-/// The sender for the outcome of a request that was not sent yet. If it is dropped, the receiver learns this.
+/// The sender for the outcome of a request that was not sent yet. If it is dropped, the receiver
+/// learns this.
 #[derive(Debug)]
 struct Unsent(Option<ResponseSender>);
 

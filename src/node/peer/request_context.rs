@@ -1,5 +1,5 @@
-//! The context of a call: its deadline, its trace, and whether it may be forwarded. Nodes pass it on
-//! with the calls that they forward.
+//! The context of a call: its deadline, its trace, and whether it may be forwarded. Nodes pass it
+//! on with the calls that they forward.
 
 use std::time::Duration;
 
@@ -21,7 +21,8 @@ const TIMEOUT_MAX: Duration = Duration::from_secs(30);
 /// Part of the deadline that is reserved for sending the response.
 const RESPONSE_TIME_MAX: Duration = Duration::from_millis(100);
 
-/// The context of a call, from its header. Every function of [`crate::api`] that serves one gets it.
+/// The context of a call, from its header. Every function of [`crate::api`] that serves one gets
+/// it.
 #[derive(Debug, Clone, Copy)]
 pub struct RequestContext {
     /// The time at which the response is due.
@@ -52,7 +53,8 @@ impl RequestContext {
         self.within(self.timeout.map_or(longest, |timeout| timeout.min(longest)))
     }
 
-    /// Returns the context of a call that has waited for a quota. The wait counts only towards the client's own time limit.
+    /// Returns the context of a call that has waited for a quota. The wait counts only towards the
+    /// client's own time limit.
     #[must_use]
     pub fn after_wait(self, waited: Duration) -> Self {
         let timeout = self.timeout.map(|timeout| timeout.saturating_sub(waited));
@@ -77,7 +79,8 @@ impl RequestContext {
         CallSource { may_forward, trace, accepted_bytes }
     }
 
-    /// Returns the context of a read for this call whose records the client does not get, or not as they are stored.
+    /// Returns the context of a read for this call whose records the client does not get, or not as
+    /// they are stored.
     #[must_use]
     pub fn for_node(self) -> Self {
         Self { accepted_bytes: PEER_MESSAGE_BYTES_MAX, ..self }

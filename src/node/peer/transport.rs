@@ -110,8 +110,8 @@ enum End {
 }
 
 impl Transport {
-    /// Creates the transport of the node behind `bootstrap`, which knows the addresses of the others.
-    /// They reach this node at `own_address`. The tasks of the transport run on `runtime`.
+    /// Creates the transport of the node behind `bootstrap`, which knows the addresses of the
+    /// others. They reach this node at `own_address`. The tasks of the transport run on `runtime`.
     pub fn new(
         cluster: ClusterId,
         own_address: String,

@@ -8,10 +8,11 @@
 //! The preface has a time limit of its own. Each connection holds a permit, of the node and of its
 //! address, from the accept until it is dropped.
 //!
-//! The first byte of a connection tells its protocol: 0 is Kafka, 0x16 is TLS, and a capital letter is HTTP/2 or
-//! HTTP/1.1. Connections of Kafka clients are passed on, with their permit.
+//! The first byte of a connection tells its protocol: 0 is Kafka, 0x16 is TLS, and a capital letter
+//! is HTTP/2 or HTTP/1.1. Connections of Kafka clients are passed on, with their permit.
 //!
-//! Connections whose clients have not shown a valid token make room for others. So idle ones cannot occupy a node.
+//! Connections whose clients have not shown a valid token make room for others. So idle ones cannot
+//! occupy a node.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io::{self, IoSlice};
@@ -53,8 +54,8 @@ const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 const KAFKA_REQUEST: u8 = 0;
 /// The first byte of a TLS handshake.
 const TLS_HANDSHAKE: u8 = 0x16;
-/// Maximum number of bytes that are read from an HTTP/1.1 connection at once. The HTTP library keeps what follows a
-/// request, and this part of its memory is not counted.
+/// Maximum number of bytes that are read from an HTTP/1.1 connection at once. The HTTP library
+/// keeps what follows a request, and this part of its memory is not counted.
 const HTTP1_READ_BYTES: usize = 16 << 10;
 /// Maximum number of accepted connections that wait for the server.
 const READY_MAX: usize = 64;
@@ -64,20 +65,20 @@ const WAITING_MAX: usize = 4096;
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 /// Maximum number of refused connections that are open at a time.
 const REFUSED_MAX: usize = 32;
-/// Maximum number of calls at a time on a connection without a valid token. Clients watch the health of each
-/// service with one.
+/// Maximum number of calls at a time on a connection without a valid token. Clients watch the
+/// health of each service with one.
 const OPEN_CALLS_MAX: usize = 16;
-/// Maximum number of responses that a client without a valid token has not read yet. A browser loads the files of the console
-/// together.
+/// Maximum number of responses that a client without a valid token has not read yet. A browser
+/// loads the files of the console together.
 const OPEN_RESPONSES_MAX: usize = 32;
-/// Number of requests after which a connection without a valid token ends if its client stops reading. The HTTP library would
-/// keep a response for each of them, also one without content.
+/// Number of requests after which a connection without a valid token ends if its client stops
+/// reading. The HTTP library would keep a response for each of them, also one without content.
 const UNKNOWN_REQUESTS_MAX: usize = 100;
 /// Lifetime of a refused connection. It has time for a few calls.
 const REFUSED_TIME: Duration = Duration::from_secs(2);
 const TCP_KEEPALIVE: Duration = Duration::from_secs(30);
-/// Data of a connection that the kernel buffers, in addition to what it has sent. On a slow line, other
-/// responses and pings wait for this data.
+/// Data of a connection that the kernel buffers, in addition to what it has sent. On a slow line,
+/// other responses and pings wait for this data.
 const UNSENT_BYTES_MAX: u32 = 128 << 10;
 
 /// A connection of a Kafka client.
@@ -114,8 +115,8 @@ pub(super) struct OtherProtocols {
 /// Accepts connections from `listener` until `shutdown` is done. Yields the HTTP connections. With
 /// `tls`, clients and nodes must use TLS, unless it is optional.
 ///
-/// The stream ends only after `shutdown`, when all open connections have sent their first bytes. It never yields an
-/// error.
+/// The stream ends only after `shutdown`, when all open connections have sent their first bytes. It
+/// never yields an error.
 pub(super) fn incoming(
     listener: TcpListener,
     kind: Listener,
@@ -358,8 +359,8 @@ impl Acceptor {
         }
     }
 
-    /// Takes the connections that the system has accepted before the listener closes. Their clients may have sent
-    /// requests.
+    /// Takes the connections that the system has accepted before the listener closes. Their clients
+    /// may have sent requests.
     fn take_waiting(&self, listener: TcpListener) {
         let Ok(listener) = listener.into_std() else { return };
         for (stream, from) in (0..WAITING_MAX).map_while(|_| listener.accept().ok()) {
@@ -445,8 +446,8 @@ impl Acceptor {
         });
     }
 
-    /// Returns a decision with which a connection stays open for a moment. `None` if there are too many
-    /// such connections.
+    /// Returns a decision with which a connection stays open for a moment. `None` if there are too
+    /// many such connections.
     fn refuse(&self, error: Refusal) -> Option<Decision> {
         let permit = self.refused.clone().try_acquire_owned().ok()?;
         Some(Decision::Refused { error, end: Box::pin(sleep(REFUSED_TIME)), _permit: permit })
@@ -559,10 +560,11 @@ const NETWORK_MASK: u128 = !(u64::MAX as u128);
 /// Counts connections and grants permits up to the limits.
 ///
 /// One address gets at most half of the connections that others leave free. So a client that opens
-/// too many cannot exclude the others, and many clients behind one proxy have enough. Connections of nodes
-/// count for their address only until the handshake is complete.
+/// too many cannot exclude the others, and many clients behind one proxy have enough. Connections
+/// of nodes count for their address only until the handshake is complete.
 ///
-/// At a limit, the oldest connection without a valid token ends: one from the same address if there is one.
+/// At a limit, the oldest connection without a valid token ends: one from the same address if there
+/// is one.
 #[derive(Debug)]
 struct ConnectionLimiter {
     max: usize,
@@ -636,8 +638,8 @@ impl ConnectionLimiter {
 }
 
 impl OpenConnections {
-    /// Closes the oldest connection whose client has not shown a valid token, from `address` if there is one. Returns
-    /// false if all have shown one.
+    /// Closes the oldest connection whose client has not shown a valid token, from `address` if
+    /// there is one. Returns false if all have shown one.
     fn make_room(&mut self, address: IpAddr) -> bool {
         let mut chosen: Option<u64> = None;
         for (number, (from, client)) in &self.by_number {

@@ -11,8 +11,9 @@
 //! * Only header frames are changed, and in them only the value of this header.
 //! * These clients send the name and the value without Huffman coding.
 //!
-//! The filter also counts requests and the bytes of their bodies, for [`crate::connection::unread`]. The HTTP library keeps a
-//! frame until it is complete, so only frames with parts of a body may be large.
+//! The filter also counts requests and the bytes of their bodies, for
+//! [`crate::connection::unread`]. The HTTP library keeps a frame until it is complete, so only
+//! frames with parts of a body may be large.
 
 /// Length of the header of an HTTP/2 frame.
 const FRAME_HEAD_BYTES: usize = 9;

@@ -70,8 +70,8 @@ pub(crate) struct Ports {
     kafka: KafkaReceiver,
 }
 
-/// Time for which calls wait for a node that was restarted. The libraries of other languages send it calls as soon as
-/// its port is open, although other nodes could serve them.
+/// Time for which calls wait for a node that was restarted. The libraries of other languages send
+/// it calls as soon as its port is open, although other nodes could serve them.
 const RESTART_TIME: Duration = Duration::from_secs(5);
 /// Time in which the last connections can send their first bytes after a port has closed.
 const FIRST_BYTES_TIME: Duration = Duration::from_millis(500);
@@ -80,8 +80,9 @@ const KAFKA_READY_MAX: usize = 64;
 
 impl Ports {
     /// Creates the ports of a node that does not run yet. Clients get the error that it is
-    /// starting, with the reason in `is_ready`, and other nodes get its identity. If the node is a member of a cluster
-    /// already, `is_restarted` is true. Without `web`, the port for clients accepts no HTTP but gRPC.
+    /// starting, with the reason in `is_ready`, and other nodes get its identity. If the node is a
+    /// member of a cluster already, `is_restarted` is true. Without `web`, the port for clients
+    /// accepts no HTTP but gRPC.
     pub(crate) async fn starting(
         peers: PeerServer,
         is_ready: watch::Receiver<Result<(), String>>,
@@ -130,8 +131,9 @@ impl Ports {
         }
     }
 
-    /// Starts to serve the API of the running node on both ports. `access` checks the clients, unless the node
-    /// has no TLS. `kafka` serves the requests of Kafka clients that other nodes forward.
+    /// Starts to serve the API of the running node on both ports. `access` checks the clients,
+    /// unless the node has no TLS. `kafka` serves the requests of Kafka clients that other nodes
+    /// forward.
     ///
     /// # Panics
     /// Panics if it was started before.
@@ -145,7 +147,8 @@ impl Ports {
         assert!(opened.is_ok(), "the API of a node is opened once");
     }
 
-    /// Returns the connections of Kafka clients to the port for clients. Until this call, they are closed.
+    /// Returns the connections of Kafka clients to the port for clients. Until this call, they are
+    /// closed.
     ///
     /// # Panics
     /// Panics if it was called before.
@@ -170,7 +173,8 @@ impl Ports {
             }
             context.draining().await;
             set_health(&health, ServingStatus::NotServing).await;
-            // This ends the calls that watch the health. Otherwise, their connections would stay open.
+            // This ends the calls that watch the health. Otherwise, their connections would stay
+            // open.
             for service in services() {
                 health.clear_service_status(service).await;
             }
@@ -414,7 +418,8 @@ impl Service<Request<Body>> for PortService {
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        // The calls that the node makes for an HTTP client pass here, too. Only the client's own request has `unread`.
+        // The calls that the node makes for an HTTP client pass here, too. Only the client's own
+        // request has `unread`.
         let connection: Option<&Connection> = request.extensions().get();
         let Some(connection) = connection.filter(|from| from.unread.is_some()).cloned() else {
             return self.answer(request).never_error();
@@ -430,8 +435,8 @@ impl Service<Request<Body>> for PortService {
     }
 }
 
-/// Takes permits for a call whose client is not known yet. A connection without a valid token has only few of them at
-/// a time. Otherwise, any client could use up the memory of the node.
+/// Takes permits for a call whose client is not known yet. A connection without a valid token has
+/// only few of them at a time. Otherwise, any client could use up the memory of the node.
 fn admit_open(
     request: &Request<Body>,
     permits: u32,

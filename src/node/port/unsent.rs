@@ -1,8 +1,9 @@
 //! Counts the memory of responses until the client has read them, whatever their protocol is.
 //!
-//! The HTTP library keeps a response for as long as the client accepts no bytes, and a connection can have a thousand
-//! responses. Every response of the port for clients passes through [`count`], so no service has to think of that.
-//! Only the items of a stream are counted where they are written.
+//! The HTTP library keeps a response for as long as the client accepts no bytes, and a connection
+//! can have a thousand responses. Every response of the port for clients passes through [`count`],
+//! so no service has to think of that. Only the items of a stream are counted where they are
+//! written.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -33,8 +34,8 @@ pub(super) fn extra_header_bytes(header: &HeaderMap) -> usize {
 
 /// Counts a response for the client of a connection.
 ///
-/// A client without a valid token may leave only a few responses unread. Further ones are replaced by a response without
-/// content, which the library sends at once.
+/// A client without a valid token may leave only a few responses unread. Further ones are replaced
+/// by a response without content, which the library sends at once.
 pub(super) fn count(response: Response<Body>, connection: &Connection) -> Response<Body> {
     if response.body().is_end_stream() {
         return response;
@@ -72,7 +73,8 @@ struct Cost {
     _permit: Option<OwnedSemaphorePermit>,
 }
 
-/// A body that passes its cost on to its first bytes. The library drops the body before the client has read them.
+/// A body that passes its cost on to its first bytes. The library drops the body before the client
+/// has read them.
 struct CountedBody {
     body: Body,
     cost: Option<Cost>,

@@ -9,8 +9,8 @@ pub(super) fn few_replicas(nodes: &[Node]) -> Vec<u64> {
     nodes.iter().filter(|node| node.replica_count * 2 < most).map(|node| node.id).collect()
 }
 
-/// Returns a finding if replicas should move to these nodes. Racks or full nodes can be the reason for a difference. Then
-/// the plan has no moves.
+/// Returns a finding if replicas should move to these nodes. Racks or full nodes can be the reason
+/// for a difference. Then the plan has no moves.
 pub(super) fn check(few: &[u64], plan: &RebalanceResponse) -> Option<Finding> {
     if plan.moves.is_empty() {
         return None;

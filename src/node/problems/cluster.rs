@@ -17,8 +17,8 @@ pub(super) fn name(node: u64) -> String {
     format!("node {node}")
 }
 
-/// Returns the findings about the cluster. `is_replaceable` is true if the nodes that are alive have all records, and can
-/// take all replicas.
+/// Returns the findings about the cluster. `is_replaceable` is true if the nodes that are alive
+/// have all records, and can take all replicas.
 pub(super) fn check(
     cluster: &DescribeClusterResponse,
     reports: &[NodeReport],

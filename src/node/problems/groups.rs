@@ -8,8 +8,8 @@ use quipu_protocol::proto::v1::Finding;
 use quipu_protocol::types::LogId;
 use quipu_protocol::types::text::{count, time};
 
-/// Time without a commit from which a member is a problem. Kafka clients have the same limit, `max.poll.interval.ms`, and
-/// `alerts.yaml`, too.
+/// Time without a commit from which a member is a problem. Kafka clients have the same limit,
+/// `max.poll.interval.ms`, and `alerts.yaml`, too.
 const STALLED_MS_MAX: i64 = 5 * 60 * 1000;
 
 /// Returns the findings about all groups.

@@ -44,7 +44,8 @@ use crate::peer::RequestContext;
 
 /// Time for which all callers share a result, unless something changes that it depends on.
 const SHARED_FOR: Duration = Duration::from_secs(5);
-/// Time limit for missing leaders and for replicas that catch up. Neither is a problem if it ends soon.
+/// Time limit for missing leaders and for replicas that catch up. Neither is a problem if it ends
+/// soon.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(4);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Time limit for the response of a node.
@@ -101,7 +102,8 @@ impl NodeReport {
     }
 }
 
-/// Searches for problems, or takes the result of the last search. Returns the problems that are in the view of the client.
+/// Searches for problems, or takes the result of the last search. Returns the problems that are in
+/// the view of the client.
 pub(crate) async fn find(
     context: &Context,
     last: &Shared<Found>,
@@ -155,7 +157,8 @@ async fn search(context: &Context, call: RequestContext) -> Result<Found, Error>
     })
 }
 
-/// Describes the cluster and its nodes, as soon as no change is in progress or the time limit is over.
+/// Describes the cluster and its nodes, as soon as no change is in progress or the time limit is
+/// over.
 async fn describe_all(
     context: &Context,
     call: RequestContext,
@@ -175,8 +178,8 @@ async fn describe_all(
     }
 }
 
-/// Returns true if no election is open, and no replica has to catch up. Both can be a matter of seconds. While a
-/// node is down, its replicas cannot catch up.
+/// Returns true if no election is open, and no replica has to catch up. Both can be a matter of
+/// seconds. While a node is down, its replicas cannot catch up.
 fn is_settled(cluster: &DescribeClusterResponse) -> bool {
     let all_alive = cluster.nodes.iter().all(|node| node.alive);
     cluster.metadata_leader_id != 0
@@ -184,8 +187,8 @@ fn is_settled(cluster: &DescribeClusterResponse) -> bool {
         && (cluster.under_replicated_partitions == 0 || !all_alive)
 }
 
-/// Returns true if each node has answered, or no other node reaches it. A node that has just ended still
-/// counts as alive for a moment.
+/// Returns true if each node has answered, or no other node reaches it. A node that has just ended
+/// still counts as alive for a moment.
 fn are_nodes_settled(cluster: &DescribeClusterResponse, reports: &[NodeReport]) -> bool {
     let has_answered = |id: u64| reports.iter().any(|report| report.id() == id);
     let is_silent = |id: u64| reports.iter().all(|report| report.misses(id));
@@ -237,7 +240,8 @@ async fn silences(cluster: &DescribeClusterResponse, reports: &[NodeReport]) -> 
     silences
 }
 
-/// Returns true if the nodes that are alive have all records, and can take all replicas of every topic.
+/// Returns true if the nodes that are alive have all records, and can take all replicas of every
+/// topic.
 fn is_replaceable(cluster: &DescribeClusterResponse, state: &State) -> bool {
     let alive = cluster.nodes.iter().filter(|node| node.alive).count();
     let partitions = state.topics().flat_map(|topic| &topic.partitions);
@@ -264,7 +268,8 @@ fn of_partitions(
             let is_behind = health.unavailable.iter().any(|(_, why)| *why == Unavailable::Behind);
             if health.is_offline() || is_behind || !partition.target_replicas.is_empty() {
                 let mut described = describe_partition(context, topic, (n, partition), None);
-                // The last report of a node counts for some seconds after its end. Its replicas cannot catch up then.
+                // The last report of a node counts for some seconds after its end. Its replicas
+                // cannot catch up then.
                 for replica in &mut described.unavailable_replicas {
                     if is_down(replica.node_id) {
                         replica.set_reason(api::UnavailableReason::NodeDown);
@@ -277,8 +282,8 @@ fn of_partitions(
     findings
 }
 
-/// Returns the findings of groups that do not advance, of queues that are full, and of clusters that do not read what
-/// they copy from here.
+/// Returns the findings of groups that do not advance, of queues that are full, and of clusters
+/// that do not read what they copy from here.
 async fn of_offsets(
     context: &Context,
     state: &State,

@@ -9,7 +9,8 @@ use quipu_protocol::types::text::{bytes, count, time};
 use super::cluster::name;
 use crate::tasks::LASTING;
 
-/// Remaining validity of a certificate from which it has to be replaced. `alerts.yaml` has the same.
+/// Remaining validity of a certificate from which it has to be replaced. `alerts.yaml` has the
+/// same.
 const CERTIFICATE_VALIDITY_MIN_MS: i64 = 14 * 24 * 60 * 60 * 1000;
 
 /// Returns the findings of a node about itself.
@@ -195,7 +196,8 @@ fn of_refused(call: &RefusedCall) -> Finding {
         ErrorReason::PermissionDenied => {
             let (cause, remedy) = error.message.split_once(": ").unwrap_or_default();
             let remedy = remedy.trim_start_matches("an administrator can allow it with ");
-            // Anybody can cause this finding, so it must not advise to make that user an administrator.
+            // Anybody can cause this finding, so it must not advise to make that user an
+            // administrator.
             if remedy.ends_with("--admin`") {
                 (cause, "find out why; the audit log has the calls")
             } else {

@@ -1,4 +1,5 @@
-//! Rules about partitions. [`quipu_engine::cluster::PartitionHealth`] judges their health; this module adds remedies.
+//! Rules about partitions. [`quipu_engine::cluster::PartitionHealth`] judges their health; this
+//! module adds remedies.
 
 use quipu_protocol::proto::v1::{Finding, Partition, UnavailableReason};
 use quipu_protocol::types::text::node_names;

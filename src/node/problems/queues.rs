@@ -51,8 +51,8 @@ pub(super) fn of_dead_letters(queue: &str, letters: u64) -> Option<Finding> {
     Some(Finding::note(&format!("group {queue}"), what, remedy))
 }
 
-/// Returns the queue with the most unfinished records in a partition, their most frequent state, and their number in this
-/// state. All queues of a partition share a limit.
+/// Returns the queue with the most unfinished records in a partition, their most frequent state,
+/// and their number in this state. All queues of a partition share a limit.
 fn largest<'a>(queues: &'a [Queue], full: &GroupOffset) -> (&'a str, Unfinished, u64) {
     let is_same =
         |other: &&GroupOffset| (&other.topic, other.partition) == (&full.topic, full.partition);

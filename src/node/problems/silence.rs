@@ -1,7 +1,8 @@
 //! Rules about nodes that do not answer. The other nodes know the reason.
 //!
-//! **Advice that gives up data comes last.** It needs proof that no other cause is left: all nodes that answer have found
-//! that no server runs there, and the cluster has all records without the node.
+//! **Advice that gives up data comes last.** It needs proof that no other cause is left: all nodes
+//! that answer have found that no server runs there, and the cluster has all records without the
+//! node.
 
 use std::collections::{BTreeMap, BTreeSet};
 

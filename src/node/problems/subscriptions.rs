@@ -1,5 +1,5 @@
-//! Finds queues whose records wait because of a circuit breaker, a webhook or an ending subscription,
-//! and queues whose records expire.
+//! Finds queues whose records wait because of a circuit breaker, a webhook or an ending
+//! subscription, and queues whose records expire.
 
 use quipu_engine::group::Group;
 use quipu_protocol::proto::internal::GroupLag;

@@ -133,8 +133,8 @@ pub(super) async fn discover_cluster(
     }
 }
 
-/// Waits for a node that knows this one from an earlier time. Returns its cluster. The nodes of a cluster try to reach
-/// each other every second.
+/// Waits for a node that knows this one from an earlier time. Returns its cluster. The nodes of a
+/// cluster try to reach each other every second.
 async fn find_former_cluster(bootstrap: &Bootstrap, time: Duration) -> Option<ClusterBootstrap> {
     let mut address = timeout(time, bootstrap.wait_for_member()).await.ok()?;
     tracing::warn!(%address, "this node has lost its data; joining its former cluster again");
@@ -149,7 +149,8 @@ async fn find_former_cluster(bootstrap: &Bootstrap, time: Duration) -> Option<Cl
 }
 
 /// Waits until no other node is connected to another process of this node. A copied data directory
-/// must not join the cluster beside the original. Returns true if the cluster has removed this node.
+/// must not join the cluster beside the original. Returns true if the cluster has removed this
+/// node.
 ///
 /// # Errors
 /// [`BootstrapError::RunsAlready`].

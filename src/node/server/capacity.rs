@@ -2,8 +2,9 @@
 //!
 //! * Storage has half of the open files. Clients have three eighths, so they cannot use up the
 //!   files that appends need. The rest is for other nodes, webhooks, the HTTP port and the journal.
-//! * Clients have at most an eighth of the memory for appends, one for all else that the node holds for them, one for
-//!   idle connections and one for small calls. The rest is for partitions and for the page cache.
+//! * Clients have at most an eighth of the memory for appends, one for all else that the node holds
+//!   for them, one for idle connections and one for small calls. The rest is for partitions and for
+//!   the page cache.
 //! * A replica counts as one open file and one mapping: its active segment.
 
 use std::sync::Arc;

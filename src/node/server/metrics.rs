@@ -122,7 +122,8 @@ impl Snapshot {
         totals.map(|(group, totals)| series(group, value(totals))).collect()
     }
 
-    /// Returns the time since which members have committed nothing, although there are records for them.
+    /// Returns the time since which members have committed nothing, although there are records for
+    /// them.
     fn stalled_members(&self) -> Vec<Series> {
         let mut longest: BTreeMap<Vec<String>, u64> = BTreeMap::new();
         for Stall { group_id, member_id, since_ms, .. } in

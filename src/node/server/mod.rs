@@ -227,8 +227,8 @@ impl Server {
         wait::for_value(self.ready.clone(), Result::is_ok).await;
     }
 
-    /// Waits until the node has to be stopped and started again with the same configuration, because
-    /// other nodes have rejected its data, or because an operator recovers the metadata.
+    /// Waits until the node has to be stopped and started again with the same configuration,
+    /// because other nodes have rejected its data, or because an operator recovers the metadata.
     ///
     /// Cancel safe: it has no effect but the wait.
     pub async fn restarting(&self) {
@@ -242,8 +242,9 @@ impl Server {
         self.context.runner().node_ended().await
     }
 
-    /// Stops the node: waits for replicas on other nodes that have to catch up, transfers leaderships, lets
-    /// the clients go to other nodes, and closes all logs. No call fails, unless it takes too long.
+    /// Stops the node: waits for replicas on other nodes that have to catch up, transfers
+    /// leaderships, lets the clients go to other nodes, and closes all logs. No call fails, unless
+    /// it takes too long.
     pub async fn stop(mut self) {
         let deadline = Instant::now() + self.drain_timeout;
         self.ports.drain();
@@ -292,7 +293,8 @@ async fn close_logs(node: Arc<Node>) {
     }
 }
 
-/// The HTTP clients of a node. They are created first, so that a wrong file of certificate authorities stops the start.
+/// The HTTP clients of a node. They are created first, so that a wrong file of certificate
+/// authorities stops the start.
 struct Connectors {
     webhooks: Connector,
     issuer: Connector,

@@ -179,8 +179,9 @@ impl Ports {
         self.shutdown.drain();
     }
 
-    /// Closes the port for clients, and tells the clients to use other nodes. Serves the calls that still arrive until
-    /// the connections have ended, but not longer than `deadline`. Clients that do not respond have `grace`.
+    /// Closes the port for clients, and tells the clients to use other nodes. Serves the calls that
+    /// still arrive until the connections have ended, but not longer than `deadline`. Clients that
+    /// do not respond have `grace`.
     pub(super) async fn release_clients(
         &mut self,
         context: &Context,
@@ -210,7 +211,8 @@ impl Ports {
         // Streams that do not end in time are aborted.
         wait::at_most(limit, ended).await;
         self.tasks.shutdown().await;
-        // The metrics and the node hold each other. Both would stay in memory when the node starts again.
+        // The metrics and the node hold each other. Both would stay in memory when the node starts
+        // again.
         self.samples.clear();
     }
 }

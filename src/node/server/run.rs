@@ -1,4 +1,5 @@
-//! The life of a node's process: starts a server, starts it again if the node asks for that, and stops it.
+//! The life of a node's process: starts a server, starts it again if the node asks for that, and
+//! stops it.
 
 use std::sync::Arc;
 
@@ -10,7 +11,8 @@ use crate::config::ServerConfig;
 
 /// Runs a node until `shutdown` ends it. `fs` has the data directory.
 ///
-/// A node replaces its server when it must start again with other data. `on_start` gets each of these servers.
+/// A node replaces its server when it must start again with other data. `on_start` gets each of
+/// these servers.
 ///
 /// Not cancel safe: a dropped future leaves the data directory as after a kill.
 ///

@@ -1,10 +1,12 @@
 //! The async runtime of a server.
 //!
-//! A container or a user can have a limit of threads. A node that could not start all threads that it may ever need does
-//! not start. Threads for blocking work begin when there is work for them, and end when they are idle: the allocator keeps
-//! memory for each of them. If the system starts no more threads, the work waits for those that exist.
+//! A container or a user can have a limit of threads. A node that could not start all threads that
+//! it may ever need does not start. Threads for blocking work begin when there is work for them,
+//! and end when they are idle: the allocator keeps memory for each of them. If the system starts no
+//! more threads, the work waits for those that exist.
 //!
-//! INVARIANT: one such thread always exists, because `capacity` needs it every second. Without any, the runtime would panic.
+//! INVARIANT: one such thread always exists, because `capacity` needs it every second. Without any,
+//! the runtime would panic.
 
 use std::io;
 use std::sync::{Arc, Mutex, mpsc};

@@ -1,8 +1,8 @@
 //! Reports the state of the node to systemd, for units with `Type=notify`.
 //!
-//! `systemctl start` returns when the node is ready. A node that finds no leader of the cluster waits
-//! for other nodes. It then counts as started, because administrators and scripts start one node after
-//! the other.
+//! `systemctl start` returns when the node is ready. A node that finds no leader of the cluster
+//! waits for other nodes. It then counts as started, because administrators and scripts start one
+//! node after the other.
 
 use std::sync::Arc;
 use std::time::Duration;

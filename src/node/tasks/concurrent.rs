@@ -1,4 +1,5 @@
-//! Runs futures concurrently: a limited number at a time, or one task for each key of a changing set.
+//! Runs futures concurrently: a limited number at a time, or one task for each key of a changing
+//! set.
 
 use std::collections::{HashMap, HashSet};
 use std::hash::Hash;

@@ -3,13 +3,15 @@
 use std::collections::BTreeMap;
 use std::fmt::Display;
 
-/// The maximum number of failures of a step. One cause often fails the work for thousands of partitions.
+/// The maximum number of failures of a step. One cause often fails the work for thousands of
+/// partitions.
 const FAILURES_MAX: usize = 100;
 
 /// The first error for each subject of a step.
 ///
-/// A subject is written as in the findings of `quipu doctor`, such as `orders/3`, `group billing` or `link hq`, and is
-/// empty for the task as a whole. Only users who may see the subject see its error.
+/// A subject is written as in the findings of `quipu doctor`, such as `orders/3`, `group billing`
+/// or `link hq`, and is empty for the task as a whole. Only users who may see the subject see its
+/// error.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Failures(pub(super) BTreeMap<String, String>);
 
@@ -27,7 +29,8 @@ impl Failures {
     /// Adds the failure of a subject, so that the step can continue with the other subjects.
     pub(crate) fn add(&mut self, subject: String, error: impl Display) {
         self.0.entry(subject).or_insert_with(|| error.to_string());
-        // Each step keeps the same subjects, whatever its order is. Otherwise, no failure would seem to last.
+        // Each step keeps the same subjects, whatever its order is. Otherwise, no failure would
+        // seem to last.
         if self.0.len() > FAILURES_MAX {
             self.0.pop_last();
         }

@@ -1,8 +1,8 @@
 //! Runs the background work of a node, and makes its failures visible.
 //!
-//! No client waits for background work, so no client sees its errors. If retention could not delete records, the
-//! operator would learn it from a full disk. So each kind of background work is a [`Task`] whose step returns its
-//! failures, and one runner decides what happens then:
+//! No client waits for background work, so no client sees its errors. If retention could not delete
+//! records, the operator would learn it from a full disk. So each kind of background work is a
+//! [`Task`] whose step returns its failures, and one runner decides what happens then:
 //!
 //! | event | reaction |
 //! |---|---|
@@ -11,8 +11,8 @@
 //! | a step does not end | The metric and `quipu doctor` report it |
 //! | a task panics | The node ends, because the task may have left shared state half changed |
 //!
-//! The runner does not look at the kind of an error. Elections and restarts cause errors in most tasks, but
-//! these errors do not last.
+//! The runner does not look at the kind of an error. Elections and restarts cause errors in most
+//! tasks, but these errors do not last.
 //!
 //! | file | purpose |
 //! |---|---|
@@ -42,7 +42,8 @@ const RETRY_PAUSE_MIN: Duration = Duration::from_millis(200);
 pub(crate) trait Task: Send + 'static {
     /// The name in the log, in metrics and in findings.
     const NAME: &'static str;
-    /// The consequence of a lasting failure, for the operator. It continues the sentence "Meanwhile, ...".
+    /// The consequence of a lasting failure, for the operator. It continues the sentence
+    /// "Meanwhile, ...".
     const EFFECT: &'static str;
     /// The longest pause before a failed step is repeated.
     const RETRY_PAUSE_MAX: Duration = Duration::from_secs(5);
@@ -55,7 +56,8 @@ pub(crate) trait Task: Send + 'static {
     /// All that is wrong now. A failure that the next step does not return again is over.
     fn step(&mut self) -> impl Future<Output = Result<(), Failures>> + Send;
 
-    /// Waits until the next step is due. Must be cancel safe, because the runner repeats a failed step earlier.
+    /// Waits until the next step is due. Must be cancel safe, because the runner repeats a failed
+    /// step earlier.
     fn wait(&mut self) -> impl Future<Output = ()> + Send;
 }
 
@@ -118,7 +120,8 @@ impl Runner {
         }
     }
 
-    /// Adds a task to the reports, until its status is dropped. For work that does not consist of steps.
+    /// Adds a task to the reports, until its status is dropped. For work that does not consist of
+    /// steps.
     pub(crate) fn register(&self, task: &'static str, effect: &'static str) -> Arc<Status> {
         let status = Arc::new(Status::new(task, effect));
         let mut statuses = self.statuses.lock().expect("no thread panics with the lock");

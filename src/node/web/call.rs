@@ -17,7 +17,8 @@ use tower::util::BoxCloneService;
 /// The port for clients, as a gRPC client in the same process sees it.
 pub(crate) type Port = BoxCloneService<Request<Body>, Response<Body>, Infallible>;
 
-/// Makes a call for the client that sent a request with this `head`. The header can have a token, a trace and a deadline.
+/// Makes a call for the client that sent a request with this `head`. The header can have a token, a
+/// trace and a deadline.
 ///
 /// # Errors
 /// The status of the call.
@@ -30,8 +31,8 @@ pub(crate) async fn unary<Q: UnaryRequest>(
     encoded(port, head, Q::METHOD, message).await?.decode()
 }
 
-/// Like [`unary`], with encoded messages. The request is awaited after the token was checked, within the time limit for
-/// requests.
+/// Like [`unary`], with encoded messages. The request is awaited after the token was checked,
+/// within the time limit for requests.
 pub(crate) async fn encoded(
     mut port: Port,
     head: &Parts,

@@ -1,4 +1,5 @@
-//! The Connect protocol: a call is a POST of its request, in JSON or binary, to `/quipu.v1.SERVICE/METHOD`.
+//! The Connect protocol: a call is a POST of its request, in JSON or binary, to
+//! `/quipu.v1.SERVICE/METHOD`.
 //!
 //! Calls that change nothing can also be a GET, with the request in the parameter `message`.
 //! Other calls need a POST, because other websites can make a browser send a GET.
@@ -41,7 +42,8 @@ enum Encoding {
 }
 
 impl Encoding {
-    /// Returns the encoding of a body. JSON is the default, also for clients that know nothing of content types.
+    /// Returns the encoding of a body. JSON is the default, also for clients that know nothing of
+    /// content types.
     fn of(header: &HeaderMap) -> Option<Self> {
         let Some(media_type) = header.get(CONTENT_TYPE) else { return Some(Self::Json) };
         match media_type.to_str().ok()?.split(';').next()?.trim() {

@@ -1,7 +1,7 @@
 //! The files of the console.
 //!
-//! The build script lists them: release builds contain them, and other builds read them from the source folder, so that
-//! a change needs no build.
+//! The build script lists them: release builds contain them, and other builds read them from the
+//! source folder, so that a change needs no build.
 
 use std::path::Path;
 

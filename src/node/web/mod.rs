@@ -11,8 +11,8 @@
 //! | `origin` | refuses requests of other websites |
 //!
 //! # Invariants
-//! * **Every access to data is a gRPC call** that `call` makes for the client. So the permissions, limits, counters and
-//!   forwarding of [`crate::grpc`] apply, and this module checks none of them.
+//! * **Every access to data is a gRPC call** that `call` makes for the client. So the permissions,
+//!   limits, counters and forwarding of [`crate::grpc`] apply, and this module checks none of them.
 
 mod call;
 mod connect;
@@ -66,10 +66,11 @@ pub(crate) struct Web {
     threads: TextThreads,
 }
 
-/// The threads that convert messages and records from and to text, and that search records. A cheap clone.
+/// The threads that convert messages and records from and to text, and that search records. A cheap
+/// clone.
 ///
-/// A megabyte of small records takes a tenth of a second. On the threads of the runtime, a few such requests would delay all
-/// other calls.
+/// A megabyte of small records takes a tenth of a second. On the threads of the runtime, a few such
+/// requests would delay all other calls.
 #[derive(Debug, Clone)]
 struct TextThreads(ThreadBudget);
 
@@ -80,7 +81,8 @@ impl TextThreads {
         Self(ThreadBudget::new((processors / 2).max(1)))
     }
 
-    /// Runs the conversion of `bytes` bytes: at once if they are few, and otherwise when a thread is free.
+    /// Runs the conversion of `bytes` bytes: at once if they are few, and otherwise when a thread
+    /// is free.
     async fn convert<T: Send + 'static>(
         &self,
         bytes: usize,
@@ -122,9 +124,11 @@ impl Web {
         Self { probes, needs_token, threads: TextThreads::new() }
     }
 
-    /// Returns the reason why a request is refused that another website may have made a browser send.
+    /// Returns the reason why a request is refused that another website may have made a browser
+    /// send.
     pub(crate) fn refusal(&self, from: &Source, request: &Request<Body>) -> Option<String> {
-        // A browser shows its client certificate without a script's help, as if the cluster needed no token.
+        // A browser shows its client certificate without a script's help, as if the cluster needed
+        // no token.
         let is_browser_with_certificate =
             from.has_certificate && request.headers().contains_key(origin::SITE);
         if self.needs_token && !is_browser_with_certificate {

@@ -1,11 +1,13 @@
 //! Refuses requests that other websites make a browser send.
 //!
-//! * With such a request, browsers name the website in the header `origin`, except for a plain GET. That changes nothing, and
-//!   the website cannot read the response.
-//! * But the website sees how long the response takes, and so could guess what a search finds. So a GET is refused, too, if the
-//!   header `sec-fetch-site` says that another website needs the response. Links to a page of the node work.
-//! * A website can give the address of a node a name of its own. The browser then takes the node for a part of the website.
-//!   So while clients need no token, the host must be an address, a name without dots or the name of a node.
+//! * With such a request, browsers name the website in the header `origin`, except for a plain GET.
+//!   That changes nothing, and the website cannot read the response.
+//! * But the website sees how long the response takes, and so could guess what a search finds. So a
+//!   GET is refused, too, if the header `sec-fetch-site` says that another website needs the
+//!   response. Links to a page of the node work.
+//! * A website can give the address of a node a name of its own. The browser then takes the node
+//!   for a part of the website. So while clients need no token, the host must be an address, a name
+//!   without dots or the name of a node.
 
 use std::net::IpAddr;
 
@@ -13,7 +15,8 @@ use http::Request;
 use http::header::{HOST, HeaderName, ORIGIN};
 use http::uri::Authority;
 
-/// Names the relation between the page that needs a response and the node. Browsers send it with TLS, and to `localhost`.
+/// Names the relation between the page that needs a response and the node. Browsers send it with
+/// TLS, and to `localhost`.
 pub(super) const SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 /// The use of the response: `document` is a page of its own.
 const USE: HeaderName = HeaderName::from_static("sec-fetch-dest");

@@ -1,4 +1,5 @@
-//! Reads the records of partitions through `Consume`, and writes them as lines or as events for browsers.
+//! Reads the records of partitions through `Consume`, and writes them as lines or as events for
+//! browsers.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -33,11 +34,13 @@ use super::{TextThreads, connect};
 use crate::api::Error;
 use crate::api::consume::records::RECORDS_FIELD;
 
-/// Bytes of records after which a position follows. A client that lost its connection gets about as many again.
+/// Bytes of records after which a position follows. A client that lost its connection gets about as
+/// many again.
 const POSITION_BYTES: usize = 64 << 10;
 /// Time after which a position follows.
 const POSITION_INTERVAL: Duration = Duration::from_secs(1);
-/// Size of the text after which the reader waits for its client. The text of small records is hundreds of times their size.
+/// Size of the text after which the reader waits for its client. The text of small records is
+/// hundreds of times their size.
 const CHUNK_BYTES: usize = 256 << 10;
 /// Maximum size of the newest records, in bytes.
 const NEWEST_BYTES_MAX: usize = 16 << 20;
@@ -126,7 +129,8 @@ pub(super) struct Selection {
     /// Only records with this text in the key, the value or a header.
     pub text: Option<Finder<'static>>,
     pub filter: Option<Filter>,
-    /// Continue with new records. Otherwise, the response ends where the partitions ended when it began.
+    /// Continue with new records. Otherwise, the response ends where the partitions ended when it
+    /// began.
     pub follows: bool,
 }
 
@@ -140,7 +144,8 @@ impl Selection {
             }
         }
         let Some(filter) = &self.filter else { return Ok(true) };
-        // Filters read the records of batches. The first fields of a `StoredRecord` are those of such a record.
+        // Filters read the records of batches. The first fields of a `StoredRecord` are those of
+        // such a record.
         let mut batch = Vec::new();
         message::encode(RECORDS_FIELD, record, &mut batch);
         let mut scratch = Scratch::default();
@@ -354,7 +359,8 @@ impl Reader {
                 newest.add(key, text);
                 return Ok(());
             }
-            // A client that follows gets all new records, also while other partitions are still read to their ends.
+            // A client that follows gets all new records, also while other partitions are still
+            // read to their ends.
             Some(newest) => self.out.extend(newest.take_partition(partition)),
             None => {}
         }
@@ -401,7 +407,8 @@ impl Reader {
         }
     }
 
-    /// Completes the response, or its first part, if the partitions were read to the ends that they had.
+    /// Completes the response, or its first part, if the partitions were read to the ends that they
+    /// had.
     fn check_ends(&mut self) {
         let is_at_end =
             |(partition, end)| self.next.0.get(partition).is_some_and(|next| next >= end);

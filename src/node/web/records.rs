@@ -235,7 +235,8 @@ async fn consume(
     Ok(response)
 }
 
-/// Returns the request for records from a start on. `partitions` are those to read, or none for all.
+/// Returns the request for records from a start on. `partitions` are those to read, or none for
+/// all.
 async fn assign(
     port: Port,
     head: &Parts,

@@ -1,8 +1,9 @@
 //! Webhooks: sends each record of a queue to an HTTP endpoint.
 //!
 //! A sender is an ordinary worker that runs inside a node. It has no durable state: retries, dead
-//! letters, the order of keys and the circuit breaker all come from the queue, and a long pause is in the metadata.
-//! One node sends for a queue. If two nodes do so for a moment, the leases keep them apart.
+//! letters, the order of keys and the circuit breaker all come from the queue, and a long pause is
+//! in the metadata. One node sends for a queue. If two nodes do so for a moment, the leases keep
+//! them apart.
 //!
 //! | file | purpose |
 //! |---|---|
@@ -12,7 +13,8 @@
 //! # Invariants
 //! * **Senders wait for no shared resource.** So an endpoint that hangs delays no other queue.
 //! * **A queue has at most one request in each slot**, also while a new sender replaces an old one.
-//! * **One record stops the other records at most twice.** Later answers 429 and 410 delay only that record.
+//! * **One record stops the other records at most twice.** Later answers 429 and 410 delay only
+//!   that record.
 //! * **No error and no log line has a secret**, the path of a URL, or the body of a response.
 
 mod request;
@@ -56,8 +58,8 @@ pub(crate) async fn send_queues(context: Context, connector: Connector) {
     let connector = Arc::new(connector);
     let mut states = context.node().watch_state();
     let mut senders = TasksByKey::new();
-    // An old sender completes its requests, so its successor gets the same slots. Otherwise each pause and resumption
-    // would add requests to an endpoint that hangs.
+    // An old sender completes its requests, so its successor gets the same slots. Otherwise each
+    // pause and resumption would add requests to an endpoint that hangs.
     let mut slots: HashMap<(Id, usize), Slot> = HashMap::new();
     while !context.is_draining() {
         let state = states.borrow_and_update().clone();
@@ -97,8 +99,8 @@ fn assignments(context: &Context, state: &State) -> HashSet<Assignment> {
     own.into_iter().collect()
 }
 
-/// Returns the leader of the first partition that has a leader. The id of the queue chooses the first partition, so
-/// that the queues of a topic spread over the nodes.
+/// Returns the leader of the first partition that has a leader. The id of the queue chooses the
+/// first partition, so that the queues of a topic spread over the nodes.
 fn sending_node(context: &Context, state: &State, queue: &Group) -> Option<NodeId> {
     let mut partitions = served_partitions(state, queue);
     let first = queue.id.low.checked_rem(partitions.len() as u64)?;
@@ -108,7 +110,8 @@ fn sending_node(context: &Context, state: &State, queue: &Group) -> Option<NodeI
     leader.map(|leader| leader.node)
 }
 
-/// Divides the requests of a node between its senders (max-min fairness). Each sender gets at least one.
+/// Divides the requests of a node between its senders (max-min fairness). Each sender gets at least
+/// one.
 fn divide(senders: &mut [Assignment], mut requests: usize) {
     senders.sort_by_key(|sender| sender.slots);
     for (remaining, sender) in (1..=senders.len()).rev().zip(senders) {

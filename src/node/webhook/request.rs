@@ -60,8 +60,9 @@ pub(super) fn build(
     request
 }
 
-/// Returns the id by which an endpoint recognizes a repeated record. The id survives a move to another cluster. If
-/// an offset is used again after a recovery, the append time gives the new record another id.
+/// Returns the id by which an endpoint recognizes a repeated record. The id survives a move to
+/// another cluster. If an offset is used again after a recovery, the append time gives the new
+/// record another id.
 fn webhook_id(queue: Id, delivery: &Delivery) -> String {
     let Delivery { topic, partition, offset, append_time_ms, .. } = delivery;
     let text = format!("{}/{topic}/{partition}/{offset}/{append_time_ms}", queue.uuid());
@@ -96,7 +97,8 @@ fn add_headers(request: &mut HeaderMap, record: &LogRecord) {
     }
 }
 
-/// Converts a header of a record. Most names get a prefix, so that a producer cannot set `host` or `authorization`.
+/// Converts a header of a record. Most names get a prefix, so that a producer cannot set `host` or
+/// `authorization`.
 fn convert(header: &Header) -> Option<(HeaderName, HeaderValue)> {
     if header.name.len() > HEADER_BYTES_MAX {
         return None;

@@ -37,8 +37,9 @@ const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// Limits for the pause that an endpoint requests.
 const BACKOFF_MIN: Duration = Duration::from_secs(1);
 const BACKOFF_MAX: Duration = Duration::from_secs(600);
-/// The number of deliveries of a record whose answers can stop all requests. An endpoint that still refuses the record after
-/// that means only this record. One delivery would be too few, because a record can return without a request.
+/// The number of deliveries of a record whose answers can stop all requests. An endpoint that still
+/// refuses the record after that means only this record. One delivery would be too few, because a
+/// record can return without a request.
 const STOPPING_DELIVERIES_MAX: u32 = 2;
 
 /// Sends the records of a queue until `stop` is cancelled. Running requests are completed.
@@ -86,7 +87,8 @@ struct Sender {
     endpoint: Arc<Endpoint>,
     orders: KeyOrders,
     session: Session,
-    /// Locked by the one slot that waits on an empty queue. So a new record does not wake all slots.
+    /// Locked by the one slot that waits on an empty queue. So a new record does not wake all
+    /// slots.
     waiting: Mutex<()>,
     /// The time before which the endpoint wants no request.
     resume_at: watch::Sender<Instant>,
@@ -118,7 +120,8 @@ impl Sender {
                 sleep(pause.min(BACKOFF_MIN)).await;
                 continue;
             }
-            // The first slot always works, so that the queue advances while the node is short of memory.
+            // The first slot always works, so that the queue advances while the node is short of
+            // memory.
             if is_over() || (number > 0 && memory.is_crowded()) {
                 drop(waiting);
                 sleep(RETRY_PAUSE).await;
@@ -238,7 +241,8 @@ impl Sender {
         self.resume_at.send_modify(|resume_at| *resume_at = until.max(*resume_at));
     }
 
-    /// Returns the time for which the endpoint still wants no request, from this sender or from an earlier sender.
+    /// Returns the time for which the endpoint still wants no request, from this sender or from an
+    /// earlier sender.
     fn pause_left(&self) -> Duration {
         let own = self.resume_at.borrow().saturating_duration_since(Instant::now());
         let state = self.context.node().state();
@@ -250,13 +254,15 @@ impl Sender {
         if stored > 2 * BACKOFF_MAX { own } else { own.max(stored) }
     }
 
-    /// Changes the queue, and returns true if that has worked. Otherwise, the next answer of the endpoint causes another attempt.
+    /// Changes the queue, and returns true if that has worked. Otherwise, the next answer of the
+    /// endpoint causes another attempt.
     async fn alter(&self, change: AlterGroup) -> bool {
         let change = AlterGroup { id: self.assignment.queue, ..change };
         self.is_current() && self.context.propose(CommandKind::AlterGroup(change)).await.is_ok()
     }
 
-    /// Reports an outcome to the queue. If that fails until the lease ends, the record is sent again.
+    /// Reports an outcome to the queue. If that fails until the lease ends, the record is sent
+    /// again.
     async fn settle(&self, receipt: String, outcome: Outcome) {
         let until = Instant::now() + self.lease();
         loop {

@@ -73,7 +73,8 @@ impl BatchBuilder {
         self.append_with(record, headers_of(record))
     }
 
-    /// Appends a record with these headers instead of its own. Headers of Kafka clients may have no value.
+    /// Appends a record with these headers instead of its own. Headers of Kafka clients may have no
+    /// value.
     ///
     /// # Errors
     /// Those of [`Self::append`].
@@ -180,7 +181,8 @@ fn record_bytes<'a>(record: &Record<'_>, headers: impl Iterator<Item = Header<'a
     key + value + time + headers.sum::<usize>()
 }
 
-/// Returns the encoded size. An empty name is omitted, because the format treats an absent one as empty.
+/// Returns the encoded size. An empty name is omitted, because the format treats an absent one as
+/// empty.
 fn header_bytes((name, value): Header<'_>) -> usize {
     let name = Some(name.len()).filter(|bytes| *bytes > 0);
     name.into_iter().chain(value.map(<[u8]>::len)).map(length_delimited_bytes).sum()

@@ -1,7 +1,8 @@
-//! The pure parts of compaction by key: the latest record of each key, and the batches of the records that stay.
+//! The pure parts of compaction by key: the latest record of each key, and the batches of the
+//! records that stay.
 //!
-//! A pass over a log first fills a [`KeyTable`] with the keys of its records. Then a [`Merger`] reads the batches
-//! again and merges the records that stay.
+//! A pass over a log first fills a [`KeyTable`] with the keys of its records. Then a [`Merger`]
+//! reads the batches again and merges the records that stay.
 
 use std::hash::{BuildHasher as _, RandomState};
 
@@ -21,10 +22,11 @@ const OFFSETS_MAX: u64 = i32::MAX as u64;
 
 /// The offset of the latest record of each key, in limited memory.
 ///
-/// * `slots` is a hash table with linear probing. A slot has 96 bits of the hash of a key and the number of its
-///   latest record, counted from `first_offset` and 1. Free slots are 0.
-/// * Clients cannot choose keys with the same hash, because `secrets` are random. By chance, two of 3 million keys have
-///   the same one in fewer than one of 10^16 tables. Then the earlier record would be lost.
+/// * `slots` is a hash table with linear probing. A slot has 96 bits of the hash of a key and the
+///   number of its latest record, counted from `first_offset` and 1. Free slots are 0.
+/// * Clients cannot choose keys with the same hash, because `secrets` are random. By chance, two of
+///   3 million keys have the same one in fewer than one of 10^16 tables. Then the earlier record
+///   would be lost.
 pub struct KeyTable {
     slots: Vec<u128>,
     key_count: usize,
@@ -37,7 +39,8 @@ pub struct KeyTable {
 pub struct Full;
 
 impl KeyTable {
-    /// Creates a table of at most `bytes` bytes for the records from `first_offset` on. Memory is used as keys arrive.
+    /// Creates a table of at most `bytes` bytes for the records from `first_offset` on. Memory is
+    /// used as keys arrive.
     pub fn new(bytes: usize, first_offset: u64) -> Self {
         let slots = vec![0; (bytes / size_of::<u128>()).max(2)];
         Self {
@@ -119,9 +122,10 @@ pub struct PlacedBatch {
 
 /// Merges the records that stay into batches with `offset_deltas`.
 ///
-/// * Records keep their offsets, their order and their bytes. One without an event time gets the append time, because
-///   the merged batch has another one.
-/// * A merged batch has the leader epoch and the append time of its last source, and the codec of its first one.
+/// * Records keep their offsets, their order and their bytes. One without an event time gets the
+///   append time, because the merged batch has another one.
+/// * A merged batch has the leader epoch and the append time of its last source, and the codec of
+///   its first one.
 /// * Only one source and one merged batch are in memory at a time.
 #[derive(Default)]
 pub struct Merger {
@@ -130,8 +134,8 @@ pub struct Merger {
 }
 
 impl Merger {
-    /// Adds the records of the next source for which `keep` returns true. It gets their offsets, too. Returns the
-    /// batches that are complete.
+    /// Adds the records of the next source for which `keep` returns true. It gets their offsets,
+    /// too. Returns the batches that are complete.
     ///
     /// # Errors
     /// The source is damaged, or its codec is not part of this build. No record was added.
@@ -218,7 +222,8 @@ impl NextBatch {
         };
         let codec = if smaller.is_some() { place.codec } else { Codec::None };
         let payload = smaller.unwrap_or(plain).freeze();
-        // DURABILITY: the sources are deleted. If the compressed bytes were wrong, their records would be lost.
+        // DURABILITY: the sources are deleted. If the compressed bytes were wrong, their records
+        // would be lost.
         let verified = verify_stored(&payload, None, place.offset_count, &mut self.scratch);
         let payload_crc = verified.expect("a merged batch is valid").crc();
         Some(PlacedBatch { codec, payload, payload_crc, ..place })

@@ -25,7 +25,8 @@ const ZSTD_OUTPUT_TOO_SMALL: usize = 70;
 #[derive(Default)]
 pub struct Scratch {
     plain: Vec<u8>,
-    /// Created on first use. That asks the processor for its features, which is slow in a virtual machine.
+    /// Created on first use. That asks the processor for its features, which is slow in a virtual
+    /// machine.
     #[cfg(feature = "zstd")]
     zstd: Option<zstd::zstd_safe::DCtx<'static>>,
 }
@@ -109,7 +110,8 @@ fn decompress_zstd(
     fill(context, frame, plain)
 }
 
-/// Decompresses Zstandard frames with any window into `plain`, which is the window. Returns the number of bytes written.
+/// Decompresses Zstandard frames with any window into `plain`, which is the window. Returns the
+/// number of bytes written.
 #[cfg(feature = "zstd")]
 pub(super) fn fill(
     context: &mut zstd::zstd_safe::DCtx<'static>,

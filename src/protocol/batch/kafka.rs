@@ -13,11 +13,12 @@
 //! ```
 //! The numbers in a record are zigzag varints. The length -1 stands for null.
 //!
-//! Both formats have the same records, but a Kafka record always has a time. A record without one gets the time at
-//! which it was appended.
+//! Both formats have the same records, but a Kafka record always has a time. A record without one
+//! gets the time at which it was appended.
 //!
-//! Quipu stores batches with LZ4 or Zstandard, but a Kafka consumer often has only the codec that its producers use. So a
-//! compressed batch begins with a field for the producer's codec, and [`to_kafka`] compresses with that codec again.
+//! Quipu stores batches with LZ4 or Zstandard, but a Kafka consumer often has only the codec that
+//! its producers use. So a compressed batch begins with a field for the producer's codec, and
+//! [`to_kafka`] compresses with that codec again.
 
 use std::io::{Read, Write as _};
 use std::ops::Range;
@@ -45,7 +46,8 @@ pub const GZIP: u16 = 1;
 pub const SNAPPY: u16 = 2;
 pub const LZ4: u16 = 3;
 pub const ZSTD: u16 = 4;
-/// A consumer waits for this compression, and the higher levels take twice the time for a few percent.
+/// A consumer waits for this compression, and the higher levels take twice the time for a few
+/// percent.
 const GZIP_LEVEL: u32 = 4;
 /// The key of field 15 of `RecordBatch`, whose value is one of these numbers.
 const PRODUCER_CODEC_KEY: u8 = 15 << 3;
@@ -70,7 +72,8 @@ const PLAIN_BYTES_FIRST: usize = 64 << 10;
 /// A batch of a Kafka producer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KafkaBatch {
-    /// The same records in Quipu's format, as a valid batch. Equal Kafka batches become equal bytes.
+    /// The same records in Quipu's format, as a valid batch. Equal Kafka batches become equal
+    /// bytes.
     pub batch: Bytes,
     /// The properties of `batch`.
     pub summary: Summary,
@@ -119,7 +122,8 @@ pub struct Format {
     pub times: Times,
 }
 
-/// Returns Kafka's number of the codec with which a Kafka producer has sent a stored batch, and 0 for all other batches.
+/// Returns Kafka's number of the codec with which a Kafka producer has sent a stored batch, and 0
+/// for all other batches.
 pub fn producer_codec(stored: &[u8]) -> u16 {
     match stored {
         [PRODUCER_CODEC_KEY, codec @ 1..=4, ..] => (*codec).into(),
@@ -141,8 +145,8 @@ pub fn producer_of(bytes: &[u8]) -> Option<KafkaProducer> {
     producer(id, epoch, base_sequence).ok()?
 }
 
-/// Returns the size of the records of a Kafka batch without compression, in bytes. It is an estimate, because not all
-/// clients write the size.
+/// Returns the size of the records of a Kafka batch without compression, in bytes. It is an
+/// estimate, because not all clients write the size.
 pub fn plain_bytes(bytes: &[u8]) -> usize {
     if is_compressed(bytes) { bytes.len().saturating_mul(USUAL_GROWTH) } else { bytes.len() }
 }
@@ -192,8 +196,8 @@ pub fn from_kafka(
     let (summary, crc) = match decompressed_bytes(&batch) {
         // The builder has checked each record.
         None => (Summary::plain(header.record_count, batch.len() as u32), payload_crc(&batch)),
-        // DURABILITY: no reader has seen the compressed bytes yet. If they were wrong, records that the server
-        // acknowledges would be lost.
+        // DURABILITY: no reader has seen the compressed bytes yet. If they were wrong, records that
+        // the server acknowledges would be lost.
         Some(_) => {
             let verified = verify(&batch, None, limits, scratch)?;
             (verified.summary(), verified.crc())
@@ -237,8 +241,8 @@ fn stored_codec(codec: u16) -> Codec {
     }
 }
 
-/// Appends the records from the offset `start` on to `to`, as one Kafka batch of about `bytes_max` bytes before
-/// compression, but with at least one record. Returns the offset after the last one.
+/// Appends the records from the offset `start` on to `to`, as one Kafka batch of about `bytes_max`
+/// bytes before compression, but with at least one record. Returns the offset after the last one.
 ///
 /// # Panics
 /// If the batch ends before `start`.
@@ -309,7 +313,8 @@ pub fn to_kafka(
     base_offset + u64::from(last_delta) + 1
 }
 
-/// Compresses the records of a batch. Returns `None` without a codec, or if the records do not become smaller.
+/// Compresses the records of a batch. Returns `None` without a codec, or if the records do not
+/// become smaller.
 fn compress_records(codec: u16, plain: &[u8]) -> Option<Vec<u8>> {
     // Compression into memory cannot fail. If it did, the consumer would get the plain records.
     let compressed = match codec {
@@ -332,7 +337,8 @@ fn compress_records(codec: u16, plain: &[u8]) -> Option<Vec<u8>> {
     (compressed.len() < plain.len()).then_some(compressed)
 }
 
-/// Appends a batch without records, as Kafka's compaction leaves it. Clients continue after its offsets.
+/// Appends a batch without records, as Kafka's compaction leaves it. Clients continue after its
+/// offsets.
 pub fn put_empty(offsets: Range<u64>, to: &mut BytesMut) {
     let begin = to.len();
     to.put_u64(offsets.start);
@@ -353,8 +359,8 @@ pub fn put_empty(offsets: Range<u64>, to: &mut BytesMut) {
     to[begin + CHECKED_FROM - 4..begin + CHECKED_FROM].copy_from_slice(&crc.to_be_bytes());
 }
 
-/// Appends a batch that covers the offsets of an aborted transaction. Otherwise, clients would ask for them again and again. It is the end of
-/// a transaction, which clients do not show.
+/// Appends a batch that covers the offsets of an aborted transaction. Otherwise, clients would ask
+/// for them again and again. It is the end of a transaction, which clients do not show.
 pub fn put_gap(offsets: Range<u64>, to: &mut BytesMut) {
     let begin = to.len();
     let last_delta = u32::try_from(offsets.end - offsets.start - 1).unwrap_or(i32::MAX as u32);
@@ -373,13 +379,14 @@ pub fn put_gap(offsets: Range<u64>, to: &mut BytesMut) {
     to.put_i16(0);
     to.put_i32(-1);
     to.put_i32(1);
-    // The attributes and deltas of the record, the key with a version and the outcome, the value with a version and an epoch,
-    // and no headers.
+    // The attributes and deltas of the record, the key with a version and the outcome, the value
+    // with a version and an epoch, and no headers.
     let key: [u8; 4] = [0; 4];
     let value: [u8; 6] = [0; 6];
     let mut record = BytesMut::new();
     record.put_bytes(0, 2);
-    // The record has the last offset of the gap, because librdkafka continues after the record and not after the batch.
+    // The record has the last offset of the gap, because librdkafka continues after the record and
+    // not after the batch.
     put_varint(&mut record, last_delta.into());
     put_nullable(&mut record, Some(&key));
     put_nullable(&mut record, Some(&value));
@@ -662,7 +669,8 @@ fn decompress_snappy(compressed: &[u8], bytes_max: usize) -> Result<Vec<u8>, Err
     Ok(plain)
 }
 
-/// Decompresses a frame of unknown size: `decompress` begins again with a larger buffer until that is large enough.
+/// Decompresses a frame of unknown size: `decompress` begins again with a larger buffer until that
+/// is large enough.
 fn decompress_into_buffer(
     compressed: &[u8],
     bytes_max: usize,

@@ -1,7 +1,7 @@
 //! Places records by their keys, as Kafka's Java clients do.
 
-/// Returns the partition for a key. All clients of a topic must use the same hash, so that records with the same key
-/// stay in order.
+/// Returns the partition for a key. All clients of a topic must use the same hash, so that records
+/// with the same key stay in order.
 ///
 /// # Panics
 /// If there are no partitions.

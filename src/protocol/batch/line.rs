@@ -1,6 +1,8 @@
-//! A record as a line of JSON: `quipu consume -o json` prints it, and `GET /topics/NAME` returns it.
+//! A record as a line of JSON: `quipu consume -o json` prints it, and `GET /topics/NAME` returns
+//! it.
 //!
-//! Text is a string. Bytes that are not UTF-8 are `{"hex": "ff00"}`. A value of null is a tombstone.
+//! Text is a string. Bytes that are not UTF-8 are `{"hex": "ff00"}`. A value of null is a
+//! tombstone.
 
 use std::borrow::Cow;
 

@@ -7,8 +7,8 @@
 //!
 //! * [`skim`] checks the encoding. [`verify`] also checks the checksum and the content of a
 //!   compressed batch. The server stores only verified batches.
-//! * Compaction by key removes records and merges batches. Only such batches have `offset_deltas`, and only
-//!   [`verify_stored`] accepts them.
+//! * Compaction by key removes records and merges batches. Only such batches have `offset_deltas`,
+//!   and only [`verify_stored`] accepts them.
 //! * [`Verified`] proves that a batch is valid. Records can be read only through it, so reading
 //!   cannot fail.
 //! * The received bytes and [`Limits`] bound memory and time.
@@ -71,8 +71,8 @@ pub struct Limits {
 }
 
 impl Limits {
-    /// The limits for stored batches. They were accepted earlier, maybe with another configuration, and compaction adds
-    /// times to records.
+    /// The limits for stored batches. They were accepted earlier, maybe with another configuration,
+    /// and compaction adds times to records.
     pub const STORED: Self = Self {
         batch_bytes_max: u32::MAX,
         uncompressed_bytes_max: UNCOMPRESSED_BYTES_MAX,

@@ -88,8 +88,8 @@ pub struct RecordView<'a> {
     pub value: Option<&'a [u8]>,
     /// The time of the event, in milliseconds since 1970.
     pub event_time_ms: Option<i64>,
-    /// The offset, relative to the base offset of the batch. It can be larger than the position in the batch, because
-    /// compaction removes records.
+    /// The offset, relative to the base offset of the batch. It can be larger than the position in
+    /// the batch, because compaction removes records.
     pub offset_delta: u32,
     /// The encoded record. It passed the skimmer.
     wire: Wire<'a>,

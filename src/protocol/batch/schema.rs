@@ -1,10 +1,12 @@
 //! Values that begin with the id of a schema.
 //!
-//! The serializers for a schema registry put a zero byte and the id of the schema, as four big-endian bytes, before each value.
+//! The serializers for a schema registry put a zero byte and the id of the schema, as four
+//! big-endian bytes, before each value.
 
 use serde::de::IgnoredAny;
 
-/// Splits a value into the id of its schema and its JSON object or array. Returns any other value as it is, without an id.
+/// Splits a value into the id of its schema and its JSON object or array. Returns any other value
+/// as it is, without an id.
 pub fn split_schema_id(value: &[u8]) -> (Option<u32>, &[u8]) {
     if let [0, a, b, c, d, json @ ..] = value
         && matches!(json.trim_ascii_start().first(), Some(b'{' | b'['))

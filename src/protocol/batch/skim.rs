@@ -188,7 +188,8 @@ fn refuse_offset_deltas(deltas: Option<Wire<'_>>) -> Result<(), Error> {
     deltas.map_or(Ok(()), |deltas| Err(corrupt(deltas.position(), Fault::Compacted)))
 }
 
-/// Returns the number of offsets from the base offset of a batch up to the last one of its `record_count` records.
+/// Returns the number of offsets from the base offset of a batch up to the last one of its
+/// `record_count` records.
 fn count_offsets(mut deltas: Wire<'_>, record_count: u32) -> Result<u32, Error> {
     let start = deltas.position();
     let mut end = 0;
@@ -214,8 +215,8 @@ pub fn skim(payload: &[u8], limits: &Limits) -> Result<Summary, Error> {
     Ok(summary)
 }
 
-/// Returns the size that a compressed batch declares for its content, in bytes. Returns `None` if it is not
-/// compressed, or invalid. Reads no records, so the time does not depend on the size.
+/// Returns the size that a compressed batch declares for its content, in bytes. Returns `None` if
+/// it is not compressed, or invalid. Reads no records, so the time does not depend on the size.
 pub fn decompressed_bytes(payload: &[u8]) -> Option<usize> {
     let mut wire = Wire::new(payload);
     while !wire.is_empty() {
@@ -242,7 +243,8 @@ pub(super) struct Compressed<'a> {
     pub(super) position: usize,
 }
 
-/// Skims a batch and also returns its other fields. Only the records of a plain batch are checked, not their offsets.
+/// Skims a batch and also returns its other fields. Only the records of a plain batch are checked,
+/// not their offsets.
 fn skim_form<'a>(payload: &'a [u8], limits: &Limits) -> Result<(Summary, Form<'a>), Error> {
     let payload_bytes = payload_bytes(payload, limits)?;
     let form = Form::read(payload, limits)?;

@@ -173,8 +173,8 @@ impl Steps {
 
     /// Returns true if a pattern covers all units, which are characters or words.
     ///
-    /// After a mismatch, only the last [`Part::AnyNumber`] takes one more unit. Extending an earlier
-    /// wildcard cannot help, so the time is never exponential.
+    /// After a mismatch, only the last [`Part::AnyNumber`] takes one more unit. Extending an
+    /// earlier wildcard cannot help, so the time is never exponential.
     fn fits<'a>(
         &self,
         mut pattern: &[Part],

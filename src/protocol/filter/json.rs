@@ -9,7 +9,8 @@ use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess,
 use super::{Number, Value};
 
 /// Returns true if any value at the path passes a test, and `None` if there is no such value. An
-/// array stands for each of its items, and `null` is no value. The path `a.b` finds both `{"a": {"b": 1}}` and `{"a.b": 1}`.
+/// array stands for each of its items, and `null` is no value. The path `a.b` finds both
+/// `{"a": {"b": 1}}` and `{"a.b": 1}`.
 ///
 /// # Errors
 /// The text is not JSON.

@@ -92,7 +92,8 @@ enum Condition {
 #[derive(Debug, Clone)]
 enum Field {
     Key,
-    /// A path into the JSON of the value, with dots between the names. `None` is the whole value, as text.
+    /// A path into the JSON of the value, with dots between the names. `None` is the whole value,
+    /// as text.
     Value(Option<String>),
     Header(String),
 }
@@ -131,7 +132,8 @@ enum Literal {
 /// One value of a field.
 #[derive(Debug, Clone, Copy)]
 enum Value<'a> {
-    /// A key, a header or a whole value. It is text, but also a number or a boolean if it looks like one.
+    /// A key, a header or a whole value. It is text, but also a number or a boolean if it looks
+    /// like one.
     Untyped(&'a [u8]),
     Text(&'a [u8]),
     Number(Number),

@@ -32,7 +32,8 @@ pub struct Need<'a> {
 pub enum Object {
     /// A name or a pattern.
     Name,
-    /// The name of a topic or a group that the request only describes. Any permission for the object is enough.
+    /// The name of a topic or a group that the request only describes. Any permission for the
+    /// object is enough.
     Described,
     /// The name of a topic that the request creates. The permission to create it is enough.
     NewTopic,

@@ -1,4 +1,5 @@
-//! The codec of the generated clients and servers: encodes each message into a buffer of the right size.
+//! The codec of the generated clients and servers: encodes each message into a buffer of the right
+//! size.
 //!
 //! The codec of `tonic_prost` doubles the buffer while it writes a message. For messages of 64 KiB
 //! or more, that copies as many bytes again, each time into new memory.

@@ -1,4 +1,5 @@
-//! Errors on the wire. `error.proto` declares each reason with its gRPC code and the next step for users.
+//! Errors on the wire. `error.proto` declares each reason with its gRPC code and the next step for
+//! users.
 //!
 //! A failed call carries a `google.rpc.Status` with an `ErrorInfo`. Inside a stream that continues,
 //! an `ErrorDetail` message has the same values.
@@ -22,8 +23,8 @@ const NAME_PREFIX: &str = "ERROR_REASON_";
 const DETAIL_URL: &str = "type.googleapis.com/quipu.v1.ErrorDetail";
 /// The message of a local status if hyper has not sent the request.
 const UNSENT: &str = "operation was canceled";
-/// The header with the delay before the client's gRPC library retries, by gRFC A6. A negative number
-/// forbids retries.
+/// The header with the delay before the client's gRPC library retries, by gRFC A6. A negative
+/// number forbids retries.
 const PUSHBACK_HEADER: &str = "grpc-retry-pushback-ms";
 
 /// The effect of a failed call.
@@ -114,8 +115,8 @@ pub fn message_of(status: &Status) -> &str {
     }
 }
 
-/// Returns false if the server has certainly not processed a failed call: there was no connection, or the server was
-/// closing it.
+/// Returns false if the server has certainly not processed a failed call: there was no connection,
+/// or the server was closing it.
 pub fn was_sent(status: &Status) -> bool {
     // After a server has announced the end of a connection, the first call is not sent.
     let is_unsent = status.message() == UNSENT && status.code() == Code::Cancelled;
@@ -130,8 +131,8 @@ pub fn was_sent(status: &Status) -> bool {
     !(is_local && is_unsent)
 }
 
-/// Returns true if the server had announced the end of the connection, and has not processed this call. Others end with
-/// their results, or with another error.
+/// Returns true if the server had announced the end of the connection, and has not processed this
+/// call. Others end with their results, or with another error.
 ///
 /// Source: RFC 9113, section 6.8.
 fn is_after_end(error: &(dyn std::error::Error + 'static)) -> bool {
@@ -141,8 +142,8 @@ fn is_after_end(error: &(dyn std::error::Error + 'static)) -> bool {
     })
 }
 
-/// Converts the status of a failed call to a message. The reason is `Unspecified` if the status comes
-/// from another system.
+/// Converts the status of a failed call to a message. The reason is `Unspecified` if the status
+/// comes from another system.
 pub fn detail_of(status: &Status) -> ErrorDetail {
     let details = status.get_error_details();
     let retry_after = details.retry_info().and_then(|info| info.retry_delay);
@@ -165,7 +166,8 @@ pub fn to_status(detail: ErrorDetail, more: Option<(&str, Vec<u8>)>) -> Status {
     let reason = detail.reason();
     let mut message = detail.message;
     if reason != Reason::Unspecified {
-        // Many gRPC libraries need a further package to read the details, so the message has the reason, too.
+        // Many gRPC libraries need a further package to read the details, so the message has the
+        // reason, too.
         message = format!("{}: {message}", reason.name());
         details.set_error_info(reason.name(), DOMAIN, detail.metadata);
     }
@@ -182,8 +184,8 @@ pub fn to_status(detail: ErrorDetail, more: Option<(&str, Vec<u8>)>) -> Status {
     }
     let mut status = Status::with_details(code, message, encoded.encode_to_vec().into());
     if detail.retry_after_ms.is_none() {
-        // DURABILITY: the call may have stored records. A gRPC library that retries every UNAVAILABLE
-        // would store them twice.
+        // DURABILITY: the call may have stored records. A gRPC library that retries every
+        // UNAVAILABLE would store them twice.
         status.metadata_mut().insert(PUSHBACK_HEADER, MetadataValue::from_static("-1"));
     }
     status

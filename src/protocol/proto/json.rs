@@ -4,7 +4,8 @@
 //! their [`BytesForm`].
 //!
 //! * Both directions work on encoded messages. So no request takes much more memory than its bytes.
-//! * 64-bit numbers above 2^53 are strings, because JavaScript would round them. Parsers of protobuf accept both.
+//! * 64-bit numbers above 2^53 are strings, because JavaScript would round them. Parsers of
+//!   protobuf accept both.
 //! * A field with presence is missing if it is not set. Others have their default.
 //! * The entries of a map are sorted by their keys.
 //! * An unknown field is an error.

@@ -1,7 +1,7 @@
 //! The calls of all services, as their `.proto` files declare them.
 //!
-//! The build script lists them, so a new call needs nothing here. The service between nodes that do not
-//! run yet has no [`Method`]: see [`PeerRequest`].
+//! The build script lists them, so a new call needs nothing here. The service between nodes that do
+//! not run yet has no [`Method`]: see [`PeerRequest`].
 
 use std::collections::BTreeSet;
 
@@ -30,7 +30,8 @@ pub trait UnaryRequest: Guarded + EncodeMessage + DecodeMessage + Clone {
     const METHOD: Method;
 }
 
-/// The request of a call of `PeerService`. A node serves these calls from its start, without the limits for clients.
+/// The request of a call of `PeerService`. A node serves these calls from its start, without the
+/// limits for clients.
 pub trait PeerRequest: EncodeMessage + DecodeMessage {
     /// The response.
     type Response: EncodeMessage + DecodeMessage;
@@ -109,8 +110,8 @@ impl Method {
         self.path().starts_with(USER_PREFIX)
     }
 
-    /// Returns true if the call changes topics, groups, users, links or nodes. Calls that store, read or acknowledge
-    /// records do not count, nor do the reports that links send all the time.
+    /// Returns true if the call changes topics, groups, users, links or nodes. Calls that store,
+    /// read or acknowledge records do not count, nor do the reports that links send all the time.
     pub fn is_administrative(self) -> bool {
         let is_routine = matches!(
             self,
@@ -169,8 +170,8 @@ mod tests {
         assert!(Method::public_services().contains("quipu.v1.LogService"));
     }
 
-    /// If a declaration lost its option, clients would give up after the first failure. With a wrong
-    /// one, they could make a change twice.
+    /// If a declaration lost its option, clients would give up after the first failure. With a
+    /// wrong one, they could make a change twice.
     #[test]
     fn calls_that_add_something_are_not_repeated() {
         let of = |idempotency| {

@@ -1,8 +1,8 @@
 //! The messages of the public API, generated from `proto/` by `build.rs`.
 //!
-//! Every field of type `RecordBatch` is plain [`bytes::Bytes`]. The encoding is identical, so a batch
-//! is a slice of the receive buffer, and its checksum covers the bytes that the producer has encoded.
-//! [`crate::batch`] validates the contents of such a slice.
+//! Every field of type `RecordBatch` is plain [`bytes::Bytes`]. The encoding is identical, so a
+//! batch is a slice of the receive buffer, and its checksum covers the bytes that the producer has
+//! encoded. [`crate::batch`] validates the contents of such a slice.
 //!
 //! The feature `stubs` adds the clients and servers that tonic generates for the services.
 

@@ -1,7 +1,8 @@
-//! Decodes replicated state: commands in logs, and checkpoints. Also the identity of a node, which it writes again.
+//! Decodes replicated state: commands in logs, and checkpoints. Also the identity of a node, which
+//! it writes again.
 //!
-//! Protobuf skips fields that it does not know. A replica that skips a part of a command differs from
-//! the others from then on. So replicas accept only the bytes that their own version writes.
+//! Protobuf skips fields that it does not know. A replica that skips a part of a command differs
+//! from the others from then on. So replicas accept only the bytes that their own version writes.
 
 use prost::Message;
 

@@ -14,7 +14,8 @@ use super::clients::ClientVerifier;
 /// The certificate that a client has shown in its handshake.
 #[derive(Debug)]
 pub struct ClientCertificate {
-    /// The time at which the certificate or one of its authorities expires, in milliseconds since 1970.
+    /// The time at which the certificate or one of its authorities expires, in milliseconds
+    /// since 1970.
     pub expires_ms: i64,
     pub(super) chain: Vec<CertificateDer<'static>>,
     pub(super) accepted: Mutex<Option<Accepted>>,
@@ -37,12 +38,12 @@ impl ClientCertificate {
     }
 }
 
-/// Returns the names of a certificate for which its authorities vouch. `has_constraints` is true if one of them has name
-/// constraints.
+/// Returns the names of a certificate for which its authorities vouch. `has_constraints` is true if
+/// one of them has name constraints.
 ///
-/// The TLS library checks constraints only for DNS names. So below a constrained authority, the common name or a URI could
-/// pose as anybody. The common name also counts only without alternative names, as RFC 6125 has it for servers, because many
-/// authorities check only these.
+/// The TLS library checks constraints only for DNS names. So below a constrained authority, the
+/// common name or a URI could pose as anybody. The common name also counts only without alternative
+/// names, as RFC 6125 has it for servers, because many authorities check only these.
 pub(super) fn names_of(certificate: &X509Certificate<'_>, has_constraints: bool) -> Vec<String> {
     let Ok(alternative) = certificate.subject_alternative_name() else { return Vec::new() };
     let Some(alternative) = alternative else {

@@ -1,11 +1,12 @@
 //! Verifies client certificates with `clients.crt` and `clients.crl`.
 //!
-//! The TLS library does the checks. Used plainly, it would accept two usual kinds of files and then ignore revocations:
+//! The TLS library does the checks. Used plainly, it would accept two usual kinds of files and then
+//! ignore revocations:
 //!
-//! * It uses only the first list with the name of an issuer. A newer list, or the list of an authority's new key, can follow.
-//!   So each list gets a verifier of its own.
-//! * It trusts each certificate in `clients.crt` without looking at a list. So an authority whose issuer is in that file, too,
-//!   is only offered as a part of chains.
+//! * It uses only the first list with the name of an issuer. A newer list, or the list of an
+//!   authority's new key, can follow. So each list gets a verifier of its own.
+//! * It trusts each certificate in `clients.crt` without looking at a list. So an authority whose
+//!   issuer is in that file, too, is only offered as a part of chains.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -34,11 +35,13 @@ pub(super) struct ClientVerifier {
     chains: Arc<dyn ClientCertVerifier>,
     /// One verifier for each revocation list.
     lists: Vec<Arc<dyn ClientCertVerifier>>,
-    /// All certificates in `clients.crt`, their names, and those that are not trusted by themselves.
+    /// All certificates in `clients.crt`, their names, and those that are not trusted by
+    /// themselves.
     authorities: Vec<CertificateDer<'static>>,
     subjects: Vec<DistinguishedName>,
     intermediates: Vec<CertificateDer<'static>>,
-    /// The first time at which the newest list of an authority is outdated, in milliseconds since 1970.
+    /// The first time at which the newest list of an authority is outdated, in milliseconds
+    /// since 1970.
     pub(super) lists_expire_ms: Option<i64>,
 }
 
@@ -122,7 +125,8 @@ impl ClientCertVerifier for ClientVerifier {
         let others: Vec<_> = others.iter().chain(&self.intermediates).cloned().collect();
         let verified = self.chains.verify_client_cert(own, &others, now)?;
         for list in &self.lists {
-            // The chain is valid, so another error means that the list is from another key with the issuer's name.
+            // The chain is valid, so another error means that the list is from another key with the
+            // issuer's name.
             if let Err(Error::InvalidCertificate(CertificateError::Revoked)) =
                 list.verify_client_cert(own, &others, now)
             {

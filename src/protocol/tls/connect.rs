@@ -130,7 +130,8 @@ pub(super) fn roots(pem: &[u8]) -> Result<RootCertStore, TlsError> {
     Ok(roots)
 }
 
-/// Reads a certificate chain and its key. Each argument has a name for errors, and the content of a PEM file.
+/// Reads a certificate chain and its key. Each argument has a name for errors, and the content of a
+/// PEM file.
 pub(super) fn certified(
     (chain_name, chain): (&str, &[u8]),
     (key_name, key): (&str, &[u8]),
@@ -273,8 +274,8 @@ pub fn connect_lazy(endpoint: &Endpoint, tls: Option<&Tls>) -> Channel {
     endpoint.connect_with_connector_lazy(connector)
 }
 
-/// Returns a connector with the time limit of `endpoint`. The endpoint gets a longer one, because its
-/// error would not tell that no request was sent.
+/// Returns a connector with the time limit of `endpoint`. The endpoint gets a longer one, because
+/// its error would not tell that no request was sent.
 fn connector(endpoint: &Endpoint, tls: &Tls) -> (Connector, Endpoint) {
     let timeout = endpoint.get_connect_timeout().unwrap_or(CONNECT_TIMEOUT);
     (Connector::new(tls.clone(), timeout), endpoint.clone().connect_timeout(timeout * 2))

@@ -171,7 +171,8 @@ pub(super) fn invalid<E: std::fmt::Display>(name: &'static str) -> impl Fn(E) ->
     move |error| TlsError(format!("{name} is not valid: {error}"))
 }
 
-/// Returns the certificate of a cluster key. It depends only on the key, so all nodes have the same.
+/// Returns the certificate of a cluster key. It depends only on the key, so all nodes have the
+/// same.
 pub(super) fn authority(key: &KeyPair) -> CertificateParams {
     let mut params = CertificateParams::default();
     let id = params.key_identifier(key);

@@ -3,7 +3,8 @@
 //! * [`Tls`] is the side that connects. It trusts certificate authorities.
 //! * [`NodeTls`] is a node. All nodes of a cluster have the same key, the cluster key. It signs the
 //!   certificates that a node issues to itself, in memory, when it starts.
-//! * Connections use TLS 1.3, unless a node allows TLS 1.2 for clients. Nodes use HTTP/2 only, and clients also HTTP/1.1.
+//! * Connections use TLS 1.3, unless a node allows TLS 1.2 for clients. Nodes use HTTP/2 only, and
+//!   clients also HTTP/1.1.
 //!
 //! Other modules do not name the TLS library.
 
@@ -59,8 +60,8 @@ pub fn tcp(stream: &Stream) -> &TcpStream {
     }
 }
 
-/// Returns the cryptography of all connections. The default of the library prefers a key exchange that
-/// takes five times as long.
+/// Returns the cryptography of all connections. The default of the library prefers a key exchange
+/// that takes five times as long.
 fn provider() -> Arc<CryptoProvider> {
     let kx_groups = vec![kx_group::X25519MLKEM768, kx_group::X25519, kx_group::SECP256R1];
     Arc::new(CryptoProvider { kx_groups, ..default_provider() })

@@ -36,7 +36,8 @@ use crate::types::now_ms;
 
 /// The name in the certificates that nodes show to each other. The cluster key is what counts.
 const PEER_NAME: &str = "quipu-node";
-/// Number of certificates that a node keeps. Clients choose the names, so there could be any number.
+/// Number of certificates that a node keeps. Clients choose the names, so there could be any
+/// number.
 const CERTIFICATES_MAX: usize = 1_000;
 
 /// The TLS part of a node's configuration.
@@ -86,8 +87,8 @@ impl fmt::Debug for NodeTls {
 }
 
 impl NodeTls {
-    /// Reads the files of a node that clients reach at `advertise`. Returns `None` for a node without
-    /// TLS.
+    /// Reads the files of a node that clients reach at `advertise`. Returns `None` for a node
+    /// without TLS.
     ///
     /// # Errors
     /// [`TlsError`] if a file is missing or not valid.
@@ -133,8 +134,8 @@ impl NodeTls {
         self.current().admin.clone()
     }
 
-    /// Returns the identities that a client certificate proves now, such as `certificate:shop.example.org`. The TLS files
-    /// can have changed since the handshake.
+    /// Returns the identities that a client certificate proves now, such as
+    /// `certificate:shop.example.org`. The TLS files can have changed since the handshake.
     ///
     /// # Errors
     /// [`TlsError`] if the certificate was revoked, or if the node no longer trusts its authority.
@@ -166,7 +167,8 @@ impl NodeTls {
         Ok(identities)
     }
 
-    /// Returns the first time at which a list in `clients.crl` is outdated, in milliseconds since 1970.
+    /// Returns the first time at which a list in `clients.crl` is outdated, in milliseconds
+    /// since 1970.
     pub fn revocation_list_expires_ms(&self) -> Option<i64> {
         self.current().client_verifier.as_ref()?.lists_expire_ms
     }
@@ -176,20 +178,22 @@ impl NodeTls {
         &self.to_peers
     }
 
-    /// Returns the time at which the certificate in `tls.crt` expires, in milliseconds since 1970. `None`
-    /// without this file.
+    /// Returns the time at which the certificate in `tls.crt` expires, in milliseconds since 1970.
+    /// `None` without this file.
     pub fn certificate_expires_ms(&self) -> Option<i64> {
         self.current().expires_ms
     }
 
-    /// Returns the reason why the node does not use the files in its directory, but the former ones.
+    /// Returns the reason why the node does not use the files in its directory, but the former
+    /// ones.
     pub fn reload_error(&self) -> Option<TlsError> {
         self.reload_error.lock().expect("no thread panics with the lock").clone()
     }
 
     /// Reads the files again. Uses changed ones for new connections, and returns true then.
     ///
-    /// Other programs can be writing the files. So changes count when two calls in a row have found the same.
+    /// Other programs can be writing the files. So changes count when two calls in a row have found
+    /// the same.
     ///
     /// # Errors
     /// [`TlsError`] if a file is missing or not valid. The node continues with the former ones.
@@ -255,7 +259,8 @@ async fn accept(config: Arc<ServerConfig>, stream: TcpStream) -> io::Result<Stre
     Ok(Either::Right(Box::new(TlsAcceptor::from(config).accept(stream).await?.into())))
 }
 
-/// Replaces the error of a client with an old version of TLS, which the library describes in its own terms.
+/// Replaces the error of a client with an old version of TLS, which the library describes in its
+/// own terms.
 fn explain(error: io::Error) -> io::Error {
     use PeerIncompatible::{
         SupportedVersionsExtensionRequired, Tls12NotOffered, Tls12NotOfferedOrEnabled,
@@ -395,8 +400,8 @@ fn der(key: &KeyPair) -> PrivateKeyDer<'static> {
     PrivatePkcs8KeyDer::from(key.serialize_der()).into()
 }
 
-/// Issues a certificate for names and addresses. It never expires, because its issuer can always make
-/// another one.
+/// Issues a certificate for names and addresses. It never expires, because its issuer can always
+/// make another one.
 fn issue(
     issuer: &Issuer<'static, KeyPair>,
     key: &KeyPair,
@@ -416,8 +421,8 @@ fn issue(
 /// Selects the certificate for a client: for the name that it connects to, or for the addresses of
 /// the node.
 ///
-/// The certificate in the files is used for its names only. So commands on the same machine and in containers
-/// can connect with the `ca.crt` of the cluster.
+/// The certificate in the files is used for its names only. So commands on the same machine and in
+/// containers can connect with the `ca.crt` of the cluster.
 struct Resolver {
     certificates: Arc<Certificates>,
     addresses: Vec<IpAddr>,
@@ -436,7 +441,8 @@ impl ResolvesServerCert for Resolver {
             Some(name) => vec![name.to_owned()],
             None => self.addresses.iter().map(IpAddr::to_string).collect(),
         };
-        // The first address is that of the connection. Clients on other machines may know another one.
+        // The first address is that of the connection. Clients on other machines may know another
+        // one.
         let is_local = self.addresses.first().is_some_and(IpAddr::is_loopback);
         let mut given = names.iter().take(if is_local { 1 } else { 2 });
         if let Some(given) = given.find_map(|name| self.certificates.given_for(name)) {

@@ -1,8 +1,9 @@
-//! The keys of SCRAM (RFC 5802), with which a Kafka client proves that it has a token without sending the token.
+//! The keys of SCRAM (RFC 5802), with which a Kafka client proves that it has a token without
+//! sending the token.
 //!
-//! The salt depends only on the name of the user. A server must send the salt before it knows which of the user's tokens
-//! the client has, and the salt must not reveal whether the user exists. A random salt would add nothing, because a token
-//! has 122 random bits.
+//! The salt depends only on the name of the user. A server must send the salt before it knows which
+//! of the user's tokens the client has, and the salt must not reveal whether the user exists. A
+//! random salt would add nothing, because a token has 122 random bits.
 
 use std::num::NonZeroU32;
 
@@ -40,7 +41,8 @@ impl Scram {
         2 * self.hmac().digest_algorithm().output_len()
     }
 
-    /// Returns the ServerSignature if a client's `proof` of the AuthMessage `message` fits the stored `keys`.
+    /// Returns the ServerSignature if a client's `proof` of the AuthMessage `message` fits the
+    /// stored `keys`.
     pub fn verify(self, keys: &[u8], message: &str, proof: &[u8]) -> Option<Vec<u8>> {
         let (stored_key, server_key) = keys.split_at(keys.len() / 2);
         let signature = self.sign(stored_key, message);

@@ -15,10 +15,11 @@ const PREFIX: &str = "quipu_";
 /// The random part of a token.
 const SECRET_DIGITS: usize = 32;
 
-/// A token of a user: `quipu_`, the name of the user, `_` and 32 hexadecimal digits. Or a JSON Web Token (JWT) of an
-/// OpenID Connect issuer.
+/// A token of a user: `quipu_`, the name of the user, `_` and 32 hexadecimal digits. Or a JSON Web
+/// Token (JWT) of an OpenID Connect issuer.
 ///
-/// It has no `Display`, and its `Debug` hides the secret. So it does not get into a log by accident.
+/// It has no `Display`, and its `Debug` hides the secret. So it does not get into a log by
+/// accident.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Token {
     text: Arc<str>,
@@ -51,8 +52,8 @@ impl Token {
         Ok(Self { text: text.into(), file: None })
     }
 
-    /// Reads a token from a file. A client with this token reads the file again from time to time, so another program
-    /// can renew the token, as Kubernetes does for service accounts.
+    /// Reads a token from a file. A client with this token reads the file again from time to time,
+    /// so another program can renew the token, as Kubernetes does for service accounts.
     ///
     /// # Errors
     /// [`TlsError`] if the file cannot be read, or contains no token.
@@ -61,13 +62,14 @@ impl Token {
         Ok(Self { file: Some(path.as_ref().into()), ..Self::parse(&text)? })
     }
 
-    /// Returns the token that is now in the file of [`Self::read`]. `None` without such a file, or if the file is
-    /// incomplete.
+    /// Returns the token that is now in the file of [`Self::read`]. `None` without such a file, or
+    /// if the file is incomplete.
     pub fn renewed(&self) -> Option<Self> {
         Self::read(self.file.as_ref()?).ok()
     }
 
-    /// Returns the name of the user. The name is empty for a JWT, because only the cluster knows that user.
+    /// Returns the name of the user. The name is empty for a JWT, because only the cluster knows
+    /// that user.
     pub fn user(&self) -> &str {
         user_of(&self.text).unwrap_or_default()
     }
@@ -93,7 +95,8 @@ impl Token {
     }
 }
 
-/// Returns true if a text has the form of a JSON Web Token: three parts in base64url, the first of which is a JSON object.
+/// Returns true if a text has the form of a JSON Web Token: three parts in base64url, the first of
+/// which is a JSON object.
 pub fn is_jwt(text: &str) -> bool {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
     text.starts_with('e') && text.bytes().all(is_allowed) && text.split('.').count() == 3

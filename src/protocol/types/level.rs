@@ -1,8 +1,8 @@
 //! Feature levels, with which nodes of different versions work together.
 //!
-//! New formats, commands and messages belong to a new level. A cluster uses a level after its upgrade is
-//! finalized. Until then, all nodes write and send only what the earlier version knows, and each node can
-//! return to that version.
+//! New formats, commands and messages belong to a new level. A cluster uses a level after its
+//! upgrade is finalized. Until then, all nodes write and send only what the earlier version knows,
+//! and each node can return to that version.
 
 /// A feature level. It includes the lower ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

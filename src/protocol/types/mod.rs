@@ -30,11 +30,11 @@ pub const CLOCK_TOLERANCE_MS: i64 = 10_000;
 /// Maximum length of the name of a topic, group, link or user, in bytes.
 pub const NAME_BYTES_MAX: usize = 249;
 
-/// Header with the time before which a queue does not deliver a record: milliseconds since 1970, as decimal
-/// text.
+/// Header with the time before which a queue does not deliver a record: milliseconds since 1970, as
+/// decimal text.
 pub const DELIVER_AT: &str = "deliver-at-ms";
-/// Header with the time from which on a queue drops a record instead of delivering it, in the format
-/// of [`DELIVER_AT`].
+/// Header with the time from which on a queue drops a record instead of delivering it, in the
+/// format of [`DELIVER_AT`].
 pub const EXPIRES_AT: &str = "expires-at-ms";
 
 /// Returns a time in milliseconds since 1970, or 0 for an earlier time.
@@ -132,8 +132,8 @@ impl serde::Serialize for LogId {
 pub struct ClusterId(pub Uuid);
 
 impl ClusterId {
-    /// Bits of a producer id that count the producers of a cluster. 23 more bits identify the cluster,
-    /// because producers can continue in another one.
+    /// Bits of a producer id that count the producers of a cluster. 23 more bits identify the
+    /// cluster, because producers can continue in another one.
     const PRODUCER_BITS: u32 = 40;
 
     /// Returns the first producer id of the cluster.
@@ -143,11 +143,13 @@ impl ClusterId {
         hash << Self::PRODUCER_BITS | 1
     }
 
-    /// Returns the lowest producer id that the cluster may issue at `time_ms`, in milliseconds since 1970. It rises by 250
-    /// per second from 2026 on. A wrong clock can use up half of the ids at most.
+    /// Returns the lowest producer id that the cluster may issue at `time_ms`, in milliseconds
+    /// since 1970. It rises by 250 per second from 2026 on. A wrong clock can use up half of the
+    /// ids at most.
     ///
-    /// DURABILITY: metadata from a backup does not know the ids that were issued later, but a partition can. It would take
-    /// a batch of a new producer with such an id for a retry, and acknowledge it without storing it.
+    /// DURABILITY: metadata from a backup does not know the ids that were issued later, but a
+    /// partition can. It would take a batch of a new producer with such an id for a retry, and
+    /// acknowledge it without storing it.
     pub fn lowest_producer_id(self, time_ms: i64) -> u64 {
         const START_MS: i64 = 1_767_225_600_000;
         const MS_PER_ID: u64 = 4;

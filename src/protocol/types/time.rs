@@ -8,7 +8,8 @@ const DATE_LEN: usize = 10;
 const ZONE_LEN: usize = 6;
 const MINUTE_MS: i64 = 60_000;
 
-/// Parses an age, a date or an RFC 3339 time into milliseconds since 1970. An age may begin with `-`.
+/// Parses an age, a date or an RFC 3339 time into milliseconds since 1970. An age may begin with
+/// `-`.
 pub fn parse_time(text: &str) -> Option<i64> {
     if let Ok(age) = humantime::parse_duration(text.strip_prefix('-').unwrap_or(text)) {
         return unix_ms(SystemTime::now().checked_sub(age)?);

@@ -55,7 +55,8 @@ type GroupConfig struct {
 	Start Place
 	// Filter is a condition for the records of the group, for example "region = 'eu'". Optional.
 	Filter string
-	// SessionTimeout is the time after which a frozen member loses its partitions. 0 means 30 seconds.
+	// SessionTimeout is the time after which a frozen member loses its partitions. 0 means 30
+	// seconds.
 	SessionTimeout time.Duration
 	// ExistOK accepts an existing group with the same topics. That group keeps its settings.
 	ExistOK bool
@@ -63,8 +64,9 @@ type GroupConfig struct {
 
 // CreateGroup creates a consumer group. [Client.Consume] does that, too, with the default settings.
 //
-// CreateGroup returns [ErrAlreadyExists] if the group exists, and [ErrNotFound] if a topic does not.
-// With ExistOK, it returns [ErrConflict] if the existing group is a queue or reads other topics.
+// CreateGroup returns [ErrAlreadyExists] if the group exists, and [ErrNotFound] if a topic does
+// not. With ExistOK, it returns [ErrConflict] if the existing group is a queue or reads other
+// topics.
 func (c *Client) CreateGroup(ctx context.Context, config GroupConfig) error {
 	if !isUint32(config.SessionTimeout.Milliseconds()) {
 		return newError(ErrInvalidArgument, "SessionTimeout must be 2s to 1h, not %v", config.SessionTimeout)

@@ -35,13 +35,14 @@ func WithCA(file string) Option { return func(c *config) { c.ca = file } }
 // certificate. It replaces QUIPU_CA, QUIPU_CLIENT_CERT and QUIPU_CLIENT_KEY.
 func WithTLS(configuration *tls.Config) Option { return func(c *config) { c.tls = configuration } }
 
-// WithToken logs in with a token, or with a file that has a token. The file is read for each call, so
-// that it can be replaced. The default is the variable QUIPU_TOKEN. A token implies TLS.
+// WithToken logs in with a token, or with a file that has a token. The file is read for each call,
+// so that it can be replaced. The default is the variable QUIPU_TOKEN. A token implies TLS.
 func WithToken(tokenOrFile string) Option {
 	return WithTokenFunc(func(context.Context) (string, error) { return readToken(tokenOrFile) })
 }
 
-// WithTokenFunc logs in with the token that a function returns. The function is called for each call.
+// WithTokenFunc logs in with the token that a function returns. The function is called for each
+// call.
 func WithTokenFunc(token func(context.Context) (string, error)) Option {
 	return func(c *config) { c.token = token }
 }

@@ -116,9 +116,9 @@ func unlessStopped(ctx context.Context, err error) error {
 
 // member is a member of a group.
 //
-// A goroutine reads the stream into a buffer, which the node limits to about one second of work. The
-// application takes records from that buffer. If the stream breaks, the goroutine joins again as the
-// same member, and continues after the last record that the application has taken.
+// A goroutine reads the stream into a buffer, which the node limits to about one second of work.
+// The application takes records from that buffer. If the stream breaks, the goroutine joins again
+// as the same member, and continues after the last record that the application has taken.
 type member struct {
 	client  *Client
 	resumes bool
@@ -242,7 +242,8 @@ func (m *member) finishLocked() {
 	}
 }
 
-// offsetsInHand returns the commit of the records that the application has taken, for a transaction.
+// offsetsInHand returns the commit of the records that the application has taken, for a
+// transaction.
 func (m *member) offsetsInHand() *pb.CommitOffsetsRequest {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -265,8 +266,8 @@ func (m *member) dropPartitionInHand() {
 	m.inHand = nil
 	wake(m.idle)
 	if m.assigned[p.assignment.AssignmentId] == p {
-		// The buffer has later records of the partition, whose commit would skip the taken ones. A new
-		// stream begins at the committed offsets.
+		// The buffer has later records of the partition, whose commit would skip the taken ones. A
+		// new stream begins at the committed offsets.
 		m.stream.cancel()
 		m.forgetStream()
 	}
@@ -388,7 +389,8 @@ func (m *member) readStream(pauses *retries) error {
 	}
 }
 
-// sendLeaveWhenDue asks the node to end a stream when the member leaves, and limits the wait for that.
+// sendLeaveWhenDue asks the node to end a stream when the member leaves, and limits the wait for
+// that.
 func (m *member) sendLeaveWhenDue(s *stream) {
 	select {
 	case <-s.ctx.Done():

@@ -1,7 +1,7 @@
 // Package quipu is the Go client of the Quipu log server.
 //
-// [Connect] returns a [Client], which creates topics, groups and queues, and has one method for each
-// way to use them:
+// [Connect] returns a [Client], which creates topics, groups and queues, and has one method for
+// each way to use them:
 //
 //   - [Client.Send] stores one record, and a [Producer] stores many. Both store each record once.
 //   - [Client.Consume] reads as a member of a consumer group.

@@ -27,8 +27,8 @@ var (
 	// ErrUnavailable means that the cluster could not serve the call in time. The call has changed
 	// nothing.
 	ErrUnavailable = errors.New("quipu: unavailable")
-	// ErrOutcomeUnknown means that the cluster did not confirm a change in time. The change may have
-	// been made or not.
+	// ErrOutcomeUnknown means that the cluster did not confirm a change in time. The change may
+	// have been made or not.
 	ErrOutcomeUnknown = errors.New("quipu: outcome unknown")
 	// ErrNoReply means that a request is stored, but no service has replied in time.
 	ErrNoReply = errors.New("quipu: no reply")

@@ -17,8 +17,9 @@ import (
 const (
 	// acceptedBytes is the size of the largest message that the client accepts.
 	acceptedBytes = 64 << 20
-	// A connection that has been silent for probeAfter gets a health check, and is closed if it then
-	// stays silent for probeTimeout. The keepalive of the gRPC library waits for at least 10 seconds.
+	// A connection that has been silent for probeAfter gets a health check, and is closed if it
+	// then stays silent for probeTimeout. The keepalive of the gRPC library waits for at least 10
+	// seconds.
 	probeAfter   = 2500 * time.Millisecond
 	probeTimeout = 2 * time.Second
 )

@@ -23,10 +23,11 @@ const (
 	// recordOverhead is the memory of a record besides its content. It also limits the number of
 	// records in a batch.
 	recordOverhead = 32
-	// deliveryTimeoutMax is below the five minutes for which a partition recognizes a repeated batch.
+	// deliveryTimeoutMax is below the five minutes for which a partition recognizes a repeated
+	// batch.
 	deliveryTimeoutMax = 4 * time.Minute
-	// batchOpenFor is the time for which a waiting batch accepts records. They share the deadline of
-	// the last one.
+	// batchOpenFor is the time for which a waiting batch accepts records. They share the deadline
+	// of the last one.
 	batchOpenFor = time.Second
 	// recordsField is the number of the field RecordBatch.records.
 	recordsField = 2
@@ -48,10 +49,11 @@ type ProducerConfig struct {
 // Producer sends records to one topic in batches. It is safe for concurrent use.
 //
 // The producer stores each record once, and the records of a key in their order, also if it has to
-// repeat a batch. Check the error of [Producer.Flush] or [Producer.Close] to learn of failed records.
+// repeat a batch. Check the error of [Producer.Flush] or [Producer.Close] to learn of failed
+// records.
 type Producer struct {
-	// Each partition has at most one batch on its way. Records that are sent meanwhile form the next
-	// batch, so batches grow with the load, and no record waits for a timer.
+	// Each partition has at most one batch on its way. Records that are sent meanwhile form the
+	// next batch, so batches grow with the load, and no record waits for a timer.
 
 	client *Client
 	config ProducerConfig
@@ -80,7 +82,8 @@ type lane struct {
 	waiting   []*batch
 	isSending bool
 	sequence  *pb.ProducerSequence
-	// needsFence is true if a batch with the present sequence number may still arrive at the partition.
+	// needsFence is true if a batch with the present sequence number may still arrive at the
+	// partition.
 	needsFence bool
 }
 
@@ -291,9 +294,10 @@ func (p *Producer) openBatch(partition, bytes int, now time.Time) *batch {
 
 // Flush waits until all records that were sent so far are stored or have failed.
 //
-// Flush returns an error if any record of the producer has failed, unless [Delivery.Wait] has returned
-// the error of that record. So all later calls return an error, too, and goroutines that share the
-// producer cannot miss a failure. To continue without the failed records, create another producer.
+// Flush returns an error if any record of the producer has failed, unless [Delivery.Wait] has
+// returned the error of that record. So all later calls return an error, too, and goroutines that
+// share the producer cannot miss a failure. To continue without the failed records, create another
+// producer.
 func (p *Producer) Flush(ctx context.Context) error {
 	p.mu.Lock()
 	batches := slices.Collect(maps.Keys(p.unfinished))
@@ -408,8 +412,8 @@ func (p *Producer) store(l *lane, b *batch, first, end int) (int64, error) {
 		settings := call{what: "sending", timeout: time.Until(b.deadline), isRepeatable: true}
 		err := p.client.invoke(context.Background(), settings, pb.LogService_Produce_FullMethodName, request, &stored)
 		if reasonOf(err) == "UNKNOWN_PRODUCER_ID" {
-			// The partition has forgotten an idle producer. It would know the producer if an earlier
-			// attempt had stored this batch.
+			// The partition has forgotten an idle producer. It would know the producer if an
+			// earlier attempt had stored this batch.
 			l.needsFence = true
 			continue
 		}
@@ -496,8 +500,8 @@ func (d Delivery) Done() <-chan struct{} { return d.batch.done }
 
 // Wait waits until a majority of the replicas has the record, and returns the record's position.
 //
-// After [ErrOutcomeUnknown], the record may be stored: the producer has given up, or the context has
-// ended first. After any other error, the record is not stored.
+// After [ErrOutcomeUnknown], the record may be stored: the producer has given up, or the context
+// has ended first. After any other error, the record is not stored.
 func (d Delivery) Wait(ctx context.Context) (Position, error) {
 	b := d.batch
 	if b == nil {

@@ -14,23 +14,25 @@ import (
 type ReaderConfig struct {
 	// Topic is the name of the topic.
 	Topic string
-	// Start is the first record of each partition. The default is [Earliest] for Replay, and [Latest]
-	// for Follow.
+	// Start is the first record of each partition. The default is [Earliest] for Replay, and
+	// [Latest] for Follow.
 	Start Place
-	// Offsets replaces Start for some partitions. If it is not nil, the default of Start is [Earliest].
+	// Offsets replaces Start for some partitions. If it is not nil, the default of Start is
+	// [Earliest].
 	Offsets map[int]int64
-	// End is the place before which Replay ends. The default is [Latest], which includes all records
-	// that were stored before the loop began. It must be the zero value for Follow.
+	// End is the place before which Replay ends. The default is [Latest], which includes all
+	// records that were stored before the loop began. It must be the zero value for Follow.
 	End Place
 	// Partitions are the partitions to read. Empty means all.
 	Partitions []int
 }
 
-// Replay returns an iterator over stored records, without a group. The records of each partition are
-// in order. The loop is complete if it ends without an error.
+// Replay returns an iterator over stored records, without a group. The records of each partition
+// are in order. The loop is complete if it ends without an error.
 //
-// Any error is final: [ErrNotFound] if the topic or a start offset does not exist, or if records were
-// deleted before they were read; [ErrUnavailable] after the client's timeout; or the context's error.
+// Any error is final: [ErrNotFound] if the topic or a start offset does not exist, or if records
+// were deleted before they were read; [ErrUnavailable] after the client's timeout; or the context's
+// error.
 func (c *Client) Replay(ctx context.Context, config ReaderConfig) iter.Seq2[Record, error] {
 	return func(yield func(Record, error) bool) {
 		reading, cancel := c.whileRunning(ctx)

@@ -12,7 +12,8 @@ import (
 
 // Record is a record of a topic. To send one, set Value, and any of the other fields above Topic.
 type Record struct {
-	// Key selects the partition, so that records with the same key keep their order. Nil means no key.
+	// Key selects the partition, so that records with the same key keep their order. Nil means no
+	// key.
 	Key []byte
 	// Value is the content. Nil deletes the key in a compacted topic.
 	Value []byte
@@ -143,7 +144,8 @@ func (r *Record) check() error {
 	return nil
 }
 
-// message returns the message for a record that the application sends. It shares the record's bytes.
+// message returns the message for a record that the application sends. It shares the record's
+// bytes.
 func (r *Record) message() *pb.LogRecord {
 	message := &pb.LogRecord{Key: r.Key, Value: r.Value}
 	for _, header := range r.Headers {

@@ -9,9 +9,9 @@ import (
 	"sync"
 )
 
-// A request is a record with two headers. One names the topic and the partition for the replies, and
-// the other identifies the request. A service stores its reply there, with the same id. The libraries
-// of all languages use these headers.
+// A request is a record with two headers. One names the topic and the partition for the replies,
+// and the other identifies the request. A service stores its reply there, with the same id. The
+// libraries of all languages use these headers.
 const (
 	replyTo       = "reply-to"
 	correlationID = "correlation-id"
@@ -34,7 +34,8 @@ func (c *Client) Request(ctx context.Context, topic, replyTopic string, request 
 	return replies[0], nil
 }
 
-// Gather is like [Client.Request], but waits for count replies. It returns fewer if the time is over.
+// Gather is like [Client.Request], but waits for count replies. It returns fewer if the time is
+// over.
 func (c *Client) Gather(ctx context.Context, topic, replyTopic string, request Record, count int) ([]Record, error) {
 	if count < 1 {
 		return nil, newError(ErrInvalidArgument, "count must be 1 or above, not %d", count)
@@ -86,8 +87,8 @@ func (c *Client) Reply(ctx context.Context, request, reply Record) error {
 
 // inbox reads one partition of a topic, and gives each reply to its request.
 type inbox struct {
-	// started is closed when address is set and no later reply can be missed. ended is closed when err
-	// is set.
+	// started is closed when address is set and no later reply can be missed. ended is closed when
+	// err is set.
 	started, ended chan struct{}
 	address        string
 	err            error

@@ -76,10 +76,10 @@ func (c *Client) Transact(ctx context.Context, fill func(*Tx) error) error {
 // client is closed.
 //
 // The handler adds its results to a transaction, which also commits the offset of the record. Up to
-// 500 records share a transaction. After a failure or a stop, the handler can get these records again,
-// but its results are stored only once. Transform
-// waits while the cluster is unavailable. It returns the first error of the handler, and the other
-// errors of [Client.Consume] and [Client.Transact].
+// 500 records share a transaction. After a failure or a stop, the handler can get these records
+// again, but its results are stored only once. Transform waits while the cluster is unavailable. It
+// returns the first error of the handler, and the other errors of [Client.Consume] and
+// [Client.Transact].
 func (c *Client) Transform(ctx context.Context, config ConsumerConfig, handler func(context.Context, Record, *Tx) error) error {
 	running, cancel := c.whileRunning(ctx)
 	defer cancel()
@@ -109,7 +109,8 @@ func (c *Client) Transform(ctx context.Context, config ConsumerConfig, handler f
 			m.dropPartitionInHand()
 			return true
 		case running.Err() != nil:
-			// The results and the offset are stored together or not at all, so the next run is correct.
+			// The results and the offset are stored together or not at all, so the next run is
+			// correct.
 			c.log.Warn("quipu: the last transaction is not confirmed", "group", config.Group, "error", describe(err))
 		default:
 			failure = err
@@ -149,8 +150,8 @@ func (c *Client) commit(ctx context.Context, settings call, tx *Tx) error {
 	return nil
 }
 
-// borrowWriter returns a writer for one call at a time. The cluster remembers each name for days, so
-// names are used again.
+// borrowWriter returns a writer for one call at a time. The cluster remembers each name for days,
+// so names are used again.
 func (c *Client) borrowWriter() writer {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -138,7 +138,8 @@ func (w *worker) receive(ctx context.Context, count int) ([]*pb.Delivery, time.T
 			if response.QueueFull != nil {
 				w.client.log.Warn("quipu: " + response.QueueFull.Message)
 			}
-			// After a slow or repeated call, the beginning of the lease is unknown. So it is extended at once.
+			// After a slow or repeated call, the beginning of the lease is unknown. So it is
+			// extended at once.
 			age := min(time.Since(began), w.config.Lease/3)
 			return response.Deliveries, time.Now().Add(-age), nil
 		}

@@ -1,5 +1,5 @@
-//! Attacks with invalid calls and broken connections, while regular clients use the cluster. Servers
-//! must reject the attacks and limit their memory.
+//! Attacks with invalid calls and broken connections, while regular clients use the cluster.
+//! Servers must reject the attacks and limit their memory.
 //!
 //! `QUIPU_ABUSE_SECONDS` sets the duration. Default: 10.
 

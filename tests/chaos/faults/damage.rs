@@ -1,7 +1,8 @@
 //! Corrupted records that other replicas can repair.
 //!
 //! A record is damaged on one host at most, because the cluster cannot repair a record that all
-//! replicas have lost. The last records stay intact: damage in the last write looks like a torn write.
+//! replicas have lost. The last records stay intact: damage in the last write looks like a torn
+//! write.
 
 use std::fs;
 use std::os::unix::fs::FileExt as _;

@@ -27,8 +27,8 @@ pub(super) async fn remove_directory(schedule: &mut Schedule, cluster: &mut Clus
     wait_for_new_incarnation(cluster, host, before).await
 }
 
-/// Replaces the data directory of a node by an older copy. The node must not vote, and return with a
-/// new incarnation.
+/// Replaces the data directory of a node by an older copy. The node must not vote, and return with
+/// a new incarnation.
 pub(super) async fn restore_directory(
     schedule: &mut Schedule,
     cluster: &mut Cluster,

@@ -310,8 +310,8 @@ impl Schedule {
         cluster.start_node(host);
     }
 
-    /// Restarts one node or all nodes with a wrong clock. They agree with each other, so nothing but
-    /// the time of their last run tells that the clock is wrong.
+    /// Restarts one node or all nodes with a wrong clock. They agree with each other, so nothing
+    /// but the time of their last run tells that the clock is wrong.
     fn restart_with_wrong_clock(&mut self, cluster: &mut Cluster) {
         let count = if self.rng.chance(500) { 1 } else { cluster.hosts().len() };
         let mut hosts = self.random_hosts(cluster, count);

@@ -23,13 +23,14 @@ const ISOLATION: Duration = Duration::from_millis(400);
 /// The node frees reserved disk space twice a second, so the disk must be filled several times.
 const FULL_DISK: Duration = Duration::from_millis(600);
 const FULL_DISK_TIMES: u32 = 4;
-/// One round of voting then takes longer than the election timeout, although one sync covers many logs.
+/// One round of voting then takes longer than the election timeout, although one sync covers many
+/// logs.
 const SLOW_SYNC: Duration = Duration::from_millis(300);
 const DRAINS: u32 = 3;
 
 /// Two nodes that cannot reach each other request votes from the same voter, in the same terms. The
-/// voter loses its power between the two elections, and with it all votes that were not synced. If it
-/// sent such a vote, it now votes for a second leader in the same term.
+/// voter loses its power between the two elections, and with it all votes that were not synced. If
+/// it sent such a vote, it now votes for a second leader in the same term.
 pub(super) async fn lose_votes(schedule: &mut Schedule, cluster: &mut Cluster) -> Result<()> {
     let voter = schedule.random_host(cluster);
     let mut others = cluster.hosts();
@@ -58,8 +59,8 @@ pub(super) async fn lose_votes(schedule: &mut Schedule, cluster: &mut Cluster) -
 }
 
 /// An isolated leader appends records, while the other nodes commit different ones. When the old
-/// leader learns this, its disk is too full to truncate its log. Readers must still get only committed
-/// records from it.
+/// leader learns this, its disk is too full to truncate its log. Readers must still get only
+/// committed records from it.
 pub(super) async fn fill_disk_with_stale_log(
     schedule: &mut Schedule,
     cluster: &mut Cluster,
@@ -85,8 +86,8 @@ pub(super) async fn fill_disk_with_stale_log(
     Ok(())
 }
 
-/// A node hangs while it executes calls. Workers of queues repeat these at other nodes, and process the records when the
-/// node continues.
+/// A node hangs while it executes calls. Workers of queues repeat these at other nodes, and process
+/// the records when the node continues.
 pub(super) async fn hang(schedule: &mut Schedule, cluster: &mut Cluster) {
     let host = match cluster.leading_host(&mut schedule.rng).await {
         Some(host) => host,
@@ -106,8 +107,8 @@ pub(super) async fn hang(schedule: &mut Schedule, cluster: &mut Cluster) {
     cluster.shared.is_node_hanging.store(false, Ordering::SeqCst);
 }
 
-/// Nodes are drained while elections take long, because each sync does. All partitions must make progress before the
-/// syncs are fast again.
+/// Nodes are drained while elections take long, because each sync does. All partitions must make
+/// progress before the syncs are fast again.
 pub(super) async fn drain_with_slow_syncs(schedule: &mut Schedule, cluster: &mut Cluster) {
     let hosts = cluster.hosts();
     log_fault(cluster, Fault::SlowDrains, &hosts);

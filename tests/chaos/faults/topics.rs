@@ -1,4 +1,5 @@
-//! Topics that are deleted and created again with the same name, and groups of a topic whose records are deleted.
+//! Topics that are deleted and created again with the same name, and groups of a topic whose
+//! records are deleted.
 
 use anyhow::{Context as _, Result, ensure};
 use quipu::batch::Record;
@@ -58,8 +59,8 @@ pub(super) async fn recreate(schedule: &mut Schedule, cluster: &mut Cluster) -> 
     produce(cluster, &name).await
 }
 
-/// Creates groups while a topic loses the records that its first group has read. Each new group must get all records that
-/// existed when it was created.
+/// Creates groups while a topic loses the records that its first group has read. Each new group
+/// must get all records that existed when it was created.
 pub(super) async fn create_groups_late(
     schedule: &mut Schedule,
     cluster: &mut Cluster,

@@ -1,5 +1,5 @@
-//! A network switch in user space. One thread forwards all packets between nodes and clients. It can
-//! lose, delay and duplicate them, and limit the bandwidth.
+//! A network switch in user space. One thread forwards all packets between nodes and clients. It
+//! can lose, delay and duplicate them, and limit the bandwidth.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;

@@ -18,8 +18,8 @@ struct InterfaceRequest {
     _rest: [u8; 22],
 }
 
-/// Creates a network interface. Each read from the file receives a packet, and each write sends one.
-/// Closing the file removes the interface.
+/// Creates a network interface. Each read from the file receives a packet, and each write sends
+/// one. Closing the file removes the interface.
 pub(super) fn open_tun(name: &str) -> io::Result<File> {
     let flags = libc::O_NONBLOCK | libc::O_CLOEXEC;
     let file =

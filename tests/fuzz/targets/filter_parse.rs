@@ -1,5 +1,5 @@
-//! Parses the input up to its first zero byte as a filter, and evaluates the filter for a record made
-//! of the rest. An error must point into the text, and a double negation must change nothing.
+//! Parses the input up to its first zero byte as a filter, and evaluates the filter for a record
+//! made of the rest. An error must point into the text, and a double negation must change nothing.
 
 use quipu::filter::Filter;
 

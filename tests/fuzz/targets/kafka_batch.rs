@@ -1,5 +1,5 @@
-//! Converts the input as the batch of a Kafka producer. The result must be valid, have the same records after
-//! it is converted back, and be the same again for a retry.
+//! Converts the input as the batch of a Kafka producer. The result must be valid, have the same
+//! records after it is converted back, and be the same again for a retry.
 
 use quipu::batch::kafka::{Format, Place, Times, from_kafka, to_kafka};
 use quipu::batch::{Limits, Scratch, verify};

@@ -1,5 +1,5 @@
-//! Decodes the input as a Kafka request: its key, its version and its content. A decoded request must be equal
-//! after it is written and read again.
+//! Decodes the input as a Kafka request: its key, its version and its content. A decoded request
+//! must be equal after it is written and read again.
 
 use quipu::kafka::codec::{Bytes, Reader, Value, Writer};
 use quipu::kafka::messages::acls::{CreateAclsRequest, DeleteAclsRequest, DescribeAclsRequest};

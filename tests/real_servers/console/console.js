@@ -1,5 +1,5 @@
-// Does in Chromium what people do in the console, by mouse and by keyboard. Fails on errors in the browser, and if a
-// page is wider than a phone.
+// Does in Chromium what people do in the console, by mouse and by keyboard. Fails on errors in the
+// browser, and if a page is wider than a phone.
 
 const assert = require('node:assert/strict')
 const { execFileSync } = require('node:child_process')

@@ -1,7 +1,8 @@
-// Another website tries to read and to change a node, in a browser that has the console open. Fails if anything succeeds.
+// Another website tries to read and to change a node, in a browser that has the console open. Fails
+// if anything succeeds.
 //
-// The website has three addresses: one of its own, one that differs from that of the node only in its port, and a name that
-// points to the node itself. All reach this machine.
+// The website has three addresses: one of its own, one that differs from that of the node only in
+// its port, and a name that points to the node itself. All reach this machine.
 
 const assert = require('node:assert/strict')
 const http = require('node:http')
@@ -10,11 +11,13 @@ const { chromium } = require('playwright-core')
 const { NODE, TOKEN } = process.env
 const OWN_NAME = 'website.example'
 const ARGUMENTS = ['--disable-background-networking', `--host-resolver-rules=MAP ${OWN_NAME} 127.0.0.1`,
-  // The browser has its own protection for addresses of this machine, which asks its user. The node must not need it.
+  // The browser has its own protection for addresses of this machine, which asks its user. The node
+  // must not need it.
   '--disable-features=LocalNetworkAccessChecks', '--disable-popup-blocking']
 const DELETE = '/quipu.v1.TopicService/DeleteTopic'
 
-// Serves the page. It reports its violations of a policy to the node, which is a way to send a POST.
+// Serves the page. It reports its violations of a policy to the node, which is a way to send a
+// POST.
 const startWebsite = () => new Promise(resolve => {
   const server = http.createServer((_, response) => response.writeHead(200, {
     'content-type': 'text/html', 'content-security-policy': `font-src 'none'; report-uri ${NODE}/topics/orders`,
@@ -120,7 +123,8 @@ async function main() {
     const pages = [`http://${OWN_NAME}:${port}`, `http://127.0.0.1:${port}`, NODE.replace('127.0.0.1', OWN_NAME)]
     for (const address of pages) {
       const page = await context.newPage()
-      // Through its name, the node answers with an error or with the console, and both are pages of the website.
+      // Through its name, the node answers with an error or with the console, and both are pages of
+      // the website.
       await page.goto(address)
       const isNode = new URL(address).port === ownPort
       const found = await page.evaluate(attack, [isNode ? '' : NODE, DELETE])

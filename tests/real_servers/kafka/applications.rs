@@ -1,7 +1,7 @@
 //! Applications that need transactions or compaction by key: Flink, Kafka Streams and Debezium.
 //!
-//! The programs in `applications/` do the work and check the results, while one node after the other is killed.
-//! These tests run only at night. They need Java, Maven and PostgreSQL.
+//! The programs in `applications/` do the work and check the results, while one node after the
+//! other is killed. These tests run only at night. They need Java, Maven and PostgreSQL.
 
 use quipu_testing::free_address;
 
@@ -31,7 +31,8 @@ async fn run(application: &str, arguments: &str) {
     }
 }
 
-/// Each process continues at the last checkpoint. It commits or aborts the transactions of the killed one.
+/// Each process continues at the last checkpoint. It commits or aborts the transactions of the
+/// killed one.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "downloads Flink"]
 async fn flink_stores_each_number_once_although_it_and_nodes_are_killed() {
@@ -45,7 +46,8 @@ async fn streams_restores_a_store_from_a_compacted_changelog() {
     run("streams", "").await;
 }
 
-/// The table has 100 keys. After 10,000 changes, the topic has the same rows in at most 200 records.
+/// The table has 100 keys. After 10,000 changes, the topic has the same rows in at most 200
+/// records.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "downloads Debezium, and needs PostgreSQL"]
 async fn debezium_copies_a_table_to_a_compacted_topic() {

@@ -293,7 +293,8 @@ fn configure(worker: SocketAddr) -> bool {
     send().is_ok_and(|response| response.starts_with("HTTP/1.1 20"))
 }
 
-/// Kills a worker of Connect, and then the nodes in turn. Without `exactly_once`, the next one can repeat numbers.
+/// Kills a worker of Connect, and then the nodes in turn. Without `exactly_once`, the next one can
+/// repeat numbers.
 async fn kill_a_worker(exactly_once: bool) {
     install().await;
     let (mut nodes, _) = start().await;

@@ -92,8 +92,8 @@ fn fetch_of(max_wait_ms: i32) -> FetchRequest {
     FetchRequest { max_wait_ms, min_bytes: 1, topics, ..FetchRequest::default() }
 }
 
-/// Sends a request of a kind. Returns the error code of its response, and the permissions that it needs. A new
-/// kind needs a row here.
+/// Sends a request of a kind. Returns the error code of its response, and the permissions that it
+/// needs. A new kind needs a row here.
 async fn try_request(client: &mut Client, api: Api) -> (i16, &'static [Permission]) {
     let topic = || TOPIC.to_owned();
     let group_id = GROUP.to_owned();

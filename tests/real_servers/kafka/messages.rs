@@ -1,4 +1,5 @@
-//! Compares all requests and responses, in each version that the server answers, with the classes of Kafka's Java client.
+//! Compares all requests and responses, in each version that the server answers, with the classes
+//! of Kafka's Java client.
 
 use std::any::Any;
 use std::collections::BTreeSet;
@@ -39,7 +40,8 @@ impl<'a> Sample<'a> {
         }
     }
 
-    /// Returns the first difference between the sample and the message that the server reads from it, or writes again.
+    /// Returns the first difference between the sample and the message that the server reads from
+    /// it, or writes again.
     fn difference<T: Value + Debug + Any>(&self) -> Option<String> {
         let is_flexible = self.api.is_flexible(self.version);
         let mut reader = Reader::new(self.bytes.clone(), self.version, is_flexible);
@@ -63,7 +65,8 @@ impl<'a> Sample<'a> {
     }
 }
 
-/// Sets the tagged fields like the Java program. The server writes these fields, but never reads them.
+/// Sets the tagged fields like the Java program. The server writes these fields, but never reads
+/// them.
 fn add_tagged_fields(message: &mut dyn Any, version: i16) {
     let leader =
         |since| (version >= since).then_some(LeaderIdAndEpoch { leader_id: 9, leader_epoch: 12 });

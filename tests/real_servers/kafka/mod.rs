@@ -1,4 +1,5 @@
-//! Real Kafka clients, and their logins. `tests/simulated_servers/kafka` has the tests of the protocol.
+//! Real Kafka clients, and their logins. `tests/simulated_servers/kafka` has the tests of the
+//! protocol.
 
 mod applications;
 mod java_clients;

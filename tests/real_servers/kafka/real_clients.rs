@@ -2,12 +2,12 @@
 //!
 //! Each client has a program in `clients`:
 //!
-//! - `produce TOPIC` stores 200 records in each codec, ten at a time. It prints the longest time for ten of them, except the
-//!   first ones.
-//! - `consume GROUP RESET COUNT TOPIC...` reads topics as a member of a group until it has `COUNT` different records,
-//!   and prints them. `RESET` is Kafka's `auto.offset.reset`.
-//! - `transform SOURCE TARGET` copies the records of a topic to another one in transactions until it is killed. Not
-//!   all programs have it.
+//! - `produce TOPIC` stores 200 records in each codec, ten at a time. It prints the longest time
+//!   for ten of them, except the first ones.
+//! - `consume GROUP RESET COUNT TOPIC...` reads topics as a member of a group until it has `COUNT`
+//!   different records, and prints them. `RESET` is Kafka's `auto.offset.reset`.
+//! - `transform SOURCE TARGET` copies the records of a topic to another one in transactions until
+//!   it is killed. Not all programs have it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -305,8 +305,8 @@ async fn members_share_the_partitions_with_each_assignor() {
 
 /// Kills one node after the other, each after the former one has returned.
 ///
-/// The pauses double after each round, up to 32 seconds. A new coordinator gives each member its whole session again. So
-/// with short pauses only, a group could wait forever for a dead member.
+/// The pauses double after each round, up to 32 seconds. A new coordinator gives each member its
+/// whole session again. So with short pauses only, a group could wait forever for a dead member.
 pub(super) async fn kill_in_turn(nodes: &mut Cluster) {
     for (kills, id) in [1, 2, 3].into_iter().cycle().enumerate() {
         nodes.node(id).kill();
@@ -317,7 +317,8 @@ pub(super) async fn kill_in_turn(nodes: &mut Cluster) {
     }
 }
 
-/// Checks that each partition has the records in the order in which a program has sent them, and returns all of them.
+/// Checks that each partition has the records in the order in which a program has sent them, and
+/// returns all of them.
 async fn read_in_order(client: &Client, topic: &str) -> BTreeSet<String> {
     let ends = client.list_offsets(topic, Vec::new(), OffsetSpec::Latest).await.unwrap();
     let count: u64 = ends.iter().map(|end| end.offset).sum();
@@ -336,7 +337,8 @@ async fn read_in_order(client: &Client, topic: &str) -> BTreeSet<String> {
     found
 }
 
-/// The clients reach the nodes only through a load balancer, while one node after the other is killed.
+/// The clients reach the nodes only through a load balancer, while one node after the other is
+/// killed.
 async fn use_one_address(programs: Vec<Program>) {
     build(&programs).await;
     let mut nodes = super::prepare();
@@ -394,7 +396,8 @@ async fn one_address_is_enough_for_all_clients() {
     use_one_address(all().await).await;
 }
 
-/// The new topic does not know the producers. franz-go refuses to continue in a topic that was created again.
+/// The new topic does not know the producers. franz-go refuses to continue in a topic that was
+/// created again.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "downloads Kafka"]
 async fn producers_continue_in_a_topic_that_was_created_again() {
@@ -417,8 +420,8 @@ async fn producers_continue_in_a_topic_that_was_created_again() {
     .await;
 }
 
-/// Lets workers copy a topic, one after the other, while nodes are killed. Each worker is killed when it has copied its
-/// share, usually within a transaction.
+/// Lets workers copy a topic, one after the other, while nodes are killed. Each worker is killed
+/// when it has copied its share, usually within a transaction.
 async fn transform(worker: Program) {
     const COUNT: usize = 200;
     const PARTITIONS: usize = 3;

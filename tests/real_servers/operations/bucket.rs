@@ -1,4 +1,5 @@
-//! Clusters with a bucket in MinIO, a real implementation of S3. `tests/simulated_servers/bucket` has the details and more faults.
+//! Clusters with a bucket in MinIO, a real implementation of S3. `tests/simulated_servers/bucket`
+//! has the details and more faults.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -101,7 +102,8 @@ async fn wait_for_backup(client: &Client) {
     .await;
 }
 
-/// The values of a large topic. Each one is a piece of the same random text, which compresses badly.
+/// The values of a large topic. Each one is a piece of the same random text, which compresses
+/// badly.
 struct Values(Vec<u8>);
 
 impl Values {

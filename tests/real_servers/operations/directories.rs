@@ -67,8 +67,8 @@ async fn a_second_data_directory_cannot_replace_a_running_node() {
         })
         .await;
     }
-    // A node can be replaced after it was silent for ten seconds. A duplicate asks for a minute, and
-    // then gives up.
+    // A node can be replaced after it was silent for ten seconds. A duplicate asks for a minute,
+    // and then gives up.
     for duplicate in &mut duplicates {
         duplicate.timeout = 3 * TIMEOUT;
         assert!(!duplicate.wait().unwrap().success());
@@ -282,7 +282,8 @@ pub fn damage(log: &Path, bytes: &[u8]) {
     overwrite(log, bytes, |content| content.windows(bytes.len()).position(|found| found == bytes));
 }
 
-/// Overwrites the last occurrence. An earlier value, such as `0:20`, and the byte after it can look like `0:203`.
+/// Overwrites the last occurrence. An earlier value, such as `0:20`, and the byte after it can look
+/// like `0:203`.
 pub fn damage_last(log: &Path, bytes: &[u8]) {
     overwrite(log, bytes, |content| content.windows(bytes.len()).rposition(|found| found == bytes));
 }

@@ -180,7 +180,8 @@ async fn a_log_in_quarantine_is_restored() {
     assert_eq!(fs::read_dir(quarantine).unwrap().count(), 0);
 }
 
-/// Without its coordinator, a transaction would stay open and stop the readers of healthy partitions.
+/// Without its coordinator, a transaction would stay open and stop the readers of healthy
+/// partitions.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_coordinators_of_transactions_are_recovered_with_all_partitions() {
     let mut cluster = Cluster::start(5).await;

@@ -1,4 +1,5 @@
-//! Data directories that were restored from older copies, and clusters that lost most of their disks.
+//! Data directories that were restored from older copies, and clusters that lost most of their
+//! disks.
 
 use std::fs;
 use std::net::TcpStream;
@@ -153,7 +154,8 @@ async fn backups_of_different_times_continue_as_one_history() {
     fill(&cluster, 1, 2).await;
 }
 
-/// A node stores the commit index of the metadata once a second, so its backup can lack the newest changes.
+/// A node stores the commit index of the metadata once a second, so its backup can lack the newest
+/// changes.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_joins_again_although_its_backup_lacks_the_other_nodes() {
     let mut cluster = Cluster::start(3).await;
@@ -234,8 +236,9 @@ async fn a_cluster_continues_from_snapshots_of_running_nodes() {
     fill(&cluster, 1, 2).await;
 }
 
-/// Lets the replica of partition 0 in `log` follow the load for more than a second. It records its commit index once a
-/// second. Only records below this index can diverge: a new leader overwrites the others.
+/// Lets the replica of partition 0 in `log` follow the load for more than a second. It records its
+/// commit index once a second. Only records below this index can diverge: a new leader overwrites
+/// the others.
 async fn wait_for_recorded_commit(cluster: &Cluster, log: &Path, load: &mut Load) {
     for _ in 0..5 {
         cluster.wait_for_records(log, load.acknowledged(0)).await;
@@ -243,8 +246,8 @@ async fn wait_for_recorded_commit(cluster: &Cluster, log: &Path, load: &mut Load
     }
 }
 
-/// No node recognizes the older backups, because they are too close together. Two nodes continue without the records that
-/// only the last backup has.
+/// No node recognizes the older backups, because they are too close together. Two nodes continue
+/// without the records that only the last backup has.
 #[tokio::test(flavor = "multi_thread")]
 async fn replicas_that_diverged_after_a_restore_are_replaced() {
     let mut cluster = Cluster::start(3).await;
@@ -370,7 +373,8 @@ async fn diverged_metadata_does_not_prevent_a_recovery() {
     };
     back_up(&mut cluster, 1);
     back_up(&mut cluster, 2);
-    // The node records its commit index once a second. Without a restart, it does not learn that the backups are older.
+    // The node records its commit index once a second. Without a restart, it does not learn that
+    // the backups are older.
     let third = cluster.node(RESTORED).client();
     for n in 0..10 {
         let name = format!("lost-{n}");
@@ -383,7 +387,8 @@ async fn diverged_metadata_does_not_prevent_a_recovery() {
         restore(&mut cluster, id);
         cluster.node(id).start();
     }
-    // The later term of these two wins against the longer log, also if the lost history had elections.
+    // The later term of these two wins against the longer log, also if the lost history had
+    // elections.
     for _ in 0..3 {
         let leader = cluster.wait_until_seen_by(1).await.metadata_leader_id;
         cluster.node(leader).kill();
@@ -440,7 +445,8 @@ async fn a_majority_continues_although_the_metadata_was_recovered_on_another_nod
         cluster.seen_by(follower).await.is_none_or(|seen| seen.metadata_leader_id == 0)
     })
     .await;
-    // The warning comes at the moment when a node without an earlier leader would give its metadata up.
+    // The warning comes at the moment when a node without an earlier leader would give its metadata
+    // up.
     wait_for("the warning", async || {
         cluster.node(follower).log().contains("unless the missing nodes return")
     })

@@ -1,4 +1,5 @@
-//! The questions that operators ask first: the largest topic, the group that is behind most, and its slowest member.
+//! The questions that operators ask first: the largest topic, the group that is behind most, and
+//! its slowest member.
 
 use quipu::batch;
 use quipu::client::{

@@ -1,4 +1,5 @@
-//! Upgrades to the next version, and returns to this one, under load. `tests/next_version/run` builds the next version.
+//! Upgrades to the next version, and returns to this one, under load. `tests/next_version/run`
+//! builds the next version.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -45,7 +46,8 @@ fn used_additions(cluster: &Cluster) -> Vec<&'static str> {
     ADDITIONS.into_iter().filter(|name| logs.contains(&format!("using the next {name}"))).collect()
 }
 
-/// Waits until the metadata has the earlier version for exactly these nodes. A node registers its version after its start.
+/// Waits until the metadata has the earlier version for exactly these nodes. A node registers its
+/// version after its start.
 async fn wait_for_outdated(cluster: &Cluster, ids: &[u64]) {
     wait_for("the versions in the metadata", async || {
         (cluster.seen_by(1).await?.upgrade?.outdated_node_ids == ids).then_some(())
@@ -74,7 +76,8 @@ fn expect_refusal(cluster: &Cluster, expected: &str) {
     assert!(reason.contains(expected), "{reason}");
 }
 
-/// Starts the only node of another cluster, with the next version, at the peer address of a stopped node.
+/// Starts the only node of another cluster, with the next version, at the peer address of a stopped
+/// node.
 fn start_at_peer_address(stopped: &Node) -> Node {
     let addresses = Addresses { peers: stopped.addresses.peers, ..Addresses::free() };
     let mut other = Node::new(9, &stopped.data_dir.with_file_name("other"), addresses);

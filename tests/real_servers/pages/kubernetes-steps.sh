@@ -1,5 +1,5 @@
-# The steps around the page about Kubernetes: the cluster, clients that write all the time, and a stand-in for cert-manager.
-# `steps.sh` includes this file.
+# The steps around the page about Kubernetes: the cluster, clients that write all the time, and a
+# stand-in for cert-manager. `steps.sh` includes this file.
 
 prepare() {
     PATH=$ROOT/target/tools/kubernetes/conda/bin:$PATH
@@ -8,7 +8,8 @@ prepare() {
     cp -r "$ROOT/deploy" .
     timeout 300 bash "$ROOT/tests/real_servers/pages/kubernetes.sh" up "$PROGRAM" >/run/up.log 2>&1 ||
         fail "Kubernetes has not started, see target/tmp/kubernetes: $(tail /run/up.log)"
-    # cert-manager and the Prometheus Operator are not installed. These definitions of their resources accept any field.
+    # cert-manager and the Prometheus Operator are not installed. These definitions of their
+    # resources accept any field.
     for kind in cert-manager.io/Certificate monitoring.coreos.com/{PodMonitor,PrometheusRule}; do
         local group=${kind%/*} plural=$(echo "${kind#*/}s" | tr A-Z a-z)
         echo "---
@@ -40,7 +41,8 @@ replace_secret() {
     sleep 20
 }
 
-# Sends numbered records until the file `stop` exists, and notes each acknowledged record: `write NAME COMMAND...`.
+# Sends numbered records until the file `stop` exists, and notes each acknowledged record:
+# `write NAME COMMAND...`.
 write() {
     local first=0
     until [[ -e stop ]]; do

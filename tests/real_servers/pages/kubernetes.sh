@@ -1,12 +1,13 @@
 #!/usr/bin/env bash
-# Runs a real Kubernetes cluster of three machines, without Docker, for the page about Kubernetes. Needs root.
+# Runs a real Kubernetes cluster of three machines, without Docker, for the page about Kubernetes.
+# Needs root.
 #
 #   kubernetes.sh install      downloads the programs into target/tools/kubernetes
 #   kubernetes.sh up PROGRAM   starts the cluster, with the images quipu:0.1.0 and quipu:0.2.0 made from PROGRAM
 #
-# `up` must run in the namespaces of `run.sh`, and the cluster ends with these namespaces. A machine is a kubelet and a
-# containerd with mounts of their own. The script changes neither cgroups nor settings of the kernel. So limits of memory
-# and NetworkPolicy have no effect.
+# `up` must run in the namespaces of `run.sh`, and the cluster ends with these namespaces. A machine
+# is a kubelet and a containerd with mounts of their own. The script changes neither cgroups nor
+# settings of the kernel. So limits of memory and NetworkPolicy have no effect.
 
 set -euo pipefail
 SELF=$(realpath "$0")
@@ -118,7 +119,8 @@ create_volumes() {
  metadata: {name: local, annotations: {storageclass.kubernetes.io/is-default-class: "true"}},
  volumeBindingMode: WaitForFirstConsumer, allowVolumeExpansion: true}
 END
-    # A volume is not used again after its claim is deleted. A claim can ask for more space, but no volume grows.
+    # A volume is not used again after its claim is deleted. A claim can ask for more space, but no
+    # volume grows.
     for disk in {1,2,3}{a,b,c,d,e}; do
         mkdir -p disks/$disk
         cat <<END

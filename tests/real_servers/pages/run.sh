@@ -1,11 +1,12 @@
 # Runs the examples of one page from top to bottom, in one shell: `bash run.sh PROGRAM PAGE`.
 #
-# * A `console` block has commands after `$ `. Each command must succeed, and must print the lines that follow it. `…` stands
-#   for any text. A command with the comment `stop with Ctrl-C` is stopped when it has printed these lines.
+# * A `console` block has commands after `$ `. Each command must succeed, and must print the lines
+#   that follow it. `…` stands for any text. A command with the comment `stop with Ctrl-C` is
+#   stopped when it has printed these lines.
 # * Any other program is saved under the file name in its first line.
 #
-# The shell has an empty environment, an empty home directory and namespaces of its own, so the printed ports, host names
-# and paths are free. `steps.sh` does what a page describes only in words.
+# The shell has an empty environment, an empty home directory and namespaces of its own, so the
+# printed ports, host names and paths are free. `steps.sh` does what a page describes only in words.
 
 set -euo pipefail
 if [[ $$ != 1 ]]; then

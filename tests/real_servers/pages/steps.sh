@@ -1,5 +1,5 @@
-# The steps that the pages describe only in words, such as "start the node on each machine". `run.sh` calls `prepare` once,
-# and `before` and `after` with each command.
+# The steps that the pages describe only in words, such as "start the node on each machine".
+# `run.sh` calls `prepare` once, and `before` and `after` with each command.
 
 name=$(basename "$PAGE" .md)
 declare -A pids
@@ -57,7 +57,8 @@ serve_with_users() {
 # Creates a key and a certificate: `certificate FILE_NAME OPTION...`.
 certificate() { openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -noenc -keyout "$1.key" -out "$1.crt" "${@:2}"; }
 
-# Gives a host name a network namespace of its own, so that its node can use the same ports: `machine NAME NUMBER`.
+# Gives a host name a network namespace of its own, so that its node can use the same ports:
+# `machine NAME NUMBER`.
 machine() {
     ip netns add "$1"
     ip link add "$1" master machines up type veth peer eth0 netns "$1"

@@ -1,6 +1,7 @@
 //! The conformance test, which is the same for all clients.
 //!
-//! Each client has a program. Its first argument has the addresses of the nodes, and the next ones its task:
+//! Each client has a program. Its first argument has the addresses of the nodes, and the next ones
+//! its task:
 //!
 //! | Arguments | Task |
 //! |---|---|
@@ -10,8 +11,8 @@
 //! | `transform GROUP TOPIC` | Copies each value to a topic, in a transaction with its offset |
 //! | `work QUEUE TOPIC` | Copies each value to a topic, in a transaction with its acknowledgement |
 //!
-//! Only libraries have the last three tasks. All members of a group append to one file, so its lines have the order in
-//! which the records were processed.
+//! Only libraries have the last three tasks. All members of a group append to one file, so its
+//! lines have the order in which the records were processed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -90,7 +91,8 @@ impl Test {
         wait_for("the whole backlog", async || self.processed("calm").len() >= BACKLOG).await;
         self.wait_for_commits("calm").await;
         leave(fast).await;
-        // A record that is skipped or repeated breaks this order, and so does a partition that two members process at once.
+        // A record that is skipped or repeated breaks this order, and so does a partition that two
+        // members process at once.
         self.expect_each_record_once_in_order("calm", BACKLOG);
     }
 

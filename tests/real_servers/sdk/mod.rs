@@ -14,7 +14,8 @@ const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 /// Go compiles its gRPC library first, while other tests run.
 const BUILD_TIMEOUT: Duration = Duration::from_secs(900);
 
-/// Defines a test for each program: its commands to build and to run, which find the project in `$ROOT`.
+/// Defines a test for each program: its commands to build and to run, which find the project in
+/// `$ROOT`.
 macro_rules! conformance {
     ($($(#[$attribute:meta])* $name:ident: is_library = $is_library:literal, $build:literal, $run:literal;)*) => {$(
         #[tokio::test(flavor = "multi_thread")]

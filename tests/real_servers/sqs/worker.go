@@ -1,4 +1,5 @@
-// Two workers with the SDK for Go. The argument is the number of messages, which the program sends first.
+// Two workers with the SDK for Go. The argument is the number of messages, which the program sends
+// first.
 package main
 
 import (

@@ -1,4 +1,5 @@
-// Two workers with the SDK for JavaScript. The argument is the number of messages, which the program sends first.
+// Two workers with the SDK for JavaScript. The argument is the number of messages, which the
+// program sends first.
 import { SQS } from "@aws-sdk/client-sqs";
 
 const sqs = new SQS({ maxAttempts: 10 });

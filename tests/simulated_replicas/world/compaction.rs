@@ -1,4 +1,5 @@
-//! Runs compaction as the tasks of a node do, but in small steps. So every fault can come between two of them.
+//! Runs compaction as the tasks of a node do, but in small steps. So every fault can come between
+//! two of them.
 
 use quipu::partition::{
     Command, CommittedLog, Compact, CompactError, CompactFacts, CopiedRecords, FetchError,
@@ -158,7 +159,8 @@ impl World {
         }
     }
 
-    /// Returns true if a node has a replica of the newest membership. Clients and other nodes do not read from former ones.
+    /// Returns true if a node has a replica of the newest membership. Clients and other nodes do
+    /// not read from former ones.
     pub(super) fn is_member(&self, id: NodeId) -> bool {
         let group = self.table();
         let newest = self.memberships.range((group, 0)..=(group, u64::MAX)).next_back();
@@ -206,7 +208,8 @@ impl World {
         Ok(files > 0)
     }
 
-    /// Copies a part of the missing records from any other replica. Returns true if the log has changed.
+    /// Copies a part of the missing records from any other replica. Returns true if the log has
+    /// changed.
     fn continue_copy(
         &mut self,
         id: NodeId,

@@ -85,7 +85,8 @@ impl World {
     }
 
     /// Returns whether a majority of the voters has the membership on disk. Before that, removed
-    /// replicas may still be needed to commit it. Voters of a later term do not count, as in the server.
+    /// replicas may still be needed to commit it. Voters of a later term do not count, as in the
+    /// server.
     fn is_on_disk(&self, group: LogId, membership: &Membership, term: u64) -> bool {
         membership.is_quorum(|voter| {
             let running = self.nodes[&voter.node()].running.as_ref();

@@ -1,4 +1,5 @@
-//! Checks that readers of a compacted group get the same table as from all records. It knows nothing of compaction.
+//! Checks that readers of a compacted group get the same table as from all records. It knows
+//! nothing of compaction.
 
 use std::collections::BTreeMap;
 
@@ -139,8 +140,8 @@ impl World {
         }
     }
 
-    /// Returns true if a replica has exactly the latest record of each key, and no tombstone but the last record.
-    /// Tombstones may stay while nodes are down.
+    /// Returns true if a replica has exactly the latest record of each key, and no tombstone but
+    /// the last record. Tombstones may stay while nodes are down.
     pub(super) fn is_compacted(&self, id: NodeId) -> bool {
         let Some(end) = self.with_log(id, |log| log.status.high_watermark) else { return false };
         let is_done = self.goal_on(id).is_some_and(|goal| goal.before == end);

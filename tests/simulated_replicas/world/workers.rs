@@ -1,7 +1,7 @@
 //! Simulates the workers of a queue, who die, stop for a while, and repeat their requests.
 //!
-//! The queue reads the first group. Half of the queues are keyed: the offset of a record determines its key.
-//! A third of the queues have a filter, which leaves out each third record.
+//! The queue reads the first group. Half of the queues are keyed: the offset of a record determines
+//! its key. A third of the queues have a filter, which leaves out each third record.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -177,7 +177,8 @@ impl Workers {
         Some((Task::Settle(settlement), settle(job.id, settlement)))
     }
 
-    /// Lets an operator deliver a dead letter again, or drop it. The record may have another state by now.
+    /// Lets an operator deliver a dead letter again, or drop it. The record may have another state
+    /// by now.
     fn operate(&mut self, is_last: bool, rng: &mut Rng) -> Option<(Task, Command)> {
         let is_open = |id: &&DeliveryId| !is_last || !self.confirmed.contains(&id.offset);
         let open: Vec<_> = self.rejected.iter().filter(is_open).copied().collect();
@@ -192,8 +193,8 @@ impl Workers {
         Some((Task::Operate, settle(id, settlement)))
     }
 
-    /// Adds delivered records to those of a worker. Checks that no other worker has them, that they are not
-    /// finished, and that they are the first ones of their keys.
+    /// Adds delivered records to those of a worker. Checks that no other worker has them, that they
+    /// are not finished, and that they are the first ones of their keys.
     fn take(
         &mut self,
         n: usize,
@@ -275,7 +276,8 @@ impl World {
         Some((counts, state.log_start()..running.disk.reader(log)?.log_end_offset()))
     }
 
-    /// Returns the number of records that are not finished. Returns the maximum if there is no leader.
+    /// Returns the number of records that are not finished. Returns the maximum if there is no
+    /// leader.
     pub(super) fn queue_lag(&self) -> u64 {
         let lag = |(counts, log): (QueueCounts, std::ops::Range<u64>)| {
             counts.lag(log.end, log.start) + counts.dead

@@ -1,5 +1,5 @@
-//! A bucket that loses or damages objects, or is slow. The nodes repair what they can and report the rest, and the operator
-//! always has a way out.
+//! A bucket that loses or damages objects, or is slow. The nodes repair what they can and report
+//! the rest, and the operator always has a way out.
 
 use std::time::Duration;
 

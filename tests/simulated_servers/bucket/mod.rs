@@ -124,7 +124,8 @@ impl Site {
     }
 }
 
-/// Stores records of 1 KB, each in a batch of its own. A value begins with its number, and the key is that number modulo 7.
+/// Stores records of 1 KB, each in a batch of its own. A value begins with its number, and the key
+/// is that number modulo 7.
 pub async fn produce(client: &Client, topic: &str, numbers: std::ops::Range<u64>) {
     let producer = client.producer(ProducerConfig::new(topic)).await.unwrap();
     let mut rng = crate::kernel::rng();
@@ -157,7 +158,8 @@ pub async fn content(client: &Client, topic: &str) -> Content {
     content
 }
 
-/// Waits until the bucket has all that was acknowledged before this call. Returns the time of the call.
+/// Waits until the bucket has all that was acknowledged before this call. Returns the time of the
+/// call.
 pub async fn wait_for_backup(client: &Client) -> i64 {
     let time_ms = now_ms();
     wait_for("the backup", async || {

@@ -182,7 +182,8 @@ async fn a_bucket_that_was_empty_for_a_while_lacks_no_object_afterwards() {
     site.client.call(fetch_at(0)).await.unwrap();
 }
 
-/// The node compares a repeated Kafka batch with the stored one, but only if its disk still has that batch.
+/// The node compares a repeated Kafka batch with the stored one, but only if its disk still has
+/// that batch.
 #[apply(simulated)]
 async fn a_kafka_producer_can_repeat_a_batch_that_is_only_in_an_unreachable_bucket() {
     let site = Site::start(1).await;
@@ -202,7 +203,8 @@ async fn a_kafka_producer_can_repeat_a_batch_that_is_only_in_an_unreachable_buck
     send().await;
 }
 
-/// A Kafka response ends at the client's limit, which can be before the end of the records that the node has read for it.
+/// A Kafka response ends at the client's limit, which can be before the end of the records that the
+/// node has read for it.
 #[apply(simulated)]
 async fn a_block_stays_in_memory_until_its_reader_asks_for_the_next_one() {
     let site = Site::start(1).await;

@@ -119,7 +119,8 @@ async fn a_new_cluster_continues_a_lost_one_which_can_no_longer_use_the_bucket()
         assert_eq!(node.metric("quipu_bucket_written_bytes_total").await, Some(0.0));
     }
     site.cluster.nodes.iter_mut().for_each(Node::kill);
-    // The cleaner of the new cluster keeps the inherited objects, and a restored log can be restored again.
+    // The cleaner of the new cluster keeps the inherited objects, and a restored log can be
+    // restored again.
     produce(&client, TOPIC, 210..260).await;
     let early = wait_for_backup(&client).await;
     let stored = content(&client, TOPIC).await;
@@ -168,7 +169,8 @@ async fn a_deleted_topic_comes_back_as_it_was_at_any_time() {
     assert_eq!(content(&site.client, TOPIC).await, stored);
 }
 
-/// A restored log begins at offset 0, so its own entries do not show that inherited records are missing.
+/// A restored log begins at offset 0, so its own entries do not show that inherited records are
+/// missing.
 #[apply(simulated)]
 async fn missing_inherited_objects_are_an_error_for_restores_and_readers() {
     let site = Site::start(1).await;
@@ -205,7 +207,8 @@ async fn missing_inherited_objects_are_an_error_for_restores_and_readers() {
     assert_eq!(content(client, "old").await[&0].len(), 205);
 }
 
-/// Kafka's consumers ignore a leader whose epoch is lower than that of a record that they have committed.
+/// Kafka's consumers ignore a leader whose epoch is lower than that of a record that they have
+/// committed.
 #[apply(simulated)]
 async fn the_leader_epochs_of_restored_records_never_decrease() {
     let mut site = Site::start(1).await;
@@ -224,7 +227,8 @@ async fn the_leader_epochs_of_restored_records_never_decrease() {
     assert!(epochs.len() == 201 && epochs.is_sorted(), "{epochs:?}");
 }
 
-/// A restore must not adopt the objects of a deleted topic while the cleaner finds them unreachable.
+/// A restore must not adopt the objects of a deleted topic while the cleaner finds them
+/// unreachable.
 #[apply(simulated)]
 async fn a_restore_cannot_begin_with_objects_that_the_running_cleaner_deletes() {
     let site = Site::start(1).await;
@@ -323,7 +327,8 @@ async fn a_compacted_topic_is_restored_with_the_latest_record_of_each_key() {
     expect_refusal(site.client.alter_topic(TOPIC, policy, Vec::new()).await, "only a new topic");
 }
 
-/// The first backup after an outage has compacted records that are newer than all times during the outage.
+/// The first backup after an outage has compacted records that are newer than all times during the
+/// outage.
 #[apply(simulated)]
 async fn a_compacted_topic_is_restored_with_the_keys_of_any_time() {
     let site = Site::with_fast_compaction().await;
@@ -359,8 +364,8 @@ async fn a_compacted_topic_is_not_restored_without_its_first_object() {
     assert!(restore_error(&site.client).await.unwrap().contains("put it back"));
 }
 
-/// While the uploads are paused, compaction removes records that the bucket has never got. The backups must continue afterwards,
-/// although the topic gets no further record.
+/// While the uploads are paused, compaction removes records that the bucket has never got. The
+/// backups must continue afterwards, although the topic gets no further record.
 #[apply(simulated)]
 async fn a_restore_to_a_pause_of_the_uploads_has_all_keys_or_fails() {
     let site = Site::with_fast_compaction().await;
@@ -394,7 +399,8 @@ async fn a_restore_to_a_pause_of_the_uploads_has_all_keys_or_fails() {
     assert!((1..=30).contains(&restored), "{restored}");
 }
 
-/// No row before the horizon of the cleaner names these compacted records, and the newest row has other ones.
+/// No row before the horizon of the cleaner names these compacted records, and the newest row has
+/// other ones.
 #[apply(simulated)]
 async fn the_cleaner_keeps_compacted_records_that_were_uploaded_long_before_their_tail() {
     let site = Site::with_fast_compaction().await;
@@ -498,7 +504,8 @@ async fn a_topic_comes_back_with_its_last_records_and_the_starts_of_its_groups()
     restore(&site.client, request.clone()).await;
     assert_eq!(receive(&site.client, 10, true).await, [3, 4]);
 
-    // A deletion does not wait for a bucket that is down, so the restore must not promise these records.
+    // A deletion does not wait for a bucket that is down, so the restore must not promise these
+    // records.
     wait_for_backup(&site.client).await;
     site.store.state().failures = 1000;
     sleep(Duration::from_secs(1)).await;

@@ -86,7 +86,8 @@ async fn a_job_that_a_transaction_holds_is_finished_with_its_result_or_comes_aga
     for step in 0..8 {
         copies.push(restore_copy(began_ms + (ended_ms - began_ms) * step / 7).await);
     }
-    // A lease that an aborted transaction has held lasts 30 seconds. Its end counts as a failure, which delays the job.
+    // A lease that an aborted transaction has held lasts 30 seconds. Its end counts as a failure,
+    // which delays the job.
     for pause_s in [0, 32, 3] {
         sleep(Duration::from_secs(pause_s)).await;
         for copy in &copies {

@@ -1,4 +1,5 @@
-//! An object store that speaks the part of S3's protocol that the nodes use. It can execute requests late, or never.
+//! An object store that speaks the part of S3's protocol that the nodes use. It can execute
+//! requests late, or never.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -38,15 +39,18 @@ pub struct Store(Arc<Mutex<State>>);
 pub struct State {
     /// The content of each object, and the time of its upload.
     pub objects: BTreeMap<String, (Bytes, i64)>,
-    /// The chance of each request to fail, per thousand. A failed upload can still be executed, at once or later.
+    /// The chance of each request to fail, per thousand. A failed upload can still be executed, at
+    /// once or later.
     pub failures: u64,
     /// The directory in which all uploads are refused: `logs` or `tails`.
     pub refused: Option<&'static str>,
-    /// True to delay the response to the next listing of the directories, with which the cleaner begins to delete.
+    /// True to delay the response to the next listing of the directories, with which the cleaner
+    /// begins to delete.
     pub delays_listing: bool,
     /// True to answer each deletion with an error.
     pub refuses_deletions: bool,
-    /// True to flip a bit in the next upload of an object with records, as a faulty network card would.
+    /// True to flip a bit in the next upload of an object with records, as a faulty network card
+    /// would.
     pub damages_upload: bool,
     /// The speed of each upload in bytes per second. 0 for no limit.
     pub upload_rate: u64,
@@ -215,7 +219,8 @@ fn with_flipped_bit(bytes: &[u8], position: usize) -> Bytes {
     bytes.into()
 }
 
-/// Returns false if the signature of a request covers another content. As in S3, a client can leave the content unsigned.
+/// Returns false if the signature of a request covers another content. As in S3, a client can leave
+/// the content unsigned.
 fn has_signed_content<T>(request: &Request<T>, body: &[u8]) -> bool {
     let signed = request.headers()["x-amz-content-sha256"].to_str().unwrap();
     let digest = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, body);

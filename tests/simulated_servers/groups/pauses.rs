@@ -17,8 +17,8 @@ async fn expect_delivery(cluster: &Cluster, member: &mut Member, assignment_id: 
     member.wait_for(is_delivered).await;
 }
 
-/// The owner keeps each rebalance open, because it does not release the revoked partitions. A server
-/// that paused the group until the end of a rebalance would deliver no record meanwhile.
+/// The owner keeps each rebalance open, because it does not release the revoked partitions. A
+/// server that paused the group until the end of a rebalance would deliver no record meanwhile.
 #[apply(simulated)]
 async fn a_partition_is_read_without_a_pause_while_members_join_and_leave() {
     let cluster = Cluster::start(3).await;

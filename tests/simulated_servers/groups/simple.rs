@@ -70,7 +70,8 @@ async fn committed(client: &Client) -> Vec<u64> {
     offsets.iter().map(|offset| offset.next_offset).collect()
 }
 
-/// Lets a second member join a backlog, and the first member leave. The times are simulated, so they are exact.
+/// Lets a second member join a backlog, and the first member leave. The times are simulated, so
+/// they are exact.
 async fn hand_over(per_record: Duration) {
     let cluster = with_backlog(2, 20_000).await;
     let log = WorkLog::default();
@@ -232,7 +233,8 @@ async fn a_member_that_commits_in_transactions_gets_further_records() {
     }
 }
 
-/// The new stream reads the committed offset at about the time at which the transaction of the old stream commits.
+/// The new stream reads the committed offset at about the time at which the transaction of the old
+/// stream commits.
 #[apply(simulated)]
 async fn a_member_that_joins_again_during_its_transaction_gets_no_committed_record() {
     let cluster = with_backlog(1, 1_000).await;

@@ -201,7 +201,8 @@ impl Member {
     }
 }
 
-/// Returns true if the node answers members: an unknown one is not told to look for the coordinator.
+/// Returns true if the node answers members: an unknown one is not told to look for the
+/// coordinator.
 async fn is_coordinator(client: &mut Client) -> bool {
     let group_id = "unknown".to_owned();
     let request = HeartbeatRequest { group_id, ..HeartbeatRequest::default() };

@@ -186,7 +186,8 @@ async fn start_with_records() -> (Cluster, quipu::client::Client) {
     (cluster, grpc)
 }
 
-/// Otherwise, the consumer would begin with the first record, although `auto.offset.reset` names the last one.
+/// Otherwise, the consumer would begin with the first record, although `auto.offset.reset` names
+/// the last one.
 #[apply(simulated)]
 async fn a_member_that_commits_nothing_leaves_no_offset() {
     let (cluster, grpc) = start_with_records().await;

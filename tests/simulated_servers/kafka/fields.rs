@@ -1,4 +1,5 @@
-//! Fields of requests whose effect a client cannot check: an answer without that effect would look right.
+//! Fields of requests whose effect a client cannot check: an answer without that effect would look
+//! right.
 
 use std::time::Duration;
 
@@ -264,7 +265,8 @@ async fn a_commit_that_is_not_stored_fails() {
     }
 }
 
-/// Each addition of partitions takes a second, and all of them must fit into the timeout of the request.
+/// Each addition of partitions takes a second, and all of them must fit into the timeout of the
+/// request.
 #[apply(simulated)]
 async fn one_request_adds_partitions_to_many_topics() {
     let (cluster, mut client) = start(3, &[]).await;

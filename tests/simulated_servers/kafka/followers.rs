@@ -25,7 +25,8 @@ use crate::kernel;
 const OFFSET_OUT_OF_RANGE: i16 = 1;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Reads partition 0 as Kafka's consumers do: from the leader, or from the follower that the leader names, until an error.
+/// Reads partition 0 as Kafka's consumers do: from the leader, or from the follower that the leader
+/// names, until an error.
 struct Consumer {
     nodes: Vec<SocketAddr>,
     topic: &'static str,
@@ -55,7 +56,8 @@ impl Consumer {
         }
     }
 
-    /// Makes one request. A consumer would reset its offset after `OFFSET_OUT_OF_RANGE`, so that error fails the test.
+    /// Makes one request. A consumer would reset its offset after `OFFSET_OUT_OF_RANGE`, so that
+    /// error fails the test.
     async fn poll(&mut self) {
         let fetched = timeout(REQUEST_TIMEOUT, self.fetch()).await.ok().and_then(Result::ok);
         let code = fetched.as_ref().map(|data| data.error_code);
@@ -129,7 +131,8 @@ impl Consumer {
         Ok((broker.node_id, Client::connect(address).await?))
     }
 
-    /// Reads until the consumer has these values. Returns the id of the broker that has sent the last value.
+    /// Reads until the consumer has these values. Returns the id of the broker that has sent the
+    /// last value.
     async fn expect(&mut self, values: &[&str]) -> i32 {
         wait_for("the records", async || {
             self.poll().await;
@@ -163,7 +166,8 @@ pub async fn read_and_compare(shared: Arc<Shared>, topic: &'static str, rack: &s
     println!("{rack}: {} of {} records came from followers", consumer.from_followers, stored.len());
 }
 
-/// Starts three nodes in three racks. Also returns the id of a follower, and a consumer in the follower's rack.
+/// Starts three nodes in three racks. Also returns the id of a follower, and a consumer in the
+/// follower's rack.
 async fn start() -> (Cluster, u64, Consumer) {
     let cluster =
         Cluster::start_with(3, |config| config.rack = format!("rack-{}", config.node_id)).await;

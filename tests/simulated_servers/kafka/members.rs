@@ -1,5 +1,5 @@
-//! Members of Kafka's classic protocol that read and commit by themselves. They log all events for the checker of
-//! groups.
+//! Members of Kafka's classic protocol that read and commit by themselves. They log all events for
+//! the checker of groups.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -199,7 +199,8 @@ impl Member {
         }
     }
 
-    /// Releases all partitions and joins the next generation. The leader of the group assigns the partitions.
+    /// Releases all partitions and joins the next generation. The leader of the group assigns the
+    /// partitions.
     async fn join(&mut self) -> io::Result<()> {
         for partition in std::mem::take(&mut self.owned).into_keys() {
             self.log(EventKind::Released(self.owner(partition)));

@@ -78,7 +78,8 @@ pub async fn connect_to_leader(nodes: &[SocketAddr]) -> Client {
     wait_for("a leader", find).await
 }
 
-/// Finds the first record of the topic with this time or a later one, for a consumer with `read_committed`.
+/// Finds the first record of the topic with this time or a later one, for a consumer with
+/// `read_committed`.
 async fn find_offset(
     client: &mut Client,
     timestamp: i64,
@@ -115,8 +116,8 @@ async fn store(nodes: &[SocketAddr], batch: &Bytes) {
     wait_for("the records", store).await;
 }
 
-/// Stores all batches with several requests in flight. After a failure, sends all unanswered batches again,
-/// in order. Calls `kill` in the middle. Returns the offset of each batch.
+/// Stores all batches with several requests in flight. After a failure, sends all unanswered
+/// batches again, in order. Calls `kill` in the middle. Returns the offset of each batch.
 async fn store_all(nodes: &[SocketAddr], producer: i64, mut kill: impl FnMut()) -> Vec<i64> {
     let mut offsets = Vec::new();
     let mut client = connect_to_leader(nodes).await;
@@ -355,7 +356,8 @@ async fn a_batch_waits_for_the_earlier_ones_although_the_producer_is_unknown() {
     assert_eq!(read_all(&mut client, 3).await, ["0", "1", "2"]);
 }
 
-/// Sends batches of one record each, and then receives the error codes. The second field is false for a damaged batch.
+/// Sends batches of one record each, and then receives the error codes. The second field is false
+/// for a damaged batch.
 async fn exchange(client: &mut Client, batches: &[(i32, bool)]) -> Vec<i16> {
     for (sequence, is_intact) in batches {
         let mut batch = BytesMut::from(batch(&[sequence.to_string()], Some((7, *sequence))));
@@ -371,8 +373,8 @@ async fn exchange(client: &mut Client, batches: &[(i32, bool)]) -> Vec<i16> {
     codes
 }
 
-/// A client that has lost the response may give the records new times, or put them into other batches. kafkajs can give
-/// the sequence number to other records, which must not count as stored.
+/// A client that has lost the response may give the records new times, or put them into other
+/// batches. kafkajs can give the sequence number to other records, which must not count as stored.
 #[apply(simulated)]
 async fn a_repeated_batch_is_recognized_by_its_sequence_number_and_content() {
     let (_cluster, addresses) = start().await;
@@ -455,7 +457,8 @@ async fn a_topic_that_is_created_again_has_another_id() {
     assert_eq!(codes, [17, 0, 100, 0]);
 }
 
-/// Clients forget the nodes that are missing in a response, and would not reach the healthy part of the cluster.
+/// Clients forget the nodes that are missing in a response, and would not reach the healthy part of
+/// the cluster.
 #[apply(simulated)]
 async fn a_node_that_is_cut_off_still_names_the_others() {
     let (mut nodes, addresses) = start().await;

@@ -1,4 +1,5 @@
-//! Kafka clients that cannot choose a node, because all nodes advertise the address of a load balancer.
+//! Kafka clients that cannot choose a node, because all nodes advertise the address of a load
+//! balancer.
 
 use std::time::Duration;
 
@@ -21,7 +22,8 @@ use crate::load_balancer;
 
 const PARTITIONS: i32 = 6;
 
-/// Starts three nodes with one address, and the topic. Returns a connection to each node, and the address.
+/// Starts three nodes with one address, and the topic. Returns a connection to each node, and the
+/// address.
 async fn start() -> (Cluster, Vec<Client>, String) {
     let (cluster, address) = load_balancer::start().await;
     let admin = cluster.client();
@@ -150,7 +152,8 @@ async fn the_members_of_a_group_can_use_each_node() {
     timeout(Duration::from_secs(60), joined).await.unwrap();
 }
 
-/// The pings between nodes end the call to a paused node long before its time limit. The other partitions wait for this call.
+/// The pings between nodes end the call to a paused node long before its time limit. The other
+/// partitions wait for this call.
 #[apply(simulated)]
 async fn a_fetch_does_not_wait_for_a_paused_node_until_its_time_limit() {
     const CALL_LIMIT: Duration = Duration::from_secs(10);

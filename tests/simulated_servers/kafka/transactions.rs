@@ -1,4 +1,5 @@
-//! Transactions of Kafka clients, with requests that real clients send only after faults. `real_clients` has the others.
+//! Transactions of Kafka clients, with requests that real clients send only after faults.
+//! `real_clients` has the others.
 
 use std::mem::replace;
 use std::net::SocketAddr;
@@ -208,7 +209,8 @@ async fn wait_for_end(nodes: &[SocketAddr], end: i64) {
     wait_for("the end of the transaction", is_over).await;
 }
 
-/// Reads up to `end` like a client: each batch moves the position, also one without records for the user.
+/// Reads up to `end` like a client: each batch moves the position, also one without records for the
+/// user.
 async fn read(nodes: &[SocketAddr], end: i64) -> Vec<String> {
     let mut client = connect_to_leader(nodes).await;
     let mut position = 0;
@@ -269,7 +271,8 @@ async fn a_queue_passes_aborted_records_in_one_step() {
     assert!(entries < ABORTED + 50, "{entries} entries");
 }
 
-/// Streams and Connect read up to the end with `read_uncommitted` before they continue with the state of another process.
+/// Streams and Connect read up to the end with `read_uncommitted` before they continue with the
+/// state of another process.
 #[apply(simulated)]
 async fn a_reader_can_wait_for_the_records_behind_an_open_transaction() {
     let (_cluster, nodes) = start().await;
@@ -375,7 +378,8 @@ async fn late_offsets_and_records_do_not_join_the_next_transaction() {
     assert_eq!(member.committed().await, -1);
 }
 
-/// After a failed send, kafkajs aborts, and gives the sequence number of the failed batch to its next batch.
+/// After a failed send, kafkajs aborts, and gives the sequence number of the failed batch to its
+/// next batch.
 #[apply(simulated)]
 async fn a_batch_of_an_aborted_transaction_does_not_pass_for_a_new_one() {
     let (_cluster, nodes) = start().await;
@@ -455,7 +459,8 @@ async fn a_late_request_does_not_end_the_next_transaction() {
     assert_eq!(read(&nodes, 2).await, ["first"]);
 }
 
-/// The late request is the first one of its connection, which is also the newest connection that the coordinator knows.
+/// The late request is the first one of its connection, which is also the newest connection that
+/// the coordinator knows.
 #[apply(simulated)]
 async fn a_late_request_of_the_newest_connection_does_not_end_the_next_transaction() {
     let (_cluster, nodes) = start().await;

@@ -1,8 +1,9 @@
 //! The functions of the C library that the simulation replaces.
 //!
-//! The linker prefers the definitions of a program to those of a shared library. So the standard library, tokio and all
-//! other crates of the test program call the functions here. If a new dependency waits or reads the time in another way,
-//! a run hangs or the test of determinism fails, and its function must be added.
+//! The linker prefers the definitions of a program to those of a shared library. So the standard
+//! library, tokio and all other crates of the test program call the functions here. If a new
+//! dependency waits or reads the time in another way, a run hangs or the test of determinism fails,
+//! and its function must be added.
 
 #![allow(unsafe_code, reason = "these functions replace those of the C library")]
 
@@ -21,7 +22,8 @@ use super::network::{Errno, Socket};
 use super::scheduler::{Event, ThreadId};
 use super::{CURRENT, lock, run_next, stall_sometimes, wait, wait_for_turn, with, yield_now};
 
-/// The value of the monotonic clock at the start. Programs subtract durations from the present time.
+/// The value of the monotonic clock at the start. Programs subtract durations from the present
+/// time.
 const UPTIME: Duration = Duration::from_secs(1_000_000);
 /// The value of the wall clock at the start: two years after the earliest time that servers accept.
 const START_MS: i64 = EARLIEST_TIME_MS + 2 * 365 * 24 * 3_600_000;
@@ -29,10 +31,11 @@ const PROCESSORS: usize = 2;
 
 type ThreadMain = extern "C" fn(*mut c_void) -> *mut c_void;
 
-/// Defines functions that run their body in a simulated thread if the condition holds, and otherwise call the C library.
+/// Defines functions that run their body in a simulated thread if the condition holds, and
+/// otherwise call the C library.
 ///
-/// A body returns a `Result` with the error number. The body is an `unsafe` block, which may use the pointers among the
-/// arguments as the manual page of the function describes them.
+/// A body returns a `Result` with the error number. The body is an `unsafe` block, which may use
+/// the pointers among the arguments as the manual page of the function describes them.
 macro_rules! replace {
     ($(fn $name:ident($($arg:ident: $type:ty),*) -> $result:ty $(where ($condition:expr))? $body:block)*) => {$(
         #[unsafe(no_mangle)]
@@ -49,7 +52,8 @@ macro_rules! replace {
             }
             static REAL: AtomicPtr<c_void> = AtomicPtr::new(ptr::null_mut());
             let real = real_function(&REAL, concat!(stringify!($name), "\0"));
-            // SAFETY: the C function has this signature. Variadic integers are passed like other integers.
+            // SAFETY: the C function has this signature. Variadic integers are passed like other
+            // integers.
             unsafe { mem::transmute::<*mut c_void, unsafe extern "C" fn($($type),*) -> $result>(real)($($arg),*) }
         }
     )*};
@@ -119,7 +123,8 @@ replace! {
         *limit = libc::rlimit64 { rlim_cur: 1 << 16, rlim_max: 1 << 16 };
         Ok(0)
     }
-    // Servers read further limits from /proc and /sys. Their data is on simulated disks, but certificates are real files.
+    // Servers read further limits from /proc and /sys. Their data is on simulated disks, but
+    // certificates are real files.
     fn open64(path: *const c_char, flags: c_int, mode: c_uint) -> c_int where (describes_machine(path)) {
         Err(libc::ENOENT)
     }
@@ -144,7 +149,8 @@ replace! {
         ptr::copy_nonoverlapping(ready.as_ptr(), events, ready.len());
         Ok(ready.len() as c_int)
     }
-    // tokio duplicates only its `epoll` descriptor. The same number does as well, because closing it has no effect.
+    // tokio duplicates only its `epoll` descriptor. The same number does as well, because closing
+    // it has no effect.
     fn fcntl(fd: c_int, command: c_int, argument: usize) -> c_int where (fd >= FIRST_FD) {
         match command {
             libc::F_DUPFD_CLOEXEC => Ok(fd),
@@ -283,8 +289,8 @@ impl Drop for ThreadExit {
 extern "C" fn run_thread(start: *mut c_void) -> *mut c_void {
     // SAFETY: `pthread_create` has passed this box, and has forgotten it.
     let start = unsafe { Box::from_raw(start.cast::<ThreadStart>()) };
-    // Thread-local variables are dropped in the reverse order of their first use. So the destructors of all others
-    // still run in the simulation.
+    // Thread-local variables are dropped in the reverse order of their first use. So the
+    // destructors of all others still run in the simulation.
     EXIT.with(|exit| exit.0.set(Some(start.thread)));
     wait_for_turn(start.thread);
     CURRENT.set(Some(start.thread));

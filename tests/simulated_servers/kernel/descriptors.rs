@@ -1,6 +1,7 @@
 //! The simulated file descriptors: sockets, `eventfd` and `epoll`, as far as tokio uses them.
 //!
-//! Sockets never block, and `epoll` is edge-triggered: it reports a descriptor once after each change.
+//! Sockets never block, and `epoll` is edge-triggered: it reports a descriptor once after each
+//! change.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -71,7 +72,8 @@ impl Descriptors {
         }
     }
 
-    /// Sets the watcher of a descriptor. Ignores real descriptors, such as the one through which tokio gets signals.
+    /// Sets the watcher of a descriptor. Ignores real descriptors, such as the one through which
+    /// tokio gets signals.
     pub(super) fn watch(&mut self, fd: RawFd, watcher: Option<(RawFd, u64)>) {
         let Some(descriptor) = self.open.get_mut(&fd) else { return };
         descriptor.watcher = watcher;
@@ -90,7 +92,8 @@ impl Descriptors {
         }
     }
 
-    /// Takes the changes of the network. Returns the `epoll` instances that have got something to report.
+    /// Takes the changes of the network. Returns the `epoll` instances that have got something to
+    /// report.
     pub(super) fn take_ready_pollers(&mut self, network: &mut Network) -> Vec<RawFd> {
         for socket in network.take_changed() {
             if let Some(&fd) = self.by_socket.get(&socket) {

@@ -1,8 +1,9 @@
 //! A simulated operating system, in which real servers and clients run reproducibly.
 //!
-//! A server is unpredictable only because of what it gets from the operating system: the order of its threads, the
-//! time, the network and random numbers. The test program therefore defines its own versions of these functions of
-//! the C library, and answers them from one seed. The server's code is the same as in production, with all its threads.
+//! A server is unpredictable only because of what it gets from the operating system: the order of
+//! its threads, the time, the network and random numbers. The test program therefore defines its
+//! own versions of these functions of the C library, and answers them from one seed. The server's
+//! code is the same as in production, with all its threads.
 //!
 //! | file | purpose |
 //! |---|---|
@@ -12,10 +13,12 @@
 //! | `descriptors` | sockets, `epoll` and `eventfd` |
 //!
 //! # Invariants
-//! * **Only one simulated thread runs at a time.** A thread runs until it waits, yields or wakes another thread. The seed
-//!   then chooses the next thread.
-//! * **Time passes only between these steps.** If all threads wait, the time jumps to the next timeout or packet.
-//! * **A program runs one simulation.** Static variables would carry state from one simulation into the next.
+//! * **Only one simulated thread runs at a time.** A thread runs until it waits, yields or wakes
+//!   another thread. The seed then chooses the next thread.
+//! * **Time passes only between these steps.** If all threads wait, the time jumps to the next
+//!   timeout or packet.
+//! * **A program runs one simulation.** Static variables would carry state from one simulation into
+//!   the next.
 //! * Other threads, such as that of the test runner, get the real functions.
 
 mod calls;
@@ -45,13 +48,15 @@ pub type Host = Ipv4Addr;
 /// The host of the test itself, and of its clients.
 pub const TEST_HOST: Host = Host::new(127, 0, 0, 1);
 
-/// How often a thread of a busy host stands still when it reads the clock or wakes another thread, in a thousand cases.
+/// How often a thread of a busy host stands still when it reads the clock or wakes another thread,
+/// in a thousand cases.
 const STALLS: u64 = 10;
 
 static KERNEL: Mutex<Option<Kernel>> = Mutex::new(None);
 
 thread_local! {
-    /// Set while a simulated thread runs code outside the kernel. So the kernel itself gets the real C library.
+    /// Set while a simulated thread runs code outside the kernel. So the kernel itself gets the
+    /// real C library.
     static CURRENT: Cell<Option<ThreadId>> = const { Cell::new(None) };
 }
 
@@ -69,7 +74,8 @@ struct Kernel {
 
 /// Makes the calling thread the first thread of a simulation, in a process on [`TEST_HOST`].
 ///
-/// The thread must be new: a thread that has used a `HashMap` keeps the random keys of the real system.
+/// The thread must be new: a thread that has used a `HashMap` keeps the random keys of the real
+/// system.
 pub fn boot(seed: u64) {
     let mut rng = Rng::new(seed);
     let (scheduler, first) = Scheduler::new(Rng::new(rng.next()), TEST_HOST);
@@ -99,7 +105,8 @@ pub fn spawn(host: Host, main: impl FnOnce() + Send + 'static) -> Pid {
     pid
 }
 
-/// Ends a process like SIGKILL: none of its threads runs again, not even for a destructor. Its sockets are closed.
+/// Ends a process like SIGKILL: none of its threads runs again, not even for a destructor. Its
+/// sockets are closed.
 pub fn kill(pid: Pid) {
     with(|kernel, _| {
         kernel.scheduler.set_state(pid, ProcessState::Ended);
@@ -131,7 +138,8 @@ pub fn set_clock_offset(host: Host, offset_ms: i64) {
     with(|kernel, _| kernel.clock_offsets.insert(host, offset_ms));
 }
 
-/// Makes a host busy: now and then, one of its threads stands still for up to `time_max`. Zero ends the fault.
+/// Makes a host busy: now and then, one of its threads stands still for up to `time_max`. Zero ends
+/// the fault.
 pub fn set_stalls(host: Host, time_max: Duration) {
     with(|kernel, _| kernel.stalls.insert(host, time_max));
 }
@@ -151,7 +159,8 @@ pub fn here_and_now() -> (Host, Duration) {
     with(|kernel, thread| (kernel.scheduler.host(thread), kernel.scheduler.now()))
 }
 
-/// Returns a hash of all decisions of the scheduler and of all bytes on the network. Equal runs have equal hashes.
+/// Returns a hash of all decisions of the scheduler and of all bytes on the network. Equal runs
+/// have equal hashes.
 pub fn fingerprint() -> u64 {
     with(|kernel, _| mix(kernel.scheduler.fingerprint()) ^ kernel.network.fingerprint())
 }
@@ -160,7 +169,8 @@ fn lock() -> MutexGuard<'static, Option<Kernel>> {
     KERNEL.lock().expect("a panic ends the program")
 }
 
-/// Runs a function in the kernel, for the calling thread. Then wakes the threads whose descriptors have become ready.
+/// Runs a function in the kernel, for the calling thread. Then wakes the threads whose descriptors
+/// have become ready.
 fn with<T>(run: impl FnOnce(&mut Kernel, ThreadId) -> T) -> T {
     let thread = CURRENT.take().expect("the thread is simulated");
     let mut kernel = lock();

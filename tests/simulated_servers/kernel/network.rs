@@ -1,8 +1,9 @@
 //! TCP connections between hosts.
 //!
-//! TCP hides lost, repeated and reordered packets from programs, which only see delays and broken connections. So a
-//! connection here delivers its segments in order, and a fault holds segments back or resets the connection.
-//! Data that a client has sent before it closed its socket still arrives, possibly long after a retry.
+//! TCP hides lost, repeated and reordered packets from programs, which only see delays and broken
+//! connections. So a connection here delivers its segments in order, and a fault holds segments
+//! back or resets the connection. Data that a client has sent before it closed its socket still
+//! arrives, possibly long after a retry.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::mem;
@@ -105,7 +106,8 @@ impl Network {
         self.release_held();
     }
 
-    /// Switches a host off or on. Other hosts learn that its connections are gone only when they send after its return.
+    /// Switches a host off or on. Other hosts learn that its connections are gone only when they
+    /// send after its return.
     pub fn set_power(&mut self, host: Host, has_power: bool) {
         if has_power {
             self.without_power.remove(&host);
@@ -115,8 +117,8 @@ impl Network {
         }
     }
 
-    /// Holds back the segments of some connections to or from a host for a while, in one direction. Other connections
-    /// overtake them.
+    /// Holds back the segments of some connections to or from a host for a while, in one direction.
+    /// Other connections overtake them.
     pub fn stall(&mut self, host: Host, per_mille: u64, time: Duration) {
         for end in self.random_ends(host, per_mille) {
             let end = if self.rng.chance(500) { end } else { end.peer() };
@@ -124,8 +126,9 @@ impl Network {
         }
     }
 
-    /// Resets some connections to or from a host, as a firewall does. One end learns of the reset at once, and the other
-    /// end after the data that is on its way. So a request can take effect although its client has got an error.
+    /// Resets some connections to or from a host, as a firewall does. One end learns of the reset
+    /// at once, and the other end after the data that is on its way. So a request can take effect
+    /// although its client has got an error.
     pub fn reset(&mut self, host: Host, per_mille: u64) {
         for end in self.random_ends(host, per_mille) {
             let end = if self.rng.chance(500) { end } else { end.peer() };

@@ -10,7 +10,8 @@ use quipu_testing::rng::mix;
 
 use super::Host;
 
-/// The longest time that a step of a thread takes. Without it, a thread that yields in a loop would stop the time.
+/// The longest time that a step of a thread takes. Without it, a thread that yields in a loop would
+/// stop the time.
 const STEP_NANOS_MAX: u64 = 4_000;
 /// How often a thread that wakes another thread is interrupted at that moment, in a thousand cases.
 const PREEMPTIONS: u64 = 100;
@@ -41,7 +42,8 @@ pub(super) enum Event {
     Exit(ThreadId),
 }
 
-/// * A thread is the running one, or is in `ready`, in `waiting` or in the `stopped` list of its process, or has exited.
+/// * A thread is the running one, or is in `ready`, in `waiting` or in the `stopped` list of its
+///   process, or has exited.
 /// * No decision depends on the address of a futex, because addresses differ between runs.
 pub(super) struct Scheduler {
     now: Duration,

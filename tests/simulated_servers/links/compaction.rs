@@ -61,7 +61,8 @@ impl Clusters {
         self.next += ROUND;
     }
 
-    /// Waits until the origin has deleted the entries up to `index`, and has only the compacted records.
+    /// Waits until the origin has deleted the entries up to `index`, and has only the compacted
+    /// records.
     async fn wait_for_deletion(&mut self, index: u64) {
         let topic = self.nodes[0].client().describe_topic(TOPIC).await.unwrap();
         wait_for("the deletion of the segments", async || {

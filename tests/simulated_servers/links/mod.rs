@@ -60,7 +60,8 @@ impl Clusters {
         self.wait_for_copies(partitions as usize, records.into()).await;
     }
 
-    /// Lets the origin ask the other cluster whether it has taken over topics. With TLS, this needs a link.
+    /// Lets the origin ask the other cluster whether it has taken over topics. With TLS, this needs
+    /// a link.
     async fn link_back(&self) {
         if is_required() {
             let link = CreateLinkRequest { name: "back".into(), ..link_to(&self.mirror, &["*"]) };
@@ -165,8 +166,8 @@ pub async fn records(client: &Client, topic: &str, count: usize) -> Vec<Record> 
     records
 }
 
-/// Reads as a member of a group until it has `count` different values. Returns the number of repeated
-/// records.
+/// Reads as a member of a group until it has `count` different values. Returns the number of
+/// repeated records.
 async fn read_all_values(client: Client, group: &str, count: usize) -> usize {
     let mut member = client.group_consumer(GroupConsumerConfig::new(group));
     let mut values = HashSet::new();
@@ -348,7 +349,8 @@ async fn wait_until_moved(nodes: &Cluster) {
 
 #[apply(simulated)]
 async fn a_forced_promotion_works_without_the_origin_and_seals_it_later() {
-    // The mirror has one node. A new leader would not know what is missing while the origin is down.
+    // The mirror has one node. A new leader would not know what is missing while the origin is
+    // down.
     let mut clusters = Clusters::start_with(1).await;
     clusters.create_copy(2, 500).await;
     clusters.link_back().await;
@@ -509,7 +511,8 @@ async fn a_group_reads_the_renamed_copies_of_several_clusters() {
     assert_eq!(records(&mirror, "east.orders", 200).await.len(), 200);
 }
 
-/// The topic moves from the first cluster to the second one, while a third one copies the first one.
+/// The topic moves from the first cluster to the second one, while a third one copies the first
+/// one.
 #[apply(simulated)]
 async fn a_third_cluster_still_gets_all_records_after_a_promotion() {
     let clusters = Clusters::start().await;
@@ -625,7 +628,8 @@ async fn a_promotion_loses_and_repeats_no_record_while_producers_run() {
     member.close().await.unwrap();
 }
 
-/// Clients give up after the error `READ_ONLY_MIRROR`, although another node would accept the batch.
+/// Clients give up after the error `READ_ONLY_MIRROR`, although another node would accept the
+/// batch.
 #[apply(simulated)]
 async fn a_node_with_old_metadata_does_not_call_a_promoted_topic_a_mirror() {
     let clusters = Clusters::with_copy(1, 1).await;

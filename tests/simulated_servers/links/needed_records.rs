@@ -63,7 +63,8 @@ async fn a_group_that_is_created_during_a_deletion_gets_all_records() {
     assert_eq!((offsets.len(), skipped), (PARTITIONS as usize, 0));
 }
 
-/// Commits the same offset again and again, until these commands are four times as long as the size limit.
+/// Commits the same offset again and again, until these commands are four times as long as the size
+/// limit.
 async fn fill_with_commits(client: &Client, next_offset: u64) {
     let offset = OffsetCommit {
         topic: "jobs".to_owned(),

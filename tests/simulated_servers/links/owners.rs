@@ -1,4 +1,5 @@
-//! A topic has one owner, whatever operators do while clusters fail and return. Each cluster has one node.
+//! A topic has one owner, whatever operators do while clusters fail and return. Each cluster has
+//! one node.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -92,7 +93,8 @@ async fn create_group(client: &Client) {
     client.create_group(group).await.unwrap();
 }
 
-/// Starts two clusters that copy each other's topics. The first one owns the topic `orders` and the queue `billing`.
+/// Starts two clusters that copy each other's topics. The first one owns the topic `orders` and the
+/// queue `billing`.
 async fn start_with_queue() -> [Cluster; 2] {
     let nodes = start::<2>().await;
     let clients = nodes.each_ref().map(Cluster::client);
@@ -117,8 +119,8 @@ fn is_live(link: &DescribeLinkResponse) -> bool {
     link.partitions.iter().any(|copy| copy.state() == MirrorState::Live)
 }
 
-/// Reads `count` records as a member of the group, and commits all but the last one. Returns the first
-/// offset.
+/// Reads `count` records as a member of the group, and commits all but the last one. Returns the
+/// first offset.
 async fn read(client: &Client, count: usize) -> u64 {
     let mut member = client.group_consumer(GroupConsumerConfig::new("billing"));
     let mut first = None;
@@ -368,7 +370,8 @@ async fn a_worker_finds_its_queue_after_the_loss_of_its_cluster() {
     assert_eq!(process().await, 1);
 }
 
-/// Retention can delete the records that both clusters have before the former owner copies the new ones.
+/// Retention can delete the records that both clusters have before the former owner copies the new
+/// ones.
 #[apply(simulated)]
 async fn a_former_owner_follows_although_the_common_records_were_deleted() {
     let [origin, mirror] = start().await;
@@ -448,7 +451,8 @@ async fn copies_accept_records_after_their_origin_is_forgotten() {
     assert!((39..=40).contains(&read(&client, 1).await), "the group has lost its offset");
 }
 
-/// Clients do not try another node after "unknown" or "read-only", so only the newest metadata may be the reason for these.
+/// Clients do not try another node after "unknown" or "read-only", so only the newest metadata may
+/// be the reason for these.
 #[apply(simulated)]
 async fn a_node_that_is_cut_off_refuses_no_call_because_of_its_old_metadata() {
     let origin = Cluster::start(1).await;

@@ -48,7 +48,8 @@ async fn wait_for_start(client: &Client, topic: &str, offset: u64) {
 async fn consumed_records_are_kept_for_the_groups_of_another_cluster() {
     let (mut origin, client) = start().await;
     let (mut mirror, other) = start().await;
-    // Retention deletes the records of the topic `local`, which is not copied, and so shows that it runs.
+    // Retention deletes the records of the topic `local`, which is not copied, and so shows that it
+    // runs.
     let topics = ["jobs", "tasks", "local"];
     for topic in topics {
         create_queue(&client, topic).await;

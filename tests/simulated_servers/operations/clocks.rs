@@ -52,7 +52,8 @@ async fn a_clock_that_is_a_month_ahead_deletes_no_records() {
     sent.expect_all(&client).await;
 }
 
-/// The leader writes the time of the other nodes. Its own would make all records old when the other clocks are wrong, too.
+/// The leader writes the time of the other nodes. Its own would make all records old when the other
+/// clocks are wrong, too.
 #[apply(simulated)]
 async fn a_leader_whose_clock_is_late_makes_no_records_old() {
     let mut cluster = Cluster::start(NODES).await;

@@ -1,4 +1,5 @@
-//! Topics that hold the latest record of each key, while their replicas are killed, moved and damaged.
+//! Topics that hold the latest record of each key, while their replicas are killed, moved and
+//! damaged.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::path::PathBuf;
@@ -20,7 +21,8 @@ const KEYS: u64 = 50;
 /// So that a segment of 1 MiB has few records.
 const VALUE_BYTES: usize = 16_000;
 const IN_FLIGHT: usize = 32;
-/// The pause after [`IN_FLIGHT`] records. Without it, the writer is faster than compaction, and the simulated disks fill the memory.
+/// The pause after [`IN_FLIGHT`] records. Without it, the writer is faster than compaction, and the
+/// simulated disks fill the memory.
 const PAUSE: Duration = Duration::from_millis(50);
 
 /// The latest value of each key, and the number of records.
@@ -102,7 +104,8 @@ fn value_of(n: u64) -> String {
     (0..VALUE_BYTES as u64 / 16).map(|part| format!("{:016x}", number(part))).collect()
 }
 
-/// Reads the whole partition from the replica of one node. Returns the table and the number of records.
+/// Reads the whole partition from the replica of one node. Returns the table and the number of
+/// records.
 async fn read_from(cluster: &mut Cluster, node: u64, end: u64) -> Result<(Table, u64), String> {
     let address = cluster.node(node).address();
     let (mut table, mut count) = (Table::new(), 0);
@@ -117,8 +120,8 @@ async fn read_from(cluster: &mut Cluster, node: u64, end: u64) -> Result<(Table,
     Ok((table, count))
 }
 
-/// Waits until the replicas of all `nodes` have the expected table, and nothing else. Also the records that delete their
-/// keys must be gone. Only the last record of the log stays in any case.
+/// Waits until the replicas of all `nodes` have the expected table, and nothing else. Also the
+/// records that delete their keys must be gone. Only the last record of the log stays in any case.
 async fn expect_table(cluster: &mut Cluster, nodes: &[u64], expected: &Table, end: u64) {
     let records_max = expected.len() as u64 + 1;
     for node in nodes {

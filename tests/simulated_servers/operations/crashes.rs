@@ -20,7 +20,8 @@ use crate::cluster::Cluster;
 const PARTITIONS: u32 = 3;
 const OTHER: &str = "other";
 
-/// A single group may need the timeout, for example after a split vote. So the test asks only for half of the groups.
+/// A single group may need the timeout, for example after a split vote. So the test asks only for
+/// half of the groups.
 #[apply(simulated)]
 async fn groups_elect_leaders_without_waiting_for_a_timeout() {
     // No step of this test may take that long, including the first election.

@@ -64,7 +64,8 @@ async fn a_restart_waits_until_other_replicas_have_caught_up() {
     cluster.nodes[0].stop().await;
     produce(&client).await;
     let end = last_entry(&cluster.nodes[1], log).await;
-    // Otherwise, a heartbeat from before the stop would end the next wait, while the reports are still old.
+    // Otherwise, a heartbeat from before the stop would end the next wait, while the reports are
+    // still old.
     wait_for("the silence of the stopped node", async || {
         let is_heard = |n: usize| {
             cluster.nodes[n].engine().liveness().is_heard(cluster.nodes[0].config.node_id)

@@ -22,8 +22,9 @@ use crate::cluster::Cluster;
 
 const PRODUCERS: u64 = 4;
 
-/// Makes calls until `is_over`, as generated clients do: over one connection until that ends, then over one to the next
-/// node. Their libraries repeat only calls that were not sent. Returns the number of calls.
+/// Makes calls until `is_over`, as generated clients do: over one connection until that ends, then
+/// over one to the next node. Their libraries repeat only calls that were not sent. Returns the
+/// number of calls.
 async fn repeat(
     nodes: &[SocketAddr],
     is_over: &AtomicBool,
@@ -102,7 +103,8 @@ async fn no_call_fails_while_the_nodes_restart_one_by_one() {
     timeout(Duration::from_millis(200), consumer.next()).await.expect_err("there are more records");
 }
 
-/// The reconciler's thread can outlive its task. It must not open or move the logs of a node that stops.
+/// The reconciler's thread can outlive its task. It must not open or move the logs of a node that
+/// stops.
 #[apply(simulated)]
 async fn a_node_that_stops_reconciles_no_replicas() {
     let mut cluster = Cluster::start(1).await;

@@ -110,7 +110,8 @@ async fn a_node_that_was_frozen_during_an_addition_places_keys_by_the_new_partit
         sleep(Duration::from_secs(4)).await;
         client.add_partitions(TOPIC, count).await.unwrap();
         let expected = place(first.clone()).await;
-        // The request waits in the socket, so that the node gets it before the news of the addition.
+        // The request waits in the socket, so that the node gets it before the news of the
+        // addition.
         let resume = async {
             sleep(Duration::from_millis(100)).await;
             cluster.nodes[2].resume();

@@ -1,4 +1,5 @@
-//! A run with a bucket that fails, in which the disks keep as little as possible. Afterwards, new clusters restore the topics.
+//! A run with a bucket that fails, in which the disks keep as little as possible. Afterwards, new
+//! clusters restore the topics.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -54,7 +55,8 @@ pub async fn run() -> Result<()> {
     Ok(())
 }
 
-/// Lets the store fail from time to time, and makes the disks drop the uploaded records of all topics.
+/// Lets the store fail from time to time, and makes the disks drop the uploaded records of all
+/// topics.
 async fn disturb(store: Store, shared: Arc<Shared>, end: Instant) {
     let mut rng = kernel::rng();
     let client = shared.client();
@@ -77,8 +79,8 @@ async fn disturb(store: Store, shared: Arc<Shared>, end: Instant) {
     tokio::join!(limit, fail);
 }
 
-/// Checks that a restored topic has only records of the original, at their offsets. Each transfer must be complete. Other topics
-/// must lack only their end.
+/// Checks that a restored topic has only records of the original, at their offsets. Each transfer
+/// must be complete. Other topics must lack only their end.
 fn check_earlier(restored: &Content, stored: &Content, has_transfers: bool) {
     for (partition, records) in restored {
         let all = &stored[partition];

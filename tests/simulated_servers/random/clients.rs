@@ -1,8 +1,8 @@
 //! Clients that run until a given time, and then check their results.
 //!
-//! A test starts such a client with `Run::add`. The client has its own topic, gets random numbers from `kernel::rng`,
-//! expects each call to fail, and panics if a check fails. Clients that the chaos tests need, too, are in
-//! `quipu_testing::workloads`.
+//! A test starts such a client with `Run::add`. The client has its own topic, gets random numbers
+//! from `kernel::rng`, expects each call to fail, and panics if a check fails. Clients that the
+//! chaos tests need, too, are in `quipu_testing::workloads`.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -49,14 +49,16 @@ async fn create_with_group(shared: &Shared, name: &str, partitions: u32, mode: G
     create(async || shared.client().create_group(group.clone()).await.map(drop)).await.unwrap();
 }
 
-/// Receives records of a queue. Then acts as if the response were lost, and repeats the call at random nodes. Each
-/// repetition must return the same records, because they would otherwise wait for the end of their lease.
+/// Receives records of a queue. Then acts as if the response were lost, and repeats the call at
+/// random nodes. Each repetition must return the same records, because they would otherwise wait
+/// for the end of their lease.
 pub async fn repeat_receives(shared: Arc<Shared>, end: Instant) {
     const NAME: &str = "repeated";
     let mut rng = kernel::rng();
     create_with_group(&shared, NAME, 3, GroupMode::Queue).await;
     let load = Load::start_on(&shared.client(), NAME, 3 * PAUSE).await;
-    // These clients do not repeat a call. A late first attempt could lease other records than the second attempt.
+    // These clients do not repeat a call. A late first attempt could lease other records than the
+    // second attempt.
     let nodes: Vec<_> =
         shared.servers().iter().map(tls::channel).map(QueueServiceClient::new).collect();
     let any_node = |rng: &mut Rng| rng.pick(&nodes).unwrap().clone();
@@ -92,8 +94,8 @@ pub async fn repeat_receives(shared: Arc<Shared>, end: Instant) {
     load.stop().await;
 }
 
-/// Lets the simple members of the manual join and leave during a backlog. Only a fault may make them process a record
-/// twice, or process a partition at the same time.
+/// Lets the simple members of the manual join and leave during a backlog. Only a fault may make
+/// them process a record twice, or process a partition at the same time.
 pub async fn simple_members(shared: Arc<Shared>, end: Instant) {
     const NAME: &str = "backlog";
     const PARTITIONS: u32 = 4;
@@ -127,8 +129,8 @@ pub async fn simple_members(shared: Arc<Shared>, end: Instant) {
     log.check();
 }
 
-/// Copies a topic with members of a group that store their results and their offsets in one transaction, and that are killed
-/// at random. The output must have each record once.
+/// Copies a topic with members of a group that store their results and their offsets in one
+/// transaction, and that are killed at random. The output must have each record once.
 pub async fn transform(shared: Arc<Shared>, end: Instant) {
     create_with_group(&shared, "inputs", 2, GroupMode::Unspecified).await;
     shared.create_topic("outputs", 2).await.unwrap();
@@ -167,7 +169,8 @@ pub async fn transform(shared: Arc<Shared>, end: Instant) {
     members.iter().for_each(tokio::task::JoinHandle::abort);
 }
 
-/// Moves partitions back and forth between two sets of nodes, mostly before the last move has ended.
+/// Moves partitions back and forth between two sets of nodes, mostly before the last move has
+/// ended.
 pub async fn reassign(shared: Arc<Shared>, end: Instant) {
     const NAME: &str = "moving";
     const PARTITIONS: u32 = 10;
@@ -186,7 +189,8 @@ pub async fn reassign(shared: Arc<Shared>, end: Instant) {
         let home = random_nodes(&[1, 2, 2, 2, 3]);
         let away = random_nodes(&[1, 2, 2, 3]);
         let _ = client.move_partition(NAME, partition, home.clone()).await;
-        // A later move would repair a wrong set of replicas, so the last move must be during the faults.
+        // A later move would repair a wrong set of replicas, so the last move must be during the
+        // faults.
         pause(&mut rng, end.saturating_duration_since(Instant::now()) + PAUSE).await;
         for target in [&away, &home].repeat(rng.between(1, 2) as usize) {
             let _ = client.move_partition(NAME, partition, target.clone()).await;
@@ -197,7 +201,8 @@ pub async fn reassign(shared: Arc<Shared>, end: Instant) {
     load.stop().await.expect_in(&numbers(read_topic(&client, NAME).await.values().flatten()));
 }
 
-/// Moves the leadership of the metadata, and with it the coordinator of Kafka's transactions, from node to node.
+/// Moves the leadership of the metadata, and with it the coordinator of Kafka's transactions, from
+/// node to node.
 pub async fn move_coordinator(shared: Arc<Shared>, end: Instant) {
     let mut rng = kernel::rng();
     let client = shared.client();

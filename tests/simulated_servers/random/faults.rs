@@ -1,9 +1,11 @@
 //! The faults, and the random schedule that injects them.
 //!
-//! Each round injects up to three faults and ends them. Then the clusters must make progress. All chances are per thousand.
+//! Each round injects up to three faults and ends them. Then the clusters must make progress. All
+//! chances are per thousand.
 //!
-//! To add a fault, add it to [`Fault`] and to one of the lists, begin it in `inject`, and end it in `run_round`. If the fault
-//! can end the process, set `may_fail`. A new fault gives each seed another run.
+//! To add a fault, add it to [`Fault`] and to one of the lists, begin it in `inject`, and end it in
+//! `run_round`. If the fault can end the process, set `may_fail`. A new fault gives each seed
+//! another run.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -54,7 +56,8 @@ pub enum Fault {
     TopicChurn,
     /// The node's cluster reaches no other cluster.
     CutBetweenClusters,
-    /// Partitions move to and from a fourth node, some of them again before the first move has ended.
+    /// Partitions move to and from a fourth node, some of them again before the first move has
+    /// ended.
     Reassignments,
     /// The node restarts with a flipped bit in a file.
     Damage,
@@ -142,7 +145,8 @@ impl Schedule {
             let leader = cluster.running().find(leads).filter(|_| self.rng.chance(300));
             let any = self.rng.between(1, cluster.nodes.len() as u64);
             let chosen = leader.map_or(any, |node| node.id);
-            // Most faults hit one node, but some hit several nodes or all of them at the same moment.
+            // Most faults hit one node, but some hit several nodes or all of them at the same
+            // moment.
             let others = *self.rng.pick(&[0, 0, 0, 500, 1000]).unwrap();
             for id in cluster.ids() {
                 if id == chosen || self.rng.chance(others) {

@@ -41,10 +41,12 @@ use crate::seeds::Seeds;
 const SEEDS: Seeds = Seeds { count: 20, is_repeated: false };
 /// No round of faults begins after this time.
 const FAULT_TIME: Duration = Duration::from_secs(8);
-/// The time limit for progress in all partitions after the end of a fault. The longest case is a load balancer
-/// that keeps a client at a node with a lost disk: that node needs 12 s to join again, and the client's backoff adds 5 s.
+/// The time limit for progress in all partitions after the end of a fault. The longest case is a
+/// load balancer that keeps a client at a node with a lost disk: that node needs 12 s to join
+/// again, and the client's backoff adds 5 s.
 const RECOVERY_MAX: Duration = Duration::from_secs(20);
-/// Each request costs real time, and pauses cost none. So clients make much longer pauses than in the chaos tests.
+/// Each request costs real time, and pauses cost none. So clients make much longer pauses than in
+/// the chaos tests.
 const SLOWNESS: u32 = 20;
 
 #[test]
@@ -205,7 +207,8 @@ impl Run {
         self.clients.push(spawn_local(client));
     }
 
-    /// Runs the clients while it injects faults, and checks their results. Returns the running cluster.
+    /// Runs the clients while it injects faults, and checks their results. Returns the running
+    /// cluster.
     async fn inject_faults(self) -> Result<Cluster> {
         let Self { mut cluster, shared, mut schedule, plan, end, clients } = self;
         let mut rng = kernel::rng();
@@ -258,7 +261,8 @@ async fn check_voters(cluster: &Cluster) {
     .await;
 }
 
-/// Removes the node that has joined the cluster, if there is one. Then each remaining node has all partitions.
+/// Removes the node that has joined the cluster, if there is one. Then each remaining node has all
+/// partitions.
 async fn remove_fourth_node(cluster: &mut Cluster, shared: &Shared) {
     let Some(_fourth) = cluster.nodes.pop_if(|node| node.id == 4) else { return };
     shared.set_server(3, None);

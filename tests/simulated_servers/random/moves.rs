@@ -1,8 +1,8 @@
 //! Two or three clusters copy a topic from each other, and take it over in turns.
 //!
-//! With planned moves, all clusters must end with each acknowledged record once and in order, and a group must have read
-//! all records. Some seeds also force moves. Then each acknowledged record must survive in some cluster. In both cases, the
-//! topic must end with one owner.
+//! With planned moves, all clusters must end with each acknowledged record once and in order, and a
+//! group must have read all records. Some seeds also force moves. Then each acknowledged record
+//! must survive in some cluster. In both cases, the topic must end with one owner.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -61,7 +61,8 @@ pub async fn run() -> Result<()> {
 
     let end = Instant::now() + FAULT_TIME;
     let first = &sites[0].client;
-    // After a forced move, this producer would fail, because the new owner lacks some of its records.
+    // After a forced move, this producer would fail, because the new owner lacks some of its
+    // records.
     let load = if is_forced { None } else { Some(Load::start_on(first, TOPIC, PAUSE / 2).await) };
     let seen = Arc::default();
     let member = spawn_local(read_as_group(first.clone(), Arc::clone(&seen)));
@@ -151,7 +152,8 @@ async fn operate(sites: Vec<Site>, is_forced: bool, end: Instant) {
             0 => drop(client.delete_link(&name).await),
             1 | 2 => drop(client.create_link(origin.link.clone()).await),
             3 => drop(client.alter_link(pause(origin, rng.chance(400))).await),
-            // Each new record corrects a wrong report of a copy's progress. So only an idle topic reveals such a report.
+            // Each new record corrects a wrong report of a copy's progress. So only an idle topic
+            // reveals such a report.
             4 | 5 => {
                 let topic = format!("idle-{n}");
                 if client.create_topic(NewTopic::new(&topic).partitions(1)).await.is_ok() {
@@ -188,7 +190,8 @@ fn promotion(origin: &Site, force: bool) -> PromoteLinkRequest {
     PromoteLinkRequest { name, topics: vec![TOPIC.to_owned()], force, ..Default::default() }
 }
 
-/// Makes a call without an effect that only the owner of the topic accepts. Returns the reason of a refusal.
+/// Makes a call without an effect that only the owner of the topic accepts. Returns the reason of a
+/// refusal.
 async fn probe(node: &SocketAddr) -> Result<(), String> {
     let request = DeleteRecordsRequest { name: TOPIC.to_owned(), ..Default::default() };
     let mut topics = TopicServiceClient::new(tls::channel(node));
@@ -218,7 +221,8 @@ async fn write_locally(site: Site, id: u32, end: Instant) -> Vec<(u32, u64)> {
     acknowledged
 }
 
-/// Reads the topic as a member of a group that follows the topic, and notes the partition and offset of each record.
+/// Reads the topic as a member of a group that follows the topic, and notes the partition and
+/// offset of each record.
 async fn read_as_group(client: Client, seen: Arc<Mutex<BTreeSet<(u32, u64)>>>) {
     loop {
         let mut member = client.group_consumer(GroupConsumerConfig::new(GROUP));
@@ -231,8 +235,8 @@ async fn read_as_group(client: Client, seen: Arc<Mutex<BTreeSet<(u32, u64)>>>) {
     }
 }
 
-/// Checks that one cluster owns the topic, and that all links report the true ends of their copies. After forced moves, a
-/// former owner can have records that prevent its copy.
+/// Checks that one cluster owns the topic, and that all links report the true ends of their copies.
+/// After forced moves, a former owner can have records that prevent its copy.
 async fn check_copies(sites: &[Site], is_forced: bool) -> Result<()> {
     sleep(PAUSE).await;
     let roles = join_all(sites.iter().map(|site| probe(&site.nodes[0]))).await;

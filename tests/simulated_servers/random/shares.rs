@@ -1,8 +1,10 @@
-//! Share consumers of Kafka on a plain or a keyed queue. They accept, release and reject records, and forget some. The run checks:
+//! Share consumers of Kafka on a plain or a keyed queue. They accept, release and reject records,
+//! and forget some. The run checks:
 //!
 //! * Each acknowledged record is accepted or a dead letter in the end.
 //! * No fetch that begins after a confirmed Accept has that record.
-//! * In a keyed queue, a record comes only after a consumer has accepted or rejected the earlier records of its key.
+//! * In a keyed queue, a record comes only after a consumer has accepted or rejected the earlier
+//!   records of its key.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};

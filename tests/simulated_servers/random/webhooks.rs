@@ -1,8 +1,11 @@
-//! A queue with a webhook, whose endpoint refuses some records for ever, and is down at times. The run checks:
+//! A queue with a webhook, whose endpoint refuses some records for ever, and is down at times. The
+//! run checks:
 //!
-//! * **Fairness.** After the faults, each good record arrives within a bounded time, whatever the bad records do.
+//! * **Fairness.** After the faults, each good record arrives within a bounded time, whatever the
+//!   bad records do.
 //! * **Order.** In a keyed queue, the records of a key arrive in their order.
-//! * **The circuit breaker.** However long the outage, only the records that have opened the breaker can become dead letters.
+//! * **The circuit breaker.** However long the outage, only the records that have opened the
+//!   breaker can become dead letters.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -27,7 +30,8 @@ const TOPIC: &str = "hooks";
 const PARTITIONS: u32 = 2;
 const GOOD_KEYS: u64 = 6;
 const BREAKER: u32 = 3;
-/// Each bad record can be a probe once or twice before a good record gets its turn, and a probe takes five seconds.
+/// Each bad record can be a probe once or twice before a good record gets its turn, and a probe
+/// takes five seconds.
 const PROGRESS_TIME_MAX: Duration = Duration::from_secs(180);
 
 pub async fn run() {
@@ -151,8 +155,8 @@ async fn dead_letters(client: &Client) -> BTreeSet<String> {
     values.map(|value| String::from_utf8(value.into()).unwrap()).collect()
 }
 
-/// Checks that the endpoint has accepted each record before the next record of its key. A request that the network has delayed
-/// can repeat an earlier record.
+/// Checks that the endpoint has accepted each record before the next record of its key. A request
+/// that the network has delayed can repeat an earlier record.
 fn check_order(seen: &[Seen], dead: &BTreeSet<String>) {
     let mut known = BTreeSet::new();
     let mut last_of_key = BTreeMap::new();

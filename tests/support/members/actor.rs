@@ -27,8 +27,8 @@ const PROCESSING_TIMEOUT_MS: u32 = 3_000;
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time for which a silent member stays connected. Longer than its session.
 const SILENT_TIME: Duration = Duration::from_secs(6);
-/// The time limit for the commits of a stopped member. Its partitions can pass through several other stopped members
-/// before a running member fences it.
+/// The time limit for the commits of a stopped member. Its partitions can pass through several
+/// other stopped members before a running member fences it.
 const ZOMBIE_TIME_MAX: Duration = Duration::from_secs(60);
 
 /// State that all members share.
@@ -95,7 +95,8 @@ struct Owned {
     topic_id: String,
     next: u64,
     committed: u64,
-    /// True until the first commit after the member has continued from its own position, which may not be committed.
+    /// True until the first commit after the member has continued from its own position, which may
+    /// not be committed.
     is_resumed: bool,
     release_at: Option<Instant>,
     is_revoked: bool,
@@ -219,7 +220,8 @@ impl Actor {
                     }
                     Err(_) => return End::Disconnected,
                 },
-                // Heartbeats are missing. A machine that has lost its power has not closed the connection.
+                // Heartbeats are missing. A machine that has lost its power has not closed the
+                // connection.
                 () = sleep_until(heard_at + CALL_TIMEOUT) => return End::Disconnected,
             }
         }

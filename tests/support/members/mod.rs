@@ -63,8 +63,8 @@ impl GroupWorkload {
     }
 
     /// Waits until a single member has read all records, and checks the history. Also returns the
-    /// events around the first violation. `recovery_max` is the additional time limit for partitions
-    /// without an owner.
+    /// events around the first violation. `recovery_max` is the additional time limit for
+    /// partitions without an owner.
     pub async fn stop(mut self, recovery_max: Duration) -> (Report, Option<String>) {
         let mut pool = self.pool.await.expect("no member panics");
         self.stop.send_replace(true);

@@ -1,4 +1,5 @@
-//! The simple member of the manual, which processes one message after the other and commits it, and its checker.
+//! The simple member of the manual, which processes one message after the other and commits it, and
+//! its checker.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -16,7 +17,8 @@ use tonic::Status;
 use super::{Request, Response};
 use crate::tls::Channel;
 
-/// Time without a message after which a member gives up its stream. It stands for the keepalive of a gRPC library.
+/// Time without a message after which a member gives up its stream. It stands for the keepalive of
+/// a gRPC library.
 const SILENCE_MAX: Duration = Duration::from_secs(15);
 
 /// The work on one record.
@@ -42,7 +44,8 @@ struct Streams {
 }
 
 impl WorkLog {
-    /// Runs one stream of a member, which leaves as soon as `is_done` returns true. Stores the id of the member in `join`.
+    /// Runs one stream of a member, which leaves as soon as `is_done` returns true. Stores the id
+    /// of the member in `join`.
     pub async fn consume(
         &self,
         channel: Channel,
@@ -102,8 +105,9 @@ impl WorkLog {
         self.0.lock().unwrap().work.clone()
     }
 
-    /// Checks that no record was skipped. Among the streams that no fault has ended, also checks that no record was
-    /// processed twice, and that no two streams have processed a partition at once.
+    /// Checks that no record was skipped. Among the streams that no fault has ended, also checks
+    /// that no record was processed twice, and that no two streams have processed a partition at
+    /// once.
     #[track_caller]
     pub fn check(&self) {
         let streams = self.0.lock().unwrap();

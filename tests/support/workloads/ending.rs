@@ -16,8 +16,8 @@ const FINAL_READERS: u32 = 1_000_000;
 
 /// Checks that a search by time returns the offset of the first record that is not older.
 ///
-/// If clocks were wrong, append times decrease. The search may then return a lower offset, but skips
-/// no record whose time is right.
+/// If clocks were wrong, append times decrease. The search may then return a lower offset, but
+/// skips no record whose time is right.
 pub async fn check_times(
     shared: &Shared,
     last: &FinalState,

@@ -1,6 +1,7 @@
 //! Clients of all kinds that run while a test injects faults, and the checks of their results.
 //!
-//! The chaos tests run these clients against real processes, and `tests/simulated_servers` runs them in a simulation.
+//! The chaos tests run these clients against real processes, and `tests/simulated_servers` runs
+//! them in a simulation.
 //!
 //! | module | clients | must hold |
 //! |---|---|---|
@@ -90,8 +91,8 @@ impl Workloads {
         Ok(all)
     }
 
-    /// Stops the clients, and checks their results. All faults must have ended. `recovery_max` is the time that the
-    /// cluster may need after a fault.
+    /// Stops the clients, and checks their results. All faults must have ended. `recovery_max` is
+    /// the time that the cluster may need after a fault.
     ///
     /// Returns the events around the first violation of the group, if there is one.
     pub async fn stop(self, recovery_max: Duration) -> Result<Option<String>> {

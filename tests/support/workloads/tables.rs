@@ -1,5 +1,5 @@
-//! A topic that holds the latest record of each key, and the check that no key is lost, outdated or back after its
-//! deletion.
+//! A topic that holds the latest record of each key, and the check that no key is lost, outdated or
+//! back after its deletion.
 //!
 //! Each writer has its own keys, and numbers their values.
 
@@ -156,7 +156,8 @@ fn value_of(number: u64, rng: &mut Rng) -> String {
     format!("{number} {}", text.collect::<String>())
 }
 
-/// Reads a partition of a random replica again and again, and checks what nobody has changed meanwhile.
+/// Reads a partition of a random replica again and again, and checks what nobody has changed
+/// meanwhile.
 async fn read(
     shared: Arc<Shared>,
     mut rng: Rng,

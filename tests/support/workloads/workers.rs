@@ -1,7 +1,7 @@
 //! Queues whose workers are killed, suspended and cut off, and the check of their records.
 //!
-//! Each worker is a thread with its own client. A thread that blocks is like a suspended process, and one
-//! whose runtime is dropped is like a killed process.
+//! Each worker is a thread with its own client. A thread that blocks is like a suspended process,
+//! and one whose runtime is dropped is like a killed process.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -222,8 +222,8 @@ impl QueueWorkload {
         Ok(Self { shared, ledgers, produced, is_stopped, producer, threads })
     }
 
-    /// Waits until the workers have processed all records, and checks that none is missing. All faults must
-    /// have ended.
+    /// Waits until the workers have processed all records, and checks that none is missing. All
+    /// faults must have ended.
     pub async fn stop(mut self) -> Result<()> {
         self.producer.abort();
         self.ledgers.iter().for_each(|ledger| ledger.is_calm.store(true, Ordering::SeqCst));
@@ -284,7 +284,8 @@ pub async fn create(call: impl AsyncFn() -> Result<(), Error>) -> Result<()> {
     Wait::with_limit("a new topic or group", TIMEOUT).until(poll).await
 }
 
-/// Delivers failed records again at once. Returns an error if the queue has any record that is not finished.
+/// Delivers failed records again at once. Returns an error if the queue has any record that is not
+/// finished.
 async fn redrive_and_check(client: &Client, queue: &str) -> Result<()> {
     let filter = FailedRecordFilter {
         group: queue.to_owned(),

@@ -1,4 +1,5 @@
-// Command driver produces and consumes with Quipu's library or with franz-go. See ../../libraries.rs.
+// Command driver produces and consumes with Quipu's library or with franz-go. See
+// ../../libraries.rs.
 package main
 
 import (

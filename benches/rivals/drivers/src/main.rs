@@ -9,16 +9,17 @@
 //!
 //! * `lap MILLISECONDS` publishes over all connections for this time. It prints the number of
 //!   records and the nanoseconds until the last acknowledgement.
-//! * `work MILLISECONDS` uses the streams as queues. Over each connection, a worker stores its share of
-//!   `IN_FLIGHT` records, receives as many, and acknowledges them. It prints the number of acknowledged
-//!   records and the time in nanoseconds. No worker waits for the confirmation of an acknowledgement.
+//! * `work MILLISECONDS` uses the streams as queues. Over each connection, a worker stores its
+//!   share of `IN_FLIGHT` records, receives as many, and acknowledges them. It prints the number of
+//!   acknowledged records and the time in nanoseconds. No worker waits for the confirmation of an
+//!   acknowledgement.
 //! * `work-ahead MILLISECONDS` does the same, but a worker receives while it stores.
 //! * `drain RECORDS` stores a backlog, and then measures how long the workers need for it.
 //! * `pause MILLISECONDS` publishes one record after another over each connection. It prints 1 and
 //!   the longest time in nanoseconds in which a connection received no acknowledgement.
 //!
-//! They end with stdin. With `kafka-fan-out` instead of `kafka`, the connections are consumers: a lap
-//! publishes one record at a time, waits until each consumer has it, and counts the deliveries.
+//! They end with stdin. With `kafka-fan-out` instead of `kafka`, the connections are consumers: a
+//! lap publishes one record at a time, waits until each consumer has it, and counts the deliveries.
 
 #[cfg(feature = "kafka")]
 mod kafka;
@@ -50,8 +51,8 @@ trait Publisher: Send + Sync + 'static {
         in_flight: usize,
     ) -> impl Future<Output = anyhow::Result<u64>> + Send;
 
-    /// Stores, receives and acknowledges `batch` records at a time until `end`. Returns the number of
-    /// acknowledged ones.
+    /// Stores, receives and acknowledges `batch` records at a time until `end`. Returns the number
+    /// of acknowledged ones.
     fn work(
         &self,
         _record: Bytes,
@@ -67,7 +68,8 @@ trait Publisher: Send + Sync + 'static {
         async { anyhow::bail!("no backlog is compared for this server") }
     }
 
-    /// Receives and acknowledges `batch` records at a time, until there are none. Returns their number.
+    /// Receives and acknowledges `batch` records at a time, until there are none. Returns their
+    /// number.
     fn drain(&self, _batch: usize) -> impl Future<Output = anyhow::Result<u64>> + Send {
         async { anyhow::bail!("no backlog is compared for this server") }
     }

@@ -28,7 +28,8 @@ fn loads<'a>(topics: impl IntoIterator<Item = &'a Topic>, nodes: u64) -> Vec<(us
     (1..=nodes).map(load).collect()
 }
 
-/// Returns the difference between the nodes with the most and the fewest replicas, and the same for leaderships.
+/// Returns the difference between the nodes with the most and the fewest replicas, and the same for
+/// leaderships.
 fn differences(loads: &[(usize, usize)]) -> (usize, usize) {
     let difference = |load: &dyn Fn(&(usize, usize)) -> usize| {
         loads.iter().map(load).max().unwrap() - loads.iter().map(load).min().unwrap()
@@ -56,8 +57,8 @@ fn a_new_node_gets_its_share_of_the_replicas() {
     assert_eq!(rebalance(&mut log, &Slots::new()), (0, 0), "it is repeatable");
 }
 
-/// Otherwise, the new node has replicas of all partitions of some topics and of none of others, and one node can lead
-/// a whole topic.
+/// Otherwise, the new node has replicas of all partitions of some topics and of none of others, and
+/// one node can lead a whole topic.
 #[test]
 fn each_topic_is_spread_over_a_new_node() {
     let mut log = Log::of_nodes(&["", "", ""]);

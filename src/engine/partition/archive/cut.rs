@@ -1,18 +1,19 @@
 //! Chooses the entry after which a restore ends each log.
 //!
-//! Ending each log at the same time is not enough, because each leader has its own clock. One partition could then have the
-//! commit of a transaction whose records another partition lacks. So the cut of a log moves back while the log has an entry
-//! that depends on an entry behind a cut:
+//! Ending each log at the same time is not enough, because each leader has its own clock. One
+//! partition could then have the commit of a transaction whose records another partition lacks. So
+//! the cut of a log moves back while the log has an entry that depends on an entry behind a cut:
 //!
 //! | entry | depends on |
 //! |---|---|
 //! | the commit in a partition | the decision of the coordinator |
 //! | the decision to commit | all batches and held commands of the transaction |
 //!
-//! A transaction that is open at a cut is committed if the coordinator has decided that before its own cut.
+//! A transaction that is open at a cut is committed if the coordinator has decided that before its
+//! own cut.
 //!
-//! Two clocks differ by at most [`CLOCK_TOLERANCE_MS`]. So a cut moves back by at most that time, and only entries near the
-//! time of the restore matter: see [`Replay::WINDOW_MS`].
+//! Two clocks differ by at most [`CLOCK_TOLERANCE_MS`]. So a cut moves back by at most that time,
+//! and only entries near the time of the restore matter: see [`Replay::WINDOW_MS`].
 
 use std::collections::BTreeMap;
 
@@ -24,7 +25,8 @@ use super::needs_backup;
 use crate::partition::{Command, Effect, Reply, State};
 use crate::storage::{Entry, EntryHeader, Kind, Tip};
 
-/// The difference from which a time counts as the reading of a wrong clock, and no longer as a delay.
+/// The difference from which a time counts as the reading of a wrong clock, and no longer as a
+/// delay.
 pub const CLOCK_JUMP_MS: i64 = 60_000;
 
 /// The id of a producer, and the number of its transaction.
@@ -36,13 +38,16 @@ pub struct Cut {
     /// The last entry that the restored log has.
     #[prost(uint64, tag = "1")]
     pub last_index: u64,
-    /// The restored log must have all entries from this offset on, because an open transaction may get another outcome.
+    /// The restored log must have all entries from this offset on, because an open transaction may
+    /// get another outcome.
     #[prost(uint64, tag = "2")]
     pub first_offset: u64,
-    /// The producers whose open transactions are committed. All other open transactions are aborted.
+    /// The producers whose open transactions are committed. All other open transactions are
+    /// aborted.
     #[prost(uint64, repeated, tag = "3")]
     pub committed: Vec<u64>,
-    /// True if the plan has read the log from its newest row, because the row of that time needs lost objects or tails.
+    /// True if the plan has read the log from its newest row, because the row of that time needs
+    /// lost objects or tails.
     #[prost(bool, tag = "4")]
     pub is_from_newest_row: bool,
 }
@@ -62,7 +67,8 @@ pub struct Boundary {
 pub enum Side {
     Before,
     After,
-    /// The entry is from between the two uploads around the time, and its append time is from a wrong clock.
+    /// The entry is from between the two uploads around the time, and its append time is from a
+    /// wrong clock.
     Unknown,
 }
 
@@ -97,7 +103,8 @@ struct Facts {
     decisions: BTreeMap<Transaction, u64>,
 }
 
-/// The entries of one transaction in one partition. The index 0 stands for any entry before the replay.
+/// The entries of one transaction in one partition. The index 0 stands for any entry before the
+/// replay.
 #[derive(Debug, Clone, Copy, Default)]
 struct Span {
     first_index: u64,
@@ -110,14 +117,16 @@ struct Span {
 impl Boundary {
     /// Returns the side of an entry.
     ///
-    /// The append time decides, unless it is impossible, because all clocks of the cluster were wrong for a while.
+    /// The append time decides, unless it is impossible, because all clocks of the cluster were
+    /// wrong for a while.
     pub fn side_of(&self, index: u64, append_time_ms: i64) -> Side {
         if let Some(uploaded) = self.uploaded {
             // The bucket had the entry at that time, so the entry cannot be from the far future.
             if index <= uploaded.last_index && append_time_ms > self.time_ms + CLOCK_JUMP_MS {
                 return Side::Before;
             }
-            // The bucket lacked the entry at that time, so the entry cannot be from the distant past.
+            // The bucket lacked the entry at that time, so the entry cannot be from the distant
+            // past.
             if (uploaded.last_index + 1..=self.completed.last_index).contains(&index)
                 && append_time_ms < uploaded.complete_ms - CLOCK_JUMP_MS
             {
@@ -222,7 +231,8 @@ impl Replay {
         if let Some(open) = self.state.producers.transaction(producer_id) {
             let new = Span { first_index: index, ..Span::default() };
             let span = self.facts.spans.entry((producer_id, open.id.number)).or_insert(new);
-            // A late command can open a transaction again after its end. Such a command has no effect.
+            // A late command can open a transaction again after its end. Such a command has no
+            // effect.
             if is_part && span.end.is_none() {
                 span.last_part = index;
             }
@@ -235,10 +245,12 @@ impl Replay {
         match self.side_of(index, append_time_ms) {
             // The order of the log shows that this entry is later, too.
             Side::Unknown if self.has_passed_time => {}
-            // DURABILITY: the entry may have been acknowledged before the time, so the restored log has it.
+            // DURABILITY: the entry may have been acknowledged before the time, so the restored log
+            // has it.
             Side::Unknown => {
                 self.facts.last_index = index;
-                // The other entries cause no upload, so they can be much older than an upload that lacks them.
+                // The other entries cause no upload, so they can be much older than an upload that
+                // lacks them.
                 self.is_uncertain |= needs_backup(entry);
             }
             Side::Before => {
@@ -257,8 +269,8 @@ impl Replay {
 
     fn side_of(&self, index: u64, append_time_ms: i64) -> Side {
         let side = self.boundary.side_of(index, append_time_ms);
-        // A new log has no earlier upload, so only earlier times show that the clock has jumped back.
-        // The entries with which a log is created have no time.
+        // A new log has no earlier upload, so only earlier times show that the clock has jumped
+        // back. The entries with which a log is created have no time.
         let has_jumped_back = append_time_ms != i64::MIN
             && append_time_ms < self.latest_ms.saturating_sub(CLOCK_JUMP_MS);
         if side == Side::Before && self.boundary.uploaded.is_none() && has_jumped_back {
@@ -278,7 +290,8 @@ fn cuts_of(logs: &[Facts]) -> Vec<Cut> {
     let decisions = numbered()
         .flat_map(|(n, log)| log.decisions.iter().map(move |(id, index)| (*id, (n, *index))));
     let decisions: BTreeMap<Transaction, (usize, u64)> = decisions.collect();
-    // Pairs of an entry and an entry that it depends on. Each entry is the number of its log, and its index.
+    // Pairs of an entry and an entry that it depends on. Each entry is the number of its log, and
+    // its index.
     let mut needs = Vec::new();
     for (n, log) in numbered() {
         for (id, span) in &log.spans {

@@ -1,9 +1,10 @@
 //! The *archive* of a partition: the older part of its log, as objects in a bucket.
 //!
-//! Each object names its predecessor, so the objects of a log form a chain. The replicated state has only the last object.
-//! A leader uploads the next object, and then proposes [`SetArchive`]. An object whose command was not committed is in no
-//! chain, so a late upload of a former leader does no harm. A restored partition continues the chain of its source, which
-//! makes the objects of one directory a tree.
+//! Each object names its predecessor, so the objects of a log form a chain. The replicated state
+//! has only the last object. A leader uploads the next object, and then proposes [`SetArchive`]. An
+//! object whose command was not committed is in no chain, so a late upload of a former leader does
+//! no harm. A restored partition continues the chain of its source, which makes the objects of one
+//! directory a tree.
 //!
 //! This module does no network I/O. The node's module `bucket` moves the objects.
 //!
@@ -39,7 +40,8 @@ pub struct Archive {
     pub directory: Id,
     #[prost(message, required, tag = "2")]
     pub last: ObjectName,
-    /// True while a restored partition has no object of its own, so that `last` has the indices of another log.
+    /// True while a restored partition has no object of its own, so that `last` has the indices of
+    /// another log.
     #[prost(bool, tag = "3")]
     pub is_inherited: bool,
     /// The first offset of the chain.
@@ -48,14 +50,16 @@ pub struct Archive {
     /// The offset before which the records of a restored partition have never been in its log.
     #[prost(uint64, tag = "5")]
     pub inherited_end: u64,
-    /// True for a compacted topic. Its replicas keep all records, and only a restore reads the objects.
+    /// True for a compacted topic. Its replicas keep all records, and only a restore reads the
+    /// objects.
     #[prost(bool, tag = "6")]
     pub is_backup: bool,
-    /// The last object of another chain, with the compacted records of a backup. These records replace the objects up to the
-    /// index in the name.
+    /// The last object of another chain, with the compacted records of a backup. These records
+    /// replace the objects up to the index in the name.
     #[prost(message, optional, tag = "7")]
     pub base: Option<ObjectName>,
-    /// The records before this offset can have replaced records of `base`. A restore that ends earlier would lack their keys.
+    /// The records before this offset can have replaced records of `base`. A restore that ends
+    /// earlier would lack their keys.
     #[prost(uint64, tag = "8")]
     pub replaced_before: u64,
 }
@@ -63,7 +67,8 @@ pub struct Archive {
 /// Notes that the bucket has an object.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct SetArchive {
-    /// The archive that the object continues. If the partition has another one, the command is rejected.
+    /// The archive that the object continues. If the partition has another one, the command is
+    /// rejected.
     #[prost(message, optional, tag = "1")]
     pub before: Option<Archive>,
     #[prost(message, required, tag = "2")]

@@ -1,5 +1,5 @@
-//! The names of objects. A name says enough for searches by offset and by time, for retention and for the cleaner, so these
-//! need only a listing of the directory.
+//! The names of objects. A name says enough for searches by offset and by time, for retention and
+//! for the cleaner, so these need only a listing of the directory.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -8,9 +8,9 @@ use prost::Message;
 
 /// The name of an object.
 ///
-/// A *writer* is a random number of a leader. The leader draws a new number after each attempt whose outcome it does not
-/// know. So all objects of a writer are in one chain, except perhaps its last one. Terms would not do: they repeat after a
-/// recovery.
+/// A *writer* is a random number of a leader. The leader draws a new number after each attempt
+/// whose outcome it does not know. So all objects of a writer are in one chain, except perhaps its
+/// last one. Terms would not do: they repeat after a recovery.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Message)]
 pub struct ObjectName {
     /// The offset after the last record.
@@ -87,8 +87,8 @@ impl Names {
         self.0.get(&(name.writer, name.number)) == Some(&name)
     }
 
-    /// Returns an object and its predecessors, the newest one first. Passes over missing objects, so that one missing
-    /// object does not hide all earlier ones.
+    /// Returns an object and its predecessors, the newest one first. Passes over missing objects,
+    /// so that one missing object does not hide all earlier ones.
     pub fn back_from(&self, last: ObjectName) -> impl Iterator<Item = ObjectName> {
         std::iter::successors(Some(last), |name| {
             let mut earlier =
@@ -97,11 +97,13 @@ impl Names {
         })
     }
 
-    /// Returns the chain that ends with an object, the oldest object first. The end offsets never fall.
+    /// Returns the chain that ends with an object, the oldest object first. The end offsets never
+    /// fall.
     pub fn chain(&self, last: ObjectName) -> Vec<ObjectName> {
         let mut chain: Vec<ObjectName> = Vec::new();
         for name in self.back_from(last) {
-            // After a repair, an object that an operator has put back can reach beyond the start of its successors.
+            // After a repair, an object that an operator has put back can reach beyond the start of
+            // its successors.
             if chain.last().is_none_or(|next| name.end_offset <= next.end_offset) {
                 chain.push(name);
             }

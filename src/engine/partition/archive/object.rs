@@ -34,7 +34,8 @@ pub struct Summary {
     checkpoint_bytes: u64,
     #[prost(message, repeated, tag = "3")]
     pub blocks: Vec<Block>,
-    /// The indices of the batches of aborted transactions, ascending. The end of a transaction can be in a later object.
+    /// The indices of the batches of aborted transactions, ascending. The end of a transaction can
+    /// be in a later object.
     #[prost(uint64, repeated, tag = "4")]
     aborted: Vec<u64>,
     /// See [`Archive::inherited_end`](super::Archive::inherited_end).
@@ -101,8 +102,8 @@ impl Summary {
         OriginPosition::from_bytes(&self.position).expect("`parse` has checked it")
     }
 
-    /// Returns the first offset that the object covers. The first object of a restored log has its position at offset 0, but the
-    /// inherited records are in earlier objects.
+    /// Returns the first offset that the object covers. The first object of a restored log has its
+    /// position at offset 0, but the inherited records are in earlier objects.
     pub fn start_offset(&self) -> u64 {
         self.position().tip.end_offset.max(self.inherited_end)
     }
@@ -163,11 +164,12 @@ impl Draft {
         }
     }
 
-    /// Builds an object of about `bytes_max` bytes from the committed entries after `index`. The object can be empty. Returns
-    /// `None` if the log lacks the state at `index`. Blocks on the disk.
+    /// Builds an object of about `bytes_max` bytes from the committed entries after `index`. The
+    /// object can be empty. Returns `None` if the log lacks the state at `index`. Blocks on the
+    /// disk.
     ///
-    /// DURABILITY: the object ends before the first batch of an open transaction, because the object must say which of its
-    /// batches are aborted.
+    /// DURABILITY: the object ends before the first batch of an open transaction, because the
+    /// object must say which of its batches are aborted.
     ///
     /// # Errors
     /// As [`LogReader::read`].
@@ -224,8 +226,8 @@ impl Draft {
         Ok(Some(draft))
     }
 
-    /// Builds an object of about `bytes_max` bytes from the first records at `offsets`, in the form of compacted records.
-    /// Blocks on the disk.
+    /// Builds an object of about `bytes_max` bytes from the first records at `offsets`, in the form
+    /// of compacted records. Blocks on the disk.
     ///
     /// # Errors
     /// [`CompactError`].
@@ -315,7 +317,8 @@ impl Waiting {
     }
 }
 
-/// Returns true if a restore would miss an entry. Other entries cause no upload: otherwise, each upload would cause the next.
+/// Returns true if a restore would miss an entry. Other entries cause no upload: otherwise, each
+/// upload would cause the next.
 pub fn needs_backup(entry: &Entry) -> bool {
     match entry.header.kind {
         Kind::Records | Kind::LogStart | Kind::Copied => true,
@@ -334,7 +337,8 @@ pub fn encode_entries(entries: &[Entry]) -> Bytes {
     bytes.freeze()
 }
 
-/// Decodes the output of [`encode_entries`], and verifies the checksums. The payloads are slices of `bytes`.
+/// Decodes the output of [`encode_entries`], and verifies the checksums. The payloads are slices of
+/// `bytes`.
 ///
 /// # Errors
 /// The reason why the bytes are no entries.

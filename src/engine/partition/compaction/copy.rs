@@ -1,5 +1,5 @@
-//! Copies compacted records from one replica to another. Raft does not replicate them, because they are before the start of
-//! its log.
+//! Copies compacted records from one replica to another. Raft does not replicate them, because they
+//! are before the start of its log.
 
 use std::ops::Range;
 
@@ -60,7 +60,8 @@ impl std::fmt::Debug for RecordCopy {
 }
 
 impl RecordCopy {
-    /// Begins a file for a range of [`LogReader::missing_records`]. A long range can need several files.
+    /// Begins a file for a range of [`LogReader::missing_records`]. A long range can need several
+    /// files.
     ///
     /// # Errors
     /// As [`LogReader::write_compacted`].

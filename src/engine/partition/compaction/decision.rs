@@ -38,7 +38,8 @@ impl CompactFacts {
         let (clean, dirty) = self.bytes;
         let is_worthwhile = dirty as f64 >= dirty_ratio * (clean + dirty) as f64
             && (dirty >= DIRTY_BYTES || self.late_before > state.before);
-        // The tombstones in a segment stay until all of its records are compacted. Later records may never come.
+        // The tombstones in a segment stay until all of its records are compacted. Later records
+        // may never come.
         let is_unfinished =
             state.may_ask() && finished_before.is_some_and(|found| found < state.before);
         let is_overdue = self.overdue_before > state.before;

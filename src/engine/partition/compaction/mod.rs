@@ -1,11 +1,12 @@
-//! Compaction by key: removes the records of a partition that a later one with the same key has replaced.
+//! Compaction by key: removes the records of a partition that a later one with the same key has
+//! replaced.
 //!
 //! The leader decides up to which offset to compact, and writes that as a [`Compact`] command
 //! (`decision.rs`). Each replica then compacts its own log (`pass.rs`). A replica that lacks
 //! compacted records gets them from another replica (`copy.rs`).
 //!
-//! A tombstone is a record that deletes its key. It stays until no replica has an earlier record of the key. Otherwise, the
-//! key would return when another replica takes over.
+//! A tombstone is a record that deletes its key. It stays until no replica has an earlier record of
+//! the key. Otherwise, the key would return when another replica takes over.
 
 mod copy;
 mod decision;
@@ -27,8 +28,8 @@ use crate::storage::{self, LogReader};
 /// The configuration of compaction by key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CompactionConfig {
-    /// All records stay for this time. Until then, producers repeat batches, and replicas that were away for a moment
-    /// need their entries.
+    /// All records stay for this time. Until then, producers repeat batches, and replicas that were
+    /// away for a moment need their entries.
     pub delay: Duration,
     /// Memory for the keys of a partition.
     pub memory_bytes: usize,
@@ -70,7 +71,8 @@ pub enum CompactError {
     /// A bug in Quipu. The node has logged the panic.
     #[error("the thread panicked; please report it")]
     Panicked,
-    /// The replica stops, or another thread has changed the compacted records. The next pass continues.
+    /// The replica stops, or another thread has changed the compacted records. The next pass
+    /// continues.
     #[error("the log has changed")]
     Changed,
 }
@@ -83,7 +85,8 @@ pub fn is_compaction_due(reader: &LogReader, goal: &Compact) -> bool {
 
 /// Returns the offset before which no record replaces another one that a replica still has.
 ///
-/// DURABILITY: the segments count, too. A new replica gets all their entries, even if readers get compacted records instead.
+/// DURABILITY: the segments count, too. A new replica gets all their entries, even if readers get
+/// compacted records instead.
 pub fn compacted_before(reader: &LogReader) -> u64 {
     reader.compacted().compared_before.min(reader.segments()[0].base_offset())
 }

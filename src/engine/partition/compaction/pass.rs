@@ -1,8 +1,9 @@
 //! A pass of compaction over the log of a replica.
 //!
-//! A pass first notes the latest record of each key, from the last compacted record on. Then it writes all earlier records
-//! again without the replaced ones, the oldest first. So at any time, also after a crash between two files, a record is
-//! missing only if a later one with its key is there.
+//! A pass first notes the latest record of each key, from the last compacted record on. Then it
+//! writes all earlier records again without the replaced ones, the oldest first. So at any time,
+//! also after a crash between two files, a record is missing only if a later one with its key is
+//! there.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -53,7 +54,8 @@ pub fn compact(
 /// A pass that has noted the keys, and writes one file after the other.
 pub struct Pass {
     keys: KeyTable,
-    /// `keys` has the records at these offsets. Earlier records were compared with each other already.
+    /// `keys` has the records at these offsets. Earlier records were compared with each other
+    /// already.
     noted: Range<u64>,
     /// Tombstones are removed before this offset.
     deleted_before: u64,
@@ -69,8 +71,8 @@ impl std::fmt::Debug for Pass {
 }
 
 impl Pass {
-    /// Begins to compact a replica up to `goal.before`. Blocks on the disk. The latest records of up to `memory_bytes / 20`
-    /// keys fit into the memory.
+    /// Begins to compact a replica up to `goal.before`. Blocks on the disk. The latest records of
+    /// up to `memory_bytes / 20` keys fit into the memory.
     ///
     /// # Errors
     /// [`CompactError`]. The log is unchanged.
@@ -114,7 +116,8 @@ impl Pass {
                     .map_err(|error| CompactError::Batch { offset: base_offset, error })?;
                 for record in batch.records() {
                     let offset = base_offset + u64::from(record.offset_delta);
-                    // A copy can have ended within a batch, whose first records were then read before.
+                    // A copy can have ended within a batch, whose first records were then read
+                    // before.
                     if !(next..self.noted.end).contains(&offset) {
                         continue;
                     }
@@ -132,8 +135,8 @@ impl Pass {
         Ok(())
     }
 
-    /// Writes the records of the next file again, without the replaced ones. Returns false if no file was left. Blocks on
-    /// the disk.
+    /// Writes the records of the next file again, without the replaced ones. Returns false if no
+    /// file was left. Blocks on the disk.
     ///
     /// # Errors
     /// [`CompactError`]. The pass must not continue.
@@ -144,8 +147,8 @@ impl Pass {
     ) -> Result<bool, CompactError> {
         let Some(range) = self.files.pop_front() else { return Ok(false) };
         let mut writer = RecordWriter::new(log().reader, range.start)?;
-        // DURABILITY: records of another replica may have replaced a damaged file. They can be older than records whose keys
-        // were not noted. The writer detects later changes.
+        // DURABILITY: records of another replica may have replaced a damaged file. They can be
+        // older than records whose keys were not noted. The writer detects later changes.
         if compared_before(log()) < self.noted.start {
             return Err(CompactError::Changed);
         }
@@ -194,7 +197,8 @@ impl Pass {
             // Retention has deleted the records.
             Err(FetchError::OutOfRange { .. }) => return Err(CompactError::Changed),
             Err(error @ FetchError::Storage(storage::Error::Corrupt(_))) => {
-                // The other replicas delete the same entries when they have compacted them. Then Raft cannot repair them.
+                // The other replicas delete the same entries when they have compacted them. Then
+                // Raft cannot repair them.
                 log().reader.want_records(log().log_start()..self.noted.end);
                 return Err(error.into());
             }
@@ -220,8 +224,8 @@ fn has_deletable(reader: &LogReader, goal: &Compact, range: &Range<u64>) -> bool
     files.any(|file| file.state().first_deletion < goal.removable_before())
 }
 
-/// Returns `offset`, or the start of the entry that it belongs to. Otherwise, a record batch would be in a compacted file
-/// only in part.
+/// Returns `offset`, or the start of the entry that it belongs to. Otherwise, a record batch would
+/// be in a compacted file only in part.
 fn between_entries(reader: &LogReader, offset: u64) -> Result<u64, CompactError> {
     let compacted_end = reader.compacted_end();
     if offset <= compacted_end.max(reader.log_start_offset()) {
@@ -235,8 +239,8 @@ fn between_entries(reader: &LogReader, offset: u64) -> Result<u64, CompactError>
     Ok(entry.base_offset.clamp(compacted_end, offset))
 }
 
-/// Returns the ranges of offsets that each become a file: neighbouring compacted files up to the length of a segment, and
-/// then each segment.
+/// Returns the ranges of offsets that each become a file: neighbouring compacted files up to the
+/// length of a segment, and then each segment.
 fn ranges(reader: &LogReader, start: u64, end: u64) -> Vec<Range<u64>> {
     let bytes_max = reader.segment_bytes();
     let mut ranges: Vec<Range<u64>> = Vec::new();

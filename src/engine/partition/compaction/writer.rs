@@ -26,7 +26,8 @@ impl RecordWriter {
         self.writer.bytes()
     }
 
-    /// Adds the records of the next entry for which `keep` returns true. It gets their offsets, too.
+    /// Adds the records of the next entry for which `keep` returns true. It gets their offsets,
+    /// too.
     pub(super) fn add(
         &mut self,
         entry: &Entry,

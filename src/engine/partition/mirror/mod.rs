@@ -7,14 +7,14 @@
 //! | record batch | the same entry, with an index and a term of the mirror |
 //! | any other entry | an entry of kind [`Kind::Copied`] with its header and payload |
 //!
-//! The first copied entry follows a *start*: an entry of kind [`Kind::Copied`] with the position and
-//! the state of the origin. Another start follows if the origin has deleted entries before they were
-//! copied. All other entries are local, such as membership changes and offset commits of local
+//! The first copied entry follows a *start*: an entry of kind [`Kind::Copied`] with the position
+//! and the state of the origin. Another start follows if the origin has deleted entries before they
+//! were copied. All other entries are local, such as membership changes and offset commits of local
 //! groups. They have no records, so all offsets are those of the origin.
 //!
-//! The state of a mirror includes the state of the origin after the last copied entry. Both clusters
-//! compute it with the same function from the same entries. So records, the position of the copy,
-//! producers and group offsets are always durable together.
+//! The state of a mirror includes the state of the origin after the last copied entry. Both
+//! clusters compute it with the same function from the same entries. So records, the position of
+//! the copy, producers and group offsets are always durable together.
 //!
 //! ```text
 //! 0 u8 1, start    1 u64 role version   9 u64 log end offset of the mirror   17 position
@@ -98,8 +98,8 @@ impl OriginPosition {
         Some(Self { log, tip })
     }
 
-    /// Returns the position after compacted records that end before `end_offset`. The origin has deleted the entries from
-    /// which they come, so a state must follow before its next entries.
+    /// Returns the position after compacted records that end before `end_offset`. The origin has
+    /// deleted the entries from which they come, so a state must follow before its next entries.
     pub fn after_records(log: LogId, end_offset: u64) -> Self {
         Self { log, tip: Tip { end_offset, ..Tip::EMPTY } }
     }
@@ -163,13 +163,14 @@ pub struct CopyStart {
     /// Version of the role in which this partition copies. So a late start cannot turn a partition
     /// that has taken over into a mirror again.
     pub role_version: u64,
-    /// Offset after the last record that both logs have. The origin can have deleted records after it.
+    /// Offset after the last record that both logs have. The origin can have deleted records after
+    /// it.
     pub common_end: u64,
 }
 
 impl CopyStart {
-    /// Creates the start of a copy that gets compacted records first, from `offset` on. Tombstones before `deleted_before`
-    /// are missing among them.
+    /// Creates the start of a copy that gets compacted records first, from `offset` on. Tombstones
+    /// before `deleted_before` are missing among them.
     pub fn before_records(log: LogId, offset: u64, deleted_before: u64) -> Self {
         let compaction = Compact { deleted_before, ..Compact::default() };
         let state = State { compaction, ..State::new() }.checkpoint();
@@ -177,7 +178,8 @@ impl CopyStart {
         Self { position, state, role_version: 0, common_end: offset }
     }
 
-    /// Creates the entry of a mirror whose log ends at `log_end`. `known` is the log that it has copied before.
+    /// Creates the entry of a mirror whose log ends at `log_end`. `known` is the log that it has
+    /// copied before.
     pub(super) fn to_entry(&self, log_end: u64, known: Option<LogId>) -> Entry {
         let mut payload = BytesMut::with_capacity(START_BYTES + self.state.len());
         payload.put_u8(START);
@@ -271,8 +273,8 @@ pub fn command_in(entry: &Entry) -> Option<(EntryHeader, Command)> {
     Some((header, command))
 }
 
-/// Returns the level to which an entry with its payload belongs. The origin can have copied it from a third cluster,
-/// and this one from another.
+/// Returns the level to which an entry with its payload belongs. The origin can have copied it from
+/// a third cluster, and this one from another.
 ///
 /// # Errors
 /// As [`Command::decode`].

@@ -17,8 +17,8 @@ use crate::storage::{self, Access, Entry, EntryHeader, Kind, LogReader};
 /// Size of the entries that are read at once.
 const READ_BYTES: usize = 1 << 20;
 
-/// Returns the position and the state before the first entry of the log, for a new copy. Blocks on the
-/// disk.
+/// Returns the position and the state before the first entry of the log, for a new copy. Blocks on
+/// the disk.
 ///
 /// # Errors
 /// As [`LogReader::checkpoint_before`].
@@ -102,14 +102,14 @@ pub fn select(entries: Vec<Entry>, offsets: &Range<u64>) -> Result<Vec<Entry>, C
 
 /// The end of the records in a log, with which another log can be compared.
 ///
-/// Logs with the same last record batch at the same offset have the same records before it: the batch has
-/// its append time and checksum from the cluster that has accepted it.
+/// Logs with the same last record batch at the same offset have the same records before it: the
+/// batch has its append time and checksum from the cluster that has accepted it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LogEnd {
     /// First offset after these records.
     pub offset: u64,
-    /// Header of the last record batch without the fields that differ from log to log. Empty if the log
-    /// has deleted it, and [`COMPACTED`] if compaction has merged it with others.
+    /// Header of the last record batch without the fields that differ from log to log. Empty if the
+    /// log has deleted it, and [`COMPACTED`] if compaction has merged it with others.
     pub last_batch: Bytes,
 }
 
@@ -117,7 +117,8 @@ pub struct LogEnd {
 const COMPACTED: &[u8] = b"compacted";
 
 impl LogEnd {
-    /// Returns the end of the record batch with the last record before `offset`. Blocks on the disk.
+    /// Returns the end of the record batch with the last record before `offset`. Blocks on the
+    /// disk.
     ///
     /// # Errors
     /// As [`LogReader::read`].
@@ -144,9 +145,9 @@ impl LogEnd {
     }
 }
 
-/// Returns the position and the state from which on a log that has its own records can continue with
-/// the log of `reader`. Returns `None` if this one has other records before `end`. `has_continued` is true
-/// if it is known to have the same ones. Blocks on the disk.
+/// Returns the position and the state from which on a log that has its own records can continue
+/// with the log of `reader`. Returns `None` if this one has other records before `end`.
+/// `has_continued` is true if it is known to have the same ones. Blocks on the disk.
 ///
 /// # Errors
 /// As [`LogReader::read`].
@@ -160,7 +161,8 @@ pub fn copy_start_at(
     let log_start = reader.log_start_offset();
     let has_same_records = match end.offset.cmp(&log_start) {
         Ordering::Less => has_continued,
-        // This log has deleted the batch with which the other one ends. The offsets alone prove nothing.
+        // This log has deleted the batch with which the other one ends. The offsets alone prove
+        // nothing.
         Ordering::Equal => has_continued || end.last_batch.is_empty(),
         Ordering::Greater => {
             end.offset <= reader.log_end_offset() && has_batch(reader, end, has_continued)?
@@ -213,8 +215,8 @@ pub(in crate::partition) fn copy_start_after(
     Ok(Some(CopyStart { position, state: state.checkpoint(), role_version: 0, common_end }))
 }
 
-/// Returns true if a log has the entry of this position up to `last_index`, or has deleted it with all
-/// entries before.
+/// Returns true if a log has the entry of this position up to `last_index`, or has deleted it with
+/// all entries before.
 ///
 /// # Errors
 /// As [`LogReader::tip_at`].

@@ -7,12 +7,12 @@
 //! | mirror | records are copied from another cluster; local groups commit offsets |
 //!
 //! # Hand-over
-//! The origin seals its partitions, which is an entry of their logs. When a mirror has copied the seal,
-//! it has every acknowledged record, and can be opened. It then continues with the producers and group
-//! offsets of the origin, so that retries are still recognized.
+//! The origin seals its partitions, which is an entry of their logs. When a mirror has copied the
+//! seal, it has every acknowledged record, and can be opened. It then continues with the producers
+//! and group offsets of the origin, so that retries are still recognized.
 //!
-//! The former origin can then become a mirror in turn. It continues where its own log ends, if both logs
-//! have the same records up to there.
+//! The former origin can then become a mirror in turn. It continues where its own log ends, if both
+//! logs have the same records up to there.
 //!
 //! Each change of a role has a higher version. So a node with old metadata cannot revert it.
 //! `cluster::role` has the roles of topics, which the partitions follow.
@@ -39,8 +39,8 @@ pub struct Role {
 
 /// A log of another cluster whose records this partition has.
 ///
-/// The former owner compares its log with this one before it becomes a copy. Retention can have deleted
-/// the records that both logs have, and then only this shows that they are equal.
+/// The former owner compares its log with this one before it becomes a copy. Retention can have
+/// deleted the records that both logs have, and then only this shows that they are equal.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct ContinuedLog {
     #[prost(message, required, tag = "1")]
@@ -51,7 +51,8 @@ pub struct ContinuedLog {
 }
 
 impl Role {
-    /// Returns the offset after the last record that the partition has copied before it took over, or 0.
+    /// Returns the offset after the last record that the partition has copied before it took over,
+    /// or 0.
     pub fn continued_end(&self) -> u64 {
         self.continued.map_or(0, |continued| continued.end_offset)
     }
@@ -74,7 +75,8 @@ impl State {
         }
         match seal {
             Some(_) if self.mirror.is_some() => return Err(Rejection::ReadOnlyMirror),
-            // The other cluster does not know their outcome. A copy can have transactions that hold offsets.
+            // The other cluster does not know their outcome. A copy can have transactions that hold
+            // offsets.
             _ if self.has_open_transactions() => return Err(Rejection::TransactionOpen),
             Some(_) => {}
             None => self.take_over(),

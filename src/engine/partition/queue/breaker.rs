@@ -1,9 +1,9 @@
 //! The circuit breaker of a queue in one partition.
 //!
-//! While the service behind a queue is down, every delivery fails, and all records would become dead
-//! letters. So after several records in a row have failed, the breaker *opens*: the queue delivers
-//! only one record in five seconds, as a *probe*, and failures no longer count as attempts. The first
-//! success closes the breaker.
+//! While the service behind a queue is down, every delivery fails, and all records would become
+//! dead letters. So after several records in a row have failed, the breaker *opens*: the queue
+//! delivers only one record in five seconds, as a *probe*, and failures no longer count as
+//! attempts. The first success closes the breaker.
 
 use prost::Message;
 
@@ -45,7 +45,8 @@ impl Breaker {
         self.failed >= self.limit
     }
 
-    /// Returns true if new records are the next probes. The records that have opened the breaker may all be bad.
+    /// Returns true if new records are the next probes. The records that have opened the breaker
+    /// may all be bad.
     pub(super) fn prefers_new_records(&self) -> bool {
         self.is_current && self.is_open()
     }
@@ -71,8 +72,8 @@ impl Breaker {
 
     /// Notes the failure of a record. Returns true if the failure counts as an attempt.
     ///
-    /// Each record counts once between two successes. Otherwise, one bad record would open the breaker, and would never
-    /// become a dead letter.
+    /// Each record counts once between two successes. Otherwise, one bad record would open the
+    /// breaker, and would never become a dead letter.
     pub(super) fn on_failure(&mut self, offset: u64, earlier_failures: u32) -> bool {
         if self.is_open() {
             return false;

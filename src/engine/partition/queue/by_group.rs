@@ -5,9 +5,11 @@ use std::collections::BTreeMap;
 use super::{OPEN_RECORDS_MAX, Queue};
 use crate::partition::command::GroupId;
 
-/// Maximum number of open records of all queues of a partition. A full queue leaves a part to the others.
+/// Maximum number of open records of all queues of a partition. A full queue leaves a part to the
+/// others.
 pub const TOTAL_OPEN_RECORDS_MAX: usize = OPEN_RECORDS_MAX + OPEN_RECORDS_MAX / 4;
-/// Approximate maximum size of the errors and contents that all queues of a partition keep, in bytes.
+/// Approximate maximum size of the errors and contents that all queues of a partition keep, in
+/// bytes.
 const TOTAL_TEXT_BYTES_MAX: u64 = 8 << 20;
 
 /// The number of open records, and the size of their errors and contents.

@@ -44,22 +44,24 @@ pub struct LeaseRecords {
     /// Milliseconds since 1970 by the clock of the leader, which sets it.
     #[prost(int64, tag = "9")]
     pub wall_ms: i64,
-    /// Identifies the call of the worker. Not 0. If the command is repeated because its response was lost,
-    /// it returns the same records.
+    /// Identifies the call of the worker. Not 0. If the command is repeated because its response
+    /// was lost, it returns the same records.
     #[prost(uint64, tag = "10")]
     pub call: u64,
-    /// The number of earlier calls with this id. The command has no effect on records that a later call has got.
+    /// The number of earlier calls with this id. The command has no effect on records that a later
+    /// call has got.
     #[prost(uint32, tag = "12")]
     pub repetition: u32,
-    /// First generation of the queue in the cluster that leases the records. It shows which of two clusters has
-    /// changed the queue later.
+    /// First generation of the queue in the cluster that leases the records. It shows which of two
+    /// clusters has changed the queue later.
     #[prost(uint64, tag = "11")]
     pub generation: u64,
     /// Number of failed records in a row that opens the circuit breaker. 0 for no breaker.
     #[prost(uint32, tag = "13")]
     pub breaker_failures: u32,
-    /// False only in old logs, whose replay must give the results of their time. Their breaker counted only the first failure
-    /// in the life of a record, and did not prefer new records as probes.
+    /// False only in old logs, whose replay must give the results of their time. Their breaker
+    /// counted only the first failure in the life of a record, and did not prefer new records as
+    /// probes.
     #[prost(bool, tag = "14")]
     pub has_current_breaker: bool,
 }
@@ -74,7 +76,8 @@ pub struct AddRecords {
     pub start: u64,
     #[prost(message, required, tag = "3")]
     pub upcoming: Upcoming,
-    /// The last reset of the queue before the records were read. After another reset, the command is rejected.
+    /// The last reset of the queue before the records were read. After another reset, the command
+    /// is rejected.
     #[prost(uint64, tag = "4")]
     pub reset_id: u64,
     /// See [`LeaseRecords::generation`].
@@ -140,7 +143,8 @@ pub struct SettleRecords {
     /// The reason of a failure, for operators. At most [`ERROR_BYTES_MAX`] bytes.
     #[prost(string, tag = "7")]
     pub error: String,
-    /// Number of failed deliveries that make a record a dead letter. 0 means [`crate::partition::FAILURES_MAX`].
+    /// Number of failed deliveries that make a record a dead letter. 0 means
+    /// [`crate::partition::FAILURES_MAX`].
     #[prost(uint32, tag = "9")]
     pub failures_max: u32,
     /// The content of each record, for [`Settlement::Keep`].
@@ -191,18 +195,21 @@ pub enum Settlement {
     /// [`Self::REDRIVE`].
     #[prost(bool, tag = "8")]
     Redrive(bool),
-    /// The queue keeps the content of the records in its state, up to [`crate::partition::KEPT_BYTES_MAX`]. So the log can be
-    /// deleted before they are finished. See [`Self::KEEP`].
+    /// The queue keeps the content of the records in its state, up to
+    /// [`crate::partition::KEPT_BYTES_MAX`]. So the log can be deleted before they are finished.
+    /// See [`Self::KEEP`].
     #[prost(bool, tag = "10")]
     Keep(bool),
-    /// The leases end after this time, in milliseconds, also if they would end later. The records come again at that time.
-    /// A lease that was shortened only becomes longer: a node that hung can send an earlier command after a later one.
+    /// The leases end after this time, in milliseconds, also if they would end later. The records
+    /// come again at that time. A lease that was shortened only becomes longer: a node that hung
+    /// can send an earlier command after a later one.
     #[prost(uint64, tag = "12")]
     SetLease(u64),
     /// A worker gets dead letters. They stay dead letters when their leases end.
     #[prost(message, tag = "13")]
     LeaseDead(LeaseDead),
-    /// The leases end after this time, in milliseconds, because the transaction that has held them was aborted.
+    /// The leases end after this time, in milliseconds, because the transaction that has held them
+    /// was aborted.
     #[prost(uint64, tag = "14")]
     Release(u64),
     /// The records are finished although no worker has seen them, so a circuit breaker stays open.
@@ -246,14 +253,16 @@ pub struct Return {
     /// True if no worker can process the record, which becomes a dead letter at once.
     #[prost(bool, tag = "3")]
     pub is_rejected: bool,
-    /// The record has a delivery time, before which it was leased. See [`UpcomingRecord::deliver_at_ms`].
+    /// The record has a delivery time, before which it was leased. See
+    /// [`UpcomingRecord::deliver_at_ms`].
     #[prost(int64, tag = "4")]
     pub deliver_at_ms: i64,
-    /// The [`Leased::repetition`] of a node that does not give the record to the worker. It has no effect after a later
-    /// one: the worker may get the record from another node.
+    /// The [`Leased::repetition`] of a node that does not give the record to the worker. It has no
+    /// effect after a later one: the worker may get the record from another node.
     #[prost(uint32, optional, tag = "5")]
     pub repetition: Option<u32>,
-    /// True to store the error of the command although the worker has not failed, so that an operator finds the record.
+    /// True to store the error of the command although the worker has not failed, so that an
+    /// operator finds the record.
     #[prost(bool, tag = "6")]
     pub has_reason: bool,
 }

@@ -1,32 +1,35 @@
 //! Queues: consumer groups that give each record to one worker.
 //!
-//! The committed offset of the group is the *cursor* of its queue. Below it are *open records*, which
-//! are leased to a worker or wait for their next delivery.
+//! The committed offset of the group is the *cursor* of its queue. Below it are *open records*,
+//! which are leased to a worker or wait for their next delivery.
 //!
 //! > Every record below the cursor is finished, unless it is open.
 //!
-//! An open record that has failed too often is a *dead letter*. It waits until an operator delivers it
-//! again or finishes it.
+//! An open record that has failed too often is a *dead letter*. It waits until an operator delivers
+//! it again or finishes it.
 //!
-//! A command asks for records, and each replica chooses the same ones when it applies the command. So no
-//! choice can be outdated, whatever happened since the command was proposed.
+//! A command asks for records, and each replica chooses the same ones when it applies the command.
+//! So no choice can be outdated, whatever happened since the command was proposed.
 //!
-//! Replicas do not read records when they apply a command. If the content of records decides when they are
-//! delivered, the node that serves the worker has read them, and the command has the result: [`Upcoming`].
-//! That applies to records with a delivery time, to expired records, to queues with a filter, and to *keyed
-//! queues*, which deliver the records of a key one after the other.
+//! Replicas do not read records when they apply a command. If the content of records decides when
+//! they are delivered, the node that serves the worker has read them, and the command has the
+//! result: [`Upcoming`]. That applies to records with a delivery time, to expired records, to
+//! queues with a filter, and to *keyed queues*, which deliver the records of a key one after the
+//! other.
 //!
 //! # Fairness
 //! > One record or key never keeps other records waiting without a limit.
 //!
-//! A plain queue alternates between new records and records that come again. A keyed or filtered queue delivers its open
-//! records in the order in which they have become due, and gets further records as soon as no untried record is ready.
+//! A plain queue alternates between new records and records that come again. A keyed or filtered
+//! queue delivers its open records in the order in which they have become due, and gets further
+//! records as soon as no untried record is ready.
 //!
 //! # Time
-//! Two workers must not have a record at the same time, whatever the clocks of the nodes show. So each
-//! command has the monotonic time of the leader that proposed it. The time of a queue advances by the
-//! difference between two commands of the same leader. While the leader changes, it stands still, so a
-//! lease can become longer but not shorter. Only delivery times depend on the clock of the leader.
+//! Two workers must not have a record at the same time, whatever the clocks of the nodes show. So
+//! each command has the monotonic time of the leader that proposed it. The time of a queue advances
+//! by the difference between two commands of the same leader. While the leader changes, it stands
+//! still, so a lease can become longer but not shorter. Only delivery times depend on the clock of
+//! the leader.
 
 mod breaker;
 pub(super) mod by_group;
@@ -48,16 +51,16 @@ use self::command::{
 };
 use self::open_records::{Block, OpenRecord, OpenRecords, RecordState};
 
-/// Maximum number of open records of a queue. At the limit, the queue delivers no new records. Tests reach a lower one
-/// faster.
+/// Maximum number of open records of a queue. At the limit, the queue delivers no new records.
+/// Tests reach a lower one faster.
 pub const OPEN_RECORDS_MAX: usize = if cfg!(test) { 10_000 } else { 1_000_000 };
-/// Number of failed deliveries that make a record a dead letter, unless the queue has another one. With the
-/// delays, they take about 90 minutes.
+/// Number of failed deliveries that make a record a dead letter, unless the queue has another one.
+/// With the delays, they take about 90 minutes.
 pub const FAILURES_MAX: u32 = 20;
 /// Maximum size of the records that a queue keeps in its state, in bytes.
 pub const KEPT_BYTES_MAX: u64 = 2 << 20;
-/// Number of open records that a command can change because time has passed or the log was deleted. The next
-/// command changes the others.
+/// Number of open records that a command can change because time has passed or the log was deleted.
+/// The next command changes the others.
 const LATE_CHANGES_MAX: usize = 1_000;
 /// Error of a delivery whose lease ended.
 const NO_ANSWER: &str = "the worker did not answer";
@@ -78,7 +81,8 @@ pub struct QueueCounts {
     /// Number of records that wait for their delivery time.
     pub delayed: u64,
     pub dead: u64,
-    /// Offset of the first record that is not finished, no dead letter, and waits for no delivery time.
+    /// Offset of the first record that is not finished, no dead letter, and waits for no delivery
+    /// time.
     pub first_pending: u64,
     /// Size of the records that the queue keeps in its state, in bytes.
     pub kept_bytes: u64,
@@ -155,7 +159,8 @@ pub(super) struct QueueState {
     /// True if the last delivered record was not a new one. New and old ones take turns.
     #[prost(bool, tag = "5")]
     has_retried: bool,
-    /// The open records before this offset have a content, or a worker had them when their log was deleted.
+    /// The open records before this offset have a content, or a worker had them when their log was
+    /// deleted.
     #[prost(uint64, tag = "7")]
     log_start: u64,
     /// See [`OpenRecords::encode`]. Only in checkpoints, like the next field.
@@ -196,8 +201,8 @@ struct KeyEntry {
 }
 
 impl Queue {
-    /// Creates an empty queue at this log time, which becomes its epoch. So the queue of a topic that was
-    /// deleted and created again does not accept earlier deliveries.
+    /// Creates an empty queue at this log time, which becomes its epoch. So the queue of a topic
+    /// that was deleted and created again does not accept earlier deliveries.
     pub(super) fn new(log_time_ms: i64) -> Self {
         let epoch = log_time_ms.max(0).cast_unsigned();
         Self { state: QueueState { epoch, ..QueueState::default() }, ..Self::default() }
@@ -255,7 +260,8 @@ impl Queue {
         *self = Self { state: QueueState { epoch, ..next.state }, ..next };
     }
 
-    /// Finishes all open records except the dead letters. Workers that have dead letters can still finish them.
+    /// Finishes all open records except the dead letters. Workers that have dead letters can still
+    /// finish them.
     pub(super) fn keep_only_dead(&mut self) {
         let mut kept = Self { state: self.state.clone(), ..Self::default() };
         for (offset, record) in self.open.range(0, |block| block.has_failed) {
@@ -271,7 +277,8 @@ impl Queue {
         self.state.leader_epoch = 0;
     }
 
-    /// Begins a new epoch, so that the outcomes of earlier deliveries no longer count. Returns the former epoch.
+    /// Begins a new epoch, so that the outcomes of earlier deliveries no longer count. Returns the
+    /// former epoch.
     pub(super) fn raise_epoch(&mut self) -> u64 {
         self.state.epoch += 1;
         self.state.epoch - 1
@@ -386,8 +393,8 @@ impl Queue {
         self.open.insert(offset, record);
     }
 
-    /// Removes the records before the log start, which retention has deleted, unless a worker has them or the queue
-    /// keeps them. Returns their number.
+    /// Removes the records before the log start, which retention has deleted, unless a worker has
+    /// them or the queue keeps them. Returns their number.
     pub(super) fn delete_before(&mut self, log_start: u64) -> u64 {
         if log_start <= self.state.log_start {
             return 0;
@@ -525,8 +532,8 @@ impl Queue {
         listed.take(request.count_max as usize).collect()
     }
 
-    /// Returns the first record that is due for another delivery. Leases that have ended are failures, which
-    /// can make records dead letters.
+    /// Returns the first record that is due for another delivery. Leases that have ended are
+    /// failures, which can make records dead letters.
     fn first_due(&mut self, failures_max: u32, context: QueueContext) -> Option<u64> {
         let has_space = self.size().text_bytes < context.limit.text_bytes;
         let error = if has_space { NO_ANSWER } else { "" };
@@ -561,7 +568,8 @@ impl Queue {
         None
     }
 
-    /// Tells the circuit breaker that a worker has failed. Returns true if that counts as an attempt of the record.
+    /// Tells the circuit breaker that a worker has failed. Returns true if that counts as an
+    /// attempt of the record.
     fn is_attempt(&mut self, offset: u64, record: &OpenRecord) -> bool {
         if record.is_dead {
             // The breaker ignores the failures of dead letters.
@@ -745,8 +753,8 @@ impl Queue {
         }
     }
 
-    /// Chooses records to lease: either new ones, which it removes from `new`, or some that were delivered
-    /// before.
+    /// Chooses records to lease: either new ones, which it removes from `new`, or some that were
+    /// delivered before.
     fn choose(
         &mut self,
         command: &LeaseRecords,
@@ -927,8 +935,8 @@ impl Queue {
         Some(record)
     }
 
-    /// Tells the circuit breaker of a finished record. Only the success of a worker proves that the service works: an
-    /// operator can drop a failed record, too.
+    /// Tells the circuit breaker of a finished record. Only the success of a worker proves that the
+    /// service works: an operator can drop a failed record, too.
     fn on_finished(&mut self, record: &OpenRecord, settlement: Settlement) {
         if matches!(settlement, Settlement::Discard(_)) {
             self.tell_breaker(Breaker::on_undelivered);
@@ -937,7 +945,8 @@ impl Queue {
         }
     }
 
-    /// Tells the circuit breaker of a returned record. Returns true if the record has used an attempt.
+    /// Tells the circuit breaker of a returned record. Returns true if the record has used an
+    /// attempt.
     fn is_failed_attempt(&mut self, offset: u64, record: &OpenRecord, returned: Return) -> bool {
         if returned.repetition.is_some() {
             self.tell_breaker(Breaker::on_undelivered);
@@ -946,13 +955,14 @@ impl Queue {
         returned.has_failed && self.is_attempt(offset, record)
     }
 
-    /// Returns true if a filtered queue needs no further records now. So a queue without workers does not fill the
-    /// state of its partition.
+    /// Returns true if a filtered queue needs no further records now. So a queue without workers
+    /// does not fill the state of its partition.
     pub(super) fn has_enough(&self, limit: QueueSize) -> bool {
         self.is_full(limit) || (self.untried > 0 && self.counts.blocked >= UPCOMING_MAX as u64)
     }
 
-    /// Returns true near the limit. Exactly at the limit, each finished record would wake all workers.
+    /// Returns true near the limit. Exactly at the limit, each finished record would wake all
+    /// workers.
     pub(super) fn is_full(&self, limit: QueueSize) -> bool {
         self.open.len() + UPCOMING_MAX > limit.records
     }
@@ -962,8 +972,8 @@ impl Queue {
         !self.leased_by(call).is_empty()
     }
 
-    /// Returns the time until there is a record to deliver, unless new ones arrive earlier. Returns `None` if none
-    /// waits. `new` are the records between the cursor and the log end.
+    /// Returns the time until there is a record to deliver, unless new ones arrive earlier. Returns
+    /// `None` if none waits. `new` are the records between the cursor and the log end.
     pub(super) fn wait_ms(
         &self,
         new: Range<u64>,
@@ -1055,8 +1065,9 @@ fn is_taken(record: &OpenRecord, settlement: Settlement, now_ms: u64) -> bool {
     }
 }
 
-/// Returns the next [`OpenRecord::repetition`]: the number of the worker's call in the upper half, and the number of
-/// commands of this call in the lower one. Returns `None` if the last command was for a later call.
+/// Returns the next [`OpenRecord::repetition`]: the number of the worker's call in the upper half,
+/// and the number of commands of this call in the lower one. Returns `None` if the last command was
+/// for a later call.
 fn repetition_after(last: Option<u32>, call: u32) -> Option<u32> {
     let first = call.min(u16::MAX.into()) << 16;
     match last {
@@ -1066,8 +1077,8 @@ fn repetition_after(last: Option<u32>, call: u32) -> Option<u32> {
     }
 }
 
-/// Returns the delay after a number of failures. It is up to 20 % shorter, depending on the record, so
-/// that records that failed together are not all delivered again at the same time.
+/// Returns the delay after a number of failures. It is up to 20 % shorter, depending on the record,
+/// so that records that failed together are not all delivered again at the same time.
 fn retry_delay_ms(offset: u64, failures: u32) -> u64 {
     let doublings = failures.saturating_sub(1).min(20);
     let delay_ms = (RETRY_MS_MIN << doublings).min(RETRY_MS_MAX);

@@ -1,10 +1,11 @@
 //! The open records of a queue, by offset.
 //!
-//! There can be a million, and most of them only wait: for their delivery time, for a retry, or as dead letters for an
-//! operator. So they are in *blocks*, which encode each record as its difference from the previous one. A record
-//! that only waits takes about ten bytes.
+//! There can be a million, and most of them only wait: for their delivery time, for a retry, or as
+//! dead letters for an operator. So they are in *blocks*, which encode each record as its
+//! difference from the previous one. A record that only waits takes about ten bytes.
 //!
-//! A command unpacks the blocks that it reads or changes, and packs them at its end. Checkpoints have the same bytes.
+//! A command unpacks the blocks that it reads or changes, and packs them at its end. Checkpoints
+//! have the same bytes.
 //!
 //! ```text
 //! block    varint number of errors   then each one: varint length, text   then the records
@@ -25,8 +26,8 @@ const BLOCK_RECORDS_MAX: usize = 64;
 /// Number of blocks that [`OpenRecords::near_due`] reads for each kind of time.
 const DUE_BLOCKS_MAX: usize = 16;
 
-/// The columns of a record. Columns that often differ between neighbors come first, so that the bits of most records
-/// fit into a byte.
+/// The columns of a record. Columns that often differ between neighbors come first, so that the
+/// bits of most records fit into a byte.
 type Columns = [u64; 12];
 /// The column of the offset. Its expected value is the offset after the previous record.
 const OFFSET: usize = 7;
@@ -86,9 +87,11 @@ pub(super) struct OpenRecord {
     pub(super) is_behind: bool,
     /// See [`crate::partition::Leased::is_on_time`].
     pub(super) is_on_time: bool,
-    /// True if the worker has chosen an earlier end of its lease. See [`crate::partition::Settlement::SetLease`].
+    /// True if the worker has chosen an earlier end of its lease. See
+    /// [`crate::partition::Settlement::SetLease`].
     pub(super) is_shortened: bool,
-    /// Orders the commands that have leased it for the same call: see `repetition_after` in [`super`].
+    /// Orders the commands that have leased it for the same call: see `repetition_after` in
+    /// [`super`].
     pub(super) repetition: u32,
     /// See [`crate::partition::Settlement::Keep`].
     pub(super) content: Option<Box<Content>>,
@@ -195,7 +198,8 @@ impl OpenRecord {
         Some((offset, record))
     }
 
-    /// Returns true if an operator has redriven the record after this delivery, and no worker has got it since.
+    /// Returns true if an operator has redriven the record after this delivery, and no worker has
+    /// got it since.
     pub(super) fn was_redriven_after(&self, delivery: u32) -> bool {
         match self.state() {
             RecordState::Leased | RecordState::DeadLetter | RecordState::LeasedDeadLetter => false,
@@ -235,7 +239,8 @@ impl OpenRecord {
         }
     }
 
-    /// Returns true after a failure, also after a redrive, or if a circuit breaker did not count the failure.
+    /// Returns true after a failure, also after a redrive, or if a circuit breaker did not count
+    /// the failure.
     pub(super) fn has_ever_failed(&self) -> bool {
         self.failures > 0 || self.error.is_some()
     }
@@ -373,7 +378,8 @@ fn unzigzag(number: u64) -> u64 {
 ///
 /// * `due` and `delayed` have the [`Next`] records of each block. So their first entries are the
 ///   next records of the whole queue.
-/// * Between two commands, no block is unpacked. Then equal records are in equal blocks on all replicas.
+/// * Between two commands, no block is unpacked. Then equal records are in equal blocks on all
+///   replicas.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct OpenRecords {
     /// By the offset of their first record.

@@ -100,7 +100,8 @@ fn a_new_client_ends_the_transaction_of_the_former_one() {
     assert_eq!(join(&mut replica, former), Err(fenced));
 }
 
-/// Clients continue after an error with a new epoch. If the response is lost, they ask for it again.
+/// Clients continue after an error with a new epoch. If the response is lost, they ask for it
+/// again.
 #[test]
 fn a_client_can_repeat_the_request_for_its_next_epoch() {
     let mut replica = Replica::new();

@@ -92,8 +92,8 @@ impl TestMirror {
     }
 }
 
-/// Copies a log from entry `first` on, and compares the states after each entry. The mirror has local
-/// entries where `local` is true.
+/// Copies a log from entry `first` on, and compares the states after each entry. The mirror has
+/// local entries where `local` is true.
 fn copy_and_compare(proposals: &[TestEntry], local: &[bool], first: usize) {
     let origin = Origin::new(proposals);
     let first = first.min(origin.entries.len());
@@ -307,7 +307,8 @@ fn a_mirror_takes_over_the_producers_and_groups_of_its_origin() {
     assert_eq!(late, Effect::Control(Err(Rejection::OutdatedRole { current: 1 })));
 }
 
-/// A leader publishes committed entries before they are on its own disk. Readers of a copy must wait for transactions, too.
+/// A leader publishes committed entries before they are on its own disk. Readers of a copy must
+/// wait for transactions, too.
 #[test]
 fn the_leader_of_a_mirror_knows_the_unapplied_batches_of_transactions() {
     let transaction = TransactionRef { producer_id: 7, number: 1, ..TransactionRef::default() };

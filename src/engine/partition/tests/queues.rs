@@ -146,7 +146,8 @@ impl Cluster {
         self.lost = Some(lease);
     }
 
-    /// Lets a node that hung send a request again. Its worker is gone, so the node returns what it gets.
+    /// Lets a node that hung send a request again. Its worker is gone, so the node returns what it
+    /// gets.
     fn send_late(&mut self) {
         let Some(late) = self.late.take() else { return };
         let leader_ms = self.now_ms + self.clock_ms;
@@ -288,7 +289,8 @@ impl Cluster {
         self.log_start = self.log_start.max(log_start);
     }
 
-    /// Returns true if a record must not be delivered again: it is finished, or deleted and not kept by the queue.
+    /// Returns true if a record must not be delivered again: it is finished, or deleted and not
+    /// kept by the queue.
     fn is_done(&self, offset: u64) -> bool {
         let is_deleted = offset < self.log_start && !self.kept.contains(&offset);
         is_deleted || self.finished.contains(&offset)

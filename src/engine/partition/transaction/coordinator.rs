@@ -1,7 +1,8 @@
 //! Decides the outcome of transactions.
 //!
-//! Each transactional id has a *coordinator*: a partition of the topic [`TRANSACTIONS_TOPIC`], which the hash of the id
-//! selects. Its log has the decisions. The entry with [`Finish`] is the commit.
+//! Each transactional id has a *coordinator*: a partition of the topic [`TRANSACTIONS_TOPIC`],
+//! which the hash of the id selects. Its log has the decisions. The entry with [`Finish`] is the
+//! commit.
 //!
 //! A transaction has these steps:
 //!
@@ -9,10 +10,12 @@
 //! 2. [`Join`] notes the partitions before they get records. So the coordinator knows which
 //!    partitions must learn the outcome.
 //! 3. [`Finish`] commits or aborts the transaction.
-//! 4. The partitions get an [`EndTransaction`](crate::partition::EndTransaction) each, and [`Confirm`] removes them here.
+//! 4. The partitions get an [`EndTransaction`](crate::partition::EndTransaction) each, and
+//!    [`Confirm`] removes them here.
 //!
-//! If a node fails in between, the partitions [`Ask`]. A coordinator can forget an id, because a transaction that it does
-//! not know is aborted. It never forgets a committed one that a partition has not confirmed.
+//! If a node fails in between, the partitions [`Ask`]. A coordinator can forget an id, because a
+//! transaction that it does not know is aborted. It never forgets a committed one that a partition
+//! has not confirmed.
 //!
 //! [`Write`] does the first two steps together.
 
@@ -27,11 +30,13 @@ use crate::partition::producers::RETRY_WINDOW_MS;
 
 /// The topic whose partitions coordinate transactions.
 pub const TRANSACTIONS_TOPIC: &str = "__quipu.transactions";
-/// The last producer epoch. Kafka clients have 15 bits for it. Then the transactional id gets another producer id.
+/// The last producer epoch. Kafka clients have 15 bits for it. Then the transactional id gets
+/// another producer id.
 const EPOCH_MAX: u32 = if cfg!(test) { 8 } else { 32_766 };
 /// Time after which an unused id is forgotten: seven days.
 const IDLE_MS: i64 = 7 * 24 * 60 * 60 * 1000;
-/// Number of ids that a coordinator keeps for that time. With more, it forgets those that were not used for five minutes.
+/// Number of ids that a coordinator keeps for that time. With more, it forgets those that were not
+/// used for five minutes.
 const IDS_KEPT: usize = 50_000;
 /// Maximum number of ids. Further ones are rejected.
 const IDS_MAX: usize = 100_000;
@@ -54,8 +59,8 @@ pub struct Coordinate {
     pub step: Option<Step>,
     /// An unused producer id for [`Start`] and [`Write`], if the transactional id may need one.
     ///
-    /// DURABILITY: the node of the leader chooses it for each attempt. A late command with an id that was chosen before could
-    /// bring back a producer that others have forgotten.
+    /// DURABILITY: the node of the leader chooses it for each attempt. A late command with an id
+    /// that was chosen before could bring back a producer that others have forgotten.
     #[prost(uint64, tag = "7")]
     pub new_producer_id: u64,
     /// Time in milliseconds since 1970 by the clock of the leader, which sets it.
@@ -87,16 +92,19 @@ pub struct Start {
     /// The user. A new user takes the id over, as a new client does.
     #[prost(string, tag = "2")]
     pub user: String,
-    /// The producer that the client has, if it continues. After another client has replaced it, the command is rejected.
+    /// The producer that the client has, if it continues. After another client has replaced it, the
+    /// command is rejected.
     #[prost(message, optional, tag = "3")]
     pub known: Option<ProducerEpoch>,
     /// Time after which the transactions of the id are aborted.
     #[prost(uint64, tag = "4")]
     pub timeout_ms: u64,
-    /// True for an administrator who aborts the transaction of any user. An unknown id stays unknown.
+    /// True for an administrator who aborts the transaction of any user. An unknown id stays
+    /// unknown.
     #[prost(bool, tag = "5")]
     pub is_abort: bool,
-    /// False only in old logs, in which an id belonged to its first user. Their replay must give the results of their time.
+    /// False only in old logs, in which an id belonged to its first user. Their replay must give
+    /// the results of their time.
     #[prost(bool, tag = "6")]
     pub is_permitted: bool,
 }
@@ -115,7 +123,8 @@ pub struct Join {
     pub sender: Option<Sender>,
 }
 
-/// The Kafka client that has sent a request. It can name any producer, so the producer must be that of this id and user.
+/// The Kafka client that has sent a request. It can name any producer, so the producer must be that
+/// of this id and user.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Sender {
     #[prost(string, tag = "1")]
@@ -151,8 +160,8 @@ pub struct Ask {
     pub producer_id: u64,
     #[prost(uint64, tag = "2")]
     pub number: u64,
-    /// Time for which the leader of the partition has seen the transaction open. After the timeout of the transaction, it
-    /// is aborted.
+    /// Time for which the leader of the partition has seen the transaction open. After the timeout
+    /// of the transaction, it is aborted.
     #[prost(uint64, tag = "3")]
     pub open_ms: u64,
     /// True if the transaction must end now, because another client needs its partition.
@@ -180,7 +189,8 @@ pub struct Write {
     /// See [`Start::user`].
     #[prost(string, tag = "2")]
     pub user: String,
-    /// The number of the call. A repeated one returns the offsets of the first one, and a lower one is rejected.
+    /// The number of the call. A repeated one returns the offsets of the first one, and a lower one
+    /// is rejected.
     #[prost(uint64, tag = "3")]
     pub number: u64,
     #[prost(message, repeated, tag = "4")]
@@ -216,7 +226,8 @@ pub(crate) struct TransactionalId {
     /// The number of the last transaction, counted from 1. 0 before the first transaction.
     #[prost(uint64, tag = "4")]
     number: u64,
-    /// The producer of the last transaction, with the epoch before which the partitions reject all batches.
+    /// The producer of the last transaction, with the epoch before which the partitions reject all
+    /// batches.
     #[prost(message, required, tag = "5")]
     last: ProducerEpoch,
     #[prost(enumeration = "Status", tag = "6")]
@@ -472,7 +483,8 @@ impl Coordinator {
         id.status() == Status::Open && !is_over(ask, id)
     }
 
-    /// Returns the ids that have an open transaction, or one whose end not all partitions have confirmed.
+    /// Returns the ids that have an open transaction, or one whose end not all partitions have
+    /// confirmed.
     pub(crate) fn unfinished(&self) -> Vec<internal::TransactionalId> {
         let unfinished = self.by_name.values().filter(|id| !id.is_confirmed());
         let shown = unfinished.map(|id| internal::TransactionalId {
@@ -711,7 +723,8 @@ fn answer(ask: &Ask, id: Option<&mut TransactionalId>) -> Coordinated {
         return Coordinated { ended: Some(unknown), ..Coordinated::default() };
     };
     if id.number != ask.number {
-        // A later transaction runs, so all partitions have confirmed this one, or it was never committed.
+        // A later transaction runs, so all partitions have confirmed this one, or it was never
+        // committed.
         let producer_epoch = id.last.producer_epoch;
         let ended = TransactionEnd { producer_epoch, ..unknown };
         return Coordinated { ended: Some(ended), ..Coordinated::default() };

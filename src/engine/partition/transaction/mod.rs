@@ -1,6 +1,7 @@
 //! The transactions in which a partition takes part.
 //!
-//! A [coordinator](self::coordinator) decides whether a transaction is committed. The partition only follows:
+//! A [coordinator](self::coordinator) decides whether a transaction is committed. The partition
+//! only follows:
 //!
 //! | command | effect |
 //! |---|---|
@@ -12,8 +13,8 @@
 //! skip its batches. To find the outcome of a batch, a reader looks for the producer's next entry
 //! with an [`EndTransaction`]. The header of that entry has the producer and the outcome.
 //!
-//! A transaction cannot stay open. The leader of the partition asks the coordinator, and a transaction that the coordinator
-//! does not know is aborted.
+//! A transaction cannot stay open. The leader of the partition asks the coordinator, and a
+//! transaction that the coordinator does not know is aborted.
 
 pub(super) mod coordinator;
 pub(super) mod outcomes;
@@ -33,8 +34,8 @@ use crate::storage::{ABORTED, EntryHeader, TRANSACTIONAL};
 pub(super) const OPEN_TRANSACTIONS_MAX: usize = 4096;
 /// Maximum number of [`HoldRecords`] commands of a transaction in one partition.
 const HELD_SETTLEMENTS_MAX: usize = 1_000usize.div_ceil(SETTLED_MAX) * 2;
-/// Length of a lease while a transaction holds the success of its worker: seven days. The outcome comes within seconds,
-/// unless a majority of the nodes is down.
+/// Length of a lease while a transaction holds the success of its worker: seven days. The outcome
+/// comes within seconds, unless a majority of the nodes is down.
 const HELD_LEASE_MS: u64 = 7 * 24 * 60 * 60 * 1000;
 /// Length of the lease after the transaction was aborted. The worker can try again.
 const NEXT_LEASE_MS: u64 = 30_000;
@@ -49,13 +50,15 @@ pub struct HoldOffset {
     /// Creates the group if it is unknown, for Kafka clients.
     #[prost(bool, tag = "3")]
     pub creates_group: bool,
-    /// True if the offset follows the rules of [`Command::SetOffset`](super::Command::SetOffset), so that it can move the
-    /// group back. Without this field, a lower offset of a Kafka client has no effect.
+    /// True if the offset follows the rules of [`Command::SetOffset`](super::Command::SetOffset),
+    /// so that it can move the group back. Without this field, a lower offset of a Kafka client has
+    /// no effect.
     #[prost(bool, tag = "4")]
     pub may_rewind: bool,
 }
 
-/// Finishes records of a queue when the transaction is committed. Until then, the worker keeps them.
+/// Finishes records of a queue when the transaction is committed. Until then, the worker keeps
+/// them.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct HoldRecords {
     #[prost(message, required, tag = "1")]
@@ -148,7 +151,8 @@ impl State {
         self.producers.open_transactions().next().is_some()
     }
 
-    /// Returns the transactional ids that have an open transaction here, or one whose end not all partitions have confirmed.
+    /// Returns the transactional ids that have an open transaction here, or one whose end not all
+    /// partitions have confirmed.
     pub fn transactional_ids(&self) -> Vec<TransactionalId> {
         self.coordinator.unfinished()
     }
@@ -159,7 +163,8 @@ impl State {
         Ok(Reply::TransactionChanged)
     }
 
-    /// Returns the level to which the checkpoint of this state belongs. A new field belongs to a new level if it is set.
+    /// Returns the level to which the checkpoint of this state belongs. A new field belongs to a
+    /// new level if it is set.
     pub(super) fn level(&self) -> Level {
         self.mirror().map_or(Level::FIRST, |mirror| mirror.state().level())
     }
@@ -173,7 +178,8 @@ impl State {
     ) -> Result<Reply, Rejection> {
         self.producers.check_begin(&hold.transaction)?;
         if hold.may_rewind && self.producers.has_ended_with_offset(&hold.transaction) {
-            // The late command would open the transaction again, whose commit would then move the group back.
+            // The late command would open the transaction again, whose commit would then move the
+            // group back.
             return Err(Rejection::NoTransaction);
         }
         let group = hold.commit.group;
@@ -292,11 +298,11 @@ impl State {
         Ok(Reply::TransactionChanged)
     }
 
-    /// Makes the receipts of all deliveries invalid, because the last commands of the log may be missing. A lost command can
-    /// have given a record to another worker.
+    /// Makes the receipts of all deliveries invalid, because the last commands of the log may be
+    /// missing. A lost command can have given a record to another worker.
     ///
-    /// DURABILITY: the deliveries that transactions hold stay valid. Their records went to no other worker, and only the end of
-    /// the transaction frees them.
+    /// DURABILITY: the deliveries that transactions hold stay valid. Their records went to no other
+    /// worker, and only the end of the transaction frees them.
     pub(super) fn raise_queue_epochs(&mut self) {
         let former = self.groups.raise_queue_epochs();
         self.producers.change_transactions(|transaction| {

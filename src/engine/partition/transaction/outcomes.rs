@@ -1,7 +1,8 @@
 //! Hides the records of aborted transactions from readers.
 //!
-//! A record batch of a transaction does not say how the transaction has ended. A reader finds that out from the next entry
-//! that ends one of the same producer. Only headers are read for this, and such an entry is usually near.
+//! A record batch of a transaction does not say how the transaction has ended. A reader finds that
+//! out from the next entry that ends one of the same producer. Only headers are read for this, and
+//! such an entry is usually near.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -38,8 +39,8 @@ fn is_aborted(end: &EntryHeader) -> bool {
 }
 
 impl Outcomes {
-    /// Removes the record batches of aborted transactions from consecutive entries. All transactions of these have ended
-    /// before the entry after `last_index`.
+    /// Removes the record batches of aborted transactions from consecutive entries. All
+    /// transactions of these have ended before the entry after `last_index`.
     pub(crate) fn remove_aborted(
         &self,
         entries: &mut Vec<Entry>,
@@ -94,8 +95,8 @@ impl Outcomes {
     }
 }
 
-/// Removes the record batches of aborted transactions. `find` returns true if a producer aborts its first transaction that
-/// ends after the entries.
+/// Removes the record batches of aborted transactions. `find` returns true if a producer aborts its
+/// first transaction that ends after the entries.
 fn remove(entries: &mut Vec<Entry>, mut find: impl FnMut(u64) -> Result<bool>) -> Result<()> {
     // For each producer, true if its next end in the log aborts its transaction.
     let mut next_ends = HashMap::new();
@@ -141,7 +142,8 @@ mod tests {
         entry
     }
 
-    /// The log of a copy can lack the end of a transaction. Its batches must not get the outcome of the next one.
+    /// The log of a copy can lack the end of a transaction. Its batches must not get the outcome of
+    /// the next one.
     #[test]
     fn a_batch_has_the_first_outcome_after_it() {
         let mut entries = vec![

@@ -7,9 +7,9 @@
 //! * A leader without responses from a quorum steps down and requests a follower to start an
 //!   election, because its own messages may still arrive.
 //!
-//! A vote needs two syncs, one after the other. If slow disks need longer than the election timeout for it, each
-//! candidate ends the election of another one. So the timeout begins when the own vote is on the disk, and doubles with
-//! each term that commits nothing.
+//! A vote needs two syncs, one after the other. If slow disks need longer than the election timeout
+//! for it, each candidate ends the election of another one. So the timeout begins when the own vote
+//! is on the disk, and doubles with each term that commits nothing.
 //!
 //! The voters take turns to avoid split votes. A candidate repeats its pre-vote with every tick:
 //! other voters may not know yet that the leader ended, or may not have the group.
@@ -56,7 +56,8 @@ impl Group {
         if self.role() == Role::Leader {
             self.tick_leader(now_ms, is_alive);
         } else if self.pending_writes.iter().any(|write| write.has_vote) {
-            // The other voters have not heard this replica's vote yet. The time to answer begins when it is on the disk.
+            // The other voters have not heard this replica's vote yet. The time to answer begins
+            // when it is on the disk.
         } else if self.may_campaign() {
             self.draw_election_timeout();
             self.node.tick();
@@ -78,8 +79,8 @@ impl Group {
         }
     }
 
-    /// Forgets a leader that a learner has not heard for two election timeouts. The library only forgets it when an
-    /// election starts, and a learner starts none.
+    /// Forgets a leader that a learner has not heard for two election timeouts. The library only
+    /// forgets it when an election starts, and a learner starts none.
     fn forget_silent_leader(&mut self) {
         let is_silent = self.node.raft.election_elapsed >= 2 * self.config.election_ticks();
         if is_silent && self.leader().is_some() && !self.node.raft.promotable() {
@@ -122,14 +123,16 @@ impl Group {
             self.recent_index = self.last_index();
         }
         if self.ticks - oldest >= slow_ticks {
-            // A follower without the recent entries has a slow disk, too. A transfer to it would only cost time.
+            // A follower without the recent entries has a slow disk, too. A transfer to it would
+            // only cost time.
             let is_transferred = self.transfer_leadership(self.recent_index);
             self.rare_events.slow_disk_hand_overs += u64::from(is_transferred);
         }
     }
 
-    /// Makes the next check of the quorum count all followers whose nodes run. Their answers wait for their disks, which
-    /// another leader would need, too. If nothing is committed for several seconds, only answers count.
+    /// Makes the next check of the quorum count all followers whose nodes run. Their answers wait
+    /// for their disks, which another leader would need, too. If nothing is committed for several
+    /// seconds, only answers count.
     fn count_running_followers(&mut self, is_alive: impl Fn(NodeId) -> bool) {
         let is_due = self.node.raft.election_elapsed + 1 >= self.config.election_ticks();
         if is_due && !self.is_blocked() {
@@ -209,15 +212,17 @@ impl Group {
         self.node.raft.set_randomized_election_timeout(timeout as usize);
     }
 
-    /// Returns the factor of the election timeout. It is 1 until a term has ended without a committed entry.
+    /// Returns the factor of the election timeout. It is 1 until a term has ended without a
+    /// committed entry.
     fn timeout_factor(&self) -> u64 {
         let committed_term = self.term_at(self.committed()).unwrap_or(0).max(self.first_term);
         let failed_terms = self.term().saturating_sub(committed_term + 1);
         1 << failed_terms.min(TIMEOUT_DOUBLINGS_MAX)
     }
 
-    /// Returns true while the successor that this leader has chosen may still wait for its disk, which must have its vote.
-    /// Its time begins with the request. The library gives up an election timeout after the last call that returned true.
+    /// Returns true while the successor that this leader has chosen may still wait for its disk,
+    /// which must have its vote. Its time begins with the request. The library gives up an election
+    /// timeout after the last call that returned true.
     fn wait_for_successor(&mut self) -> bool {
         let successor = self.node.raft.lead_transferee.and_then(|id| self.node.raft.prs().get(id));
         let has_all = successor.is_some_and(|progress| progress.matched == self.last_index());
@@ -248,7 +253,8 @@ impl Group {
                 let term = self.term();
                 self.node.raft.become_follower(term, 0);
                 self.schedule_campaign(node);
-                // A candidate may have requested a vote before this replica knew that the leader ended.
+                // A candidate may have requested a vote before this replica knew that the leader
+                // ended.
                 self.find_leader();
             } else if was_quiescent {
                 self.node.raft.election_elapsed = self.config.election_ticks();

@@ -107,7 +107,8 @@ pub struct ReplicaStats {
     pub leader: Option<ReplicaId>,
     /// The applied membership of the group.
     pub membership: Membership,
-    /// True if the membership is about to change: it is joint, or the log has a change that is not applied yet.
+    /// True if the membership is about to change: it is joint, or the log has a change that is not
+    /// applied yet.
     pub is_changing: bool,
     /// Highest index on its disk.
     pub persisted: u64,
@@ -539,7 +540,8 @@ impl Group {
         operations: Vec<Operation>,
         now_ms: i64,
     ) -> Result<Entry, NotProposed> {
-        // DURABILITY: another leader may have changed the replicas since the caller has decided in `term`.
+        // DURABILITY: another leader may have changed the replicas since the caller has decided in
+        // `term`.
         if term != self.term() {
             return Err(NotProposed::NotLeader);
         }
@@ -603,8 +605,9 @@ impl Group {
         std::mem::take(&mut self.reads)
     }
 
-    /// Transfers leadership to `to` once it has caught up, and all entries are committed. Gives up if that
-    /// takes an election timeout, or if `to` does not take over in the time that a disk may need for its vote.
+    /// Transfers leadership to `to` once it has caught up, and all entries are committed. Gives up
+    /// if that takes an election timeout, or if `to` does not take over in the time that a disk may
+    /// need for its vote.
     ///
     /// # Errors
     /// [`NotProposed::NotLeader`], or [`NotProposed::NotVoter`].

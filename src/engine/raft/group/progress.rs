@@ -34,13 +34,14 @@ pub(super) struct ProgressWatch {
 pub struct Impairment {
     /// The reason why this replica is of no use to the group.
     pub stopped: Option<String>,
-    /// The id of this replica if it has stopped for good, because its log contradicts that of the group.
+    /// The id of this replica if it has stopped for good, because its log contradicts that of the
+    /// group.
     pub diverged: Option<ReplicaId>,
-    /// True if this replica is the leader and has committed nothing for several seconds, although it
-    /// has new entries.
+    /// True if this replica is the leader and has committed nothing for several seconds, although
+    /// it has new entries.
     pub is_blocked: bool,
-    /// If this replica is the leader: the replicas that lack entries which were committed a second or
-    /// two ago.
+    /// If this replica is the leader: the replicas that lack entries which were committed a second
+    /// or two ago.
     pub behind: Vec<ReplicaId>,
 }
 
@@ -79,7 +80,8 @@ impl Group {
         self.watch.returning.insert(replica, None);
     }
 
-    /// Returns true if this leader has committed nothing for several seconds, although it has new entries.
+    /// Returns true if this leader has committed nothing for several seconds, although it has new
+    /// entries.
     pub(super) fn is_blocked(&self) -> bool {
         self.watch.term == self.term() && self.watch.uncommitted.1 >= BLOCKED_CHECKS
     }

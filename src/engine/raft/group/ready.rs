@@ -1,5 +1,5 @@
-//! The way of an entry through a group: proposes it, and decides from the library's `Ready` states and
-//! completed writes and reads what to write, send and read, in which order.
+//! The way of an entry through a group: proposes it, and decides from the library's `Ready` states
+//! and completed writes and reads what to write, send and read, in which order.
 
 use ::raft::Ready;
 use ::raft::eraftpb::{Entry as RaftEntry, EntryType, Message, MessageType};
@@ -24,14 +24,14 @@ const CONTEXTS_MAX: usize = 8;
 const DELAYED_MAX: usize = 512;
 
 impl Group {
-    /// Proposes an entry and returns it as it will be in the log. Sets its index, term, offset, time
-    /// and chain checksum.
+    /// Proposes an entry and returns it as it will be in the log. Sets its index, term, offset,
+    /// time and chain checksum.
     ///
-    /// If the last append time is impossible according to `now`, an entry of kind [`Kind::ClockCorrected`] is
-    /// proposed first.
+    /// If the last append time is impossible according to `now`, an entry of kind
+    /// [`Kind::ClockCorrected`] is proposed first.
     ///
-    /// DURABILITY: without the agreement of other nodes, append times do not decrease. Otherwise a single late clock would
-    /// make records so old that retention deletes them.
+    /// DURABILITY: without the agreement of other nodes, append times do not decrease. Otherwise a
+    /// single late clock would make records so old that retention deletes them.
     ///
     /// # Errors
     /// [`NotProposed`]: nothing has changed, except for that first entry.
@@ -54,8 +54,8 @@ impl Group {
         self.propose_one(entry, now_ms)
     }
 
-    /// Proposes an entry of another log. It keeps its append time, and its base offset if the log skips
-    /// offsets.
+    /// Proposes an entry of another log. It keeps its append time, and its base offset if the log
+    /// skips offsets.
     ///
     /// # Errors
     /// [`NotProposed`]: nothing has changed, except that append times may decrease from here on.
@@ -182,8 +182,8 @@ impl Group {
         self.fetch(effects);
     }
 
-    /// Continues a transfer of the leadership when all entries are committed. The requests that wait for them
-    /// would otherwise have an unknown outcome.
+    /// Continues a transfer of the leadership when all entries are committed. The requests that
+    /// wait for them would otherwise have an unknown outcome.
     fn ask_successor(&mut self, effects: &mut Effects) {
         let successor = self.node.raft.lead_transferee.map(ReplicaId);
         self.succession.take_if(|(_, request)| Some(request.to) != successor);
@@ -394,8 +394,8 @@ impl Group {
     }
 
     /// DURABILITY: the commit index is stored in the journal, and the entries in the log. A power
-    /// failure may lose either. So the recorded index never exceeds the entries on disk. It also stays below a
-    /// membership that is not recorded yet: a restart would begin after it.
+    /// failure may lose either. So the recorded index never exceeds the entries on disk. It also
+    /// stays below a membership that is not recorded yet: a restart would begin after it.
     pub(in crate::raft) fn recordable(&self) -> u64 {
         let next_change = self.view().changes().front().copied().unwrap_or(u64::MAX);
         self.apply_limit().min(next_change - 1)

@@ -67,8 +67,8 @@ impl Group {
         if is_behind { Err(Dropped::LostTail) } else { Ok(()) }
     }
 
-    /// Makes the leader send the next commit index at once, or with later entries. Without it, readers of
-    /// the followers would get the last records only after the next heartbeat.
+    /// Makes the leader send the next commit index at once, or with later entries. Without it,
+    /// readers of the followers would get the last records only after the next heartbeat.
     pub(super) fn announce_commit(&mut self, is_last: bool) {
         // A leader that becomes quiescent tells its followers anyway.
         self.node.skip_bcast_commit(!is_last || self.quiesce_when_idle);
@@ -117,9 +117,9 @@ impl Group {
         is_vote_request && is_less
     }
 
-    /// Stops the replica if its leader has a different entry where one is committed, or another one of the same term.
-    /// This happens if a majority lost acknowledged entries in a power failure, with
-    /// [`Durability::Memory`], or if the nodes were restored from backups of different times.
+    /// Stops the replica if its leader has a different entry where one is committed, or another one
+    /// of the same term. This happens if a majority lost acknowledged entries in a power failure,
+    /// with [`Durability::Memory`], or if the nodes were restored from backups of different times.
     fn check_history(&mut self, message: &PeerMessage) -> Result<(), Dropped> {
         if message.term < self.term() {
             return Ok(());

@@ -37,8 +37,8 @@ impl ChangeFeed {
 }
 
 impl ChangedLogs {
-    /// Returns the logs that have changed since the last call. Returns `None` if the task must visit
-    /// all logs, as after the first call.
+    /// Returns the logs that have changed since the last call. Returns `None` if the task must
+    /// visit all logs, as after the first call.
     pub fn take(&mut self) -> Option<BTreeSet<LogId>> {
         let mut logs = BTreeSet::new();
         let mut is_complete = !std::mem::take(&mut self.is_new);

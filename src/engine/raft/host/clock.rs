@@ -11,7 +11,8 @@ use crate::raft::state_machine::Clock;
 /// Stands for an unknown time.
 const UNKNOWN: i64 = i64::MIN;
 
-/// Returns the time from which all shards and periodic tasks of this process count. So they wake up together.
+/// Returns the time from which all shards and periodic tasks of this process count. So they wake up
+/// together.
 pub(crate) fn monotonic_start() -> Instant {
     static START: LazyLock<Instant> = LazyLock::new(Instant::now);
     *START
@@ -19,8 +20,9 @@ pub(crate) fn monotonic_start() -> Instant {
 
 /// The time on which a majority of the nodes agrees. Clones share it.
 ///
-/// A leader with a wrong clock would otherwise write wrong times, and records would expire too early. So the wall clock of
-/// this node counts only at the moments when it is compared with those of the others.
+/// A leader with a wrong clock would otherwise write wrong times, and records would expire too
+/// early. So the wall clock of this node counts only at the moments when it is compared with those
+/// of the others.
 #[derive(Debug, Clone)]
 pub struct AgreedClock {
     started: Instant,
@@ -65,8 +67,9 @@ impl AgreedClock {
 
     /// Returns the time of new entries while no majority agrees on one.
     ///
-    /// DURABILITY: append times do not fall without an agreement, but the first record of a log has no earlier time to keep.
-    /// With a late clock, that record would be so old that retention deletes it.
+    /// DURABILITY: append times do not fall without an agreement, but the first record of a log has
+    /// no earlier time to keep. With a late clock, that record would be so old that retention
+    /// deletes it.
     fn unconfirmed_ms(&self) -> i64 {
         now_ms().max(self.recorded_ms.load(Relaxed))
     }

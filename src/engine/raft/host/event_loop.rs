@@ -1,19 +1,19 @@
 //! The event loop of a shard: takes all waiting commands, steps the groups, performs the effects
-//! and sends the responses. Also contains the command queue of the shard, and decides which thread runs
-//! the loop.
+//! and sends the responses. Also contains the command queue of the shard, and decides which thread
+//! runs the loop.
 //!
 //! While the shard is busy, its own thread runs the loop. While that thread sleeps, a thread that
-//! submits a command may run it (*flat combining*: Hendler, Incze, Shavit and Tzafrir, 2010). So the
-//! thread that reports a sync or receives a frame also processes it. A single record then crosses
-//! the cluster with half the thread switches, which take most of its time.
+//! submits a command may run it (*flat combining*: Hendler, Incze, Shavit and Tzafrir, 2010). So
+//! the thread that reports a sync or receives a frame also processes it. A single record then
+//! crosses the cluster with half the thread switches, which take most of its time.
 //!
 //! A run writes into the page cache and may block if the disk has problems. Threads that serve
 //! clients must not be blocked for long. So only one of them runs a shard at a time, and none for a
 //! while after a slow run. Work that always waits for the disk is left to the shard's thread.
 //!
-//! If the disk hangs, a run does not end, and the shard is *blocked*. It then accepts no requests and
-//! no messages, and nothing waits for its responses. Other nodes elect new leaders, because it is
-//! silent.
+//! If the disk hangs, a run does not end, and the shard is *blocked*. It then accepts no requests
+//! and no messages, and nothing waits for its responses. Other nodes elect new leaders, because it
+//! is silent.
 
 mod maintenance;
 #[cfg(test)]
@@ -54,7 +54,8 @@ const STEPS_MAX: usize = 4;
 const SLOW_RUN: Duration = Duration::from_millis(5);
 /// Time without inline execution after a slow run.
 const AFTER_SLOW_RUN: Duration = Duration::from_secs(1);
-/// Time for which due maintenance waits for a tick of the groups, so that the shard wakes up once for both.
+/// Time for which due maintenance waits for a tick of the groups, so that the shard wakes up once
+/// for both.
 const MAINTENANCE_WAIT_MS: u64 = 20;
 /// The same for an idle shard, which wakes up for its heartbeats only.
 const IDLE_MAINTENANCE_WAIT_MS: u64 = 200;
@@ -329,8 +330,9 @@ impl InlineExecution {
 
     /// Wakes a sleeping thread of the runtime.
     ///
-    /// The thread that runs a shard may be the one that waits for connections and timers. If the disk hangs, it does not
-    /// return, and the other threads sleep. The one that wakes up takes its place.
+    /// The thread that runs a shard may be the one that waits for connections and timers. If the
+    /// disk hangs, it does not return, and the other threads sleep. The one that wakes up takes its
+    /// place.
     fn wake_runtime(&self) {
         if let Some(runtime) = &self.runtime {
             runtime.spawn(async {});
@@ -379,7 +381,8 @@ pub(super) struct Mailbox<M: StateMachine> {
     queue: CommandQueue<Command<M>>,
     event_loop: Mutex<Option<EventLoop<M>>>,
     inline: Arc<InlineExecution>,
-    /// Start of the current run in milliseconds since the start of `inline`, plus 1. 0 between runs.
+    /// Start of the current run in milliseconds since the start of `inline`, plus 1. 0 between
+    /// runs.
     running_since_ms: AtomicU64,
 }
 
@@ -392,9 +395,9 @@ where
     /// Queues a command unless too many wait. If the shard is idle and inline execution is
     /// permitted, the runtime of the caller runs it.
     ///
-    /// The shard runs in a task of its own. If the disk hangs, only this task is blocked, and not the
-    /// one that serves the caller's connection. The task usually runs on the same thread, as soon as
-    /// the caller waits.
+    /// The shard runs in a task of its own. If the disk hangs, only this task is blocked, and not
+    /// the one that serves the caller's connection. The task usually runs on the same thread, as
+    /// soon as the caller waits.
     ///
     /// # Errors
     /// [`QueueError`].
@@ -572,8 +575,8 @@ impl<M: StateMachine> ShardPool<M> {
         self.mailbox(group).is_blocked()
     }
 
-    /// Waits for the response to a request. Returns `None` if there will be none, or if the shard is
-    /// [blocked](Self::is_blocked): it may still execute the request later.
+    /// Waits for the response to a request. Returns `None` if there will be none, or if the shard
+    /// is [blocked](Self::is_blocked): it may still execute the request later.
     pub async fn response<T>(&self, group: LogId, mut response: oneshot::Receiver<T>) -> Option<T> {
         loop {
             match timeout(RESPONSE_CHECK_INTERVAL, &mut response).await {

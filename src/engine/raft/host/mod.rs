@@ -68,8 +68,8 @@ pub struct ShardPoolConfig {
     /// Number of shards. Each has a thread.
     pub shards: usize,
     /// If true, threads that submit requests, frames or completed syncs may run an idle shard
-    /// themselves. They may then block on the disk. Only one thread of an async runtime does so at a
-    /// time, so the runtime needs at least two threads.
+    /// themselves. They may then block on the disk. Only one thread of an async runtime does so at
+    /// a time, so the runtime needs at least two threads.
     pub inline_execution: bool,
     /// Number of threads that read from disk for followers that are far behind.
     pub readers: usize,
@@ -88,7 +88,8 @@ pub struct ShardPoolConfig {
 pub struct Reply<A> {
     /// Receives the response.
     pub sender: oneshot::Sender<A>,
-    /// Released with the [final](StateMachine::is_final) response, even if the caller no longer waits.
+    /// Released with the [final](StateMachine::is_final) response, even if the caller no longer
+    /// waits.
     pub permit: Option<OwnedSemaphorePermit>,
 }
 
@@ -177,7 +178,8 @@ where
         Ok(pool)
     }
 
-    /// Starts the threads of shards and readers. After an error, [`Self::stop`] ends those that run.
+    /// Starts the threads of shards and readers. After an error, [`Self::stop`] ends those that
+    /// run.
     fn start_threads(&self, syncer: &SharedSyncer) -> storage::Result<()> {
         let Self { config, dir, counters, .. } = self;
         let (cold, jobs) = sync_channel(config.raft.catch_up_reads_max);
@@ -313,8 +315,8 @@ where
         self.read(group, move |shard| shard.inspect(group))
     }
 
-    /// Calls a function with the shard of a group, after all earlier requests. The receiver returns the
-    /// result.
+    /// Calls a function with the shard of a group, after all earlier requests. The receiver returns
+    /// the result.
     ///
     /// # Errors
     /// [`SubmitError`].
@@ -330,8 +332,9 @@ where
         Ok(receiver)
     }
 
-    /// Schedules retention for the logs of groups: advances their starts to those in the state machines, and enforces their
-    /// [size limits](Self::set_size_limit). Also removes entries that followers still need. An overloaded shard ignores it.
+    /// Schedules retention for the logs of groups: advances their starts to those in the state
+    /// machines, and enforces their [size limits](Self::set_size_limit). Also removes entries that
+    /// followers still need. An overloaded shard ignores it.
     pub fn retain(&self, groups: &[LogId]) {
         for (shard, mailbox) in self.mailboxes.iter().enumerate() {
             let is_here = |group: &LogId| shard_of(*group, self.mailboxes.len()) == shard;

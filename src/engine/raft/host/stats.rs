@@ -86,14 +86,15 @@ impl Counters {
         }
     }
 
-    /// Counts a change of a replica, or with `None` of any replicas. Called after the change can be seen.
+    /// Counts a change of a replica, or with `None` of any replicas. Called after the change can be
+    /// seen.
     pub fn note_change(&self, log: Option<LogId>) {
         self.feed.send(log);
         self.changes.send_modify(|changes| *changes += 1);
     }
 
-    /// Returns how often a replica on this node was added or removed, or has changed its role, term, leader or health.
-    /// Changes of the replicas in the metadata count, too.
+    /// Returns how often a replica on this node was added or removed, or has changed its role,
+    /// term, leader or health. Changes of the replicas in the metadata count, too.
     pub fn changes(&self) -> u64 {
         *self.changes.borrow()
     }
@@ -108,7 +109,8 @@ impl Counters {
         self.changes.subscribe()
     }
 
-    /// Returns how often a replica on this node has published another status. Each commit changes the status.
+    /// Returns how often a replica on this node has published another status. Each commit changes
+    /// the status.
     pub fn statuses(&self) -> u64 {
         self.statuses.load(Ordering::Acquire)
     }

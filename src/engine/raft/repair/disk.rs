@@ -99,8 +99,8 @@ fn next_missing(skipped: &BTreeMap<LogId, u64>, log: &Log) -> Option<MissingEntr
     log.missing_after(after).or_else(|| log.missing_entries())
 }
 
-/// Reads entries for the repair of another replica, up to the first one that is corrupt here, too. Before
-/// a request is rejected, verifies the entries of one segment instead.
+/// Reads entries for the repair of another replica, up to the first one that is corrupt here, too.
+/// Before a request is rejected, verifies the entries of one segment instead.
 pub fn read_for_repair<M: StateMachine>(reader: &LogReader, repair_read: &RepairRead) -> Input<M> {
     let ColdRead { first_index, last_index, bytes_max, .. } = repair_read.read;
     if repair_read.is_verification() {

@@ -176,8 +176,9 @@ impl<M: StateMachine> Shard<M> {
         self.repairs.entry(group).or_default().damaged = Some(damaged);
     }
 
-    /// Adds the sender of a Raft message to the replicas that a waiting replica asks for entries. The group may have
-    /// replaced all that it knows, and it cannot apply these changes before its repair.
+    /// Adds the sender of a Raft message to the replicas that a waiting replica asks for entries.
+    /// The group may have replaced all that it knows, and it cannot apply these changes before its
+    /// repair.
     pub(super) fn note_repair_source(&mut self, message: &PeerMessage) {
         if let Some(RepairState { damaged: Some(damaged), .. }) =
             self.repairs.get_mut(&message.group)
@@ -228,8 +229,8 @@ impl<M: StateMachine> Shard<M> {
                 // Some received entries may belong to an abandoned history, so start again.
                 repair.received.clear();
             }
-            // Each attempt begins with the replica after that of the last one. Otherwise, a replica with a part of an
-            // abandoned history could begin all of them.
+            // Each attempt begins with the replica after that of the last one. Otherwise, a replica
+            // with a part of an abandoned history could begin all of them.
             let former = repair.first_sender.take_if(|_| repair.received.is_empty());
             if let Some(position) = others.iter().position(|other| Some(*other) == former) {
                 repair.requests = position as u64;
@@ -290,7 +291,8 @@ impl<M: StateMachine> Shard<M> {
         let request = RepairRead { read, from: message.to, to: message.from, rejected: None };
         if self.group(group).is_some_and(|found| may_be_cut(found, missing)) {
             if !self.verifying.contains(&group) {
-                // The other replica removes all entries from its first corrupt one on, which may be an earlier one.
+                // The other replica removes all entries from its first corrupt one on, which may be
+                // an earlier one.
                 let read = ColdRead { first_index: 0, ..read };
                 self.reject_repair(RepairRead { read, ..request }, missing, out);
             }
@@ -415,8 +417,8 @@ pub(super) fn send_repair_entries<M: StateMachine>(
     out.effects.messages.extend(response.map(|message| (message.priority(true), message)));
 }
 
-/// Returns true if another replica may truncate its log before the entries that it cannot read. `group` is
-/// the replica on this node.
+/// Returns true if another replica may truncate its log before the entries that it cannot read.
+/// `group` is the replica on this node.
 ///
 /// A running replica truncates nothing, but wants to know if the entry was removed.
 ///

@@ -12,7 +12,8 @@ use crate::storage::index::SparseIndex;
 use crate::storage::segment::{Access, Segment};
 use crate::storage::segment_files::SegmentFile;
 
-/// Positions of the two copies of the extent, relative to the checkpoint. A bad sector destroys only one.
+/// Positions of the two copies of the extent, relative to the checkpoint. A bad sector destroys
+/// only one.
 const EXTENT_POSITIONS: [usize; 2] = [0, 512];
 const EXTENT_BYTES: usize = 52;
 pub(super) const EXTENTS_BYTES: usize = EXTENT_POSITIONS[1] + EXTENT_BYTES;

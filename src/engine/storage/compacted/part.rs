@@ -34,7 +34,8 @@ pub(in crate::storage) struct CompactedPart {
 impl CompactedPart {
     /// Opens the selected files of a log.
     ///
-    /// `recorded` is the range in the journal. Without it, for example in a copy from quarantine, the files define it.
+    /// `recorded` is the range in the journal. Without it, for example in a copy from quarantine,
+    /// the files define it.
     pub(in crate::storage) fn open(
         store: &LogStore,
         dir: &Arc<Path>,
@@ -91,7 +92,8 @@ impl CompactedPart {
         missing
     }
 
-    /// Returns true if a new file with these offsets continues the part, and replaces only whole files.
+    /// Returns true if a new file with these offsets continues the part, and replaces only whole
+    /// files.
     pub(super) fn accepts(&self, new: &Range<u64>) -> bool {
         let is_split = |at: u64| self.file_at(at).is_some_and(|file| file.offsets().start < at);
         let touches = new.start <= self.offsets.end && self.offsets.start <= new.end;
@@ -126,9 +128,11 @@ pub(in crate::storage) struct Compaction {
     pub(super) dir: Arc<Path>,
     pub(super) store: Arc<LogStore>,
     part: ArcSwap<CompactedPart>,
-    /// The end of the part, or 0 without one. Most logs have none, and their readers only look at this.
+    /// The end of the part, or 0 without one. Most logs have none, and their readers only look at
+    /// this.
     end: AtomicU64,
-    /// Held while the part changes. True when the log was closed: its files must not change any more.
+    /// Held while the part changes. True when the log was closed: its files must not change any
+    /// more.
     is_closed: Mutex<bool>,
     /// Records that this replica needs: before a snapshot, or instead of a damaged segment.
     wanted: Mutex<Range<u64>>,
@@ -177,8 +181,8 @@ impl Compaction {
 
     /// Publishes a changed part, and deletes the files that are no longer in it.
     ///
-    /// DURABILITY: the range is in the journal before any later change. So it is durable before retention deletes the
-    /// segments of the range.
+    /// DURABILITY: the range is in the journal before any later change. So it is durable before
+    /// retention deletes the segments of the range.
     pub(super) fn publish(
         &self,
         part: CompactedPart,
@@ -238,8 +242,9 @@ impl LogReader {
         Compacted { compared_before, ..state }
     }
 
-    /// Reads entries with compacted records from `offsets` into `out`. Returns the offset to continue from, perhaps
-    /// without an entry. Returns `None` if the segments have the records from the first offset on.
+    /// Reads entries with compacted records from `offsets` into `out`. Returns the offset to
+    /// continue from, perhaps without an entry. Returns `None` if the segments have the records
+    /// from the first offset on.
     ///
     /// # Errors
     /// As [`Self::read`].
@@ -294,8 +299,8 @@ impl LogReader {
         Error::Corrupt(Corruption { file: self.compaction().dir.to_path_buf(), position: 0, what })
     }
 
-    /// Reads a compacted file from the disk and marks it if it is damaged. `pace` receives the number of bytes of each
-    /// read and may block.
+    /// Reads a compacted file from the disk and marks it if it is damaged. `pace` receives the
+    /// number of bytes of each read and may block.
     ///
     /// # Errors
     /// [`Error::Io`] if the file cannot be opened.
@@ -324,8 +329,8 @@ impl LogReader {
         Ok(())
     }
 
-    /// Returns the ranges of lost and damaged records, and of records before a [snapshot](Self::has_records_before). This
-    /// replica must copy them from another one.
+    /// Returns the ranges of lost and damaged records, and of records before a
+    /// [snapshot](Self::has_records_before). This replica must copy them from another one.
     pub fn missing_records(&self) -> Vec<Range<u64>> {
         let wanted =
             self.compaction().wanted.lock().expect("no holder of the range panics").clone();
@@ -345,8 +350,9 @@ impl LogReader {
         missing
     }
 
-    /// Returns true if the log has the records before a snapshot that begins at the offset `end`. The other replica has
-    /// records from `start` on. If some are missing here, [`Self::missing_records`] names them from now on.
+    /// Returns true if the log has the records before a snapshot that begins at the offset `end`.
+    /// The other replica has records from `start` on. If some are missing here,
+    /// [`Self::missing_records`] names them from now on.
     ///
     /// DURABILITY: with the snapshot, this replica counts for the majority that has these records.
     pub fn has_records_before(&self, start: u64, end: u64) -> bool {
@@ -355,7 +361,8 @@ impl LogReader {
         has_all
     }
 
-    /// Makes [`Self::missing_records`] name these offsets, until the compacted part has them or retention has deleted them.
+    /// Makes [`Self::missing_records`] name these offsets, until the compacted part has them or
+    /// retention has deleted them.
     pub fn want_records(&self, offsets: Range<u64>) {
         let mut wanted = self.compaction().wanted.lock().expect("no holder of the range panics");
         if std::mem::replace(&mut *wanted, offsets) != *wanted {

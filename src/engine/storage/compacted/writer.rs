@@ -19,7 +19,8 @@ use crate::storage::segment::{Segment, remove_if_there};
 #[derive(Debug)]
 pub struct CompactedWriter {
     shared: Arc<Shared>,
-    /// The part when the file was begun. If another thread has changed it since then, the file is not used.
+    /// The part when the file was begun. If another thread has changed it since then, the file is
+    /// not used.
     part: Arc<CompactedPart>,
     header: SegmentHeader,
     seed: u32,
@@ -36,7 +37,8 @@ impl CompactedWriter {
         let compaction = &shared.compaction;
         let context = compaction.context();
         context.failure.check()?;
-        // Compaction frees space, so it may use what is left for other writes. But it must not take all of it.
+        // Compaction frees space, so it may use what is left for other writes. But it must not take
+        // all of it.
         let bytes = context.config.segment_bytes;
         if context.fs.free_bytes(&context.root).is_ok_and(|free| free < bytes) {
             return Err(context.no_space(bytes));
@@ -70,8 +72,8 @@ impl CompactedWriter {
         self.end
     }
 
-    /// Adds an entry with compacted records, which are later than all before. Sets its index and all fields that only
-    /// matter in segments.
+    /// Adds an entry with compacted records, which are later than all before. Sets its index and
+    /// all fields that only matter in segments.
     ///
     /// # Errors
     /// The system's error.
@@ -99,8 +101,9 @@ impl CompactedWriter {
         Ok(())
     }
 
-    /// Makes the file durable, and adds it to the log instead of those in the same range. It covers all offsets before
-    /// `end_offset`. Returns false if the part has changed since the file was begun: then nothing has happened.
+    /// Makes the file durable, and adds it to the log instead of those in the same range. It covers
+    /// all offsets before `end_offset`. Returns false if the part has changed since the file was
+    /// begun: then nothing has happened.
     ///
     /// DURABILITY: write, sync, rename, sync the directory. Only then, the old files are deleted.
     ///

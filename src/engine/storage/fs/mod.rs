@@ -1,9 +1,9 @@
 //! The file system interface of the storage engine.
 //!
 //! Every file that the engine opens, renames, writes or syncs goes through [`Fs`] and [`File`].
-//! [`os::OsFs`] implements them. The tests have a second implementation, which simulates a disk that
-//! loses, tears and corrupts unsynced data. Salts and the boot id also come from here, so that a
-//! simulation depends only on its seed.
+//! [`os::OsFs`] implements them. The tests have a second implementation, which simulates a disk
+//! that loses, tears and corrupts unsynced data. Salts and the boot id also come from here, so that
+//! a simulation depends only on its seed.
 
 use std::fmt;
 use std::io::{self, IoSlice};
@@ -107,8 +107,8 @@ pub trait File: Send + Sync + fmt::Debug {
     fn read_at(&self, buf: &mut [u8], position: u64) -> io::Result<usize>;
     /// Writes zeros from `from` to `to`, so that later writes there need no allocation.
     fn write_zeros(&self, from: u64, to: u64) -> io::Result<()>;
-    /// Extends the file from `from` to `to`, and allocates the disk space. The new bytes are zeros, which are not
-    /// written if the system supports that.
+    /// Extends the file from `from` to `to`, and allocates the disk space. The new bytes are zeros,
+    /// which are not written if the system supports that.
     fn reserve(&self, from: u64, to: u64) -> io::Result<()>;
     /// Makes the file's bytes and length durable. After an error, the state of all writes since the
     /// last successful sync is unknown, even if a later call succeeds.

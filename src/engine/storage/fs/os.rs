@@ -71,7 +71,8 @@ impl Fs for OsFs {
             let entry = entry?;
             let name = entry.file_name().to_string_lossy().into_owned();
             match entry.file_type() {
-                // Some file systems need another call for the type, and the file can be deleted before it.
+                // Some file systems need another call for the type, and the file can be deleted
+                // before it.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 kind => names.push(DirEntry { name, is_dir: kind?.is_dir() }),
             }
@@ -239,8 +240,8 @@ impl Lock for OsLock {}
 
 impl Drop for OsLock {
     fn drop(&mut self) {
-        // Closing the file is not enough. If another thread starts a program, the child has a copy of the descriptor
-        // until it calls exec, and the lock lasts as long as any copy.
+        // Closing the file is not enough. If another thread starts a program, the child has a copy
+        // of the descriptor until it calls exec, and the lock lasts as long as any copy.
         #[expect(clippy::let_underscore_must_use, reason = "closing the file unlocks it later")]
         let _ = rustix::fs::flock(&self.0, FlockOperation::Unlock);
     }
@@ -345,8 +346,8 @@ impl File for OsFile {
     }
 
     fn has_name(&self) -> io::Result<bool> {
-        // After a request for the times of a file, Linux gives its next write an exact time. Each sync would then have a
-        // changed inode to write.
+        // After a request for the times of a file, Linux gives its next write an exact time. Each
+        // sync would then have a changed inode to write.
         match rustix::fs::statx(&self.file, c"", AtFlags::EMPTY_PATH, StatxFlags::NLINK) {
             Ok(status) => Ok(status.stx_nlink > 0),
             // Some sandboxes forbid the call.

@@ -111,8 +111,8 @@ impl LogInspection<'_> {
         }
     }
 
-    /// Inspects the files with compacted records. They have indexes of their own, so an inspection from an index on skips
-    /// them.
+    /// Inspects the files with compacted records. They have indexes of their own, so an inspection
+    /// from an index on skips them.
     fn inspect_compacted(
         &mut self,
         files: Vec<SegmentFile>,

@@ -256,8 +256,8 @@ impl Inspector {
         }
     }
 
-    /// Reads the meta journal. Tries again if it fails or seems damaged, because a process that uses the
-    /// journal may write to it during a read.
+    /// Reads the meta journal. Tries again if it fails or seems damaged, because a process that
+    /// uses the journal may write to it during a read.
     fn try_read_journal(&self) -> Result<Option<JournalContents>> {
         let Some(root) = &self.root else { return Ok(None) };
         let read = || Journal::read(&*self.fs, &root.join("meta"));

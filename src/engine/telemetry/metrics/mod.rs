@@ -63,14 +63,16 @@ impl Metrics {
         text
     }
 
-    /// Returns the metrics with samples whose names begin with one of `names`, or all if there are no names.
+    /// Returns the metrics with samples whose names begin with one of `names`, or all if there are
+    /// no names.
     pub fn text_of(&self, names: &[String]) -> String {
         let text = self.text();
         if names.is_empty() { text } else { select(&text, names) }
     }
 }
 
-/// Returns the samples whose names begin with one of `names`, with the descriptions of their metrics.
+/// Returns the samples whose names begin with one of `names`, with the descriptions of their
+/// metrics.
 fn select(text: &str, names: &[String]) -> String {
     let mut selected = String::new();
     // The lines before the samples of a metric.

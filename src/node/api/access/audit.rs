@@ -1,8 +1,10 @@
-//! The audit log: one line with the log target `audit` for each administrative change and each refusal.
+//! The audit log: one line with the log target `audit` for each administrative change and each
+//! refusal.
 //!
-//! Any client can cause refusals at any rate, and a line for each of them would fill the disk. So a node logs the first of
-//! equal refusals at once, and the number of the others at the end of the minute. The number of different lines in a
-//! minute has a limit, too. Changes that fail are limited in the same way.
+//! Any client can cause refusals at any rate, and a line for each of them would fill the disk. So a
+//! node logs the first of equal refusals at once, and the number of the others at the end of the
+//! minute. The number of different lines in a minute has a limit, too. Changes that fail are
+//! limited in the same way.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -24,13 +26,15 @@ use crate::api::{Clients, Context, Error};
 
 /// The time for which equal events are counted.
 const WINDOW: Duration = Duration::from_secs(60);
-/// Maximum number of different events in a window: of all users together, and again of all clients without a login.
+/// Maximum number of different events in a window: of all users together, and again of all clients
+/// without a login.
 const EVENTS_MAX: usize = 100;
 /// Maximum number of different events of one user or address in a window.
 const EVENTS_OF_CLIENT_MAX: usize = 20;
 /// Maximum length of a text in a logged request, in bytes. The texts in lists and maps are shorter.
 const TEXT_BYTES_MAX: usize = 4 << 10;
-/// Maximum number of logged items of a list or a map, apart from the settings of topics. A user has at most so many permissions.
+/// Maximum number of logged items of a list or a map, apart from the settings of topics. A user has
+/// at most so many permissions.
 const ITEMS_MAX: usize = 100;
 /// The fields of requests that name their object, the most important one first.
 const OBJECT_FIELDS: [&str; 6] = ["/name", "/group", "/filter/group", "/topic", "/id", "/node_id"];
@@ -87,7 +91,8 @@ enum Outcome {
 struct Window {
     /// The events that have a line, with the number of their repetitions.
     repetitions: BTreeMap<Event, u64>,
-    /// The number of events without a line, by user or address. The empty name stands for all further clients.
+    /// The number of events without a line, by user or address. The empty name stands for all
+    /// further clients.
     omitted: BTreeMap<String, u64>,
 }
 
@@ -204,7 +209,8 @@ impl Event {
 }
 
 impl Change {
-    /// Begins the event of a request that its client may send. Returns `None` if the request only asks what would happen.
+    /// Begins the event of a request that its client may send. Returns `None` if the request only
+    /// asks what would happen.
     pub(crate) fn begin<Q: UnaryRequest>(
         context: &Context,
         actor: Actor,
@@ -265,7 +271,8 @@ impl Drop for Change {
 
 /// Returns the fields of a message that are set, without secrets.
 ///
-/// Each value is shortened by itself. If the whole request were shortened, a client could hide a change behind padding.
+/// Each value is shortened by itself. If the whole request were shortened, a client could hide a
+/// change behind padding.
 fn fields_of(message: &DynamicMessage) -> Json {
     let secret = DESCRIPTORS
         .get_extension_by_name("quipu.v1.secret")

@@ -23,9 +23,11 @@ use super::{Access, AccessError, invalid};
 use crate::api::limits::calls::Holder;
 use crate::api::{Error, Freshness};
 
-// A stranger must not learn which users exist, so an unknown user and an unknown token have the same error.
+// A stranger must not learn which users exist, so an unknown user and an unknown token have the
+// same error.
 const UNKNOWN_TOKEN: &str = "the token is not valid: it was revoked, or is not from this cluster";
-/// Time after the expiry of an external credential in which running calls can end in order. New calls get no such time.
+/// Time after the expiry of an external credential in which running calls can end in order. New
+/// calls get no such time.
 const EXPIRY_GRACE_MS: i64 = 3_000;
 
 /// What a client shows to log in.
@@ -66,7 +68,8 @@ enum Proof {
 enum Witness {
     Token(Arc<Verified>),
     Certificate(Arc<ClientCertificate>),
-    /// Another node has the client's connection, and ends it when the credential is no longer valid.
+    /// Another node has the client's connection, and ends it when the credential is no longer
+    /// valid.
     Node,
 }
 
@@ -112,7 +115,8 @@ impl Principal {
         Holder::User(self.name.clone())
     }
 
-    /// Returns the time until a JSON Web Token expires. The client is expected to have a newer token by then.
+    /// Returns the time until a JSON Web Token expires. The client is expected to have a newer
+    /// token by then.
     pub(crate) fn lifetime(&self) -> Option<Duration> {
         let Proof::Identity { expires_ms, witness: Witness::Token(_), .. } = &self.proof else {
             return None;
@@ -138,7 +142,8 @@ impl Principal {
 }
 
 impl Access {
-    /// Returns the principal for a credential. [`Self::user`] checks tokens of Quipu, and this function all other credentials.
+    /// Returns the principal for a credential. [`Self::user`] checks tokens of Quipu, and this
+    /// function all other credentials.
     ///
     /// # Errors
     /// [`AccessError::InvalidToken`]; [`Error::Starting`]; [`Error::IssuerUnreachable`].
@@ -210,7 +215,8 @@ impl Access {
         Ok(Principal { name, proof: Proof::Identity { identity, subject, expires_ms, witness } })
     }
 
-    /// Returns the salt and the iteration count for the SCRAM login of a user, whether the user exists or not.
+    /// Returns the salt and the iteration count for the SCRAM login of a user, whether the user
+    /// exists or not.
     ///
     /// # Errors
     /// [`Error::Starting`].
@@ -229,7 +235,8 @@ impl Access {
         Ok(found.unwrap_or_else(|| (Scram::salt(name).into_bytes(), Scram::ITERATIONS.get())))
     }
 
-    /// Checks the proof of a SCRAM login against all tokens of a user. Returns the principal, and the ServerSignature.
+    /// Checks the proof of a SCRAM login against all tokens of a user. Returns the principal, and
+    /// the ServerSignature.
     ///
     /// # Errors
     /// [`AccessError::InvalidToken`]; [`Error::Starting`].
@@ -260,7 +267,8 @@ impl Access {
         Ok(found.ok_or_else(|| invalid(text))?)
     }
 
-    /// Searches the metadata. This node may not know a new user yet, so it asks the leader before it gives up.
+    /// Searches the metadata. This node may not know a new user yet, so it asks the leader before
+    /// it gives up.
     async fn find_newest<T>(&self, find: impl Fn(&State) -> Option<T>) -> Result<Option<T>, Error> {
         if let Some(found) = find(&*self.state.state(Freshness::SinceStart).await?) {
             return Ok(Some(found));
@@ -294,7 +302,8 @@ impl Access {
             }
         };
         check_expiry("login", expires_ms, EXPIRY_GRACE_MS)?;
-        // The same search as for a new login, because an administrator can have given the client to another user.
+        // The same search as for a new login, because an administrator can have given the client to
+        // another user.
         let proven = self.identities_of(witness)?;
         // A forwarded login has only the identity that the client's own node has selected.
         let identities =

@@ -93,8 +93,8 @@ impl Access {
         !self.tls.is_optional()
     }
 
-    /// Fails unless the token of a user is still valid, and the user has all permissions that a request
-    /// needs.
+    /// Fails unless the token of a user is still valid, and the user has all permissions that a
+    /// request needs.
     ///
     /// # Errors
     /// [`Error::Access`]; [`Error::Starting`].
@@ -246,7 +246,8 @@ impl Caller {
         caller.and_then(Self::user).map_or_else(|| Actor::at(address), |user| user.actor(address))
     }
 
-    /// Returns the user. `None` for clients without a valid token, while the cluster changes to TLS.
+    /// Returns the user. `None` for clients without a valid token, while the cluster changes to
+    /// TLS.
     pub(crate) fn user(&self) -> Option<&Principal> {
         self.user.as_ref()
     }
@@ -338,7 +339,8 @@ impl Caller {
         let Some(user) = &self.user else { return std::future::pending().await };
         let mut states = self.access.state.node().watch_state();
         loop {
-            // The first check comes before the wait: the user can have changed since the call was admitted.
+            // The first check comes before the wait: the user can have changed since the call was
+            // admitted.
             if let Err(error @ Error::Access(_)) = self.access.authorize(user, request).await
                 && let Err(error) = self.refuse(error)
             {

@@ -1,7 +1,7 @@
 //! Verifies the JSON Web Tokens (JWT) of an OpenID Connect issuer.
 //!
-//! This module has the issuer's public keys in memory, and does no I/O. `control::issuer` fetches the keys. So logins do
-//! not depend on the issuer while its keys stay the same.
+//! This module has the issuer's public keys in memory, and does no I/O. `control::issuer` fetches
+//! the keys. So logins do not depend on the issuer while its keys stay the same.
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -22,7 +22,8 @@ use tokio::time::timeout;
 use super::{AccessError, invalid};
 use crate::api::Error;
 
-/// Number of verified tokens that a node remembers, so that it does not check a signature for each call.
+/// Number of verified tokens that a node remembers, so that it does not check a signature for each
+/// call.
 const VERIFIED_MAX: usize = 10_000;
 /// Time for which a token with an unknown key waits for the issuer's current keys.
 const FETCH_WAIT_MAX: Duration = Duration::from_secs(5);
@@ -74,7 +75,8 @@ pub(super) struct Key {
     decoding: DecodingKey,
 }
 
-/// The content of a token whose signature, issuer and audience are right. The token may have expired.
+/// The content of a token whose signature, issuer and audience are right. The token may have
+/// expired.
 #[derive(Debug)]
 pub(super) struct Verified {
     /// The values of the claim that names the client, each with the prefix `oidc:`.
@@ -103,10 +105,12 @@ impl Issuer {
         self.config.issuer.as_deref().expect("`new` has checked it")
     }
 
-    /// Replaces the keys by those of a JSON Web Key Set (RFC 7517). Ignores keys that cannot verify signatures.
+    /// Replaces the keys by those of a JSON Web Key Set (RFC 7517). Ignores keys that cannot verify
+    /// signatures.
     ///
     /// # Errors
-    /// The set has no usable key. The former keys stay, because an issuer in trouble may send an empty set.
+    /// The set has no usable key. The former keys stay, because an issuer in trouble may send an
+    /// empty set.
     pub(crate) fn set_keys(&self, set: &Value) -> Result<(), String> {
         let mut keys = self.keys();
         let mut all: Vec<Arc<Key>> = Vec::new();
@@ -185,7 +189,8 @@ impl Issuer {
         Ok(verified)
     }
 
-    /// Returns the header of a token. Refuses tokens for which a key would not help, so that the error names the real cause.
+    /// Returns the header of a token. Refuses tokens for which a key would not help, so that the
+    /// error names the real cause.
     fn header_of(&self, token: &str) -> Result<Header, AccessError> {
         if token.ends_with('.') {
             return Err(invalid("the token is not signed"));
@@ -200,7 +205,8 @@ impl Issuer {
         }
         let claims: Value =
             insecure_decode_claims(token).map_err(|_| invalid("the token is malformed"))?;
-        // The issuer signs other documents with the same keys, for example to tell an application of a logout.
+        // The issuer signs other documents with the same keys, for example to tell an application
+        // of a logout.
         let kind = header.typ.as_deref().unwrap_or("jwt").to_ascii_lowercase();
         let kind = kind.trim_start_matches("application/");
         if (kind.ends_with("+jwt") && kind != "at+jwt") || !claims["events"].is_null() {
@@ -247,7 +253,8 @@ impl Issuer {
         named
     }
 
-    /// Asks for the issuer's current keys, and waits for them. Issuers sign with a new key soon after they publish it.
+    /// Asks for the issuer's current keys, and waits for them. Issuers sign with a new key soon
+    /// after they publish it.
     async fn wait_for_fetch(&self) -> Result<(), Error> {
         let _waiting = self.waiting.try_acquire().map_err(|_| Error::Overloaded)?;
         let mut fetches = self.fetch_error.subscribe();

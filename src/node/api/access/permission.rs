@@ -36,7 +36,8 @@ pub(super) fn check(
     result
 }
 
-/// Returns the name of an object for which a user lacks the permission of `need`. The empty name stands for any object.
+/// Returns the name of an object for which a user lacks the permission of `need`. The empty name
+/// stands for any object.
 fn find_denied(state: &State, user: &User, need: &Need<'_>, is_newest: bool) -> Option<String> {
     match need.object {
         Object::Described => {
@@ -96,7 +97,8 @@ fn may_describe_topic(state: &State, user: &User, name: &str) -> bool {
     groups.any(|group| group.topics.iter().any(|entry| matches(entry, name)))
 }
 
-/// Returns true if a user may see the filters of a group and the metadata of its commits, which can contain customer data.
+/// Returns true if a user may see the filters of a group and the metadata of its commits, which can
+/// contain customer data.
 fn may_describe_group(state: &State, user: &User, name: &str) -> bool {
     if user.sees_all() {
         return true;

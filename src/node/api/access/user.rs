@@ -203,7 +203,8 @@ fn identities(mut identities: Vec<String>) -> Result<Vec<String>, Error> {
     Ok(identities)
 }
 
-/// Fails if another user has one of the identities of `user`. A client with that identity could log in as only one of them.
+/// Fails if another user has one of the identities of `user`. A client with that identity could log
+/// in as only one of them.
 fn check_identities(state: &State, user: &User) -> Result<(), Error> {
     let before = state.user(&user.name);
     for entry in &user.identities {

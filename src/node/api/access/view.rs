@@ -1,4 +1,5 @@
-//! Decides which topics, groups and users a client sees in lists, so that the teams on one cluster see only their own.
+//! Decides which topics, groups and users a client sees in lists, so that the teams on one cluster
+//! see only their own.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -78,7 +79,8 @@ impl View {
             || view.patterns.iter().any(|pattern| matches(pattern, name))
     }
 
-    /// Returns true if the user may use a group, or manages one of the group's topics: deleting the topic affects the group.
+    /// Returns true if the user may use a group, or manages one of the group's topics: deleting the
+    /// topic affects the group.
     pub(crate) fn has_group(&self, group: &Group) -> bool {
         let Some(view) = &self.0 else { return true };
         if view.user.may(Permission::Group, &group.name)
@@ -138,7 +140,8 @@ impl View {
             .retain(|failure| failure.subject.is_empty() || self.has_subject(&failure.subject));
     }
 
-    /// Returns true if the user sees the subject of a finding, such as `orders/3`, `group billing` or `cluster`.
+    /// Returns true if the user sees the subject of a finding, such as `orders/3`, `group billing`
+    /// or `cluster`.
     fn has_subject(&self, subject: &str) -> bool {
         match (subject.split_once(' '), subject.split_once('/')) {
             (Some((kind, name)), _) => self.has(kind, name),
@@ -147,7 +150,8 @@ impl View {
         }
     }
 
-    /// Returns true if the user sees an object. Objects of other kinds, such as nodes, are the same for all teams.
+    /// Returns true if the user sees an object. Objects of other kinds, such as nodes, are the same
+    /// for all teams.
     fn has(&self, kind: &str, name: &str) -> bool {
         let Some(view) = &self.0 else { return true };
         match kind {

@@ -1,7 +1,7 @@
 //! Uploads of tails ahead of their time.
 //!
-//! The deletion of a topic would otherwise take the records with it that have arrived since the last tail. So nobody could
-//! restore the topic as it was just before its deletion.
+//! The deletion of a topic would otherwise take the records with it that have arrived since the
+//! last tail. So nobody could restore the topic as it was just before its deletion.
 
 use std::time::Duration;
 
@@ -14,7 +14,8 @@ use tokio::sync::watch;
 use crate::api::{Context, Error};
 use crate::peer::RequestContext;
 
-/// The longest wait for the uploads. An operator must be able to free a disk while the bucket is down.
+/// The longest wait for the uploads. An operator must be able to free a disk while the bucket is
+/// down.
 pub(crate) const WAIT_MAX: Duration = Duration::from_secs(3);
 
 /// The numbers of requested and of served uploads. One tail serves all earlier requests.
@@ -58,7 +59,8 @@ pub(crate) async fn serve(
     Ok(UploadTailResponse {})
 }
 
-/// Lets all nodes upload a tail, if the cluster uploads at all. A restore notices by itself if an upload has failed.
+/// Lets all nodes upload a tail, if the cluster uploads at all. A restore notices by itself if an
+/// upload has failed.
 pub(crate) async fn flush_all(context: &Context, call: RequestContext) {
     let state = context.node().state();
     if !state.bucket().is_some_and(|bucket| bucket.mode() == BucketMode::Active) {

@@ -15,7 +15,8 @@ const FAILURE_TIME: Duration = Duration::from_secs(1);
 
 pub(super) type Load<V> = Shared<BoxFuture<'static, Result<V, BucketError>>>;
 
-/// Values by key. A load outlives the request that has begun it, so a caller may give up at any time and ask again later.
+/// Values by key. A load outlives the request that has begun it, so a caller may give up at any
+/// time and ask again later.
 #[derive(Debug)]
 pub(super) struct Loads<K, V>(Mutex<HashMap<K, Slot<V>>>);
 

@@ -1,8 +1,10 @@
-//! Reads the records that are only in the bucket. The module `crate::bucket` writes the bucket, and restores from it.
+//! Reads the records that are only in the bucket. The module `crate::bucket` writes the bucket, and
+//! restores from it.
 //!
-//! A read needs three things, each of which is loaded in the background and then cached: the *catalog* of the partition,
-//! which is the chain of its objects; the summary of one object; and one block of that object. So all functions here are
-//! cancel safe, and a caller that must not wait asks again later.
+//! A read needs three things, each of which is loaded in the background and then cached: the
+//! *catalog* of the partition, which is the chain of its objects; the summary of one object; and
+//! one block of that object. So all functions here are cancel safe, and a caller that must not wait
+//! asks again later.
 
 pub(crate) mod flush;
 mod loads;
@@ -40,8 +42,8 @@ const FAULT_TIME: Duration = Duration::from_secs(60);
 
 /// The leader epoch of the batches that a restored partition has inherited from its source.
 ///
-/// A restored partition counts its epochs from the start again. A Kafka consumer that has committed a record with a higher epoch
-/// would ignore all leaders of the partition as outdated.
+/// A restored partition counts its epochs from the start again. A Kafka consumer that has committed
+/// a record with a higher epoch would ignore all leaders of the partition as outdated.
 const INHERITED_LEADER_EPOCH: u64 = 1;
 
 /// The settings `bucket.*`.
@@ -59,7 +61,8 @@ pub struct BucketConfig {
 #[derive(Debug)]
 pub(crate) struct BucketAccess {
     pub(crate) counters: Arc<StoreCounters>,
-    /// The time until which the bucket has the partitions that this node leads, in milliseconds since 1970.
+    /// The time until which the bucket has the partitions that this node leads, in milliseconds
+    /// since 1970.
     pub(crate) saved_until_ms: AtomicI64,
     pub(crate) flushes: flush::Flushes,
     store: Mutex<Option<Store>>,
@@ -79,7 +82,8 @@ pub(crate) struct BucketAccess {
 /// The objects of a partition, the oldest one first. Later objects can be missing.
 #[derive(Debug, Clone)]
 pub(crate) struct Catalog {
-    /// The replica whose state has named the objects. After a recovery, another replica has another chain.
+    /// The replica whose state has named the objects. After a recovery, another replica has another
+    /// chain.
     replica: Option<ReplicaId>,
     archive: Archive,
     pub(crate) objects: Vec<ObjectName>,
@@ -157,7 +161,8 @@ impl BucketAccess {
         }
     }
 
-    /// Notes that a reader has run into a missing or damaged object. Many clients hide such an error, and only stop.
+    /// Notes that a reader has run into a missing or damaged object. Many clients hide such an
+    /// error, and only stop.
     fn note_fault(&self, log: LogId, offset: u64, error: &BucketError) {
         let fault = Fault { error: error.clone(), offset, at: Instant::now() };
         let earlier = lock(&self.faults).insert(log, fault);
@@ -189,7 +194,8 @@ impl BucketAccess {
         self.has_new_fault.notified().await;
     }
 
-    /// Keeps compaction from removing tombstones of a partition that this node leads, until the result is dropped.
+    /// Keeps compaction from removing tombstones of a partition that this node leads, until the
+    /// result is dropped.
     pub(crate) fn keep_tombstones(&self, log: LogId) -> TombstoneHold<'_> {
         lock(&self.tombstone_holds).push(log);
         TombstoneHold { access: self, log }
@@ -287,10 +293,11 @@ impl BucketAccess {
         wanted.await
     }
 
-    /// Frees the block before block `n`, which a reader has just left. The next blocks need its memory.
+    /// Frees the block before block `n`, which a reader has just left. The next blocks need its
+    /// memory.
     ///
-    /// It would be too early to free a block when its last record is read: a response can be cut short after the read, and the
-    /// client then asks for the rest of the block again.
+    /// It would be too early to free a block when its last record is read: a response can be cut
+    /// short after the read, and the client then asks for the rest of the block again.
     fn forget_block_before(&self, object: &Opened, n: usize) {
         if n > 0 {
             self.blocks.update(&(object.name(), n - 1), |_| None);
@@ -342,7 +349,8 @@ impl Catalog {
         found
     }
 
-    /// Returns the offset after the objects that the partition does not need for its last `kept_bytes` of records.
+    /// Returns the offset after the objects that the partition does not need for its last
+    /// `kept_bytes` of records.
     pub(crate) fn offset_within(&self, kept_bytes: u64) -> Option<u64> {
         let mut later_bytes = 0;
         for name in self.objects.iter().rev() {
@@ -391,7 +399,8 @@ impl Context {
         u64::try_from(age_ms / 1000).unwrap_or(0)
     }
 
-    /// Returns the objects of a partition, at least up to `end_offset` if the archive reaches that far.
+    /// Returns the objects of a partition, at least up to `end_offset` if the archive reaches that
+    /// far.
     pub(crate) async fn catalog(
         &self,
         handle: &Handle,
@@ -432,7 +441,8 @@ impl Context {
         Ok(loaded)
     }
 
-    /// Returns a time that is at most one object later than a record in the bucket, if that is known without waiting.
+    /// Returns a time that is at most one object later than a record in the bucket, if that is
+    /// known without waiting.
     pub(crate) fn archived_time_near(&self, handle: &Handle, offset: u64) -> Option<i64> {
         let catalog = self.catalog(handle, offset + 1).now_or_never()?.ok()?;
         catalog.objects.get(catalog.position_of(offset)).map(|name| name.end_ms)
@@ -445,7 +455,8 @@ impl Context {
         Ok(Opened { store, catalog, number, summary })
     }
 
-    /// Reads record batches from the bucket, like [`Handle::fetch`]. Reports a missing or damaged object to the operator.
+    /// Reads record batches from the bucket, like [`Handle::fetch`]. Reports a missing or damaged
+    /// object to the operator.
     pub(crate) async fn read_archived(
         &self,
         handle: &Handle,
@@ -525,8 +536,8 @@ impl Context {
         Ok(fetched)
     }
 
-    /// Returns the error for records that no listed object has. The next read lists the objects again, because an operator
-    /// can bring the object back.
+    /// Returns the error for records that no listed object has. The next read lists the objects
+    /// again, because an operator can bring the object back.
     async fn missing_before(&self, handle: &Handle, next: &Opened, end_offset: u64) -> BucketError {
         // The name of an object begins with its end offset.
         let directory = directory_path(next.catalog.archive.directory);
@@ -545,7 +556,8 @@ impl Context {
         confirmed.expect_err("the load returns an error")
     }
 
-    /// Returns the next entries after a position in the log of a partition. Returns `None` if the bucket lacks them.
+    /// Returns the next entries after a position in the log of a partition. Returns `None` if the
+    /// bucket lacks them.
     pub(crate) async fn archived_entries(
         &self,
         handle: &Handle,

@@ -38,7 +38,8 @@ const URL_FORMS: &str =
     "use s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX or file:///DIRECTORY";
 /// The time for which a request may make no progress.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
-/// The HTTP library does not show the progress of an upload. So an upload gets the time that it needs at this rate.
+/// The HTTP library does not show the progress of an upload. So an upload gets the time that it
+/// needs at this rate.
 const UPLOAD_BYTES_PER_SECOND_MIN: u64 = 64 << 10;
 /// The size from which the checksum of an upload would block a thread of the runtime for too long.
 const LARGE_UPLOAD_BYTES: usize = 1 << 20;
@@ -113,7 +114,8 @@ impl Store {
             retry_timeout: Duration::from_secs(5),
             ..RetryConfig::default()
         };
-        // The library would end each request after 30 seconds, even if it makes progress. The methods below have the limits.
+        // The library would end each request after 30 seconds, even if it makes progress. The
+        // methods below have the limits.
         let no_limit = "1day";
         let root = format!("{scheme}://{name}");
         let objects: object_store::Result<Box<dyn ObjectStore>> = match (scheme, name) {
@@ -129,7 +131,8 @@ impl Store {
                 });
             }
             (_, "") => return Err(URL_FORMS.to_owned()),
-            // DURABILITY: the signature covers a SHA-256 of the content, so the store refuses an upload that was damaged on its way.
+            // DURABILITY: the signature covers a SHA-256 of the content, so the store refuses an
+            // upload that was damaged on its way.
             ("s3", _) => AmazonS3Builder::from_env()
                 .with_unsigned_payload(false)
                 .with_config(AmazonS3ConfigKey::Client(ClientConfigKey::Timeout), no_limit)
@@ -161,10 +164,11 @@ impl Store {
         })
     }
 
-    /// Returns a store that takes the bucket for present if it has a tail, although it lacks the object [`OWNER`].
+    /// Returns a store that takes the bucket for present if it has a tail, although it lacks the
+    /// object [`OWNER`].
     ///
-    /// A restore must work after the loss of any object. Uploads and consumers must not use this store, because a node can
-    /// have written a tail into an empty mount point.
+    /// A restore must work after the loss of any object. Uploads and consumers must not use this
+    /// store, because a node can have written a tail into an empty mount point.
     pub(crate) fn accepting_lost_owner(self) -> Self {
         Self { accepts_lost_owner: true, ..self }
     }
@@ -180,8 +184,8 @@ impl Store {
 
     /// Stores an object as a whole.
     ///
-    /// DURABILITY: when this returns, the store has synced the object, and has the right bytes. S3 checks the bytes itself.
-    /// From all other stores, the node reads the object back.
+    /// DURABILITY: when this returns, the store has synced the object, and has the right bytes. S3
+    /// checks the bytes itself. From all other stores, the node reads the object back.
     pub(crate) async fn put(&self, path: &str, parts: Vec<Bytes>) -> Result<(), BucketError> {
         let payload = PutPayload::from_iter(parts);
         let bytes = payload.content_length();
@@ -200,7 +204,8 @@ impl Store {
         // A missing bucket is no missing object.
         self.count(within(limit, storing).await).map_err(|error| unavailable(&error))?;
         add(&self.counters.written_bytes, bytes as u64);
-        // Several nodes can write the object `owner` at the same time, and each reader of that object checks it.
+        // Several nodes can write the object `owner` at the same time, and each reader of that
+        // object checks it.
         if !is_s3 && path != OWNER && !self.has_content(path, &payload).await? {
             return Err(damaged(path, "the store returns other bytes than it has got"));
         }
@@ -308,7 +313,8 @@ impl Store {
     /// Lists the objects of a log.
     pub(crate) async fn names(&self, directory: Id) -> Result<Names, BucketError> {
         let listed = self.list(&directory_path(directory)).await?;
-        // A directory that is not mounted looks empty. Readers would cache that listing, and miss the objects afterwards.
+        // A directory that is not mounted looks empty. Readers would cache that listing, and miss
+        // the objects afterwards.
         if listed.is_empty() {
             self.check_is_there()
                 .await
@@ -334,8 +340,8 @@ impl Store {
         }
     }
 
-    /// Keeps other users of the machine out of a directory's records, as the data directory does. Other stores have
-    /// permissions of their own.
+    /// Keeps other users of the machine out of a directory's records, as the data directory does.
+    /// Other stores have permissions of their own.
     pub(crate) async fn make_private(&self) -> Result<(), BucketError> {
         let Some(root) = self.url.strip_prefix("file://") else { return Ok(()) };
         for name in ["logs", "tails"] {
@@ -361,8 +367,8 @@ impl Store {
 
     /// Returns the error of a missing object if the bucket itself is there.
     ///
-    /// A directory that is not mounted, or a deleted bucket, must not look like the loss of single objects: queues would
-    /// count failures.
+    /// A directory that is not mounted, or a deleted bucket, must not look like the loss of single
+    /// objects: queues would count failures.
     pub(crate) async fn confirm(&self, missing: BucketError) -> BucketError {
         match self.check_is_there().await {
             Ok(()) => missing,
@@ -432,7 +438,8 @@ fn error_of(path: &str, error: &object_store::Error) -> BucketError {
     }
 }
 
-/// Describes a failure without the path and the duration of its request, so that equal failures have equal texts.
+/// Describes a failure without the path and the duration of its request, so that equal failures
+/// have equal texts.
 fn unavailable(error: &object_store::Error) -> BucketError {
     let causes =
         std::iter::successors(Some(error as &dyn std::error::Error), |error| error.source());

@@ -131,8 +131,8 @@ pub(crate) fn check_tls_settings(
 
 /// Returns evidence that the server of one of `nodes` still runs, or `None` if no node has any.
 ///
-/// DURABILITY: an operator gives up the data of these nodes. A server with other settings never answers, and a broken
-/// connection can hide it from some nodes, so every node is queried.
+/// DURABILITY: an operator gives up the data of these nodes. A server with other settings never
+/// answers, and a broken connection can hide it from some nodes, so every node is queried.
 async fn find_running(context: &Context, nodes: &[NodeId], call: RequestContext) -> Option<String> {
     let own = context.node().id();
     if nodes.contains(&own) {

@@ -83,7 +83,8 @@ fn replica_limit(context: &Context) -> Option<String> {
     Some(PlacementError::NodeFull { node: context.node().id().0, resource }.to_string())
 }
 
-/// Returns the failures of the background tasks of this node, except those that have only just begun.
+/// Returns the failures of the background tasks of this node, except those that have only just
+/// begun.
 pub(crate) fn task_failures(context: &Context) -> Vec<api::TaskFailure> {
     let mut described = Vec::new();
     for failure in

@@ -1,5 +1,5 @@
-//! Moves replicas until all nodes have about the same number of them. The controller makes the moves,
-//! so they continue whatever happens to the caller.
+//! Moves replicas until all nodes have about the same number of them. The controller makes the
+//! moves, so they continue whatever happens to the caller.
 
 use quipu_engine::cluster::State;
 use quipu_engine::cluster::balance::{ReplicaMove, balance};

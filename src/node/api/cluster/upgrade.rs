@@ -40,8 +40,8 @@ pub(crate) async fn finalize(
     Ok(api::FinalizeUpgradeResponse {})
 }
 
-/// Checks that all nodes run a version with this level. The metadata may be outdated: a node registers its version after
-/// its start, and a node that is down may return with the earlier one.
+/// Checks that all nodes run a version with this level. The metadata may be outdated: a node
+/// registers its version after its start, and a node that is down may return with the earlier one.
 ///
 /// # Errors
 /// [`Error::Precondition`].

@@ -134,7 +134,8 @@ async fn wanted(context: &Context, request: &ConsumeAssign) -> Result<Vec<Wanted
     if partitions.is_empty() {
         parse_offset_spec("start", request.start.clone())?;
         if request.end.is_some() {
-            // Otherwise, a replay could succeed without the records of partitions that were just added.
+            // Otherwise, a replay could succeed without the records of partitions that were just
+            // added.
             context.state(Freshness::Recent).await?;
         }
         let count = context.lookup(topic, id).await?.topic().partitions.len() as u32;
@@ -193,8 +194,8 @@ async fn ends(
             continue;
         };
         let found = answers.next().expect("each question has an answer");
-        // Acknowledged records can wait behind an open transaction, above the high watermark. A client that has
-        // stored a record must find the record in its replay.
+        // Acknowledged records can wait behind an open transaction, above the high watermark. A
+        // client that has stored a record must find the record in its replay.
         ends.push(Some(match end {
             OffsetSpec::Latest => found.acknowledged_end,
             OffsetSpec::Offset(offset) => offset.min(found.acknowledged_end),

@@ -184,7 +184,8 @@ impl Assignments {
         actions
     }
 
-    /// Applies the newest metadata. An assignment that is revoked now has to be released by `release_by`.
+    /// Applies the newest metadata. An assignment that is revoked now has to be released by
+    /// `release_by`.
     pub(super) fn follow(
         &mut self,
         state: &State,

@@ -96,7 +96,8 @@ async fn fence_partition(
                 sleep(PAUSE).await;
             }
         }
-        // Offsets were reset in the meantime, or another member has the partition. The log rejects the next fence.
+        // Offsets were reset in the meantime, or another member has the partition. The log rejects
+        // the next fence.
     }
 }
 

@@ -67,7 +67,8 @@ pub(super) async fn join(
     if let Some(id) = requested_id {
         match propose(context, &group, &join, id, true, address.clone()).await {
             Ok(number) => returned = Some((id, number)),
-            // The group has removed the member, so the client joins as a new member, at the committed offsets.
+            // The group has removed the member, so the client joins as a new member, at the
+            // committed offsets.
             Err(error) if error.reason() == Some(ErrorReason::UnknownMemberId) => {
                 join.positions.clear();
             }
@@ -94,8 +95,8 @@ pub(super) async fn join(
     Ok(Joined { join, group, member: id, number, session, group_updates })
 }
 
-/// Returns true if this cluster has taken over the group with this id. The origin has said that it has
-/// handed over all topics of the group, so only the hand-overs have to end here.
+/// Returns true if this cluster has taken over the group with this id. The origin has said that it
+/// has handed over all topics of the group, so only the hand-overs have to end here.
 async fn has_taken_over(context: &Context, group: &Group, id: &str) -> bool {
     if group.id.uuid().to_string() != id {
         return false;

@@ -42,7 +42,8 @@ const PAUSE: Duration = Duration::from_millis(50);
 const COMMITS_MAX: usize = 64;
 /// Size of the unanswered commits above which further requests are not read, in bytes.
 const COMMITS_BYTES_MAX: usize = 1 << 20;
-/// Bounds for the pause between two look-ups of offsets that a member may have committed in a transaction.
+/// Bounds for the pause between two look-ups of offsets that a member may have committed in a
+/// transaction.
 const POLL_PAUSE_MIN: Duration = Duration::from_millis(5);
 const POLL_PAUSE_MAX: Duration = Duration::from_secs(1);
 
@@ -188,7 +189,8 @@ impl Member {
         self.pace.is_some()
     }
 
-    /// Returns the number of single records that the next message may have. 0 means that the member must commit first.
+    /// Returns the number of single records that the next message may have. 0 means that the member
+    /// must commit first.
     pub(super) fn room(&self) -> usize {
         self.pace.as_ref().map_or(MESSAGE_RECORDS_MAX, Pace::room)
     }
@@ -200,7 +202,8 @@ impl Member {
 
     /// Notes that a message with records is sent to the client.
     pub(super) fn on_delivered(&mut self, data: &api::ConsumeData) {
-        // A client that commits only the records that it gets is not slow, so offsets after the last record do not count.
+        // A client that commits only the records that it gets is not slow, so offsets after the
+        // last record do not count.
         let Some(end_offset) = end_of_records(data) else { return };
         self.active_at = Instant::now();
         self.assignments.on_delivered(data.assignment_id, end_offset);
@@ -233,8 +236,9 @@ impl Member {
         Ok(())
     }
 
-    /// Adds a commit to the queue. Commits without an answer are merged while they wait. Otherwise, a member that commits
-    /// each small message could process only as many messages as its partitions can sync.
+    /// Adds a commit to the queue. Commits without an answer are merged while they wait. Otherwise,
+    /// a member that commits each small message could process only as many messages as its
+    /// partitions can sync.
     fn enqueue(&mut self, commit: api::ConsumeCommit) {
         if let Some(Queued::Commit(last)) = self.queue.back_mut()
             && last.request_id == 0
@@ -270,7 +274,8 @@ impl Member {
     /// Cancel safe: work that has begun continues with the next call.
     ///
     /// # Errors
-    /// The client is no longer a member, a partition cannot be claimed, or a commit without an answer has failed.
+    /// The client is no longer a member, a partition cannot be claimed, or a commit without an
+    /// answer has failed.
     pub(super) async fn step(&mut self) -> Result<(), Error> {
         if self.is_paced() && self.polling.is_none() && self.has_uncommitted() {
             self.polling = Some(self.poll_offsets());
@@ -528,7 +533,8 @@ impl Member {
                     self.assignments.on_committed(assignment_id, next_offset);
                     Outcome::NextOffset(next_offset)
                 }
-                // The client does not read answers, so it would continue as if the offset were committed.
+                // The client does not read answers, so it would continue as if the offset were
+                // committed.
                 Err(error) if request_id == 0 && !is_obsolete(&error) => return Err(error),
                 Err(error) => Outcome::Error(error.detail()),
             };
@@ -543,8 +549,9 @@ impl Member {
         Ok(())
     }
 
-    /// Looks up the committed offsets of assignments with uncommitted records, after a pause. A member can commit with
-    /// `Write` or `CommitOffsets`, also at another node. Without this, such a member would get no further records.
+    /// Looks up the committed offsets of assignments with uncommitted records, after a pause. A
+    /// member can commit with `Write` or `CommitOffsets`, also at another node. Without this, such
+    /// a member would get no further records.
     fn poll_offsets(&self) -> Polling {
         let pause = if self.commits_on_stream {
             POLL_PAUSE_MAX
@@ -566,7 +573,8 @@ impl Member {
             let found = lag::measure(&context, group, logs, call).await;
             let mut offsets = Vec::new();
             for ((assignment_id, _, generation), found) in uncommitted.into_iter().zip(found) {
-                // After an error, the next look-up asks again. The offset of another generation can come from a reset.
+                // After an error, the next look-up asks again. The offset of another generation can
+                // come from a reset.
                 if let Ok(found) = found
                     && found.generation == generation
                 {
@@ -601,8 +609,9 @@ impl Member {
     }
 }
 
-/// Returns true if a member continues after a commit has failed with this error. Either the assignment has ended, for
-/// example by a reset of the offsets, or a transaction of the member has committed a later offset first.
+/// Returns true if a member continues after a commit has failed with this error. Either the
+/// assignment has ended, for example by a reset of the offsets, or a transaction of the member has
+/// committed a later offset first.
 fn is_obsolete(error: &Error) -> bool {
     use ErrorReason::{IllegalGeneration, OffsetRegressed, PartitionNotAssigned};
     matches!(error.reason(), Some(PartitionNotAssigned | IllegalGeneration | OffsetRegressed))

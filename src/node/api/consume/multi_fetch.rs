@@ -198,7 +198,8 @@ impl MultiFetcher {
         self.credit -= i64::from(bytes);
     }
 
-    /// Returns true if `has_records` is true and there is no credit for them. Counts the first time.
+    /// Returns true if `has_records` is true and there is no credit for them. Counts the first
+    /// time.
     pub(super) fn is_stalled(&mut self, has_records: bool) -> bool {
         let is_stalled = has_records && self.credit <= 0;
         if is_stalled && !std::mem::replace(&mut self.is_stalled, true) {
@@ -244,7 +245,8 @@ impl MultiFetcher {
         self.ready.retain(|ready| *ready != key);
     }
 
-    /// Reads a partition again from an offset of its last event, after the other partitions that have records.
+    /// Reads a partition again from an offset of its last event, after the other partitions that
+    /// have records.
     pub(super) fn rewind(&mut self, key: u64, offset: u64) {
         let Some(part) = self.parts.get_mut(&key) else { return };
         assert_ne!(part.at, ReadState::Read, "a running read would move the position of {key}");
@@ -391,7 +393,8 @@ impl MultiFetcher {
         let part = self.parts.get_mut(&key)?;
         let reads_leader = part.reads_leader;
         if fetch::waits_for_bucket(&error) {
-            // The stream stays open however long the bucket is down, because its other partitions may not need the bucket.
+            // The stream stays open however long the bucket is down, because its other partitions
+            // may not need the bucket.
             part.failing_since = None;
             self.wait(key, sleep(BUCKET_POLL).map(move |()| reads_leader));
             return None;
@@ -459,8 +462,9 @@ impl MultiFetcher {
 
 /// Returns the filter of a group for records that were just read.
 ///
-/// DURABILITY: the metadata of this node can lag. A replaced filter would skip records that were stored after its
-/// replacement, so a filter is used only after the newest metadata has confirmed it.
+/// DURABILITY: the metadata of this node can lag. A replaced filter would skip records that were
+/// stored after its replacement, so a filter is used only after the newest metadata has confirmed
+/// it.
 async fn current_filter(
     context: &Context,
     group: Id,
@@ -477,8 +481,8 @@ async fn current_filter(
     parse_filter(&text_in(context.state(Freshness::Linearizable).await?)?)
 }
 
-/// Waits until the local replica may have more records. Returns true if the leader has some that the
-/// replica does not get, because its disk is full or hangs, or it has stopped.
+/// Waits until the local replica may have more records. Returns true if the leader has some that
+/// the replica does not get, because its disk is full or hangs, or it has stopped.
 async fn wait_for_replica(
     context: Context,
     handle: Handle,

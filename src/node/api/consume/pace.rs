@@ -1,17 +1,18 @@
 //! Limits the uncommitted records of a member that sets no credit. Pure.
 //!
-//! The simplest member processes one message after the other. If the node sent as much as the connection
-//! takes, a slow member would have hours of work in its buffers. A partition can move to another member
-//! only after that work, and the member would read no other message before then.
+//! The simplest member processes one message after the other. If the node sent as much as the
+//! connection takes, a slow member would have hours of work in its buffers. A partition can move to
+//! another member only after that work, and the member would read no other message before then.
 //!
-//! So the node measures the member by its commits. The *window* is the number of records that the member
-//! has committed in its last second of work, plus one. It begins at one record, and at most doubles with
-//! each window that is committed. For example, a member that needs 70 ms for a record gets a window of 15
-//! records, in messages of 3 records.
+//! So the node measures the member by its commits. The *window* is the number of records that the
+//! member has committed in its last second of work, plus one. It begins at one record, and at most
+//! doubles with each window that is committed. For example, a member that needs 70 ms for a record
+//! gets a window of 15 records, in messages of 3 records.
 //!
-//! Some members have a fixed cost for each message, such as a transaction. With single records, they look as slow as a
-//! member that has this cost for each record. So a message may take a few times as long as a single record has taken. If
-//! the cost is fixed, each message is then larger than the one before.
+//! Some members have a fixed cost for each message, such as a transaction. With single records,
+//! they look as slow as a member that has this cost for each record. So a message may take a few
+//! times as long as a single record has taken. If the cost is fixed, each message is then larger
+//! than the one before.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -22,13 +23,15 @@ use super::records::MESSAGE_RECORDS_MAX;
 
 /// The processing time for which a member gets records in advance.
 const WORK_AHEAD: Duration = Duration::from_secs(1);
-/// Number of messages in a window. The member processes one message while the commit of another is on its way.
+/// Number of messages in a window. The member processes one message while the commit of another is
+/// on its way.
 const MESSAGES_PER_WINDOW: usize = 4;
 /// The time that a message may take, as a multiple of the time of a single record.
 const MESSAGE_TIME_FACTOR: f64 = 2.5;
 /// The upper limit for the time that [`MESSAGE_TIME_FACTOR`] allows.
 const MESSAGE_TIME_MAX: Duration = Duration::from_secs(5);
-/// The largest window, in records. It limits the backlog of a member that was fast and suddenly becomes slow.
+/// The largest window, in records. It limits the backlog of a member that was fast and suddenly
+/// becomes slow.
 const WINDOW_MAX: usize = 4_000;
 /// Size of the uncommitted records from which no further ones are sent, in bytes.
 const BYTES_MAX: usize = 16 << 20;
@@ -53,9 +56,11 @@ pub(super) struct Pace {
     sent: VecDeque<Sent>,
     records: usize,
     bytes: usize,
-    /// The time since which the member has had records and has committed none. `None` while it has no records.
+    /// The time since which the member has had records and has committed none. `None` while it has
+    /// no records.
     busy_since: Option<Instant>,
-    /// The recent time in which the member had records, and the number of records that it committed in that time.
+    /// The recent time in which the member had records, and the number of records that it committed
+    /// in that time.
     work_time: Duration,
     work_records: f64,
     /// The time that the member needed when it last committed a single record.
@@ -63,7 +68,8 @@ pub(super) struct Pace {
 }
 
 impl Pace {
-    /// Returns the number of records that the next message may have. 0 means that the member must commit first.
+    /// Returns the number of records that the next message may have. 0 means that the member must
+    /// commit first.
     pub(super) fn room(&self) -> usize {
         let window = (1 + self.work_records as usize).min(WINDOW_MAX);
         let message_time = self.single_time.mul_f64(MESSAGE_TIME_FACTOR).min(MESSAGE_TIME_MAX);
@@ -123,7 +129,8 @@ impl Pace {
             if sent.assignment_id != assignment_id {
                 continue;
             }
-            // If the offsets of a message have gaps, a part of the message can count as uncommitted for longer.
+            // If the offsets of a message have gaps, a part of the message can count as uncommitted
+            // for longer.
             let offsets_left = sent.end_offset.saturating_sub(next_offset);
             let left = offsets_left.min(sent.records as u64) as usize;
             self.records -= sent.records - left;

@@ -1,8 +1,8 @@
 //! Converts batches for readers.
 //!
-//! [`to_plain`] decompresses a batch, and removes the records that the reader does not want. Its batches have no gaps
-//! between their offsets, also if they come from a compacted batch. [`Records`] turns such batches into the single
-//! records that clients get by default.
+//! [`to_plain`] decompresses a batch, and removes the records that the reader does not want. Its
+//! batches have no gaps between their offsets, also if they come from a compacted batch.
+//! [`Records`] turns such batches into the single records that clients get by default.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -24,7 +24,8 @@ use crate::api::error::Error;
 /// The maximum length of a message with several converted records, in bytes.
 pub(super) const PLAIN_BYTES: usize = 256 << 10;
 
-/// The maximum number of single records in a message of a stream. A simple member commits after each message.
+/// The maximum number of single records in a message of a stream. A simple member commits after
+/// each message.
 pub(super) const MESSAGE_RECORDS_MAX: usize = 500;
 /// The maximum size of the single records in a message of a stream, in bytes.
 pub(super) const MESSAGE_BYTES: usize = 1 << 20;
@@ -48,8 +49,8 @@ pub(crate) struct Records {
     pub(crate) taken: Vec<StoredRecord>,
     /// The size of `taken` in the message.
     pub(crate) encoded_bytes: usize,
-    /// The size of `taken` in the message, and that of its structs. An empty header has 2 bytes in a batch, and
-    /// 56 bytes as a struct.
+    /// The size of `taken` in the message, and that of its structs. An empty header has 2 bytes in
+    /// a batch, and 56 bytes as a struct.
     weight: usize,
     weight_max: usize,
     records_max: usize,
@@ -69,11 +70,13 @@ impl Records {
         }
     }
 
-    /// Moves records from the front of an uncompressed batch into the message, without copies of keys and values.
-    /// Returns false if the message is full. The batch then describes its remaining records, except for its checksum.
+    /// Moves records from the front of an uncompressed batch into the message, without copies of
+    /// keys and values. Returns false if the message is full. The batch then describes its
+    /// remaining records, except for its checksum.
     ///
     /// # Errors
-    /// [`Error::MessageTooLarge`] if the first record of the message is larger than the client accepts.
+    /// [`Error::MessageTooLarge`] if the first record of the message is larger than the client
+    /// accepts.
     pub(crate) fn take_from(&mut self, plain: &mut StoredBatch) -> Result<bool, Error> {
         while plain.record_count > 0 {
             if self.taken.len() >= self.records_max {

@@ -31,10 +31,11 @@ use crate::peer::{CallSource, RequestContext};
 const OUTBOX_MAX: usize = 64;
 /// The heartbeat interval of streams without a group.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
-/// Time after which a slow member gets the records of its next partition. One read can be hours of work for such a member.
+/// Time after which a slow member gets the records of its next partition. One read can be hours of
+/// work for such a member.
 const TURN_MAX: Duration = Duration::from_secs(1);
-/// Time for which a stream that has to end waits for the last commits of a paced member. The member would otherwise
-/// process these records again on its next stream.
+/// Time for which a stream that has to end waits for the last commits of a paced member. The member
+/// would otherwise process these records again on its next stream.
 const LAST_COMMITS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The connection's side of a stream.
@@ -56,8 +57,8 @@ pub(super) struct Stream {
 ///
 /// * The fetcher reads only while `outbox` and `unsent` are empty. So a client that does not read
 ///   uses the memory of one turn at most.
-/// * A message with records is sent only if the client has given credit or has committed enough, and if the quota of its
-///   user allows it.
+/// * A message with records is sent only if the client has given credit or has committed enough,
+///   and if the quota of its user allows it.
 struct Running {
     stream: Stream,
     feed: MultiFetcher,
@@ -80,7 +81,8 @@ struct Running {
     /// The reason why the stream has to end, and the time until which the stream waits for commits.
     ending: Option<(End, Instant)>,
     sent_at: Instant,
-    /// The time at which the stream checks again whether the quota of the user allows records. Other responses do not wait.
+    /// The time at which the stream checks again whether the quota of the user allows records.
+    /// Other responses do not wait.
     throttled_until: Option<Instant>,
 }
 
@@ -145,7 +147,8 @@ impl Stream {
         running.run().await
     }
 
-    /// Serves a client that names its partitions, until it disconnects or the partitions have reached their ends.
+    /// Serves a client that names its partitions, until it disconnects or the partitions have
+    /// reached their ends.
     pub(super) async fn run_assigned(
         self,
         request: api::ConsumeAssign,
@@ -185,7 +188,8 @@ impl Running {
         }
     }
 
-    /// Returns true if records have to wait for the quota, which all streams and calls of the user share.
+    /// Returns true if records have to wait for the quota, which all streams and calls of the user
+    /// share.
     fn is_throttled(&mut self) -> bool {
         if self.throttled_until.is_none() && self.unsent.is_some() {
             let delay = self.stream.throttle.count_read(0).min(RECHECK_INTERVAL);
@@ -297,7 +301,8 @@ impl Running {
         self.outbox.push_back(Response::Assigned(api::ConsumeAssigned { assignments }));
     }
 
-    /// Returns the number of single records that the next message may have. With 0, no records are sent in any form.
+    /// Returns the number of single records that the next message may have. With 0, no records are
+    /// sent in any form.
     fn room(&self) -> usize {
         match &self.member {
             Some(member) if member.is_leaving() || self.ending.is_some() => 0,

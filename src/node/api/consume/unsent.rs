@@ -1,8 +1,9 @@
 //! The batches of a stream that were read and not sent yet.
 //!
-//! Batches are sent as they are stored, or converted: decompressed, filtered, or without their first or last records.
-//! Converted records take memory in the [read buffer](crate::api::read_buffer). They are sent in parts,
-//! and only the parts that the client is about to read are kept.
+//! Batches are sent as they are stored, or converted: decompressed, filtered, or without their
+//! first or last records. Converted records take memory in the [read
+//! buffer](crate::api::read_buffer). They are sent in parts, and only the parts that the client is
+//! about to read are kept.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -21,15 +22,16 @@ use crate::api::convert::encoded_bytes;
 use crate::api::error::Error;
 use crate::api::limits::read_buffer::{Disconnect, Space};
 
-/// Time without a sent part after which the other parts are dropped. They are converted again when the
-/// client reads on.
+/// Time without a sent part after which the other parts are dropped. They are converted again when
+/// the client reads on.
 const KEPT_FOR: Duration = Duration::from_secs(1);
 
 /// The rest of the batches of one read.
 pub(super) struct Unsent {
     /// Stored batches. The first one may be sent in part.
     batches: VecDeque<api::StoredBatch>,
-    /// The offsets that are still to send. There can be offsets among them whose records are not shown.
+    /// The offsets that are still to send. There can be offsets among them whose records are not
+    /// shown.
     offsets: Range<u64>,
     form: Form,
     filter: Option<Arc<Filter>>,
@@ -52,7 +54,8 @@ struct Part {
 }
 
 impl Unsent {
-    /// Creates the state for the batches between two offsets. Records outside of these offsets are left out.
+    /// Creates the state for the batches between two offsets. Records outside of these offsets are
+    /// left out.
     pub(super) fn new(
         batches: Vec<api::StoredBatch>,
         offsets: Range<u64>,
@@ -91,8 +94,9 @@ impl Unsent {
         !self.parts.is_empty() || self.converting.is_some()
     }
 
-    /// Returns the next message: from a converted part, or from the batches that need no conversion. Returns
-    /// `None` if the next batch needs conversion. `records_max` applies only to [`Form::Records`].
+    /// Returns the next message: from a converted part, or from the batches that need no
+    /// conversion. Returns `None` if the next batch needs conversion. `records_max` applies only to
+    /// [`Form::Records`].
     ///
     /// # Errors
     /// [`Error::MessageTooLarge`].
@@ -131,8 +135,8 @@ impl Unsent {
         Ok(Some(data))
     }
 
-    /// Converts the first batches, if that is necessary and there is memory. Drops converted parts if the
-    /// client reads none.
+    /// Converts the first batches, if that is necessary and there is memory. Drops converted parts
+    /// if the client reads none.
     ///
     /// Cancel safe: a conversion that has begun continues with the next call.
     pub(super) async fn prepare(&mut self, context: &Context) -> Result<(), Error> {
@@ -160,8 +164,9 @@ impl Unsent {
     }
 }
 
-/// Returns the first batch, and the small batches that can share its message. A slow producer compresses each record
-/// alone, and a reader with a transaction for each message would never catch up if each record were a message.
+/// Returns the first batch, and the small batches that can share its message. A slow producer
+/// compresses each record alone, and a reader with a transaction for each message would never catch
+/// up if each record were a message.
 fn to_convert_together(batches: &VecDeque<api::StoredBatch>, form: Form) -> Vec<api::StoredBatch> {
     let mut together = Vec::new();
     let mut bytes = 0;
@@ -184,7 +189,8 @@ pub(super) fn end_of_records(data: &api::ConsumeData) -> Option<u64> {
     Some(last.base_offset + u64::from(last.record_count))
 }
 
-/// Moves records from the front of `batches` into a message, until the message is full or a batch is not ready.
+/// Moves records from the front of `batches` into a message, until the message is full or a batch
+/// is not ready.
 fn fill(
     data: &mut api::ConsumeData,
     batches: &mut VecDeque<api::StoredBatch>,

@@ -78,8 +78,9 @@ async fn inspect_local(
         Confirmation::Leader if handle.is_leader() => handle.status().high_watermark,
         Confirmation::Leader => return Err(context.not_leader(handle.log())),
     };
-    // DURABILITY: the held offset is read before the committed one. In the other order, a transaction that commits in
-    // between would appear in neither, and the next member would process its records again.
+    // DURABILITY: the held offset is read before the committed one. In the other order, a
+    // transaction that commits in between would appear in neither, and the next member would
+    // process its records again.
     let may_be_held =
         matches!(confirmation, Confirmation::Majority) || handle.status().has_open_transactions;
     let held = if may_be_held { handle.held_offset(group).await? } else { None };

@@ -56,8 +56,8 @@ impl Commit {
     }
 }
 
-/// Commits those offsets of a group that are valid, each in its partition. Returns the outcomes in the order of the
-/// commits.
+/// Commits those offsets of a group that are valid, each in its partition. Returns the outcomes in
+/// the order of the commits.
 ///
 /// A commit can be repeated: the same offset has no further effect.
 pub(crate) async fn commit(
@@ -242,7 +242,8 @@ fn target_of(
     Ok(partitions::target(topic, offset.partition))
 }
 
-/// Adds the current generations to the commits of a client without membership. A later member fences this client.
+/// Adds the current generations to the commits of a client without membership. A later member
+/// fences this client.
 async fn add_generations(
     context: &Context,
     group: &Group,
@@ -435,8 +436,8 @@ pub(crate) async fn reset(
 /// The state of a group in a partition before a reset, and its new offset.
 type Change = (GroupOffset, u64);
 
-/// Resets offsets in the logs of the partitions, and makes the members restart from there. Returns the changes that
-/// were made.
+/// Resets offsets in the logs of the partitions, and makes the members restart from there. Returns
+/// the changes that were made.
 ///
 /// If the call ends between the two steps, the next commit of each member is rejected, and the
 /// member restarts then: see [`execute_in_generation`].

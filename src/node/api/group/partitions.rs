@@ -89,7 +89,8 @@ pub(crate) fn named(
     Ok(named.into_values().collect())
 }
 
-/// Fails unless the group reads a topic. Otherwise, a user of the group could write to the logs of other topics.
+/// Fails unless the group reads a topic. Otherwise, a user of the group could write to the logs of
+/// other topics.
 pub(super) fn check_reads(group: &Group, topic: &Topic) -> Result<(), Error> {
     if subscription::reads(group, topic) {
         return Ok(());

@@ -1,7 +1,7 @@
 //! Subscribe and Unsubscribe: change the filters of a group, and the topics of a queue.
 //!
-//! Each call reads the group, and proposes a change for the generation that it has read. If the group
-//! has changed in the meantime, the call begins again.
+//! Each call reads the group, and proposes a change for the generation that it has read. If the
+//! group has changed in the meantime, the call begins again.
 
 use quipu_engine::cluster::command::{CommandKind, Topic};
 use quipu_engine::cluster::{Rejection, State};
@@ -80,7 +80,8 @@ async fn try_subscribe(
     {
         caller.check(&[Need::new(Permission::Admin, Object::Name, "")].as_slice()).await?;
     }
-    // The queue may have passed records since it has unsubscribed, and a reset would repeat or drop its open records.
+    // The queue may have passed records since it has unsubscribed, and a reset would repeat or drop
+    // its open records.
     let start = partitions::parse_start_offset(request.start.clone(), "start");
     if is_ending && !matches!(start, Ok(StartOffset::Latest(_))) {
         return Err(Error::Precondition(format!(
@@ -121,8 +122,8 @@ async fn try_subscribe(
     propose(context, &group, subscription, false).await
 }
 
-/// Sets the offsets of a queue in a topic that it does not read yet. The partitions can still have the offsets of an
-/// earlier subscription.
+/// Sets the offsets of a queue in a topic that it does not read yet. The partitions can still have
+/// the offsets of an earlier subscription.
 async fn set_start(
     context: &Context,
     queue: &Group,
@@ -131,8 +132,8 @@ async fn set_start(
     call: RequestContext,
 ) -> Result<(), Error> {
     let resets = resets(context, queue, partitions, start, call).await?;
-    // DURABILITY: another call can have added the topic meanwhile. Offsets that were read after that would skip
-    // records of its subscription.
+    // DURABILITY: another call can have added the topic meanwhile. Offsets that were read after
+    // that would skip records of its subscription.
     let newest = context.state(Freshness::Linearizable).await?;
     if newest.groups().get(queue.id).is_none_or(|now| now.generation != queue.generation) {
         return Err(Rejection::Stale.into());
@@ -186,11 +187,13 @@ async fn log_ends(
     let latest =
         partitions.iter().map(|partition| (OffsetSpec::Latest, partition.target)).collect();
     let found = look_up(context, topic, latest, call).await?;
-    // DURABILITY: the high watermark would leave out acknowledged records behind an open transaction.
+    // DURABILITY: the high watermark would leave out acknowledged records behind an open
+    // transaction.
     Ok(LogEnds { offsets: found.iter().map(|end| end.acknowledged_end).collect() })
 }
 
-/// Removes the topic of an ending subscription from its queue, if all records before the end are finished.
+/// Removes the topic of an ending subscription from its queue, if all records before the end are
+/// finished.
 pub(crate) async fn remove_if_finished(
     context: &Context,
     state: &State,
@@ -215,10 +218,12 @@ pub(crate) async fn remove_if_finished(
     propose(context, queue, subscription.clone(), true).await
 }
 
-/// Returns the subscription for a topic or pattern of a group. `None` if the group does not read the topic.
+/// Returns the subscription for a topic or pattern of a group. `None` if the group does not read
+/// the topic.
 fn existing(context: &Context, group: &Group, topic: &str) -> Result<Option<Subscription>, Error> {
     check_cluster(context, group)?;
-    // If only some topics have moved, both clusters have the group. A change counts only in the cluster of its topic.
+    // If only some topics have moved, both clusters have the group. A change counts only in the
+    // cluster of its topic.
     let state = context.node().state();
     if state.topic_named(topic).is_some_and(|topic| is_elsewhere(&state, group, topic)) {
         return Err(context.read_only_error(topic));

@@ -1,8 +1,9 @@
 //! Limits the number of calls that a node serves at a time.
 //!
-//! With one pool for all users, a single user could open silent streams until the node refuses all other users. So the
-//! limit keeps a reserve: a user gets at most nine tenths of the calls that the other users leave free. For example, one
-//! user can take 18,000 of 20,000 calls, and a second one 1,800 of the remaining 2,000.
+//! With one pool for all users, a single user could open silent streams until the node refuses all
+//! other users. So the limit keeps a reserve: a user gets at most nine tenths of the calls that the
+//! other users leave free. For example, one user can take 18,000 of 20,000 calls, and a second one
+//! 1,800 of the remaining 2,000.
 
 use std::collections::HashMap;
 use std::net::IpAddr;

@@ -11,7 +11,8 @@ use tokio::task::spawn_blocking;
 
 use crate::api::Error;
 
-/// Computations that decompress or copy more bytes run on other threads. That many take less than a millisecond.
+/// Computations that decompress or copy more bytes run on other threads. That many take less than a
+/// millisecond.
 const COMPUTED_HERE_MAX: usize = 256 << 10;
 
 thread_local! {
@@ -32,9 +33,9 @@ impl ThreadBudget {
         Self(Arc::new(Semaphore::new(threads_max)))
     }
 
-    /// Runs a computation about records: at once, or on another thread if it takes long. `bytes` is the number of
-    /// bytes that it decompresses or copies. Checksums and the search for the ends of records take a tenth of
-    /// the time, so they do not count.
+    /// Runs a computation about records: at once, or on another thread if it takes long. `bytes` is
+    /// the number of bytes that it decompresses or copies. Checksums and the search for the ends of
+    /// records take a tenth of the time, so they do not count.
     ///
     /// The computation gets a buffer for decompressed records.
     pub(in crate::api) fn compute<T: Send + 'static>(

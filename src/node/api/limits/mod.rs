@@ -37,14 +37,16 @@ use super::outbound::endpoint::AllowList;
 
 /// Maximum size of a response with more than one batch, in bytes.
 pub const RESPONSE_BYTES_MAX: usize = 3_670_016;
-/// Maximum size of a batch, in bytes, unless its topic has another one. The response with such a batch fits a message.
+/// Maximum size of a batch, in bytes, unless its topic has another one. The response with such a
+/// batch fits a message.
 pub const BATCH_BYTES: u32 = RESPONSE_BYTES_MAX as u32;
 /// Maximum size of a record, in bytes, unless its topic has another one.
 pub const RECORD_BYTES: u32 = 1 << 20;
 /// The largest limits that a topic can have.
 pub const BATCH_BYTES_MAX: u32 = batch::Limits::LARGEST.batch_bytes_max;
 pub const RECORD_BYTES_MAX: u32 = batch::Limits::LARGEST.record_bytes_max;
-/// Maximum size of a request with a batch, in bytes. As it arrives, it counts for the memory of its client.
+/// Maximum size of a request with a batch, in bytes. As it arrives, it counts for the memory of its
+/// client.
 pub const PRODUCE_MESSAGE_BYTES_MAX: usize = PAYLOAD_BYTES_MAX as usize + (1 << 20);
 /// Maximum number of partitions that one request may name.
 pub const NAMED_PARTITIONS_MAX: usize = 1_000;
@@ -67,8 +69,8 @@ pub struct Limits {
     pub handshake_timeout: Duration,
     /// Time limit for the arrival of a unary request.
     pub body_timeout: Duration,
-    /// Maximum age of a client's connection; `None` for no limit. After that its streams end, and the
-    /// client reconnects.
+    /// Maximum age of a client's connection; `None` for no limit. After that its streams end, and
+    /// the client reconnects.
     pub connection_age_max: Option<Duration>,
     /// Maximum time for which a client of `Consume` may process records without a commit, or leave
     /// records unread.
@@ -79,8 +81,9 @@ pub struct Limits {
     pub peer_streams_max: u32,
     /// Maximum number of concurrent calls, including streams.
     pub requests_in_flight_max: usize,
-    /// Memory for all that the node holds for clients. One half is for converted records that they have not read yet:
-    /// see [`super::read_buffer`]. The other one is for the rest: see [`quipu_protocol::proto::stream::ClientMemory`].
+    /// Memory for all that the node holds for clients. One half is for converted records that they
+    /// have not read yet: see [`super::read_buffer`]. The other one is for the rest: see
+    /// [`quipu_protocol::proto::stream::ClientMemory`].
     pub client_memory_bytes: usize,
     /// Maximum number of concurrent reads that may wait for a disk.
     pub cold_reads_max: usize,

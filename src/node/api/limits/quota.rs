@@ -1,16 +1,20 @@
 //! Quotas: keeps one user from taking the capacity that other users need.
 //!
-//! Each node counts the bytes, connections and calls of each user, over all protocols, and compares them with the user's
-//! quota in the metadata. A client above its quota waits. The client gets an error only if the wait would outlast its
-//! deadline, or for one connection too many. The request then had no effect, and clients repeat it.
+//! Each node counts the bytes, connections and calls of each user, over all protocols, and compares
+//! them with the user's quota in the metadata. A client above its quota waits. The client gets an
+//! error only if the wait would outlast its deadline, or for one connection too many. The request
+//! then had no effect, and clients repeat it.
 //!
-//! * A write waits **before** it is stored and counted, so a request that is cancelled during the wait has changed nothing.
-//! * A read is counted **after** it, when its size is known, and the next read waits. So no lease of a queue runs out while
-//!   its record waits for the quota.
-//! * Commits, acknowledgements and other *changes* fill the logs, too. They have a second allowance with the rate for
-//!   writes, so that the producers of a user do not make its workers lose their leases.
+//! * A write waits **before** it is stored and counted, so a request that is cancelled during the
+//!   wait has changed nothing.
+//! * A read is counted **after** it, when its size is known, and the next read waits. So no lease
+//!   of a queue runs out while its record waits for the quota.
+//! * Commits, acknowledgements and other *changes* fill the logs, too. They have a second allowance
+//!   with the rate for writes, so that the producers of a user do not make its workers lose their
+//!   leases.
 //!
-//! The quotas for partitions and groups are in `engine/cluster/users.rs`, because only the metadata can count these exactly.
+//! The quotas for partitions and groups are in `engine/cluster/users.rs`, because only the metadata
+//! can count these exactly.
 
 use std::collections::{HashMap, HashSet};
 use std::pin::pin;
@@ -32,11 +36,13 @@ use super::rate::RateLimit;
 use crate::api::counters::add;
 use crate::api::{Context, Error};
 
-/// The lowest rate of a quota, in bytes per second. With less, clients would time out while they wait after one batch.
+/// The lowest rate of a quota, in bytes per second. With less, clients would time out while they
+/// wait after one batch.
 pub(crate) const RATE_MIN: u64 = 64 << 10;
 /// The longest wait of a call. Most clients give up after 30 seconds.
 pub(crate) const WAIT_MAX: Duration = Duration::from_secs(20);
-/// The time for which an unused rate is saved. It lets a user reach its rate although its requests have gaps.
+/// The time for which an unused rate is saved. It lets a user reach its rate although its requests
+/// have gaps.
 const BURST: Duration = Duration::from_millis(500);
 /// The longest time after which a waiting request notices a change of the quota.
 pub(crate) const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -59,7 +65,8 @@ pub(crate) struct Usage {
     pub(crate) calls: AtomicU64,
     /// The time for which the quota has delayed requests, in microseconds.
     pub(crate) throttled_us: AtomicU64,
-    /// The limit of calls, and its permits. A changed limit gets new permits, so running calls do not count for it.
+    /// The limit of calls, and its permits. A changed limit gets new permits, so running calls do
+    /// not count for it.
     call_permits: Mutex<Option<(u32, Arc<Semaphore>)>>,
 }
 
@@ -84,7 +91,8 @@ pub(crate) struct Slot {
     _permit: Option<OwnedSemaphorePermit>,
 }
 
-/// The users that a connection counts for. A proxy can send the calls of several users over one connection.
+/// The users that a connection counts for. A proxy can send the calls of several users over one
+/// connection.
 #[derive(Debug, Default)]
 pub(crate) struct ConnectionSlots(Mutex<Vec<Slot>>);
 
@@ -165,7 +173,8 @@ impl Throttle {
         Some((usage, quota.unwrap_or_default()))
     }
 
-    /// Waits until the user may write, and counts `bytes`. Writes get their turn in the order of their arrival.
+    /// Waits until the user may write, and counts `bytes`. Writes get their turn in the order of
+    /// their arrival.
     ///
     /// # Errors
     /// [`Error::AboveQuota`] after `wait_max`.
@@ -232,7 +241,8 @@ impl Throttle {
         usage.read.add(bytes, quota.read_bytes_per_second)
     }
 
-    /// Returns the largest size of a read that keeps the following wait short: the quota for one second.
+    /// Returns the largest size of a read that keeps the following wait short: the quota for one
+    /// second.
     pub(crate) fn read_bytes_max(&self) -> u32 {
         let Some((_, quota)) = self.current() else { return u32::MAX };
         match quota.read_bytes_per_second {
@@ -315,7 +325,8 @@ impl Drop for Slot {
     }
 }
 
-/// Returns the topics of the users whose replicas on this node have reached their quota for stored bytes.
+/// Returns the topics of the users whose replicas on this node have reached their quota for stored
+/// bytes.
 pub(crate) fn find_full_topics(state: &State, replicas: &[ReplicaSize]) -> FullTopics {
     let mut full = FullTopics::new();
     for user in state.users() {

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// A token bucket that can go into debt. A batch cannot be split, so a batch of any size passes, and the next batch waits
-/// until the debt is paid.
+/// A token bucket that can go into debt. A batch cannot be split, so a batch of any size passes,
+/// and the next batch waits until the debt is paid.
 #[derive(Debug, Default)]
 pub(crate) struct RateLimit {
     /// The time for which an unused rate is saved.

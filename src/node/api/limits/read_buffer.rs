@@ -1,13 +1,13 @@
 //! Limits the memory of records that clients have not read yet.
 //!
-//! Most records are sent from the page cache. Decompressed records and records from other nodes need
-//! memory of their own until the client has read them. Their bytes are counted here. They get half of the memory for
-//! clients, see [`crate::api::limits::Limits::client_memory_bytes`].
+//! Most records are sent from the page cache. Decompressed records and records from other nodes
+//! need memory of their own until the client has read them. Their bytes are counted here. They get
+//! half of the memory for clients, see [`crate::api::limits::Limits::client_memory_bytes`].
 //!
 //! * If the buffer is full, calls wait before they get further records.
-//! * Then the node also closes the connection whose records have waited longest, if that is more than
-//!   [`UNREAD_MAX`]. The end of the call would not free the memory: the HTTP library keeps what it has
-//!   got until the client reads it.
+//! * Then the node also closes the connection whose records have waited longest, if that is more
+//!   than [`UNREAD_MAX`]. The end of the call would not free the memory: the HTTP library keeps
+//!   what it has got until the client reads it.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};

@@ -61,13 +61,15 @@ pub(super) async fn produce_by_key(
     respond(record_partitions, stored)
 }
 
-/// Splits the batch of a request without a partition. Returns the other fields for its parts. The records without a key get
-/// one partition: the hash of the message id selects it, so that a repetition goes there, too.
+/// Splits the batch of a request without a partition. Returns the other fields for its parts. The
+/// records without a key get one partition: the hash of the message id selects it, so that a
+/// repetition goes there, too.
 async fn split_request(
     context: &Context,
     request: ProduceRequest,
 ) -> Result<(ProduceRequest, SplitBatch), Error> {
-    // With an outdated number of partitions, two records of a key would get into different partitions, in no order.
+    // With an outdated number of partitions, two records of a key would get into different
+    // partitions, in no order.
     context.state(Freshness::Recent).await?;
     let found = context.lookup(&request.topic, &request.topic_id).await?;
     let count = found.topic().partitions.len() as u32;

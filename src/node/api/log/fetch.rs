@@ -36,7 +36,8 @@ const WAIT_MAX: Duration = Duration::from_secs(30);
 const READ_TIME: Duration = Duration::from_millis(100);
 /// Pause while the leader's disk is full or a replica is being opened.
 const PAUSE: Duration = Duration::from_millis(20);
-/// Time in which a quorum must confirm a leader that lacks the requested offset. Then other replicas are tried.
+/// Time in which a quorum must confirm a leader that lacks the requested offset. Then other
+/// replicas are tried.
 const CONFIRM_TIME: Duration = Duration::from_secs(3);
 
 /// The parameters of a read, within their limits.
@@ -95,7 +96,8 @@ pub(crate) fn waits_for_bucket(error: &Error) -> bool {
     error.reason() == Some(ErrorReason::BucketUnavailable)
 }
 
-/// Returns the stored batches for a fetch request. `client` is the connection of the client that reads the response.
+/// Returns the stored batches for a fetch request. `client` is the connection of the client that
+/// reads the response.
 pub(crate) async fn fetch(
     context: &Context,
     request: FetchRequest,
@@ -260,7 +262,8 @@ async fn wait_for_more(handle: &Handle, offset: u64) {
     }
 }
 
-/// Reads from the disk or from the bucket. Records from the bucket that take longer than `bucket_wait` continue to load.
+/// Reads from the disk or from the bucket. Records from the bucket that take longer than
+/// `bucket_wait` continue to load.
 pub(crate) async fn read(
     context: &Context,
     handle: &Handle,
@@ -276,7 +279,8 @@ pub(crate) async fn read(
         && offset >= handle.status().log_start
         && context.node().state().bucket().is_some()
     {
-        // DURABILITY: a replica that lags may not know the objects with these records, and the client would skip them.
+        // DURABILITY: a replica that lags may not know the objects with these records, and the
+        // client would skip them.
         let confirmed = timeout(CONFIRM_TIME, handle.read_index()).await;
         confirmed.ok().and_then(Result::ok).ok_or_else(|| context.not_leader(handle.log()))?;
         fetched = read_local(context, handle, offsets.clone(), bytes_max).await;

@@ -1,5 +1,5 @@
-//! Fits records into the messages that a client accepts, and into the form that it has asked for. The default limit of the
-//! gRPC libraries is 4 MiB, and a batch can be larger.
+//! Fits records into the messages that a client accepts, and into the form that it has asked for.
+//! The default limit of the gRPC libraries is 4 MiB, and a batch can be larger.
 
 use std::ops::Range;
 
@@ -34,7 +34,8 @@ pub(super) async fn to_records(
         let mut plain = vec![stored.clone()];
         if is_to_convert(&stored, &offsets, form) {
             let bytes = plain_bytes(stored.payload());
-            // A call that has records does not wait for more memory, because other calls wait for the memory that it has.
+            // A call that has records does not wait for more memory, because other calls wait for
+            // the memory that it has.
             let mut reserved = if records.taken.is_empty() {
                 let reserved = timeout_at(call.deadline, context.read_buffer().reserve(bytes));
                 reserved.await.map_err(|_| Error::Overloaded)?
@@ -60,8 +61,8 @@ pub(super) async fn to_records(
     Ok(response)
 }
 
-/// Removes batches that do not fit from the end of a response. A first batch that does not fit is split. `from` is the
-/// requested offset.
+/// Removes batches that do not fit from the end of a response. A first batch that does not fit is
+/// split. `from` is the requested offset.
 ///
 /// # Errors
 /// [`Error::MessageTooLarge`]; [`Error::Overloaded`].

@@ -60,9 +60,9 @@ async fn attempt(
 /// Registers a producer with the local replica of the partition: a new one, or `known` with a new
 /// epoch.
 ///
-/// Only the cluster that created an id gives out its epochs. Otherwise two clusters could give out the
-/// same epoch, and take a batch for another one. So a producer of another cluster is fenced and gets a
-/// new id. The same happens at the last epoch, which is not given out.
+/// Only the cluster that created an id gives out its epochs. Otherwise two clusters could give out
+/// the same epoch, and take a batch for another one. So a producer of another cluster is fenced and
+/// gets a new id. The same happens at the last epoch, which is not given out.
 async fn init_local(
     context: &Context,
     handle: &Handle,

@@ -10,7 +10,8 @@ use crate::api::Error;
 use crate::api::context::{Context, Route};
 use crate::peer::ForwardStream;
 
-/// The streams of a connection to the leaders on other nodes. The batches for one node keep their order.
+/// The streams of a connection to the leaders on other nodes. The batches for one node keep their
+/// order.
 #[derive(Debug, Default)]
 pub(crate) struct LeaderStreams {
     streams: HashMap<NodeId, ForwardStream>,

@@ -1,4 +1,5 @@
-//! Stores the batch of a Produce request, and checks those of streams for [`produce_stream`](super::produce_stream).
+//! Stores the batch of a Produce request, and checks those of streams for
+//! [`produce_stream`](super::produce_stream).
 //!
 //! A batch without a producer id is retried only if it was certainly not proposed. A batch with a
 //! producer or message id can be retried until its deadline, because it is stored only once.
@@ -46,8 +47,8 @@ pub(crate) async fn produce(
     }
 }
 
-/// Stores a batch in the partition that its request names: sends it to the leader until it is stored, rejected, or out
-/// of time.
+/// Stores a batch in the partition that its request names: sends it to the leader until it is
+/// stored, rejected, or out of time.
 pub(super) async fn produce_to_partition(
     context: &Context,
     request: ProduceRequest,
@@ -301,7 +302,8 @@ impl ValidatedRequest {
         Ok(Self { target, batch, acks, transaction, request })
     }
 
-    /// Makes the batch a part of a transaction. `base_sequence` is the number of records before it in the partition.
+    /// Makes the batch a part of a transaction. `base_sequence` is the number of records before it
+    /// in the partition.
     pub(in crate::api) fn add_to(&mut self, transaction: TransactionRef, base_sequence: u32) {
         let TransactionRef { producer_id, producer_epoch, .. } = transaction;
         self.request.producer =

@@ -1,14 +1,15 @@
 //! Serves ProduceStream.
 //!
-//! The task that writes the responses of a stream to the connection also reads its requests and sends
-//! each batch to the leader of its partition. There is no other task and no queue in between. While a
-//! client does not read its responses, its requests are not read.
+//! The task that writes the responses of a stream to the connection also reads its requests and
+//! sends each batch to the leader of its partition. There is no other task and no queue in between.
+//! While a client does not read its responses, its requests are not read.
 //!
 //! * A batch of a stream is sent once. If that fails, the response says whether the client can send
 //!   it again. So a partition without a leader delays no other partition and no other call of the
 //!   connection.
 //! * The responses of a partition have the order of its requests.
-//! * A stream that ends with an error answers all requests that it has read. The others have no effect.
+//! * A stream that ends with an error answers all requests that it has read. The others have no
+//!   effect.
 //! * Batches leave in the order in which they arrived. While one waits for space or for a long
 //!   check, no later one is read.
 
@@ -43,7 +44,8 @@ use crate::api::limits::quota::Throttle;
 use crate::api::lookup::is_missing;
 use crate::peer::{CallError, CallSource, RequestContext, ResponseReceiver};
 
-/// The longest wait of a request for the quota. Clients give up a stream that has not responded for 15 seconds.
+/// The longest wait of a request for the quota. Clients give up a stream that has not responded for
+/// 15 seconds.
 const QUOTA_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// Serves a ProduceStream call. `caller` is missing on a node without TLS.
@@ -93,7 +95,8 @@ fn throttled(requests: Messages<StreamRequest>, throttle: Throttle) -> Messages<
 pub(crate) enum StreamRequest {
     /// A request that fits a message.
     Complete(ProduceStreamRequest),
-    /// A request above the message limit or the quota, or without the permission for its topic. Its batch was not kept.
+    /// A request above the message limit or the quota, or without the permission for its topic. Its
+    /// batch was not kept.
     Rejected {
         /// The client's number for the request.
         request_id: u64,
@@ -105,7 +108,8 @@ pub(crate) enum StreamRequest {
 }
 
 impl StreamRequest {
-    /// Rejects a request. The others of its stream continue, unless the client's login is no longer valid.
+    /// Rejects a request. The others of its stream continue, unless the client's login is no longer
+    /// valid.
     pub(crate) fn reject(self, error: Error) -> Result<Self, Error> {
         if matches!(error, Error::Access(AccessError::InvalidToken(_))) {
             return Err(error);
@@ -171,7 +175,8 @@ struct ProduceStream {
 
 /// The state of a delayed request.
 enum Delayed {
-    /// The batch was checked. The partition is unknown if it was missing in the metadata of this node.
+    /// The batch was checked. The partition is unknown if it was missing in the metadata of this
+    /// node.
     Checked(Option<LogId>, RequestInfo, Result<Box<ValidatedRequest>, Error>),
     /// The batch was sent, or failed.
     Sent(LogId, InFlightRequest),
@@ -250,8 +255,8 @@ impl ProduceStream {
         self.in_flight == 0 || !self.share.is_crowded()
     }
 
-    /// Reads no more requests. The stream then ends after its last response, and the client sends the other requests
-    /// again.
+    /// Reads no more requests. The stream then ends after its last response, and the client sends
+    /// the other requests again.
     fn end(&mut self, end: Error) {
         self.is_open = false;
         self.end = Some(end);
@@ -475,7 +480,8 @@ impl InFlightRequest {
         }
     }
 
-    /// Waits for the outcome. It is unknown after the deadline of the request, or if the disk of this node hangs.
+    /// Waits for the outcome. It is unknown after the deadline of the request, or if the disk of
+    /// this node hangs.
     async fn outcome(self, context: &Context) -> Produced {
         let outcome = async {
             match self.state {
@@ -488,10 +494,11 @@ impl InFlightRequest {
     }
 }
 
-/// Returns the outcome of a request that was forwarded, or adds a reason to an error of the connection.
+/// Returns the outcome of a request that was forwarded, or adds a reason to an error of the
+/// connection.
 ///
-/// DURABILITY: without an outcome, the other node may have stored the batch. This node is stopping, for example
-/// because its disk has failed.
+/// DURABILITY: without an outcome, the other node may have stored the batch. This node is stopping,
+/// for example because its disk has failed.
 pub(super) fn of_remote(received: Option<Result<ProduceResponse, CallError>>) -> Produced {
     let error = match received {
         Some(Ok(response)) => return Ok(response),

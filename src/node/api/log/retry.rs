@@ -35,7 +35,8 @@ pub(super) async fn check_local(
     compare(context, checked, base_offset, stored.map(stored_batch)).await
 }
 
-/// Returns the time at which the leader has appended the batch with an offset, if this node has that batch.
+/// Returns the time at which the leader has appended the batch with an offset, if this node has
+/// that batch.
 pub(crate) async fn append_time_ms(context: &Context, log: LogId, offset: u64) -> Option<i64> {
     let handle = context.node().replica(log)?;
     let stored = context.read_cold(move || read_batch(&handle, offset)).await.ok()?.ok()??;

@@ -1,5 +1,6 @@
-//! Stores batches of Kafka clients. A client that can reach each node sends its batches to the leaders. Otherwise the
-//! batches of a connection take the same streams to other nodes as those of a gRPC client.
+//! Stores batches of Kafka clients. A client that can reach each node sends its batches to the
+//! leaders. Otherwise the batches of a connection take the same streams to other nodes as those of
+//! a gRPC client.
 
 use std::sync::{Mutex, MutexGuard};
 
@@ -102,7 +103,8 @@ impl Leaders {
     }
 }
 
-/// Submits a batch to the leader of its partition. Batches are stored in the order in which they were submitted.
+/// Submits a batch to the leader of its partition. Batches are stored in the order in which they
+/// were submitted.
 pub(crate) async fn submit(
     context: &Context,
     leaders: &Leaders,
@@ -158,9 +160,9 @@ async fn outcome_of(
 }
 
 impl Submitted {
-    /// Waits until the batch is stored or rejected. `is_repeated` is true if all earlier batches of the producer have
-    /// their outcome. Then the producer can continue although the partition has forgotten it, or lacks batches
-    /// after a loss.
+    /// Waits until the batch is stored or rejected. `is_repeated` is true if all earlier batches of
+    /// the producer have their outcome. Then the producer can continue although the partition has
+    /// forgotten it, or lacks batches after a loss.
     pub(crate) async fn outcome(
         self,
         context: &Context,

@@ -2,7 +2,8 @@
 //!
 //! A node runs inside a trusted network. If it called any URL, a webhook could reach services that
 //! its author cannot, such as the credentials of a cloud (server-side request forgery). So the node
-//! resolves the name for each connection, checks the addresses, and connects only to those addresses.
+//! resolves the name for each connection, checks the addresses, and connects only to those
+//! addresses.
 //!
 //! The path of a URL is often a secret. No error in this module contains it.
 
@@ -19,7 +20,8 @@ const URL_BYTES_MAX: usize = 2_048;
 
 const LOOPBACK: &str = "127.0.0.0/8 ::1/128";
 const PRIVATE: &str = "10.0.0.0/8 100.64.0.0/10 172.16.0.0/12 192.168.0.0/16 fc00::/7";
-/// The other addresses that IANA's registries of special-purpose addresses exclude from the internet.
+/// The other addresses that IANA's registries of special-purpose addresses exclude from the
+/// internet.
 const RESERVED: &str = "0.0.0.0/8 192.0.0.0/24 192.0.2.0/24 198.18.0.0/15 198.51.100.0/24 203.0.113.0/24 \
                         224.0.0.0/3 ::/3 2001::/23 2001:db8::/32 3fff::/20 4000::/2 8000::/1";
 
@@ -55,7 +57,8 @@ impl AllowList {
         Some(list)
     }
 
-    /// Returns the list for URLs from the configuration file, which only the operator of the node can choose.
+    /// Returns the list for URLs from the configuration file, which only the operator of the node
+    /// can choose.
     pub(crate) fn trusted() -> Self {
         Self { has_public: true, networks: networks("0.0.0.0/0 ::/0").collect() }
     }
@@ -177,7 +180,8 @@ fn networks(list: &str) -> impl Iterator<Item = IpNet> {
     list.split(' ').map(|network| network.parse().expect("the constants are valid"))
 }
 
-/// Returns the IPv4 address to which a NAT64 or 6to4 gateway forwards the packets for an IPv6 address.
+/// Returns the IPv4 address to which a NAT64 or 6to4 gateway forwards the packets for an IPv6
+/// address.
 fn tunneled(address: IpAddr) -> Option<Ipv4Addr> {
     let IpAddr::V6(address) = address else { return None };
     match address.segments() {

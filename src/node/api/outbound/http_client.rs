@@ -1,5 +1,5 @@
-//! The HTTP/1.1 connections to webhooks and to the issuer of tokens. They follow no redirect and use no proxy, because both
-//! would lead to addresses that were not checked.
+//! The HTTP/1.1 connections to webhooks and to the issuer of tokens. They follow no redirect and
+//! use no proxy, because both would lead to addresses that were not checked.
 
 use std::io;
 use std::path::Path;
@@ -30,11 +30,13 @@ use super::endpoint::{AddressError, AllowList, Endpoint};
 const RESPONSE_BYTES_MAX: usize = 64 << 10;
 /// Maximum size of a document that [`Connector::get`] reads.
 const DOCUMENT_BYTES_MAX: usize = 1 << 20;
-/// Time limit for the body of a response. The body is only read so that the connection can be used again.
+/// Time limit for the body of a response. The body is only read so that the connection can be used
+/// again.
 const BODY_TIMEOUT: Duration = Duration::from_millis(250);
 /// Time after which the next address of an endpoint is tried.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time after which an idle connection is not used again. A firewall may have dropped it without a notice.
+/// Time after which an idle connection is not used again. A firewall may have dropped it without a
+/// notice.
 const IDLE_MAX: Duration = Duration::from_secs(30);
 
 /// The reason why a request got no response.
@@ -55,7 +57,8 @@ pub(crate) struct Connector {
     allowed: AllowList,
     /// The authorities in the configuration.
     authorities: RootCertStore,
-    /// Most nodes never need the authorities of the operating system, so these are loaded at their first use.
+    /// Most nodes never need the authorities of the operating system, so these are loaded at their
+    /// first use.
     tls: OnceLock<TlsConnector>,
 }
 
@@ -91,8 +94,8 @@ impl Connector {
         Ok(Self { allowed, authorities, tls: OnceLock::new() })
     }
 
-    /// Sends a request, and returns the head of the response. Uses the `idle` connection if there is one, and leaves
-    /// a connection there if the next request can use it.
+    /// Sends a request, and returns the head of the response. Uses the `idle` connection if there
+    /// is one, and leaves a connection there if the next request can use it.
     pub(crate) async fn send(
         &self,
         endpoint: &Endpoint,
@@ -101,7 +104,8 @@ impl Connector {
         deadline: Instant,
     ) -> Result<Parts, SendError> {
         let exchange = async {
-            // An endpoint can close an idle connection at any moment. That must not cost the record an attempt.
+            // An endpoint can close an idle connection at any moment. That must not cost the record
+            // an attempt.
             if let Some(mut connection) =
                 idle.take().filter(|idle| idle.used_at.elapsed() < IDLE_MAX)
                 && let Ok(response) = connection.send(request.clone()).await

@@ -1,7 +1,8 @@
 //! Reads the content of records for a queue.
 //!
-//! A topic with `retention=consumed` keeps its log from the first record on that a group still needs. So that
-//! one dead letter does not keep the whole log, the queue keeps the content of such records in its state.
+//! A topic with `retention=consumed` keeps its log from the first record on that a group still
+//! needs. So that one dead letter does not keep the whole log, the queue keeps the content of such
+//! records in its state.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -23,8 +24,8 @@ use crate::api::log::fetch::fetch;
 use crate::api::lookup::PartitionRef;
 use crate::peer::{CallSource, RequestContext};
 
-/// Fetches the records with these offsets. If a replica has deleted them, asks the leader: replicas delete their files
-/// at different times.
+/// Fetches the records with these offsets. If a replica has deleted them, asks the leader: replicas
+/// delete their files at different times.
 pub(super) async fn fetch_from(
     context: &Context,
     topic: &str,

@@ -1,6 +1,7 @@
 //! Decides which records of a queue are too old to deliver.
 //!
-//! A queue drops an expired record when the record is next in line. Without workers, `control::expiry` does that.
+//! A queue drops an expired record when the record is next in line. Without workers,
+//! `control::expiry` does that.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
@@ -60,16 +61,16 @@ impl Expiry {
         expires_at_ms.is_some_and(|at_ms| at_ms <= limits.expires_at_ms)
     }
 
-    /// DURABILITY: one wrong clock must not empty a queue. Unless a majority of the nodes agrees on the time, no
-    /// record expires.
+    /// DURABILITY: one wrong clock must not empty a queue. Unless a majority of the nodes agrees on
+    /// the time, no record expires.
     fn read_clock(&self) -> Option<Limits> {
         let time = clock::read(&self.node).ok()?;
         Some(Limits { append_time_ms: time.before(self.ttl_ms), expires_at_ms: time.now_ms })
     }
 }
 
-/// Drops some of the oldest records of a queue in a partition that this node leads, if they have expired. Returns false if
-/// there was none.
+/// Drops some of the oldest records of a queue in a partition that this node leads, if they have
+/// expired. Returns false if there was none.
 pub(crate) async fn drop_oldest(
     context: &Context,
     queue: &Group,
@@ -157,10 +158,11 @@ pub(super) async fn find_expired(
     Ok(expired)
 }
 
-/// Drops the expired records among the next open records of a queue, from an offset on. Returns their number.
+/// Drops the expired records among the next open records of a queue, from an offset on. Returns
+/// their number.
 ///
-/// A keyed or filtered queue leases one record at a time. If each expired record of a backlog needed a lease, the
-/// records behind the backlog would expire meanwhile.
+/// A keyed or filtered queue leases one record at a time. If each expired record of a backlog
+/// needed a lease, the records behind the backlog would expire meanwhile.
 pub(super) async fn drop_open(
     context: &Context,
     queue: &Group,
@@ -183,7 +185,8 @@ pub(super) async fn drop_open(
         upcoming::read(context, queue, partition, listing, first.offset..last.offset + 1, call)
             .await?;
     waiting.retain(|record| read.expired.binary_search(&record.offset).is_ok());
-    // If a worker has got a record meanwhile, the number of its delivery differs, and the command leaves it alone.
+    // If a worker has got a record meanwhile, the number of its delivery differs, and the command
+    // leaves it alone.
     let mut commands = Vec::new();
     for chunk in waiting.chunks(SETTLED_MAX) {
         let ids = chunk.iter().map(open::delivery_id);

@@ -1,4 +1,5 @@
-//! Dead letters: lists the failed records of a queue, gives them to workers, delivers them again, or drops them.
+//! Dead letters: lists the failed records of a queue, gives them to workers, delivers them again,
+//! or drops them.
 
 use std::sync::Arc;
 
@@ -160,7 +161,8 @@ impl Selection {
         Ok(changed)
     }
 
-    /// Settles records of a partition. Returns the number of records that have changed since they were read.
+    /// Settles records of a partition. Returns the number of records that have changed since they
+    /// were read.
     async fn settle_in(
         &self,
         context: &Context,

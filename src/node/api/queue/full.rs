@@ -13,14 +13,16 @@ use crate::api::group::lag;
 use crate::api::group::partitions::{self, GroupPartition};
 use crate::peer::RequestContext;
 
-/// Shortest wait of a worker after which the leaders are asked. Otherwise, frequent calls would cost too much.
+/// Shortest wait of a worker after which the leaders are asked. Otherwise, frequent calls would
+/// cost too much.
 const WAIT_MIN: Duration = Duration::from_secs(1);
 /// Time that the leaders have to answer.
 const ANSWER_TIME: Duration = Duration::from_millis(250);
 
 /// Returns the reason why a wait ended without a record, if the queue is full.
 ///
-/// This is no error of the call. A worker that stops, or calls again later, would miss records that are due.
+/// This is no error of the call. A worker that stops, or calls again later, would miss records that
+/// are due.
 pub(super) async fn explain(
     context: &Context,
     queue: &str,

@@ -1,13 +1,15 @@
 //! Keeps the order of keys in a keyed queue when its topic gets more partitions.
 //!
-//! Then the records of a key can be in another partition than before. They wait until the earlier ones are finished or
-//! dead letters. Each partition keeps the order of its own records, see [`quipu_engine::partition`]. For the others, this node
-//! compares two things:
+//! Then the records of a key can be in another partition than before. They wait until the earlier
+//! ones are finished or dead letters. Each partition keeps the order of its own records, see
+//! [`quipu_engine::partition`]. For the others, this node compares two things:
 //!
-//! * The metadata has the log ends of the former partitions before each addition: [`PartitionAddition`]. Records from
-//!   there on, and all those in new partitions, are *later* ones.
-//! * The leaders of the former partitions know which earlier records are not finished, and their keys. A queue learns the
-//!   key of a record when it reads it. So no later record is delivered before all earlier ones were read.
+//! * The metadata has the log ends of the former partitions before each addition:
+//!   [`PartitionAddition`]. Records from there on, and all those in new partitions, are *later*
+//!   ones.
+//! * The leaders of the former partitions know which earlier records are not finished, and their
+//!   keys. A queue learns the key of a record when it reads it. So no later record is delivered
+//!   before all earlier ones were read.
 //!
 //! The set of unfinished earlier records only shrinks, so an outdated answer of a leader is safe:
 //! it only makes later records wait longer. The exception is a reset of the queue.
@@ -89,7 +91,8 @@ impl KeyOrder {
         POLL * (1 + unfinished.sum::<usize>() / COUNT_MAX as usize) as u32
     }
 
-    /// Returns the offset in a partition from which on no record can be delivered yet, because earlier ones were not read.
+    /// Returns the offset in a partition from which on no record can be delivered yet, because
+    /// earlier ones were not read.
     pub(crate) fn end(&self, partition: u32) -> u64 {
         for addition in &self.additions {
             let mut former = self.partitions.iter().zip(&addition.log_ends);
@@ -100,8 +103,8 @@ impl KeyOrder {
         u64::MAX
     }
 
-    /// Returns the time before which a record must not be delivered, if it has to wait for an earlier one in another
-    /// partition.
+    /// Returns the time before which a record must not be delivered, if it has to wait for an
+    /// earlier one in another partition.
     pub(super) fn held_until(&self, delivery: &api::Delivery, now_ms: i64) -> Option<i64> {
         let key = delivery.record.as_ref().and_then(|record| record.key.as_deref());
         let key = crc32fast::hash(key?);

@@ -33,8 +33,8 @@ use crate::api::receipt::Receipt;
 use crate::api::{Context, Error};
 use crate::peer::RequestContext;
 
-/// Maximum time that a call spends skipping records that are not due. There can be a million delayed ones, and the
-/// worker expects an answer at the end of its wait.
+/// Maximum time that a call spends skipping records that are not due. There can be a million
+/// delayed ones, and the worker expects an answer at the end of its wait.
 const PASS_TIME: Duration = Duration::from_secs(1);
 /// Error of records that the worker cannot get.
 const UNREADABLE: &str =
@@ -130,8 +130,8 @@ async fn lease(
     }
 }
 
-/// Returns the offset from which on workers take no new records from the log. With a filter, they take none at all:
-/// they get the records that `control::scan` has added to the queue.
+/// Returns the offset from which on workers take no new records from the log. With a filter, they
+/// take none at all: they get the records that `control::scan` has added to the queue.
 pub(super) fn end_of_new(
     queue: &Group,
     partition: &GroupPartition,
@@ -187,10 +187,11 @@ impl Lease {
         Ok(Self { group: group.clone(), partition: partition.clone(), leased })
     }
 
-    /// Gives a keyed queue its next records up to the offset `end`, if the queue only repeats records.
+    /// Gives a keyed queue its next records up to the offset `end`, if the queue only repeats
+    /// records.
     ///
-    /// A keyed queue otherwise gets new records only after an empty lease. So one record that always comes again would keep
-    /// all later keys waiting.
+    /// A keyed queue otherwise gets new records only after an empty lease. So one record that
+    /// always comes again would keep all later keys waiting.
     async fn admit_new_keys(
         &mut self,
         context: &Context,
@@ -221,8 +222,8 @@ impl Lease {
         }
     }
 
-    /// Returns the verdict of a record that has expired or has to wait: for its delivery time, or for
-    /// an earlier record of its key in another partition. `None` if the record is due.
+    /// Returns the verdict of a record that has expired or has to wait: for its delivery time, or
+    /// for an earlier record of its key in another partition. `None` if the record is due.
     fn withhold(
         &self,
         delivery: &api::Delivery,
@@ -293,8 +294,8 @@ impl Lease {
         Ok((deliveries, response.next_offset.min(end)))
     }
 
-    /// Reads records that were deleted from the log, but whose content the queue keeps. Also returns the
-    /// offset after them.
+    /// Reads records that were deleted from the log, but whose content the queue keeps. Also
+    /// returns the offset after them.
     async fn fetch_kept(
         &self,
         context: &Context,

@@ -1,5 +1,5 @@
-//! Open records: those that a queue has passed and that are not finished. The leader of their partition
-//! lists them.
+//! Open records: those that a queue has passed and that are not finished. The leader of their
+//! partition lists them.
 
 use quipu_engine::partition::{DeliveryId, GroupId, Handle, QueueRef};
 use quipu_protocol::proto::internal::{ListOpenRequest, ListOpenResponse, OpenRecord};

@@ -138,7 +138,8 @@ impl Attempt<'_> {
         self.lease(&partitions, n, &orders).await
     }
 
-    /// Returns false if the queue has changed, for example because it was paused or got another topic.
+    /// Returns false if the queue has changed, for example because it was paused or got another
+    /// topic.
     fn is_current(&self, state: &State) -> bool {
         state.groups().get(self.group.id).is_some_and(|now| Arc::ptr_eq(now, self.group))
     }
@@ -218,7 +219,8 @@ impl Attempt<'_> {
         let searched: Vec<_> = searched.collect();
         let mut search =
             Search { context, queue: group.id, call_id, is_repeated, partitions: &searched, call };
-        // Even with `wait_ms = 0`, a retry must find the records that an earlier attempt has leased.
+        // Even with `wait_ms = 0`, a retry must find the records that an earlier attempt has
+        // leased.
         let repeated_until = last_start_of_lease(call).min(Instant::now() + ELECTION_TIME);
         while search.is_repeated {
             let FirstFound { partition, is_complete } = search.first().await;
@@ -239,7 +241,8 @@ impl Attempt<'_> {
         tokio::select! {
             found = search.any(until) => found,
             () = self.changed() => None,
-            // A client like grpcurl closes its side at once, and expects the records that are there.
+            // A client like grpcurl closes its side at once, and expects the records that are
+            // there.
             () = session.ending.cancelled() => search.first().await.partition,
         }
     }
@@ -249,8 +252,8 @@ fn last_start_of_lease(call: RequestContext) -> Instant {
     call.deadline.checked_sub(LEASE_TIME).unwrap_or(call.deadline)
 }
 
-/// Returns the partitions for which this cluster filters or pushes the records of a queue, in their order. There are
-/// none if the queue is in another cluster.
+/// Returns the partitions for which this cluster filters or pushes the records of a queue, in their
+/// order. There are none if the queue is in another cluster.
 pub(crate) fn served_partitions(state: &State, group: &Group) -> Vec<GroupPartition> {
     let mut partitions = own_partitions(state, group);
     partitions.retain(|partition| {
@@ -260,8 +263,8 @@ pub(crate) fn served_partitions(state: &State, group: &Group) -> Vec<GroupPartit
     partitions
 }
 
-/// Returns the partitions whose records workers of this cluster process. Each call begins with another partition, so that
-/// all of them progress.
+/// Returns the partitions whose records workers of this cluster process. Each call begins with
+/// another partition, so that all of them progress.
 fn own_partitions(state: &State, group: &Group) -> Vec<GroupPartition> {
     let mut partitions = partitions::all(state, group);
     // Some of the topics may have moved to another cluster.

@@ -19,13 +19,15 @@ use crate::peer::{RequestContext, forward};
 const ROUND: Duration = Duration::from_secs(5);
 /// Replaces [`ROUND`] if a leader is unknown or does not answer.
 pub(super) const PAUSE: Duration = Duration::from_millis(100);
-/// One of this number of calls begins with a partition of another node, all others with the partitions that this node
-/// leads. So most calls need no other node, and all partitions still progress.
+/// One of this number of calls begins with a partition of another node, all others with the
+/// partitions that this node leads. So most calls need no other node, and all partitions still
+/// progress.
 const CALLS_PER_REMOTE_CALL: u64 = 4;
 /// Time that the leaders have to answer after the end of the wait.
 const ANSWER_TIME: Duration = Duration::from_millis(500);
 
-/// Maximum time that a call waits for the scan of a filtered queue, and the interval at which it checks the scan.
+/// Maximum time that a call waits for the scan of a filtered queue, and the interval at which it
+/// checks the scan.
 const SCAN_WAIT_MAX: Duration = Duration::from_millis(200);
 const SCAN_POLL: Duration = Duration::from_millis(2);
 
@@ -184,8 +186,8 @@ impl Search<'_> {
         }
     }
 
-    /// Waits until a filtered queue has seen the records that are stored now. Otherwise, a client that stores a record
-    /// and then asks without a wait would often get nothing.
+    /// Waits until a filtered queue has seen the records that are stored now. Otherwise, a client
+    /// that stores a record and then asks without a wait would often get nothing.
     async fn wait_for_scan(&self, handle: &Handle, queue: QueueRef) {
         let has_filter = self
             .context

@@ -161,7 +161,8 @@ async fn settle(
     Ok(outcome)
 }
 
-/// Returns the deliveries by queue and partition, and the receipts whose queue or topic was deleted.
+/// Returns the deliveries by queue and partition, and the receipts whose queue or topic was
+/// deleted.
 async fn locate(
     context: &Context,
     receipts: Vec<String>,
@@ -224,8 +225,8 @@ fn is_copied(context: &Context, topic: &str) -> bool {
     state.topic_named(topic).is_some_and(|topic| !context.accepts_records(&state, topic))
 }
 
-/// Returns the queue and the log of a delivered record. Returns `None` if one of them was deleted, or if the queue does
-/// not read the topic.
+/// Returns the queue and the log of a delivered record. Returns `None` if one of them was deleted,
+/// or if the queue does not read the topic.
 fn find(context: &Context, receipt: &Receipt) -> Option<(Arc<Group>, LogId)> {
     let state = context.node().state();
     let queue = state.groups().get(receipt.group)?;

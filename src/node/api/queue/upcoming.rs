@@ -1,4 +1,5 @@
-//! Reads the next records of a partition if their content decides whether and when they are delivered.
+//! Reads the next records of a partition if their content decides whether and when they are
+//! delivered.
 
 use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
@@ -21,7 +22,8 @@ use crate::api::error::Error;
 use crate::api::group::partitions::GroupPartition;
 use crate::peer::RequestContext;
 
-/// Time after which a read ends early, so that a slow filter does not keep its thread from other queues.
+/// Time after which a read ends early, so that a slow filter does not keep its thread from other
+/// queues.
 const TIME_SLICE: Duration = Duration::from_millis(50);
 /// Number of bytes of records after which a read checks its [`TIME_SLICE`] again.
 const TIMED_BYTES: usize = 16 << 10;
@@ -50,7 +52,8 @@ impl Times {
         };
         Self {
             deliver_at_ms: time(DELIVER_AT).filter(|at_ms| *at_ms > now_ms()),
-            // DURABILITY: a small number is a mistake, such as seconds or a duration, or it means "never".
+            // DURABILITY: a small number is a mistake, such as seconds or a duration, or it means
+            // "never".
             expires_at_ms: time(EXPIRES_AT).filter(|at_ms| *at_ms >= EARLIEST_TIME_MS),
         }
     }
@@ -59,7 +62,8 @@ impl Times {
 /// The records that a read lists.
 #[derive(Debug, Clone)]
 pub(crate) enum Listing {
-    /// The records before the first one that can be delivered. A plain queue leases the others without a list.
+    /// The records before the first one that can be delivered. A plain queue leases the others
+    /// without a list.
     UntilDue,
     /// All records that match the filter, if there is one.
     Matches(Option<Arc<Filter>>),
@@ -156,7 +160,8 @@ struct TimeSlice {
 }
 
 impl TimeSlice {
-    /// Returns true if there is time for another record of this size. The first record always gets its time.
+    /// Returns true if there is time for another record of this size. The first record always gets
+    /// its time.
     fn admits(&mut self, bytes: usize) -> bool {
         let began = *self.began.get_or_insert_with(Instant::now);
         if self.untimed_bytes < TIMED_BYTES {
@@ -205,8 +210,8 @@ impl Reader {
         Ok(ControlFlow::Continue(()))
     }
 
-    /// Ends the list at a record that cannot be read. A damaged record counts as a match, so that it becomes a dead
-    /// letter.
+    /// Ends the list at a record that cannot be read. A damaged record counts as a match, so that
+    /// it becomes a dead letter.
     fn end_at(self, error: Error) -> Result<Upcoming, Error> {
         let offset = self.upcoming.start;
         if self.upcoming.end > offset {

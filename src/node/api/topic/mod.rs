@@ -56,7 +56,8 @@ pub(crate) async fn create(
     create_on(context, request, Vec::new(), call).await
 }
 
-/// Like [`create`], with the nodes of each partition in `chosen`. If `chosen` is empty, the cluster chooses.
+/// Like [`create`], with the nodes of each partition in `chosen`. If `chosen` is empty, the cluster
+/// chooses.
 pub(crate) async fn create_on(
     context: &Context,
     request: api::CreateTopicRequest,
@@ -136,7 +137,8 @@ async fn create_named(
     Ok(Created { id: Some(id), topic: api::Topic::default() })
 }
 
-/// Returns the nodes for `count` new partitions: those in `chosen` if they are possible, or the best ones if it is empty.
+/// Returns the nodes for `count` new partitions: those in `chosen` if they are possible, or the
+/// best ones if it is empty.
 fn place(
     context: &Context,
     state: &State,
@@ -334,7 +336,8 @@ pub(crate) async fn add_partitions(
     add_partitions_on(context, request, Vec::new(), call).await
 }
 
-/// Like [`add_partitions`], with the nodes of each new partition in `chosen`. If `chosen` is empty, the cluster chooses.
+/// Like [`add_partitions`], with the nodes of each new partition in `chosen`. If `chosen` is empty,
+/// the cluster chooses.
 pub(crate) async fn add_partitions_on(
     context: &Context,
     request: api::AddPartitionsRequest,
@@ -348,7 +351,8 @@ pub(crate) async fn add_partitions_on(
     let count = from as usize + add.partitions.len();
     let is_done = |state: &State| state.topic(id).is_some_and(|it| it.partitions.len() == count);
     context.propose_until(call.deadline, CommandKind::AddPartitions(add), is_done).await?;
-    // After the lease, no node places keys by the former number of partitions, even if the node was frozen meanwhile.
+    // After the lease, no node places keys by the former number of partitions, even if the node was
+    // frozen meanwhile.
     let lease = tokio::time::sleep(METADATA_LEASE);
     tokio::join!(wait_for_leaders(context, id, from, call.deadline), lease);
     Ok(api::AddPartitionsResponse { topic: Some(describe_topic(context, id).await?) })
@@ -381,7 +385,8 @@ async fn additions(
     Ok(additions.split_off(first))
 }
 
-/// Returns the command that adds partitions to a topic, without [`AddPartitions::additions`]. Changes nothing.
+/// Returns the command that adds partitions to a topic, without [`AddPartitions::additions`].
+/// Changes nothing.
 ///
 /// # Errors
 /// Those of [`add_partitions`].

@@ -141,10 +141,10 @@ pub(crate) async fn recover(
 
 /// Returns the node with the newest copy, preferably one that lacks nothing.
 ///
-/// DURABILITY: an acknowledged record is in every copy whose last entry has a higher term, or the same
-/// term and a higher index. This is the rule by which Raft elects leaders. After a restore, two histories can have the
-/// same term. Then a copy that has not diverged from the leader wins, because clients rely on the
-/// leader's latest records.
+/// DURABILITY: an acknowledged record is in every copy whose last entry has a higher term, or the
+/// same term and a higher index. This is the rule by which Raft elects leaders. After a restore,
+/// two histories can have the same term. Then a copy that has not diverged from the leader wins,
+/// because clients rely on the leader's latest records.
 fn newest(
     request: &api::RecoverPartitionRequest,
     copies: &[api::PartitionCopy],
@@ -253,7 +253,8 @@ async fn copies(
 
 /// Asks a node for its copy. If the node is restarting, tries again until `until`.
 ///
-/// DURABILITY: the recovery leaves out the copy of a node that does not answer, although it can be the newest one.
+/// DURABILITY: the recovery leaves out the copy of a node that does not answer, although it can be
+/// the newest one.
 async fn copy_on(
     context: &Context,
     node: NodeId,

@@ -31,7 +31,8 @@ const COORDINATORS: u32 = 16;
 /// Slower partitions get the outcome in the background.
 const DELIVERY_WAIT_MAX: Duration = Duration::from_secs(1);
 
-/// Returns the log of the coordinator of a transactional id. Creates the topic with the first transaction of the cluster.
+/// Returns the log of the coordinator of a transactional id. Creates the topic with the first
+/// transaction of the cluster.
 ///
 /// # Errors
 /// Those of a call that creates a topic.
@@ -153,7 +154,8 @@ fn command_of(end: &TransactionEnd) -> Command {
     Command::EndTransaction(end)
 }
 
-/// Like [`deliver`], but returns when all partitions have the outcome, or after a second. Continues in the background.
+/// Like [`deliver`], but returns when all partitions have the outcome, or after a second. Continues
+/// in the background.
 pub(crate) async fn deliver_soon(context: &Context, coordinator: LogId, end: TransactionEnd) {
     if end.log_ids.is_empty() {
         return;
@@ -216,8 +218,8 @@ pub(crate) async fn finish_old(
     Ok(())
 }
 
-/// Asks the coordinator for the outcome of a transaction that is open in a partition, and ends it there. Returns false if it
-/// stays open.
+/// Asks the coordinator for the outcome of a transaction that is open in a partition, and ends it
+/// there. Returns false if it stays open.
 ///
 /// With `is_urgent`, a transaction without an outcome is aborted.
 ///

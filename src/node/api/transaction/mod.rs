@@ -6,7 +6,8 @@
 //! | `coordinator` | the steps of all transactions, also of those of Kafka clients |
 //! | `list` | ListTransactions and AbortTransaction |
 //!
-//! [`quipu_engine::partition`] has the state: a coordinator for each transactional id, and the open transactions of each partition.
+//! [`quipu_engine::partition`] has the state: a coordinator for each transactional id, and the open
+//! transactions of each partition.
 
 pub(crate) mod coordinator;
 pub(crate) mod list;

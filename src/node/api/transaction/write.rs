@@ -124,8 +124,8 @@ pub(crate) async fn write(
         written
     });
     match written.await.map_err(|_| Error::Unexpected("a transaction has ended early"))? {
-        // A slow attempt was aborted, by its timeout or by another attempt of the same call. The other attempt may have
-        // committed, and a repetition finds that out.
+        // A slow attempt was aborted, by its timeout or by another attempt of the same call. The
+        // other attempt may have committed, and a repetition finds that out.
         Err(error) if has_writer && is_abort(&error) => Err(Error::OutcomeUnknown),
         written => written,
     }
@@ -191,7 +191,8 @@ impl Changes {
         for request in &request.offsets {
             let is_member = !request.member_id.is_empty();
             if is_member && request.offsets.iter().any(|offset| offset.generation == 0) {
-                // Otherwise, a member that has lost its partition and got it again could store results twice.
+                // Otherwise, a member that has lost its partition and got it again could store
+                // results twice.
                 return Err(Error::field("offsets.generation", "that of the assignment"));
             }
             let CheckedCommits { group, member, commits } =

@@ -1,8 +1,9 @@
 //! The API of Amazon SNS, for topics that fan out into SQS queues.
 //!
 //! The SNS topic `orders` is the topic `sns.orders`, because a queue often has the same name. A
-//! subscription adds that topic to a queue, with a filter. So a message is stored once, however many
-//! queues get it. Attributes and tags are `sns.NAME` in the configuration of the topic or subscription.
+//! subscription adds that topic to a queue, with a filter. So a message is stored once, however
+//! many queues get it. Attributes and tags are `sns.NAME` in the configuration of the topic or
+//! subscription.
 //!
 //! | file | purpose |
 //! |---|---|
@@ -12,7 +13,8 @@
 //! | `notification` | publishes messages, and puts them into the JSON envelope for a queue |
 //!
 //! Two things are not gRPC calls of the client. Attributes and lists come from the metadata of this
-//! node, which every user may read. And `DeleteTopic` ends the subscriptions of other users' queues.
+//! node, which every user may read. And `DeleteTopic` ends the subscriptions of other users'
+//! queues.
 
 pub(super) mod notification;
 mod policy;
@@ -128,7 +130,8 @@ fn invalid(message: impl Into<String>) -> Fault {
     Fault::new(FaultKind::InvalidParameterValue, message)
 }
 
-/// Returns metadata that has the effects of the client's earlier requests, whichever node has served them.
+/// Returns metadata that has the effects of the client's earlier requests, whichever node has
+/// served them.
 async fn newest(caller: &Caller) -> Result<Arc<State>, Fault> {
     Ok(caller.context.state(Freshness::Linearizable).await.map_err(Status::from)?)
 }
@@ -153,7 +156,8 @@ fn prefixed(prefix: &str, attributes: Attributes) -> impl Iterator<Item = (Strin
     attributes.into_iter().map(move |(name, value)| (format!("{prefix}{name}"), value))
 }
 
-/// Returns the first page of a list. Each item comes with the token of a page that begins with the item.
+/// Returns the first page of a list. Each item comes with the token of a page that begins with the
+/// item.
 fn page(name: &str, mut items: impl Iterator<Item = (String, Value)>) -> Value {
     let listed: Vec<_> = items.by_ref().take(PAGE_SIZE).map(|(_, item)| item).collect();
     match items.next() {

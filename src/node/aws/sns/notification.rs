@@ -136,7 +136,8 @@ async fn publish_all(
     Ok(sent)
 }
 
-/// Puts a record into an envelope, if the queue gets the record through an SNS subscription without raw delivery.
+/// Puts a record into an envelope, if the queue gets the record through an SNS subscription without
+/// raw delivery.
 pub(in crate::aws) fn wrap(state: &State, queue: &str, mut delivery: Delivery) -> Delivery {
     let subscription =
         state.groups().named(queue).and_then(|queue| queue.subscription(&delivery.topic));

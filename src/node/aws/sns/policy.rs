@@ -92,7 +92,8 @@ fn numeric(field: &str, items: &[Value]) -> Option<String> {
             let sign = sign.as_str().filter(|sign| ["=", "<", "<=", ">", ">="].contains(sign))?;
             Some(format!("{field} {sign} {}", limit.as_number()?))
         }
-        // In an array, different items could pass two comparisons. So the range is one test, which includes its ends.
+        // In an array, different items could pass two comparisons. So the range is one test, which
+        // includes its ends.
         [above, low, below, high] if low.as_f64() < high.as_f64() => {
             let low = match above.as_str()? {
                 ">=" => low.as_number()?.to_string(),
@@ -137,7 +138,8 @@ fn literal(value: &Value) -> Translated {
     }
 }
 
-/// Joins conditions or literals. Each rule repeats the name of its field, so the length is checked on the way.
+/// Joins conditions or literals. Each rule repeats the name of its field, so the length is checked
+/// on the way.
 fn join(mut parts: impl Iterator<Item = Translated>, separator: &str) -> Translated {
     let mut joined = parts.next().ok_or("a list or an object is empty")??;
     for part in parts {

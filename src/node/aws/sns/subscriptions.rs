@@ -38,7 +38,8 @@ pub(super) fn attribute<'a>(subscription: &'a Subscription, name: &str) -> Optio
     subscription.config.get(&format!("{PREFIX}{name}")).map(String::as_str)
 }
 
-/// Returns the subscriptions that SNS clients have made and not ended, from the queue with the name `first` on.
+/// Returns the subscriptions that SNS clients have made and not ended, from the queue with the name
+/// `first` on.
 pub(super) fn subscribers<'a>(
     state: &'a State,
     first: &str,

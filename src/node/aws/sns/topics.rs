@@ -25,7 +25,8 @@ const NAME_BYTES_MAX: usize = 245;
 const TAG_PREFIX: &str = "sns.tag.";
 /// The key of a random id that a topic gets when it is taken back.
 ///
-/// DURABILITY: without it, a new message could count as the duplicate of a message from before the deletion.
+/// DURABILITY: without it, a new message could count as the duplicate of a message from before the
+/// deletion.
 pub(super) const SALT: &str = "sns.deduplication.salt";
 const TAGS_MAX: usize = 50;
 /// Terraform fails for a topic without a policy.
@@ -73,7 +74,8 @@ pub(super) async fn may_describe(caller: &Caller, arn: &str) -> Result<(), Fault
 
 /// Creates a topic, or takes back a deleted topic whose queues still have messages.
 ///
-/// Spring calls this to look up an ARN. So for an existing topic, it changes nothing, and any permission is enough.
+/// Spring calls this to look up an ARN. So for an existing topic, it changes nothing, and any
+/// permission is enough.
 pub(super) async fn create(caller: &Caller, request: CreateTopic) -> Result<Value, Fault> {
     let CreateTopic { name, mut attributes, tags } = request;
     let is_fifo = check_name("Name", &name, NAME_BYTES_MAX)?;
@@ -133,8 +135,9 @@ pub(super) async fn create(caller: &Caller, request: CreateTopic) -> Result<Valu
 
 /// Hides a topic, and ends its subscriptions.
 ///
-/// DURABILITY: for users, published messages are in their queues already. But the queues read them from this topic.
-/// So `control::subscriptions` deletes the topic only after the queues have finished these messages.
+/// DURABILITY: for users, published messages are in their queues already. But the queues read them
+/// from this topic. So `control::subscriptions` deletes the topic only after the queues have
+/// finished these messages.
 pub(super) async fn delete(caller: &Caller, request: Named) -> Result<Nothing, Fault> {
     let topic = topic_name(&request.arn);
     let set = [(RETIRED.to_owned(), true.to_string())].into();

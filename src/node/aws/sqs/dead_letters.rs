@@ -27,8 +27,8 @@ use crate::tasks::join_limited;
 /// Number of dead letters that are dropped at a time, so that they share a sync.
 const CONCURRENT_DROPS: usize = 64;
 
-/// The queues by the dead-letter queue that their policy names, as of a version of the metadata. Looking at all topics in each
-/// request would take too long.
+/// The queues by the dead-letter queue that their policy names, as of a version of the metadata.
+/// Looking at all topics in each request would take too long.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Sources(Arc<ArcSwap<Known>>);
 
@@ -83,7 +83,8 @@ pub(super) struct MoveTask {
     task_handle: String,
 }
 
-/// Delivers dead letters again, in the queues where they are. They all have moved when the request ends.
+/// Delivers dead letters again, in the queues where they are. They all have moved when the request
+/// ends.
 pub(super) async fn move_messages(
     caller: &Caller,
     request: StartMoveTask,
@@ -112,7 +113,8 @@ pub(super) async fn move_messages(
         RedriveRecordsRequest { filter: Some(filter), ..Default::default() }
     };
     let mut requests: Vec<_> = selected.into_iter().map(redrive).collect();
-    // If the user may use no source at all, the first call fails and says which permission is missing.
+    // If the user may use no source at all, the first call fails and says which permission is
+    // missing.
     if requests.iter().any(|request| caller.may(request)) {
         requests.retain(|request| caller.may(request));
     }
@@ -155,9 +157,11 @@ struct FinishedTask {
     started_timestamp: i64,
 }
 
-/// Stores a task with the attributes of its queue, for clients that wait until `ListMessageMoveTasks` shows its end.
+/// Stores a task with the attributes of its queue, for clients that wait until
+/// `ListMessageMoveTasks` shows its end.
 ///
-/// The node does this in its own name: the user has moved the messages, and need not be allowed to manage the topic.
+/// The node does this in its own name: the user has moved the messages, and need not be allowed to
+/// manage the topic.
 async fn note_task(caller: &Caller, name: &str, task: &FinishedTask) {
     let text = serde_json::to_string(task).expect("the keys are text");
     let set = HashMap::from([(LAST_MOVE_TASK.to_owned(), text)]);
@@ -195,10 +199,12 @@ pub(super) async fn list_tasks(
     Ok(MoveTasks { results: task.into_iter().collect() })
 }
 
-/// Moves the dead letters of a queue into the topic of its dead-letter queue, before the queue or its policy is removed.
+/// Moves the dead letters of a queue into the topic of its dead-letter queue, before the queue or
+/// its policy is removed.
 ///
-/// DURABILITY: users know the dead letters as the messages of that other queue, so they must stay there. Each one is copied
-/// before it is dropped. If the request fails in between, its repetition copies some messages a second time.
+/// DURABILITY: users know the dead letters as the messages of that other queue, so they must stay
+/// there. Each one is copied before it is dropped. If the request fails in between, its repetition
+/// copies some messages a second time.
 pub(super) async fn hand_over(caller: &Caller, name: &str) -> Result<(), Fault> {
     let state = caller.metadata();
     let Some(target) = Settings(state.topic_named(name)).dead_letter_queue() else {
@@ -219,7 +225,8 @@ pub(super) async fn hand_over(caller: &Caller, name: &str) -> Result<(), Fault> 
         let page = caller.call(request.clone()).await?;
         let drops: Vec<_> = page.records.iter().map(|letter| drop_of(name, letter)).collect();
         let records = page.records.into_iter().filter_map(|letter| {
-            // The copy is no longer in the topic of its subscription, so it needs its SNS envelope now.
+            // The copy is no longer in the topic of its subscription, so it needs its SNS envelope
+            // now.
             let FailedRecord { topic, partition, offset, record, first_failed_ms, .. } = letter;
             let letter = Delivery {
                 topic,

@@ -144,7 +144,8 @@ struct Demand {
 /// Records, each with the queue whose dead letter it is.
 type Deliveries = Vec<(Option<String>, api::Delivery)>;
 
-/// Returns dead letters that the queue shows for others, or else its own messages. Waits if there are none.
+/// Returns dead letters that the queue shows for others, or else its own messages. Waits if there
+/// are none.
 async fn wait_for_messages(
     caller: &Caller,
     name: &str,
@@ -194,9 +195,8 @@ async fn wait_for_messages(
 
 /// Returns messages of the queue itself.
 ///
-/// A call returns a record alone if it was delivered before, or if the queue is keyed or filtered. So
-/// there can be several calls, and only
-/// the first one waits.
+/// A call returns a record alone if it was delivered before, or if the queue is keyed or filtered.
+/// So there can be several calls, and only the first one waits.
 async fn receive_own(
     caller: &Caller,
     name: &str,

@@ -1,7 +1,7 @@
 //! The API of Amazon SQS, so that its clients use queues.
 //!
-//! `SendMessage` writes to the topic of a name, and `ReceiveMessage` reads the queue of a name. `CreateQueue` creates
-//! both.
+//! `SendMessage` writes to the topic of a name, and `ReceiveMessage` reads the queue of a name.
+//! `CreateQueue` creates both.
 //!
 //! | file | purpose |
 //! |---|---|
@@ -10,8 +10,8 @@
 //! | `dead_letters` | dead-letter queues |
 //! | `settings` | attributes and tags of queues |
 //!
-//! Only two things are not gRPC calls of the client: the attributes of queues come from the metadata
-//! of this node, and the node itself notes a finished move task.
+//! Only two things are not gRPC calls of the client: the attributes of queues come from the
+//! metadata of this node, and the node itself notes a finished move task.
 
 mod dead_letters;
 mod messages;
@@ -48,8 +48,8 @@ pub(super) static SERVICE: Service = Service {
 };
 
 impl Caller {
-    /// Returns the queues whose dead letters a queue shows. Other users can add such queues, so a request leaves out
-    /// the ones that its user may not use, and does not fail.
+    /// Returns the queues whose dead letters a queue shows. Other users can add such queues, so a
+    /// request leaves out the ones that its user may not use, and does not fail.
     fn sources_of(&self, queue: &str) -> Vec<String> {
         self.sources.of(&self.metadata(), queue)
     }

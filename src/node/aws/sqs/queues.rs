@@ -58,8 +58,8 @@ pub(super) struct QueueUrl {
     queue_url: String,
 }
 
-/// Creates a queue and a topic of the same name. A topic that another client has created stays as it is, and its queue
-/// begins at its end: a new queue is empty.
+/// Creates a queue and a topic of the same name. A topic that another client has created stays as
+/// it is, and its queue begins at its end: a new queue is empty.
 pub(super) async fn create(caller: &Caller, request: CreateQueue) -> Result<QueueUrl, Fault> {
     let name = request.queue_name;
     let is_fifo = check_name("QueueName", &name, NAME_BYTES_MAX)?;
@@ -128,7 +128,8 @@ pub(super) async fn create(caller: &Caller, request: CreateQueue) -> Result<Queu
     }
 }
 
-/// Checks that the queue for dead letters exists. The error of a wrong name would otherwise be found with the first failure.
+/// Checks that the queue for dead letters exists. The error of a wrong name would otherwise be
+/// found with the first failure.
 async fn check_dead_letter_queue(
     caller: &Caller,
     changes: &Changes,
@@ -371,13 +372,16 @@ async fn alter(
     }
 }
 
-/// Deletes a queue. Also deletes its topic if a client of SQS has created it, and no other group reads it.
+/// Deletes a queue. Also deletes its topic if a client of SQS has created it, and no other group
+/// reads it.
 ///
-/// If such a topic stays, it loses the attributes of the queue. Otherwise, `create` would take the topic for the first half
-/// of an interrupted request, and the next queue would deliver the old messages again.
+/// If such a topic stays, it loses the attributes of the queue. Otherwise, `create` would take the
+/// topic for the first half of an interrupted request, and the next queue would deliver the old
+/// messages again.
 pub(super) async fn delete(caller: &Caller, request: OfQueue) -> Result<Nothing, Fault> {
     let name = name_in(&request.queue_url)?;
-    // A group that is no queue must stay. If the queue is missing, an earlier attempt can have left its topic.
+    // A group that is no queue must stay. If the queue is missing, an earlier attempt can have left
+    // its topic.
     match describe(caller, name).await {
         Ok(_) | Err(Fault { kind: FaultKind::NotFound, .. }) => {}
         Err(fault) => return Err(fault),
@@ -417,7 +421,8 @@ pub(super) async fn delete(caller: &Caller, request: OfQueue) -> Result<Nothing,
 pub(super) async fn purge(caller: &Caller, request: OfQueue) -> Result<Nothing, Fault> {
     let name = name_in(&request.queue_url)?;
     describe(caller, name).await?;
-    // DURABILITY: users know the dead letters of the queue as the messages of another queue, so these stay.
+    // DURABILITY: users know the dead letters of the queue as the messages of another queue, so
+    // these stay.
     let has_target = Settings(caller.metadata().topic_named(name)).dead_letter_queue().is_some();
     let mut request = api::ResetOffsetsRequest {
         group: name.to_owned(),

@@ -1,4 +1,5 @@
-//! The attributes and tags of a queue. Quipu lacks some of them. The configuration of the topic has these as `sqs.NAME`.
+//! The attributes and tags of a queue. Quipu lacks some of them. The configuration of the topic has
+//! these as `sqs.NAME`.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::RangeInclusive;
@@ -13,8 +14,8 @@ use crate::api::topic::settings::SQS_PREFIX as PREFIX;
 use crate::aws::error::{Fault, FaultKind};
 use crate::aws::{POLICY, check_policy, name_in_arn};
 
-/// The key that a topic has if a client of SQS has created it, and which is deleted with its queue. Its value is the time,
-/// in seconds since 1970.
+/// The key that a topic has if a client of SQS has created it, and which is deleted with its queue.
+/// Its value is the time, in seconds since 1970.
 pub(super) const CREATED: &str = "sqs.CreatedTimestamp";
 /// The key with the result of the last `StartMessageMoveTask`. It is no attribute.
 pub(super) const LAST_MOVE_TASK: &str = "sqs.LastMessageMoveTask";
@@ -47,7 +48,8 @@ const FIFO: [(&str, &[&str]); 4] = [
     ("FifoThroughputLimit", &["perQueue", "perMessageGroupId"]),
 ];
 const REDRIVE_POLICY: &str = "RedrivePolicy";
-/// Has no effect: Quipu leaves the encryption of its files to the disks. Amazon's default is `true`, so many templates have it.
+/// Has no effect: Quipu leaves the encryption of its files to the disks. Amazon's default is
+/// `true`, so many templates have it.
 const ENCRYPTION: &str = "SqsManagedSseEnabled";
 /// Attributes for which Quipu has other means.
 const UNSUPPORTED: [(&str, &str); 2] = [
@@ -213,7 +215,8 @@ pub(super) fn tag_key(name: &str) -> String {
     format!("{TAG_PREFIX}{name}")
 }
 
-/// The attributes and tags of a queue, as the metadata has them. `None` if there is no topic of its name.
+/// The attributes and tags of a queue, as the metadata has them. `None` if there is no topic of its
+/// name.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Settings<'a>(pub(super) Option<&'a Topic>);
 

@@ -101,7 +101,8 @@ pub(crate) async fn cancel(
     Ok(api::CancelRestoreResponse { was_running })
 }
 
-/// Returns true if the restore makes this cluster the owner of the bucket. Fails if it would, but must not.
+/// Returns true if the restore makes this cluster the owner of the bucket. Fails if it would, but
+/// must not.
 fn takes_over(
     state: &State,
     request: &api::RestoreRequest,
@@ -114,7 +115,8 @@ fn takes_over(
         return Ok(false);
     }
     if !request.topics.is_empty() {
-        // DURABILITY: the cleaner of the new owner would delete the other topics, which the operator has not named.
+        // DURABILITY: the cleaner of the new owner would delete the other topics, which the
+        // operator has not named.
         return Err(Error::Precondition(format!(
             "{url} belongs to another cluster; take it over with all topics, give up some topics with --exclude, or only read \
              some topics with --copy"
@@ -135,8 +137,9 @@ async fn find_moment(
     let last_ms = history.tails.valid.last().ok_or_else(no_backup)?.time_ms;
     let is_selected =
         |topic: &Topic| topic.name == TRANSACTIONS_TOPIC || is_named(request, &topic.name);
-    // DURABILITY: one partition without a leader must not take the other partitions back to its last upload in silence. So
-    // the default time ignores its topic, and the losses then name the partition.
+    // DURABILITY: one partition without a leader must not take the other partitions back to its
+    // last upload in silence. So the default time ignores its topic, and the losses then name the
+    // partition.
     let stalled = history.stalled(owner.silence_ms).await?;
     let is_current =
         |topic: &Topic| is_selected(topic) && !stalled.iter().any(|found| found.topic == topic.id);
@@ -212,7 +215,8 @@ fn check_target(
     restore: &Restore,
 ) -> Result<(), Error> {
     url_of(state, &request.url)?;
-    // A restore that is stuck gives way, so that the operator can simply repeat the command with other options.
+    // A restore that is stuck gives way, so that the operator can simply repeat the command with
+    // other options.
     if state.restore().is_some_and(|running| running.error.is_empty()) {
         return Err(restore_runs());
     }
@@ -239,7 +243,8 @@ fn check_target(
     Ok(())
 }
 
-/// Fails if the nodes cannot take the replicas of a restore. The plan places them for real, and reports any later failure.
+/// Fails if the nodes cannot take the replicas of a restore. The plan places them for real, and
+/// reports any later failure.
 fn check_room(
     context: &Context,
     state: &State,
@@ -268,7 +273,8 @@ fn check_room(
     Ok(())
 }
 
-/// Returns the bucket of this cluster with a new restore. A cluster without a bucket only reads the bucket at first.
+/// Returns the bucket of this cluster with a new restore. A cluster without a bucket only reads the
+/// bucket at first.
 fn with_restore(state: &State, url: &str, history_ms: Option<u64>, mut restore: Restore) -> Bucket {
     restore.sets_bucket =
         state.bucket().is_none() || state.restore().is_some_and(|replaced| replaced.sets_bucket);

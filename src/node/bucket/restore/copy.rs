@@ -1,7 +1,8 @@
 //! Fills the partitions of hidden topics, as a link copies the partitions of another cluster.
 //!
-//! The new leader copies only the last objects and tails. Older records stay where they are: the new partition continues the
-//! chain of its source. Then the partition takes over the copied state, and ends the open transactions.
+//! The new leader copies only the last objects and tails. Older records stay where they are: the
+//! new partition continues the chain of its source. Then the partition takes over the copied state,
+//! and ends the open transactions.
 
 use quipu_engine::cluster::bucket::RESTORING_ROLE;
 use quipu_engine::partition::archive::{Archive, Cut, Object, SetArchive};
@@ -33,7 +34,8 @@ pub(super) struct Target<'a> {
     pub(super) cut: &'a Cut,
 }
 
-/// Fills some partitions. Continues where earlier leaders have stopped. Returns the log end offset of each partition.
+/// Fills some partitions. Continues where earlier leaders have stopped. Returns the log end offset
+/// of each partition.
 pub(super) async fn fill(job: &Job, targets: &[Target<'_>]) -> Result<Vec<u64>, Error> {
     let opening: Vec<_> = targets.iter().map(Target::open).collect();
     let opened = join_limited(PARTITIONS_MAX, opening).await;
@@ -41,7 +43,8 @@ pub(super) async fn fill(job: &Job, targets: &[Target<'_>]) -> Result<Vec<u64>, 
         opened.into_iter().filter_map(Result::transpose).collect::<Result<Vec<_>, _>>()?;
     read_all(&job.history, &mut readers).await?;
     for Reader { source, sink, position, .. } in &mut readers {
-        // DURABILITY: after a pause of the uploads, the first compacted records can be newer than the cut.
+        // DURABILITY: after a pause of the uploads, the first compacted records can be newer than
+        // the cut.
         if position.is_some_and(|end| end.tip.end_offset < source.archive.replaced_before) {
             sink.lose(Loss::Compacted).await?;
         }
@@ -70,13 +73,15 @@ impl Target<'_> {
                 "the last tail of {name} has disappeared; put it back, or start the restore again"
             )));
         };
-        // Until the first entry, the position can be in the compacted records, which `start` continues.
+        // Until the first entry, the position can be in the compacted records, which `start`
+        // continues.
         let position =
             self.handle.origin_position().await?.filter(|position| position.tip.index > 0);
         Ok(Some(Reader::new(source, self.clone(), position)))
     }
 
-    /// Makes the copied state that of the partition, and ends its open transactions. Returns the log end offset.
+    /// Makes the copied state that of the partition, and ends its open transactions. Returns the
+    /// log end offset.
     async fn take_over(&self) -> Result<u64, Error> {
         let handle = &self.handle;
         if handle.role().await?.role.version <= RESTORING_ROLE {
@@ -99,7 +104,8 @@ impl Target<'_> {
 
     /// Lets the partition inherit the objects before object `n`, at which its own log begins.
     async fn inherit(&mut self, source: &Source, n: usize, start: Tip) -> Result<(), Error> {
-        // The first object of a restored log begins at offset 0, although that log has inherited records itself.
+        // The first object of a restored log begins at offset 0, although that log has inherited
+        // records itself.
         let inherited_end = start.end_offset.max(source.archive.inherited_end);
         let last = n.checked_sub(1).map(|n| source.objects[n]);
         let needed = source.log_start.max(source.archive.start_offset)..inherited_end;
@@ -126,7 +132,8 @@ impl Target<'_> {
         mut position: Option<OriginPosition>,
         end_offset: u64,
     ) -> Result<(), Error> {
-        // DURABILITY: compacted records skip offsets, so only the objects show that one of them is missing.
+        // DURABILITY: compacted records skip offsets, so only the objects show that one of them is
+        // missing.
         let mut covered =
             source.base.first().map_or(0, |first| first.log_start).max(source.log_start);
         if source.base.is_empty() {
@@ -227,7 +234,8 @@ impl Sink for Target<'_> {
     }
 
     async fn lose(&mut self, loss: Loss) -> Result<(), Error> {
-        // DURABILITY: the metadata gets the loss first. A later leader continues behind the gap, and would not see it.
+        // DURABILITY: the metadata gets the loss first. A later leader continues behind the gap,
+        // and would not see it.
         self.job.accept(vec![self.job.describe(self.source, &loss)]).await
     }
 }

@@ -1,4 +1,5 @@
-//! Runs the restore that the metadata names. Each step can be repeated, so a restore continues after any failure.
+//! Runs the restore that the metadata names. Each step can be repeated, so a restore continues
+//! after any failure.
 //!
 //! | step | node | file |
 //! |---|---|---|
@@ -9,7 +10,8 @@
 //!
 //! `source` chooses the objects and tails of a log, and `read` reads them for steps 2 and 3.
 //!
-//! The coordinators of transactions are not restored. A client that has survived could otherwise commit half a transaction.
+//! The coordinators of transactions are not restored. A client that has survived could otherwise
+//! commit half a transaction.
 
 pub(crate) mod calls;
 mod copy;
@@ -47,9 +49,11 @@ use crate::api::{Context, Error, Freshness};
 use crate::tasks::{Failures, Task};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The time for which a step must fail before the operator sees its error. Elections take less time.
+/// The time for which a step must fail before the operator sees its error. Elections take less
+/// time.
 const ERROR_DELAY: Duration = Duration::from_secs(2);
-/// The maximum number of partitions that a node copies together, and after which it reports its progress.
+/// The maximum number of partitions that a node copies together, and after which it reports its
+/// progress.
 const ROUND_MAX: usize = 256;
 /// The maximum number of losses in the metadata and in a response.
 const LOSSES_MAX: usize = 100;
@@ -84,7 +88,8 @@ impl Restorer {
         if !restore.is_planned && !leads {
             return Ok(());
         }
-        // After a failure, the job is not put back. The next job lists the bucket again, and sees what an operator has put back.
+        // After a failure, the job is not put back. The next job lists the bucket again, and sees
+        // what an operator has put back.
         let job = match self.job.take() {
             Some(job) if job.restore.id == restore.id => job,
             _ => Job::load(&self.context, state, restore).await?,
@@ -226,7 +231,8 @@ impl Job {
         self.accept(losses).await?;
         tracing::info!(logs = plan.cuts.len(), elapsed = ?began.elapsed(), "planned the restore");
 
-        // DURABILITY: all cuts must be from one plan. So the topics of an interrupted plan are deleted.
+        // DURABILITY: all cuts must be from one plan. So the topics of an interrupted plan are
+        // deleted.
         let newest = self.context.state(Freshness::Linearizable).await?;
         if newest
             .restore()
@@ -348,7 +354,8 @@ impl Job {
         let outcome = self.outcome(&state);
         let mut users = Vec::new();
         if is_whole && let Some(newest) = self.history.before(i64::MAX).await? {
-            // DURABILITY: the users are the newest ones, because a token that was revoked since the time must not work again.
+            // DURABILITY: the users are the newest ones, because a token that was revoked since the
+            // time must not work again.
             users.extend(newest.metadata.state.users().cloned());
         }
         let owner = Owner::find(&self.context, &self.history).await?.unwrap_or_default();
@@ -360,7 +367,8 @@ impl Job {
             notes: notes(&self.context, &self.history, outcome).await?,
         };
         if takes_over {
-            // DURABILITY: the former cluster must stop to delete before this cluster relies on the objects.
+            // DURABILITY: the former cluster must stop to delete before this cluster relies on the
+            // objects.
             let owned = Bucket {
                 lease: Lease::new(id, generation),
                 oldest_ms: owner.oldest_ms,

@@ -1,9 +1,10 @@
-//! Decides what a restore makes of the topics, groups and users of its moment, and tells the operator. No I/O.
+//! Decides what a restore makes of the topics, groups and users of its moment, and tells the
+//! operator. No I/O.
 //!
 //! There are two kinds of differences from the cluster of that time:
 //!
-//! * A *loss* is something that the bucket should have, or that this cluster has no place for. The restore stops until the
-//!   operator accepts losses.
+//! * A *loss* is something that the bucket should have, or that this cluster has no place for. The
+//!   restore stops until the operator accepts losses.
 //! * A *note* follows from the request or from the settings. For example, a drill calls no webhook.
 
 use std::collections::BTreeMap;
@@ -47,7 +48,8 @@ impl Outcome<'_> {
         self.topics().any(|(topic, name)| topic.name != name)
     }
 
-    /// Returns true if the former cluster may still be running, so that this cluster must not call its webhooks.
+    /// Returns true if the former cluster may still be running, so that this cluster must not call
+    /// its webhooks.
     fn is_drill(&self) -> bool {
         let is_owner =
             self.state.bucket().is_some_and(|bucket| bucket.lease.claim != Id::default());
@@ -59,17 +61,20 @@ impl Outcome<'_> {
         let is_renamed = self.is_renamed();
         self.moment.metadata.groups().iter().map(|group| &**group).filter(move |group| {
             if group.mode() == Mode::Link || is_renamed {
-                // Another cluster creates the group of its link again. A renamed topic has other readers.
+                // Another cluster creates the group of its link again. A renamed topic has other
+                // readers.
                 return false;
             }
             self.restore.is_whole || self.topics().any(|(topic, _)| reads(group, topic))
         })
     }
 
-    /// Returns the groups for the command that ends the restore. The hidden topics must be complete.
+    /// Returns the groups for the command that ends the restore. The hidden topics must be
+    /// complete.
     ///
-    /// DURABILITY: a log can end before an offset in the metadata, after a loss or because the clocks of two nodes differ. A
-    /// group that began at such an offset would skip new records. So no offset is after the end of its log.
+    /// DURABILITY: a log can end before an offset in the metadata, after a loss or because the
+    /// clocks of two nodes differ. A group that began at such an offset would skip new records. So
+    /// no offset is after the end of its log.
     pub(super) fn final_groups(&self) -> Vec<Group> {
         let mut hidden = BTreeMap::new();
         for topic in self.state.topics() {
@@ -263,7 +268,8 @@ pub(super) fn config_of(source: &Topic, name: &str) -> TopicConfig {
     if name == source.name {
         return source.config;
     }
-    // DURABILITY: a renamed topic has no groups, and its records may be old. Retention would empty it at once.
+    // DURABILITY: a renamed topic has no groups, and its records may be old. Retention would empty
+    // it at once.
     TopicConfig {
         retention_ms: None,
         is_kept_until_consumed: false,
@@ -274,8 +280,9 @@ pub(super) fn config_of(source: &Topic, name: &str) -> TopicConfig {
 
 /// Returns the time from which on the records of a restored topic have not aged.
 ///
-/// DURABILITY: no consumer could read the records between the time of the restore and its end. If that period counted,
-/// retention could empty the topic at once. Earlier periods that did not count in the former cluster are added.
+/// DURABILITY: no consumer could read the records between the time of the restore and its end. If
+/// that period counted, retention could empty the topic at once. Earlier periods that did not count
+/// in the former cluster are added.
 pub(super) fn downtime_start_ms(moment: &Moment, source: &Topic) -> i64 {
     let age_ms = source.retention().ms.unwrap_or(0);
     source

@@ -29,7 +29,8 @@ struct Replayed {
 pub(super) async fn plan(history: &History, sources: &Sources) -> Result<Plan, Error> {
     let mut replayed = replay(history, sources.survey(history).await?).await?;
 
-    // Only reading shows a lost tail or a damaged object. The newest row of such a log may not need it.
+    // Only reading shows a lost tail or a damaged object. The newest row of such a log may not need
+    // it.
     let mut second_sources = Vec::new();
     for (log, reader) in &replayed {
         if !reader.sink.losses.is_empty() {

@@ -1,7 +1,7 @@
 //! Reads the entries of logs from their objects and tails, and notices each gap.
 //!
-//! A restore reads each log twice: the plan replays its last entries to choose the cut, and the new leader copies it up to
-//! that cut. Each of the two is a [`Sink`].
+//! A restore reads each log twice: the plan replays its last entries to choose the cut, and the new
+//! leader copies it up to that cut. Each of the two is a [`Sink`].
 
 use futures_util::TryStreamExt as _;
 use quipu_engine::partition::OriginPosition;
@@ -14,9 +14,11 @@ use crate::bucket::gaps::read_object;
 use crate::bucket::history::{History, Rows};
 use crate::tasks::join_limited;
 
-/// The number of logs whose objects are read at the same time. Each of them has one object in memory.
+/// The number of logs whose objects are read at the same time. Each of them has one object in
+/// memory.
 const OBJECTS_IN_MEMORY_MAX: usize = 4;
-/// The size of the tails whose entries are collected before the sinks get them. So a sink gets few large parts.
+/// The size of the tails whose entries are collected before the sinks get them. So a sink gets few
+/// large parts.
 const COLLECTED_BYTES: u64 = 32 << 20;
 /// The number of sinks that take the entries of tails at the same time.
 const SINKS_MAX: usize = 64;
@@ -61,8 +63,8 @@ pub(super) struct Reader<S> {
     collected: Vec<Entry>,
 }
 
-/// Reads some logs to their ends. Each tail is read once for all logs, so the number of requests is the number of logs plus
-/// the number of tails, and not their product.
+/// Reads some logs to their ends. Each tail is read once for all logs, so the number of requests is
+/// the number of logs plus the number of tails, and not their product.
 pub(super) async fn read_all<S: Sink>(
     history: &History,
     readers: &mut [Reader<S>],
@@ -144,7 +146,8 @@ impl<S: Sink> Reader<S> {
                 if !self.sink.may_start_at(&self.source, start) {
                     break;
                 }
-                // The checkpoint of this object replaces old entries without records. Recent entries can matter for the cut.
+                // The checkpoint of this object replaces old entries without records. Recent
+                // entries can matter for the cut.
                 let is_recent =
                     start.append_time_ms > self.source.boundary.time_ms - Replay::WINDOW_MS;
                 if start.end_offset > tip.end_offset.max(self.source.log_start) || is_recent {
@@ -157,7 +160,8 @@ impl<S: Sink> Reader<S> {
         Ok(())
     }
 
-    /// Returns the object with which the sink begins: the wanted object, or else the nearest intact one.
+    /// Returns the object with which the sink begins: the wanted object, or else the nearest intact
+    /// one.
     async fn find_start(&mut self, history: &History) -> Result<Option<(usize, Object)>, Error> {
         let Source { ref objects, replaced, log_start, archive, .. } = self.source;
         let wanted = self.sink.first_object(&self.source);
@@ -185,7 +189,8 @@ impl<S: Sink> Reader<S> {
         Ok(None)
     }
 
-    /// Reads object `n`. Returns `None` if it is lost, or if a log that was restored itself has inherited it.
+    /// Reads object `n`. Returns `None` if it is lost, or if a log that was restored itself has
+    /// inherited it.
     async fn own_object(&self, history: &History, n: usize) -> Result<Option<Object>, Error> {
         let Source { log, archive, objects, .. } = &self.source;
         let object = read_object(&history.store, archive.directory, &objects[n]).await?;
@@ -198,7 +203,8 @@ impl<S: Sink> Reader<S> {
         Ok(())
     }
 
-    /// Passes those entries to the sink that continue its position. The others are repetitions, or lie behind a gap.
+    /// Passes those entries to the sink that continue its position. The others are repetitions, or
+    /// lie behind a gap.
     async fn pass(&mut self, entries: Vec<Entry>) -> Result<(), Error> {
         let Some(before) = self.position else { return Ok(()) };
         let last_index = self.sink.last_index();

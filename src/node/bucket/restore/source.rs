@@ -1,4 +1,5 @@
-//! Chooses the objects and tails from which a restore reads each log, and says what is missing in them.
+//! Chooses the objects and tails from which a restore reads each log, and says what is missing in
+//! them.
 
 use std::fmt;
 use std::ops::Range;
@@ -26,8 +27,8 @@ pub(in crate::bucket) struct Sources {
     before_window: Rows,
     /// The newest row of each log that still has the history of the moment.
     ///
-    /// These rows replace a row whose objects or tails are lost. Later objects have the entries of lost tails, and the leader
-    /// may have uploaded lost objects again.
+    /// These rows replace a row whose objects or tails are lost. Later objects have the entries of
+    /// lost tails, and the leader may have uploaded lost objects again.
     newest: Rows,
     suspects: Vec<String>,
 }
@@ -67,7 +68,8 @@ pub(in crate::bucket) enum Loss {
     Compacted,
     /// The exact end of the log, because the append times around the time of the restore are wrong.
     WrongClock,
-    /// The entries after this time, which the leader has not uploaded. `None` stands for all entries.
+    /// The entries after this time, which the leader has not uploaded. `None` stands for all
+    /// entries.
     NotUploaded(Option<i64>),
 }
 
@@ -158,7 +160,8 @@ impl Sources {
             .collect()
     }
 
-    /// Lists the objects of one log, for its first complete row or for its newest row. Returns `None` without such a row.
+    /// Lists the objects of one log, for its first complete row or for its newest row. Returns
+    /// `None` without such a row.
     pub(super) async fn open(
         &self,
         history: &History,
@@ -227,7 +230,8 @@ impl Source {
         self.gaps.iter().map(loss).collect()
     }
 
-    /// Returns the position in the chain of the last object that begins before the window of the cut, and not after `offset`.
+    /// Returns the position in the chain of the last object that begins before the window of the
+    /// cut, and not after `offset`.
     pub(super) fn first_object(&self, offset: u64) -> usize {
         let is_early = |name: &ObjectName| {
             // A clock that was behind gives an early time to a later object.
@@ -263,8 +267,8 @@ impl Source {
 
 /// Returns an archive with compacted records that depend only on records before the cut.
 ///
-/// DURABILITY: the archive is later than the cut, so its own compacted records can lack a key that a record after the cut has
-/// replaced. The `earlier` archive is from before the cut.
+/// DURABILITY: the archive is later than the cut, so its own compacted records can lack a key that
+/// a record after the cut has replaced. The `earlier` archive is from before the cut.
 fn with_earlier_base(archive: Archive, earlier: Option<Archive>) -> Archive {
     match earlier {
         Some(earlier) if earlier.start_offset == archive.start_offset => {
@@ -276,8 +280,8 @@ fn with_earlier_base(archive: Archive, earlier: Option<Archive>) -> Archive {
     }
 }
 
-/// Returns true if a log has only grown between two states of the metadata. A recovery, or a start from disk snapshots, can
-/// replace its entries.
+/// Returns true if a log has only grown between two states of the metadata. A recovery, or a start
+/// from disk snapshots, can replace its entries.
 fn has_same_history(then: &State, now: &State, log: LogId) -> bool {
     let claim = |state: &State| state.bucket().map(|bucket| bucket.lease.claim);
     let recovery = |state: &State| -> Option<Option<Recovery>> {

@@ -1,7 +1,8 @@
 //! Tests with the requests of real clients, and with malformed ones.
 //!
-//! Each line of `requests.txt` is a request that a client has sent: its name, the key and the version of the
-//! request, and the bytes after the length. The clients are kafkajs 2.2, kafka-python 3.0 and librdkafka 2.16.
+//! Each line of `requests.txt` is a request that a client has sent: its name, the key and the
+//! version of the request, and the bytes after the length. The clients are kafkajs 2.2,
+//! kafka-python 3.0 and librdkafka 2.16.
 
 use super::*;
 use crate::kafka::messages::apis::{Api, ApiVersionsRequest};

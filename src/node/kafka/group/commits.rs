@@ -1,4 +1,5 @@
-//! OffsetCommit, OffsetFetch and OffsetDelete. The offsets are in the logs of the partitions, like those of gRPC clients.
+//! OffsetCommit, OffsetFetch and OffsetDelete. The offsets are in the logs of the partitions, like
+//! those of gRPC clients.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::time::Duration;
@@ -126,7 +127,8 @@ async fn access(client: &Client, request: &OffsetCommitRequest) -> Result<Access
 /// The offsets of a request, each with the log of its partition or an error code.
 type Commits = Vec<Result<(LogId, OffsetCommit), i16>>;
 
-/// Checks a TxnOffsetCommit request like an [`OffsetCommitRequest`]. Returns the group, and what to hold.
+/// Checks a TxnOffsetCommit request like an [`OffsetCommitRequest`]. Returns the group, and what to
+/// hold.
 ///
 /// # Errors
 /// An error code for all offsets.
@@ -154,7 +156,8 @@ pub(in crate::kafka) async fn offsets_to_hold(
     };
     let access = match access(client, &request).await {
         Err(UNKNOWN_MEMBER_ID) if request.member_id.is_empty() => {
-            // Some clients do not name their member here. Only the transactional id keeps their former processes out.
+            // Some clients do not name their member here. Only the transactional id keeps their
+            // former processes out.
             let state = client.server.context.node().state();
             let group = state.groups().named(&request.group_id).ok_or(UNKNOWN_MEMBER_ID)?;
             if group.mode() != Mode::Classic {
@@ -222,7 +225,8 @@ async fn store(
     run_valid(commits, execute).await
 }
 
-/// Fails with an error code if a partition has ignored an offset beyond its end. It does so for the first commit of a group.
+/// Fails with an error code if a partition has ignored an offset beyond its end. It does so for the
+/// first commit of a group.
 async fn check_stored(context: &Context, group: Id, log: LogId) -> Result<(), i16> {
     match inspect(context, group, vec![(log, NO_START)], call_to_leaders()).await.pop() {
         Some(Ok(found)) if found.offset != NO_START => Ok(()),
@@ -261,20 +265,22 @@ fn commit_of(
     Ok((target.log, commit))
 }
 
-/// Returns the code for a commit that failed with `code`. `is_assigned` is true if the server assigns the partitions of
-/// the member, and `is_joining` if the members of its group are joining again.
+/// Returns the code for a commit that failed with `code`. `is_assigned` is true if the server
+/// assigns the partitions of the member, and `is_joining` if the members of its group are joining
+/// again.
 fn commit_code(code: i16, is_assigned: bool, is_joining: bool) -> i16 {
     match code {
         // Such members do not know generations. A reset has moved the offset.
         ILLEGAL_GENERATION if is_assigned => UNKNOWN_MEMBER_ID,
-        // DURABILITY: the commit is not stored. If the client repeated it until the partition has a leader again, its
-        // group could not continue. It reads the records of this partition again.
+        // DURABILITY: the commit is not stored. If the client repeated it until the partition has a
+        // leader again, its group could not continue. It reads the records of this partition again.
         COORDINATOR_LOAD_IN_PROGRESS if is_joining => REBALANCE_IN_PROGRESS,
         code => code,
     }
 }
 
-/// Replaces the special offsets that kafkajs commits to reset a group: the start and the end of a partition.
+/// Replaces the special offsets that kafkajs commits to reset a group: the start and the end of a
+/// partition.
 async fn resolve(context: &Context, request: &mut OffsetCommitRequest) {
     for topic in &mut request.topics {
         for partition in &mut topic.partitions {
@@ -409,12 +415,14 @@ async fn delete_from(
     });
     match leave(context, group.id, left.collect()).await {
         Ok(()) => done,
-        // The tool can repeat the request. Until then, the partitions keep all records for the group.
+        // The tool can repeat the request. Until then, the partitions keep all records for the
+        // group.
         Err(_) => done.into_iter().map(|done| done.and(Err(Error::NoLeader))).collect(),
     }
 }
 
-/// Notes that a group needs no more records of partitions, unless a member reads one of the topics by now.
+/// Notes that a group needs no more records of partitions, unless a member reads one of the topics
+/// by now.
 async fn leave(context: &Context, group: Id, left: Vec<TopicPartitions>) -> Result<(), Error> {
     let names: Vec<_> = left.iter().map(|left| &left.topic).collect();
     loop {
@@ -516,7 +524,8 @@ async fn fetch_group(
     request: OffsetFetchRequestGroup,
     must_be_stable: bool,
 ) -> OffsetFetchResponseGroup {
-    // Another node than the coordinator first gets the newest metadata. A missing offset would make the client skip records.
+    // Another node than the coordinator first gets the newest metadata. A missing offset would make
+    // the client skip records.
     if !context.node().leads_metadata() && !context.catch_up_before_refusal().await {
         return refuse(request, NOT_COORDINATOR, must_be_stable);
     }
@@ -554,8 +563,8 @@ fn refuse(
     error_code: i16,
     must_be_stable: bool,
 ) -> OffsetFetchResponseGroup {
-    // After NOT_COORDINATOR, librdkafka asks again only if an offset is unstable (its issue 5586). Otherwise it never
-    // reads the partitions.
+    // After NOT_COORDINATOR, librdkafka asks again only if an offset is unstable (its issue 5586).
+    // Otherwise it never reads the partitions.
     let is_unstable = must_be_stable && error_code == NOT_COORDINATOR;
     let refused = |partition_index| OffsetFetchResponsePartitions {
         error_code: if is_unstable { UNSTABLE_OFFSET_COMMIT } else { error_code },
@@ -587,8 +596,8 @@ fn without_offset(partition_index: i32) -> OffsetFetchResponsePartitions {
     }
 }
 
-/// Adds the committed offsets of a group, or its start offsets if it was created with some. Asks for all partitions at
-/// once: the heartbeats of the client wait for the response.
+/// Adds the committed offsets of a group, or its start offsets if it was created with some. Asks
+/// for all partitions at once: the heartbeats of the client wait for the response.
 ///
 /// With `must_be_stable`, no transaction of a former member can change a returned offset later. The
 /// partitions first fence earlier generations, and an offset that an open transaction holds gets
@@ -638,7 +647,8 @@ async fn fill_in(
             Ok(found) if found.offset != NO_START => {
                 response.committed_offset = found.offset as i64;
                 response.metadata = Some(found.metadata);
-                // The offset can be from another cluster. A client ignores leaders with an earlier epoch than its own.
+                // The offset can be from another cluster. A client ignores leaders with an earlier
+                // epoch than its own.
                 let current = context.node().leader_of(log).map_or(0, |leader| leader.term);
                 if (1..=current).contains(&found.leader_epoch) {
                     response.committed_leader_epoch = epoch(found.leader_epoch);
@@ -675,7 +685,8 @@ mod tests {
         let access = Access::new(Id::default(), 9);
         let assigned = Access { assigned: Some([((TOPIC, 0), 5)].into()), ..access.clone() };
         let long = "x".repeat(METADATA_BYTES_MAX + 1);
-        // The partition, the access, the offset, the metadata, and the generation of the command or an error code.
+        // The partition, the access, the offset, the metadata, and the generation of the command or
+        // an error code.
         let cases = [
             (0, &access, 3, "", Ok(9)),
             (0, &assigned, 3, "", Ok(5)),
@@ -706,7 +717,8 @@ mod tests {
 
     #[test]
     fn a_failed_commit_does_not_stop_the_members_of_a_group() {
-        // The code of the error, true if the server assigns the partitions, true if the members are joining, and the result.
+        // The code of the error, true if the server assigns the partitions, true if the members are
+        // joining, and the result.
         let cases = [
             (ILLEGAL_GENERATION, false, false, ILLEGAL_GENERATION),
             (ILLEGAL_GENERATION, true, false, UNKNOWN_MEMBER_ID),

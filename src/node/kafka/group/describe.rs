@@ -1,4 +1,5 @@
-//! FindCoordinator, ListGroups, DescribeGroups, ConsumerGroupDescribe and DeleteGroups, also for the groups of gRPC clients.
+//! FindCoordinator, ListGroups, DescribeGroups, ConsumerGroupDescribe and DeleteGroups, also for
+//! the groups of gRPC clients.
 
 use std::time::Duration;
 
@@ -40,7 +41,8 @@ const TIMEOUT_MS: i32 = 10_000;
 const ELECTION_WAIT_MAX: Duration = Duration::from_secs(2);
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Serves a FindCoordinator request. The leader of the metadata coordinates all groups and transactions.
+/// Serves a FindCoordinator request. The leader of the metadata coordinates all groups and
+/// transactions.
 pub(in crate::kafka) async fn find(
     client: Client,
     mut request: FindCoordinatorRequest,
@@ -75,8 +77,8 @@ pub(in crate::kafka) async fn find(
     }
 }
 
-/// Returns the leader of the metadata. Waits for an election, because franz-go fails the records of a transaction if it
-/// finds no coordinator.
+/// Returns the leader of the metadata. Waits for an election, because franz-go fails the records of
+/// a transaction if it finds no coordinator.
 async fn coordinator_node(context: &Context) -> Option<NodeId> {
     let started = Instant::now();
     loop {
@@ -192,8 +194,8 @@ pub(in crate::kafka) async fn describe(
     DescribeGroupsResponse { groups, ..DescribeGroupsResponse::default() }
 }
 
-/// Removes what only clients with a permission for the group may see: the addresses of its members, and what these have
-/// sent to each other.
+/// Removes what only clients with a permission for the group may see: the addresses of its members,
+/// and what these have sent to each other.
 fn hide_details(group: &mut DescribedGroup) {
     for member in &mut group.members {
         member.client_host.clear();
@@ -247,12 +249,14 @@ fn described_member(state: &State, group: &Group, member: &Member) -> DescribedG
     }
 }
 
-/// Returns true for a group that Kafka would call a consumer group: the server assigns its partitions.
+/// Returns true for a group that Kafka would call a consumer group: the server assigns its
+/// partitions.
 fn is_assigned_by_server(group: &Group) -> bool {
     group.mode() == Mode::Ordered
 }
 
-/// Serves a ConsumerGroupDescribe request. Clients ask DescribeGroups for the groups that it does not find.
+/// Serves a ConsumerGroupDescribe request. Clients ask DescribeGroups for the groups that it does
+/// not find.
 pub(in crate::kafka) async fn describe_consumers(
     client: Client,
     request: ConsumerGroupDescribeRequest,

@@ -1,5 +1,5 @@
-//! JoinGroup, SyncGroup, Heartbeat and LeaveGroup: checks the permissions of members, and passes their requests
-//! to the coordinator.
+//! JoinGroup, SyncGroup, Heartbeat and LeaveGroup: checks the permissions of members, and passes
+//! their requests to the coordinator.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

@@ -27,15 +27,17 @@ pub(super) use self::consumer::{Consumers, heartbeat_of_consumer};
 pub(super) use self::describe::{delete, describe, describe_consumers, find, list};
 pub(super) use self::member::{check_topics, heartbeat, join, leave, sync};
 
-/// Maximum length of each text that a client sends about itself. Other clients get it, and the metadata keeps it.
+/// Maximum length of each text that a client sends about itself. Other clients get it, and the
+/// metadata keeps it.
 pub(super) const TEXT_BYTES_MAX: usize = 1_000;
-/// The default session timeout of Kafka clients. Each member of a classic group has its own; this one is for other
-/// clients that join later.
+/// The default session timeout of Kafka clients. Each member of a classic group has its own; this
+/// one is for other clients that join later.
 const SESSION_TIMEOUT_MS: u32 = 45_000;
 /// Time without members after which a group is deleted that a member has created: seven days.
 const IDLE_MS_MAX: u64 = 7 * 24 * 60 * 60 * 1000;
 
-/// Returns a group for Kafka clients. Its members choose the topics, and the offsets at which they begin.
+/// Returns a group for Kafka clients. Its members choose the topics, and the offsets at which they
+/// begin.
 fn new_group(name: &str, expire_after_idle_ms: u64) -> Group {
     Group {
         id: Uuid::new_v4().into(),

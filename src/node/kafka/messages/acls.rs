@@ -1,4 +1,5 @@
-//! The messages that change users: access control lists, quotas and SCRAM credentials. The number behind the name of a request is its key.
+//! The messages that change users: access control lists, quotas and SCRAM credentials. The number
+//! behind the name of a request is its key.
 
 use super::describe::QuotaEntity;
 use crate::kafka::codec::{Bytes, Malformed, Reader, Value, Writer, messages};

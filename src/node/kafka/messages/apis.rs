@@ -1,7 +1,7 @@
 //! The requests that the server answers, with their versions.
 //!
-//! Clients choose the highest version that both sides know. Some clients refuse to work with brokers whose
-//! highest versions are lower than these.
+//! Clients choose the highest version that both sides know. Some clients refuse to work with
+//! brokers whose highest versions are lower than these.
 
 use crate::kafka::codec::{Bytes, Malformed, Reader, Value, Writer, messages};
 
@@ -78,7 +78,8 @@ struct Versions {
     flexible: i16,
 }
 
-/// Later versions of Produce belong to another protocol for transactions, which the server does not offer.
+/// Later versions of Produce belong to another protocol for transactions, which the server does not
+/// offer.
 #[rustfmt::skip]
 const SERVED: [Versions; 57] = [
     Versions { api: Api::Produce, name: "Kafka/Produce", low: 3, high: 11, flexible: 9 },
@@ -166,7 +167,8 @@ impl Api {
         !matches!(self, Self::ApiVersions | Self::SaslHandshake | Self::SaslAuthenticate)
     }
 
-    /// Returns true for requests about groups and transactions. Clients send them to the coordinator.
+    /// Returns true for requests about groups and transactions. Clients send them to the
+    /// coordinator.
     pub fn is_for_coordinator(self) -> bool {
         matches!(
             self,
@@ -193,7 +195,8 @@ impl Api {
         )
     }
 
-    /// Returns true for the requests of a share session. One node must get all of them, whichever connection they use.
+    /// Returns true for the requests of a share session. One node must get all of them, whichever
+    /// connection they use.
     pub fn is_for_session(self) -> bool {
         matches!(self, Self::ShareFetch | Self::ShareAcknowledge)
     }

@@ -1,5 +1,5 @@
-//! The messages for records: produce and fetch, and the requests that clients need for them. The number
-//! behind the name of a request is its key.
+//! The messages for records: produce and fetch, and the requests that clients need for them. The
+//! number behind the name of a request is its key.
 
 use crate::kafka::codec::{Bytes, Malformed, Reader, Uuid, Value, Writer, messages};
 

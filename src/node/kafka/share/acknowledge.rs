@@ -140,12 +140,14 @@ fn decide(
         if types.len() != 1 && types.len() as u64 != count {
             return Err(invalid("a range needs one type, or one type for each offset"));
         }
-        // A client can name a range of any length, so this loop walks the records that the client has.
+        // A client can name a range of any length, so this loop walks the records that the client
+        // has.
         let mut found = 0;
         let records = held.range((partition, batch.first_offset)..=(partition, batch.last_offset));
         for (((_, offset), held), kind) in records.zip(types.iter().cycle()) {
             let decision = match kind {
-                // This type stands for an offset without a record, and Quipu delivers no such offset.
+                // This type stands for an offset without a record, and Quipu delivers no such
+                // offset.
                 0 => return Err(not_held()),
                 1 => Decision::Accept,
                 2 => Decision::Release,
@@ -183,7 +185,8 @@ pub(super) async fn settle_all(
     join_limited(AT_ONCE_MAX, settling).await
 }
 
-/// Returns all records of a closed session to the queue. After an error, they return when their leases end.
+/// Returns all records of a closed session to the queue. After an error, they return when their
+/// leases end.
 pub(super) async fn release_all(client: &Client, session: &Session) {
     let mut by_partition: BTreeMap<PartitionId, Vec<_>> = BTreeMap::new();
     let held = std::mem::take(&mut session.state().held);

@@ -1,4 +1,5 @@
-//! ShareFetch: settles the acknowledgements of the request, and makes one Receive in the partitions of the session.
+//! ShareFetch: settles the acknowledgements of the request, and makes one Receive in the partitions
+//! of the session.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -33,7 +34,8 @@ use crate::kafka::messages::share::{
 use crate::kafka::metadata::{current_leader, name_of};
 use crate::kafka::{configs, partition_of, throttle_ms};
 
-/// Longest wait for records. The acknowledgements of the request get their result only after the wait.
+/// Longest wait for records. The acknowledgements of the request get their result only after the
+/// wait.
 const WAIT_MS_MAX: i32 = 15_000;
 /// Pause after an error, because clients fetch again at once.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -122,7 +124,8 @@ async fn serve(
     Ok(response)
 }
 
-/// Adds the partitions that a request names to its session, and removes those that the client no longer wants.
+/// Adds the partitions that a request names to its session, and removes those that the client no
+/// longer wants.
 fn change_partitions(session: &Session, request: &ShareFetchRequest) -> Result<(), Refusal> {
     let mut state = session.state();
     for topic in &request.topics {
@@ -189,7 +192,8 @@ async fn fetch_records(
     response
 }
 
-/// Returns the partitions of a session that this node serves, and puts the errors of the others into `response`.
+/// Returns the partitions of a session that this node serves, and puts the errors of the others
+/// into `response`.
 async fn find_partitions(
     client: &Client,
     session: &Session,
@@ -252,7 +256,8 @@ async fn lease(
         sleep(wait).await;
         return Ok(Vec::new());
     }
-    // The node with the session applies the quota, because only this node can wait before a lease begins.
+    // The node with the session applies the quota, because only this node can wait before a lease
+    // begins.
     if Caller::throttle(client.caller.as_deref()).wait_to_read(wait.max(PAUSE)).await.is_err() {
         return Ok(Vec::new());
     }
@@ -271,7 +276,8 @@ async fn lease(
         .deliveries)
 }
 
-/// Notes leased records in their session, and puts them into the response. They are all from one partition.
+/// Notes leased records in their session, and puts them into the response. They are all from one
+/// partition.
 async fn deliver(
     client: &Client,
     session: &Session,

@@ -1,4 +1,5 @@
-//! ShareGroupHeartbeat and ShareGroupDescribe. Only the coordinator knows the members, and only in memory.
+//! ShareGroupHeartbeat and ShareGroupDescribe. Only the coordinator knows the members, and only in
+//! memory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard};

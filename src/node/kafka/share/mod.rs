@@ -1,7 +1,8 @@
 //! Share groups (KIP-932): Kafka clients as the workers of a queue.
 //!
-//! A share group is an ordinary queue, and this module only translates. So filters, the order of keys, backoff and dead
-//! letters need no code here, and Kafka clients can share a queue with all other workers.
+//! A share group is an ordinary queue, and this module only translates. So filters, the order of
+//! keys, backoff and dead letters need no code here, and Kafka clients can share a queue with all
+//! other workers.
 //!
 //! | file | purpose |
 //! |---|---|
@@ -13,10 +14,13 @@
 //! | `offsets` | shows, resets and deletes the position of a group |
 //!
 //! # Invariants
-//! * **Nothing here is durable.** Leases keep the workers apart, so every member gets all partitions of its topics. A node that
-//!   has forgotten a member or a session tells the client to begin again.
-//! * **A client settles only the deliveries of its own session.** Kafka's acknowledgements name only offsets.
-//! * **A broken connection returns no records.** The worker may still run, and a keyed queue must not deliver its keys again.
+//! * **Nothing here is durable.** Leases keep the workers apart, so every member gets all
+//!   partitions of its topics. A node that has forgotten a member or a session tells the client to
+//!   begin again.
+//! * **A client settles only the deliveries of its own session.** Kafka's acknowledgements name
+//!   only offsets.
+//! * **A broken connection returns no records.** The worker may still run, and a keyed queue must
+//!   not deliver its keys again.
 
 mod acknowledge;
 mod fetch;
@@ -63,7 +67,8 @@ impl Shares {
     }
 }
 
-/// Returns the context of a call to the leaders of a queue's partitions, which can first wait for `wait_ms`.
+/// Returns the context of a call to the leaders of a queue's partitions, which can first wait for
+/// `wait_ms`.
 fn call_to_leaders(wait_ms: i32) -> RequestContext {
     RequestContext { may_forward: true, ..call(wait_ms + TIMEOUT_MS) }.for_node()
 }

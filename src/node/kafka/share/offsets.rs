@@ -1,4 +1,5 @@
-//! DescribeShareGroupOffsets, AlterShareGroupOffsets and DeleteShareGroupOffsets: the position of a queue, for tools.
+//! DescribeShareGroupOffsets, AlterShareGroupOffsets and DeleteShareGroupOffsets: the position of a
+//! queue, for tools.
 
 use std::sync::Arc;
 
@@ -71,7 +72,8 @@ async fn offsets_of_group(
     Ok(topics)
 }
 
-/// Returns the first unfinished offset and the lag in some partitions. Both are -1 where the queue does not read.
+/// Returns the first unfinished offset and the lag in some partitions. Both are -1 where the queue
+/// does not read.
 async fn offsets_of_topic(
     client: &Client,
     state: &State,
@@ -139,7 +141,8 @@ async fn readable_id(client: &Client, topic: &str) -> Result<Uuid, Refusal> {
     Ok(found.topic().id.uuid())
 }
 
-/// Serves an AlterShareGroupOffsets request. Like `quipu queue reset`, it also forgets the dead letters of its partitions.
+/// Serves an AlterShareGroupOffsets request. Like `quipu queue reset`, it also forgets the dead
+/// letters of its partitions.
 pub(in crate::kafka) async fn alter_offsets(
     client: Client,
     mut request: AlterShareGroupOffsetsRequest,
@@ -215,7 +218,8 @@ async fn reset(
     }
 }
 
-/// Serves a DeleteShareGroupOffsets request: the queue leaves the topics, with all their unfinished records.
+/// Serves a DeleteShareGroupOffsets request: the queue leaves the topics, with all their unfinished
+/// records.
 pub(in crate::kafka) async fn delete_offsets(
     client: Client,
     request: DeleteShareGroupOffsetsRequest,

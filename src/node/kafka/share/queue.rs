@@ -148,8 +148,8 @@ pub(in crate::kafka) async fn settings(
     Ok(shown)
 }
 
-/// Changes the settings of a group. A value of `None` restores the default. Tools do this before the first member joins, so
-/// this can create the queue.
+/// Changes the settings of a group. A value of `None` restores the default. Tools do this before
+/// the first member joins, so this can create the queue.
 pub(in crate::kafka) async fn alter_settings(
     client: &Client,
     name: &str,

@@ -1,6 +1,7 @@
 //! The share sessions of a node. No I/O.
 //!
-//! A session is not bound to a connection, because franz-go fetches on one connection and acknowledges on another one.
+//! A session is not bound to a connection, because franz-go fetches on one connection and
+//! acknowledges on another one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -27,7 +28,8 @@ const SESSIONS_MAX: usize = 10_000;
 pub(super) const ENTRIES_MAX: usize = 10_000;
 /// The memory that a session needs for one partition or one record, in bytes.
 const ENTRY_BYTES: usize = 200;
-/// Time for which a node remembers a record after its lease, and a session after its last request and its last record.
+/// Time for which a node remembers a record after its lease, and a session after its last request
+/// and its last record.
 const MEMORY: Duration = Duration::from_secs(10 * 60);
 
 /// The id of a topic, and the number of a partition.
@@ -72,7 +74,8 @@ impl Sessions {
         self.0.lock().expect("no thread panics with the lock")
     }
 
-    /// Returns the session of a request. Opens it, or checks the epoch. With [`CLOSE`], no later request finds the session.
+    /// Returns the session of a request. Opens it, or checks the epoch. With [`CLOSE`], no later
+    /// request finds the session.
     pub(super) fn admit(
         &self,
         client: &Client,

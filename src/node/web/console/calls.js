@@ -2,7 +2,8 @@
 
 const authorization = () => localStorage.token ? { authorization: `Bearer ${localStorage.token}` } : {}
 
-// Returns the response, or throws its error. The error has the code of the API, for example `not_found`.
+// Returns the response, or throws its error. The error has the code of the API, for example
+// `not_found`.
 async function check(response) {
   if (response.ok) return response
   const { code = `status ${response.status}`, message = response.statusText } = await response.json().catch(() => ({}))
@@ -19,7 +20,8 @@ export async function call(method, request = {}) {
   return (await check(response)).json()
 }
 
-// Makes a call for each page of a list, and returns the items of all pages in the lists of the first response.
+// Makes a call for each page of a list, and returns the items of all pages in the lists of the
+// first response.
 export async function callPages(method, request = {}) {
   const response = await call(method, request)
   for (let token = response.next_page_token; token;) {
@@ -38,7 +40,8 @@ export async function produce(topic, parameters, value) {
   return (await check(response)).json()
 }
 
-// Reads the lines of a topic: records, and the positions to continue at. Yields lists of lines that arrive together.
+// Reads the lines of a topic: records, and the positions to continue at. Yields lists of lines that
+// arrive together.
 export async function* readLines(topic, parameters, signal) {
   const response = await check(await fetch(topicPath(topic, parameters), { headers: authorization(), signal }))
   const reader = response.body.pipeThrough(new TextDecoderStream()).getReader()

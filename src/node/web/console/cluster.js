@@ -1,4 +1,5 @@
-// The screen of the cluster: problems with their remedies, load, nodes, and groups that need attention.
+// The screen of the cluster: problems with their remedies, load, nodes, and groups that need
+// attention.
 
 import { call, callPages } from './calls.js'
 import { button, figures, h, terminal, withCommands } from './elements.js'
@@ -12,8 +13,8 @@ import { createTopic } from './topics.js'
 
 const PRODUCE = ['LogService/Produce', 'LogService/ProduceStream', 'Kafka/Produce']
 
-// The last problems, and the call that finds the next ones. It can take some seconds while the cluster changes, and the
-// screen must not wait for it then.
+// The last problems, and the call that finds the next ones. It can take some seconds while the
+// cluster changes, and the screen must not wait for it then.
 let found = null, finding = null
 
 export function problems() {

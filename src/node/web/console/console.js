@@ -138,7 +138,8 @@ let timer
 async function refresh() {
   clearTimeout(timer)
   if (document.hidden) return
-  // Nodes with TLS need a token. A call without one would be reported as that of a client that lacks it.
+  // Nodes with TLS need a token. A call without one would be reported as that of a client that
+  // lacks it.
   if (location.protocol === 'https:' && localStorage.token === undefined) return show(signIn())
   try {
     page.cluster = await call('ClusterService/DescribeCluster')

@@ -19,8 +19,8 @@ export function h(name, attributes = {}, ...children) {
   return element
 }
 
-// Changes `from` to look like `to`. The focus, the selection and the text in fields stay, unless the elements have
-// different values of `data-key`.
+// Changes `from` to look like `to`. The focus, the selection and the text in fields stay, unless
+// the elements have different values of `data-key`.
 export function morph(from, to) {
   if (from.nodeName !== to.nodeName || from.dataset?.key !== to.dataset?.key) return from.replaceWith(to)
   if (from.nodeType === Node.TEXT_NODE) {

@@ -1,4 +1,5 @@
-// The last hour, for graphs. Each node remembers its own part, so a graph is complete as soon as the page opens.
+// The last hour, for graphs. Each node remembers its own part, so a graph is complete as soon as
+// the page opens.
 
 import { call } from './calls.js'
 import { page } from './page.js'
@@ -21,7 +22,8 @@ export function lastHour(group = '') {
 
 async function load(current) {
   current.asked = performance.now()
-  // During an upgrade, an older node ignores `history_of_group`. Without `names`, that node would send all of its metrics.
+  // During an upgrade, an older node ignores `history_of_group`. Without `names`, that node would
+  // send all of its metrics.
   const request = { history_of_group: current.group, names: ['quipu_storage_disk_free'] }
   const answers = await Promise.allSettled(page.cluster.nodes.filter(node => node.alive).map(({ id }) =>
     call('ClusterService/GetMetrics', { ...request, node_id: id })))
@@ -29,7 +31,8 @@ async function load(current) {
   page.draw()
 }
 
-// Adds up the histories of nodes. A sample stands for the time since the sample before it, and the newest one lasts until now.
+// Adds up the histories of nodes. A sample stands for the time since the sample before it, and the
+// newest one lasts until now.
 function addUp(histories) {
   const steps = HOUR_MS / STEP_MS, empty = () => Array(steps + 1).fill(null)
   const stepOf = ({ age_ms }) => Math.max(0, steps - Math.round(age_ms / STEP_MS))

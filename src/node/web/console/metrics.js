@@ -1,5 +1,5 @@
-// The metrics of all nodes in the last two minutes. They are those that Prometheus reads, so Grafana shows the same
-// figures.
+// The metrics of all nodes in the last two minutes. They are those that Prometheus reads, so
+// Grafana shows the same figures.
 
 import { call } from './calls.js'
 
@@ -15,8 +15,8 @@ const NAMES = [
 // A sample has a time and, for each node, its metrics.
 let samples = []
 
-// Returns a map from the name of a metric to its series, and from the name with each label to those that have it. So screens
-// with thousands of topics and groups find the series of each at once.
+// Returns a map from the name of a metric to its series, and from the name with each label to those
+// that have it. So screens with thousands of topics and groups find the series of each at once.
 function parse(text) {
   const metrics = new Map()
   const add = (key, series) => metrics.has(key) ? metrics.get(key).push(series) : metrics.set(key, [series])
@@ -55,8 +55,8 @@ export const sumOf = (name, labels = {}, node = undefined) => total(values(sampl
 // Returns the sum of a metric in each sample.
 const history = (name, labels = {}) => samples.map(sample => total(values(sample, name, labels)))
 
-// Returns the growth of a counter between two samples, added up for the nodes that both have. The sum over all nodes
-// would fall when a node stops, which looks like a pause of the cluster.
+// Returns the growth of a counter between two samples, added up for the nodes that both have. The
+// sum over all nodes would fall when a node stops, which looks like a pause of the cluster.
 function growthBetween(before, now, name, labels, node) {
   const nodes = [...now.nodes.keys()].filter(id => before.nodes.has(id) && (node === undefined || id === node))
   return total(nodes.map(id =>
@@ -69,7 +69,8 @@ export function rateOf(name, labels = {}, node = undefined) {
   return samples.length < 2 ? 0 : growthBetween(before, now, name, labels, node) / (now.time - before.time) * 1000
 }
 
-// Returns the time within which 99 % of the calls of the last ten seconds have ended, in milliseconds.
+// Returns the time within which 99 % of the calls of the last ten seconds have ended, in
+// milliseconds.
 export function slowest(name, labels = {}, node = undefined) {
   const before = samples.at(-1 - RECENT) ?? samples[0], now = samples.at(-1)
   if (!now) return 0

@@ -40,7 +40,8 @@ export function localTime(at) {
   return new Date(date - date.getTimezoneOffset() * 6e4).toISOString().slice(0, -1)
 }
 
-// Indents JSON, and returns other text as it is. Numbers keep their digits, which JavaScript would round.
+// Indents JSON, and returns other text as it is. Numbers keep their digits, which JavaScript would
+// round.
 export function indent(text) {
   try { JSON.parse(text) } catch { return text }
   let depth = 0, out = '', isEmpty = false

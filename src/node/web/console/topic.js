@@ -26,8 +26,9 @@ const STARTS = [
 // The bars of the graph, for the topic with the id `id`.
 let minutes = { id: null }
 
-// Counts the records of each minute in the last hour, if the numbers are older than a minute. One look-up follows the other,
-// because a browser has few connections without TLS, and the records need one. `offsets` keeps the results.
+// Counts the records of each minute in the last hour, if the numbers are older than a minute. One
+// look-up follows the other, because a browser has few connections without TLS, and the records
+// need one. `offsets` keeps the results.
 async function countMinutes(topic, minutes) {
   if (Date.now() - minutes.counted < 6e4) return
   minutes.counted = Date.now()

@@ -38,7 +38,8 @@ async function scramKeys(user, token, hash, bits) {
   return base64(await subtle.digest(hash, await sign('Client Key')), await sign('Server Key'))
 }
 
-// Creates a user, with an external identity or else with a token. The cluster gets only hashes of the token.
+// Creates a user, with an external identity or else with a token. The cluster gets only hashes of
+// the token.
 const create = () => ask({
   title: 'New user',
   action: 'Create',

@@ -13,7 +13,8 @@ pub type Found = (u64, Option<Vec<u8>>, Option<Vec<u8>>, Option<i64>);
 
 pub(super) const CODECS: [Codec; 2] = [Codec::None, Codec::Lz4];
 
-/// Returns batches of records, each with as many records as it has elements. The numbers are the keys.
+/// Returns batches of records, each with as many records as it has elements. The numbers are the
+/// keys.
 pub(super) fn sources(batches: &[Vec<Option<u8>>], codec: Codec) -> Vec<PlacedBatch> {
     let mut base_offset = 0;
     let mut sources = Vec::new();

@@ -305,6 +305,7 @@ proptest! {
 fn the_record_of_a_gap_has_its_last_offset() {
     let mut gap = BytesMut::new();
     put_gap(10..61, &mut gap);
-    // The length, attributes, time delta and offset delta of the record. Varints have twice the value.
+    // The length, attributes, time delta and offset delta of the record. Varints have twice the
+    // value.
     assert_eq!(gap[HEADER_BYTES..][..4], [2 * 16, 0, 0, 2 * 50]);
 }

@@ -1,8 +1,8 @@
 //! Encodes and decodes messages without copies of large payloads.
 //!
 //! [`Streaming`] counts received messages and interprets the end of the stream. The bytes of a
-//! message bypass it: it gets an empty message for each, and its decoder takes the real message from
-//! the queue of the body.
+//! message bypass it: it gets an empty message for each, and its decoder takes the real message
+//! from the queue of the body.
 
 use std::collections::VecDeque;
 use std::io::IoSlice;
@@ -29,14 +29,14 @@ const EMPTY_MESSAGE: &[u8] = &[0; PREFIX_BYTES];
 /// Shorter pieces are copied. A slice would keep the whole read buffer of the connection alive, and
 /// a message in pieces of one byte would take a hundred times its length.
 const SLICE_BYTES_MIN: usize = 8 << 10;
-/// Messages below this part of a frame are copied out of it. Otherwise, a short message that is kept would keep the whole
-/// frame.
+/// Messages below this part of a frame are copied out of it. Otherwise, a short message that is
+/// kept would keep the whole frame.
 const SHARED_PARTS_MAX: usize = 16;
 /// Payloads of at least this size are pieces of their own.
 const PIECE_BYTES_MIN: usize = 1 << 10;
-/// Pieces of at least this size are sent without a copy. Each costs an HTTP/2 frame and a system call,
-/// so smaller ones are copied into one frame. They are copied when the receiver is ready: a message
-/// that waits takes no memory for its payloads.
+/// Pieces of at least this size are sent without a copy. Each costs an HTTP/2 frame and a system
+/// call, so smaller ones are copied into one frame. They are copied when the receiver is ready: a
+/// message that waits takes no memory for its payloads.
 const FRAME_BYTES_MIN: usize = 32 << 10;
 /// Size of the buffers for copied bytes.
 const GATHERED_BYTES: usize = 32 << 10;
@@ -69,8 +69,8 @@ impl BytesList {
         Some(piece)
     }
 
-    /// Removes and returns the bytes of the next frame: a large piece, or copies of small ones. `client` will read
-    /// them.
+    /// Removes and returns the bytes of the next frame: a large piece, or copies of small ones.
+    /// `client` will read them.
     fn pop_frame(&mut self, client: Option<&Client>) -> Option<Bytes> {
         let first = self.pop()?;
         let fits = |bytes: usize, next: &Bytes| {

@@ -11,7 +11,8 @@ use crate::proto::v1::{
     PullResponse, StoredBatch, StoredRecord,
 };
 
-/// Implements [`EncodeMessage`] for messages, each with the fields that have payloads and their numbers.
+/// Implements [`EncodeMessage`] for messages, each with the fields that have payloads and their
+/// numbers.
 macro_rules! payload_last {
     ($($message:ty: $($field:ident = $put:ident($number:literal)),+;)*) => {
         $(impl EncodeMessage for $message {

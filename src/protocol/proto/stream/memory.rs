@@ -1,14 +1,15 @@
 //! Limits the memory that a server holds for its clients.
 //!
-//! Each connection has an account, the [`Client`]. Everything that holds bytes for a client has a [`Share`] of its
-//! account: requests that arrive or are in work, and responses that the client has not read yet.
+//! Each connection has an account, the [`Client`]. Everything that holds bytes for a client has a
+//! [`Share`] of its account: requests that arrive or are in work, and responses that the client has
+//! not read yet.
 //!
 //! * **Nothing waits for this memory.** So clients that take it do not hold up others.
-//! * **If all shares need more than the budget, connections end until the rest fits**, first the ones with the
-//!   most memory for the longest time. A busy client gives its memory back, and a client that stops in the middle does
-//!   not.
-//! * **A client that has not shown a valid token gets [`UNKNOWN_BYTES_MAX`] bytes.** Then the node reads nothing more
-//!   from it until it has less.
+//! * **If all shares need more than the budget, connections end until the rest fits**, first the
+//!   ones with the most memory for the longest time. A busy client gives its memory back, and a
+//!   client that stops in the middle does not.
+//! * **A client that has not shown a valid token gets [`UNKNOWN_BYTES_MAX`] bytes.** Then the node
+//!   reads nothing more from it until it has less.
 
 use std::cmp::Reverse;
 use std::sync::atomic::Ordering::SeqCst;
@@ -23,13 +24,16 @@ use tokio_util::sync::CancellationToken;
 
 /// Maximum number of bytes for a client without a valid token.
 const UNKNOWN_BYTES_MAX: usize = 64 << 10;
-/// Maximum number of bytes for one client: more than the largest request and what HTTP/2 lets a client send ahead.
+/// Maximum number of bytes for one client: more than the largest request and what HTTP/2 lets a
+/// client send ahead.
 const CLIENT_BYTES_MAX: usize = 128 << 20;
-/// Change of an account after which the budget counts it again. So small requests do not touch the budget.
+/// Change of an account after which the budget counts it again. So small requests do not touch the
+/// budget.
 const COUNTED_STEP: usize = 64 << 10;
 /// Interval at which the budget notes what clients hold, while more than half of it is in use.
 const NOTE_INTERVAL: Duration = Duration::from_secs(3);
-/// Minimum time between two searches for connections to close. It lets closed ones free their memory.
+/// Minimum time between two searches for connections to close. It lets closed ones free their
+/// memory.
 const SEARCH_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The memory for all clients of a node. Clones share it.
@@ -41,7 +45,8 @@ struct Budget {
     bytes_max: usize,
     /// Maximum number of bytes for one client.
     client_bytes_max: usize,
-    /// The sum of [`Account::counted`]. Threads change it after their account, so it can be negative for a moment.
+    /// The sum of [`Account::counted`]. Threads change it after their account, so it can be
+    /// negative for a moment.
     used: AtomicIsize,
     clients: Mutex<Clients>,
 }
@@ -107,8 +112,8 @@ impl ClientMemory {
         Self(Arc::new(Budget { bytes_max, client_bytes_max, used, clients: Mutex::new(clients) }))
     }
 
-    /// Opens the account of a connection. The connection has to end when `disconnect` is cancelled. `is_known` is
-    /// true if clients need no token.
+    /// Opens the account of a connection. The connection has to end when `disconnect` is cancelled.
+    /// `is_known` is true if clients need no token.
     pub fn open(&self, disconnect: CancellationToken, is_known: bool) -> Client {
         let account = Arc::new(Account {
             budget: self.0.clone(),
@@ -139,8 +144,8 @@ impl Budget {
         self.used.load(SeqCst).max(0).cast_unsigned()
     }
 
-    /// Closes connections until the others fit into the budget. Notes what clients hold, so that a later search
-    /// knows for how long.
+    /// Closes connections until the others fit into the budget. Notes what clients hold, so that a
+    /// later search knows for how long.
     fn enforce(&self, used: usize) {
         // Another thread is doing it.
         let Ok(mut clients) = self.clients.try_lock() else { return };
@@ -213,8 +218,8 @@ impl Account {
         }
     }
 
-    /// Returns the number of bytes that the client had at the note before the last one and still has; then those
-    /// since the last note, and all.
+    /// Returns the number of bytes that the client had at the note before the last one and still
+    /// has; then those since the last note, and all.
     fn held_for_long(&self) -> (u64, u64, usize) {
         let returned = self.returned.load(SeqCst);
         let [last, before] = [0, 1].map(|n| self.noted[n].load(SeqCst).saturating_sub(returned));

@@ -79,7 +79,8 @@ public class Changes {
             Map<Integer, Integer> table = new TreeMap<>();
             for (var record : records) {
                 int id = JSON.readTree(record.key()).get("id").asInt();
-                // A tombstone follows the event of each deletion. Only the tombstone removes the row here.
+                // A tombstone follows the event of each deletion. Only the tombstone removes the
+                // row here.
                 if (record.value() == null) {
                     table.remove(id);
                 } else {

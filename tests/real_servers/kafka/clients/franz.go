@@ -1,4 +1,5 @@
-// Command franz stores and reads records through franz-go, like the programs beside this one. See `real_clients.rs`.
+// Command franz stores and reads records through franz-go, like the programs beside this one. See
+// `real_clients.rs`.
 package main
 
 import (
@@ -95,8 +96,8 @@ func consume(group, reset string, count int, topics []string) {
 	}
 }
 
-// transform copies the records of a topic in transactions, each to the same partition of another topic. It returns the
-// first error: the client cannot continue after some failures of a node.
+// transform copies the records of a topic in transactions, each to the same partition of another
+// topic. It returns the first error: the client cannot continue after some failures of a node.
 func transform(source, target string) error {
 	session, err := kgo.NewGroupTransactSession(login(kgo.TransactionalID("transform"), kgo.ConsumerGroup("transform"),
 		kgo.InstanceID("transform"), kgo.ConsumeTopics(source), kgo.ConsumeResetOffset(kgo.NewOffset().AtStart()),

@@ -32,9 +32,11 @@ kafka.cluster.ClusterMetadata.refresh_metadata = refresh_metadata
 
 def produce(topic):
     pauses = []
-    # A new producer can fail if a node refuses the connection. The tests kill one after the first record.
+    # A new producer can fail if a node refuses the connection. The tests kill one after the first
+    # record.
     codecs = (None, "gzip", "snappy", "lz4", "zstd")
-    # With the defaults, a producer can keep a dead leader for 5 minutes, and pauses for 30 s between connections.
+    # With the defaults, a producer can keep a dead leader for 5 minutes, and pauses for 30 s
+    # between connections.
     limits = {"metadata_max_age_ms": 3000, "reconnect_backoff_max_ms": 1000}
     producers = [kafka.KafkaProducer(**CONFIG, **limits, compression_type=codec) for codec in codecs]
     for codec, producer in zip(codecs, producers):
@@ -52,7 +54,8 @@ def produce(topic):
 def consume(group, reset, count, *topics):
     consumer = kafka.KafkaConsumer(
         *topics, **CONFIG, group_id=group, group_instance_id="reader", auto_offset_reset=reset)
-    # A group leader that does not know its topics yet assigns no partitions, and then may not join again.
+    # A group leader that does not know its topics yet assigns no partitions, and then may not join
+    # again.
     for topic in topics:
         consumer.partitions_for_topic(topic)
     found = set()

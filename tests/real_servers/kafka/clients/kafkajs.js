@@ -1,4 +1,5 @@
-// Stores and reads records through kafkajs, like the programs beside this one. See `real_clients.rs`.
+// Stores and reads records through kafkajs, like the programs beside this one. See
+// `real_clients.rs`.
 
 const { readFileSync } = require('fs')
 const { CompressionCodecs, CompressionTypes, Kafka, logLevel } = require('kafkajs')
@@ -11,7 +12,8 @@ const kafka = new Kafka({
   ssl: { ca: [readFileSync(CA)] },
   sasl: { mechanism: 'plain', username: USER_NAME, password: TOKEN },
   logLevel: logLevel.NOTHING,
-  // By default, the client gives up after five retries, which is too early while one node after the other is killed.
+  // By default, the client gives up after five retries, which is too early while one node after the
+  // other is killed.
   retry: { retries: 60, maxRetryTime: 1000 },
 })
 

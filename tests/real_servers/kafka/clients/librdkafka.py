@@ -9,7 +9,8 @@ import confluent_kafka
 CONFIG = {"bootstrap.servers": os.environ["SERVERS"], "security.protocol": "SASL_SSL",
           "ssl.ca.location": os.environ["CA"], "sasl.mechanism": "PLAIN",
           "sasl.username": os.environ["USER_NAME"], "sasl.password": os.environ["TOKEN"],
-          # Otherwise, a client can forget all nodes or a request for metadata after a node was killed, and wait forever.
+          # Otherwise, a client can forget all nodes or a request for metadata after a node was
+          # killed, and wait forever.
           "metadata.recovery.strategy": "none"}
 
 

@@ -39,7 +39,8 @@ public class Console {
 
     public static void main(String[] arguments) throws Exception {
         try (Admin admin = Admin.create(Map.of("bootstrap.servers", arguments[0]))) {
-            // What a console asks for when it connects. Features that the server lacks are switched off.
+            // What a console asks for when it connects. Features that the server lacks are switched
+            // off.
             DescribeClusterResult cluster = admin.describeCluster();
             Collection<Node> nodes = cluster.nodes().get();
             Set<Integer> ids = nodes.stream().map(Node::id).collect(Collectors.toCollection(TreeSet::new));

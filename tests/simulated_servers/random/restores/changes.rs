@@ -1,4 +1,5 @@
-//! The random calls of applications and operators. The names come from small sets, so that they are used again after deletions.
+//! The random calls of applications and operators. The names come from small sets, so that they are
+//! used again after deletions.
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
@@ -22,7 +23,8 @@ use crate::kernel;
 const TOPICS: [&str; 3] = ["a", "b", "c"];
 const QUEUES: [&str; 2] = ["mails", "bills"];
 const STREAM_GROUP: &str = "reports";
-/// The topic and the queue of the jobs that are finished in transactions during a moment, and the topic of their results.
+/// The topic and the queue of the jobs that are finished in transactions during a moment, and the
+/// topic of their results.
 const JOBS: &str = "jobs";
 const RESULTS: &str = "jobs.results";
 /// No lease and no delay ends during a run.
@@ -38,7 +40,8 @@ impl Application {
         Self { client, rng: kernel::rng() }
     }
 
-    /// Makes one change. The cluster refuses some changes, for example for a topic that does not exist.
+    /// Makes one change. The cluster refuses some changes, for example for a topic that does not
+    /// exist.
     pub async fn change(&mut self) {
         let topic = *self.rng.pick(&TOPICS).unwrap();
         let queue = *self.rng.pick(&QUEUES).unwrap();
@@ -268,7 +271,8 @@ impl Application {
     }
 }
 
-/// Returns true for the topics, partitions and the queue whose state a moment does not know exactly.
+/// Returns true for the topics, partitions and the queue whose state a moment does not know
+/// exactly.
 pub fn is_of_jobs(name: &str) -> bool {
     name.starts_with(JOBS)
 }
@@ -314,7 +318,8 @@ pub async fn results(client: &Client) -> Result<BTreeSet<bytes::Bytes>, Error> {
 
 /// Checks that exactly the jobs with a result are finished, and that the other jobs come again.
 pub async fn check_jobs(client: &Client, expected_results: RangeInclusive<usize>) {
-    // A restore inherits damaged objects without reading them, which the caller checks for the other topics.
+    // A restore inherits damaged objects without reading them, which the caller checks for the
+    // other topics.
     let (Ok(results), Ok(_)) = (results(client).await, read(client, JOBS, 0).await) else { return };
     let state = async || client.fetch_offsets(JOBS, Vec::new()).await.unwrap().remove(0);
     let restored = state().await;

@@ -1,12 +1,13 @@
-//! A run that changes everything that a restore brings back. It looks at the whole cluster at random moments, and later
-//! compares restores to these moments with what it saw.
+//! A run that changes everything that a restore brings back. It looks at the whole cluster at
+//! random moments, and later compares restores to these moments with what it saw.
 //!
 //! | file | purpose |
 //! |---|---|
 //! | `changes` | the random calls of applications and operators |
 //! | `snapshot` | all that clients can see of a cluster |
 //!
-//! Some runs delete or damage objects and tails before the restores. Each restore must then be right, or name what it lacks.
+//! Some runs delete or damage objects and tails before the restores. Each restore must then be
+//! right, or name what it lacks.
 
 mod changes;
 mod snapshot;
@@ -122,7 +123,8 @@ impl Run {
             }
             1 => self.store.state().failures = *self.rng.pick(&[300, 1_000]).unwrap(),
             kind => {
-                // A smaller jump shifts the times of restores by as much, which no cluster can notice.
+                // A smaller jump shifts the times of restores by as much, which no cluster can
+                // notice.
                 let offset_ms =
                     *self.rng.pick(&[600_000, 86_400_000, -600_000, -86_400_000]).unwrap();
                 let jumping =

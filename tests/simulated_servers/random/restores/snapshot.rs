@@ -11,7 +11,8 @@ use super::changes::is_of_jobs;
 
 const UNREADABLE: &str = "unreadable: ";
 
-/// Each fact, by its subject and its kind. The subject is a topic, a group, or a partition such as `a/0`.
+/// Each fact, by its subject and its kind. The subject is a topic, a group, or a partition such as
+/// `a/0`.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Snapshot(BTreeMap<(String, String), String>);
 
@@ -69,13 +70,15 @@ impl Snapshot {
 
     async fn add_group(&mut self, client: &Client, name: &str) {
         let group = client.describe_group(name).await.unwrap();
-        // A restored group has new generations, so that the members of the lost cluster cannot commit.
+        // A restored group has new generations, so that the members of the lost cluster cannot
+        // commit.
         self.add(name, "group", Group { generation: 0, partitions: Vec::new(), ..group.clone() });
         let has_filter =
             group.subscriptions.iter().any(|subscription| !subscription.filter.is_empty());
         for found in client.fetch_offsets(name, Vec::new()).await.unwrap() {
             let subject = format!("{}/{}", found.topic, found.partition);
-            // After partitions were added, a keyed queue delays some records for a moment of the wall clock.
+            // After partitions were added, a keyed queue delays some records for a moment of the
+            // wall clock.
             let delayed = found.delayed.unwrap_or(0);
             let mut offset = GroupOffset {
                 generation: 0,

@@ -1,5 +1,5 @@
-//! Producers that are replaced by a new epoch. A retried batch is stored once, and the old epoch can
-//! store nothing more.
+//! Producers that are replaced by a new epoch. A retried batch is stored once, and the old epoch
+//! can store nothing more.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -55,7 +55,8 @@ impl Default for Shared {
 }
 
 impl Shared {
-    /// Creates the state of clients whose pauses between operations are `slowness` times as long as usual.
+    /// Creates the state of clients whose pauses between operations are `slowness` times as long as
+    /// usual.
     pub fn with_slowness(slowness: u32) -> Self {
         Self {
             slowness,
@@ -82,8 +83,8 @@ impl Shared {
         self.history.push(Event::Fault { at, fault });
     }
 
-    /// Waits until every partition has acknowledged another record, and calls `meanwhile` regularly. Returns the
-    /// partitions that have made no progress.
+    /// Waits until every partition has acknowledged another record, and calls `meanwhile`
+    /// regularly. Returns the partitions that have made no progress.
     pub async fn wait_for_progress(&self, mut meanwhile: impl FnMut()) -> Vec<u32> {
         let end = self.history.now() + PROGRESS_TIMEOUT;
         let before = self.acknowledged();
@@ -97,7 +98,8 @@ impl Shared {
         stuck
     }
 
-    /// Like [`Self::wait_for_progress`], after the end of all faults. Adds the result to the histories.
+    /// Like [`Self::wait_for_progress`], after the end of all faults. Adds the result to the
+    /// histories.
     pub async fn wait_for_recovery(&self, meanwhile: impl FnMut()) {
         let at = self.history.now();
         let stuck = self.wait_for_progress(meanwhile).await;

@@ -1,5 +1,5 @@
-//! An idempotent producer that keeps its id during the whole run. It retries each record until it is
-//! stored, and sometimes sends the last record again. The response must have the same offset.
+//! An idempotent producer that keeps its id during the whole run. It retries each record until it
+//! is stored, and sometimes sends the last record again. The response must have the same offset.
 
 use std::sync::Arc;
 use std::time::Duration;

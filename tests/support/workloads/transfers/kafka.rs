@@ -1,7 +1,8 @@
 //! Transfers of a transactional Kafka client whose requests the network holds back.
 //!
-//! The client gets no response to a held request, so it goes on with a new connection. The request arrives during a later
-//! transaction, often after the faults have moved the coordinator. The client aborts every third transaction.
+//! The client gets no response to a held request, so it goes on with a new connection. The request
+//! arrives during a later transaction, often after the faults have moved the coordinator. The
+//! client aborts every third transaction.
 
 use std::mem::take;
 use std::net::SocketAddr;
@@ -95,7 +96,8 @@ pub(super) async fn transfer(
         let name = format!("{}.{number}", producer.id);
         let Some(epoch) = producer.start().await else { continue };
         let is_complete = producer.write(epoch, &name).await.is_some();
-        // The coordinator can move during this pause, and get a late request before the client's next request.
+        // The coordinator can move during this pause, and get a late request before the client's
+        // next request.
         producer.shared.think(Duration::from_millis(producer.rng.below(30))).await;
         producer.deliver_held().await;
         let is_committed = is_complete && number % 3 != 0;
@@ -105,7 +107,8 @@ pub(super) async fn transfer(
         } else if is_ended {
             outcomes.acknowledged.push(name);
         }
-        // After a failure, Java and librdkafka begin a new epoch. kafkajs uses its sequence numbers again.
+        // After a failure, Java and librdkafka begin a new epoch. kafkajs uses its sequence numbers
+        // again.
         let keeps_epoch = is_complete || producer.rng.chance(500);
         if !is_ended || !keeps_epoch {
             producer.epoch = None;
@@ -267,7 +270,8 @@ impl Producer {
         Some(client)
     }
 
-    /// Lets some of the held requests arrive. Most of the older ones wait until the coordinator has moved.
+    /// Lets some of the held requests arrive. Most of the older ones wait until the coordinator has
+    /// moved.
     async fn deliver_held(&mut self) {
         let newest = self.held.len().saturating_sub(3);
         for (n, mut held) in take(&mut self.held).into_iter().enumerate() {

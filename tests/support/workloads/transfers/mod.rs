@@ -1,7 +1,8 @@
-//! Transfers between the partitions of a topic, each in one transaction, and the check that the sum never changes.
+//! Transfers between the partitions of a topic, each in one transaction, and the check that the sum
+//! never changes.
 //!
-//! Every other client has a name and numbers its calls: it repeats a call until it succeeds. The others make each call once.
-//! [`kafka`] has further clients.
+//! Every other client has a name and numbers its calls: it repeats a call until it succeeds. The
+//! others make each call once. [`kafka`] has further clients.
 
 mod kafka;
 

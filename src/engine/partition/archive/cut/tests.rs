@@ -1,5 +1,5 @@
-//! Clients run transactions on real states whose leaders have different clocks. Some clients commit an offset with their
-//! records. Each restore must have each transaction as a whole or not at all.
+//! Clients run transactions on real states whose leaders have different clocks. Some clients commit
+//! an offset with their records. Each restore must have each transaction as a whole or not at all.
 
 use std::collections::BTreeSet;
 

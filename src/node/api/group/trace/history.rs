@@ -46,8 +46,8 @@ struct Held {
 }
 
 impl History {
-    /// Returns the next page of events of the record at `offset`. Also returns the state for the next page, unless the
-    /// search has reached `last_index`. Waits for the disk.
+    /// Returns the next page of events of the record at `offset`. Also returns the state for the
+    /// next page, unless the search has reached `last_index`. Waits for the disk.
     pub(super) fn read(
         mut self,
         log: &LogReader,
@@ -156,7 +156,8 @@ impl History {
         Events::new()
     }
 
-    /// Notes whether a group has passed the record. Returns false for an event that repeats what is known.
+    /// Notes whether a group has passed the record. Returns false for an event that repeats what is
+    /// known.
     fn is_change(&mut self, group: Id, kind: TraceKind) -> bool {
         use TraceKind::{Committed, Expired, FilteredOut, Finished, Rewound, Skipped};
         match (kind, self.passed.binary_search(&group)) {

@@ -2,7 +2,8 @@
 //!
 //! Normal work writes nothing for a trace. Acknowledgements, failures and offset commits are
 //! commands in the log of the record's partition anyway, so the leader reads the commands after the
-//! record. `history` turns them into events. The present state of each group comes from the partition.
+//! record. `history` turns them into events. The present state of each group comes from the
+//! partition.
 
 mod history;
 
@@ -134,7 +135,8 @@ impl Trace<'_> {
         Ok((content.append_time_ms, Arc::new(record)))
     }
 
-    /// Returns the content of a deleted record that a queue still has, for example as a dead letter.
+    /// Returns the content of a deleted record that a queue still has, for example as a dead
+    /// letter.
     async fn read_kept(&self) -> Result<Option<Content>, Error> {
         let state = self.context.node().state();
         for queue in state.groups().iter() {

@@ -1,13 +1,13 @@
-//! Groups with Kafka's classic protocol, while this node leads the metadata. [`protocol`] decides, and this file loads
-//! and stores the groups.
+//! Groups with Kafka's classic protocol, while this node leads the metadata. [`protocol`] decides,
+//! and this file loads and stores the groups.
 //!
-//! The metadata has the result of each rebalance. A new coordinator loads it and continues, and members
-//! notice nothing but another address.
+//! The metadata has the result of each rebalance. A new coordinator loads it and continues, and
+//! members notice nothing but another address.
 //!
-//! * A group in memory is used only if the metadata has no later generation. So after a reset of offsets, or
-//!   after a rebalance by another coordinator, it is loaded again.
-//! * A request whose group is dropped ends with "not the coordinator". The client then looks for it and
-//!   joins again.
+//! * A group in memory is used only if the metadata has no later generation. So after a reset of
+//!   offsets, or after a rebalance by another coordinator, it is loaded again.
+//! * A request whose group is dropped ends with "not the coordinator". The client then looks for it
+//!   and joins again.
 
 mod protocol;
 
@@ -43,7 +43,8 @@ use crate::kafka::messages::groups::{
     SyncGroupRequest, SyncGroupResponse,
 };
 
-/// The protocol type of consumers. Other clients, like Kafka Connect, share work that is not partitions.
+/// The protocol type of consumers. Other clients, like Kafka Connect, share work that is not
+/// partitions.
 pub(super) const CONSUMER: &str = "consumer";
 /// Session timeouts that a client can choose, in milliseconds.
 const SESSION_TIMEOUTS_MS: std::ops::RangeInclusive<i32> = 2_000..=3_600_000;
@@ -146,7 +147,8 @@ impl Coordinator {
         (name, stored)
     }
 
-    /// Lets partitions keep the records that a group needs in new topics, before its members look for their start.
+    /// Lets partitions keep the records that a group needs in new topics, before its members look
+    /// for their start.
     async fn hold_records(&self, name: &str, topics: &BTreeSet<String>) {
         let state = self.context.node().state();
         let Some(group) = state.groups().named(name) else { return };
@@ -178,7 +180,8 @@ impl Coordinator {
         }
     }
 
-    /// Loads a group unless it is in memory and current. `new_topics` are those of a member that joins.
+    /// Loads a group unless it is in memory and current. `new_topics` are those of a member that
+    /// joins.
     ///
     /// # Errors
     /// An error code.

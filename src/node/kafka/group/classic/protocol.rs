@@ -1,4 +1,5 @@
-//! The classic protocol of a consumer group as a state machine. It knows neither the clock nor the network.
+//! The classic protocol of a consumer group as a state machine. It knows neither the clock nor the
+//! network.
 //!
 //! ```text
 //!                 a member joins or leaves          all have joined, or the time is over
@@ -7,10 +8,10 @@
 //!    └──────────────── the metadata has the result ◄── Storing ◄── the leader's assignment
 //! ```
 //!
-//! * Members get a new generation at the end of Joining. The metadata gets it at the end of Storing. So a
-//!   commit is possible only in a generation that a new coordinator knows.
-//! * A client that waits for a response is alive. Otherwise its session ends some time after its last
-//!   request.
+//! * Members get a new generation at the end of Joining. The metadata gets it at the end of
+//!   Storing. So a commit is possible only in a generation that a new coordinator knows.
+//! * A client that waits for a response is alive. Otherwise its session ends some time after its
+//!   last request.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -31,11 +32,13 @@ use crate::kafka::messages::groups::{
     JoinGroupResponse, JoinGroupResponseMember, SyncGroupRequest, SyncGroupResponse,
 };
 
-/// Time for which the first member of a group waits for others. Each new one extends it, up to the maximum.
+/// Time for which the first member of a group waits for others. Each new one extends it, up to the
+/// maximum.
 const FIRST_DELAY: Duration = Duration::from_millis(500);
 const FIRST_DELAY_MAX: Duration = Duration::from_secs(3);
 
-/// Maximum size of the subscriptions of all members. They and the assignments are one metadata command.
+/// Maximum size of the subscriptions of all members. They and the assignments are one metadata
+/// command.
 const SUBSCRIPTIONS_BYTES_MAX: usize = quipu_engine::cluster::COMMAND_BYTES_MAX / 2;
 
 /// The receiver of a response.
@@ -183,12 +186,13 @@ pub(super) struct Classic {
     protocol: String,
     leader: String,
     members: BTreeMap<String, Member>,
-    /// The ids of members before the last reset of offsets, until their sessions end. If they could join with them, some
-    /// clients would keep their partitions, and their old positions.
+    /// The ids of members before the last reset of offsets, until their sessions end. If they could
+    /// join with them, some clients would keep their partitions, and their old positions.
     ended: BTreeMap<String, Instant>,
 }
 
-/// Copies a part of a request. A slice would keep the memory of the whole request for as long as the member exists.
+/// Copies a part of a request. A slice would keep the memory of the whole request for as long as
+/// the member exists.
 fn own(part: &Bytes) -> Bytes {
     Bytes::copy_from_slice(part)
 }
@@ -340,8 +344,8 @@ impl Classic {
         self.rebalance(is_first, now);
     }
 
-    /// Returns true if a static member that has started again reads the same topics as before. The rest of its
-    /// subscription describes the partitions that it had.
+    /// Returns true if a static member that has started again reads the same topics as before. The
+    /// rest of its subscription describes the partitions that it had.
     fn has_same_topics(&self, known: &Member, joining: &Joining) -> bool {
         let Some((_, joined)) = joining.protocols.iter().find(|(name, _)| *name == self.protocol)
         else {
@@ -474,7 +478,8 @@ impl Classic {
         }
     }
 
-    /// Returns the response to a member of the current generation. The leader gets all subscriptions.
+    /// Returns the response to a member of the current generation. The leader gets all
+    /// subscriptions.
     fn joined(&self, id: &str) -> JoinGroupResponse {
         let mut members = Vec::new();
         if self.leader == id {
@@ -636,7 +641,8 @@ impl Classic {
         self.leader.clear();
     }
 
-    /// Ends sessions and phases whose time is over. Returns the number of members that this removes.
+    /// Ends sessions and phases whose time is over. Returns the number of members that this
+    /// removes.
     pub(super) fn tick(&mut self, now: Instant) -> u64 {
         self.ended.retain(|_, until| *until > now);
         let before = self.members.len();
@@ -702,7 +708,8 @@ impl Classic {
         Some(Outcome { previous: self.stored, generation: self.generation, classic, members })
     }
 
-    /// Notes that the metadata has the result of this generation. Its members get their assignments.
+    /// Notes that the metadata has the result of this generation. Its members get their
+    /// assignments.
     pub(super) fn on_stored(&mut self, generation: u64, now: Instant) {
         self.is_storing = false;
         self.stored = generation;

@@ -1,4 +1,5 @@
-//! The partitions of a client: the ones that it has, gets and gives back. Knows neither the network nor the clock.
+//! The partitions of a client: the ones that it has, gets and gives back. Knows neither the network
+//! nor the clock.
 //!
 //! | the client has the partition | its assignment | result |
 //! |---|---|---|
@@ -7,8 +8,8 @@
 //! | no | revoked | the next member can have it |
 //! | no | not revoked | the client gets it, as soon as the log rejects the former owner |
 //!
-//! An assignment has another generation after a reset of offsets. So the client gives the partition back, gets it again,
-//! and begins at the new offset.
+//! An assignment has another generation after a reset of offsets. So the client gives the partition
+//! back, gets it again, and begins at the new offset.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -46,14 +47,15 @@ impl Held {
         &self.given
     }
 
-    /// Forgets the partitions that the client does not have. `owned` are those that it has named. It does not know the
-    /// ones in a response that is still on its way.
+    /// Forgets the partitions that the client does not have. `owned` are those that it has named.
+    /// It does not know the ones in a response that is still on its way.
     pub(super) fn confirm(&mut self, owned: &BTreeSet<PartitionId>) {
         let is_told = |id: &PartitionId| self.told.as_ref().is_some_and(|told| told.contains(id));
         self.given.retain(|id, _| owned.contains(id) || is_told(id));
     }
 
-    /// Compares the partitions with the assignments of the client. `reads` returns true for the topics that it reads.
+    /// Compares the partitions with the assignments of the client. `reads` returns true for the
+    /// topics that it reads.
     pub(super) fn compare<'a>(
         &self,
         assignments: impl Iterator<Item = &'a Assignment>,
@@ -82,8 +84,9 @@ impl Held {
         difference
     }
 
-    /// Notes the partitions in the next response: those that the client keeps, and new ones. Returns all of them if they
-    /// have changed since the last response, or if the client requests them.
+    /// Notes the partitions in the next response: those that the client keeps, and new ones.
+    /// Returns all of them if they have changed since the last response, or if the client requests
+    /// them.
     pub(super) fn tell(
         &mut self,
         kept: BTreeSet<PartitionId>,
@@ -120,11 +123,12 @@ impl Returning<'_> {
         }
     }
 
-    /// Returns the partitions of the client. `assigned` are the new assignments of those that it may have. `logged` has the
-    /// generations that the fences of the new ones found in the logs.
+    /// Returns the partitions of the client. `assigned` are the new assignments of those that it
+    /// may have. `logged` has the generations that the fences of the new ones found in the logs.
     ///
-    /// The client keeps a partition if the log had the generation in which the client got it. Otherwise the offset was
-    /// reset, or may have been. The client does not know that, so it has to give the partition back.
+    /// The client keeps a partition if the log had the generation in which the client got it.
+    /// Otherwise the offset was reset, or may have been. The client does not know that, so it has
+    /// to give the partition back.
     ///
     /// Returns `None` if the client must join again, because it is unknown which partitions it has.
     pub(super) fn resume(&self, assigned: Generations, logged: &Generations) -> Option<Held> {
@@ -172,8 +176,8 @@ mod tests {
             let released = ReleasedPartition { topic: TOPIC, partition: 0, generation: 5 };
             Difference { released: vec![released], ..Difference::default() }
         };
-        // The generation in which the client got the partition, the next member of the assignment of generation 5, true if
-        // the client reads the topic, and the result.
+        // The generation in which the client got the partition, the next member of the assignment
+        // of generation 5, true if the client reads the topic, and the result.
         let cases = [
             (Some(5), None, true, kept()),
             (Some(5), Some(OTHER), true, revoking()),
@@ -212,8 +216,8 @@ mod tests {
         const JOINS_AGAIN: Option<u64> = None;
         let owned = &BTreeSet::from([ID]);
         let former = &held(Some(5));
-        // The partitions that the client has named, those that this coordinator has given to it, the generation in the log
-        // before the one of the new session, which is 9, and the result.
+        // The partitions that the client has named, those that this coordinator has given to it,
+        // the generation in the log before the one of the new session, which is 9, and the result.
         let cases = [
             (None, Some(former), Some(5), KEEPS),
             (None, None, Some(5), KEEPS),

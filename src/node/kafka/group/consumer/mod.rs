@@ -1,11 +1,14 @@
-//! The protocol of `group.protocol=consumer`: the server assigns the partitions, like those of gRPC members in the
-//! same group.
+//! The protocol of `group.protocol=consumer`: the server assigns the partitions, like those of gRPC
+//! members in the same group.
 //!
-//! The metadata has the members and their assignments. The coordinator also remembers which partitions each client
-//! may have, and when it was last heard. A new coordinator learns that from the client.
+//! The metadata has the members and their assignments. The coordinator also remembers which
+//! partitions each client may have, and when it was last heard. A new coordinator learns that from
+//! the client.
 //!
-//! * A partition moves to the next member after the client has confirmed that it does not have it any more.
-//! * Before a client gets a partition, the log of the partition rejects later commits of the former owner.
+//! * A partition moves to the next member after the client has confirmed that it does not have it
+//!   any more.
+//! * Before a client gets a partition, the log of the partition rejects later commits of the former
+//!   owner.
 
 mod held;
 mod request;
@@ -101,8 +104,8 @@ fn client_of<'a>(clients: &'a Clients, group: Id, member: &Member) -> Option<&'a
     clients.get(&(group, member.id)).filter(|served| served.session == member.session)
 }
 
-/// Returns true if a client that sends this epoch has the present session of its member. It can have the epoch before
-/// until the response with the new one arrives.
+/// Returns true if a client that sends this epoch has the present session of its member. It can
+/// have the epoch before until the response with the new one arrives.
 fn is_current(member: &Member, served: Option<&Served>, epoch: i32) -> bool {
     let previous = served.map(|served| shown(served.previous_session));
     shown(member.session) == epoch || previous == Some(epoch)
@@ -171,10 +174,11 @@ impl Consumers {
         self.clients().get_mut(&(group, member)).map(change).ok_or(UNKNOWN_MEMBER_ID)
     }
 
-    /// Returns the access of a commit by a member whose partitions the server assigns. `None` for other clients.
+    /// Returns the access of a commit by a member whose partitions the server assigns. `None` for
+    /// other clients.
     ///
-    /// After a reset of offsets, the client may not commit its old position. So the access has the generations that the
-    /// client was given, not the newest ones.
+    /// After a reset of offsets, the client may not commit its old position. So the access has the
+    /// generations that the client was given, not the newest ones.
     pub(super) fn access(
         &self,
         state: &State,
@@ -239,12 +243,14 @@ impl Consumers {
         }
         let leave = CommandKind::LeaveGroups(LeaveGroups { leaving });
         if let Err(error) = self.context.propose(leave).await {
-            // The members are not connected any more, so they are removed after the session timeout.
+            // The members are not connected any more, so they are removed after the session
+            // timeout.
             tracing::info!(%error, "cannot remove members of Kafka clients now");
         }
     }
 
-    /// Removes members for a tool. Returns `None` if the group has no members whose partitions the server assigns.
+    /// Removes members for a tool. Returns `None` if the group has no members whose partitions the
+    /// server assigns.
     pub(super) async fn remove(&self, request: &LeaveGroupRequest) -> Option<LeaveGroupResponse> {
         let state = self.context.node().state();
         let group = state.groups().named(&request.group_id)?;
@@ -359,8 +365,8 @@ impl Consumers {
         false
     }
 
-    /// Returns the member of a request. `known` is the same one in the metadata, if it is there. A returning client sends
-    /// only what has changed.
+    /// Returns the member of a request. `known` is the same one in the metadata, if it is there. A
+    /// returning client sends only what has changed.
     fn member_of(
         &self,
         request: &ConsumerGroupHeartbeatRequest,
@@ -440,8 +446,9 @@ impl Consumers {
         error::group_code(&self.context, error)
     }
 
-    /// Adds a member to its group, or lets it continue with this coordinator or another subscription. Returns its
-    /// id in the metadata. `owned` are the partitions that the client has named.
+    /// Adds a member to its group, or lets it continue with this coordinator or another
+    /// subscription. Returns its id in the metadata. `owned` are the partitions that the client has
+    /// named.
     async fn join(
         &self,
         group: &Group,

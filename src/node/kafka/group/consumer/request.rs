@@ -1,4 +1,5 @@
-//! The subscription and the partitions in the heartbeat of a client. A client that continues sends only what has changed.
+//! The subscription and the partitions in the heartbeat of a client. A client that continues sends
+//! only what has changed.
 
 use std::collections::BTreeSet;
 
@@ -15,7 +16,8 @@ use crate::kafka::messages::groups::{ConsumerGroupHeartbeatRequest, TopicPartiti
 /// The default of Kafka clients, and the highest one that they can choose.
 const REBALANCE_TIMEOUT_MS: u32 = 5 * 60_000;
 const REBALANCE_TIMEOUT_MS_MAX: u32 = 60 * 60_000;
-/// Maximum size of a compiled regular expression. Its author also chooses how long the compilation takes.
+/// Maximum size of a compiled regular expression. Its author also chooses how long the compilation
+/// takes.
 const EXPRESSION_BYTES_MAX: usize = 1 << 20;
 
 /// Returns true if a member with these texts fits into the metadata.
@@ -43,8 +45,8 @@ pub(super) fn owned_partitions(
     Some(topics.iter().flat_map(of_topic).collect())
 }
 
-/// Returns the subscription of a client. `former` is the one before. `readable` are the topics that a regular expression
-/// can match.
+/// Returns the subscription of a client. `former` is the one before. `readable` are the topics that
+/// a regular expression can match.
 ///
 /// # Errors
 /// An error code.
@@ -97,8 +99,8 @@ pub(super) fn subscription<'a>(
 /// Sorts the topics of a member, and limits their number. `known` are the sorted topics that a
 /// running member has so far, or `None` for a member that joins.
 ///
-/// DURABILITY: a member with too many topics would never read some of them, and not notice it. So it cannot join. If it
-/// runs already, it keeps its topics, and `quipu doctor` reports it.
+/// DURABILITY: a member with too many topics would never read some of them, and not notice it. So
+/// it cannot join. If it runs already, it keeps its topics, and `quipu doctor` reports it.
 fn limit(mut topics: Vec<String>, known: Option<&[String]>) -> Result<Vec<String>, i16> {
     topics.sort();
     topics.dedup();

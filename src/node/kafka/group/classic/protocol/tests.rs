@@ -326,8 +326,8 @@ fn the_subscriptions_of_a_group_have_a_maximum_size() {
     assert_eq!(get(a).error_code, NONE);
 }
 
-/// The metadata has the id of its former process. The client takes an error for a second one with its instance id, and
-/// ends.
+/// The metadata has the id of its former process. The client takes an error for a second one with
+/// its instance id, and ends.
 #[test]
 fn a_static_member_that_has_started_again_continues_with_a_new_coordinator() {
     let mut test = Test::new();

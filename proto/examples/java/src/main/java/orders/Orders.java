@@ -71,8 +71,9 @@ public final class Orders {
 
     public static void main(String[] args) throws Exception {
         NameResolverRegistry.getDefaultRegistry().register(new NodeResolver());
-        // With these pings, the client leaves a frozen node after 12 seconds. Java allows no shorter interval.
-        // Without round_robin, the client would then connect to the frozen node again, and wait for it.
+        // With these pings, the client leaves a frozen node after 12 seconds. Java allows no
+        // shorter interval. Without round_robin, the client would then connect to the frozen node
+        // again, and wait for it.
         var channel = ManagedChannelBuilder.forTarget("quipu:///" + args[0]).usePlaintext()
                 .keepAliveTime(10, SECONDS).keepAliveTimeout(2, SECONDS).defaultLoadBalancingPolicy("round_robin").build();
         if (args[1].equals("produce")) {
