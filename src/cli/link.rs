@@ -246,8 +246,8 @@ pub(super) async fn run(args: &Args, client: &Client, output: &mut Output) -> an
             let Some(error) = &deleted.origin_error else { return Ok(()) };
             output.line(&format!(
                 "{}; the other cluster still keeps records for this one; to end that, run there: \
-                 quipu group delete {}; if that cluster is gone for good, run here: quipu link delete {} \
-                 --forget",
+                 quipu group delete {}; if that cluster is gone for good, run here: quipu link \
+                 delete {} --forget",
                 error.message, deleted.group, deleted.cluster_id
             ))
         }
@@ -314,9 +314,9 @@ impl Promote {
         }
         anyhow::ensure!(
             !promoted.unconfirmed,
-            "the connection broke before the other cluster confirmed the move. Either that one accepts \
-             records again within 10 seconds, or this one does as soon as the other one answers. If it is \
-             lost, run `quipu link promote {} --force`",
+            "the connection broke before the other cluster confirmed the move. Either that one \
+             accepts records again within 10 seconds, or this one does as soon as the other one \
+             answers. If it is lost, run `quipu link promote {} --force`",
             self.name
         );
         Ok(())

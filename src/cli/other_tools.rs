@@ -176,7 +176,8 @@ mod tests {
             ),
             ("group --describe --group billing", "group describe billing"),
             (
-                "consumer-groups --group billing --reset-offsets --to-earliest --topic orders --execute",
+                "consumer-groups --group billing --reset-offsets --to-earliest --topic orders \
+                 --execute",
                 "group reset billing --from earliest --topic orders",
             ),
             ("stream add orders", "topic create orders"),

@@ -239,8 +239,8 @@ enum FirstConnection {
 impl Nodes {
     pub(super) fn new(config: &ClientConfig) -> Result<Self, Error> {
         if config.token.is_some() && config.tls.is_none() {
-            let text = "a token needs TLS: give the client the ca.crt of the cluster, or no token for a \
-                        cluster without TLS";
+            let text = "a token needs TLS: give the client the ca.crt of the cluster, or no token \
+                        for a cluster without TLS";
             return Err(ErrorDetail::invalid(text.to_owned()).into());
         }
         let mut state = State::default();

@@ -243,7 +243,9 @@ async fn a_dead_letter_queue_shows_the_messages_that_have_failed() {
     let count = async || {
         let wanted =
             json!({"QueueUrl": url("dead"), "AttributeNames": ["ApproximateNumberOfMessages"]});
-        call(address, "GetQueueAttributes", wanted).await["Attributes"]["ApproximateNumberOfMessages"].take()
+        call(address, "GetQueueAttributes", wanted).await["Attributes"]
+            ["ApproximateNumberOfMessages"]
+            .take()
     };
     assert_eq!(count().await, "2");
     let letters = receive(address, "dead", 10).await;
@@ -282,8 +284,8 @@ async fn older_clients_send_parameters_and_get_xml() {
         send(address, &request("POST", path, &format!("{HEADER}{form}"), parameters.as_bytes()))
             .await
     };
-    let create = "Action=CreateQueue&QueueName=jobs&Attribute.1.Name=VisibilityTimeout&Attribute.1.Value=60\
-        &Tag.1.Key=team&Tag.1.Value=a";
+    let create = "Action=CreateQueue&QueueName=jobs&Attribute.1.Name=VisibilityTimeout&Attribute.\
+                  1.Value=60&Tag.1.Key=team&Tag.1.Value=a";
     assert!(
         query("/", create).await.body.contains(&format!("<QueueUrl>{}</QueueUrl>", url("jobs")))
     );
@@ -306,7 +308,8 @@ async fn older_clients_send_parameters_and_get_xml() {
     // The checksum is that of the text that the client gets.
     let expected = "<Body>a\u{fffd}&lt;b&gt; c</Body><MD5OfBody>";
     assert!(received.contains(expected), "{received}");
-    let attribute = "<MessageAttribute><Name>n</Name><Value><DataType>Number</DataType><StringValue>7</StringValue></Value>";
+    let attribute = "<MessageAttribute><Name>n</Name><Value><DataType>Number</\
+                     DataType><StringValue>7</StringValue></Value>";
     assert!(received.contains(attribute), "{received}");
     let missing = query("/", "Action=GetQueueUrl&QueueName=missing").await;
     assert_eq!(missing.status, 400);

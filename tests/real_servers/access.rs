@@ -783,8 +783,9 @@ async fn no_operation_of_sqs_or_sns_works_for_another_team_or_after_the_loss_of_
                 _ => format!("TopicArn={topic}"),
             };
             let fields = format!(
-                "{named}&Name=news&Protocol=sqs&Endpoint={queue}&Message=x&AttributeName=RawMessageDelivery&AttributeValue=true\
-                 &PublishBatchRequestEntries.member.1.Id=a&PublishBatchRequestEntries.member.1.Message=x"
+                "{named}&Name=news&Protocol=sqs&Endpoint={queue}&Message=x&\
+                 AttributeName=RawMessageDelivery&AttributeValue=true&PublishBatchRequestEntries.\
+                 member.1.Id=a&PublishBatchRequestEntries.member.1.Message=x"
             );
             let (status, body) = call_sns(&channel, token.reveal(), operation, &fields).await;
             let is_right = status == 403 || (may_list(operation) && !body.contains("news"));

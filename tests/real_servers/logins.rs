@@ -25,10 +25,13 @@ use crate::programs::{expect_success, shell};
 
 /// Creates an authority, and certificates for the names `shop.example.org` and `stranger`.
 const CERTIFICATES: &str = "
-    create() { openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -noenc -keyout $1.key -out $1.crt \"${@:2}\"; }
+    create() { openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -noenc -keyout $1.key \
+                            -out $1.crt \"${@:2}\"; }
     create company -subj /CN=company
-    create shop -CA company.crt -CAkey company.key -addext basicConstraints=CA:FALSE -subj /CN=shop.example.org
-    create stranger -CA company.crt -CAkey company.key -addext basicConstraints=CA:FALSE -subj /CN=stranger
+    create shop -CA company.crt -CAkey company.key -addext basicConstraints=CA:FALSE -subj \
+                            /CN=shop.example.org
+    create stranger -CA company.crt -CAkey company.key -addext basicConstraints=CA:FALSE -subj \
+                            /CN=stranger
     create forged -addext basicConstraints=CA:FALSE -subj /CN=shop.example.org
     cp company.crt tls/clients.crt
 ";
@@ -291,7 +294,8 @@ async fn a_revoked_certificate_ends_its_streams() {
         .run(
             "printf '[ca]\ndefault_ca=c\n[c]\ndatabase=index\ncrlnumber=number\ndefault_md=sha256\ndefault_crl_days=1' >ca.conf
             touch index && echo 01 >number
-            authority() { openssl ca -config ca.conf -cert company.crt -keyfile company.key \"$@\"; }
+            authority() { openssl ca -config ca.conf -cert company.crt -keyfile company.key \
+             \"$@\"; }
             authority -revoke shop.crt && authority -gencrl -out clients.crl && mv clients.crl tls",
         )
         .await;

@@ -138,12 +138,12 @@ const JAVA: Program = Program {
         rm -f trusted
         keytool -importcert -file "$CA" -keystore trusted -storepass trusted -noprompt
     "#,
-    run: "exec java -Xmx256m -XX:TieredStopAtLevel=1 -Djavax.net.ssl.trustStore=trusted -Djavax.net.ssl.trustStorePassword=trusted \
-          -cp 'libs/*:classes' Worker $1",
+    run: "exec java -Xmx256m -XX:TieredStopAtLevel=1 -Djavax.net.ssl.trustStore=trusted \
+          -Djavax.net.ssl.trustStorePassword=trusted -cp 'libs/*:classes' Worker $1",
 };
 const SPRING: Program = Program {
-    run: "exec java -Xmx256m -XX:TieredStopAtLevel=1 -Djavax.net.ssl.trustStore=trusted -Djavax.net.ssl.trustStorePassword=trusted \
-          -cp 'libs/*:classes' SpringWorker $1",
+    run: "exec java -Xmx256m -XX:TieredStopAtLevel=1 -Djavax.net.ssl.trustStore=trusted \
+          -Djavax.net.ssl.trustStorePassword=trusted -cp 'libs/*:classes' SpringWorker $1",
     ..JAVA
 };
 const CELERY: Program = Program {

@@ -65,7 +65,8 @@ async fn shrink(args: &Args, client: &Client) -> anyhow::Result<Vec<u64>> {
         for topic in client.list_topics(prefix).await? {
             anyhow::ensure!(
                 topic.replication_factor as usize <= staying.len(),
-                "the topic {} has {} replicas, but only {} would stay; reduce its replicas with `quipu cluster move` first",
+                "the topic {} has {} replicas, but only {} would stay; reduce its replicas with \
+                 `quipu cluster move` first",
                 topic.name,
                 topic.replication_factor,
                 count(staying.len() as u64, "node")

@@ -96,8 +96,8 @@ fn missing_nodes(node: &DescribeNodeResponse, reason: ErrorReason) -> Option<Dia
     Some(Diagnosis {
         cause: format!("node {} gets no answer from {missing}", node.node_id),
         remedy: format!(
-            "start {missing}: a cluster needs a majority of its nodes; `quipu doctor` finds out why a \
-             running one does not answer"
+            "start {missing}: a cluster needs a majority of its nodes; `quipu doctor` finds out \
+             why a running one does not answer"
         ),
         is_final: false,
     })

@@ -100,8 +100,9 @@ async fn check_topics(client: &Client, named: Named<'_>) -> anyhow::Result<Group
     let group = with_group_hint(client, named.group, call).await?;
     if group.webhook.is_some() {
         bail!(
-            "queue {0} has a webhook, which would miss the records that this command finishes; read the topic \
-             without --group, or remove the webhook with `quipu queue alter {0} --webhook ''`",
+            "queue {0} has a webhook, which would miss the records that this command finishes; \
+             read the topic without --group, or remove the webhook with `quipu queue alter {0} \
+             --webhook ''`",
             named.group
         );
     }
@@ -155,8 +156,9 @@ impl Membership {
         ];
         if let Some((option, _)) = options.iter().find(|(_, is_given)| *is_given) {
             usage_error(&format!(
-                "{option} needs a consumer group, and {queue} is a queue, whose records are finished one \
-                 by one. To look at records without finishing them, use `quipu consume TOPIC`"
+                "{option} needs a consumer group, and {queue} is a queue, whose records are \
+                 finished one by one. To look at records without finishing them, use `quipu \
+                 consume TOPIC`"
             ));
         }
     }

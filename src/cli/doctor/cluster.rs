@@ -97,7 +97,8 @@ fn of_clock(ahead_ms: &[i64]) -> Option<Finding> {
     let direction = if ahead_ms > 0 { "behind" } else { "ahead of" };
     let by = Duration::from_millis(ahead_ms.unsigned_abs());
     let what = format!("its clock is {by:?} {direction} those of the nodes");
-    let remedy = "set the clock and run NTP; until then, ages like `--from 15m` and delivery times are wrong";
+    let remedy = "set the clock and run NTP; until then, ages like `--from 15m` and delivery \
+                  times are wrong";
     (ahead_ms.abs() > CLOCK_DIFFERENCE_MAX_MS).then(|| Finding::note("this machine", what, remedy))
 }
 

@@ -176,8 +176,9 @@ async fn warn_of_retention(client: &Client, name: &str, delay: Duration) -> anyh
         let limit = duration(limit_ms);
         let delay = humantime::format_duration(delay);
         eprintln!(
-            "warning: no queue will deliver these records: their delay is {delay}, and retention deletes the records \
-             of {name} after {limit}; `quipu topic alter {name} --config retention=consumed` keeps them"
+            "warning: no queue will deliver these records: their delay is {delay}, and retention \
+             deletes the records of {name} after {limit}; `quipu topic alter {name} --config \
+             retention=consumed` keeps them"
         );
     }
     Ok(())

@@ -221,7 +221,8 @@ fn print_change(
     }
     if expired > 0 {
         text += &format!(
-            "; {} expired and not redriven: use `quipu queue drop`; or, unless the records have their own time to live, raise it with `quipu queue alter {} --ttl DURATION`",
+            "; {} expired and not redriven: use `quipu queue drop`; or, unless the records have \
+             their own time to live, raise it with `quipu queue alter {} --ttl DURATION`",
             count(expired, "record"),
             filter.queue
         );

@@ -54,10 +54,12 @@ impl Subscribe {
         let present = present.unwrap_or_default();
         match (known.topics.contains(topic), &self.from) {
             (false, None) => usage_error(&format!(
-                "{topic} is not a topic of {name}; to add it, use `--from earliest` or `--from latest`"
+                "{topic} is not a topic of {name}; to add it, use `--from earliest` or `--from \
+                 latest`"
             )),
             (true, Some(_)) if !present.ending => eprintln!(
-                "{name} reads {topic} already, and keeps its offsets; `quipu queue reset` changes them"
+                "{name} reads {topic} already, and keeps its offsets; `quipu queue reset` changes \
+                 them"
             ),
             _ => {}
         }

@@ -41,8 +41,8 @@ pub enum Rejection {
     Invalid(String),
     /// An earlier version does not know the command, and nodes can still return to it.
     #[error(
-        "this needs the new version, and the upgrade is not finalized; when all nodes have the version, run \
-         `quipu cluster finalize`"
+        "this needs the new version, and the upgrade is not finalized; when all nodes have the \
+         version, run `quipu cluster finalize`"
     )]
     NotFinalized,
     /// A group with this name or id exists.
@@ -66,7 +66,8 @@ pub enum Rejection {
     FencedInstance(String),
     /// Kafka clients with the classic protocol read the group.
     #[error(
-        "Kafka clients with `group.protocol=classic` read group {0:?}; other consumers can join when they have left"
+        "Kafka clients with `group.protocol=classic` read group {0:?}; other consumers can join \
+         when they have left"
     )]
     GroupHasKafkaClients(String),
     /// A link with this name, or to this cluster, exists.

@@ -380,7 +380,8 @@ impl State {
         let RegisterNode { node: new, is_initial, replaces } = register;
         if new.supported_level() < self.level {
             return Err(Rejection::Invalid(format!(
-                "version {} is too old: the upgrade of the cluster is finalized; start a newer version",
+                "version {} is too old: the upgrade of the cluster is finalized; start a newer \
+                 version",
                 new.version
             )));
         }

@@ -356,7 +356,8 @@ impl State {
 fn above_quota(user: &User, max: u32, things: &str) -> Rejection {
     let name = &user.name;
     let text = format!(
-        "the quota of {name} allows {max} {things}; delete some, or raise --{things}: see `quipu user quota --help`"
+        "the quota of {name} allows {max} {things}; delete some, or raise --{things}: see `quipu \
+         user quota --help`"
     );
     Rejection::AboveQuota { text, max: max.into() }
 }

@@ -183,7 +183,8 @@ impl Group {
         let bytes: usize = self.subscriptions.iter().map(bytes_of).sum();
         if bytes > SUBSCRIPTIONS_BYTES_MAX {
             return Err(Rejection::Invalid(format!(
-                "the filters and attributes for all topics of the group have {bytes} bytes: use at most {SUBSCRIPTIONS_BYTES_MAX}"
+                "the filters and attributes for all topics of the group have {bytes} bytes: use \
+                 at most {SUBSCRIPTIONS_BYTES_MAX}"
             )));
         }
         Ok(())
@@ -261,7 +262,8 @@ impl Groups {
         // Only a share group may be without topics.
         if unsubscribes && !known.has_topic_beside(topic) && !known.is_share_group {
             return Err(Rejection::Invalid(format!(
-                "{topic:?} is the last topic from which the queue has not unsubscribed; delete the queue instead"
+                "{topic:?} is the last topic from which the queue has not unsubscribed; delete \
+                 the queue instead"
             )));
         }
         let mut group = known.clone();

@@ -181,8 +181,8 @@ pub enum RequestError {
     /// An earlier version does not know the request, and nodes can still return to it. Nothing was
     /// changed.
     #[error(
-        "this needs the new version, and the upgrade is not finalized; when all nodes have the version, run \
-         `quipu cluster finalize`"
+        "this needs the new version, and the upgrade is not finalized; when all nodes have the \
+         version, run `quipu cluster finalize`"
     )]
     NotFinalized,
     /// The node is overloaded or stopping. Nothing was changed.

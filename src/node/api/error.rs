@@ -30,8 +30,8 @@ pub enum Error {
     },
     /// The name is invalid.
     #[error(
-        "invalid name {0:?}: use 1 to 249 of A-Z a-z 0-9 . _ -, not \".\" or \"..\", and do not begin \
-         with \"__quipu\" or \"__diverged.\""
+        "invalid name {0:?}: use 1 to 249 of A-Z a-z 0-9 . _ -, not \".\" or \"..\", and do not \
+         begin with \"__quipu\" or \"__diverged.\""
     )]
     InvalidName(String),
     /// A configuration key is unknown, or its value is invalid.
@@ -98,8 +98,8 @@ pub enum Error {
     Overloaded,
     /// A record does not fit into the messages that the client accepts.
     #[error(
-        "the record at offset {offset} does not fit into {max} bytes: raise the message limit of the gRPC \
-         library, and send it as the metadata quipu-accepted-bytes"
+        "the record at offset {offset} does not fit into {max} bytes: raise the message limit of \
+         the gRPC library, and send it as the metadata quipu-accepted-bytes"
     )]
     MessageTooLarge {
         offset: u64,
@@ -121,25 +121,26 @@ pub enum Error {
     },
     /// The client has neither read nor committed records within its processing timeout.
     #[error(
-        "the client has neither read nor committed records within the processing timeout; a member of a group must \
-         commit the next_offset of each data message, or set credit_bytes"
+        "the client has neither read nor committed records within the processing timeout; a \
+         member of a group must commit the next_offset of each data message, or set credit_bytes"
     )]
     SlowConsumer,
     /// The group has removed the member of a stream.
     #[error(
-        "the group has removed the member, because the member or its node did not answer in time; join again"
+        "the group has removed the member, because the member or its node did not answer in time; \
+         join again"
     )]
     SessionExpired,
     /// The queue has records that are leased, delayed or have failed.
     #[error(
-        "queue {group:?} has unfinished records ({records}); to delete it with them, use `--force`, or set \
-         `force` in the request"
+        "queue {group:?} has unfinished records ({records}); to delete it with them, use \
+         `--force`, or set `force` in the request"
     )]
     QueueNotEmpty { group: String, records: u64 },
     /// The queue delivers no new records. The call has succeeded all the same.
     #[error(
-        "queue {group:?} delivers no new records of {topic}/{partition}: too many are unfinished; see `quipu \
-         doctor`"
+        "queue {group:?} delivers no new records of {topic}/{partition}: too many are unfinished; \
+         see `quipu doctor`"
     )]
     QueueFull { group: String, topic: String, partition: u32 },
     /// The partition is not assigned to the member.
@@ -181,7 +182,8 @@ pub enum Error {
     Unexpected(&'static str),
     /// The topic is compacted by key, and a record has none.
     #[error(
-        "record {record_index} of the batch has no key, which topics with cleanup.policy=compact need"
+        "record {record_index} of the batch has no key, which topics with cleanup.policy=compact \
+         need"
     )]
     KeyRequired {
         /// The record's position in the batch, from 0.
@@ -210,7 +212,8 @@ pub enum Error {
     TooManyConnections(#[from] TooManyConnections),
     /// The request would have to wait too long for the quota of its user. Nothing was changed.
     #[error(
-        "{user} is above its quota of {max} {limit} on this node; try again later, or see `quipu user quota --help`"
+        "{user} is above its quota of {max} {limit} on this node; try again later, or see `quipu \
+         user quota --help`"
     )]
     AboveQuota {
         /// The name of the user.
@@ -222,8 +225,8 @@ pub enum Error {
     },
     /// The topic counts for a user who has used up its stored bytes. Nothing was changed.
     #[error(
-        "the topics of {user} have used up its quota for stored bytes on this node; delete records, or raise the quota with \
-         `quipu user quota {user} --stored-bytes SIZE`"
+        "the topics of {user} have used up its quota for stored bytes on this node; delete \
+         records, or raise the quota with `quipu user quota {user} --stored-bytes SIZE`"
     )]
     TopicFull {
         /// The name of the user.

@@ -107,7 +107,8 @@ impl Attribute {
         }
         self.value().filter(|value| !value.is_empty()).ok_or_else(|| {
             let message = format!(
-                "the message attribute {name:?} must have a value that is not empty and fits its type {:?}",
+                "the message attribute {name:?} must have a value that is not empty and fits its \
+                 type {:?}",
                 self.data_type
             );
             Fault::new(FaultKind::InvalidParameterValue, message)

@@ -286,7 +286,8 @@ fn check_policy(text: &str) -> Result<(), Fault> {
     if only_allows {
         return Ok(());
     }
-    let message = "a Policy can only have statements with the effect Allow; to limit access, use `quipu user grant`";
+    let message = "a Policy can only have statements with the effect Allow; to limit access, use \
+                   `quipu user grant`";
     Err(Fault::new(FaultKind::UnsupportedOperation, message))
 }
 

@@ -97,8 +97,9 @@ pub(super) fn respond(
     let mut result = String::new();
     write(&mut result, content, collections, operation);
     format!(
-        "<{operation}Response><{operation}Result>{result}</{operation}Result>\
-         <ResponseMetadata><RequestId>{request_id}</RequestId></ResponseMetadata></{operation}Response>"
+        "<{operation}Response><{operation}Result>{result}</\
+         {operation}Result><ResponseMetadata><RequestId>{request_id}</RequestId></\
+         ResponseMetadata></{operation}Response>"
     )
 }
 
@@ -106,8 +107,8 @@ pub(super) fn respond(
 pub(super) fn fail(culprit: &str, code: &str, message: &str, request_id: &str) -> String {
     let message = escape(message);
     format!(
-        "<ErrorResponse><Error><Type>{culprit}</Type><Code>{code}</Code><Message>{message}</Message></Error>\
-         <RequestId>{request_id}</RequestId></ErrorResponse>"
+        "<ErrorResponse><Error><Type>{culprit}</Type><Code>{code}</Code><Message>{message}</\
+         Message></Error><RequestId>{request_id}</RequestId></ErrorResponse>"
     )
 }
 

@@ -33,8 +33,9 @@ const CALLED_NODES_MAX: usize = 16;
 const NODE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum number of topics and of problems in a description.
 const LISTED_MAX: usize = 100;
-const CREDENTIALS_ADVICE: &str = "check that the bucket exists, and the credentials in the node's environment, such as AWS_ACCESS_KEY_ID, \
-    AWS_SECRET_ACCESS_KEY, AWS_REGION, AWS_ENDPOINT and AWS_ALLOW_HTTP";
+const CREDENTIALS_ADVICE: &str = "check that the bucket exists, and the credentials in the node's \
+                                  environment, such as AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, \
+                                  AWS_REGION, AWS_ENDPOINT and AWS_ALLOW_HTTP";
 
 /// The result of taking a bucket whose object `owner` does not name this cluster's lease.
 #[derive(Debug, Clone, Copy)]
@@ -174,13 +175,14 @@ fn check_may_replace(
     if !is_known {
         // DURABILITY: the cleaner would delete the backup of that cluster.
         return Err(Error::Precondition(format!(
-            "{url} belongs to the cluster {cluster}; choose another prefix, or take over its topics with `quipu backup restore {url}`"
+            "{url} belongs to the cluster {cluster}; choose another prefix, or take over its \
+             topics with `quipu backup restore {url}`"
         )));
     }
     if !is_forced {
         return Err(Error::Precondition(format!(
-            "{url} belongs to the cluster {cluster} now; if that cluster is gone, and you need nothing that only it has stored, \
-             take the bucket with --force"
+            "{url} belongs to the cluster {cluster} now; if that cluster is gone, and you need \
+             nothing that only it has stored, take the bucket with --force"
         )));
     }
     owner.check_is_gone(is_forced, "")
@@ -207,9 +209,12 @@ pub(super) async fn check_nodes(
             };
             match checked {
                 Ok(_) => Ok(()),
-                Err(error) if error.reason() == Some(api::ErrorReason::FailedPrecondition) => Err(error),
+                Err(error) if error.reason() == Some(api::ErrorReason::FailedPrecondition) => {
+                    Err(error)
+                }
                 Err(error) => Err(Error::Precondition(format!(
-                    "node {node} must check the bucket, but does not answer ({error}); start the node, or remove it"
+                    "node {node} must check the bucket, but does not answer ({error}); start the \
+                     node, or remove it"
                 ))),
             }
         }
@@ -250,7 +255,8 @@ pub(super) fn unusable(context: &Context, url: &str, error: &BucketError) -> Err
     let node = context.node().id();
     Error::Precondition(match error {
         BucketError::Missing(_) => format!(
-            "node {node} does not see the objects that another node sees in {url}; all nodes must share the directory or bucket"
+            "node {node} does not see the objects that another node sees in {url}; all nodes must \
+             share the directory or bucket"
         ),
         _ if url.starts_with("file:") => {
             format!("node {node} {error}; check the permissions of {url}")
@@ -268,16 +274,17 @@ pub(super) fn url_of(state: &State, requested: &str) -> Result<String, Error> {
         (None, url) => Ok(url.to_owned()),
         (Some(bucket), url) if url.is_empty() || url == bucket.url => Ok(bucket.url.clone()),
         (Some(bucket), _) => Err(Error::Precondition(format!(
-            "this cluster has its records in {}; to move to another bucket, run `quipu backup set --off`, copy the objects, \
-             and run `quipu backup set URL --force`; without the copy, the backup and all records that have left the disks \
-             are lost",
+            "this cluster has its records in {}; to move to another bucket, run `quipu backup set \
+             --off`, copy the objects, and run `quipu backup set URL --force`; without the copy, \
+             the backup and all records that have left the disks are lost",
             bucket.url
         ))),
     }
 }
 
 pub(super) fn restore_runs() -> Error {
-    let text = "a restore is in progress; wait for it with `quipu backup restore --wait`, or end it with `quipu backup restore --cancel`";
+    let text = "a restore is in progress; wait for it with `quipu backup restore --wait`, or end \
+                it with `quipu backup restore --cancel`";
     Error::Precondition(text.to_owned())
 }
 

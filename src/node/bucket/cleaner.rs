@@ -78,7 +78,8 @@ impl Cleaner {
         }
         let state = self.context.state(Freshness::Linearizable).await?;
         if let Some(log) = garbage::log_without_root(&state, &newest) {
-            let reason = "no tail says which objects the partition needs, because it has no leader or cannot upload";
+            let reason = "no tail says which objects the partition needs, because it has no \
+                          leader or cannot upload";
             return Err(Failures::about(self.context.partition_name(log), reason));
         }
         Ok(self.delete_garbage(&history, &bucket, &horizon, &newest).await?)

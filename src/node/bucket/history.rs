@@ -523,7 +523,8 @@ impl Moment {
 impl Stalled {
     pub(super) fn problem(&self) -> String {
         format!(
-            "no node has uploaded the partition since {}, so restores of its topic reach only that time; see `quipu doctor`",
+            "no node has uploaded the partition since {}, so restores of its topic reach only \
+             that time; see `quipu doctor`",
             time(self.since_ms)
         )
     }

@@ -171,16 +171,19 @@ impl Permit {
         self.valid_until.send_replace(None);
         Error::Precondition(match owner {
             None => format!(
-                "{url} lacks the object `owner`, or that object is damaged, so the nodes upload nothing; if the bucket is the \
-                 right one and is mounted, run `quipu backup set {url}`"
+                "{url} lacks the object `owner`, or that object is damaged, so the nodes upload \
+                 nothing; if the bucket is the right one and is mounted, run `quipu backup set \
+                 {url}`"
             ),
             Some(owner) if owner.is_cluster_of(&self.context) => format!(
-                "another copy of this cluster has used {url} since the snapshots of these disks, so the nodes do not change the bucket; \
-                 if that copy is gone, run `quipu backup set {url}`"
+                "another copy of this cluster has used {url} since the snapshots of these disks, \
+                 so the nodes do not change the bucket; if that copy is gone, run `quipu backup \
+                 set {url}`"
             ),
             Some(owner) => format!(
-                "the cluster {} has taken over {url}, so the nodes do not change the bucket, and their old records there can disappear; \
-                 if that cluster is gone, take the bucket back with `quipu backup set {url} --force`",
+                "the cluster {} has taken over {url}, so the nodes do not change the bucket, and \
+                 their old records there can disappear; if that cluster is gone, take the bucket \
+                 back with `quipu backup set {url} --force`",
                 owner.cluster
             ),
         })
@@ -283,7 +286,8 @@ impl Owner {
             format!("try again after {}", time(silent_ms))
         };
         Err(Error::Precondition(format!(
-            "the cluster {} has written to the bucket at {}, and may still run; if it is gone, {remedy}{advice}",
+            "the cluster {} has written to the bucket at {}, and may still run; if it is gone, \
+             {remedy}{advice}",
             self.cluster,
             time(self.written_ms),
         )))

@@ -204,13 +204,15 @@ fn describe_gap(gap: &Range<u64>, disk_start: u64) -> String {
     let Range { start, end } = *gap;
     if end > disk_start {
         return format!(
-            "the objects with the records {start} to {} are missing or damaged; the node uploads again what its disk has",
+            "the objects with the records {start} to {} are missing or damaged; the node uploads \
+             again what its disk has",
             end - 1
         );
     }
     format!(
-        "the objects with the records {start} to {} are missing or damaged, and this node no longer has these records; put the \
-         objects back, or give up all records before offset {end} with `quipu topic delete-records`",
+        "the objects with the records {start} to {} are missing or damaged, and this node no \
+         longer has these records; put the objects back, or give up all records before offset \
+         {end} with `quipu topic delete-records`",
         end - 1
     )
 }

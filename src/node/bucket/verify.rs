@@ -76,8 +76,8 @@ impl HistoryCheck {
 
 impl Task for HistoryCheck {
     const NAME: &'static str = "bucket_history";
-    const EFFECT: &'static str = "restores to some earlier times are incomplete; put the objects back, or give up these times \
-        with `quipu backup set --history`";
+    const EFFECT: &'static str = "restores to some earlier times are incomplete; put the objects \
+                                  back, or give up these times with `quipu backup set --history`";
     const RETRY_PAUSE_MAX: Duration = Duration::from_secs(10 * 60);
     const STEP_TIME_MAX: Duration = Duration::from_secs(60 * 60);
 
@@ -122,8 +122,8 @@ impl ReadFaults {
 
 impl Task for ReadFaults {
     const NAME: &'static str = "bucket_reads";
-    const EFFECT: &'static str = "consumers stop at these records; put the object back, or give up its records with \
-        `quipu topic delete-records`";
+    const EFFECT: &'static str = "consumers stop at these records; put the object back, or give \
+                                  up its records with `quipu topic delete-records`";
 
     async fn step(&mut self) -> Result<(), Failures> {
         let mut failures = Failures::default();

@@ -140,8 +140,8 @@ fn check_tls(layers: &mut ConfigBuilder) {
             let addresses = [("listen", config.listen), ("peer_listen", config.peer_listen)];
             for (name, address) in addresses {
                 if !address.ip().to_canonical().is_loopback() {
-                    let why = "other machines could do everything. Set tls.dir, see `quipu keygen --help`; \
-                               or set tls.mode to off in a network that you trust";
+                    let why = "other machines could do everything. Set tls.dir, see `quipu keygen \
+                               --help`; or set tls.mode to off in a network that you trust";
                     conflict(layers, name, why.to_owned());
                 }
             }

@@ -38,8 +38,8 @@ pub static KEYS: &[Key] = &[
         "seeds",
         Required("1@127.0.0.1:7501"),
         Kind::Seeds(|c, v| c.seeds = v),
-        "Nodes that create the cluster; the same list on each of them. A node that is not in the list \
-         joins the cluster of these nodes",
+        "Nodes that create the cluster; the same list on each of them. A node that is not in the \
+         list joins the cluster of these nodes",
     ),
     key(
         "join",
@@ -103,15 +103,16 @@ pub static KEYS: &[Key] = &[
         Text("256MiB"),
         size(8 * MIB, 3 * GIB, |c, v| c.append_buffer_bytes = v as u32),
         "Memory for appends that are not committed yet; at most an eighth of the machine's or the \
-         container's memory. Further ones fail with OVERLOADED. Links use up to half as much in addition",
+         container's memory. Further ones fail with OVERLOADED. Links use up to half as much in \
+         addition",
     ),
     key(
         "client_memory_size",
         Text("1GiB"),
         size(32 * MIB, 6 * GIB, |c, v| c.limits.client_memory_bytes = v as usize),
-        "Memory for all else that the node holds for clients: requests that arrive, and responses that \
-         they have not read; at most an eighth of the machine's or the container's memory. If clients need \
-         more, the node closes the connections that have held the most for longest",
+        "Memory for all else that the node holds for clients: requests that arrive, and responses \
+         that they have not read; at most an eighth of the machine's or the container's memory. \
+         If clients need more, the node closes the connections that have held the most for longest",
     ),
     key(
         "drain_timeout",
@@ -136,8 +137,8 @@ pub static KEYS: &[Key] = &[
         "tls.dir",
         Derived("no TLS", "/etc/quipu/tls"),
         Kind::Directory(|c, v| c.tls.dir = Some(v)),
-        "Directory with cluster.key, which `quipu keygen tls` creates and all nodes need. The node then \
-         accepts only TLS on `listen`, and on `peer_listen` only nodes with the same key",
+        "Directory with cluster.key, which `quipu keygen tls` creates and all nodes need. The \
+         node then accepts only TLS on `listen`, and on `peer_listen` only nodes with the same key",
     ),
     key(
         "tls.mode",
@@ -146,9 +147,10 @@ pub static KEYS: &[Key] = &[
             allowed: &["required", "optional", "off"],
             set: |c, v| c.tls.mode = tls_mode(&v),
         },
-        "With required, a node without tls.dir listens only for its own machine. With optional, it also \
-         accepts and opens connections without TLS, while a running cluster changes to TLS. With off, every \
-         client that reaches a port can do everything: only for networks that you trust",
+        "With required, a node without tls.dir listens only for its own machine. With optional, \
+         it also accepts and opens connections without TLS, while a running cluster changes to \
+         TLS. With off, every client that reaches a port can do everything: only for networks \
+         that you trust",
     ),
     key(
         "tls.min_version",
@@ -161,28 +163,30 @@ pub static KEYS: &[Key] = &[
         "bucket.tail_interval",
         Text("30s"),
         time(100, HOUR, |c, v| c.limits.bucket.tail_interval = v),
-        "Time between two uploads of the newest records. A lost cluster loses this time and 15 seconds. Use the same value \
-         on all nodes",
+        "Time between two uploads of the newest records. A lost cluster loses this time and 15 \
+         seconds. Use the same value on all nodes",
     ),
     key(
         "bucket.object_interval",
         Text("1h"),
         time(100, 24 * HOUR, |c, v| c.limits.bucket.object_interval = v),
-        "Longest time until a slow partition uploads an object. Only records in objects can leave the disk",
+        "Longest time until a slow partition uploads an object. Only records in objects can leave \
+         the disk",
     ),
     key(
         "bucket.disk_used_max",
         Text("80"),
         count(1, 99, |c, v| c.limits.bucket.disk_used_max = v),
-        "Use of the disk in percent above which the oldest records that the bucket has leave the disk",
+        "Use of the disk in percent above which the oldest records that the bucket has leave the \
+         disk",
     ),
     // OpenID Connect.
     key(
         "oidc.issuer",
         Derived("no OpenID Connect", "https://login.example.org"),
         Kind::Text(|c, v| c.oidc.issuer = Some(v)),
-        "Issuer whose JSON Web Tokens the node accepts, exactly as in their claim `iss`. Set all oidc \
-         keys to the same values on all nodes",
+        "Issuer whose JSON Web Tokens the node accepts, exactly as in their claim `iss`. Set all \
+         oidc keys to the same values on all nodes",
     ),
     key(
         "oidc.audience",
@@ -194,8 +198,8 @@ pub static KEYS: &[Key] = &[
         "oidc.claim",
         Text("sub"),
         Kind::Text(|c, v| c.oidc.claim = v),
-        "Claim that identifies a client, for example email or groups. A token with the value X logs in as \
-         the user with the identity oidc:X",
+        "Claim that identifies a client, for example email or groups. A token with the value X \
+         logs in as the user with the identity oidc:X",
     ),
     key(
         "oidc.keys_url",
@@ -213,13 +217,15 @@ pub static KEYS: &[Key] = &[
         "oidc.token_file",
         Derived("none", "/var/run/secrets/kubernetes.io/serviceaccount/token"),
         Kind::File(|c, v| c.oidc.token_file = Some(v)),
-        "File with a bearer token that the node sends when it fetches the keys. Kubernetes requires one",
+        "File with a bearer token that the node sends when it fetches the keys. Kubernetes \
+         requires one",
     ),
     key(
         "kafka.enabled",
         Text("true"),
         Kind::Switch(|c, v| c.kafka.is_enabled = v),
-        "Also serve Kafka clients on `listen`. With TLS, they log in with SASL or with a client certificate",
+        "Also serve Kafka clients on `listen`. With TLS, they log in with SASL or with a client \
+         certificate",
     ),
     key(
         "kafka.auto_create_topics",
@@ -261,8 +267,8 @@ pub static KEYS: &[Key] = &[
         size(0, TIB, |c, v| {
             c.limits.topic_defaults.retention_bytes = Some(v).filter(|bytes| *bytes > 0);
         }),
-        "Maximum size of a partition in new topics that are created without one; 0 for no limit. Set \
-         it to the same value on all nodes",
+        "Maximum size of a partition in new topics that are created without one; 0 for no limit. \
+         Set it to the same value on all nodes",
     ),
     key(
         "storage.segment_size",
@@ -293,21 +299,22 @@ pub static KEYS: &[Key] = &[
         "storage.scrub_interval",
         Text("14days"),
         time(SECOND, 365 * 24 * HOUR, |c, v| c.scrub_interval = v),
-        "Time in which every segment is read once to find damage while other replicas can repair it",
+        "Time in which every segment is read once to find damage while other replicas can repair \
+         it",
     ),
     key(
         "storage.compaction_delay",
         Text("5m"),
         time(100, 24 * HOUR, |c, v| c.compaction.delay = v),
-        "Time for which topics with cleanup.policy=compact keep all records. Nodes that are away for longer get \
-         the latest records of all keys again",
+        "Time for which topics with cleanup.policy=compact keep all records. Nodes that are away \
+         for longer get the latest records of all keys again",
     ),
     key(
         "storage.compaction_memory",
         Text("64MiB"),
         size(4 * MIB, TIB, |c, v| c.compaction.memory_bytes = v as usize),
-        "Memory for compaction: 20 bytes for each key of a partition that has changed. With more keys, \
-         compaction takes longer",
+        "Memory for compaction: 20 bytes for each key of a partition that has changed. With more \
+         keys, compaction takes longer",
     ),
     key(
         "storage.compaction_rate",
@@ -338,8 +345,8 @@ pub static KEYS: &[Key] = &[
         "limits.connections_max",
         Text("8192"),
         count(1, 1 << 20, |c, v| c.limits.connections_max = v as usize),
-        "Maximum number of client connections; at most three eighths of the limit of open files. One \
-         IP address gets at most half of the connections that others leave free",
+        "Maximum number of client connections; at most three eighths of the limit of open files. \
+         One IP address gets at most half of the connections that others leave free",
     ),
     key(
         "limits.http_connections_max",

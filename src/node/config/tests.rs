@@ -180,8 +180,8 @@ fn an_invalid_value_is_reported_with_its_source_and_the_allowed_values() {
     let number = "--node-id: invalid node_id `0`: expected a whole number from 1 to 1048575";
     assert_errors(&[("node_id", "0")], &[number]);
     let environment = [("QUIPU_STORAGE_SEGMENT_SIZE", "64Mi")];
-    let bytes = "QUIPU_STORAGE_SEGMENT_SIZE: invalid storage.segment_size `64Mi`: expected a number \
-                 of bytes, or of KiB, MiB or GiB like 64MiB, from 1MiB to 1GiB";
+    let bytes = "QUIPU_STORAGE_SEGMENT_SIZE: invalid storage.segment_size `64Mi`: expected a \
+                 number of bytes, or of KiB, MiB or GiB like 64MiB, from 1MiB to 1GiB";
     assert_eq!(errors_of(&args(&[]), &environment), [bytes]);
     let (_dir, path) = written("\njoin = 1.5\nshards = 0x10\n");
     let mut args = args(&[]);
@@ -273,10 +273,8 @@ fn an_unreadable_file_is_rejected() {
 fn contradictions_are_rejected() {
     assert_errors(
         &[("raft.heartbeat_interval", "800ms")],
-        &[
-            "invalid raft.heartbeat_interval 800ms (--raft-heartbeat-interval): the maximum is half of \
-           raft.election_timeout",
-        ],
+        &["invalid raft.heartbeat_interval 800ms (--raft-heartbeat-interval): the maximum is \
+           half of raft.election_timeout"],
     );
     assert_errors(
         &[("peer_listen", "0.0.0.0:7401"), ("peer_advertise", "a:1"), ("tls.mode", "off")],
@@ -293,10 +291,8 @@ fn a_port_for_other_machines_needs_tls_or_consent() {
     let listen = ("listen", "10.0.0.1:7401");
     assert_errors(
         &[listen],
-        &[
-            "invalid listen 10.0.0.1:7401 (--listen): other machines could do everything. Set tls.dir, \
-             see `quipu keygen --help`; or set tls.mode to off in a network that you trust",
-        ],
+        &["invalid listen 10.0.0.1:7401 (--listen): other machines could do everything. Set \
+           tls.dir, see `quipu keygen --help`; or set tls.mode to off in a network that you trust"],
     );
     for peers in ["[::]:7501", "[::ffff:10.0.0.1]:7501"] {
         let errors = errors_of(&args(&[("peer_listen", peers), ("peer_advertise", "a:1")]), &[]);
@@ -317,9 +313,8 @@ fn seeds_must_match_join() {
     loaded(&[("seeds", "2@b:1,3@c:1")]);
     assert_errors(
         &[("seeds", "1@a:1"), ("join", "true")],
-        &[
-            "invalid seeds 1@a:1 (--seeds): with join, list at least one node other than this node, 1",
-        ],
+        &["invalid seeds 1@a:1 (--seeds): with join, list at least one node other than this \
+           node, 1"],
     );
     loaded(&[("seeds", "2@b:1"), ("join", "true")]);
 }

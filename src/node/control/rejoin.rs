@@ -69,9 +69,9 @@ async fn replace_outdated(context: &Context, registration: command::Node) -> Ide
         match node.wait_until_outdated().await {
             Outdated::Directory => {
                 tracing::error!(
-                    "the data directory is older than other nodes know: it was restored from a copy, or \
-                     its disk has lost writes; this node will join the cluster again and copy all \
-                     partitions, and its present logs go to quarantine"
+                    "the data directory is older than other nodes know: it was restored from a \
+                     copy, or its disk has lost writes; this node will join the cluster again and \
+                     copy all partitions, and its present logs go to quarantine"
                 );
                 return register_again(context, registration).await;
             }
@@ -99,8 +99,9 @@ async fn replace_diverged_metadata(context: &Context) -> Identity {
         sleep(PAUSE).await;
     }
     tracing::error!(
-        "the metadata on this node contradicts that of the others: they were probably restored from backups of \
-         different times; this node will copy theirs, and its own goes to quarantine"
+        "the metadata on this node contradicts that of the others: they were probably restored \
+         from backups of different times; this node will copy theirs, and its own goes to \
+         quarantine"
     );
     let incarnation = node.identity().incarnation;
     let kind = CommandKind::ReplaceMetadata(ReplaceMetadata { node: node.id().0, incarnation });
@@ -187,8 +188,8 @@ async fn leave_metadata(node: &Node, limit: &mut Duration) -> Option<Identity> {
             has_warned = true;
             tracing::warn!(
                 ?limit,
-                "the metadata has lost its majority; unless the missing nodes return within the limit, \
-                 this node copies the metadata that was recovered on another node"
+                "the metadata has lost its majority; unless the missing nodes return within the \
+                 limit, this node copies the metadata that was recovered on another node"
             );
         }
     }

@@ -61,8 +61,8 @@ const ELEMENT_BYTES_MIN: usize = 30;
 /// response.
 const ELEMENT_MEMORY_BYTES: usize = 200;
 /// The configuration of clients that do not log in, or not with a token.
-const LOGIN_ADVICE: &str = "they need a token: set security.protocol=SASL_SSL, and sasl.mechanism to PLAIN, SCRAM-SHA-256, SCRAM-SHA-512 or \
-     OAUTHBEARER";
+const LOGIN_ADVICE: &str = "they need a token: set security.protocol=SASL_SSL, and sasl.mechanism \
+                            to PLAIN, SCRAM-SHA-256, SCRAM-SHA-512 or OAUTHBEARER";
 /// Time in which a client must log in.
 const LOGIN_MAX: Duration = Duration::from_secs(30);
 /// Time after which a connection without requests is closed.

@@ -97,7 +97,8 @@ async fn elect(
     let preferred = ReplicaId(partition.desired_replicas()[0]).node();
     match kind {
         UNCLEAN if leader.is_none() => {
-            let text = "only `quipu recover` continues without a majority of the replicas, because that can lose records";
+            let text = "only `quipu recover` continues without a majority of the replicas, \
+                        because that can lose records";
             return Err(Refusal::new(ELIGIBLE_LEADERS_NOT_AVAILABLE, text));
         }
         UNCLEAN => return Err(Refusal::new(ELECTION_NOT_NEEDED, "the partition has a leader")),

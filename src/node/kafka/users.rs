@@ -179,7 +179,8 @@ async fn alter_quota(
         _ => {
             return Err(Refusal::new(
                 INVALID_REQUEST,
-                "a quota belongs to one user: Quipu has none for client ids or addresses, and no default",
+                "a quota belongs to one user: Quipu has none for client ids or addresses, and no \
+                 default",
             ));
         }
     };

@@ -238,11 +238,11 @@ enum Failure {
     #[error("cannot note that records are missing: {0}")]
     Metadata(#[from] Error),
     #[error(
-        "the other cluster has taken over without the records of partition {partition} from offset {from} \
-         on, which are only here; save them with `quipu consume {topic} --partition {partition} --from \
-         {from} --until-end -o json > saved.json`, store them there with `quipu produce {topic} --input \
-         json < saved.json`, then run here `quipu topic delete {topic}` and `quipu link alter {link} \
-         --copy-again {topic}`"
+        "the other cluster has taken over without the records of partition {partition} from \
+         offset {from} on, which are only here; save them with `quipu consume {topic} --partition \
+         {partition} --from {from} --until-end -o json > saved.json`, store them there with \
+         `quipu produce {topic} --input json < saved.json`, then run here `quipu topic delete \
+         {topic}` and `quipu link alter {link} --copy-again {topic}`"
     )]
     Diverged { from: u64, topic: String, partition: u32, link: String },
 }

@@ -186,9 +186,9 @@ fn total(parts: Vec<api::OriginGroup>, origin: &Origin) -> Vec<api::OriginGroup>
 /// Returns the error of a copy that is damaged in this cluster.
 fn damaged_here(link: &Link, topic: &str) -> api::ErrorDetail {
     let message = format!(
-        "this cluster cannot read some of its copied records; other replicas repair them if they can; \
-         otherwise, if the other cluster has them, copy the topic again with `quipu topic delete {topic}` and \
-         `quipu link alter {} --copy-again {}`",
+        "this cluster cannot read some of its copied records; other replicas repair them if they \
+         can; otherwise, if the other cluster has them, copy the topic again with `quipu topic \
+         delete {topic}` and `quipu link alter {} --copy-again {}`",
         link.name,
         link.original_name(topic)
     );

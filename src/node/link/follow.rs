@@ -451,7 +451,8 @@ fn moving_group(
     }
     replicated::decode(&group.definition).map(Some).map_err(|_| {
         Error::Precondition(format!(
-            "group {:?} of the origin has settings that this version does not know; upgrade this cluster",
+            "group {:?} of the origin has settings that this version does not know; upgrade this \
+             cluster",
             group.name
         ))
     })

@@ -241,8 +241,8 @@ pub(super) async fn find_lost(
         let lost = lost_by_move(skipped, start);
         if lost > 0 {
             return Ok(Some(format!(
-                "in {}/{}, group {:?} has not read {lost} records that only the other cluster still has; wait \
-                 until it has read them there, or add `--force` to skip them",
+                "in {}/{}, group {:?} has not read {lost} records that only the other cluster \
+                 still has; wait until it has read them there, or add `--force` to skip them",
                 copy.topic, copy.partition, skipped.group
             )));
         }
@@ -315,8 +315,8 @@ async fn check_owners_are_lost(state: &State, request: &api::HandOverRequest) ->
         if is_owner {
             let servers = cluster.servers.join(", ");
             return Err(Error::Precondition(format!(
-                "{} belongs to the cluster at {servers}, which answers; to move it here, create a link to \
-                 that cluster and run `quipu link promote`",
+                "{} belongs to the cluster at {servers}, which answers; to move it here, create a \
+                 link to that cluster and run `quipu link promote`",
                 topic.name
             )));
         }

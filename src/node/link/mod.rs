@@ -283,7 +283,8 @@ async fn forget(
     let access = link.and_then(|link| link.access.as_ref());
     if Origin::describe_within(RELEASE_TIMEOUT, &lost.servers, access).await.is_ok() {
         return Err(Error::Precondition(format!(
-            "the cluster at {} answers, so it is not lost; without `--forget`, only the link is deleted",
+            "the cluster at {} answers, so it is not lost; without `--forget`, only the link is \
+             deleted",
             lost.servers.join(", ")
         )));
     }

@@ -194,8 +194,8 @@ pub(super) fn unreachable(servers: &[String], error: &client::Error) -> Error {
     let servers = servers.join(", ");
     Error::Precondition(match error.reason() {
         ErrorReason::TlsRequired => format!(
-            "the cluster at {servers} uses TLS: give the link its ca.crt and a token, with --from-ca and \
-             --from-token"
+            "the cluster at {servers} uses TLS: give the link its ca.crt and a token, with \
+             --from-ca and --from-token"
         ),
         ErrorReason::InvalidToken => format!(
             "the cluster at {servers} refuses the link: {error}; give the link another token, with \
@@ -205,7 +205,8 @@ pub(super) fn unreachable(servers: &[String], error: &client::Error) -> Error {
             format!("the cluster at {servers} refuses the link: {error}")
         }
         _ => format!(
-            "the other cluster does not answer at {servers}: {error}; check that this node can reach it"
+            "the other cluster does not answer at {servers}: {error}; check that this node can \
+             reach it"
         ),
     })
 }

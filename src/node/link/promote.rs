@@ -132,9 +132,9 @@ impl Planned<'_> {
             let Some(copy) = state.topic(moving.id) else { continue };
             if is_replaced(copy, &origin.topics) {
                 return Err(Error::Precondition(format!(
-                    "the other cluster has deleted {0}, and has another topic with this name; its former records \
-                     are only here; if nobody needs them, get the new topic with `quipu topic delete {0}` and \
-                     `quipu link alter {1} --copy-again {0}`",
+                    "the other cluster has deleted {0}, and has another topic with this name; its \
+                     former records are only here; if nobody needs them, get the new topic with \
+                     `quipu topic delete {0}` and `quipu link alter {1} --copy-again {0}`",
                     copy.name, link.name
                 )));
             }
@@ -180,9 +180,10 @@ fn check_subscribers(state: &State, link: &Link, topics: &[MovingTopic]) -> Resu
         }
         if let Some(group) = existing_groups(state, link).find(|group| reads(group, topic)) {
             return Err(Error::Precondition(format!(
-                "group {0:?} cannot move with {1}, because this cluster has another group of that name, so {1} \
-                 would delete the records that the group has not finished; delete the group here with `quipu group \
-                 delete {0}`, or add `--force` to drop these records",
+                "group {0:?} cannot move with {1}, because this cluster has another group of that \
+                 name, so {1} would delete the records that the group has not finished; delete \
+                 the group here with `quipu group delete {0}`, or add `--force` to drop these \
+                 records",
                 group.name, topic.name
             )));
         }
@@ -236,8 +237,8 @@ async fn check_access(state: &State, link: &Link, topics: &[MovingTopic]) -> Res
         return Ok(());
     }
     Err(Error::Precondition(format!(
-        "clients of {} could not follow, because their tokens are not valid here: add them with `quipu \
-         user create NAME --existing FILE`, or add their identities with --identity",
+        "clients of {} could not follow, because their tokens are not valid here: add them with \
+         `quipu user create NAME --existing FILE`, or add their identities with --identity",
         missing.join(", ")
     )))
 }
@@ -313,8 +314,8 @@ async fn open(context: &Context, link: &Link, hand_over: HandOver) -> Result<(),
 
 fn lost_origin(error: &Error) -> Error {
     Error::Precondition(format!(
-        "{error}; if the other cluster is lost, `--force` continues here without the records that were \
-         not copied"
+        "{error}; if the other cluster is lost, `--force` continues here without the records that \
+         were not copied"
     ))
 }
 

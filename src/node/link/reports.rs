@@ -58,7 +58,8 @@ impl Reporters {
 
 impl Task for Reporters {
     const NAME: &'static str = "link_reports";
-    const EFFECT: &'static str = "the lag of the link is unknown, and its origin keeps all records that this cluster may need";
+    const EFFECT: &'static str = "the lag of the link is unknown, and its origin keeps all \
+                                  records that this cluster may need";
 
     async fn step(&mut self) -> Result<(), Failures> {
         let state = self.states.borrow_and_update().clone();

@@ -38,7 +38,8 @@ pub enum ProposeError {
     Rejected(#[from] Rejection),
     /// No leader of the metadata could be reached. Nothing was changed.
     #[error(
-        "no leader of the cluster's metadata can be reached; check that a majority of the nodes runs"
+        "no leader of the cluster's metadata can be reached; check that a majority of the nodes \
+         runs"
     )]
     NoLeader,
     /// The command may have been applied or not.

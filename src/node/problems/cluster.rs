@@ -45,8 +45,8 @@ fn of_leader(cluster: &DescribeClusterResponse, silences: &Silences) -> Option<F
     let silent: Vec<_> = cluster.nodes.iter().filter(|node| !node.alive).map(|n| n.id).collect();
     let remedy = match &silences.running(&silent)[..] {
         [] => format!(
-            "start a majority of the nodes, and check the network between them; if their disks are lost for \
-             good: quipu recover --metadata --node {}",
+            "start a majority of the nodes, and check the network between them; if their disks \
+             are lost for good: quipu recover --metadata --node {}",
             cluster.responding_node_id
         ),
         running => format!("let {} take part again: see below", node_names(running)),
@@ -72,8 +72,8 @@ fn of_retention(delay_ms: u64) -> Option<Finding> {
     }
     let delay = humantime::format_duration(Duration::from_secs(delay_ms / 60_000 * 60));
     let what = format!(
-        "old records are kept up to {delay} longer than configured: the clocks have jumped, or the cluster was off \
-         for so long"
+        "old records are kept up to {delay} longer than configured: the clocks have jumped, or \
+         the cluster was off for so long"
     );
     let remedy = "compare the nodes' clocks with the real time, and set them if they are wrong";
     Some(Finding::note("cluster", what, remedy))

@@ -24,8 +24,8 @@ fn of_number(groups: usize) -> Option<Finding> {
         return None;
     }
     let what = format!("{} of at most {GROUPS_MAX}", count(groups as u64, "consumer group"));
-    let remedy = "delete those that are not used any more with `quipu group delete`, and give all processes of \
-                  a service the same group id; further groups cannot commit offsets";
+    let remedy = "delete those that are not used any more with `quipu group delete`, and give all \
+                  processes of a service the same group id; further groups cannot commit offsets";
     Some(Finding::problem("cluster", what, remedy))
 }
 
@@ -42,12 +42,14 @@ fn of_group(group: &Group) -> Option<Finding> {
 /// Returns the finding of a group that has continued after records which it had not read.
 pub(super) fn of_missed(group: &Group, missed: &MissedRecords) -> Finding {
     let what = format!(
-        "has missed {}, which retention or a user had deleted before the group read them; last at {}",
+        "has missed {}, which retention or a user had deleted before the group read them; last at \
+         {}",
         count(missed.records, "record"),
         time(missed.time_ms)
     );
-    let remedy = "keep records for longer with `quipu topic alter`, for example with `retention=consumed`, or add \
-                  consumers; this finding ends an hour after the last missed record";
+    let remedy = "keep records for longer with `quipu topic alter`, for example with \
+                  `retention=consumed`, or add consumers; this finding ends an hour after the \
+                  last missed record";
     Finding::problem(&format!("group {}", group.name), what, remedy)
 }
 
@@ -70,14 +72,15 @@ fn is_late(since_ms: i64, now_ms: i64) -> bool {
 fn stalled(group: &Group, member: &Member, partition: &str, since_ms: i64) -> Finding {
     let Member { client_id, address, .. } = member;
     let what = format!(
-        "member {client_id} of group {} at {address} is connected, but has committed nothing since {}, although \
-         there are records",
+        "member {client_id} of group {} at {address} is connected, but has committed nothing \
+         since {}, although there are records",
         group.name,
         time(since_ms)
     );
     let remedy = format!(
-        "see its log: it may hang, or fail at one record; after a restart, other members continue. To skip the \
-         record, see `quipu group reset --help`; `quipu group describe {}` shows the offset",
+        "see its log: it may hang, or fail at one record; after a restart, other members \
+         continue. To skip the record, see `quipu group reset --help`; `quipu group describe {}` \
+         shows the offset",
         group.name
     );
     Finding::problem(partition, what, remedy)

@@ -83,8 +83,8 @@ fn of_link(status: &DescribeLinkResponse) -> Vec<Finding> {
         let what = format!("{} is not copied: {}", partition.topic, message.unwrap_or("unknown"));
         let remedy = match state {
             MirrorState::OriginDeleted => format!(
-                "its records are only here: keep it with `quipu link promote {name} --topics {topic}`, or, \
-                 if nobody needs them, run `quipu topic delete {topic}`",
+                "its records are only here: keep it with `quipu link promote {name} --topics \
+                 {topic}`, or, if nobody needs them, run `quipu topic delete {topic}`",
                 topic = partition.topic
             ),
             _ => format!("see `quipu link status {name} --partitions`"),
@@ -137,10 +137,12 @@ fn not_copied(link: &Link, about: &str, status: &DescribeLinkResponse) -> Vec<Fi
         findings.push(if is_old_copy(topic) {
             Finding::problem(
                 about,
-                format!("topic {topic} was deleted and created again there; only the old one is here"),
                 format!(
-                    "if nobody needs the old records, copy the new topic with `quipu topic delete {topic}` \
-                     and `quipu link alter {name} --copy-again {topic}`"
+                    "topic {topic} was deleted and created again there; only the old one is here"
+                ),
+                format!(
+                    "if nobody needs the old records, copy the new topic with `quipu topic delete \
+                     {topic}` and `quipu link alter {name} --copy-again {topic}`"
                 ),
             )
         } else {
@@ -148,8 +150,8 @@ fn not_copied(link: &Link, about: &str, status: &DescribeLinkResponse) -> Vec<Fi
                 about,
                 format!("topic {topic} is not copied: this cluster has its own topic of that name"),
                 format!(
-                    "accept this with `quipu link alter {name} --except {}`, or copy it under another name: \
-                     see `quipu link create --help`",
+                    "accept this with `quipu link alter {name} --except {}`, or copy it under \
+                     another name: see `quipu link create --help`",
                     quoted(&link.excluded_topics, std::slice::from_ref(topic))
                 ),
             )
@@ -183,15 +185,15 @@ pub(super) fn of_other_cluster(group: &str, offsets: &[GroupOffset]) -> Option<F
     let records = count(by_topic.values().sum(), "record");
     let topics: Vec<_> = by_topic.into_keys().collect();
     let what = format!(
-        "a cluster that copies topics of this one has not read {records} of {}, up to {} old; they are \
-         kept for it",
+        "a cluster that copies topics of this one has not read {records} of {}, up to {} old; \
+         they are kept for it",
         topics.join(", "),
         duration(lag_ms)
     );
     let cluster = group.trim_start_matches("link.").trim_end_matches(".renamed");
     let remedy = format!(
-        "see `quipu link status` there; if its link was deleted, run `quipu group delete {group}`; if that \
-         cluster is gone for good, run `quipu link delete {cluster} --forget`"
+        "see `quipu link status` there; if its link was deleted, run `quipu group delete \
+         {group}`; if that cluster is gone for good, run `quipu link delete {cluster} --forget`"
     );
     Some(Finding::problem(&format!("group {group}"), what, remedy))
 }

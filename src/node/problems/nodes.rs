@@ -23,8 +23,9 @@ pub(super) fn check(described: &DescribeNodeResponse) -> Vec<Finding> {
         findings.push(problem("a write or a sync to the disk failed".to_owned(), remedy));
     }
     if described.disk_hanging {
-        let remedy = "check the disk and the kernel's log; if the disk does not answer again, restart \
-                      the machine or replace the node; until then other nodes lead its partitions";
+        let remedy = "check the disk and the kernel's log; if the disk does not answer again, \
+                      restart the machine or replace the node; until then other nodes lead its \
+                      partitions";
         findings.push(problem("the disk hangs: its calls do not return".to_owned(), remedy));
     }
     let free_bytes = described.disk_free_bytes;
@@ -103,8 +104,8 @@ fn of_quarantine(about: &str, logs: &[QuarantinedLog]) -> Vec<Finding> {
             end - 1
         );
         let remedy = format!(
-            "in the data directory of {about}, print the log with `quipu log dump quarantine/{name} --records`, and \
-             send again what you need; then delete the log"
+            "in the data directory of {about}, print the log with `quipu log dump \
+             quarantine/{name} --records`, and send again what you need; then delete the log"
         );
         Finding::note(&format!("{topic}/{partition}"), what, remedy)
     };
@@ -171,7 +172,8 @@ fn of_limits(about: &str, described: &DescribeNodeResponse) -> Vec<Finding> {
         findings.push(Finding::problem(about, what, remedy));
     }
     if !described.replica_limit.is_empty() {
-        let remedy = "raise that limit, add nodes, or delete topics; `quipu user quota --partitions` limits a team";
+        let remedy = "raise that limit, add nodes, or delete topics; `quipu user quota \
+                      --partitions` limits a team";
         findings.push(Finding::problem(
             about,
             format!("new topics fail: {}", described.replica_limit),

@@ -17,8 +17,8 @@ pub(super) fn check(topic: &str, partition: &Partition, silences: &Silences) -> 
     let behind = nodes(partition, &[UnavailableReason::Behind]);
     if !behind.is_empty() {
         let what = format!("the replica on {} has to catch up", node_names(&behind));
-        let remedy = "restart no other node until this is done; if it takes long, check the disk and \
-                      the network of the node";
+        let remedy = "restart no other node until this is done; if it takes long, check the disk \
+                      and the network of the node";
         findings.push(Finding::problem(&about, what, remedy));
     }
     if !partition.target_replicas.is_empty() {

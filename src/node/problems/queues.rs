@@ -46,7 +46,8 @@ pub(super) fn of_dead_letters(queue: &str, letters: u64) -> Option<Finding> {
     }
     let what = format!("has {}", count(letters, "dead letter"));
     let remedy = format!(
-        "see `quipu queue dead-letters {queue}`; then `quipu queue redrive {queue}`, or `quipu queue drop {queue}`"
+        "see `quipu queue dead-letters {queue}`; then `quipu queue redrive {queue}`, or `quipu \
+         queue drop {queue}`"
     );
     Some(Finding::note(&format!("group {queue}"), what, remedy))
 }
@@ -91,22 +92,22 @@ fn finding(
         Unfinished::Dead => (
             "dead letters",
             format!(
-                "see `quipu queue dead-letters {filler}`; repair the workers, then `quipu queue redrive {filler}`, or \
-                 `quipu queue drop {filler}` for records that nobody needs"
+                "see `quipu queue dead-letters {filler}`; repair the workers, then `quipu queue \
+                 redrive {filler}`, or `quipu queue drop {filler}` for records that nobody needs"
             ),
         ),
         Unfinished::Retrying => (
             "failed records that wait for another delivery",
             format!(
-                "repair the workers, or the service that they need: `quipu queue dead-letters {filler} --retrying` \
-                 shows the errors"
+                "repair the workers, or the service that they need: `quipu queue dead-letters \
+                 {filler} --retrying` shows the errors"
             ),
         ),
         Unfinished::Blocked => (
             "records behind others of their key",
             format!(
-                "see `quipu queue dead-letters {filler} --retrying`: the records come when the first ones of their keys \
-                 are finished"
+                "see `quipu queue dead-letters {filler} --retrying`: the records come when the \
+                 first ones of their keys are finished"
             ),
         ),
         Unfinished::Leased => (
@@ -115,8 +116,8 @@ fn finding(
         ),
         Unfinished::Delayed => (
             "delayed records",
-            "wait until they are due, or add partitions, which have limits of their own: see `quipu \
-             topic alter --help`"
+            "wait until they are due, or add partitions, which have limits of their own: see \
+             `quipu topic alter --help`"
                 .to_owned(),
         ),
     };

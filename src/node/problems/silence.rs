@@ -68,22 +68,28 @@ impl Silences {
         let (what, remedy) = match cause {
             SilenceCause::Unspecified | SilenceCause::Refused | SilenceCause::Timeout
                 if self.serving.contains(id) =>
-            (
-                format!("no connection from {others}, although a server listens at {}", node.address),
-                format!(
-                    "check the network and firewalls between these nodes and {address}, `peer_listen` and \
-                     `peer_advertise`; if the server hangs, restart it"
-                ),
-            ),
+            {
+                (
+                    format!(
+                        "no connection from {others}, although a server listens at {}",
+                        node.address
+                    ),
+                    format!(
+                        "check the network and firewalls between these nodes and {address}, \
+                         `peer_listen` and `peer_advertise`; if the server hangs, restart it"
+                    ),
+                )
+            }
             SilenceCause::Unspecified => (
                 format!("no answer from {}", node.address),
-                "start the other nodes, which can find out the reason; then repeat `quipu doctor`".to_owned(),
+                "start the other nodes, which can find out the reason; then repeat `quipu doctor`"
+                    .to_owned(),
             ),
             SilenceCause::Refused if is_replaceable && is_certain => (
                 format!("no server runs at {address}"),
                 format!(
-                    "start it; if its disk is lost, start it with a new one; if it never returns: quipu \
-                     node remove {id} --dead"
+                    "start it; if its disk is lost, start it with a new one; if it never returns: \
+                     quipu node remove {id} --dead"
                 ),
             ),
             SilenceCause::Refused => (
@@ -92,13 +98,14 @@ impl Silences {
             ),
             SilenceCause::Timeout => (
                 format!("{address} does not answer {others}: {error}"),
-                "check that its machine runs and does not hang, and the network between the nodes; if the \
-                 machine is lost, see `quipu node remove --help`"
+                "check that its machine runs and does not hang, and the network between the \
+                 nodes; if the machine is lost, see `quipu node remove --help`"
                     .to_owned(),
             ),
             SilenceCause::Tls => (
                 format!("it runs, but either it or {others} does not use TLS"),
-                "set `tls.dir` at all nodes; with `tls.mode = \"optional\"`, a running cluster changes node by node"
+                "set `tls.dir` at all nodes; with `tls.mode = \"optional\"`, a running cluster \
+                 changes node by node"
                     .to_owned(),
             ),
             SilenceCause::ClusterKey => (

@@ -13,8 +13,9 @@ pub(super) fn check(queue: &Group, lag: &GroupLag) -> Vec<Finding> {
     if totals.open_breakers > 0 {
         let what = format!("the circuit breaker of queue {name} is open, so its records wait");
         let remedy = format!(
-            "repair the service, and delivery continues by itself; `quipu queue dead-letters {name} --retrying` shows the \
-             errors; if the records themselves are bad, use `quipu queue alter {name} --breaker 0`"
+            "repair the service, and delivery continues by itself; `quipu queue dead-letters \
+             {name} --retrying` shows the errors; if the records themselves are bad, use `quipu \
+             queue alter {name} --breaker 0`"
         );
         findings.push(Finding::problem(&about, what, remedy));
     }
@@ -46,8 +47,8 @@ pub(super) fn check(queue: &Group, lag: &GroupLag) -> Vec<Finding> {
         let what =
             format!("queue {name} has unsubscribed from {topic}, and has unfinished records there");
         let remedy = format!(
-            "let workers finish the records and the dead letters, or drop them with `quipu queue unsubscribe \
-             {name} --topic {topic} --force`"
+            "let workers finish the records and the dead letters, or drop them with `quipu queue \
+             unsubscribe {name} --topic {topic} --force`"
         );
         findings.push(Finding::note(&about, what, remedy));
     }

@@ -25,8 +25,8 @@ fn finding(open: &Transaction, partition: &str) -> Finding {
     );
     let left_ms = open.timeout_ms.saturating_sub(open.age_ms);
     let remedy = format!(
-        "no action, if the client commits rarely: the server aborts the transaction in {} at the latest; \
-         `quipu transaction abort {}` does it now",
+        "no action, if the client commits rarely: the server aborts the transaction in {} at the \
+         latest; `quipu transaction abort {}` does it now",
         count(left_ms / 60_000 + 1, "minute"),
         open.id
     );

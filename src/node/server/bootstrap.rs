@@ -53,8 +53,8 @@ pub enum BootstrapError {
     },
     /// Another process runs with the id of this node.
     #[error(
-        "node {0} runs already: another node is connected to it; stop the other server, or start this one as \
-         a further node, with another --node-id and another, empty data directory"
+        "node {0} runs already: another node is connected to it; stop the other server, or start \
+         this one as a further node, with another --node-id and another, empty data directory"
     )]
     RunsAlready(NodeId),
     /// The data directory belongs to a node that was removed.

@@ -504,14 +504,14 @@ static METRICS: &[CollectedMetric<Snapshot>] = &[
     ),
     CollectedMetric::seconds(
         "quipu_group_member_stalled",
-        "Time for which a member has committed nothing, although there are records for it in partitions that \
-         this node leads. Missing while it advances",
+        "Time for which a member has committed nothing, although there are records for it in \
+         partitions that this node leads. Missing while it advances",
         Read::Gauges(&["group", "client", "address"], Snapshot::stalled_members),
     ),
     CollectedMetric::new(
         "quipu_queue_leased",
-        "Records of a queue that workers have, in the partitions that this node leads. Sum it over the \
-         nodes",
+        "Records of a queue that workers have, in the partitions that this node leads. Sum it \
+         over the nodes",
         Read::Gauges(&["group"], |s| s.queues(|totals| totals.leased)),
     ),
     CollectedMetric::new(
@@ -521,7 +521,8 @@ static METRICS: &[CollectedMetric<Snapshot>] = &[
     ),
     CollectedMetric::new(
         "quipu_queue_delayed",
-        "Records of a queue that wait for their delivery time, in the partitions that this node leads",
+        "Records of a queue that wait for their delivery time, in the partitions that this node \
+         leads",
         Read::Gauges(&["group"], |s| s.queues(|totals| totals.delayed)),
     ),
     CollectedMetric::new(
@@ -561,13 +562,14 @@ static METRICS: &[CollectedMetric<Snapshot>] = &[
     ),
     CollectedMetric::new(
         "quipu_transactions_recovered",
-        "Transactions that partitions of this node ended after the failure of a client or a node, or after their \
-         timeout",
+        "Transactions that partitions of this node ended after the failure of a client or a node, \
+         or after their timeout",
         Read::Counter(|s| load(&s.counters().transactions_resolved)),
     ),
     CollectedMetric::seconds(
         "quipu_transaction_open",
-        "Time for which readers have waited for the oldest open transaction in the partitions that this node leads",
+        "Time for which readers have waited for the oldest open transaction in the partitions \
+         that this node leads",
         Read::Gauge(|s| load(&s.counters().transaction_open_ms) / 1000),
     ),
     CollectedMetric::new(
@@ -577,8 +579,8 @@ static METRICS: &[CollectedMetric<Snapshot>] = &[
     ),
     CollectedMetric::new(
         "quipu_queue_outcomes",
-        "Records that workers of queues have finished, could not process, rejected or returned unprocessed \
-         through this node",
+        "Records that workers of queues have finished, could not process, rejected or returned \
+         unprocessed through this node",
         Read::Counters(&["outcome"], Snapshot::queue_outcomes),
     ),
     CollectedMetric::new(
@@ -594,8 +596,8 @@ static METRICS: &[CollectedMetric<Snapshot>] = &[
     ),
     CollectedMetric::seconds(
         "quipu_link_lag",
-        "Age of the first record that is not copied yet, or may not be, because the other cluster does \
-         not answer. Take the maximum of the nodes",
+        "Age of the first record that is not copied yet, or may not be, because the other cluster \
+         does not answer. Take the maximum of the nodes",
         Read::Gauges(&["link"], |s| s.by_link(|copy| copy.lag_ms() / 1000, u64::max)),
     ),
     CollectedMetric::bytes(
@@ -610,8 +612,8 @@ static METRICS: &[CollectedMetric<Snapshot>] = &[
     ),
     CollectedMetric::new(
         "quipu_link_topics_not_copied",
-        "Topics that match a link but are not copied, because this cluster has other topics of the same \
-         name. Take the maximum of the nodes",
+        "Topics that match a link but are not copied, because this cluster has other topics of \
+         the same name. Take the maximum of the nodes",
         Read::Gauges(&["link"], |s| s.link_totals(|totals| totals.not_copied)),
     ),
     CollectedMetric::new(
@@ -688,14 +690,16 @@ static METRICS: &[CollectedMetric<Snapshot>] = &[
     ),
     CollectedMetric::new(
         "quipu_oidc_fetch_failed",
-        "1 while the node cannot fetch the keys of the OpenID Connect issuer, so that it uses the known keys",
+        "1 while the node cannot fetch the keys of the OpenID Connect issuer, so that it uses the \
+         known keys",
         Read::Gauge(|s| {
             s.context.issuer().is_some_and(|issuer| issuer.fetch_error().is_some()).into()
         }),
     ),
     CollectedMetric::new(
         "quipu_task_failures",
-        "Failures of a background task that have lasted for ten seconds, one for each partition, group or link. `quipu doctor` shows the errors",
+        "Failures of a background task that have lasted for ten seconds, one for each partition, \
+         group or link. `quipu doctor` shows the errors",
         Read::Gauges(&["task"], Snapshot::task_failures),
     ),
     CollectedMetric::new(
@@ -720,7 +724,8 @@ static METRICS: &[CollectedMetric<Snapshot>] = &[
     ),
     CollectedMetric::seconds(
         "quipu_bucket_restore_age",
-        "Age of the oldest acknowledged record that the bucket may lack, in the partitions that this node leads. 0 without uploads",
+        "Age of the oldest acknowledged record that the bucket may lack, in the partitions that \
+         this node leads. 0 without uploads",
         Read::Gauge(|s| s.context.unsaved_seconds()),
     ),
     CollectedMetric::bytes(

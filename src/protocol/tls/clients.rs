@@ -76,7 +76,10 @@ impl ClientVerifier {
             let verifier =
                 builder.clone().with_crls([list.clone()]).allow_unknown_revocation_status();
             lists.push(verifier.build().map_err(|error| {
-                TlsError(format!("{REVOCATION_LISTS} is not valid ({error}); a list must have version 2, with a CRL number"))
+                TlsError(format!(
+                    "{REVOCATION_LISTS} is not valid ({error}); a list must have version 2, with \
+                     a CRL number"
+                ))
             })?);
         }
         let lists_expire_ms = first_expiry_ms(&revocation_lists);

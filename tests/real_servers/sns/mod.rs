@@ -63,7 +63,8 @@ async fn clients_in_all_languages_publish_into_two_filtered_queues() {
         keytool -importcert -file "$CA" -keystore trusted -storepass trusted -noprompt
     "#;
     build("sns-java", java).await;
-    let options = "-XX:TieredStopAtLevel=1 -Djavax.net.ssl.trustStore=trusted -Djavax.net.ssl.trustStorePassword=trusted";
+    let options = "-XX:TieredStopAtLevel=1 -Djavax.net.ssl.trustStore=trusted \
+                   -Djavax.net.ssl.trustStorePassword=trusted";
     for publisher in ["sdk", "spring"] {
         fan_out("sns-java", &format!("java {options} -cp 'libs/*:classes' FanOut {publisher}"))
             .await;

@@ -197,7 +197,12 @@ impl State {
             self.objects.iter().rev().filter(|(path, _)| path.starts_with(&prefix))
         {
             let (size, time) = (content.len(), time(*time_ms));
-            write!(text, "<Contents><Key>{path}</Key><Size>{size}</Size><LastModified>{time}</LastModified></Contents>").unwrap();
+            write!(
+                text,
+                "<Contents><Key>{path}</Key><Size>{size}</Size><LastModified>{time}</\
+                 LastModified></Contents>"
+            )
+            .unwrap();
         }
         response(200, format!("<ListBucketResult>{text}</ListBucketResult>"))
     }

@@ -7,12 +7,12 @@ use anyhow::Context as _;
 use bytes::Bytes;
 use rdkafka::admin::{AdminClient, AdminOptions, NewTopic, TopicReplication};
 use rdkafka::client::DefaultClientContext;
+use rdkafka::consumer::{Consumer as _, StreamConsumer};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::producer::{DeliveryFuture, FutureProducer, FutureRecord, Producer as _};
 use rdkafka::{ClientConfig, ClientContext, Offset, TopicPartitionList};
-use rdkafka::consumer::{Consumer as _, StreamConsumer};
 
-use super::{LOOK_EVERY, TIMEOUT, Publisher};
+use super::{LOOK_EVERY, Publisher, TIMEOUT};
 
 const TOPIC: &str = "bench";
 const REPLICAS: i32 = 3;
@@ -109,8 +109,10 @@ impl FanOut {
         let mut partitions = TopicPartitionList::new();
         partitions.add_partition_offset(TOPIC, 0, Offset::Beginning)?;
         let consumer = |_| {
-            let consumer: StreamConsumer =
-                config(servers).set("group.id", "bench").set("enable.auto.commit", "false").create()?;
+            let consumer: StreamConsumer = config(servers)
+                .set("group.id", "bench")
+                .set("enable.auto.commit", "false")
+                .create()?;
             consumer.assign(&partitions)?;
             anyhow::Ok(consumer)
         };

@@ -64,7 +64,11 @@ trait Publisher: Send + Sync + 'static {
     }
 
     /// Stores `count` records at once.
-    fn store(&self, _record: &Bytes, _count: usize) -> impl Future<Output = anyhow::Result<()>> + Send {
+    fn store(
+        &self,
+        _record: &Bytes,
+        _count: usize,
+    ) -> impl Future<Output = anyhow::Result<()>> + Send {
         async { anyhow::bail!("no backlog is compared for this server") }
     }
 
@@ -99,7 +103,8 @@ async fn main() -> anyhow::Result<()> {
         }
         #[cfg(feature = "kafka")]
         ("kafka-fan-out", [1, consumers, record_bytes, 1]) => {
-            serve(vec![kafka::FanOut::connect(addresses, *consumers).await?], *record_bytes, 1).await
+            serve(vec![kafka::FanOut::connect(addresses, *consumers).await?], *record_bytes, 1)
+                .await
         }
         #[cfg(feature = "kafka")]
         ("kafka", [streams, connections, record_bytes, in_flight]) => {
@@ -134,11 +139,13 @@ async fn serve<P: Publisher>(
             let batches = time.parse::<usize>()? / publishers.len() / in_flight;
             for _ in 0..batches {
                 let record = &record;
-                let store = |to: std::sync::Arc<P>| async move { to.store(record, in_flight).await };
+                let store =
+                    |to: std::sync::Arc<P>| async move { to.store(record, in_flight).await };
                 futures_util::future::try_join_all(publishers.clone().map(store)).await?;
             }
             let started = Instant::now();
-            let counts = join(publishers.map(|worker| async move { worker.drain(in_flight).await })).await?;
+            let counts =
+                join(publishers.map(|worker| async move { worker.drain(in_flight).await })).await?;
             println!("{} {}", counts.iter().sum::<u64>(), started.elapsed().as_nanos());
         } else if command != "pause" {
             let is_work = command.starts_with("work");

@@ -6,14 +6,14 @@ use std::time::Instant;
 
 use anyhow::Context as _;
 use async_nats::jetstream;
-use async_nats::jetstream::context::PublishAckFuture;
 use async_nats::jetstream::consumer::{AckPolicy, PullConsumer, pull};
+use async_nats::jetstream::context::PublishAckFuture;
 use async_nats::jetstream::stream::{Config, StorageType};
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use futures_util::future::try_join_all;
 
-use super::{LOOK_EVERY, TIMEOUT, Publisher};
+use super::{LOOK_EVERY, Publisher, TIMEOUT};
 
 /// A connection to the server that leads its stream. Other servers would forward the records over
 /// one more hop, but the client connects to one of them if the leader is down.
@@ -115,7 +115,13 @@ impl Publisher for Nats {
         Ok(count)
     }
 
-    async fn work(&self, record: Bytes, end: Instant, batch: usize, asks_ahead: bool) -> anyhow::Result<u64> {
+    async fn work(
+        &self,
+        record: Bytes,
+        end: Instant,
+        batch: usize,
+        asks_ahead: bool,
+    ) -> anyhow::Result<u64> {
         let consumer = self.consumer().await?;
         let mut count = 0;
         while Instant::now() < end {

@@ -84,7 +84,13 @@ impl Publisher for Rabbitmq {
         anyhow::bail!("only queues are compared")
     }
 
-    async fn work(&self, record: Bytes, end: Instant, batch: usize, _: bool) -> anyhow::Result<u64> {
+    async fn work(
+        &self,
+        record: Bytes,
+        end: Instant,
+        batch: usize,
+        _: bool,
+    ) -> anyhow::Result<u64> {
         let mut consumer = self.consumer.lock().await;
         let mut count = 0;
         while Instant::now() < end {

@@ -208,8 +208,8 @@ pub enum CopyError {
     Incompatible(String),
     /// The state of the origin does not fit into an entry.
     #[error(
-        "the origin has {0} bytes of groups, producers and unfinished records in this partition, which is too \
-         much to copy; drop dead letters there, or delete groups"
+        "the origin has {0} bytes of groups, producers and unfinished records in this partition, \
+         which is too much to copy; drop dead letters there, or delete groups"
     )]
     TooLarge(usize),
 }

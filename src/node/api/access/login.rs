@@ -263,7 +263,8 @@ impl Access {
             Some(admin) => verify(&admin.sha256, &admin.scram_sha256, &admin.scram_sha512),
             None => self.find_newest(of_user).await?,
         };
-        let text = "the password is no valid token of this user, or the token has no keys for SCRAM: see `quipu user list`";
+        let text = "the password is no valid token of this user, or the token has no keys for \
+                    SCRAM: see `quipu user list`";
         Ok(found.ok_or_else(|| invalid(text))?)
     }
 

@@ -147,8 +147,8 @@ pub(super) fn explain_denial(user: &str, permission: Permission, name: &str) -> 
         format!("{what}{object}")
     };
     format!(
-        "{user} may not {verb} {object_name}: an administrator can allow it with `quipu user grant {user} \
-         {flag}{object}`"
+        "{user} may not {verb} {object_name}: an administrator can allow it with `quipu user \
+         grant {user} {flag}{object}`"
     )
 }
 

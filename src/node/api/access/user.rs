@@ -145,7 +145,8 @@ pub(crate) async fn edit(
     edit: impl Fn(&mut User) -> Result<(), Error>,
 ) -> Result<(), Error> {
     if check_name(name).is_err() || name == ADMIN {
-        let expected = "a name of A-Z a-z 0-9 . _ - other than admin; for a certificate, see `quipu user grant --identity`";
+        let expected = "a name of A-Z a-z 0-9 . _ - other than admin; for a certificate, see \
+                        `quipu user grant --identity`";
         return Err(Error::field("user", expected));
     }
     let empty = User { name: name.to_owned(), ..User::default() };

@@ -542,7 +542,8 @@ impl Context {
         // The name of an object begins with its end offset.
         let directory = directory_path(next.catalog.archive.directory);
         let missing = BucketError::Missing(format!(
-            "the object {directory}/{end_offset:020}_* with the records before offset {end_offset}; put it back, or give up these records with `quipu topic delete-records`"
+            "the object {directory}/{end_offset:020}_* with the records before offset \
+             {end_offset}; put it back, or give up these records with `quipu topic delete-records`"
         ));
         let store = next.store.clone();
         // Like all loads, the confirmation must outlive a caller that does not wait.

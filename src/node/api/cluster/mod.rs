@@ -121,7 +121,8 @@ pub(crate) fn check_tls_settings(
         let silence = silence(context, id).unwrap_or_default();
         if matches!(silence.cause(), SilenceCause::Tls | SilenceCause::ClusterKey) {
             return Err(Error::Precondition(format!(
-                "node {id} runs, and its data may be newer; correct its TLS settings, or stop it first: {}",
+                "node {id} runs, and its data may be newer; correct its TLS settings, or stop it \
+                 first: {}",
                 silence.error
             )));
         }
@@ -377,7 +378,8 @@ pub(crate) async fn remove(
     }
     if !permanently_lost && !is_alive(context, NodeId(node)) {
         return Err(Error::Precondition(format!(
-            "node {node} does not answer: start it first; if it never returns, use --dead, or `permanently_lost` in the API"
+            "node {node} does not answer: start it first; if it never returns, use --dead, or \
+             `permanently_lost` in the API"
         )));
     }
     let replicas_remaining = partitions_on(&state, node).count() as u32;

@@ -85,8 +85,8 @@ async fn try_subscribe(
     let start = partitions::parse_start_offset(request.start.clone(), "start");
     if is_ending && !matches!(start, Ok(StartOffset::Latest(_))) {
         return Err(Error::Precondition(format!(
-            "the queue has unsubscribed from {topic}, and is still finishing its records; to subscribe again \
-             now, start at `latest` (--from latest)"
+            "the queue has unsubscribed from {topic}, and is still finishing its records; to \
+             subscribe again now, start at `latest` (--from latest)"
         )));
     }
     // DURABILITY: users of SNS expect that a published message is in their queue already, so a new

@@ -22,14 +22,16 @@ const LOOPBACK: &str = "127.0.0.0/8 ::1/128";
 const PRIVATE: &str = "10.0.0.0/8 100.64.0.0/10 172.16.0.0/12 192.168.0.0/16 fc00::/7";
 /// The other addresses that IANA's registries of special-purpose addresses exclude from the
 /// internet.
-const RESERVED: &str = "0.0.0.0/8 192.0.0.0/24 192.0.2.0/24 198.18.0.0/15 198.51.100.0/24 203.0.113.0/24 \
-                        224.0.0.0/3 ::/3 2001::/23 2001:db8::/32 3fff::/20 4000::/2 8000::/1";
+const RESERVED: &str = "0.0.0.0/8 192.0.0.0/24 192.0.2.0/24 198.18.0.0/15 198.51.100.0/24 \
+                        203.0.113.0/24 224.0.0.0/3 ::/3 2001::/23 2001:db8::/32 3fff::/20 \
+                        4000::/2 8000::/1";
 
 static NOT_PUBLIC: LazyLock<Vec<IpNet>> =
     LazyLock::new(|| [LOOPBACK, PRIVATE, RESERVED].into_iter().flat_map(networks).collect());
 /// The link-local networks, and the other addresses at which clouds serve credentials.
 static SENSITIVE: LazyLock<Vec<IpNet>> = LazyLock::new(|| {
-    let list = "169.254.0.0/16 fe80::/10 100.100.100.200/32 168.63.129.16/32 fd00:ec2::/32 fd20:ce::254/128";
+    let list = "169.254.0.0/16 fe80::/10 100.100.100.200/32 168.63.129.16/32 fd00:ec2::/32 \
+                fd20:ce::254/128";
     networks(list).collect()
 });
 

@@ -331,7 +331,8 @@ pub(super) async fn queue_named(context: &Context, name: &str) -> Result<Arc<Gro
     match group.mode() {
         Mode::Queue | Mode::KeyedQueue => Ok(group),
         Mode::Ordered | Mode::Classic | Mode::Link => Err(Error::WrongGroupMode(format!(
-            "group {name:?} is no queue: read it with Consume, or create a group with the mode queue"
+            "group {name:?} is no queue: read it with Consume, or create a group with the mode \
+             queue"
         ))),
     }
 }

@@ -57,8 +57,8 @@ pub const SETTINGS: &[Setting] = &[
     Setting {
         name: "retention",
         is_in_kafka: false,
-        help: "Delete records by their age (time), or only after all groups have consumed them. A topic \
-               without groups keeps its records (consumed) or deletes them (subscribed)",
+        help: "Delete records by their age (time), or only after all groups have consumed them. A \
+               topic without groups keeps its records (consumed) or deletes them (subscribed)",
         allowed: "time, consumed or subscribed",
         storage: Storage::Field {
             set: |config, value| {

@@ -204,7 +204,8 @@ pub(super) fn tags(
     let kept = before.keys().filter(|name| !tags.contains_key(*name)).count();
     if tags.len() + kept > TAGS_MAX || has_invalid_tag {
         let message = format!(
-            "a queue can have {TAGS_MAX} tags, whose names and values have at most {TAG_BYTES_MAX} bytes"
+            "a queue can have {TAGS_MAX} tags, whose names and values have at most \
+             {TAG_BYTES_MAX} bytes"
         );
         return Err(Fault::new(FaultKind::InvalidParameterValue, message));
     }

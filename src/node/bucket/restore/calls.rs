@@ -118,8 +118,8 @@ fn takes_over(
         // DURABILITY: the cleaner of the new owner would delete the other topics, which the
         // operator has not named.
         return Err(Error::Precondition(format!(
-            "{url} belongs to another cluster; take it over with all topics, give up some topics with --exclude, or only read \
-             some topics with --copy"
+            "{url} belongs to another cluster; take it over with all topics, give up some topics \
+             with --exclude, or only read some topics with --copy"
         )));
     }
     owner.check_is_gone(request.force, "; to only read the bucket, use --copy")?;
@@ -174,8 +174,8 @@ fn select(request: &api::RestoreRequest, moment: &Moment) -> Result<Vec<Restored
         let matches = |topic: &Topic| is_linked(std::slice::from_ref(named), &[], &topic.name);
         if !moment.metadata.topics().any(matches) {
             return Err(Error::Precondition(format!(
-                "there was no topic {named:?} at {}; check the name; for a deleted topic, choose a --time before its deletion, \
-                 and for a new topic, try again in a minute",
+                "there was no topic {named:?} at {}; check the name; for a deleted topic, choose \
+                 a --time before its deletion, and for a new topic, try again in a minute",
                 time(moment.time_ms)
             )));
         }
@@ -221,14 +221,16 @@ fn check_target(
         return Err(restore_runs());
     }
     if restore.is_whole && state.topics().any(|topic| check_name(&topic.name).is_ok()) {
-        let text = "this cluster has topics; restore everything into a new cluster, or name some topics with --topics";
+        let text = "this cluster has topics; restore everything into a new cluster, or name some \
+                    topics with --topics";
         return Err(Error::Precondition(text.to_owned()));
     }
     if let Some(taken) =
         restore.topics.iter().find(|topic| state.topic_named(&topic.name).is_some())
     {
         return Err(Error::Precondition(format!(
-            "the topic {} exists, and a restore overwrites nothing; give the restored topic another name, like --rename 'old.*'",
+            "the topic {} exists, and a restore overwrites nothing; give the restored topic \
+             another name, like --rename 'old.*'",
             taken.name
         )));
     }

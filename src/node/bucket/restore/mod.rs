@@ -454,8 +454,8 @@ fn refusal(losses: &[String]) -> Error {
         count => format!(" (and {} more losses)", count - 1),
     };
     Error::Precondition(format!(
-        "the restore would be incomplete: {}{more}; if an object is lost, put it back; otherwise choose another --time, or \
-         accept the losses with --partial",
+        "the restore would be incomplete: {}{more}; if an object is lost, put it back; otherwise \
+         choose another --time, or accept the losses with --partial",
         losses[0]
     ))
 }

@@ -128,8 +128,8 @@ impl Outcome<'_> {
         for group in self.groups() {
             if self.state.place_of(group) == GroupPlace::Taken {
                 losses.push(format!(
-                    "group {}: another group has this name now, and reads other topics; to restore the group with its offsets, \
-                     delete that other group",
+                    "group {}: another group has this name now, and reads other topics; to \
+                     restore the group with its offsets, delete that other group",
                     group.name
                 ));
             }
@@ -154,7 +154,11 @@ impl Outcome<'_> {
                 if self.state.user(&user.name).is_some() {
                     notes.add("users that this cluster has already stay as they are", &user.name);
                 } else if !has_tls {
-                    notes.add("this cluster has no TLS, so everybody has full access, and these users have no effect yet", &user.name);
+                    notes.add(
+                        "this cluster has no TLS, so everybody has full access, and these users \
+                         have no effect yet",
+                        &user.name,
+                    );
                 }
             }
         }
@@ -165,7 +169,11 @@ impl Outcome<'_> {
         let nodes = self.state.nodes().len();
         for (topic, name) in self.topics() {
             if !is_uploaded(topic) {
-                notes.add("topics with remote.storage.enable=false or durability=memory have no backup, and are empty", name);
+                notes.add(
+                    "topics with remote.storage.enable=false or durability=memory have no backup, \
+                     and are empty",
+                    name,
+                );
             }
             if topic.partitions[0].desired_replicas().len() > nodes {
                 notes.add(
@@ -174,7 +182,12 @@ impl Outcome<'_> {
                 );
             }
             if !topic.accepts_records() {
-                notes.add("these topics belonged to another cluster, and accept records here; their last transactions can be incomplete; for a link to copy them again, delete them first", name);
+                notes.add(
+                    "these topics belonged to another cluster, and accept records here; their \
+                     last transactions can be incomplete; for a link to copy them again, delete \
+                     them first",
+                    name,
+                );
             }
             if topic.name != name {
                 notes.add(
@@ -185,7 +198,8 @@ impl Outcome<'_> {
                 && !self.restore.is_whole
             {
                 let note = format!(
-                    "retention goes on where it was at that time, and deletes the records of these topics at an age of {}",
+                    "retention goes on where it was at that time, and deletes the records of \
+                     these topics at an age of {}",
                     duration(age_ms)
                 );
                 notes.add(&note, name);
@@ -213,7 +227,11 @@ impl Outcome<'_> {
                     ttl_ms = self.state.groups().get(former.id).map_or(0, |group| group.ttl_ms);
                 }
                 GroupPlace::Unused(_) => {
-                    notes.add("these groups replace newer groups of the same name, which have no topic to read", &former.name);
+                    notes.add(
+                        "these groups replace newer groups of the same name, which have no topic \
+                         to read",
+                        &former.name,
+                    );
                 }
             }
             if former.webhook.is_some() && self.is_drill() {
@@ -257,7 +275,8 @@ pub(super) fn describe(moment: &Moment, log: LogId, loss: &Loss) -> String {
     let name = moment.partition_name(log);
     if name.starts_with(TRANSACTIONS_TOPIC) {
         return format!(
-            "transactions: the last ones can be incomplete, because of their coordinator {name}: {loss}"
+            "transactions: the last ones can be incomplete, because of their coordinator {name}: \
+             {loss}"
         );
     }
     format!("{name}: {loss}")

@@ -86,20 +86,24 @@ impl fmt::Display for Loss {
             Self::Entries(Range { start, .. }) => {
                 write!(
                     f,
-                    "an object with commits and acknowledgements at offset {start} is missing or damaged"
+                    "an object with commits and acknowledgements at offset {start} is missing or \
+                     damaged"
                 )
             }
             Self::End(offset) => write!(
                 f,
-                "an object or a tail is missing or damaged, so the records, commits and acknowledgements from offset {offset} on are lost"
+                "an object or a tail is missing or damaged, so the records, commits and \
+                 acknowledgements from offset {offset} on are lost"
             ),
             Self::Start => write!(
                 f,
-                "the bucket has no intact object from before that time, so the partition stays empty; choose a later --time"
+                "the bucket has no intact object from before that time, so the partition stays \
+                 empty; choose a later --time"
             ),
             Self::Compacted => write!(
                 f,
-                "compaction has removed records of that time before their upload, so keys can be missing; choose a later --time"
+                "compaction has removed records of that time before their upload, so keys can be \
+                 missing; choose a later --time"
             ),
             Self::WrongClock => write!(
                 f,

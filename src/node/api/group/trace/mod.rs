@@ -118,7 +118,8 @@ impl Trace<'_> {
     async fn read(&self, call: RequestContext) -> Result<(i64, Arc<api::LogRecord>), Error> {
         let stored = self.handle.log_start()..self.handle.read_index().await?;
         let content = if stored.contains(&self.offset) {
-            let missing = "the offset has no record: its transaction was aborted, or compaction has removed the record";
+            let missing = "the offset has no record: its transaction was aborted, or compaction \
+                           has removed the record";
             let content = content::read(self.context, self.partition, self.offset, call).await?;
             content.ok_or_else(|| Error::Precondition(missing.to_owned()))?
         } else if let Some(kept) = self.read_kept().await? {

@@ -132,8 +132,8 @@ pub(in crate::kafka) async fn heartbeat_of_consumer(
         error_code,
         error_message: match error_code {
             INVALID_REQUEST => Some(format!(
-                "a consumer reads at most {KAFKA_TOPICS_MAX} topics, its texts have at most {TEXT_BYTES_MAX} bytes, and \
-                 its group is no queue"
+                "a consumer reads at most {KAFKA_TOPICS_MAX} topics, its texts have at most \
+                 {TEXT_BYTES_MAX} bytes, and its group is no queue"
             )),
             UNSUPPORTED_ASSIGNOR => Some("the assignor must be uniform or range".to_owned()),
             _ => None,
