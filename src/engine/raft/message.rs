@@ -341,8 +341,10 @@ impl PeerMessage {
 
     /// Returns the snapshot, if the message has one.
     pub(super) fn snapshot(&self) -> Option<SnapshotBase> {
-        let body = Some(&self.body).filter(|_| self.kind == MessageKind::Snapshot)?;
-        SnapshotBody::decode(body.clone()).map(|body| body.base)
+        if self.kind != MessageKind::Snapshot {
+            return None;
+        }
+        SnapshotBody::decode(self.body.clone()).map(|body| body.base)
     }
 
     /// Returns the term of the last entry in the message, or 0 if there is none.

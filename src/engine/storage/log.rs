@@ -637,7 +637,10 @@ impl Log {
     /// Returns the size limit of the segments. While there are older records in the compacted part,
     /// these are deleted first: see [`LogReader::retain_compacted`].
     fn size_limit(&self) -> Option<u64> {
-        self.kept_bytes.filter(|_| self.shared.compaction.end() == 0)
+        if self.shared.compaction.end() > 0 {
+            return None;
+        }
+        self.kept_bytes
     }
 
     /// Retires the segments whose records are in the compacted part. Only removes entries up to

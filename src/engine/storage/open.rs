@@ -59,7 +59,9 @@ pub(super) fn open(
     records.watermark = records.watermark.cut_back(live);
     // A log that the last process did not open can have been in use during an earlier crash.
     let is_clean = class == ShutdownKind::Clean && records.closed.is_some();
-    records.closed = records.closed.filter(|_| is_clean);
+    if !is_clean {
+        records.closed = None;
+    }
     let mut opening = Opening {
         context: context.clone(),
         store: store.clone(),

@@ -211,9 +211,10 @@ impl Replay {
         {
             self.facts.decisions.entry((producer_id, number)).or_insert(index);
         }
-        let command =
-            (header.kind == Kind::Control).then(|| Command::decode(payload).ok()).flatten();
-        let (producer_id, is_part) = match command.filter(|_| applied.rejection().is_none()) {
+        // A command that the partition has rejected had no effect on any transaction.
+        let has_effect = header.kind == Kind::Control && applied.rejection().is_none();
+        let command = if has_effect { Command::decode(payload).ok() } else { None };
+        let (producer_id, is_part) = match command {
             Some(Command::EndTransaction(end)) => {
                 if let Some(span) = self.facts.spans.get_mut(&(end.producer_id, end.number)) {
                     span.end.get_or_insert((index, end.is_committed));

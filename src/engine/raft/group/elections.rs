@@ -321,7 +321,7 @@ impl Group {
     /// Repeats a pre-vote at once, because another replica has just lost the leader, too.
     pub(super) fn repeat_pre_vote(&mut self) {
         let is_open = self.node.raft.state == StateRole::PreCandidate;
-        if let Some(candidacy) = self.candidacy.as_mut().filter(|_| is_open) {
+        if is_open && let Some(candidacy) = &mut self.candidacy {
             candidacy.next_tick = self.ticks;
         }
     }

@@ -636,8 +636,11 @@ impl Group {
             self.replica,
             self.leader()
         );
-        let others = self.node.raft.prs().iter().filter(|(id, _)| **id != self.replica.0);
-        let mut followers: Vec<_> = others.filter(|_| is_leader).map(follower).collect();
+        let mut followers = Vec::new();
+        if is_leader {
+            let others = self.node.raft.prs().iter().filter(|(id, _)| **id != self.replica.0);
+            followers.extend(others.map(follower));
+        }
         followers.sort_by_key(|follower| follower.replica);
         ReplicaStats {
             replica: self.replica,

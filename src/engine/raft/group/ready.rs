@@ -523,7 +523,10 @@ impl Group {
         };
         let is_append = message.get_msg_type() == MessageType::MsgAppend;
         if is_append && first_index != message.index + 1 {
-            let before = first_index.checked_sub(1).filter(|_| message.term == self.term())?;
+            if message.term != self.term() {
+                return None;
+            }
+            let before = first_index.checked_sub(1)?;
             message.log_term = self.node.raft.raft_log.term(before).ok()?;
             message.index = before;
         }
@@ -579,7 +582,10 @@ impl Group {
     /// `None` if they were not read.
     pub fn fetched(&mut self, first_index: u64, entries: Option<&[Entry]>) {
         let contexts = self.fetching.remove(&first_index).unwrap_or_default();
-        let Some(entries) = entries.filter(|_| self.is_running()) else { return };
+        let Some(entries) = entries else { return };
+        if !self.is_running() {
+            return;
+        }
         if entries.is_empty() {
             let is_kept = first_index > self.start().index && first_index <= self.persisted();
             if is_kept && self.role() == Role::Leader {

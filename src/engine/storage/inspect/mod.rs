@@ -302,9 +302,10 @@ impl Inspector {
 
     /// Checks the marker file, logs without a directory, and the quarantine.
     fn scan_directory(&self, journal: Option<&JournalContents>, report: &mut Report) {
-        let Some(root) = self.root.as_ref().filter(|_| self.scope == Scope::DataDirectory) else {
+        if self.scope != Scope::DataDirectory {
             return;
-        };
+        }
+        let Some(root) = &self.root else { return };
         if self.fs.open(&root.join(MARKER), OpenMode::Read).is_err() {
             let what = "the marker file of the data directory is missing";
             report.add_damage(&root.join(MARKER), 0, what);
@@ -335,7 +336,9 @@ fn records_of(journal: &JournalContents, log: LogId) -> Option<LogRecords> {
     let get = |kind| journal.records.get(&(log, kind)).cloned();
     let mut records = LogRecords::decode(get).ok()?;
     let is_clean = journal.records.contains_key(&(LogId::NIL, RecordKind::CleanShutdown));
-    records.closed = records.closed.filter(|_| is_clean);
+    if !is_clean {
+        records.closed = None;
+    }
     Some(records)
 }
 

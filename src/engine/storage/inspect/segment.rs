@@ -70,7 +70,7 @@ pub(super) fn inspect(
         note_end(&scan, &verdict, expected, header, file, &sums, report);
         // Rows after corruption or a truncation may point to missing entries.
         let is_expected = sums.void > 0 || report.damage.len() > damage_before;
-        if let Some(row) = index.rows().get(sums.rows_met).filter(|_| !is_expected) {
+        if !is_expected && let Some(row) = index.rows().get(sums.rows_met) {
             let what = format!(
                 "row {} points to entry {} at position {}, which does not exist",
                 sums.rows_met, row.index, row.position
@@ -254,7 +254,7 @@ fn check_head(open: &dyn File, file: &SegmentFile, header: &SegmentHeader, repor
     ] {
         let mut bytes = vec![0; (to - from) as usize];
         let is_read = read_exact_at(open, &mut bytes, from).is_ok();
-        if let Some(at) = bytes.iter().position(|byte| *byte != 0).filter(|_| is_read) {
+        if is_read && let Some(at) = bytes.iter().position(|byte| *byte != 0) {
             let what = "an unused byte of the segment header is not zero";
             report.add_damage(&file.path, from + at as u64, what);
         }
