@@ -94,7 +94,7 @@ pub const SETTINGS: &[Setting] = &[
         },
     },
     Setting {
-        name: "max.record.bytes",
+        name: RECORD_BYTES,
         is_in_kafka: false,
         help: "Maximum size of a record. If unset, it grows with a max.message.bytes above 1MiB",
         allowed: "bytes, 1 to 16777216, or KiB or MiB like 64KiB",
@@ -207,6 +207,7 @@ pub const SETTINGS: &[Setting] = &[
     },
 ];
 
+const RECORD_BYTES: &str = "max.record.bytes";
 pub(crate) const COMPRESSION_TYPE: &str = "compression.type";
 pub(crate) const TIMESTAMP_TYPE: &str = "message.timestamp.type";
 pub(crate) const REMOTE_STORAGE: &str = "remote.storage.enable";
@@ -318,6 +319,8 @@ impl Settings {
         Ok(self)
     }
 
+    /// Validates a value, and stores it in `config` or in `texts`, as its row in `SETTINGS` says.
+    /// After an error, `config` can have an invalid value, so the caller must drop these settings.
     fn set(&mut self, name: &str, value: &str) -> Result<(), Error> {
         let refuse = |allowed| invalid(name, format!("{allowed}; found {value:?}"));
         let text = match row_of(name)? {
@@ -327,6 +330,7 @@ impl Settings {
             Some(Setting { storage: Storage::Text { parse, .. }, allowed, .. }) => {
                 parse(value).ok_or_else(|| refuse(allowed))?
             }
+            // A setting without a row is only stored for clients, so only its length is checked.
             None if POLICIES.contains(&name) && value.len() <= POLICY_BYTES_MAX => value.to_owned(),
             None if value.len().max(name.len()) <= TEXT_BYTES_MAX => value.to_owned(),
             None => return Err(refuse("at most 1,024 bytes, like its name")),
@@ -345,7 +349,11 @@ impl Settings {
         defaults: &TopicConfig,
     ) -> Result<Self, Error> {
         for name in names {
-            if let Some(Setting { storage: Storage::Field { show, .. }, .. }) = row_of(name)? {
+            if canonical_name(name) == RECORD_BYTES {
+                // The shown value is a number even if the limit is unset, and would fix the limit.
+                self.config.record_bytes_max = defaults.record_bytes_max;
+            } else if let Some(Setting { storage: Storage::Field { show, .. }, .. }) = row_of(name)?
+            {
                 self.set(name, &show(defaults))?;
             }
             self.texts.remove(canonical_name(name));
@@ -443,6 +451,13 @@ mod tests {
         for row in SETTINGS {
             parse(&[(row.name, &row.value(&Settings::default()))]).unwrap();
         }
+    }
+
+    #[test]
+    fn the_limit_of_records_grows_with_that_of_batches_after_a_reset() {
+        let settings = parse(&[(RECORD_BYTES, "100"), ("max.message.bytes", "4MiB")]).unwrap();
+        let reset = settings.without(&[RECORD_BYTES.to_owned()], &TopicConfig::default());
+        assert_eq!(reset.unwrap(), parse(&[("max.message.bytes", "4MiB")]).unwrap());
     }
 
     #[test]
