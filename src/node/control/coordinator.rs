@@ -77,6 +77,8 @@ impl Task for SessionExpiry {
     }
 }
 
+/// Removes members whose sessions have ended from their groups, with one command of the metadata,
+/// and counts them for the metrics.
 async fn remove_members(context: &Context, leaving: Vec<LeavingMember>) -> Result<(), Error> {
     if leaving.is_empty() {
         return Ok(());
@@ -146,10 +148,14 @@ impl Task for Coordinator {
     const NAME: &'static str = "group_coordinator";
     const EFFECT: &'static str = "groups get no new assignments, and idle groups stay";
 
+    /// Assigns the partitions of changed groups while this node leads the metadata. At most once in
+    /// `CHECK_INTERVAL`, also removes the members of failed nodes and deletes idle groups.
     async fn step(&mut self) -> Result<(), Failures> {
         if !self.context.node().leads_metadata() {
             // Another leader may have assigned partitions in the meantime.
             self.seen.clear();
+            // A silent node may come back, which only the leader notes.
+            self.gone.clear();
             return Ok(());
         }
         let state = self.states.borrow_and_update().clone();
@@ -158,6 +164,8 @@ impl Task for Coordinator {
             self.expired_at = Instant::now();
             self.expired = self.expire_groups(&state).await;
         }
+        // A failure that a step does not return counts as over, so the steps between two searches
+        // repeat the last result.
         failures.merge(self.expired.clone());
         failures.into_result()
     }
@@ -175,6 +183,8 @@ impl Task for Coordinator {
 }
 
 impl Coordinator {
+    /// Creates a coordinator that has seen no group, so its first step as the leader plans all
+    /// groups.
     pub(crate) fn new(context: &Context) -> Self {
         Self {
             context: context.clone(),
