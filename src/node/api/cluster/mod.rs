@@ -30,6 +30,8 @@ use crate::peer::{self, RequestContext};
 const ALIVE_WITHIN: Duration = Duration::from_secs(3);
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
+/// Serves a DescribeCluster request: returns the nodes and the totals of the cluster, as this node
+/// sees them. Also works while the metadata has no leader: `metadata_leader_id` is then 0.
 pub(crate) async fn describe(
     context: &Context,
     _: api::DescribeClusterRequest,
@@ -39,7 +41,8 @@ pub(crate) async fn describe(
     let node = context.node();
     let health = node.health();
     let metadata = node.inspect_metadata().await;
-    // During a change, a majority of the former voters must also run.
+    // While the set of voters changes (Raft's joint consensus), the response names the former
+    // voters, because the metadata still needs a majority of them.
     let voters = metadata.into_iter().flat_map(|metadata| match metadata.membership {
         membership if membership.is_joint() => membership.outgoing,
         membership => membership.voters,
@@ -61,6 +64,8 @@ pub(crate) async fn describe(
     })
 }
 
+/// Describes all nodes of the metadata. The fields about liveness and clocks are the observations
+/// of this node, so another node can report other values.
 fn nodes(context: &Context, state: &State, health: &HealthTotals) -> Vec<api::Node> {
     let node = context.node();
     let described = state.nodes().map(|registered| api::Node {
@@ -201,6 +206,9 @@ fn describe_one(context: &Context, id: u64) -> Result<api::Node, Error> {
     nodes.into_iter().find(|node| node.id == id).ok_or(Error::UnknownNode(id))
 }
 
+/// Serves a GetTopology request: returns the nodes, and a page of the named topics with the leaders
+/// of their partitions, so that a client can call the leaders directly. Unknown topics are left
+/// out. A partition without a known leader has the `leader_id` 0.
 pub(crate) async fn topology(
     context: &Context,
     request: api::GetTopologyRequest,
@@ -219,8 +227,11 @@ pub(crate) async fn topology(
         context.state(Freshness::Linearizable).await?;
     }
     let state = node.state();
+    // The token of a page is the name of its first topic.
     let names = names.range(request.page_token..);
     let topics = names.filter_map(|name| state.topic_named(name));
+    // If a node has just stopped, this waits briefly for the elections, so that the client need not
+    // ask again.
     context.wait_for_next_leaders(&topics.clone().map(|topic| topic.id).collect::<Vec<_>>()).await;
     let leader = |(n, (log, partition)): (usize, (LogId, &command::Partition))| {
         let leader = node.live_leader_of(log);
@@ -238,8 +249,10 @@ pub(crate) async fn topology(
         partitions: topic.logs().enumerate().map(leader).collect(),
     });
     let nodes = nodes(context, &state, &node.health());
+    // The addresses of the other clusters that this cluster knows, one text for each cluster.
     let partners = state.clusters().map(|other| other.servers.join(",")).collect();
     let mut response = api::GetTopologyResponse { nodes, partners, ..Default::default() };
+    // Only the size of the response limits the page, not the number of topics.
     let (topics, next) = Page::beside(&response).take(topics, usize::MAX);
     response.topics = topics;
     response.next_page_token = next.map(|topic| topic.name).unwrap_or_default();
@@ -272,11 +285,14 @@ async fn set_state(context: &Context, node: u64, state: NodeState) -> Result<api
     describe_one(context, node)
 }
 
+/// Serves a MovePartition request: records in the metadata that the replicas of a partition move to
+/// the nodes in `request.replicas`. Returns without waiting for the move.
 pub(crate) async fn move_partition(
     context: &Context,
     request: api::MovePartitionRequest,
     _: RequestContext,
 ) -> Result<api::MovePartitionResponse, Error> {
+    // The checks below, and the `partition_epoch` of the command, need the newest metadata.
     context.state(Freshness::Linearizable).await?;
     let target = context.any_target(&request.topic, request.partition).await?;
     let state = context.node().state();
@@ -284,12 +300,14 @@ pub(crate) async fn move_partition(
     if let Some(unknown) = unknown {
         return Err(Error::UnknownNode(*unknown));
     }
-    // A new topic with the same name could have fewer partitions.
+    // The topic is looked up by its id. A new topic with the same name could have fewer partitions,
+    // and the index below would panic.
     let topic = state
         .topic(target.topic_id.into())
         .ok_or_else(|| Error::UnknownTopic(request.topic.clone()))?;
     let partition = &topic.partitions[target.partition as usize];
     let slots = context.node().all_replica_slots();
+    // Fails if a node that needs a new replica is at its limit of replicas.
     placement::check_move(&slots, partition, &request.replicas)?;
     let r#move = MovePartition {
         id: topic.id,
@@ -301,6 +319,8 @@ pub(crate) async fn move_partition(
     Ok(api::MovePartitionResponse {})
 }
 
+/// Serves a TransferLeadership request: asks the leader of a partition again and again to hand over
+/// to the target node, until this node sees the target as the leader or the call is out of time.
 pub(crate) async fn transfer(
     context: &Context,
     request: api::TransferLeadershipRequest,
@@ -308,7 +328,8 @@ pub(crate) async fn transfer(
 ) -> Result<api::TransferLeadershipResponse, Error> {
     let target = context.any_target(&request.topic, request.partition).await?;
     let state = context.node().state();
-    // A new topic with the same name could have fewer partitions.
+    // The topic is looked up by its id. A new topic with the same name could have fewer partitions,
+    // and the index below would panic.
     let topic = state
         .topic(target.topic_id.into())
         .ok_or_else(|| Error::UnknownTopic(request.topic.clone()))?;
@@ -327,14 +348,18 @@ pub(crate) async fn transfer(
             return Ok(api::TransferLeadershipResponse { leader_epoch: leader.term });
         }
         request_transfer(context, target.log, to).await;
-        if Instant::now() + CHECK_INTERVAL >= call.deadline {
+        // The client must get this error before its own timeout.
+        let pause = (CHECK_INTERVAL * 10).min(call.time_left().saturating_sub(CHECK_INTERVAL));
+        if pause.is_zero() {
             let text = "the node did not become leader; check that it runs and has all records";
             return Err(Error::Precondition(text.to_owned()));
         }
-        sleep(CHECK_INTERVAL * 10).await;
+        sleep(pause).await;
     }
 }
 
+/// Asks the current leader of a partition once to hand over to the replica `to`. Does nothing if
+/// the leader is unknown, and ignores errors: the caller checks the result, and asks again.
 async fn request_transfer(context: &Context, log: LogId, to: ReplicaId) {
     match context.route(log, None) {
         Route::Local(_) => {
@@ -355,6 +380,9 @@ async fn request_transfer(context: &Context, log: LogId, to: ReplicaId) {
     }
 }
 
+/// Serves a RemoveNode request: marks a node as `Removing`, and returns the number of replicas that
+/// it still has. The replicas move away in the background. The node must answer, unless the
+/// operator declares it `permanently_lost`; then no node may have a sign that it runs.
 pub(crate) async fn remove(
     context: &Context,
     request: api::RemoveNodeRequest,
@@ -365,7 +393,8 @@ pub(crate) async fn remove(
     if state.node(NodeId(node)).is_none() {
         return Err(Error::UnknownNode(node));
     }
-    // An operator who removes a node as dead will erase its disk next.
+    // An operator who removes a node as dead will erase its disk next, so the node must really have
+    // stopped.
     if permanently_lost && let Some(proof) = find_running(context, &[NodeId(node)], call).await {
         let expected = format!("false: stop the node first, because {proof}");
         return Err(Error::field("permanently_lost", expected));
@@ -373,7 +402,8 @@ pub(crate) async fn remove(
     let slots = context.node().all_replica_slots();
     let departure = Departure::new(&state, &slots, node);
     for partition in partitions_on(&state, node) {
-        // Fails if the other nodes cannot take over the replica.
+        // Fails if the other nodes cannot take over the replica. The chosen nodes are not used, so
+        // empty counts of the topic's replicas are enough.
         departure.nodes(&Counts::default(), partition)?;
     }
     if !permanently_lost && !is_alive(context, NodeId(node)) {
